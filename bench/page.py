@@ -13,6 +13,7 @@ BEGIN, END = "<!-- bench/compare begins -->\n", "<!-- bench/compare ends -->\n"
 # What each figure is called, by what it is multiplied for that, and whether more of it is better.
 FIGURES = {
     "records_per_s": ("thousand records a second", 1e-3, True),
+    "stored_per_s": ("the same, until all are on the disk", 1e-3, True),
     "transactions_per_s": ("transactions a second", 1, True),
     "mb_per_s": ("MB a second", 1, True),
     "cpu_s_per_million": ("CPU-seconds of the server for a million records", 1, False),

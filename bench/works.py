@@ -332,13 +332,13 @@ class Work(typing.NamedTuple):
 
 # Those that speak Kafka's protocol; "also" are those that the command line adds.
 KAFKAS = ("straum", "kafka", "kafka-synced", "also")
-RATE, CPU, MEMORY = "records_per_s", "cpu_s_per_million", "peak_mb"
+RATE, STORED, CPU, MEMORY = "records_per_s", "stored_per_s", "cpu_s_per_million", "peak_mb"
 
 WORKS = {
     "produce": Work(
         produce,
         "idempotent producers send as much as the server takes, in batches of 16 KiB",
-        (RATE, CPU, "p99_us", MEMORY, "written_per_byte"),
+        (RATE, STORED, CPU, "p99_us", MEMORY, "written_per_byte"),
         (*KAFKAS, "floor"),
     ),
     "single": Work(
