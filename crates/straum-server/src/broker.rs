@@ -150,7 +150,7 @@ impl Broker {
         self.journal.begin_sync()
     }
 
-    /// Finishes the sync that was begun, and wakes the fetches that waited for its records.
+    /// Finishes the oldest sync that was begun, and wakes the fetches that waited for its records.
     ///
     /// # Errors
     /// As for [`begin_sync`](Self::begin_sync).

@@ -12,7 +12,7 @@ pub mod tls;
 use std::ops::Deref;
 
 use straum::{
-    Append, Command, EarlyWrite, Engine, Flush, GrownLogs, JournalFailure, Now, Outcome, Refused,
+    Append, Command, Engine, Flush, GrownLogs, JournalFailure, Now, Outcome, Refused,
     RegisterVersion,
 };
 
@@ -151,11 +151,6 @@ impl Journal {
     /// The errors of the engine.
     pub fn begin_sync(&mut self) -> Result<Option<Flush>, JournalFailure> {
         self.own().map_or(Ok(None), Engine::begin_sync)
-    }
-
-    /// [`Engine::write_early`].
-    pub fn write_early(&mut self, least_bytes: usize) -> Option<EarlyWrite> {
-        self.own().and_then(|engine| engine.write_early(least_bytes))
     }
 
     /// [`Engine::finish_sync`]. A shared journal syncs by itself.

@@ -7,7 +7,6 @@
 //! theirs. Sorted segments are removed when they are too many or too old (`retention.rs`), and rewritten when many of
 //! their records are dead (`rewriting.rs`). A start is `recovery.rs`.
 
-pub(crate) mod early;
 pub(crate) mod recovery;
 pub(crate) mod retention;
 pub(crate) mod rewriting;
@@ -19,7 +18,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use self::early::EarlyWrite;
 use self::recovery::{RecoveredJournal, recover};
 use self::retention::{Retention, RetentionClock};
 use self::rewriting::{RewriteSizes, Rewriter};
@@ -262,11 +260,6 @@ impl<F: Files> DiskStorage<F> {
         Ok(self.wal.flush())
     }
 
-    /// Takes what was added to the open batch, if it has at least so many bytes, for another thread to write.
-    pub(crate) fn write_early(&mut self, least_bytes: usize) -> Option<EarlyWrite<F>> {
-        if self.failure.is_none() { self.wal.write_early(least_bytes) } else { None }
-    }
-
     fn end_batch(&mut self) {
         // The work goes on in an idle journal, too.
         let due_bytes = match self.wal.batch_bytes() {
@@ -278,13 +271,13 @@ impl<F: Files> DiskStorage<F> {
         self.wal.end_batch();
     }
 
-    /// Makes everything durable but the open batch.
+    /// Makes a sync durable that has so many steps ([`Flush::steps`]).
     ///
     /// # Errors
     /// [`JournalFailure`]: nobody may be told of any command since the last sync that was finished.
-    pub(crate) fn finish_sync(&mut self) -> Result<(), JournalFailure> {
+    pub(crate) fn finish_sync(&mut self, steps: u64) -> Result<(), JournalFailure> {
         self.healthy()?;
-        self.wal.finish().map_err(|error| self.fail("write the journal", &error))
+        self.wal.finish(steps).map_err(|error| self.fail("write the journal", &error))
     }
 
     /// Does some of the work that is due. Segments are replaced and removed by the state in memory, so everything in there
@@ -303,7 +296,7 @@ impl<F: Files> DiskStorage<F> {
 
     fn make_durable(&mut self) -> Result<(), JournalFailure> {
         self.wal.end_batch();
-        self.finish_sync()
+        self.finish_sync(self.wal.steps())
     }
 
     fn do_owed_work(&mut self, state: &mut State, now: Now) -> Result<(), Refused> {

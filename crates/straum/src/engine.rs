@@ -3,13 +3,13 @@
 
 pub(crate) mod reads;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::chunk::RecordLocation;
 use crate::command::limits::{check, check_all};
 use crate::command::{Append, Command, OffsetCommitMode, Outcome};
 use crate::disk::DiskStorage;
-use crate::disk::early::EarlyWrite;
 use crate::disk::wal::Flush;
 use crate::errors::{JournalFailure, Refused};
 use crate::files::Files;
@@ -28,6 +28,15 @@ use crate::time::Now;
 pub struct Engine<F: Files = RealFiles> {
     state: State,
     storage: Storage<F>,
+    /// The syncs that have begun, the oldest first.
+    begun: VecDeque<BegunSync>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct BegunSync {
+    number: u32,
+    /// The number of all steps on the disk, up to its last one.
+    steps: u64,
 }
 
 #[derive(Debug)]
@@ -87,7 +96,7 @@ impl Default for Engine {
 /// Commands.
 impl<F: Files> Engine<F> {
     fn new(state: State, storage: Storage<F>) -> Self {
-        Self { state, storage }
+        Self { state, storage, begun: VecDeque::new() }
     }
 
     pub(crate) fn on_disk(state: State, storage: DiskStorage<F>) -> Self {
@@ -168,49 +177,49 @@ impl<F: Files> Engine<F> {
     /// [`JournalFailure`]. No outcome since the last sync may be shown, and every later command is refused. The
     /// process must end, and recover when it starts again.
     pub fn sync(&mut self, now: Now) -> Result<GrownLogs<'_>, JournalFailure> {
-        self.begin_sync()?;
-        self.wait_for_disk()?;
+        self.begun.clear();
+        let (sync, _) = self.next_sync()?;
+        self.wait_for_disk(sync)?;
         self.work(now)?;
-        Ok(self.show_synced(now))
+        Ok(self.show_synced(sync, now))
     }
 
     /// Begins a sync of every command so far. The returned [`Flush`] waits for the disk, and can do so on another
     /// thread while commands go on here. None if there is no disk. If nobody runs it,
-    /// [`finish_sync`](Self::finish_sync) does.
+    /// [`finish_sync`](Self::finish_sync) does. More syncs may begin before it is finished: the disk takes one after the other.
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
     pub fn begin_sync(&mut self) -> Result<Option<Flush<F>>, JournalFailure> {
+        let (sync, flush) = self.next_sync()?;
+        self.begun.push_back(sync);
+        Ok(flush)
+    }
+
+    fn next_sync(&mut self) -> Result<(BegunSync, Option<Flush<F>>), JournalFailure> {
         let flush = match &mut self.storage {
             Storage::Disk(disk) => Some(disk.begin_sync()?),
             Storage::Memory | Storage::Shared(_) => None,
         };
-        self.state.logs.begin_sync();
-        Ok(flush)
+        let steps = flush.as_ref().map_or(0, |flush| flush.steps);
+        Ok((BegunSync { number: self.state.logs.begin_sync(), steps }, flush))
     }
 
-    /// Commands that the next sync will make durable, if those that nobody has begun to write have at least `least_bytes`.
-    /// Another thread can write them while a [`Flush`] waits for the disk: the next one then has less to do. On disk only.
-    pub fn write_early(&mut self, least_bytes: usize) -> Option<EarlyWrite<F>> {
-        match &mut self.storage {
-            Storage::Disk(disk) => disk.write_early(least_bytes),
-            Storage::Memory | Storage::Shared(_) => None,
-        }
-    }
-
-    /// Finishes the sync that was begun last, like [`sync`](Self::sync) for the commands before that. The work on
+    /// Finishes the oldest sync that was begun, like [`sync`](Self::sync) for the commands before that. The work on
     /// segments is left to [`work`](Self::work).
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
     pub fn finish_sync(&mut self, now: Now) -> Result<GrownLogs<'_>, JournalFailure> {
-        self.wait_for_disk()?;
-        Ok(self.show_synced(now))
+        let none = BegunSync { number: self.state.logs.last_sync(), steps: 0 };
+        let sync = self.begun.pop_front().unwrap_or(none);
+        self.wait_for_disk(sync)?;
+        Ok(self.show_synced(sync, now))
     }
 
-    fn wait_for_disk(&mut self) -> Result<(), JournalFailure> {
+    fn wait_for_disk(&mut self, sync: BegunSync) -> Result<(), JournalFailure> {
         match &mut self.storage {
-            Storage::Disk(disk) => disk.finish_sync(),
+            Storage::Disk(disk) => disk.finish_sync(sync.steps),
             Storage::Memory | Storage::Shared(_) => Ok(()),
         }
     }
@@ -228,9 +237,9 @@ impl<F: Files> Engine<F> {
         }
     }
 
-    fn show_synced(&mut self, now: Now) -> GrownLogs<'_> {
+    fn show_synced(&mut self, sync: BegunSync, now: Now) -> GrownLogs<'_> {
         self.set_time(now);
-        self.state.logs.finish_sync()
+        self.state.logs.finish_sync(sync.number)
     }
 
     /// The bytes that the next sync has to write. After some MiB it is time for one: a larger sync is no faster, and

@@ -93,7 +93,6 @@ pub use command::{
     OffsetCommitMode, Outcome, Producer, ProducerEpoch, RecordReference, RegisterVersion,
     TransactionEnd, TransactionPart, TransactionalProducer,
 };
-pub use disk::early::EarlyWrite;
 pub use disk::retention::Retention;
 pub use disk::wal::Flush;
 pub use engine::Engine;

@@ -1,14 +1,15 @@
 //! The thread that owns the broker. It runs all jobs that wait, in order, syncs once, and only then sends their replies
-//! (group commit). While the disk is busy with a large sync, the next one fills up. Never decodes or encodes, and never waits
+//! (group commit). While the disk is busy with large syncs, the next one fills up. Never decodes or encodes, and never waits
 //! for a client.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, never, select_biased, unbounded};
-use straum::{EarlyWrite, Flush, JournalFailure, system};
+use straum::{Flush, JournalFailure, system};
 use tokio::sync::oneshot::{self, error::RecvError};
 use tokio::sync::watch;
 
@@ -21,15 +22,15 @@ use crate::metrics::Metrics;
 /// The largest number of jobs that share a sync, so that the first of them does not wait too long.
 pub(super) const MAX_JOBS: usize = 4_096;
 
-/// The largest size of a sync, in bytes: a larger one is no faster.
-const MAX_BYTES: usize = 4 * 1024 * 1024;
+/// A sync of this size, in bytes, takes no more jobs: a larger one is hardly faster. With the job that fills it, it mostly fits into
+/// a buffer of 2 MiB.
+const MAX_BYTES: usize = 1792 * 1024;
 
-/// From this size on, in bytes, the disk gets hardly faster. A sync does not wait for more jobs then.
+/// From this size on, in bytes, a sync does not let the disk wait for more jobs.
 const ENOUGH_BYTES: usize = 256 * 1024;
 
-/// The size of what is written of the next sync at once, by a thread of its own, in bytes. For less, waking that thread takes longer
-/// than it saves.
-const EARLY_BYTES: usize = 512 * 1024;
+/// The largest number of syncs that have begun. With them the disk goes on while this thread sorts a segment, or waits for a processor.
+const MAX_SYNCS: usize = 3;
 
 /// A sync of this size, in bytes, runs on the disk's thread. For a smaller one, waking that thread takes longer than it saves.
 const LARGE_BYTES: usize = 128 * 1024;
@@ -81,7 +82,7 @@ pub async fn run_blocking<T: Send + 'static>(
 }
 
 impl BrokerHandle {
-    /// Starts the thread of a broker with a journal of its own, and two for the disk. They end when all handles are dropped, or
+    /// Starts the thread of a broker with a journal of its own, and one for the disk. They end when all handles are dropped, or
     /// when a sync fails.
     ///
     /// # Errors
@@ -91,11 +92,11 @@ impl BrokerHandle {
         let group_commit = GroupCommit {
             broker,
             jobs,
-            disk: DiskThreads::start()?,
+            disk: DiskThread::start()?,
             metrics,
             unsynced_jobs: 0,
             replies: Vec::new(),
-            sync: None,
+            syncs: VecDeque::new(),
             expected_jobs: 0,
             deadline: Instant::now(),
         };
@@ -187,14 +188,13 @@ fn spawn(run: impl FnOnce() -> Result<(), String> + Send + 'static) -> io::Resul
     Ok(ended)
 }
 
-/// Two threads that write: one waits for the disk, and the other writes meanwhile what comes next.
-struct DiskThreads {
+/// The thread that waits for the disk.
+struct DiskThread {
     flushes: Sender<Flush>,
     done: Receiver<()>,
-    early: Sender<EarlyWrite>,
 }
 
-impl DiskThreads {
+impl DiskThread {
     fn start() -> io::Result<Self> {
         let (flushes, to_run) = unbounded::<Flush>();
         let (finished, done) = unbounded();
@@ -204,10 +204,7 @@ impl DiskThreads {
                 finished.send(()).ok(); // If nobody receives it, the broker has ended.
             }
         })?;
-        let (early, to_write) = unbounded::<EarlyWrite>();
-        let write = move || to_write.into_iter().for_each(EarlyWrite::run);
-        thread::Builder::new().name("disk-early".into()).spawn(write)?;
-        Ok(Self { flushes, done, early })
+        Ok(Self { flushes, done })
     }
 }
 
@@ -220,9 +217,10 @@ enum Step {
     End,
 }
 
-/// A sync that the disk is busy with.
+/// A sync that has begun.
 struct Sync {
     replies: Vec<Reply>,
+    /// The time when it got its turn.
     began: Instant,
 }
 
@@ -230,13 +228,14 @@ struct Sync {
 struct GroupCommit {
     broker: Broker,
     jobs: Receiver<Job>,
-    disk: DiskThreads,
+    disk: DiskThread,
     metrics: Metrics,
     /// The number of jobs since the last sync began.
     unsynced_jobs: usize,
     /// Their replies, which the next sync releases.
     replies: Vec<Reply>,
-    sync: Option<Sync>,
+    /// The syncs that have begun. The disk is busy with the first.
+    syncs: VecDeque<Sync>,
     /// The number of jobs that are likely to share the next sync, which waits for them until the deadline.
     expected_jobs: usize,
     deadline: Instant,
@@ -253,7 +252,7 @@ impl GroupCommit {
                 Step::Run(job) => self.run_job(job),
                 Step::FinishSync => {
                     let replies = self.finish_sync()?;
-                    if self.is_enough() {
+                    if self.syncs.is_empty() && self.is_enough() {
                         let begun = self.begin_sync();
                         send(replies); // The disk is busy meanwhile.
                         begun?;
@@ -269,13 +268,14 @@ impl GroupCommit {
                 Step::End => break,
             }
         }
-        send(self.finish_sync()?);
         self.begin_sync()?;
-        send(self.finish_sync()?);
+        while !self.syncs.is_empty() {
+            send(self.finish_sync()?);
+        }
         Ok(())
     }
 
-    /// Whether the next sync is so large that it does not wait for more jobs.
+    /// Whether the next sync is so large that it does not wait.
     fn is_enough(&self) -> bool {
         self.broker.journal.unsynced_bytes() >= ENOUGH_BYTES
     }
@@ -283,7 +283,10 @@ impl GroupCommit {
     fn next_step(&self) -> Step {
         let unsynced_bytes = self.broker.journal.unsynced_bytes();
         let is_full = unsynced_bytes >= MAX_BYTES || self.unsynced_jobs >= MAX_JOBS;
-        if self.sync.is_some() {
+        if !self.syncs.is_empty() {
+            if is_full && self.syncs.len() < MAX_SYNCS {
+                return Step::BeginSync;
+            }
             let none = never();
             let jobs = if is_full { &none } else { &self.jobs };
             return select_biased! {
@@ -326,9 +329,6 @@ impl GroupCommit {
         }
         self.unsynced_jobs += 1;
         self.replies.extend(job(&mut self.broker));
-        if let Some(early) = self.broker.journal.write_early(EARLY_BYTES) {
-            self.disk.early.send(early).ok(); // If that thread has ended, the next sync writes it.
-        }
     }
 
     fn begin_sync(&mut self) -> Result<(), JournalFailure> {
@@ -339,9 +339,9 @@ impl GroupCommit {
         let flush = self.broker.begin_sync()?;
         self.unsynced_jobs = 0;
         let replies = mem::take(&mut self.replies);
-        self.sync = Some(Sync { replies, began: Instant::now() });
+        self.syncs.push_back(Sync { replies, began: Instant::now() });
         match flush {
-            Some(flush) if is_large => _ = self.disk.flushes.send(flush), // If it has ended, so has `done`.
+            Some(flush) if is_large || self.syncs.len() > 1 => _ = self.disk.flushes.send(flush), // If it has ended, so has `done`.
             _ => send(self.finish_sync()?),
         }
         Ok(())
@@ -360,8 +360,11 @@ impl GroupCommit {
     /// many jobs as there were, though no longer than half of this sync took: so fewer syncs do the same work. A single client never waits.
     fn finish_sync(&mut self) -> Result<Vec<Reply>, JournalFailure> {
         self.broker.finish_sync()?;
-        let Some(Sync { replies, began }) = self.sync.take() else { return Ok(Vec::new()) };
+        let Some(Sync { replies, began }) = self.syncs.pop_front() else { return Ok(Vec::new()) };
         let took = began.elapsed();
+        if let Some(next) = self.syncs.front_mut() {
+            next.began = Instant::now();
+        }
         let waiting = self.unsynced_jobs + self.jobs.len();
         if !replies.is_empty() {
             self.metrics.synced(took, replies.len());

@@ -6,7 +6,7 @@
 //!
 //! Bytes that can be read need not be on the disk: the process that wrote them may have died, or a sync may have
 //! failed, while they stayed in the page cache. Only the last entry can be in that state, since each is synced before
-//! the next gets its header. So it is written and synced once more before it is acknowledged.
+//! the next is written. So it is written and synced once more before it is acknowledged.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
@@ -79,8 +79,8 @@ pub(crate) fn recover<F: Files>(
     }
     files.sync_names().map_err(OpenError::at_folder)?;
     let Replay { mut state, next_position, sorting, .. } = replay;
-    state.logs.begin_sync();
-    state.logs.finish_sync();
+    let sync = state.logs.begin_sync();
+    state.logs.finish_sync(sync);
     let sorted = std::mem::replace(&mut plan.sorted, SortedSegments::new(Arc::clone(files)));
     let remarks = plan.remarks;
     Ok(RecoveredJournal { state, identity, sorted, sorting, active, next_position, cut, remarks })
@@ -461,7 +461,7 @@ fn make_active<T: File>(segment: Segment<T>) -> io::Result<(ActiveSegment, T)> {
 }
 
 /// Whether there may be a whole entry of a later position behind a broken one. A crash cannot have left that, since an
-/// entry gets its header only after the one before it was synced.
+/// entry is written only after the one before it was synced.
 ///
 /// Bytes that look like entries again and again would take forever to check. After 16 times the size of the segment
 /// the answer is yes.

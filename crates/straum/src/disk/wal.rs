@@ -5,44 +5,43 @@
 //! [`Flush`], or this one. Each step is durable before the next one begins, so a crash leaves at most one entry torn,
 //! and no other follows it.
 //!
-//! The commands of the open batch may be written before that (`early.rs`).
-//!
 //! The room of a segment is reserved when it is created, so that a full disk shows there and not in the middle of a
 //! batch.
 
 use std::io;
 use std::mem;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 
-use super::early::{EarlyCommands, EarlyWrite, SpareMemory};
-use super::wal_format::{ENTRY_HEADER_BYTES, SegmentHeader, WrittenCommands, finish_entry};
+use super::wal_format::{ENTRY_HEADER_BYTES, SegmentHeader, finish_entry};
 use crate::command::bytes::put_command;
 use crate::command::{Command, FormatLevel};
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::{NEW_SUFFIX, segment_name};
 use crate::files::real::RealFiles;
-use crate::files::{File, Files, ReadFile};
+use crate::files::{File, Files};
 use crate::identity::Identity;
 use crate::lock::lock;
 use crate::offset::Position;
+
+/// The largest piece of memory that is reused, in bytes.
+const MOST_SPARE_BYTES: usize = 2 * 1024 * 1024;
 
 /// The segment that is appended to, and the open batch.
 #[derive(Debug)]
 pub(crate) struct Wal<F: Files> {
     pub(crate) identity: Identity,
     active: Option<ActiveSegment>,
-    active_file: Option<Arc<F::File>>,
     next_position: Position,
-    /// The open batch as an entry: room for its header, then its commands. Those before them are in `early`.
+    /// The open batch as an entry: room for its header, then its commands.
     batch: Vec<u8>,
-    /// The first commands of the open batch, if another thread writes them already.
-    early: Option<EarlyCommands<F::File>>,
     /// The time when the commands of the open batch were applied, in milliseconds since 1970.
     batch_time_ms: u64,
     steps: Sender<DiskStep<F::File>>,
-    output: SharedWalOutput<F>,
-    spare: SpareMemory,
+    /// The number of all steps that were queued.
+    queued: u64,
+    output: Arc<SharedWalOutput<F>>,
 }
 
 /// The segment that entries are appended to.
@@ -54,53 +53,68 @@ pub(crate) struct ActiveSegment {
 }
 
 #[derive(Debug)]
-enum DiskStep<T: ReadFile> {
+enum DiskStep<T> {
     /// Give a segment, whose room is reserved, its header and its name. The entries that follow go there.
-    Begin(Arc<T>, SegmentHeader),
-    /// Write an entry, and sync it.
-    Write(UnwrittenEntry<T>),
+    Begin(T, SegmentHeader),
+    /// Write an entry from a byte of the segment on, and sync it.
+    Write(u64, Vec<u8>),
 }
 
 #[derive(Debug)]
-struct UnwrittenEntry<T: ReadFile> {
-    /// Its place in the segment, in bytes.
-    at: u64,
-    position: Position,
-    time_ms: u64,
-    early: Option<EarlyCommands<T>>,
-    /// Room for the header, then the commands that are not in `early`.
-    bytes: Vec<u8>,
+struct SharedWalOutput<F: Files> {
+    /// The output, for the thread that comes first. None when the journal has ended.
+    output: Mutex<Option<WalOutput<F>>>,
+    /// The number of steps that are durable. It can be read while another thread has the output for later ones.
+    done: AtomicU64,
+    /// Memory of entries that are written. The processor is most likely to have the last one in its cache.
+    spare: Mutex<Vec<Vec<u8>>>,
 }
-
-/// The output, for the thread that comes first. None when the journal has ended.
-type SharedWalOutput<F> = Arc<Mutex<Option<WalOutput<F>>>>;
 
 #[derive(Debug)]
 struct WalOutput<F: Files> {
     files: Arc<F>,
     /// The segment that entries go to.
-    file: Option<Arc<F::File>>,
+    file: Option<F::File>,
     steps: Receiver<DiskStep<F::File>>,
     /// The error after which nothing more is done.
     failure: Option<io::Error>,
-    identity: Identity,
-    spare: SpareMemory,
 }
 
-impl<F: Files> WalOutput<F> {
-    fn run(&mut self) {
-        while self.failure.is_none()
-            && let Ok(step) = self.steps.try_recv()
+impl<F: Files> SharedWalOutput<F> {
+    fn has_done(&self, steps: u64) -> bool {
+        self.done.load(Ordering::Acquire) >= steps
+    }
+
+    /// Runs steps until so many are done in all, or one fails.
+    fn run(&self, steps: u64) {
+        if self.has_done(steps) {
+            return;
+        }
+        let Some(output) = &mut *lock(&self.output) else { return };
+        while output.failure.is_none()
+            && !self.has_done(steps)
+            && let Ok(step) = output.steps.try_recv()
         {
             let done = match step {
-                DiskStep::Begin(file, header) => self.begin(file, header),
-                DiskStep::Write(entry) => self.write(entry),
+                DiskStep::Begin(file, header) => output.begin(file, header),
+                DiskStep::Write(at, entry) => output.write(at, &entry).map(|()| self.reuse(entry)),
             };
-            self.failure = done.err();
+            match done {
+                Ok(()) => _ = self.done.fetch_add(1, Ordering::Release),
+                Err(error) => output.failure = Some(error),
+            }
         }
     }
 
-    fn begin(&mut self, file: Arc<F::File>, header: SegmentHeader) -> io::Result<()> {
+    fn reuse(&self, entry: Vec<u8>) {
+        if entry.capacity() <= MOST_SPARE_BYTES {
+            lock(&self.spare).push(entry);
+        }
+    }
+}
+
+impl<F: Files> WalOutput<F> {
+    fn begin(&mut self, file: F::File, header: SegmentHeader) -> io::Result<()> {
         let name = segment_name(header.first_position);
         file.write_at(0, &header.write())?;
         file.sync()?;
@@ -110,38 +124,28 @@ impl<F: Files> WalOutput<F> {
         Ok(())
     }
 
-    fn write(&mut self, entry: UnwrittenEntry<F::File>) -> io::Result<()> {
-        let UnwrittenEntry { at, position, time_ms, early, mut bytes } = entry;
+    fn write(&self, at: u64, entry: &[u8]) -> io::Result<()> {
         let Some(file) = &self.file else {
             return Err(io::Error::other("an entry without a segment"));
         };
-        let written = early.map_or(Ok(WrittenCommands::default()), EarlyCommands::finish)?;
-        let written_bytes = written.size_bytes as u64;
-        finish_entry(&mut bytes, &self.identity, position, time_ms, written);
-        if written_bytes == 0 {
-            file.write_at(at, &bytes)?;
-        } else {
-            let (header, rest) = bytes.split_at(ENTRY_HEADER_BYTES);
-            file.write_at(at + ENTRY_HEADER_BYTES as u64 + written_bytes, rest)?;
-            file.write_at(at, header)?;
-        }
-        file.sync()?;
-        self.spare.give(bytes);
-        Ok(())
+        file.write_at(at, entry)?;
+        file.sync()
     }
 }
 
 /// The steps on the disk before a sync is finished. It does no harm to drop this, since finishing the sync runs them,
 /// too.
 #[derive(Debug)]
-pub struct Flush<F: Files = RealFiles>(SharedWalOutput<F>);
+pub struct Flush<F: Files = RealFiles> {
+    output: Arc<SharedWalOutput<F>>,
+    /// The number of all steps of the journal, up to the last one of this sync.
+    pub(crate) steps: u64,
+}
 
 impl<F: Files> Flush<F> {
     /// Runs the steps, and waits for the disk. Errors are returned where the sync is finished.
     pub fn run(self) {
-        if let Some(output) = &mut *lock(&self.0) {
-            output.run();
-        }
+        self.output.run(self.steps);
     }
 }
 
@@ -171,28 +175,17 @@ impl<F: Files> Wal<F> {
         next_position: Position,
     ) -> Self {
         let (active, file) = active.unzip();
-        let active_file = file.map(Arc::new);
         let (steps, to_do) = mpsc::channel();
-        let spare = SpareMemory::default();
-        let output = WalOutput {
-            files,
-            file: active_file.clone(),
-            steps: to_do,
-            failure: None,
-            identity,
-            spare: spare.clone(),
-        };
+        let output = Mutex::new(Some(WalOutput { files, file, steps: to_do, failure: None }));
         Self {
             identity,
             active,
-            active_file,
             next_position,
             batch: vec![0; ENTRY_HEADER_BYTES],
-            early: None,
             batch_time_ms: 0,
             steps,
-            output: Arc::new(Mutex::new(Some(output))),
-            spare,
+            queued: 0,
+            output: Arc::new(SharedWalOutput { output, done: 0.into(), spare: Mutex::default() }),
         }
     }
 
@@ -210,8 +203,7 @@ impl<F: Files> Wal<F> {
 
     /// The size of the commands of the open batch, in bytes.
     pub(crate) fn batch_bytes(&self) -> usize {
-        let early_bytes = self.early.as_ref().map_or(0, EarlyCommands::size_bytes);
-        early_bytes + self.batch.len() - ENTRY_HEADER_BYTES
+        self.batch.len() - ENTRY_HEADER_BYTES
     }
 
     /// Whether commands of this size fit into the open batch and its segment.
@@ -245,63 +237,46 @@ impl<F: Files> Wal<F> {
         let at = active.end;
         active.end += size_bytes;
         assert!(active.end <= active.size_bytes(), "a batch fits into its segment");
-        let entry = UnwrittenEntry {
-            at,
-            position: self.next_position,
-            time_ms: self.batch_time_ms,
-            early: self.early.take(),
-            bytes: self.take_commands(),
-        };
-        self.next_position += 1;
-        self.steps.send(DiskStep::Write(entry)).ok(); // Or nothing is written any more.
-    }
-
-    /// Takes the commands out of the open batch, behind room for a header.
-    fn take_commands(&mut self) -> Vec<u8> {
-        let mut next = self.spare.take();
+        let mut next = lock(&self.output.spare).pop().unwrap_or_default();
         next.clear();
         next.resize(ENTRY_HEADER_BYTES, 0);
-        mem::replace(&mut self.batch, next)
+        let mut entry = mem::replace(&mut self.batch, next);
+        finish_entry(&mut entry, &self.identity, self.next_position, self.batch_time_ms);
+        self.next_position += 1;
+        self.queue(DiskStep::Write(at, entry));
     }
 
-    /// Takes commands out of the open batch, if they have at least so many bytes, for another thread to write.
-    pub(crate) fn write_early(&mut self, least_bytes: usize) -> Option<EarlyWrite<F>> {
-        let active = self.active?;
-        if self.batch.len() < ENTRY_HEADER_BYTES + least_bytes.max(1) {
-            return None;
-        }
-        let segment = Arc::clone(self.active_file.as_ref()?);
-        let commands = self.take_commands();
-        let begin = || EarlyCommands::new(segment, active.end, self.spare.clone());
-        Some(EarlyWrite(self.early.get_or_insert_with(begin).push(commands)))
+    fn queue(&mut self, step: DiskStep<F::File>) {
+        self.queued += 1;
+        self.steps.send(step).ok(); // Or nothing is written any more.
+    }
+
+    /// The number of all steps so far. When they are done, everything is durable but the open batch.
+    pub(crate) fn steps(&self) -> u64 {
+        self.queued
     }
 
     /// The steps on the disk that are left.
     pub(crate) fn flush(&self) -> Flush<F> {
-        Flush(Arc::clone(&self.output))
+        Flush { output: Arc::clone(&self.output), steps: self.queued }
     }
 
     /// Ends all writes, also those that other threads have begun or are still to begin.
     pub(crate) fn close(&mut self) {
-        *lock(&self.output) = None;
-        self.early = None;
+        *lock(&self.output.output) = None;
     }
 
-    /// Makes everything durable but the open batch.
+    /// Makes the first so many steps durable.
     ///
     /// # Errors
     /// Errors of the file system. Nothing is written after that.
-    pub(crate) fn finish(&mut self) -> io::Result<()> {
-        let mut shared = lock(&self.output);
-        let Some(output) = &mut *shared else {
-            return Err(io::Error::other("the journal has ended"));
-        };
-        output.run();
-        if let Some(error) = output.failure.take() {
-            *shared = None;
-            return Err(error);
+    pub(crate) fn finish(&mut self, steps: u64) -> io::Result<()> {
+        self.output.run(steps);
+        if self.output.has_done(steps) {
+            return Ok(());
         }
-        Ok(())
+        let failure = lock(&self.output.output).take().and_then(|output| output.failure);
+        Err(failure.unwrap_or_else(|| io::Error::other("the journal has ended")))
     }
 
     /// Begins another segment, and returns the one before. The open batch must be empty.
@@ -319,9 +294,7 @@ impl<F: Files> Wal<F> {
         let (identity, first_position) = (self.identity, self.next_position);
         let header = SegmentHeader { identity, first_position, size_bytes, begun_at_ms, level };
         let new = format!("{}{NEW_SUFFIX}", segment_name(first_position));
-        let file = Arc::new(files.create(&new, size_bytes.into())?);
-        self.active_file = Some(Arc::clone(&file));
-        self.steps.send(DiskStep::Begin(file, header)).ok(); // Or nothing is written any more.
+        self.queue(DiskStep::Begin(files.create(&new, size_bytes.into())?, header));
         Ok(self.active.replace(ActiveSegment { header, end: SEGMENT_HEADER_BYTES as u64 }))
     }
 }

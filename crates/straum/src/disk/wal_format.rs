@@ -9,8 +9,6 @@
 //! payload = command+
 //! ```
 
-use crc32fast::Hasher;
-
 use crate::bytes::ByteReader;
 use crate::command::FormatLevel;
 use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES, VERSION, checked_header};
@@ -82,43 +80,20 @@ pub(crate) struct Entry<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-/// The size and the checksum of the first commands of an entry, as they are written.
-#[derive(Debug, Default)]
-pub(crate) struct WrittenCommands {
-    pub(crate) size_bytes: usize,
-    crc: Hasher,
-}
-
-impl WrittenCommands {
-    pub(crate) fn add(&mut self, commands: &[u8]) {
-        self.size_bytes += commands.len();
-        self.crc.update(commands);
-    }
-}
-
-/// Fills in the header of an entry: its first [`ENTRY_HEADER_BYTES`], before the payload. That begins with commands that are written
-/// already, if there are some.
+/// Fills in the header of an entry: its first [`ENTRY_HEADER_BYTES`], before the payload.
 #[expect(clippy::cast_possible_truncation, reason = "an entry fits into a segment")]
 pub(crate) fn finish_entry(
     entry: &mut [u8],
     identity: &Identity,
     position: Position,
     time_ms: u64,
-    mut written: WrittenCommands,
 ) {
-    let length = (written.size_bytes + entry.len() - ENTRY_HEADER_BYTES) as u32;
+    let length = (entry.len() - ENTRY_HEADER_BYTES) as u32;
     entry[..4].copy_from_slice(&length.to_le_bytes());
     entry[8..16].copy_from_slice(&position.to_le_bytes());
     entry[16..24].copy_from_slice(&time_ms.to_le_bytes());
-    let crc = if written.size_bytes == 0 {
-        entry_crc(identity, length, &entry[8..])
-    } else {
-        written.add(&entry[ENTRY_HEADER_BYTES..]);
-        let mut crc = entry_crc(identity, length, &entry[8..ENTRY_HEADER_BYTES]);
-        crc.combine(&written.crc); // For a small entry, this takes longer than all else.
-        crc
-    };
-    entry[4..8].copy_from_slice(&crc.finalize().to_le_bytes());
+    let crc = entry_crc(identity, length, &entry[8..]);
+    entry[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Reads the entry at the beginning of these bytes, whatever its position. None if there is no whole one.
@@ -132,16 +107,16 @@ pub(crate) fn read_entry<'a>(bytes: &'a [u8], identity: &Identity) -> Option<Ent
         time_ms: reader.u64()?,
         payload: bytes.get(ENTRY_HEADER_BYTES..end)?,
     };
-    let is_whole = length > 0 && crc == entry_crc(identity, length, checked).finalize();
+    let is_whole = length > 0 && crc == entry_crc(identity, length, checked);
     is_whole.then_some(entry)
 }
 
 /// The checksum of an entry: of the identity, the payload length, and all that follows the checksum.
-fn entry_crc(identity: &Identity, length: u32, rest: &[u8]) -> Hasher {
+fn entry_crc(identity: &Identity, length: u32, rest: &[u8]) -> u32 {
     let mut hasher = identity.hasher();
     hasher.update(&length.to_le_bytes());
     hasher.update(rest);
-    hasher
+    hasher.finalize()
 }
 
 #[cfg(test)]
@@ -163,18 +138,8 @@ mod tests {
     fn entry(position: Position) -> Vec<u8> {
         let mut entry = vec![0; ENTRY_HEADER_BYTES];
         entry.extend_from_slice(b"payload");
-        finish_entry(&mut entry, &header().identity, position, 77, WrittenCommands::default());
+        finish_entry(&mut entry, &header().identity, position, 77);
         entry
-    }
-
-    #[test]
-    fn an_entry_is_the_same_when_its_first_commands_were_written_before() {
-        let mut written = WrittenCommands::default();
-        written.add(b"pa");
-        written.add(b"y");
-        let mut entry_end = [&[0; ENTRY_HEADER_BYTES][..], b"load"].concat();
-        finish_entry(&mut entry_end, &header().identity, 5, 77, written);
-        assert_eq!(entry_end[..ENTRY_HEADER_BYTES], entry(5)[..ENTRY_HEADER_BYTES]);
     }
 
     #[test]

@@ -316,8 +316,8 @@ mod tests {
             }
             store.0.lock().unwrap().insert(StorePlace::Data { instance: 1, number }, object);
         }
-        state.logs.begin_sync();
-        state.logs.finish_sync();
+        let sync = state.logs.begin_sync();
+        state.logs.finish_sync(sync);
         state.freeze();
         let identity = Identity::new([1; 16]);
         let header = Header {

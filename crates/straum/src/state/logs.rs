@@ -3,7 +3,7 @@
 //! A log has a **slot**, a number that another log may have after it, and an **id**, which no other log ever has.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::hash::BuildHasher;
 use std::mem;
 use std::ops::Range;
@@ -41,8 +41,8 @@ pub(crate) struct Logs {
     appended: Vec<u32>,
     /// The number of syncs. By it a log with unsynced records knows whether it is in `appended`.
     sync: u32,
-    /// The logs that grow by the current sync.
-    growing: Vec<Growth>,
+    /// The logs that grow by the syncs that have begun.
+    growing: VecDeque<Growth>,
     /// The logs that grew by the last sync.
     grown: Vec<Growth>,
     /// The places from which on logs are not stable.
@@ -54,6 +54,8 @@ pub(crate) struct Logs {
 
 #[derive(Clone, Copy, Debug)]
 struct Growth {
+    /// The number of the sync.
+    sync: u32,
     slot: u32,
     id: LogId,
     /// Its high watermark before the sync.
@@ -317,22 +319,31 @@ impl Logs {
         first.max(log.start_offset()).min(log.high_watermark)
     }
 
-    /// Begins a sync: when it is finished, everything so far is as durable as the journal promises.
-    pub(crate) fn begin_sync(&mut self) {
+    /// Begins a sync: when it is finished, everything so far is as durable as the journal promises. Returns its number.
+    pub(crate) fn begin_sync(&mut self) -> u32 {
         self.sync = self.sync.wrapping_add(1);
+        let sync = self.sync;
         let slots = self.appended.drain(..);
         self.growing.extend(slots.filter_map(|slot| {
             let log = &self.slots.get(slot as usize)?.as_ref()?.log;
             let (from, high_watermark) = (log.high_watermark, log.next_offset());
-            Some(Growth { slot, id: log.id, from, high_watermark })
+            Some(Growth { sync, slot, id: log.id, from, high_watermark })
         }));
+        sync
     }
 
-    /// Finishes the sync, and returns the logs that grew by it.
-    pub(crate) fn finish_sync(&mut self) -> GrownLogs<'_> {
-        self.unstable.finish_sync(self.sync);
+    /// The number of the sync that was begun last.
+    pub(crate) fn last_sync(&self) -> u32 {
+        self.sync
+    }
+
+    /// Finishes a sync and those before it, and returns the logs that grew by them.
+    pub(crate) fn finish_sync(&mut self, sync: u32) -> GrownLogs<'_> {
+        self.unstable.finish_sync(sync);
         self.grown.clear();
-        mem::swap(&mut self.grown, &mut self.growing);
+        let is_later = |growth: &Growth| growth.sync.wrapping_sub(sync).cast_signed() > 0;
+        let end = self.growing.iter().position(is_later).unwrap_or(self.growing.len());
+        self.grown.extend(self.growing.drain(..end));
         for growth in &mut self.grown {
             if let Some(Some(slot)) = self.slots.get_mut(growth.slot as usize)
                 && slot.log.id == growth.id

@@ -142,7 +142,7 @@ impl UnstablePlaces {
     /// Notes that all is durable that was applied before the sync of this number began.
     pub(crate) fn finish_sync(&mut self, sync: u32) {
         if !self.ended.is_empty() {
-            self.ended.retain(|_, ended| *ended == sync);
+            self.ended.retain(|_, ended| ended.wrapping_sub(sync).cast_signed() >= 0);
         }
     }
 

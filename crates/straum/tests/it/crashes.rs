@@ -8,7 +8,7 @@ use crate::common::{
     self, Disk, GROUPS, Owned, Shown, now, open, options, states, try_open, try_shown,
 };
 use straum::files::simulated::{Failure, ReadFailure, SimulatedFiles};
-use straum::{Command, EarlyWrite, Options, Refused, Retention};
+use straum::{Command, Options, Refused, Retention};
 
 /// Small, so that the workload fills many, which are sorted, rewritten and merged.
 const SEGMENT_BYTES: u32 = 400;
@@ -112,11 +112,6 @@ fn run_on(engine: &mut Disk, run: &mut Run) -> Result<(), Refused> {
             run.acknowledged = run.taken;
         }
         run.taken += 1;
-        if run.taken.is_multiple_of(3) {
-            // Who has it may come too late, and then it is done by who writes the entry.
-            let early = engine.write_early(1);
-            early.filter(|_| run.taken.is_multiple_of(2)).into_iter().for_each(EarlyWrite::run);
-        }
         if let Some(taken) = begun.take() {
             engine.finish_sync(now)?;
             run.acknowledged = taken;
@@ -375,9 +370,8 @@ fn a_disk_that_does_not_sync_is_found_out_before_a_source_is_removed() {
     assert!(failed);
 }
 
-/// Syncs as the broker does: commands are written early, and work is done before the sync is finished.
+/// Syncs as the broker does: work is done before the sync is finished.
 fn sync_in_steps(engine: &mut Disk, time_ms: u64) -> Result<(), Refused> {
-    engine.write_early(1).into_iter().for_each(EarlyWrite::run);
     engine.begin_sync()?;
     engine.work(now(time_ms))?;
     engine.finish_sync(now(time_ms))?;
@@ -529,9 +523,9 @@ fn a_torn_record_full_of_numbers_is_not_taken_for_damage() {
         engine.append("a", b"acknowledged").unwrap();
         engine.sync(now(2_000)).unwrap();
         engine.append("a", &record).unwrap();
-        engine.write_early(1).into_iter().for_each(EarlyWrite::run);
+        engine.sync(now(2_000)).unwrap();
         drop(engine);
-        files.kill();
+        assert!(files.rot("00000000000000000000.wal", 200)); // As if this sector had not arrived.
         let (engine, report) = try_open(&files, options(1 << 20)).unwrap();
         assert!(report.cut.is_some());
         assert_eq!(common::read_from(&engine, "a", 0, 100).unwrap().len(), 1);

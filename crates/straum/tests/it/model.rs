@@ -3,7 +3,7 @@
 
 mod specification;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::common::{self, Disk, Shown, now, open, options, read_from, try_shown};
 use proptest::collection::vec;
@@ -11,8 +11,7 @@ use proptest::prelude::*;
 use specification::Model;
 use straum::files::simulated::SimulatedFiles;
 use straum::{
-    Append, COPIES, Command, EarlyWrite, Flush, Offset, OffsetCommitMode, Outcome, Producer,
-    Refused,
+    Append, COPIES, Command, Flush, Offset, OffsetCommitMode, Outcome, Producer, Refused,
 };
 
 const GROUPS: [&str; 2] = ["", "g"];
@@ -81,9 +80,6 @@ enum Operation {
         runs: bool,
     },
     FinishSync,
-    WriteEarly {
-        runs: bool,
-    },
     Reopen,
 }
 
@@ -144,7 +140,6 @@ fn plain() -> impl Strategy<Value = Operation> {
         3 => Just(Operation::Sync),
         2 => any::<bool>().prop_map(|runs| Operation::BeginSync { runs }),
         2 => Just(Operation::FinishSync),
-        2 => any::<bool>().prop_map(|runs| Operation::WriteEarly { runs }),
         1 => Just(Operation::Reopen),
     ]
 }
@@ -194,8 +189,8 @@ fn same(left: Outcome, right: Outcome) -> bool {
 #[derive(Debug, Default)]
 struct Stable {
     ends: BTreeMap<String, Offset>,
-    /// How far when the sync that is under way is finished.
-    next_ends: BTreeMap<String, Offset>,
+    /// How far when the syncs that are under way are finished, the oldest first.
+    next_ends: VecDeque<BTreeMap<String, Offset>>,
 }
 
 impl Stable {
@@ -204,10 +199,12 @@ impl Stable {
         match operation {
             Operation::Drop { log } => {
                 self.ends.remove(log);
-                self.next_ends.remove(log);
+                self.next_ends.iter_mut().for_each(|ends| _ = ends.remove(log));
             }
-            Operation::BeginSync { .. } => self.next_ends = ends().collect(),
-            Operation::FinishSync => self.ends.append(&mut self.next_ends),
+            Operation::BeginSync { .. } => self.next_ends.push_back(ends().collect()),
+            Operation::FinishSync => {
+                self.ends.extend(self.next_ends.pop_front().unwrap_or_default());
+            }
             operation if operation.syncs() => {
                 self.ends = ends().collect();
                 self.next_ends.clear();
@@ -343,10 +340,6 @@ fn carry_out(operations: &[Operation], segment_bytes: u32) {
             Operation::BeginSync { runs } => {
                 let flush = disk.engine.begin_sync().unwrap();
                 flush.filter(|_| *runs).into_iter().for_each(Flush::run);
-            }
-            Operation::WriteEarly { runs } => {
-                let early = disk.engine.write_early(1);
-                early.filter(|_| *runs).into_iter().for_each(EarlyWrite::run);
             }
             Operation::FinishSync => {
                 disk.engine.finish_sync(now(disk.time_ms)).unwrap();

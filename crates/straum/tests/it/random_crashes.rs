@@ -4,13 +4,14 @@
 //!
 //! `STRAUM_SEEDS=20000 cargo test --release -p straum --test it random_crashes` tries more of them.
 
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 
 use crate::common::{Disk, GROUPS, Owned, Shown, now, options, shown, try_open};
 use fastrand::Rng;
 use straum::files::Files;
 use straum::files::simulated::{Failure, SimulatedFiles};
-use straum::{COPIES, EarlyWrite, Engine, OpenError, Refused, RegisterVersion};
+use straum::{COPIES, Engine, OpenError, Refused, RegisterVersion};
 
 const LOGS: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -139,7 +140,7 @@ impl Story {
 
     /// The life of a process, until something fails.
     fn live(&mut self, engine: &mut Disk) -> Result<(), String> {
-        let (mut begun, mut early) = (0, Vec::new());
+        let mut begun = VecDeque::new();
         for _ in 0..self.rng.u32(..80) {
             self.time_ms += self.rng.u64(..50);
             match self.rng.u32(..17) {
@@ -148,27 +149,22 @@ impl Story {
                         return Ok(());
                     }
                     self.acknowledged = self.history.len();
+                    begun.clear();
                 }
-                12 => {
+                12..=13 => {
                     let Ok(flush) = engine.begin_sync() else { return Ok(()) };
                     if let Some(flush) = flush.filter(|_| self.rng.bool()) {
                         flush.run();
                     }
-                    begun = self.history.len();
+                    begun.push_back(self.history.len());
                 }
-                13 => {
+                14..=15 => {
                     if engine.finish_sync(now(self.time_ms)).is_err() {
                         return Ok(());
                     }
-                    self.acknowledged = self.acknowledged.max(begun);
+                    self.acknowledged = begun.pop_front().unwrap_or(self.acknowledged);
                     if engine.work(now(self.time_ms)).is_err() {
                         return Ok(());
-                    }
-                }
-                14..=15 => {
-                    early.extend(engine.write_early(self.rng.usize(..100)));
-                    if self.rng.bool() {
-                        early.drain(..).for_each(EarlyWrite::run);
                     }
                 }
                 16 => {

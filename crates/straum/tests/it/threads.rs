@@ -1,13 +1,13 @@
-//! Other threads that write for the engine: one waits for the disk, and another writes commands of the next sync. They may come too
-//! late, or after a failure.
+//! Other threads that write for the engine, and wait for the disk. They may come too late, or after a failure.
 
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::mpsc;
 use std::thread;
 
 use crate::common::{GROUPS, now, open, options, read_from, try_shown};
 use straum::files::simulated::{Failure, SimulatedFiles};
-use straum::{EarlyWrite, Flush, Options, Refused};
+use straum::{Flush, Options, Refused};
 
 /// Small, so that the records fill many, which are sorted.
 fn small() -> Options {
@@ -20,16 +20,16 @@ fn a_batch_that_comes_too_late_is_never_written() {
     let files = SimulatedFiles::new(0);
     let mut engine = open(&files, small());
     engine.append("a", b"given up").unwrap();
-    let early = engine.write_early(1).unwrap();
-    engine.append("a", b"too").unwrap();
     let late = engine.begin_sync().unwrap().unwrap();
+    engine.append("a", b"too").unwrap();
+    let later = engine.begin_sync().unwrap().unwrap();
     drop(engine);
 
     let mut engine = open(&files, small());
     engine.append("a", b"there").unwrap();
     engine.sync(now(2_000)).unwrap();
     let seen = try_shown(&engine, &GROUPS, u64::MAX).unwrap();
-    early.run();
+    later.run();
     late.run();
     files.crash();
     assert_eq!(try_shown(&open(&files, small()), &GROUPS, u64::MAX).unwrap(), seen);
@@ -48,7 +48,7 @@ fn who_still_has_a_batch_of_a_journal_that_has_ended_keeps_nobody_out() {
     drop(late);
 }
 
-/// Other threads may still have steps of this sync and commands of the next one.
+/// Other threads may still have steps of several syncs.
 #[test]
 fn nobody_writes_anything_after_a_failure() {
     let mut failures = 0;
@@ -56,13 +56,13 @@ fn nobody_writes_anything_after_a_failure() {
         let files = SimulatedFiles::new(step);
         let mut engine = open(&files, small());
         files.fail_at(files.steps() + step, Failure::Error(ErrorKind::Other));
-        let (mut flushes, mut early) = (Vec::new(), Vec::new());
+        let mut flushes = Vec::new();
         let mut live = || -> Result<(), Refused> {
             for n in 0..60 {
                 engine.append("a", &[n; 20])?;
                 flushes.extend(engine.begin_sync()?);
                 engine.append("a", &[n; 20])?;
-                early.extend(engine.write_early(1));
+                flushes.extend(engine.begin_sync()?);
                 engine.work(now(2_000))?;
                 engine.finish_sync(now(2_000))?;
             }
@@ -71,7 +71,6 @@ fn nobody_writes_anything_after_a_failure() {
         if live().is_err() {
             failures += 1;
             let steps = files.steps();
-            early.into_iter().for_each(EarlyWrite::run);
             flushes.into_iter().for_each(Flush::run);
             assert_eq!(files.steps(), steps, "after an error in step {step}");
         }
@@ -79,36 +78,37 @@ fn nobody_writes_anything_after_a_failure() {
     assert!(failures > 100, "{failures}");
 }
 
-/// As in the broker: one thread waits for the disk, another writes what comes next, and this one goes on.
+/// Threads wait for the disk, in any order, and this one goes on until each has a sync.
 #[test]
 fn a_crash_under_threads_that_write_at_once_loses_nothing_that_was_acknowledged() {
     for seed in 0..300 {
         let files = SimulatedFiles::new(seed);
         let mut engine = open(&files, small());
         files.fail_at(files.steps() + seed, Failure::Crash);
-        let (flushes, to_run) = mpsc::channel::<Flush<_>>();
-        let (early, to_write) = mpsc::channel::<EarlyWrite<_>>();
-        let threads = [
-            thread::spawn(move || to_run.into_iter().for_each(Flush::run)),
-            thread::spawn(move || to_write.into_iter().for_each(EarlyWrite::run)),
-        ];
+        let (flushes, threads): (Vec<_>, Vec<_>) = (0..3)
+            .map(|_| {
+                let (flushes, to_run) = mpsc::channel::<Flush<_>>();
+                (flushes, thread::spawn(move || to_run.into_iter().for_each(Flush::run)))
+            })
+            .unzip();
         let (mut taken, mut acknowledged) = (0_u8, 0);
+        let mut begun = VecDeque::new();
         let mut live = || -> Result<(), Refused> {
             loop {
-                let begun = taken;
-                engine.begin_sync()?.into_iter().for_each(|flush| flushes.send(flush).unwrap());
-                for _ in 0..3 {
-                    engine.append("a", &[taken; 30])?;
-                    taken += 1;
-                    engine.write_early(1).into_iter().for_each(|one| early.send(one).unwrap());
-                }
+                engine.append("a", &[taken; 30])?;
+                taken += 1;
+                let flush = engine.begin_sync()?.unwrap();
+                flushes[usize::from(taken) % flushes.len()].send(flush).unwrap();
+                begun.push_back(taken);
                 engine.work(now(2_000))?;
-                engine.finish_sync(now(2_000))?;
-                acknowledged = begun;
+                if begun.len() == threads.len() {
+                    engine.finish_sync(now(2_000))?;
+                    acknowledged = begun.pop_front().unwrap();
+                }
             }
         };
         live().unwrap_err();
-        drop((engine, flushes, early));
+        drop((engine, flushes));
         for thread in threads {
             thread.join().unwrap();
         }

@@ -10,8 +10,8 @@ use fastrand::Rng;
 use straum::files::Files;
 use straum::files::simulated::SimulatedFiles;
 use straum::{
-    Append, Budget, Command, EarlyWrite, Engine, Offset, OffsetCommitMode, Outcome, Producer,
-    ProducerEpoch, ReadError, TransactionEnd, TransactionPart, TransactionalProducer,
+    Append, Budget, Command, Engine, Offset, OffsetCommitMode, Outcome, Producer, ProducerEpoch,
+    ReadError, TransactionEnd, TransactionPart, TransactionalProducer,
 };
 
 use crate::common::{Disk, Owned, now, open, options};
@@ -246,9 +246,8 @@ impl Story {
         self.memory.sync(now(self.time_ms)).unwrap();
     }
 
-    /// Has the next sync written in part, and segments sorted, before it is finished.
+    /// Has segments sorted, maybe before the next sync is finished.
     fn work(&mut self) {
-        self.disk.write_early(1).into_iter().for_each(EarlyWrite::run);
         if self.rng.bool() {
             self.disk.begin_sync().unwrap();
         }
