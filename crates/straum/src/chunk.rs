@@ -83,10 +83,19 @@ pub(crate) struct ChunkCounts {
 pub(crate) enum RecordLocation {
     /// Only in memory.
     Memory,
-    /// In memory, and in the active segment of the write-ahead log from this byte on.
-    Segment(u32),
+    /// In memory, and in the active segment of the write-ahead log.
+    Segment(WalPlace),
     /// In an object, with this size in bytes. The bytes in memory say where.
     Object(u32),
+}
+
+/// The place of a large record in a segment of the write-ahead log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WalPlace {
+    /// Its first byte.
+    pub(crate) at: u32,
+    /// The checksum of the place and the record. It is computed while the processor has the record in its cache.
+    pub(crate) crc: u32,
 }
 
 impl Chunk {
@@ -203,7 +212,8 @@ impl Chunk {
     #[cold]
     fn grow(&mut self, record_bytes: usize) {
         let length = self.frames.len();
-        let wanted = length + SHORT_HEAD_BYTES + record_bytes;
+        let head_bytes = if record_bytes < SMALL_BYTES { SHORT_HEAD_BYTES } else { FRAME_BYTES };
+        let wanted = length + head_bytes + record_bytes;
         let room = if length == 0 || wanted < SMALL_BYTES {
             (wanted + 7) / 16 * 16 + 8 // Allocations take a multiple of 16 bytes, and 8 are the allocator's.
         } else {
@@ -214,7 +224,7 @@ impl Chunk {
 
     /// Gives back the memory that a full chunk has reserved and will not use.
     pub(crate) fn close(&mut self) {
-        self.frames.shrink_to_fit();
+        self.frames.shrink_to(self.frames.len() + 2 * FRAME_BYTES); // Less is of no use to the allocator.
         self.index.shrink_to_fit();
     }
 

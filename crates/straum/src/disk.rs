@@ -24,7 +24,7 @@ use self::rewriting::{RewriteSizes, Rewriter};
 use self::sorting::Sorting;
 use self::wal::{ActiveSegment, Flush, Wal};
 use self::wal_format::ENTRY_HEADER_BYTES;
-use crate::chunk::RecordLocation;
+use crate::chunk::{RecordLocation, WalPlace};
 use crate::command::bytes::command_bytes;
 use crate::command::{Append, Command, FormatLevel, Outcome};
 use crate::errors::{JournalFailure, Refused};
@@ -63,11 +63,15 @@ impl DiskSettings {
     /// The location of the record of a command that ends at a byte of a segment. A large record stays in the segment
     /// and need not be written a second time, if most of the segment is such records.
     #[expect(clippy::cast_possible_truncation, reason = "a segment has at most 1 GiB")]
-    fn location(&self, command: &Command<'_>, end: u64) -> RecordLocation {
+    fn location(&self, command: &Command<'_>, end: u64, identity: &Identity) -> RecordLocation {
         let large_bytes = (self.segment_bytes / 512).clamp(32, LARGE_BYTES) as usize;
         match command {
             Command::Append(Append { record, .. }) if record.len() >= large_bytes => {
-                RecordLocation::Segment((end - record.len() as u64) as u32)
+                let at = end - record.len() as u64;
+                RecordLocation::Segment(WalPlace {
+                    at: at as u32,
+                    crc: identity.checksum(&[at], record),
+                })
             }
             _ => RecordLocation::Memory,
         }
@@ -189,7 +193,7 @@ impl<F: Files> DiskStorage<F> {
         for command in commands {
             self.rewriter.note(command, state);
             let end = self.wal.push(command, state.time_ms);
-            outcome(state.apply(command, self.settings.location(command, end)));
+            outcome(state.apply(command, self.settings.location(command, end, &self.wal.identity)));
         }
         self.added_bytes += std::mem::take(&mut state.added_bytes);
         Ok(())

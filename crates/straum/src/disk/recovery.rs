@@ -380,7 +380,7 @@ impl<T: File> Replay<T> {
         while !reader.is_empty() {
             let command = take_command(&mut reader)?;
             let end = (end - reader.0.len()) as u64;
-            self.state.apply(&command, self.settings.location(&command, end));
+            self.state.apply(&command, self.settings.location(&command, end, &self.identity));
         }
         self.state.end_conditions();
         Some(())

@@ -123,7 +123,6 @@ impl<T: File> Sorting<T> {
     }
 
     /// Writes another log, chunk or item, and returns the work in bytes.
-    #[expect(clippy::cast_possible_truncation, reason = "they are in memory")]
     fn write(
         &mut self,
         files: &impl Files<File = T>,
@@ -134,14 +133,13 @@ impl<T: File> Sorting<T> {
             Some(writer) => writer,
             None => SegmentWriter::begin(files, self.header, 0)?,
         };
-        let (before_bytes, kept_bytes) = (writer.waiting_bytes(), writer.kept_bytes);
+        let before_bytes = writer.waiting_bytes();
         if let SortingStep::Write = self.step
             && let Some(trailer) = self.contents.put_next(state, &mut writer)
         {
             self.step = SortingStep::End(trailer);
         }
-        let read_bytes = (writer.kept_bytes - kept_bytes) as usize;
-        let worked_bytes = writer.waiting_bytes() - before_bytes + read_bytes / CHEAPER;
+        let worked_bytes = writer.waiting_bytes() - before_bytes;
         let is_end = matches!(self.step, SortingStep::End(_));
         if (writer.waiting_bytes() >= slice_bytes || is_end)
             && let Err(error) = writer.flush()

@@ -20,7 +20,7 @@
 //! Numbers of a fixed width are little-endian. Signed varints of times are differences from the base time.
 
 use crate::bytes::{ByteReader, put_bytes, put_difference, put_varint};
-use crate::chunk::{Chunk, ChunkCounts};
+use crate::chunk::{Chunk, ChunkCounts, WalPlace};
 use crate::command::FormatLevel;
 use crate::files::header::{
     HeaderError, NEWEST_VERSION, SEGMENT_HEADER_BYTES, VERSION, checked_header,
@@ -365,7 +365,7 @@ impl ChunkRow {
 /// Appends a chunk, or the place of its record, if that stays in the write-ahead log.
 pub(crate) fn put_chunk(
     chunk: &Chunk,
-    kept_at: Option<u32>,
+    kept_at: Option<WalPlace>,
     header: &Header,
     log_id: u64,
     out: &mut Vec<u8>,
@@ -379,11 +379,9 @@ pub(crate) fn put_chunk(
     put_varint(bytes.into(), out);
     put_varint(chunk.log_bytes().start, out);
     put_difference(header.base_time_ms, chunk.base_time_ms(), out);
-    if let Some(at) = kept_at {
+    if let Some(WalPlace { at, crc }) = kept_at {
         put_varint(at.into(), out);
-        let record = chunk.records(&chunk.start(), &chunk.end()).next();
-        let record = record.map_or(&[][..], |record| record.bytes);
-        out.extend_from_slice(&header.identity.checksum(&[at.into()], record).to_le_bytes());
+        out.extend_from_slice(&crc.to_le_bytes());
     } else {
         out.extend_from_slice(chunk.frames());
     }

@@ -9,7 +9,7 @@ use super::format::{
     BLOCK_SLOTS, ChunkRow, Header, LogRow, TRAILER_BYTES, Trailer, block_crc, put_chunk,
     put_index_entry, put_row,
 };
-use crate::chunk::Chunk;
+use crate::chunk::{Chunk, WalPlace};
 use crate::files::names::{NEW_SUFFIX, sorted_name};
 use crate::files::{File, Files};
 use crate::state::log::LogSummary;
@@ -34,8 +34,6 @@ pub(crate) struct SegmentWriter<T> {
     block: OpenBlock,
     index: Vec<u8>,
     records_bytes: u64,
-    /// The size of the records that stay in the write-ahead log.
-    pub(crate) kept_bytes: u64,
     state_at: Option<u64>,
     state_block: Vec<u8>,
 }
@@ -86,7 +84,6 @@ impl<T> SegmentWriter<T> {
             block: OpenBlock::default(),
             index: Vec::new(),
             records_bytes: 0,
-            kept_bytes: 0,
             state_at: None,
             state_block: Vec::new(),
         }
@@ -121,7 +118,7 @@ impl<T> SegmentWriter<T> {
 
     /// Adds a chunk of the log. Its record stays in the write-ahead log, if it lies in a segment that is kept.
     #[expect(clippy::cast_possible_truncation, reason = "a segment has at most 1 GiB of records")]
-    pub(crate) fn push_chunk(&mut self, chunk: &Chunk, wal_at: Option<u32>) {
+    pub(crate) fn push_chunk(&mut self, chunk: &Chunk, wal_at: Option<WalPlace>) {
         let kept_at = wal_at.filter(|_| self.header.kept_bytes > 0);
         let at = self.at();
         let Some(log) = &mut self.log else { return };
@@ -135,7 +132,6 @@ impl<T> SegmentWriter<T> {
         .put(&self.header, log.summary.id, &mut log.chunk_rows);
         if kept_at.is_some() {
             log.kept_bytes += u64::from(chunk.counts().bytes);
-            self.kept_bytes += u64::from(chunk.counts().bytes);
         }
         put_chunk(chunk, kept_at, &self.header, log.summary.id, &mut self.buffer);
     }

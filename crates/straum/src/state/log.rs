@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::chunk::budget::LogBudget;
 use crate::chunk::rare::RareVec;
-use crate::chunk::{Chunk, Cursor, RecordLocation};
+use crate::chunk::{Chunk, Cursor, RecordLocation, WalPlace};
 use crate::offset::Offset;
 use crate::read::{ColdLogId, Piece, Records};
 
@@ -45,9 +45,9 @@ pub(crate) struct Log {
 #[derive(Clone, Debug)]
 pub(crate) struct ClosedChunk {
     pub(crate) chunk: Arc<Chunk>,
-    /// The place of its record in the segment of the write-ahead log, in bytes, if the record is large. Then it is the
+    /// The place of its record in the segment of the write-ahead log, if the record is large. Then it is the
     /// only one.
-    pub(crate) wal_at: Option<u32>,
+    pub(crate) wal_at: Option<WalPlace>,
 }
 
 impl Deref for ClosedChunk {
@@ -164,7 +164,7 @@ impl Log {
     }
 
     /// Closes the open chunk. Its frozen part becomes a chunk of its own.
-    fn close(&mut self, wal_at: Option<u32>) {
+    fn close(&mut self, wal_at: Option<WalPlace>) {
         let next = Chunk::new(self.next_offset(), self.open.log_bytes().end);
         let mut full = std::mem::replace(&mut self.open, next);
         if self.frozen.open_bytes > 0 {
