@@ -1,6 +1,7 @@
 //! The state that all connections share: the handle of the broker, and limits for the memory and the threads that
 //! requests take.
 
+pub mod backlog;
 pub mod call;
 pub mod memory;
 pub mod read_ahead;
@@ -16,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::broker::Broker;
 use crate::broker::thread::{BrokerHandle, BrokerStopped, run_blocking};
 use crate::metrics::Metrics;
+use crate::server::backlog::Backlog;
 use crate::server::memory::MemoryPool;
 use crate::server::read_ahead::ReadAhead;
 use crate::server::session::oauth::Oauth;
@@ -53,6 +55,8 @@ pub struct Server {
     pub metrics: Metrics,
     /// The memory for large requests.
     pub request_memory: MemoryPool,
+    /// The requests with records that wait for the broker's thread.
+    pub backlog: Arc<Backlog>,
     /// The memory for large responses.
     pub response_memory: MemoryPool,
     /// Permits for [`Call::respond`](call::Call::respond).
@@ -85,6 +89,7 @@ impl Server {
             is_shared: false,
             metrics,
             request_memory: MemoryPool::new(REQUEST_MEMORY_KIB),
+            backlog: Arc::default(),
             response_memory: MemoryPool::new(RESPONSE_MEMORY_KIB),
             respond_permits: Arc::new(Semaphore::new(MAX_RESPONDING)),
             scan_permits: Arc::new(Semaphore::new(MAX_RECORD_SCANS)),

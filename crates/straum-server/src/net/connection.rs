@@ -1,5 +1,5 @@
 //! The connection of one client. Requests come in frames, and responses go out in the order of the requests. Never
-//! looks into a request.
+//! looks into a request, but for its kind.
 
 use std::future::pending;
 use std::pin::pin;
@@ -253,7 +253,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
             session.has_spoken();
             return Ok(frame.map(|frame| (frame, Reservation::default())));
         }
-        self.frame(&server.request_memory).await
+        self.frame(server).await
     }
 
     /// The next request of a client that must log in before the server is impatient. `None` if it has closed its side.
@@ -289,7 +289,8 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
     }
 
     /// The next request, with its memory; `None` if the client has closed its side.
-    async fn frame(&mut self, memory: &MemoryPool) -> Result<Option<(Bytes, Reservation)>, Error> {
+    async fn frame(&mut self, server: &Server) -> Result<Option<(Bytes, Reservation)>, Error> {
+        let memory = &server.request_memory;
         if self.buffer.is_empty() {
             self.buffer = BytesMut::with_capacity(READ_BYTES); // An idle connection keeps no large buffer.
             let read = timeout(IDLE_TIMEOUT, self.input.read_buf(&mut self.buffer)).await;
@@ -305,6 +306,14 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
         if length > MAX_FRAME_BYTES {
             return Err(too_large(length, MAX_FRAME_BYTES).into());
+        }
+        let produce = (ApiKey::Produce as i16).to_be_bytes();
+        while self.buffer.len() < length.min(produce.len()) {
+            self.read_more(memory, &held, deadline).await?;
+        }
+        if self.buffer.starts_with(&produce) {
+            server.backlog.room(length).await;
+            deadline = Instant::now() + REQUEST_TIMEOUT;
         }
         // A client must send this much before it gets memory for the rest. Announcing a large request is not enough.
         let small_bytes = length.min(SMALL_BYTES);

@@ -27,7 +27,7 @@ use crate::broker::thread::{BrokerStopped, run_blocking};
 use crate::broker::{Broker, error_code};
 use crate::catalog::configs::Configs;
 use crate::catalog::topics::Topic;
-use crate::groups::{Pending, at_once};
+use crate::groups::{Pending, at_once, own};
 use crate::kafka::batch::{self, Header, Refusal};
 use crate::kafka::compression::Codec;
 use crate::kafka::records::{Verified, decompress, verify};
@@ -128,6 +128,7 @@ pub(crate) async fn begin(call: &Call) -> Result<PendingResponse, CloseConnectio
     }
     let (context, transactional_id) = (call.context.clone(), request.transactional_id.clone());
     let (topics, permits) = check_all(call, request).await?;
+    let in_backlog = call.server.backlog.add(call.body.len());
     let append = move |broker: &mut Broker| {
         let transaction = transactional_id.map(|id| {
             context.access(&broker.topics).transactional_id(&id)?;
@@ -139,7 +140,7 @@ pub(crate) async fn begin(call: &Call) -> Result<PendingResponse, CloseConnectio
         let transaction = transaction.transpose();
         let append = |topic| append_to_topic(broker, &context, topic, transaction);
         let appended = topics.into_iter().map(append).collect::<Vec<_>>();
-        drop(permits); // The journal has its own copies.
+        drop((permits, in_backlog)); // The journal has its own copies.
         appended
     };
     let pending = if call.server.is_shared {
@@ -239,7 +240,8 @@ async fn check_all(
             let batch = data.records.unwrap_or_default();
             (data.index, refused.map_or_else(|| check_one(batch), Err))
         };
-        (topic.name, topic.partition_data.into_iter().map(check).collect())
+        let name = TopicName(own(&topic.name)); // Else all of the request stays until it is answered.
+        (name, topic.partition_data.into_iter().map(check).collect())
     };
     let check = move || topics.into_iter().map(check_topic).collect();
     if copies == 0 {
