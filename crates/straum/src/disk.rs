@@ -7,6 +7,8 @@
 //! theirs. Sorted segments are removed when they are too many or too old (`retention.rs`), and rewritten when many of
 //! their records are dead (`rewriting.rs`). A start is `recovery.rs`.
 
+mod cache_use;
+mod entry_buffer;
 pub(crate) mod recovery;
 pub(crate) mod retention;
 pub(crate) mod rewriting;
@@ -18,6 +20,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
+use self::cache_use::CacheUse;
 use self::recovery::{RecoveredJournal, recover};
 use self::retention::{Retention, RetentionClock};
 use self::rewriting::{RewriteSizes, Rewriter};
@@ -87,6 +90,7 @@ pub(crate) struct DiskStorage<F: Files> {
     files: Arc<F>,
     settings: DiskSettings,
     wal: Wal<F>,
+    cache_use: CacheUse,
     sorted: Arc<SortedSegments<F>>,
     /// The sorting of the segments before the active one, whose records are frozen in the state.
     sorting: Option<Sorting<F::File>>,
@@ -142,6 +146,7 @@ impl<F: Files> DiskStorage<F> {
             wal: Wal::new(Arc::clone(&files), identity, active, next_position),
             files,
             settings,
+            cache_use: CacheUse::default(),
             sorted: Arc::new(sorted),
             sorting,
             added_bytes: 0,
@@ -210,10 +215,10 @@ impl<F: Files> DiskStorage<F> {
         if !self.has_room(size_bytes, commands) || self.level() < level || self.is_outgrown() {
             let headers_bytes = SEGMENT_HEADER_BYTES + ENTRY_HEADER_BYTES;
             Refused::at_most("request", size_bytes, MOST_SEGMENT_BYTES as usize - headers_bytes)?;
-            self.end_batch();
             if let Some(reason) = &self.full {
                 return Err(Refused::Full(reason.clone()));
             }
+            self.end_batch();
             let least_bytes = u32::try_from(size_bytes + headers_bytes).unwrap_or(u32::MAX);
             self.begin_segment(state, least_bytes, level)?;
             self.allow_compaction(compacts)?;
@@ -326,8 +331,12 @@ impl<F: Files> DiskStorage<F> {
         let begun = self.sort_all(state).and_then(|()| {
             let size_bytes = self.next_segment_bytes(state).max(least_bytes);
             let level = level.max(state.level());
+            let is_direct = self.wal.active().is_some_and(|active| {
+                let was_read = self.sorted.take_was_read();
+                self.cache_use.bypasses(active.header.begun_at_ms, state.time_ms, was_read)
+            });
             let begun = self.leaves_room(size_bytes).and_then(|()| {
-                self.wal.begin_segment(&*self.files, size_bytes, state.time_ms, level)
+                self.wal.begin_segment(&*self.files, size_bytes, state.time_ms, level, is_direct)
             });
             begun.map_err(|error| self.refused("begin a segment", &error))
         });

@@ -187,6 +187,7 @@ impl<F: Files> Engine<F> {
     /// Begins a sync of every command so far. The returned [`Flush`] waits for the disk, and can do so on another
     /// thread while commands go on here. None if there is no disk. If nobody runs it,
     /// [`finish_sync`](Self::finish_sync) does. More syncs may begin before it is finished: the disk takes one after the other.
+    /// Each holds 2 MiB of memory or more until then.
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).

@@ -110,6 +110,11 @@ pub trait File: ReadFile {
     /// Errors of the file system. Any part may have been written.
     fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
 
+    /// Has writes go past the system's cache from now on (direct I/O), and returns the size of a block, in bytes. Each write must then be
+    /// of whole blocks, from memory that begins at a page, and the file is read by another handle only. It needs a sync all the same.
+    /// None if the file system cannot do that, or the file does not end with a block: then nothing has changed.
+    fn bypass_cache(&mut self) -> Option<usize>;
+
     /// Makes the file `size_bytes` long, if it is shorter. The new part is zero, and its room is reserved on the disk.
     ///
     /// # Errors

@@ -11,6 +11,7 @@ pub(crate) mod transaction_item;
 pub(crate) mod writer;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use self::file::{SegmentReader, SortedSegment};
 use self::format::{Header, StoredChunk};
@@ -34,6 +35,8 @@ const MOST_READ_BYTES: u64 = 4 * 1024 * 1024;
 pub(crate) struct SortedSegments<F: Folder> {
     files: Arc<F>,
     kept: Arc<KeptFiles<F::File>>,
+    /// Whether records were read lately, from this list or an older one.
+    was_read: Arc<AtomicBool>,
     /// Invariant: in order, and each begins where the one before ends.
     segments: Vec<Arc<SortedSegment>>,
 }
@@ -41,17 +44,22 @@ pub(crate) struct SortedSegments<F: Folder> {
 impl<F: Folder> Clone for SortedSegments<F> {
     fn clone(&self) -> Self {
         let (files, kept) = (Arc::clone(&self.files), Arc::clone(&self.kept));
-        Self { files, kept, segments: self.segments.clone() }
+        Self { files, kept, was_read: Arc::clone(&self.was_read), segments: self.segments.clone() }
     }
 }
 
 impl<F: Folder> SortedSegments<F> {
     pub(crate) fn new(files: Arc<F>) -> Self {
-        Self { files, kept: Arc::default(), segments: Vec::new() }
+        Self { files, kept: Arc::default(), was_read: Arc::default(), segments: Vec::new() }
     }
 
     pub(crate) fn all(&self) -> &[Arc<SortedSegment>] {
         &self.segments
+    }
+
+    /// Whether records were read since the last call.
+    pub(crate) fn take_was_read(&self) -> bool {
+        self.was_read.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn push(&mut self, sorted: SortedSegment) {
@@ -119,6 +127,7 @@ impl<F: Folder> ColdStorage for SortedSegments<F> {
         from: Offset,
         mut budget: LogBudget,
     ) -> Result<LocatedRecords, ReadError> {
+        self.was_read.store(true, Ordering::Relaxed);
         let mut from = from.max(log.start_offset);
         let mut records = LocatedRecords::default();
         let first = self.first_with(log, |summary| summary.next_offset > from)?;

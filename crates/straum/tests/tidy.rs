@@ -129,7 +129,7 @@ fn dependencies(name: &str) -> Vec<String> {
 fn the_engine_depends_on_files_a_checksum_and_maps_and_nothing_else() {
     for name in dependencies("straum") {
         assert!(
-            ["crc32fast", "foldhash", "hashbrown", "rustix"].contains(&name.as_str()),
+            ["crc32fast", "foldhash", "hashbrown", "memmap2", "rustix"].contains(&name.as_str()),
             "{name}"
         );
     }

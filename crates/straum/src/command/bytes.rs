@@ -104,20 +104,27 @@ fn append_bytes(append: &Append<'_>) -> usize {
 
 /// Appends a command, whose sizes have been checked.
 pub(crate) fn put_command(command: &Command<'_>, out: &mut Vec<u8>) {
+    let record = put_command_head(command, out);
+    out.extend_from_slice(record);
+}
+
+/// Appends a command up to its record, and returns that. It is empty if the command has none.
+pub(crate) fn put_command_head<'a>(command: &Command<'a>, out: &mut Vec<u8>) -> &'a [u8] {
     match command {
         Command::Append(append) if is_short(append) => {
             out.push(APPEND_ONE);
             put_bytes(append.log.as_bytes(), out);
-            put_bytes(append.record, out);
+            put_varint(append.record.len() as u64, out);
+            return append.record;
         }
         Command::Append(append) => {
             out.push(APPEND);
-            put_append(append, out);
+            return put_append_head(append, out);
         }
         Command::AppendReference(RecordReference { append, size_bytes }) => {
             out.push(APPEND_REFERENCE);
             put_varint((*size_bytes).into(), out);
-            put_append(append, out);
+            return put_append_head(append, out);
         }
         Command::If { name, version, commands } => {
             out.push(IF);
@@ -164,9 +171,10 @@ pub(crate) fn put_command(command: &Command<'_>, out: &mut Vec<u8>) {
         }
         rare => transaction_bytes::put(rare, out),
     }
+    &[]
 }
 
-fn put_append(append: &Append<'_>, out: &mut Vec<u8>) {
+fn put_append_head<'a>(append: &Append<'a>, out: &mut Vec<u8>) -> &'a [u8] {
     let Append { log, record, count, time_ms, producer, transaction } = *append;
     put_bytes(log.as_bytes(), out);
     let has_time = if time_ms.is_some() { HAS_TIME } else { 0 };
@@ -185,7 +193,8 @@ fn put_append(append: &Append<'_>, out: &mut Vec<u8>) {
     if let Some(transaction) = transaction {
         put_varint(transaction, out);
     }
-    put_bytes(record, out);
+    put_varint(record.len() as u64, out);
+    record
 }
 
 /// Takes a command; none if these bytes do not begin with one.

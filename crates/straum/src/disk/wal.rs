@@ -5,6 +5,9 @@
 //! [`Flush`], or this one. Each step is durable before the next one begins, so a crash leaves at most one entry torn,
 //! and no other follows it.
 //!
+//! Writes that bypass the page cache are of whole blocks. So they repeat the bytes before an entry in its first block, and have zeros
+//! behind it, just as the system would write them from its cache.
+//!
 //! The room of a segment is reserved when it is created, so that a full disk shows there and not in the middle of a
 //! batch.
 
@@ -14,8 +17,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 
+use super::entry_buffer::{EntryBuffer, HUGE_PAGE_BYTES};
 use super::wal_format::{ENTRY_HEADER_BYTES, SegmentHeader, finish_entry};
-use crate::command::bytes::put_command;
+use crate::command::bytes::put_command_head;
 use crate::command::{Command, FormatLevel};
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::{NEW_SUFFIX, segment_name};
@@ -25,8 +29,8 @@ use crate::identity::Identity;
 use crate::lock::lock;
 use crate::offset::Position;
 
-/// The largest piece of memory that is reused, in bytes.
-const MOST_SPARE_BYTES: usize = 2 * 1024 * 1024;
+/// The largest number of buffers that are kept for later entries.
+const MOST_SPARES: usize = 4;
 
 /// The segment that is appended to, and the open batch.
 #[derive(Debug)]
@@ -34,8 +38,13 @@ pub(crate) struct Wal<F: Files> {
     pub(crate) identity: Identity,
     active: Option<ActiveSegment>,
     next_position: Position,
-    /// The open batch as an entry: room for its header, then its commands.
-    batch: Vec<u8>,
+    /// Writes to the active segment are of whole blocks of this size. It is 1 if they go through the page cache.
+    block_bytes: usize,
+    /// The next write: `lead_bytes` that are before the open batch in its first block, room for its header, then its commands.
+    batch: EntryBuffer,
+    lead_bytes: usize,
+    /// Memory for a command without its record.
+    head: Vec<u8>,
     /// The time when the commands of the open batch were applied, in milliseconds since 1970.
     batch_time_ms: u64,
     steps: Sender<DiskStep<F::File>>,
@@ -55,9 +64,9 @@ pub(crate) struct ActiveSegment {
 #[derive(Debug)]
 enum DiskStep<T> {
     /// Give a segment, whose room is reserved, its header and its name. The entries that follow go there.
-    Begin(T, SegmentHeader),
+    Begin { file: T, name: String, header: EntryBuffer },
     /// Write an entry from a byte of the segment on, and sync it.
-    Write(u64, Vec<u8>),
+    Write(u64, EntryBuffer),
 }
 
 #[derive(Debug)]
@@ -67,7 +76,7 @@ struct SharedWalOutput<F: Files> {
     /// The number of steps that are durable. It can be read while another thread has the output for later ones.
     done: AtomicU64,
     /// Memory of entries that are written. The processor is most likely to have the last one in its cache.
-    spare: Mutex<Vec<Vec<u8>>>,
+    spare: Mutex<Vec<EntryBuffer>>,
 }
 
 #[derive(Debug)]
@@ -96,8 +105,10 @@ impl<F: Files> SharedWalOutput<F> {
             && let Ok(step) = output.steps.try_recv()
         {
             let done = match step {
-                DiskStep::Begin(file, header) => output.begin(file, header),
-                DiskStep::Write(at, entry) => output.write(at, &entry).map(|()| self.reuse(entry)),
+                DiskStep::Begin { file, name, header } => output.begin(file, &name, header.bytes()),
+                DiskStep::Write(at, entry) => {
+                    output.write(at, entry.bytes()).map(|()| self.reuse(entry))
+                }
             };
             match done {
                 Ok(()) => _ = self.done.fetch_add(1, Ordering::Release),
@@ -106,19 +117,19 @@ impl<F: Files> SharedWalOutput<F> {
         }
     }
 
-    fn reuse(&self, entry: Vec<u8>) {
-        if entry.capacity() <= MOST_SPARE_BYTES {
-            lock(&self.spare).push(entry);
+    fn reuse(&self, entry: EntryBuffer) {
+        let mut spare = lock(&self.spare);
+        if spare.len() < MOST_SPARES && entry.capacity() <= 2 * HUGE_PAGE_BYTES {
+            spare.push(entry);
         }
     }
 }
 
 impl<F: Files> WalOutput<F> {
-    fn begin(&mut self, file: F::File, header: SegmentHeader) -> io::Result<()> {
-        let name = segment_name(header.first_position);
-        file.write_at(0, &header.write())?;
+    fn begin(&mut self, file: F::File, name: &str, header: &[u8]) -> io::Result<()> {
+        file.write_at(0, header)?;
         file.sync()?;
-        self.files.rename(&format!("{name}{NEW_SUFFIX}"), &name)?;
+        self.files.rename(&format!("{name}{NEW_SUFFIX}"), name)?;
         self.files.sync_names()?;
         self.file = Some(file);
         Ok(())
@@ -175,13 +186,18 @@ impl<F: Files> Wal<F> {
         next_position: Position,
     ) -> Self {
         let (active, file) = active.unzip();
+        let mut batch = EntryBuffer::with_capacity(ENTRY_HEADER_BYTES);
+        batch.push(&[0; ENTRY_HEADER_BYTES]);
         let (steps, to_do) = mpsc::channel();
         let output = Mutex::new(Some(WalOutput { files, file, steps: to_do, failure: None }));
         Self {
             identity,
             active,
             next_position,
-            batch: vec![0; ENTRY_HEADER_BYTES],
+            block_bytes: 1,
+            batch,
+            lead_bytes: 0,
+            head: Vec::new(),
             batch_time_ms: 0,
             steps,
             queued: 0,
@@ -203,7 +219,7 @@ impl<F: Files> Wal<F> {
 
     /// The size of the commands of the open batch, in bytes.
     pub(crate) fn batch_bytes(&self) -> usize {
-        self.batch.len() - ENTRY_HEADER_BYTES
+        self.batch.bytes().len() - self.lead_bytes - ENTRY_HEADER_BYTES
     }
 
     /// Whether commands of this size fit into the open batch and its segment.
@@ -221,7 +237,10 @@ impl<F: Files> Wal<F> {
     pub(crate) fn push(&mut self, command: &Command<'_>, time_ms: u64) -> u64 {
         debug_assert!(!self.has_open_batch() || self.batch_time_ms == time_ms);
         self.batch_time_ms = time_ms;
-        put_command(command, &mut self.batch);
+        self.head.clear();
+        let record = put_command_head(command, &mut self.head);
+        self.batch.push(&self.head);
+        self.batch.push(record);
         self.active.map_or(0, |active| active.end)
             + (ENTRY_HEADER_BYTES + self.batch_bytes()) as u64
     }
@@ -234,16 +253,28 @@ impl<F: Files> Wal<F> {
         }
         let size_bytes = (ENTRY_HEADER_BYTES + self.batch_bytes()) as u64;
         let Some(active) = &mut self.active else { return };
-        let at = active.end;
+        let at = active.end - self.lead_bytes as u64;
         active.end += size_bytes;
         assert!(active.end <= active.size_bytes(), "a batch fits into its segment");
-        let mut next = lock(&self.output.spare).pop().unwrap_or_default();
-        next.clear();
-        next.resize(ENTRY_HEADER_BYTES, 0);
-        let mut entry = mem::replace(&mut self.batch, next);
-        finish_entry(&mut entry, &self.identity, self.next_position, self.batch_time_ms);
+        let capacity = HUGE_PAGE_BYTES.min(active.header.size_bytes as usize);
+        let spare = lock(&self.output.spare).pop().filter(|spare| spare.capacity() >= capacity);
+        let next = spare.unwrap_or_else(|| EntryBuffer::with_capacity(capacity));
+        let mut write = mem::replace(&mut self.batch, next);
+        let entry = &mut write.bytes_mut()[self.lead_bytes..];
+        finish_entry(entry, &self.identity, self.next_position, self.batch_time_ms);
         self.next_position += 1;
-        self.queue(DiskStep::Write(at, entry));
+        self.open_batch_behind(&mut write);
+        self.queue(DiskStep::Write(at, write));
+    }
+
+    /// Begins the open batch behind the bytes of a write, and fills up the last block of that.
+    fn open_batch_behind(&mut self, write: &mut EntryBuffer) {
+        let lead = write.bytes().chunks_exact(self.block_bytes).remainder();
+        self.lead_bytes = lead.len();
+        self.batch.clear();
+        self.batch.push(lead);
+        self.batch.push(&[0; ENTRY_HEADER_BYTES]);
+        write.pad(self.block_bytes);
     }
 
     fn queue(&mut self, step: DiskStep<F::File>) {
@@ -279,7 +310,8 @@ impl<F: Files> Wal<F> {
         Err(failure.unwrap_or_else(|| io::Error::other("the journal has ended")))
     }
 
-    /// Begins another segment, and returns the one before. The open batch must be empty.
+    /// Begins another segment, and returns the one before. The open batch must be empty. With `is_direct`, its writes bypass the page
+    /// cache if they can.
     ///
     /// # Errors
     /// Errors of the file system. Nothing has changed.
@@ -289,12 +321,18 @@ impl<F: Files> Wal<F> {
         size_bytes: u32,
         begun_at_ms: u64,
         level: FormatLevel,
+        is_direct: bool,
     ) -> io::Result<Option<ActiveSegment>> {
         assert!(!self.has_open_batch(), "a segment is begun between batches");
         let (identity, first_position) = (self.identity, self.next_position);
         let header = SegmentHeader { identity, first_position, size_bytes, begun_at_ms, level };
-        let new = format!("{}{NEW_SUFFIX}", segment_name(first_position));
-        self.queue(DiskStep::Begin(files.create(&new, size_bytes.into())?, header));
+        let name = segment_name(first_position);
+        let mut file = files.create(&format!("{name}{NEW_SUFFIX}"), size_bytes.into())?;
+        self.block_bytes = if is_direct { file.bypass_cache().unwrap_or(1) } else { 1 };
+        let mut write = EntryBuffer::with_capacity(SEGMENT_HEADER_BYTES + self.block_bytes);
+        write.push(&header.write());
+        self.open_batch_behind(&mut write);
+        self.queue(DiskStep::Begin { file, name, header: write });
         Ok(self.active.replace(ActiveSegment { header, end: SEGMENT_HEADER_BYTES as u64 }))
     }
 }

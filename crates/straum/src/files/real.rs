@@ -12,13 +12,17 @@ use std::time::Duration;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
     Advice, AtFlags, Dir, DirEntry, FallocateFlags, FileType, FlockOperation, Mode, OFlags,
-    fadvise, fallocate, flock, fstatvfs, openat, renameat, statat, unlinkat,
+    StatxFlags, fadvise, fallocate, fcntl_setfl, flock, fstatvfs, openat, renameat, statat, statx,
+    unlinkat,
 };
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2, retry_on_intr};
 
 use super::{File, Files, Folder, ReadFile};
 
-/// The largest write, in bytes. Linux finds memory for all of a write together, and on a virtual machine that can cost
+/// The size of a block for direct I/O, in bytes: the smallest page, and the largest sector that is common.
+const BLOCK_BYTES: u32 = 4_096;
+
+/// The largest write to the page cache, in bytes. Linux finds memory for all of a write together, and on a virtual machine that can cost
 /// four times the CPU from 2 MiB on.
 const PIECE_BYTES: usize = 512 * 1024;
 
@@ -139,7 +143,7 @@ impl Folder for RealFiles {
     type File = RealFile;
 
     fn open(&self, name: &str) -> io::Result<RealFile> {
-        Ok(RealFile(self.open_file(name, OFlags::empty())?))
+        Ok(RealFile { file: self.open_file(name, OFlags::empty())?, is_direct: false })
     }
 }
 
@@ -168,7 +172,7 @@ impl Files for RealFiles {
             self.remove(name)?;
             return Err(error);
         }
-        Ok(RealFile(file))
+        Ok(RealFile { file, is_direct: false })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -190,11 +194,15 @@ impl Files for RealFiles {
 
 /// A file on the disk.
 #[derive(Debug)]
-pub struct RealFile(fs::File);
+pub struct RealFile {
+    file: fs::File,
+    /// Whether writes go past the page cache.
+    is_direct: bool,
+}
 
 impl ReadFile for RealFile {
     fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(buffer, at)
+        self.file.read_exact_at(buffer, at)
     }
 
     /// Does not fill the buffer with zeros first.
@@ -203,7 +211,7 @@ impl ReadFile for RealFile {
         buffer.reserve_exact(size_bytes);
         while buffer.len() < end {
             let next = at + (buffer.len() - start) as u64;
-            if retry_on_intr(|| pread(&self.0, spare_capacity(buffer), next))? == 0 {
+            if retry_on_intr(|| pread(&self.file, spare_capacity(buffer), next))? == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
@@ -212,24 +220,39 @@ impl ReadFile for RealFile {
     }
 
     fn read_cached_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<bool> {
-        let read = || preadv2(&self.0, &mut [IoSliceMut::new(buffer)], at, ReadWriteFlags::NOWAIT);
+        let read =
+            || preadv2(&self.file, &mut [IoSliceMut::new(buffer)], at, ReadWriteFlags::NOWAIT);
         // Some is there, or some file systems do not know whether they would have to wait.
         Ok(retry_on_intr(read).is_ok_and(|bytes| bytes == buffer.len()))
     }
 
     fn prefetch(&self, Range { start, end }: Range<u64>) {
-        fadvise(&self.0, start, NonZeroU64::new(end - start), Advice::WillNeed).ok(); // Reads are only slower.
+        fadvise(&self.file, start, NonZeroU64::new(end - start), Advice::WillNeed).ok(); // Reads are only slower.
     }
 }
 
 impl File for RealFile {
     fn size_bytes(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.is_direct {
+            return self.file.write_all_at(bytes, at);
+        }
         let pieces = (at..).step_by(PIECE_BYTES).zip(bytes.chunks(PIECE_BYTES));
-        pieces.into_iter().try_for_each(|(at, piece)| self.0.write_all_at(piece, at))
+        pieces.into_iter().try_for_each(|(at, piece)| self.file.write_all_at(piece, at))
+    }
+
+    /// Linux tells from version 6.1 on what direct I/O needs: 0 if there is none (`statx(2)`).
+    fn bypass_cache(&mut self) -> Option<usize> {
+        let wanted = StatxFlags::DIOALIGN | StatxFlags::SIZE;
+        let found = statx(&self.file, "", AtFlags::EMPTY_PATH, wanted).ok()?;
+        self.is_direct = BLOCK_BYTES.is_multiple_of(found.stx_dio_mem_align)
+            && BLOCK_BYTES.is_multiple_of(found.stx_dio_offset_align)
+            && found.stx_size.is_multiple_of(BLOCK_BYTES.into())
+            && fcntl_setfl(&self.file, OFlags::DIRECT).is_ok();
+        self.is_direct.then_some(BLOCK_BYTES as usize)
     }
 
     fn extend(&mut self, size_bytes: u64) -> io::Result<()> {
@@ -237,20 +260,20 @@ impl File for RealFile {
         if size_bytes <= before_bytes {
             return Ok(());
         }
-        reserve(&self.0, size_bytes).inspect_err(|_| {
-            self.0.set_len(before_bytes).ok(); // What was added is of no use, and no harm.
+        reserve(&self.file, size_bytes).inspect_err(|_| {
+            self.file.set_len(before_bytes).ok(); // What was added is of no use, and no harm.
         })
     }
 
     fn forget_cached(&self) -> io::Result<()> {
-        match fadvise(&self.0, 0, None, Advice::DontNeed) {
+        match fadvise(&self.file, 0, None, Advice::DontNeed) {
             Err(Errno::NOSYS | Errno::INVAL | Errno::OPNOTSUPP) => Ok(()),
             done => Ok(done?),
         }
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.file.sync_data()
     }
 }
 
@@ -373,10 +396,10 @@ mod tests {
     fn room_is_reserved_before_anything_is_written() {
         let (_folder, files) = folder();
         let file = files.create("a", 1 << 20).unwrap();
-        if fallocate(&file.0, FallocateFlags::empty(), 0, 1) == Err(Errno::OPNOTSUPP) {
+        if fallocate(&file.file, FallocateFlags::empty(), 0, 1) == Err(Errno::OPNOTSUPP) {
             return; // the temporary folder is on a file system that cannot reserve
         }
-        assert!(file.0.metadata().unwrap().blocks() * 512 >= 1 << 20);
+        assert!(file.file.metadata().unwrap().blocks() * 512 >= 1 << 20);
     }
 
     #[test]

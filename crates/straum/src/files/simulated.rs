@@ -296,7 +296,7 @@ impl Files for SimulatedFiles {
 
 impl SimulatedFiles {
     fn handle(&self, content: SharedContent) -> SimulatedFile {
-        SimulatedFile { disk: Arc::clone(&self.disk), boot: self.boot(), content }
+        SimulatedFile { disk: Arc::clone(&self.disk), boot: self.boot(), content, block_bytes: 1 }
     }
 }
 
@@ -310,6 +310,8 @@ pub struct SimulatedFile {
     disk: Arc<Mutex<Disk>>,
     boot: u64,
     content: SharedContent,
+    /// Writes are of whole blocks of this size.
+    block_bytes: usize,
 }
 
 impl ReadFile for SimulatedFile {
@@ -343,13 +345,14 @@ impl File for SimulatedFile {
         Ok(lock(&self.content).size() as u64)
     }
 
-    /// A write past the end is [`ErrorKind::InvalidInput`].
+    /// A write past the end, or of a part of a block, is [`ErrorKind::InvalidInput`].
     fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         let disk = &mut *lock(&self.disk);
         let failure = disk.step(self.boot)?;
         let mut content = lock(&self.content);
         let at = within_memory(at)?;
-        if at.checked_add(bytes.len()).is_none_or(|end| end > content.size()) {
+        let is_aligned = [at, bytes.len()].iter().all(|it| it.is_multiple_of(self.block_bytes));
+        if !is_aligned || at.checked_add(bytes.len()).is_none_or(|end| end > content.size()) {
             return Err(ErrorKind::InvalidInput.into());
         }
         let write = Write { at, bytes: bytes.to_vec() };
@@ -361,6 +364,15 @@ impl File for SimulatedFile {
         }
         content.write(write);
         disk.check_power(self.boot)
+    }
+
+    /// A small file has four blocks.
+    fn bypass_cache(&mut self) -> Option<usize> {
+        let size_bytes = lock(&self.content).size();
+        self.block_bytes = [4_096, size_bytes / 4]
+            .into_iter()
+            .find(|block| (1..=4_096).contains(block) && size_bytes.is_multiple_of(*block))?;
+        Some(self.block_bytes)
     }
 
     fn extend(&mut self, size_bytes: u64) -> io::Result<()> {

@@ -308,3 +308,17 @@ fn a_start_reads_the_write_ahead_log_and_the_newest_rows_however_much_is_stored(
     let most_bytes = 2 * (8 << 20) + 100_000;
     assert!(read_bytes.iter().all(|bytes| *bytes < most_bytes), "{read_bytes:?}");
 }
+
+/// Each entry that waits for the disk holds a large buffer.
+#[test]
+fn records_that_a_full_disk_refuses_do_not_split_the_others_into_entries() {
+    let files = SimulatedFiles::new(1);
+    let mut engine = open(&files, options(4_096));
+    engine.append("a", b"first").unwrap();
+    files.set_capacity(4_096);
+    for _ in 0..50 {
+        engine.append("a", &[0; 4_096]).unwrap_err();
+        engine.append("a", b"fits").unwrap();
+    }
+    assert!(engine.unsynced_bytes() > 50 * b"fits".len());
+}

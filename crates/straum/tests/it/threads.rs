@@ -48,6 +48,23 @@ fn who_still_has_a_batch_of_a_journal_that_has_ended_keeps_nobody_out() {
     drop(late);
 }
 
+/// The clock stands still, so all segments but the first fill fast, and bypass the page cache if the file system can.
+#[test]
+fn entries_of_any_size_that_share_blocks_of_a_real_disk_are_all_there() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = || options(64 * 1024).open(folder.path()).unwrap().0;
+    let records: Vec<_> = (0..=255).map(|n| vec![n; usize::from(n).pow(3) % 9_001]).collect();
+    for life in records.chunks(100) {
+        let mut engine = open();
+        for record in life {
+            engine.append("a", record).unwrap();
+            engine.sync(now(2_000)).unwrap();
+        }
+    }
+    let found = read_from(&open(), "a", 0, 100_000).unwrap();
+    assert!(found.into_iter().map(|(_, _, record)| record).eq(records));
+}
+
 /// Other threads may still have steps of several syncs.
 #[test]
 fn nobody_writes_anything_after_a_failure() {
