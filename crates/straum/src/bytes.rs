@@ -5,6 +5,7 @@
 //! 2, 3 (zigzag).
 
 /// Appends a varint: 1 to 10 bytes.
+#[inline]
 #[expect(clippy::cast_possible_truncation, reason = "seven bits are taken at a time")]
 pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {

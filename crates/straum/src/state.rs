@@ -24,7 +24,7 @@ use copies::Copies;
 use instances::Instances;
 use log::LogId;
 use logs::Logs;
-use producers::{LogProducer, ProducerState};
+use producers::{EXPIRES_MS, LogProducer, ProducerState};
 use snapshot_map::SnapshotMap;
 use transactions::Transaction;
 
@@ -42,6 +42,8 @@ pub(crate) struct State {
     pub(crate) commits: SnapshotMap<Box<[u8]>, Commit>,
     pub(crate) registers: SnapshotMap<Box<str>, Register>,
     pub(crate) producers: SnapshotMap<(LogId, u64), ProducerState>,
+    /// Invariant: no producer's last record is older, in milliseconds since 1970.
+    oldest_producer_ms: u64,
     /// The copies that stand for the first part of a log. The log that holds them exists.
     pub(crate) copies: SnapshotMap<LogId, Copies>,
     /// Transactions, by transactional id.
@@ -171,6 +173,7 @@ impl State {
             return Outcome::Full;
         };
         known.note(producer, count, offset, self.time_ms);
+        self.oldest_producer_ms = self.oldest_producer_ms.min(self.time_ms);
         if let Some(log) = self.logs.get(log) {
             self.producers.insert((log.id, producer.id), known);
         }
@@ -329,7 +332,16 @@ impl State {
 
     /// Forgets the producers that have expired. In a shared journal all members do so at the same positions.
     fn forget_old_producers(&mut self) {
-        self.producers.retain(|producer| !producer.is_expired(self.time_ms));
+        if self.time_ms.saturating_sub(self.oldest_producer_ms) >= EXPIRES_MS {
+            self.oldest_producer_ms = self.time_ms;
+            self.producers.retain(|producer| {
+                let stays = !producer.is_expired(self.time_ms);
+                if stays {
+                    self.oldest_producer_ms = self.oldest_producer_ms.min(producer.time_ms);
+                }
+                stays
+            });
+        }
         let all = self.transactions.from(Box::default());
         let old = all.filter(|(_, known)| known.is_expired(self.time_ms));
         for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {

@@ -180,4 +180,19 @@ mod tests {
         state.freeze();
         assert_eq!(state.producers.count(), 1);
     }
+
+    #[test]
+    fn each_producer_goes_with_the_first_segment_after_its_day_also_if_the_clock_went_back() {
+        let mut state = State::default();
+        let hours_and_left = [(100, 1), (110, 2), (124, 2), (134, 2), (50, 3), (74, 3)];
+        for (hour, left) in hours_and_left {
+            state.set_time(hour * EXPIRES_MS / 24);
+            let producer = Some(Producer { id: hour, epoch: 0, first_sequence: 0 });
+            let append = Append { producer, ..Append::record("k", b"v") };
+            state.apply(&Command::Append(append), RecordLocation::Memory);
+            state.freeze();
+            state.release_all();
+            assert_eq!(state.producers.count(), left, "at hour {hour}");
+        }
+    }
 }

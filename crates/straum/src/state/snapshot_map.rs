@@ -70,7 +70,7 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
     }
 
     /// Removes all entries whose value is not wanted. There must be no snapshot.
-    pub(crate) fn retain(&mut self, is_wanted: impl Fn(&V) -> bool) {
+    pub(crate) fn retain(&mut self, mut is_wanted: impl FnMut(&V) -> bool) {
         assert!(!self.has_snapshot, "a snapshot stays as it is");
         self.base.retain(|_, value| is_wanted(value));
     }
