@@ -385,9 +385,18 @@ impl<F: Files> DiskStorage<F> {
         self.settings.segment_bytes.max(stored_bytes.min(MOST_SEGMENT_BYTES))
     }
 
-    /// Sorts as much as is due.
+    /// Sorts as much as is due. While other threads keep the disk busy, some is put off rather than letting them run out of entries.
     fn sort_owed(&mut self, state: &mut State) -> Result<(), Refused> {
-        while self.sorting.is_some() && self.owed_bytes >= self.slice_bytes() {
+        let done_before = self.wal.done();
+        while let Some(sorting) = &self.sorting
+            && self.owed_bytes >= self.slice_bytes()
+        {
+            let done = self.wal.done();
+            let would_wait = sorting.replaces_next() && sorting.needed_steps > Some(done);
+            let is_urgent = self.owed_bytes >= self.settings.segment_bytes as usize;
+            if (would_wait || done > done_before) && !is_urgent {
+                break;
+            }
             self.sort_slice(state)?;
         }
         Ok(())
@@ -408,11 +417,16 @@ impl<F: Files> DiskStorage<F> {
     /// Sorts another slice. If there is no room for it, nothing has changed.
     fn sort_slice(&mut self, state: &mut State) -> Result<(), Refused> {
         let slice_bytes = self.slice_bytes();
-        if self.sorting.as_ref().is_some_and(Sorting::replaces_next) {
-            self.make_durable()?;
+        let replacing = self.sorting.as_ref().filter(|sorting| sorting.replaces_next());
+        if let Some(steps) = replacing.and_then(|sorting| sorting.needed_steps) {
+            self.finish_sync(steps)?;
         }
         let Some(sorting) = &mut self.sorting else { return Ok(()) };
         let slice = sorting.slice(&*self.files, state, slice_bytes);
+        if sorting.is_written() && sorting.needed_steps.is_none() {
+            self.wal.end_batch();
+            sorting.needed_steps = Some(self.wal.steps());
+        }
         let is_done = sorting.is_done();
         let slice = slice.map_err(|error| self.refused("sort a segment", &error))?;
         self.owed_bytes = self.owed_bytes.saturating_sub(slice.worked_bytes);

@@ -27,6 +27,9 @@ pub(crate) struct Sorting<T> {
     writer: Option<SegmentWriter<T>>,
     /// The whole file, while it is read back.
     check: Option<(ReadBack<T>, Trailer)>,
+    /// The number of steps of the write-ahead log that make all commands durable by which the whole file was written. It says where
+    /// logs begin, and commands of later segments may have moved that.
+    pub(crate) needed_steps: Option<u64>,
 }
 
 /// The next step. They are done in this order.
@@ -68,15 +71,27 @@ impl<T: File> Sorting<T> {
         };
         let header = Header { kept_bytes, ..header };
         let contents = StateWriter::of(state, end_position);
-        Self { header, contents, segments, step: SortingStep::Write, writer: None, check: None }
+        Self {
+            header,
+            contents,
+            segments,
+            step: SortingStep::Write,
+            writer: None,
+            check: None,
+            needed_steps: None,
+        }
     }
 
     pub(crate) fn is_done(&self) -> bool {
         matches!(self.step, SortingStep::Done)
     }
 
-    /// Whether the next slice puts a file in the place of the segments. All commands must be durable then: the file says
-    /// where logs begin, and commands of the open batch may have moved that.
+    /// Whether the whole file is written, and does not count yet.
+    pub(crate) fn is_written(&self) -> bool {
+        self.check.is_some()
+    }
+
+    /// Whether the next slice puts a file in the place of the segments. Its `needed_steps` must be done then.
     pub(crate) fn replaces_next(&self) -> bool {
         matches!(self.step, SortingStep::Replace)
     }

@@ -287,6 +287,11 @@ impl<F: Files> Wal<F> {
         self.queued
     }
 
+    /// The number of steps that are done.
+    pub(crate) fn done(&self) -> u64 {
+        self.output.done.load(Ordering::Acquire)
+    }
+
     /// The steps on the disk that are left.
     pub(crate) fn flush(&self) -> Flush<F> {
         Flush { output: Arc::clone(&self.output), steps: self.queued }
