@@ -62,6 +62,9 @@ pub(crate) struct DiskSettings {
 /// than reading it with others.
 const LARGE_BYTES: u32 = 8 * 1024;
 
+/// Producers are many if there is one for so many bytes of a segment: 8,192 with segments of the usual size.
+const BYTES_FOR_A_PRODUCER: u32 = 4_096;
+
 impl DiskSettings {
     /// The location of the record of a command that ends at a byte of a segment. A large record stays in the segment
     /// and need not be written a second time, if most of the segment is such records.
@@ -369,13 +372,24 @@ impl<F: Files> DiskStorage<F> {
         let header = Header {
             identity: self.wal.identity,
             kept_bytes: 0,
+            base: None,
             level: state.level(),
             first_position: ended.header.first_position,
             base_time_ms: ended.header.begun_at_ms,
         };
         let segments = vec![(ended.header.first_position, ended.size_bytes())];
-        self.sorting = Some(Sorting::begin(state, header, segments, self.wal.next_position()));
+        let (end, wants_base) = (self.wal.next_position(), self.wants_base(state));
+        self.sorting = Some(Sorting::begin(state, header, segments, end, wants_base));
         self.owed_bytes = 0;
+    }
+
+    /// Whether sorted segments are to leave out producers that an older one has. That one stays until a later segment is sorted: too
+    /// long for retention, and for ever on a full disk.
+    fn wants_base(&self, state: &State) -> bool {
+        let DiskSettings { segment_bytes, retention, .. } = self.settings;
+        state.producers.count() > u64::from(segment_bytes / BYTES_FOR_A_PRODUCER)
+            && retention == Retention::default()
+            && self.files.free_bytes().is_ok_and(|free| free > 16 * u64::from(segment_bytes))
     }
 
     /// The size of the next segment. It is larger than the setting if there are so many logs that their metadata would
@@ -432,7 +446,7 @@ impl<F: Files> DiskStorage<F> {
         self.owed_bytes = self.owed_bytes.saturating_sub(slice.worked_bytes);
         if let Some(sorted) = slice.replaced {
             if let Some(before) = self.sorted.all().last() {
-                self.rewriter.note_older(before);
+                self.rewriter.note_older(before, &sorted);
             }
             Arc::make_mut(&mut self.sorted).push(sorted);
         }
@@ -479,7 +493,8 @@ impl<F: Files> DiskStorage<F> {
     /// Removes the oldest sorted segments by the settings for retention.
     fn retain(&mut self, state: &mut State, now_ms: Option<u64>) {
         let retention = self.settings.retention;
-        while let [oldest, _, ..] = self.sorted.all()
+        while let [oldest, .., newest] = self.sorted.all()
+            && !oldest.is_base_of(newest)
             && retention.removes(self.size_bytes(), oldest.trailer.newest_time_ms, now_ms)
         {
             self.remove_oldest(state);

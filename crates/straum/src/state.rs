@@ -1,6 +1,7 @@
 //! The state that comes of applying commands in their order. It is the specification of every storage, which must be
 //! indistinguishable from it. It does no I/O, and is told the time.
 
+pub(crate) mod changed_producers;
 pub(crate) mod commits;
 pub(crate) mod copies;
 pub(crate) mod instances;
@@ -19,6 +20,7 @@ use crate::command::{
 };
 use crate::offset::Offset;
 
+use changed_producers::ChangedProducers;
 use commits::{Commit, CommittedOffset, commit_key, split_commit_key};
 use copies::Copies;
 use instances::Instances;
@@ -42,6 +44,8 @@ pub(crate) struct State {
     pub(crate) commits: SnapshotMap<Box<[u8]>, Commit>,
     pub(crate) registers: SnapshotMap<Box<str>, Register>,
     pub(crate) producers: SnapshotMap<(LogId, u64), ProducerState>,
+    /// None if the next sorted segment is to have all producers.
+    pub(crate) changed_producers: Option<ChangedProducers>,
     /// Invariant: no producer's last record is older, in milliseconds since 1970.
     oldest_producer_ms: u64,
     /// The copies that stand for the first part of a log. The log that holds them exists.
@@ -176,6 +180,9 @@ impl State {
         self.oldest_producer_ms = self.oldest_producer_ms.min(self.time_ms);
         if let Some(log) = self.logs.get(log) {
             self.producers.insert((log.id, producer.id), known);
+            if let Some(changed) = &mut self.changed_producers {
+                changed.keys.insert((log.id, producer.id));
+            }
         }
         if transaction.is_some() {
             self.note_record(log, producer.id, offset);
@@ -279,6 +286,7 @@ impl State {
         let gone = all.map(|(producer, _)| *producer).take_while(|(log, _)| *log == id);
         for producer in gone.collect::<Vec<_>>() {
             self.producers.remove(&producer);
+            self.changed_producers = None;
         }
         self.drop_copies(id);
         Outcome::Done
@@ -338,6 +346,8 @@ impl State {
                 let stays = !producer.is_expired(self.time_ms);
                 if stays {
                     self.oldest_producer_ms = self.oldest_producer_ms.min(producer.time_ms);
+                } else {
+                    self.changed_producers = None;
                 }
                 stays
             });

@@ -282,7 +282,7 @@ struct Replay<T> {
 }
 
 impl<T: File> Replay<T> {
-    /// Begins with the state of the newest sorted segment.
+    /// Begins with the state of the newest sorted segment, and the producers of its base.
     fn begin<F: Files<File = T>>(
         files: &F,
         plan: &RecoveryPlan<F>,
@@ -291,6 +291,12 @@ impl<T: File> Replay<T> {
     ) -> Result<Self, OpenError> {
         let mut state = State::default();
         if let Some(newest) = plan.sorted.all().last() {
+            if let Some(position) = newest.header.base {
+                let base = plan.sorted.all().iter().rfind(|older| older.is_base_of(newest));
+                let mut older = State::default();
+                base.ok_or_else(|| missing(position))?.open_rows(files)?.restore(&mut older)?;
+                state.producers = older.producers;
+            }
             newest.open_rows(files)?.restore(&mut state)?;
         }
         if let Some(oldest) = plan.sorted.all().first()
@@ -326,6 +332,7 @@ impl<T: File> Replay<T> {
             let header = Header {
                 identity: self.identity,
                 kept_bytes: 0,
+                base: None,
                 level: self.state.level(),
                 first_position: first.first_position,
                 base_time_ms: first.begun_at_ms,
@@ -333,7 +340,7 @@ impl<T: File> Replay<T> {
             let segments =
                 full.iter().map(|one| (one.first_position, u64::from(one.size_bytes))).collect();
             self.sorting =
-                Some(Sorting::begin(&mut self.state, header, segments, self.next_position));
+                Some(Sorting::begin(&mut self.state, header, segments, self.next_position, false));
         }
         let segment = self.apply(segment, name)?;
         if segment.has_rest()

@@ -1,5 +1,5 @@
 //! Rewrites sorted segments without their dead records, if half or more are dead, and merges small neighbours. Dead
-//! records were cut off, or belong to dropped logs. The newest sorted segment stays as it is.
+//! records were cut off, or belong to dropped logs. The newest sorted segment stays as it is, and so does its base.
 //!
 //! First it looks through all segments, to see how much of each is left. Then it rewrites one run of neighbours after
 //! the other, reads the new file back, and replaces the old files by it. All of it is done in slices. The state does
@@ -94,8 +94,12 @@ impl<T: File> Rewriter<T> {
         self.note_dead(dead_bytes.sum());
     }
 
-    /// Notes that a segment is no longer the newest, so that its state is dead.
-    pub(crate) fn note_older(&mut self, segment: &SortedSegment) {
+    /// Notes that a segment is no longer the newest, so that its state is dead. If its base is needed no more, nobody
+    /// knows how much of that is.
+    pub(crate) fn note_older(&mut self, segment: &SortedSegment, newest: &SortedSegment) {
+        if segment.header.base.is_some() && newest.header.base.is_none() {
+            self.note_dead(u64::MAX);
+        }
         self.note_dead(segment.size_bytes().saturating_sub(segment.records_bytes()));
     }
 
@@ -249,10 +253,12 @@ fn choose(
     sizes: RewriteSizes,
 ) -> Option<Range<usize>> {
     let half = if sizes.merges { u64::from(sizes.segment_bytes) / 2 } else { 0 };
-    (from..left.len()).find_map(|start| {
+    let newest = all.last()?;
+    let is_free = |index: usize| all.get(index).is_some_and(|sorted| !sorted.is_base_of(newest));
+    (from..left.len()).filter(|start| is_free(*start)).find_map(|start| {
         let mut sum = left[start];
         let mut end = start + 1;
-        while end < left.len() && sum + left[end] <= half {
+        while end < left.len() && is_free(end) && sum + left[end] <= half {
             sum += left[end];
             end += 1;
         }

@@ -12,6 +12,7 @@ use crate::sorted::format::{Header, Trailer};
 use crate::sorted::state_writer::{LOOK_BYTES, StateWriter};
 use crate::sorted::writer::{ReadBack, SegmentWriter, new_name};
 use crate::state::State;
+use crate::state::changed_producers::ChangedProducers;
 
 /// The cost of writing a byte, compared with reading it.
 const CHEAPER: usize = 4;
@@ -56,21 +57,34 @@ pub(crate) struct SliceResult {
 
 impl<T: File> Sorting<T> {
     /// Freezes the state, whose records in memory are all in these segments, and begins to sort it. If half or more of
-    /// the only segment is large records, the segment stays, and they stay in it.
+    /// the only segment is large records, the segment stays, and they stay in it. With `wants_base`, this segment
+    /// has a base, or becomes one.
     #[expect(clippy::cast_possible_truncation, reason = "a segment has at most 1 GiB")]
     pub(crate) fn begin(
         state: &mut State,
         header: Header,
         segments: Vec<(Position, u64)>,
         end_position: Position,
+        wants_base: bool,
     ) -> Self {
         let large_bytes = state.freeze();
         let kept_bytes = match segments[..] {
             [(_, size_bytes)] if large_bytes >= size_bytes / 2 => size_bytes as u32,
             _ => 0,
         };
-        let header = Header { kept_bytes, ..header };
-        let contents = StateWriter::of(state, end_position);
+        let mut contents = StateWriter::of(state, end_position);
+        let all = state.producers.count();
+        let changed = state
+            .changed_producers
+            .as_mut()
+            .filter(|_| wants_base)
+            .and_then(|changed| changed.for_segment(all));
+        if changed.is_none() {
+            state.changed_producers =
+                wants_base.then(|| ChangedProducers::since(header.first_position));
+        }
+        let header = Header { kept_bytes, base: changed.as_ref().map(|it| it.base), ..header };
+        contents.producers = changed.map(|changed| changed.keys);
         Self {
             header,
             contents,

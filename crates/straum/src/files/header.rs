@@ -6,7 +6,7 @@ use crate::bytes::ByteReader;
 pub(crate) const VERSION: u32 = 2;
 
 /// The highest version of any file.
-pub(crate) const NEWEST_VERSION: u32 = 5;
+pub(crate) const NEWEST_VERSION: u32 = 6;
 
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
 

@@ -323,6 +323,7 @@ mod tests {
         let header = Header {
             identity,
             kept_bytes: 0,
+            base: None,
             level: FormatLevel::Basic,
             first_position: 0,
             base_time_ms: 0,

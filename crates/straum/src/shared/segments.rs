@@ -216,6 +216,7 @@ impl Segments {
             let header = Header {
                 identity: *identity,
                 kept_bytes: 0,
+                base: None,
                 level: state.level(),
                 first_position: self.first_position,
                 base_time_ms: self.begun_at_ms,

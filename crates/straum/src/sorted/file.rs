@@ -47,6 +47,11 @@ impl SortedSegment {
         (self.header.kept_bytes > 0).then(|| segment_name(self.header.first_position))
     }
 
+    /// Whether a start from another segment needs the producers of this one. A rewritten one has none.
+    pub(crate) fn is_base_of(&self, other: &Self) -> bool {
+        other.header.base == Some(self.header.first_position) && self.trailer.generation == 0
+    }
+
     /// The names of its files, in the order in which they may be removed.
     pub(crate) fn names(&self) -> impl Iterator<Item = String> {
         iter::once(self.name()).chain(self.kept_name())

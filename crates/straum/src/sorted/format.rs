@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! sorted segment = header  group*  state block*  index entry*  trailer
-//! header         = magic (8) version (4) kept size (4) identity (16) first position (8) base time (8) zero (12) crc (4)
+//! header         = magic (8) version (4) kept size (4) identity (16) first position (8) base time (8) base (8)
+//!                  zero (4) crc (4)
 //! group          = records of 64 slots, in order; then their row block
 //! records        = chunk, or at least two chunks and a chunk row for each; nothing if there are none
 //! chunk          = crc (4) first offset, offsets, records, bytes, start bytes: varints; base time: signed varint;
@@ -36,7 +37,10 @@ const KEPT_VERSION: u32 = 3;
 
 /// The versions of sorted segments of higher levels. They may refer to a segment as well.
 const COPIES_VERSION: u32 = 4;
-const TRANSACTIONS_VERSION: u32 = NEWEST_VERSION;
+const TRANSACTIONS_VERSION: u32 = 5;
+
+/// The version of a sorted segment with a base, of any level.
+const BASE_VERSION: u32 = NEWEST_VERSION;
 
 pub(crate) const HEADER_BYTES: usize = SEGMENT_HEADER_BYTES;
 
@@ -55,6 +59,8 @@ pub(crate) struct Header {
     /// The size of the write-ahead log's segment with the same first position, if it is kept because large records lie
     /// there; else 0. In bytes.
     pub(crate) kept_bytes: u32,
+    /// The first position of an older sorted segment with all producers, if this one has only those that have changed since.
+    pub(crate) base: Option<Position>,
     /// The newest part of the formats that the state needs.
     pub(crate) level: FormatLevel,
     /// The position of the first entry whose records are here.
@@ -68,6 +74,7 @@ impl Header {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
         let version = match self {
+            Self { base: Some(_), .. } => BASE_VERSION,
             Self { level: FormatLevel::Transactions, .. } => TRANSACTIONS_VERSION,
             Self { level: FormatLevel::Copies, .. } => COPIES_VERSION,
             Self { kept_bytes: 0, .. } => VERSION,
@@ -78,6 +85,7 @@ impl Header {
         bytes[16..32].copy_from_slice(self.identity.bytes());
         bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.base_time_ms.to_le_bytes());
+        bytes[48..56].copy_from_slice(&self.base.unwrap_or(0).to_le_bytes());
         let crc = crc32fast::hash(&bytes[..60]);
         bytes[60..].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -86,19 +94,20 @@ impl Header {
     /// # Errors
     /// [`HeaderError`].
     pub(crate) fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, HeaderError> {
-        let (version, mut reader) = checked_header(bytes, MAGIC, TRANSACTIONS_VERSION)?;
+        let (version, mut reader) = checked_header(bytes, MAGIC, NEWEST_VERSION)?;
         let mut header = || {
             let kept_bytes = reader.u32()?;
             Some(Self {
                 kept_bytes: if version >= KEPT_VERSION { kept_bytes } else { 0 },
                 level: match version {
-                    TRANSACTIONS_VERSION => FormatLevel::Transactions,
+                    TRANSACTIONS_VERSION.. => FormatLevel::Transactions,
                     COPIES_VERSION => FormatLevel::Copies,
                     _ => FormatLevel::Basic,
                 },
                 identity: Identity::new(reader.array::<IDENTITY_BYTES>()?),
                 first_position: reader.u64()?,
                 base_time_ms: reader.u64()?,
+                base: reader.u64().filter(|_| version >= BASE_VERSION),
             })
         };
         header().ok_or(HeaderError::Damaged)
@@ -462,6 +471,7 @@ mod tests {
         let header = Header {
             identity,
             kept_bytes: 0,
+            base: None,
             level: FormatLevel::Basic,
             first_position: 0,
             base_time_ms: 0,

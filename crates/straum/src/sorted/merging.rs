@@ -57,6 +57,7 @@ impl<T: ReadFile> SegmentMerge<T> {
             segments.iter().map(|sorted| sorted.open(folder)).collect::<Result<_, _>>()?;
         let header = segments.first().map(|sorted| Header {
             kept_bytes: 0,
+            base: None,
             level: FormatLevel::Basic,
             ..sorted.header
         });

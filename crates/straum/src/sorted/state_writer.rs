@@ -1,6 +1,7 @@
 //! Writes a frozen state to a sorted segment, a piece at a time, so that nobody has to wait for all of it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use super::format::Trailer;
 use super::state_items::{put_commit, put_copies, put_instance, put_producer, put_register};
@@ -8,7 +9,7 @@ use super::transaction_item::put_transaction;
 use super::writer::{SegmentTotals, SegmentWriter};
 use crate::offset::Position;
 use crate::state::State;
-use crate::state::log::ClosedChunk;
+use crate::state::log::{ClosedChunk, LogId};
 
 /// The cost of looking at a log or an item, in bytes of work: a slice of many small ones takes as long as one of few
 /// large ones.
@@ -21,6 +22,8 @@ pub(crate) struct StateWriter {
     next: NextPiece,
     /// The chunks of the current log that are still to be written.
     chunks: VecDeque<ClosedChunk>,
+    /// The producers that are written. None for all.
+    pub(crate) producers: Option<BTreeSet<(LogId, u64)>>,
 }
 
 /// The next piece. The pieces are written in this order.
@@ -50,7 +53,7 @@ impl StateWriter {
             last_version: state.last_version,
             slots: state.logs.slots() as u32,
         };
-        Self { totals, next: NextPiece::Logs(0), chunks: VecDeque::new() }
+        Self { totals, next: NextPiece::Logs(0), chunks: VecDeque::new(), producers: None }
     }
 
     /// Writes a log, a chunk or a block of items. At the end, writes the trailer and returns it.
@@ -76,7 +79,12 @@ impl StateWriter {
                 last.map_or(NextPiece::Producers(None), |last| NextPiece::Registers(Some(last)))
             }
             NextPiece::Producers(after) => {
-                let producers = state.producers.snapshot(after.as_ref());
+                let producers: &mut dyn Iterator<Item = _> = match &self.producers {
+                    Some(keys) => &mut keys
+                        .range((after.map_or(Unbounded, Excluded), Unbounded))
+                        .filter_map(|key| state.producers.in_snapshot(key)),
+                    None => &mut state.producers.snapshot(after.as_ref()),
+                };
                 let last = put_block(writer, producers, |key, producer, base_time_ms, out| {
                     put_producer(*key, producer, base_time_ms, out);
                 });

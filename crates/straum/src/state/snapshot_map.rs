@@ -117,6 +117,11 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
         self.base.range((start, Bound::Unbounded))
     }
 
+    /// An entry of the snapshot.
+    pub(crate) fn in_snapshot(&self, key: &K) -> Option<(&K, &V)> {
+        self.base.get_key_value(key)
+    }
+
     /// Releases the snapshot, about `most_changes` at a time. Returns whether it is gone.
     pub(crate) fn release_snapshot(&mut self, most_changes: usize) -> bool {
         for _ in 0..most_changes {

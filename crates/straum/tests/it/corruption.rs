@@ -364,12 +364,12 @@ fn what_is_missing_foreign_or_of_another_version_is_named() {
     for (name, good) in [&all[0], all.last().unwrap()] {
         restore(folder.path(), &all);
         let mut newer = good.clone();
-        newer[8] = 6;
+        newer[8] = 7;
         let crc = crc32fast::hash(&newer[..60]);
         newer[60..64].copy_from_slice(&crc.to_le_bytes());
         fs::write(folder.path().join(name), newer).unwrap();
         let refused = open(folder.path()).unwrap_err();
-        let expected = matches!(&refused, OpenError::Version { file, version: 6 } if file == name);
+        let expected = matches!(&refused, OpenError::Version { file, version: 7 } if file == name);
         assert!(expected, "{refused}");
     }
 }
