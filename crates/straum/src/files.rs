@@ -92,7 +92,7 @@ pub trait ReadFile: Debug + Send + Sync + 'static {
         self.read_at(at, buffer).map(|()| true)
     }
 
-    /// Has a part of the file read into the system's cache, if there is one, and does not wait for that.
+    /// Has a part of the file read into the system's cache, if there is one. It may wait for a long part.
     fn prefetch(&self, _place: Range<u64>) {}
 }
 

@@ -51,7 +51,7 @@ impl PartsLeft {
         if let Ok(false) = read {
             let (later, mut buffer) = (self.not_prefetched(), mem::take(&mut self.buffer));
             let wait = move || {
-                batches.iter().chain(&later).for_each(StoredRecord::prefetch);
+                StoredRecord::prefetch(batches.iter().cloned().chain(later).collect());
                 (read_all(&batches, true, &mut buffer), buffer)
             };
             (read, self.buffer) = run_blocking(wait).await?;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use std::time::Duration;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
     Advice, AtFlags, Dir, DirEntry, FallocateFlags, FileType, FlockOperation, Mode, OFlags,
-    StatxFlags, fadvise, fallocate, fcntl_setfl, flock, fstatvfs, openat, renameat, statat, statx,
-    unlinkat,
+    StatxFlags, fadvise, fallocate, fcntl_setfl, flock, fstatvfs, openat, renameat, sendfile,
+    statat, statx, unlinkat,
 };
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2, retry_on_intr};
 
@@ -25,6 +25,9 @@ const BLOCK_BYTES: u32 = 4_096;
 /// The largest write to the page cache, in bytes. Linux finds memory for all of a write together, and on a virtual machine that can cost
 /// four times the CPU from 2 MiB on.
 const PIECE_BYTES: usize = 512 * 1024;
+
+/// A part of a file of this size, in bytes, keeps the disk busy by itself.
+const LONG_BYTES: u64 = 512 * 1024;
 
 /// The room of a removed file that is freed in one step, in bytes: syncs wait for less than 1 ms.
 const FREED_BYTES: u64 = 1024 * 1024;
@@ -226,8 +229,19 @@ impl ReadFile for RealFile {
         Ok(retry_on_intr(read).is_ok_and(|bytes| bytes == buffer.len()))
     }
 
-    fn prefetch(&self, Range { start, end }: Range<u64>) {
-        fadvise(&self.file, start, NonZeroU64::new(end - start), Advice::WillNeed).ok(); // Reads are only slower.
+    /// Advice makes Linux read page by page. A long part is sent to nowhere instead: that copies nothing, reads into large pieces of
+    /// memory, and takes a tenth of the CPU time. If either fails, reads are only slower.
+    fn prefetch(&self, Range { mut start, end }: Range<u64>) {
+        if end - start >= LONG_BYTES
+            && let Ok(size_bytes) = usize::try_from(end - start)
+            && let Ok(nowhere) = fs::File::options().write(true).open("/dev/null")
+            && nowhere.metadata().is_ok_and(|it| it.file_type().is_char_device())
+        {
+            sendfile(nowhere, &self.file, Some(&mut start), size_bytes).ok();
+        }
+        if let Some(left_bytes) = NonZeroU64::new(end - start) {
+            fadvise(&self.file, start, Some(left_bytes), Advice::WillNeed).ok();
+        }
     }
 }
 

@@ -10,6 +10,9 @@ use crate::chunk::Chunk;
 use crate::errors::ReadError;
 use crate::offset::Offset;
 
+/// Records with no more than so many bytes between them are read from the disk together.
+const GAP_BYTES: u64 = 4 * 1024;
+
 /// A file with large records.
 pub(crate) trait RecordFile: fmt::Debug + Send + Sync {
     /// Reads a record from a byte of the file on, and verifies its checksum. Returns false if the record is not in the system's cache, and
@@ -17,7 +20,7 @@ pub(crate) trait RecordFile: fmt::Debug + Send + Sync {
     fn read(&self, at: u64, crc: u32, may_wait: bool, record: &mut [u8])
     -> Result<bool, ReadError>;
 
-    /// Has the system read a part of the file into its cache, and does not wait for that.
+    /// Has the system read a part of the file into its cache. It may wait for that.
     fn prefetch(&self, place: Range<u64>);
 }
 
@@ -60,9 +63,18 @@ impl StoredRecord {
         self.file.read(self.at, self.crc, may_wait, buffer)
     }
 
-    /// Has the system read the record into its cache, and does not wait for that.
-    pub fn prefetch(&self) {
-        self.file.prefetch(self.at..self.at + u64::from(self.size_bytes));
+    /// Has the system read records into its cache, and may wait for that. Neighbours are read together, whatever their logs.
+    pub fn prefetch(mut records: Vec<Self>) {
+        records.sort_unstable_by_key(|record| (Arc::as_ptr(&record.file).addr(), record.at));
+        let end = |record: &Self| record.at + u64::from(record.size_bytes);
+        let are_neighbours = |one: &Self, next: &Self| {
+            Arc::ptr_eq(&one.file, &next.file) && next.at <= end(one) + GAP_BYTES
+        };
+        for run in records.chunk_by(are_neighbours) {
+            if let (Some(first), Some(last)) = (run.first(), run.last()) {
+                first.file.prefetch(first.at..end(last));
+            }
+        }
     }
 
     /// The record in memory.
@@ -152,5 +164,44 @@ impl LocatedRecords {
             }
         }
         Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    #[derive(Debug, Default)]
+    struct Prefetched(Mutex<Vec<(u64, u64)>>);
+
+    impl RecordFile for Prefetched {
+        fn read(&self, _: u64, _: u32, _: bool, _: &mut [u8]) -> Result<bool, ReadError> {
+            Ok(false)
+        }
+
+        fn prefetch(&self, place: Range<u64>) {
+            self.0.lock().unwrap().push((place.start, place.end));
+        }
+    }
+
+    #[test]
+    fn neighbours_in_a_file_are_prefetched_together_and_what_lies_between_others_is_not() {
+        let files = [(); 2].map(|()| Arc::new(Prefetched::default()));
+        let record = |(file, at): (usize, u64)| StoredRecord {
+            first_offset: 0,
+            start_bytes: 0,
+            time_ms: 0,
+            count: 1,
+            size_bytes: 9_000,
+            at,
+            crc: 0,
+            file: Arc::clone(&files[file]) as _,
+        };
+        let places = [(0, 20_000), (1, 30_000), (0, 0), (0, 40_000), (0, 10_000)];
+        StoredRecord::prefetch(places.map(record).into());
+        assert_eq!(*files[0].0.lock().unwrap(), [(0, 29_000), (40_000, 49_000)]);
+        assert_eq!(*files[1].0.lock().unwrap(), [(30_000, 39_000)]);
     }
 }
