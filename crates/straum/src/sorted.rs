@@ -1,6 +1,7 @@
 //! Sorted segments: the records of the write-ahead log's full segments, sorted by log, and the state at their end.
 //! Records are read from them where they are.
 
+mod bookmarks;
 pub(crate) mod file;
 pub(crate) mod format;
 mod kept;
@@ -13,6 +14,7 @@ pub(crate) mod writer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use self::bookmarks::Bookmarks;
 use self::file::{SegmentReader, SortedSegment};
 use self::format::{Header, StoredChunk};
 use self::kept::KeptFiles;
@@ -35,6 +37,7 @@ const MOST_READ_BYTES: u64 = 4 * 1024 * 1024;
 pub(crate) struct SortedSegments<F: Folder> {
     files: Arc<F>,
     kept: Arc<KeptFiles<F::File>>,
+    bookmarks: Arc<Bookmarks>,
     /// Whether records were read lately, from this list or an older one.
     was_read: Arc<AtomicBool>,
     /// Invariant: in order, and each begins where the one before ends.
@@ -44,13 +47,25 @@ pub(crate) struct SortedSegments<F: Folder> {
 impl<F: Folder> Clone for SortedSegments<F> {
     fn clone(&self) -> Self {
         let (files, kept) = (Arc::clone(&self.files), Arc::clone(&self.kept));
-        Self { files, kept, was_read: Arc::clone(&self.was_read), segments: self.segments.clone() }
+        Self {
+            files,
+            kept,
+            bookmarks: Arc::clone(&self.bookmarks),
+            was_read: Arc::clone(&self.was_read),
+            segments: self.segments.clone(),
+        }
     }
 }
 
 impl<F: Folder> SortedSegments<F> {
     pub(crate) fn new(files: Arc<F>) -> Self {
-        Self { files, kept: Arc::default(), was_read: Arc::default(), segments: Vec::new() }
+        Self {
+            files,
+            kept: Arc::default(),
+            bookmarks: Arc::default(),
+            was_read: Arc::default(),
+            segments: Vec::new(),
+        }
     }
 
     pub(crate) fn all(&self) -> &[Arc<SortedSegment>] {
@@ -130,7 +145,12 @@ impl<F: Folder> ColdStorage for SortedSegments<F> {
         self.was_read.store(true, Ordering::Relaxed);
         let mut from = from.max(log.start_offset);
         let mut records = LocatedRecords::default();
-        let first = self.first_with(log, |summary| summary.next_offset > from)?;
+        let first = match self.bookmarks.take(log.id, from) {
+            Some(position) => {
+                self.segments.partition_point(|it| it.trailer.end_position <= position)
+            }
+            None => self.first_with(log, |summary| summary.next_offset > from)?,
+        };
         for index in first..self.segments.len() {
             let Some(open) = self.open(index)? else { break };
             let Some(located) = open.find(log.slot, log.id)? else { continue };
@@ -160,6 +180,9 @@ impl<F: Folder> ColdStorage for SortedSegments<F> {
                 }
             }
             if budget.is_spent() {
+                if (located.first_offset..located.summary.next_offset).contains(&from) {
+                    self.bookmarks.put(log.id, from, open.sorted.header.first_position);
+                }
                 break;
             }
         }

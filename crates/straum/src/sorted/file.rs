@@ -353,6 +353,9 @@ impl<T: ReadFile> SegmentReader<T> {
         rows_at: u64,
         from: Offset,
     ) -> Result<u32, ReadError> {
+        if from <= log.first_offset {
+            return Ok(0);
+        }
         let begins = |number| Ok(self.chunk_row(log, rows_at, number)?.first_offset <= from);
         Ok(first_without(log.chunks, begins)?.saturating_sub(1))
     }
