@@ -89,7 +89,7 @@ impl From<RecvError> for CloseConnection {
 }
 
 /// The size of what is written at once, in bytes: record batches that are read for it from the disk are still in the processor's cache.
-pub const PIECE_BYTES: usize = 96 * 1024;
+pub const PIECE_BYTES: usize = 256 * 1024;
 
 /// A part of a response.
 #[derive(Debug)]
