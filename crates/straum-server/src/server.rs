@@ -37,6 +37,9 @@ const MAX_RESPONDING: usize = 64;
 /// The largest number of copies of a batch's records at once, when they are decompressed or compressed: each may take 100 MiB.
 const MAX_RECORD_SCANS: usize = 4;
 
+/// The largest number of threads that read ahead on the disk. The others stay free for what clients wait for.
+const MAX_PREFETCHES: usize = 2;
+
 /// The largest number of threads that read from an object store. The store needs some threads itself.
 const MAX_STORE_READS: usize = 128;
 
@@ -65,6 +68,8 @@ pub struct Server {
     pub scan_permits: Arc<Semaphore>,
     /// The logs that are read ahead for consumers that catch up.
     pub read_ahead: ReadAhead,
+    /// Permits to read ahead on the disk.
+    pub prefetch_permits: Arc<Semaphore>,
     /// Permits to read from an object store.
     store_permits: Arc<Semaphore>,
     /// Permits for connections.
@@ -94,6 +99,7 @@ impl Server {
             respond_permits: Arc::new(Semaphore::new(MAX_RESPONDING)),
             scan_permits: Arc::new(Semaphore::new(MAX_RECORD_SCANS)),
             read_ahead: ReadAhead::default(),
+            prefetch_permits: Arc::new(Semaphore::new(MAX_PREFETCHES)),
             store_permits: Arc::new(Semaphore::new(MAX_STORE_READS)),
             connection_permits: Arc::new(Semaphore::new(max_connections as usize)),
             strangers: Strangers::new(max_connections),

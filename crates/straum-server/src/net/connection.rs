@@ -431,7 +431,7 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<W> {
         let mut left = PartsLeft::new(frame);
         loop {
             let ready: BufList = iter::from_fn(|| left.next_ready()).collect();
-            let read = left.read_next().await?;
+            let read = left.read_next(&server.prefetch_permits).await?;
             if is_small {
                 self.small.put(ready.chain(read));
             } else {

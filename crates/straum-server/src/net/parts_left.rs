@@ -2,10 +2,12 @@
 //! so a response of any size takes little memory, and what is written is still in the processor's cache.
 
 use std::mem;
+use std::sync::Arc;
 use std::vec::IntoIter;
 
 use bytes::Bytes;
 use straum::{ReadError, StoredRecord};
+use tokio::sync::Semaphore;
 
 use crate::broker::thread::run_blocking;
 use crate::kafka::batch;
@@ -42,7 +44,10 @@ impl PartsLeft {
     /// # Errors
     /// [`CloseConnection`], if a batch cannot be read: its size is promised already. When the client asks again, the journal reads what lies
     /// near it first, and the client is told of the error.
-    pub(crate) async fn read_next(&mut self) -> Result<&[u8], CloseConnection> {
+    pub(crate) async fn read_next(
+        &mut self,
+        prefetch_permits: &Arc<Semaphore>,
+    ) -> Result<&[u8], CloseConnection> {
         let (batches, size_bytes) = self.next_batches();
         if self.buffer.len() < size_bytes {
             self.buffer.resize(size_bytes, 0);
@@ -50,8 +55,17 @@ impl PartsLeft {
         let mut read = read_all(&batches, false, &mut self.buffer);
         if let Ok(false) = read {
             let (later, mut buffer) = (self.not_prefetched(), mem::take(&mut self.buffer));
+            let permits = Arc::clone(prefetch_permits);
             let wait = move || {
-                StoredRecord::prefetch(batches.iter().cloned().chain(later).collect());
+                let all = batches.iter().cloned().chain(later).collect();
+                if let Some(read_ahead) = StoredRecord::prefetch(all)
+                    && let Ok(permit) = permits.try_acquire_owned()
+                {
+                    tokio::task::spawn_blocking(move || {
+                        read_ahead();
+                        drop(permit);
+                    });
+                }
                 (read_all(&batches, true, &mut buffer), buffer)
             };
             (read, self.buffer) = run_blocking(wait).await?;

@@ -13,6 +13,9 @@ use crate::offset::Offset;
 /// Records with no more than so many bytes between them are read from the disk together.
 const GAP_BYTES: u64 = 4 * 1024;
 
+/// A reader of so many bytes in a row is taken to read all of the file.
+const SEQUENTIAL_BYTES: u64 = 2 * 1024 * 1024;
+
 /// A file with large records.
 pub(crate) trait RecordFile: fmt::Debug + Send + Sync {
     /// Reads a record from a byte of the file on, and verifies its checksum. Returns false if the record is not in the system's cache, and
@@ -64,17 +67,26 @@ impl StoredRecord {
     }
 
     /// Has the system read records into its cache, and may wait for that. Neighbours are read together, whatever their logs.
-    pub fn prefetch(mut records: Vec<Self>) {
+    ///
+    /// A reader of very many neighbours is likely to want those behind them next. The returned function reads them, best on another thread.
+    pub fn prefetch(mut records: Vec<Self>) -> Option<impl FnOnce() + Send> {
         records.sort_unstable_by_key(|record| (Arc::as_ptr(&record.file).addr(), record.at));
         let end = |record: &Self| record.at + u64::from(record.size_bytes);
         let are_neighbours = |one: &Self, next: &Self| {
             Arc::ptr_eq(&one.file, &next.file) && next.at <= end(one) + GAP_BYTES
         };
+        let mut ahead = Vec::new();
         for run in records.chunk_by(are_neighbours) {
             if let (Some(first), Some(last)) = (run.first(), run.last()) {
                 first.file.prefetch(first.at..end(last));
+                let run_bytes = end(last) - first.at;
+                if run_bytes >= SEQUENTIAL_BYTES {
+                    ahead.push((Arc::clone(&first.file), end(last)..end(last) + 4 * run_bytes));
+                }
             }
         }
+        (!ahead.is_empty())
+            .then_some(move || ahead.into_iter().for_each(|(file, place)| file.prefetch(place)))
     }
 
     /// The record in memory.
@@ -200,8 +212,12 @@ mod tests {
             file: Arc::clone(&files[file]) as _,
         };
         let places = [(0, 20_000), (1, 30_000), (0, 0), (0, 40_000), (0, 10_000)];
-        StoredRecord::prefetch(places.map(record).into());
+        assert!(StoredRecord::prefetch(places.map(record).into()).is_none());
         assert_eq!(*files[0].0.lock().unwrap(), [(0, 29_000), (40_000, 49_000)]);
         assert_eq!(*files[1].0.lock().unwrap(), [(30_000, 39_000)]);
+
+        let many = (0..1_000).map(|n| record((1, n * 9_000))).collect();
+        StoredRecord::prefetch(many).unwrap()();
+        assert_eq!(files[1].0.lock().unwrap()[1..], [(0, 9_000_000), (9_000_000, 45_000_000)]);
     }
 }

@@ -90,7 +90,7 @@ impl Guest {
             None => None,
         };
         let ended = || CloseConnection("it ends, or catches up with its store".into());
-        let mut bytes = bytes_of(response.ok_or_else(ended)?).await?;
+        let mut bytes = bytes_of(response.ok_or_else(ended)?, &self.server).await?;
         bytes.advance(4); // Its length.
         ResponseHeader::decode(&mut bytes, Q::Response::header_version(version)).map_err(broken)?;
         Q::Response::decode(&mut bytes, version).map_err(broken)
@@ -102,13 +102,13 @@ fn broken(error: impl std::fmt::Display) -> Problem {
 }
 
 /// The bytes of a response, with those that are still on the disk.
-async fn bytes_of(response: Response) -> Result<Bytes, CloseConnection> {
+async fn bytes_of(response: Response, server: &Server) -> Result<Bytes, CloseConnection> {
     let mut bytes = BytesMut::with_capacity(response.size_bytes);
     let mut parts = PartsLeft::new(response.frame);
     while !parts.is_empty() {
         match parts.next_ready() {
             Some(ready) => bytes.extend_from_slice(&ready),
-            None => bytes.extend_from_slice(parts.read_next().await?),
+            None => bytes.extend_from_slice(parts.read_next(&server.prefetch_permits).await?),
         }
     }
     Ok(bytes.freeze())
