@@ -168,6 +168,7 @@ impl<'a> Records<'a> {
 impl<'a> Iterator for Records<'a> {
     type Item = Record<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Record<'a>> {
         let length = varint(&mut self.rest)?;
         let (mut record, rest) = self.rest.split_at_checked(usize::try_from(length).ok()?)?;
@@ -200,6 +201,7 @@ impl<'a> Iterator for Records<'a> {
 pub(super) struct Broken;
 
 /// Takes bytes with their length before them; `None` if they are null.
+#[inline]
 pub(super) fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Broken> {
     let length = varint(rest).ok_or(Broken)?;
     if length == -1 {
@@ -240,15 +242,28 @@ pub(super) fn put_varint(value: i64, out: &mut Vec<u8>) {
 }
 
 /// A signed varint (zigzag) of at most 64 bits.
+#[inline]
 pub(super) fn varint(rest: &mut &[u8]) -> Option<i64> {
+    let value;
+    (value, *rest) = match **rest {
+        [low @ ..0x80, ref left @ ..] => (low.into(), left),
+        [low, high @ ..0x80, ref left @ ..] => (u64::from(low & 0x7F) | u64::from(high) << 7, left),
+        _ => long_varint(rest)?,
+    };
+    let magnitude = (value >> 1).cast_signed();
+    Some(if value & 1 == 0 { magnitude } else { !magnitude })
+}
+
+/// An unsigned varint of any length, and the bytes behind it.
+#[cold]
+fn long_varint(mut rest: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
     for shift in (0..64).step_by(7) {
         let (byte, left) = rest.split_first()?;
-        *rest = left;
+        rest = left;
         value |= u64::from(byte & 0x7F) << shift;
         if byte & 0x80 == 0 {
-            let magnitude = (value >> 1).cast_signed();
-            return Some(if value & 1 == 0 { magnitude } else { !magnitude });
+            return Some((value, rest));
         }
     }
     None
