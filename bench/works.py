@@ -58,6 +58,7 @@ def produce(server, options):
 # How many records of 1 KiB a client has unanswered, and how many clients there are.
 SINGLE = {
     "1 record at a time, 1 client": (1, 1),
+    "1 record at a time, 16 clients": (1, 16),
     "1 record at a time, 64 clients": (1, 64),
     "16 records at a time, 64 clients": (16, 64),
 }
@@ -217,9 +218,12 @@ def stored(server, options):
     server.forget_cache()
     yield "read from the disk", consume
     yield "read from the page cache", consume
-    yield "the same while 10,000 records/s are produced", partial(while_producing, server, consume)
+    yield "the same by 4 consumers, each of which gets all", partial(consume, consumers=4)
+    yield "the same by one, while 10,000 records/s are produced", partial(while_producing, server, consume)
     yield "stopped, until the first fetch is answered", partial(restart, server, signal.SIGTERM)
     yield "killed, until the first fetch is answered", partial(restart, server, signal.SIGKILL)
+    load(server, "produce", "flood", partitions, producers=8, records=records // 2)
+    yield "half as much, read right after it was written", partial(load, server, "consume", "flood", partitions)
 
 
 def while_producing(server, consume):
@@ -281,7 +285,7 @@ def grow(server, options):
         return figures
 
     most = int(options.gigabytes * 1e7)
-    for records in (1000, most // 10, most):
+    for records in (1000, min(10_000_000, most // 10), most):
         missing = max(1, records - stored_records)
         stored_records += int(send("grow", 1, records=missing, batch_bytes=1_000_000)["records"])
         yield f"{records:,} records stored", measure_and_count
