@@ -446,7 +446,7 @@ impl<F: Files> DiskStorage<F> {
         self.owed_bytes = self.owed_bytes.saturating_sub(slice.worked_bytes);
         if let Some(sorted) = slice.replaced {
             if let Some(before) = self.sorted.all().last() {
-                self.rewriter.note_older(before, &sorted);
+                self.rewriter.note_older(before, &sorted, self.settings.segment_bytes);
             }
             Arc::make_mut(&mut self.sorted).push(sorted);
         }
@@ -522,7 +522,9 @@ impl<F: Files> DiskStorage<F> {
             return Ok(());
         }
         self.rewriting_owed_bytes = 0;
-        self.make_durable()?;
+        if self.rewriter.may_replace() {
+            self.make_durable()?;
+        }
         let DiskSettings { segment_bytes, retention, .. } = self.settings;
         let sizes =
             RewriteSizes { segment_bytes, slice_bytes, merges: retention.max_age_ms.is_none() };

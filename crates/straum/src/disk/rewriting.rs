@@ -28,6 +28,8 @@ pub(crate) struct Rewriter<T> {
     /// The approximate size of what has died since the last look through all segments, in bytes: records that were cut
     /// off or dropped, and the state in segments that are no longer the newest.
     dead_bytes: u64,
+    /// Whether little was left of a base. It takes another look when that is needed no more.
+    has_spared_base: bool,
     pass: RewritePass<T>,
     /// A file that was begun and will not be finished.
     abandoned: Option<String>,
@@ -58,7 +60,13 @@ enum RewritePass<T> {
 impl<T> Default for Rewriter<T> {
     /// Before the first look, the number of dead records is not known.
     fn default() -> Self {
-        Self { dead_bytes: u64::MAX, pass: RewritePass::None, abandoned: None, remark: None }
+        Self {
+            dead_bytes: u64::MAX,
+            has_spared_base: false,
+            pass: RewritePass::None,
+            abandoned: None,
+            remark: None,
+        }
     }
 }
 
@@ -94,13 +102,25 @@ impl<T: File> Rewriter<T> {
         self.note_dead(dead_bytes.sum());
     }
 
-    /// Notes that a segment is no longer the newest, so that its state is dead. If its base is needed no more, nobody
-    /// knows how much of that is.
-    pub(crate) fn note_older(&mut self, segment: &SortedSegment, newest: &SortedSegment) {
-        if segment.header.base.is_some() && newest.header.base.is_none() {
+    /// Notes that a segment is no longer the newest, so that its state is dead. That counts if it is small enough to be merged.
+    pub(crate) fn note_older(
+        &mut self,
+        segment: &SortedSegment,
+        newest: &SortedSegment,
+        segment_bytes: u32,
+    ) {
+        if newest.header.base.is_none() && std::mem::take(&mut self.has_spared_base) {
             self.note_dead(u64::MAX);
         }
-        self.note_dead(segment.size_bytes().saturating_sub(segment.records_bytes()));
+        if segment.records_bytes() <= u64::from(segment_bytes) / 2 {
+            self.note_dead(segment.size_bytes().saturating_sub(segment.records_bytes()));
+        }
+    }
+
+    /// Whether the next slice may put a file in the place of segments. All commands must be durable then: the file leaves out
+    /// records that they have cut off.
+    pub(crate) fn may_replace(&self) -> bool {
+        matches!(&self.pass, RewritePass::Rewrite { rewrite, .. } if rewrite.check.is_some())
     }
 
     fn note_dead(&mut self, bytes: u64) {
@@ -157,6 +177,7 @@ impl<T: File> Rewriter<T> {
                 }
                 RewritePass::None => return Ok(None),
                 RewritePass::Look { index, left, .. } if index + 1 >= all.len() => {
+                    self.has_spared_base |= has_small_base(all, &left, segment_bytes);
                     RewritePass::Choose { index: 0, left }
                 }
                 RewritePass::Look { index, block, left_bytes, left } => {
@@ -242,6 +263,15 @@ impl<T: File> Rewriter<T> {
             }
         }
     }
+}
+
+/// Whether so little is left of the newest segment's base that it might be rewritten, if it were none.
+fn has_small_base(all: &[Arc<SortedSegment>], left: &[u64], segment_bytes: u32) -> bool {
+    let Some(newest) = all.last() else { return false };
+    all.iter().zip(left).any(|(sorted, left_bytes)| {
+        sorted.is_base_of(newest)
+            && *left_bytes <= sorted.records_bytes().max(segment_bytes.into()) / 2
+    })
 }
 
 /// Chooses the next run of neighbours to rewrite, from a segment on: one that is at least half dead, or several that
