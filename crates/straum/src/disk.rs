@@ -15,6 +15,7 @@ pub(crate) mod rewriting;
 pub(crate) mod sorting;
 pub(crate) mod wal;
 pub(crate) mod wal_format;
+mod zeros_ahead;
 
 use std::collections::VecDeque;
 use std::io;

@@ -45,9 +45,9 @@ impl EntryBuffer {
         self.grow(bytes.len()).copy_from_slice(bytes);
     }
 
-    /// Appends zeros up to the end of a block.
-    pub(super) fn pad(&mut self, block_bytes: usize) {
-        self.grow(self.size_bytes.next_multiple_of(block_bytes) - self.size_bytes).fill(0);
+    /// Appends zeros until it has this size, in bytes.
+    pub(super) fn pad(&mut self, size_bytes: usize) {
+        self.grow(size_bytes.saturating_sub(self.size_bytes)).fill(0);
     }
 
     /// Appends so many bytes of any value, and returns them.

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 
 use super::entry_buffer::{EntryBuffer, HUGE_PAGE_BYTES};
 use super::wal_format::{ENTRY_HEADER_BYTES, SegmentHeader, finish_entry};
+use super::zeros_ahead::ZerosAhead;
 use crate::command::bytes::put_command_head;
 use crate::command::{Command, FormatLevel};
 use crate::files::header::SEGMENT_HEADER_BYTES;
@@ -43,6 +44,7 @@ pub(crate) struct Wal<F: Files> {
     /// The next write: `lead_bytes` that are before the open batch in its first block, room for its header, then its commands.
     batch: EntryBuffer,
     lead_bytes: usize,
+    zeros: ZerosAhead,
     /// Memory for a command without its record.
     head: Vec<u8>,
     /// The time when the commands of the open batch were applied, in milliseconds since 1970.
@@ -197,6 +199,7 @@ impl<F: Files> Wal<F> {
             block_bytes: 1,
             batch,
             lead_bytes: 0,
+            zeros: ZerosAhead::default(),
             head: Vec::new(),
             batch_time_ms: 0,
             steps,
@@ -256,6 +259,7 @@ impl<F: Files> Wal<F> {
         let at = active.end - self.lead_bytes as u64;
         active.end += size_bytes;
         assert!(active.end <= active.size_bytes(), "a batch fits into its segment");
+        let zeros_end = self.zeros.behind(active.end - size_bytes..active.end, active.size_bytes());
         let capacity = HUGE_PAGE_BYTES.min(active.header.size_bytes as usize);
         let spare = lock(&self.output.spare).pop().filter(|spare| spare.capacity() >= capacity);
         let next = spare.unwrap_or_else(|| EntryBuffer::with_capacity(capacity));
@@ -264,6 +268,9 @@ impl<F: Files> Wal<F> {
         finish_entry(entry, &self.identity, self.next_position, self.batch_time_ms);
         self.next_position += 1;
         self.open_batch_behind(&mut write);
+        if let Some(size_bytes) = zeros_end.and_then(|end| usize::try_from(end - at).ok()) {
+            write.pad(size_bytes);
+        }
         self.queue(DiskStep::Write(at, write));
     }
 
@@ -274,7 +281,7 @@ impl<F: Files> Wal<F> {
         self.batch.clear();
         self.batch.push(lead);
         self.batch.push(&[0; ENTRY_HEADER_BYTES]);
-        write.pad(self.block_bytes);
+        write.pad(write.bytes().len().next_multiple_of(self.block_bytes));
     }
 
     fn queue(&mut self, step: DiskStep<F::File>) {
@@ -337,6 +344,7 @@ impl<F: Files> Wal<F> {
         let mut write = EntryBuffer::with_capacity(SEGMENT_HEADER_BYTES + self.block_bytes);
         write.push(&header.write());
         self.open_batch_behind(&mut write);
+        self.zeros = ZerosAhead::default();
         self.queue(DiskStep::Begin { file, name, header: write });
         Ok(self.active.replace(ActiveSegment { header, end: SEGMENT_HEADER_BYTES as u64 }))
     }
