@@ -1,10 +1,11 @@
 //! The connection of one client. Requests come in frames, and responses go out in the order of the requests. Never
 //! looks into a request, but for its kind.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 use std::{io, iter, mem};
 
@@ -13,7 +14,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::ApiKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc::{self, error::TryRecvError};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zeroize::Zeroize;
 
@@ -132,7 +134,7 @@ pub async fn serve(
             () = client_ended(ended) => Ok(()),
         }
     };
-    let ((read, _end), written) = tokio::join!(reading, writing);
+    let ((read, _end), written) = tokio::join!(biased; reading, writing);
     written.and(read)
 }
 
@@ -367,7 +369,9 @@ async fn write_responses(
 ) -> Result<(), Error> {
     let mut writer = ResponseWriter { output, small: Vec::new() };
     loop {
-        let Some(mut next) = writer.write_while_waiting(in_flight.recv()).await? else { break };
+        let Some(mut next) = writer.write_while_waiting(next_request(&mut in_flight)).await? else {
+            break;
+        };
         if next.until.is_some_and(|until| Instant::now() >= until) {
             return Err(Error::Revoked); // It may not even have begun.
         }
@@ -384,6 +388,19 @@ async fn write_responses(
     }
     writer.write_small().await?;
     Ok(writer.output.shutdown().await?)
+}
+
+/// The next request in flight; `None` if no more can come.
+///
+/// The reader does not wake the writer: both are one task, which runs the writer right after the reader. A task that wakes itself also
+/// wakes another thread.
+async fn next_request(in_flight: &mut mpsc::Receiver<PendingRequest>) -> Option<PendingRequest> {
+    poll_fn(|_| match in_flight.try_recv() {
+        Ok(request) => Poll::Ready(Some(request)),
+        Err(TryRecvError::Empty) => Poll::Pending,
+        Err(TryRecvError::Disconnected) => Poll::Ready(None),
+    })
+    .await
 }
 
 /// Waits for a response, unless large requests behind it keep the memory that others need (`is_in_the_way`).
