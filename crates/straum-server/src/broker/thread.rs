@@ -35,6 +35,9 @@ const MAX_SYNCS: usize = 3;
 /// A sync of this size, in bytes, runs on the disk's thread. For a smaller one, waking that thread takes longer than it saves.
 const LARGE_BYTES: usize = 128 * 1024;
 
+/// After a sync that took less than this, the next one waits for no job: clients take longer to come back than the disk takes.
+const FAST_SYNC: Duration = Duration::from_millis(1);
+
 /// Work for the broker's thread. It returns a reply that must wait for the next sync, if it has one.
 pub(super) type Job = Box<dyn FnOnce(&mut Broker) -> Option<Reply> + Send>;
 
@@ -356,8 +359,9 @@ impl GroupCommit {
         Ok(())
     }
 
-    /// Returns the replies that may be sent now. Most clients then send their next request a moment later. The next sync waits for as
-    /// many jobs as there were, though no longer than half of this sync took: so fewer syncs do the same work. A single client never waits.
+    /// Returns the replies that may be sent now. Most clients then send their next request a moment later. On a slow disk the next
+    /// sync waits for as many jobs as there were, though no longer than half of this sync took: so fewer syncs do the same work. A single
+    /// client never waits.
     fn finish_sync(&mut self) -> Result<Vec<Reply>, JournalFailure> {
         self.broker.finish_sync()?;
         let Some(Sync { replies, began }) = self.syncs.pop_front() else { return Ok(Vec::new()) };
@@ -370,7 +374,7 @@ impl GroupCommit {
             self.metrics.synced(took, replies.len());
         }
         self.metrics.queued(waiting);
-        self.expected_jobs = replies.len() + waiting;
+        self.expected_jobs = if took < FAST_SYNC { 0 } else { replies.len() + waiting };
         self.deadline = Instant::now() + took / 2;
         Ok(replies)
     }
