@@ -54,6 +54,7 @@ pub struct Failure(pub u8, pub String);
 /// [`Failure`].
 pub fn run(settings: &Settings) -> Result<(), Failure> {
     let max_connections = raise_file_limit(settings.max_connections);
+    keep_freed_memory();
     let system = |error: io::Error| Failure(1, error.to_string());
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -77,6 +78,12 @@ pub fn run(settings: &Settings) -> Result<(), Failure> {
     // let go that is just ending (sourceware bug 19951).
     std::mem::forget(runtime);
     outcome
+}
+
+/// Has glibc keep the memory of requests for the next ones. Else it gives back that of every other one, and getting it again takes a
+/// fifth of the CPU time. It keeps twice as much as the largest block that it has freed (`mallopt(3)`, "dynamic mmap threshold").
+fn keep_freed_memory() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(4 * 1024 * 1024)));
 }
 
 fn start_alone(
