@@ -40,6 +40,9 @@ const MAX_RECORD_SCANS: usize = 4;
 /// The largest number of threads that read ahead on the disk. The others stay free for what clients wait for.
 const MAX_PREFETCHES: usize = 2;
 
+/// The largest number of responses whose next batches another thread reads. More consumers keep the processors busy without that.
+const MAX_AHEAD: usize = 2;
+
 /// The largest number of threads that read from an object store. The store needs some threads itself.
 const MAX_STORE_READS: usize = 128;
 
@@ -70,6 +73,8 @@ pub struct Server {
     pub read_ahead: ReadAhead,
     /// Permits to read ahead on the disk.
     pub prefetch_permits: Arc<Semaphore>,
+    /// Permits to read the next batches of a response while those before are written. Each stands for 2 MiB of memory.
+    pub ahead_permits: Arc<Semaphore>,
     /// Permits to read from an object store.
     store_permits: Arc<Semaphore>,
     /// Permits for connections.
@@ -100,6 +105,7 @@ impl Server {
             scan_permits: Arc::new(Semaphore::new(MAX_RECORD_SCANS)),
             read_ahead: ReadAhead::default(),
             prefetch_permits: Arc::new(Semaphore::new(MAX_PREFETCHES)),
+            ahead_permits: Arc::new(Semaphore::new(MAX_AHEAD)),
             store_permits: Arc::new(Semaphore::new(MAX_STORE_READS)),
             connection_permits: Arc::new(Semaphore::new(max_connections as usize)),
             strangers: Strangers::new(max_connections),

@@ -445,10 +445,10 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<W> {
         if !is_small {
             self.write_small().await?;
         }
-        let mut left = PartsLeft::new(frame);
+        let mut left = PartsLeft::new(frame, server);
         loop {
             let ready: BufList = iter::from_fn(|| left.next_ready()).collect();
-            let read = left.read_next(&server.prefetch_permits).await?;
+            let read = left.read_next().await?;
             if is_small {
                 self.small.put(ready.chain(read));
             } else {

@@ -24,6 +24,7 @@ mod image;
 mod judged;
 mod links;
 mod logins;
+mod long_responses;
 mod planted_bugs;
 mod process;
 mod reported_faults;

@@ -104,11 +104,11 @@ fn broken(error: impl std::fmt::Display) -> Problem {
 /// The bytes of a response, with those that are still on the disk.
 async fn bytes_of(response: Response, server: &Server) -> Result<Bytes, CloseConnection> {
     let mut bytes = BytesMut::with_capacity(response.size_bytes);
-    let mut parts = PartsLeft::new(response.frame);
+    let mut parts = PartsLeft::new(response.frame, server);
     while !parts.is_empty() {
         match parts.next_ready() {
             Some(ready) => bytes.extend_from_slice(&ready),
-            None => bytes.extend_from_slice(parts.read_next(&server.prefetch_permits).await?),
+            None => bytes.extend_from_slice(parts.read_next().await?),
         }
     }
     Ok(bytes.freeze())
