@@ -4,6 +4,8 @@ import json
 import math
 import statistics
 
+from aims import aims
+from figures import ratios, rows_of, short, table
 from servers import COMMANDS, ROOT
 from works import WORKS
 
@@ -21,6 +23,8 @@ FIGURES = {
     "p99_us": ("99th percentile of the latency, ms", 1e-3, False),
     "p99_9_us": ("99.9th percentile of the latency, ms", 1e-3, False),
     "seconds": ("seconds", 1, False),
+    "start_s": ("seconds for a start", 1, False),
+    "aim_us": ("linger and 3.5 round trips, ms", 1e-3, False),
     "cpu_s": ("CPU-seconds of the server", 1, False),
     "mb_after": ("MB that are left", 1, False),
     "peak_mb": ("peak of the server's memory, MB", 1, False),
@@ -34,11 +38,12 @@ def show(paths, into_page):
     """Prints all tables. If that is wanted, puts the short ones and the plots into the page."""
     about, results = read(paths)
     short_tables = "".join(in_short(work, results) for work in WORKS)
-    print(introduction(about) + short_tables + "".join(details(work, results) for work in WORKS) + failures(results))
+    all_details = "".join(details(work, results) for work in WORKS)
+    print(introduction(about) + short_tables + all_details + aims(results) + failures(results))
     if into_page:
         page = PAGE.read_text(encoding="utf-8")
         before, after = page.split(BEGIN)
-        text = introduction(about) + plots(results) + short_tables + failures(results)
+        text = introduction(about) + aims(results) + plots(results) + short_tables + failures(results)
         PAGE.write_text(before + BEGIN + text + END + after.split(END)[1], encoding="utf-8")
 
 
@@ -66,38 +71,11 @@ def read(paths):
     return about, results
 
 
-def rows_of(work, figure, results):
-    """For each measurement, for each server, the figure in each round: {name: {server: {round: value}}}."""
-    rows = {}
-    for result in results:
-        value = result.get("figures", {}).get(figure)
-        if result["work"] == work and value is not None:
-            rows.setdefault(result["name"], {}).setdefault(result["server"], {})[result["round"]] = value
-    return rows
-
-
-def ratios(servers, rival):
-    """Ours to a rival's, in each round that has both."""
-    ours, theirs = servers.get("straum", {}), servers.get(rival, {})
-    return [ours[number] / theirs[number] for number in ours if theirs.get(number)]
-
-
-def short(value):
-    """Three digits, or all that stand before the point."""
-    digits = 0 if value == 0 else max(0, 2 - math.floor(math.log10(abs(value))))
-    return f"{value:,.{min(digits, 3)}f}"
-
-
 def with_spread(values, scale=1):
     """The median, and half of what lies between the least and the most, in percent of it."""
     median = statistics.median(values)
     spread = f" ±{(max(values) - min(values)) / 2 / median:.0%}" if len(values) > 1 and median else ""
     return short(median * scale) + spread
-
-
-def table(head, rows):
-    lines = [head, ["---"] + ["--:"] * (len(head) - 1), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines) + "\n"
 
 
 def introduction(about):

@@ -1,5 +1,6 @@
 """The servers that are compared: how each is installed, started and ended, and what it uses. Never measures time."""
 
+import contextlib
 import datetime
 import os
 import pathlib
@@ -39,8 +40,8 @@ COMMANDS = {
 
 
 def install(servers):
-    """Builds ours, and gets what is missing of the others and of the clients' own tools."""
-    build("cargo build --profile dist -p straum-server -p straum-load")
+    """Builds ours as they are published, and gets what is missing of the others and of the clients' own tools."""
+    build("cargo build --profile dist -p straum-server -p straum-load --features straum-server/cloud")
     if "redis" in servers and not shutil.which("redis-server"):
         build("apt-get update")
         build("apt-get install --yes redis-server")
@@ -155,6 +156,11 @@ class Server:
         with open(self.log, "a", encoding="utf-8") as log:
             self.process = subprocess.Popen(shlex.split(command), stdout=log, stderr=log, stdin=subprocess.DEVNULL)
 
+    def start_anew(self):
+        """Ends it, and starts it on an empty folder."""
+        self.__exit__()
+        self.__enter__()
+
     def start_if_ended(self):
         if self.process.poll() is not None:
             self.start()
@@ -209,7 +215,16 @@ class Server:
     def forget_cache(self):
         """Takes the server's files out of the page cache. What is not on the disk yet would stay."""
         run(["sync", "--file-system", self.data])
+        for file in self.files():
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def fill_cache(self):
+        """Reads the server's files into the page cache."""
+        for file in self.files():
+            while file.read(1 << 20):
+                pass
+
+    def files(self):
         for path in self.data.rglob("*"):
-            if path.is_file():
-                with open(path, "rb") as file:
-                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "rb") as file:
+                yield file

@@ -5,6 +5,7 @@ server's CPU time is divided by `records` among them, and what the disk writes b
 
 import csv
 import json
+import os
 import re
 import signal
 import socket
@@ -55,9 +56,11 @@ def produce(server, options):
                 yield name, partial(send, topic, partitions, record_bytes, producers=producers)
 
 
+ONE_CLIENT, ONE_SYNC = "1 record at a time, 1 client", "a write and a sync, without a client"
+
 # How many records of 1 KiB a client has unanswered, and how many clients there are.
 SINGLE = {
-    "1 record at a time, 1 client": (1, 1),
+    ONE_CLIENT: (1, 1),
     "1 record at a time, 16 clients": (1, 16),
     "1 record at a time, 64 clients": (1, 64),
     "16 records at a time, 64 clients": (16, 64),
@@ -77,6 +80,18 @@ def single(server, options):
         else:
             batch_bytes = 0 if records == 1 else 100 + records * (KIB + 14)
             yield name, partial(send, batch_bytes=batch_bytes, producers=clients)
+    if server.name == "floor":
+        yield ONE_SYNC, partial(sync_alone, server.data / "floor", 1000 * options.seconds)
+
+
+def sync_alone(path, records):
+    """Writes over a file, and syncs each record."""
+    with open(path, "r+b", buffering=0) as file:
+        began = time.monotonic()
+        for _ in range(records):
+            file.write(bytes(KIB))
+            os.fdatasync(file.fileno())
+        return {"records_per_s": records / (time.monotonic() - began)}
 
 
 def redis(server, records, clients, requests):
@@ -217,13 +232,17 @@ def stored(server, options):
     yield "written", partial(load, server, "produce", topic, partitions, producers=8, records=records)
     server.forget_cache()
     yield "read from the disk", consume
-    yield "read from the page cache", consume
-    yield "the same by 4 consumers, each of which gets all", partial(consume, consumers=4)
-    yield "the same by one, while 10,000 records/s are produced", partial(while_producing, server, consume)
+    yield "read again from the page cache", consume
+    yield "from the page cache, by 4 consumers that each get all", partial(consume, consumers=4)
+    yield "from the page cache, while 10,000 records/s are produced", partial(while_producing, server, consume)
+    load(server, "produce", "unread", partitions, producers=8, records=records // 2)
+    server.forget_cache()
+    server.fill_cache()
+    yield "from the page cache, what nobody has read before", partial(load, server, "consume", "unread", partitions)
+    load(server, "produce", "flood", partitions, producers=8, records=records // 2)
+    yield "read right after it was written", partial(load, server, "consume", "flood", partitions)
     yield "stopped, until the first fetch is answered", partial(restart, server, signal.SIGTERM)
     yield "killed, until the first fetch is answered", partial(restart, server, signal.SIGKILL)
-    load(server, "produce", "flood", partitions, producers=8, records=records // 2)
-    yield "half as much, read right after it was written", partial(load, server, "consume", "flood", partitions)
 
 
 def while_producing(server, consume):
@@ -251,7 +270,7 @@ def sendfile(server, options):
             file.write(bytes(1_000_000))
     server.forget_cache()
     yield "read from the disk", partial(send, path)
-    yield "read from the page cache", partial(send, path)
+    yield "read again from the page cache", partial(send, path)
 
 
 def send(path):
@@ -273,29 +292,32 @@ def send(path):
 
 
 def grow(server, options):
-    """The cost of a record as records, partitions and connections grow."""
-    send = partial(load, server, "produce", record_bytes=100)
-    measure = partial(send, seconds=options.seconds)
-    stored_records = 0
+    """Each row has a server of its own."""
+    rows = [(1, 1, 0), (100, 1, 0), (10_000, 1, 0), (100, 1000, 0), (100, 1, 1), (100, 1, options.gigabytes)]
+    for partitions, connections, gigabytes in dict.fromkeys(rows):
+        name = f"{count(partitions, 'partition')}, {count(connections, 'connection')}, {gigabytes:g} GB kept"
+        server.start_anew()
+        send = partial(load, server, "produce", "grow", partitions)
+        load(server, "topics", "grow", partitions)
+        if gigabytes:
+            send(producers=8, records=int(gigabytes * 1e9 / KIB))
+        yield name, partial(send, producers=connections, seconds=options.seconds)
+        yield name, partial(cold_start, server, partitions)
 
-    def measure_and_count():
-        nonlocal stored_records
-        figures = measure("grow", 1)
-        stored_records += int(figures["records"])
-        return figures
 
-    most = int(options.gigabytes * 1e7)
-    for records in (1000, min(10_000_000, most // 10), most):
-        missing = max(1, records - stored_records)
-        stored_records += int(send("grow", 1, records=missing, batch_bytes=1_000_000)["records"])
-        yield f"{records:,} records stored", measure_and_count
-        yield f"a start with {records:,} records", partial(restart, server, signal.SIGTERM, "grow", 1)
-    for partitions in (1, 10, 100, 1000, 10_000):
-        load(server, "topics", f"grow-{partitions}", partitions)
-        yield count(partitions, "partition"), partial(measure, f"grow-{partitions}", partitions)
-    load(server, "topics", "connections", 12)
-    for connections in (1, 10, 100, 1000):
-        yield count(connections, "connection"), partial(measure, "connections", 12, producers=connections)
+def cold_start(server, partitions):
+    server.stop(signal.SIGKILL)
+    server.forget_cache()
+    server.start()
+    return {"start_s": load(server, "first", "grow", partitions)["seconds"]}
+
+
+def far(server, options):
+    """bench/far starts brokers and a store of its own. The store's data is in memory, so that its disk has no part in it."""
+    said = run([ROOT / "bench/far", 10 * options.seconds, 50, 5], env={"BUILT": "1", "TMPDIR": "/dev/shm"}, seconds=1800)
+    for rate, *times_ms in re.findall(r"\| ([\d,]+) \| (\d+) ms \| (\d+) ms \| (\d+) ms \|", said):
+        figures = {name: 1000 * int(ms) for name, ms in zip(("p50_us", "p99_us", "aim_us"), times_ms, strict=True)}
+        yield f"{rate} records/s at each", figures.copy
 
 
 def transactions(server, options):
@@ -336,7 +358,7 @@ class Work(typing.NamedTuple):
 
 # Those that speak Kafka's protocol; "also" are those that the command line adds.
 KAFKAS = ("straum", "kafka", "kafka-synced", "also")
-RATE, STORED, CPU, MEMORY = "records_per_s", "stored_per_s", "cpu_s_per_million", "peak_mb"
+RATE, RATE_MB, STORED, CPU, MEMORY = "records_per_s", "mb_per_s", "stored_per_s", "cpu_s_per_million", "peak_mb"
 
 WORKS = {
     "produce": Work(
@@ -387,14 +409,21 @@ WORKS = {
     "stored": Work(
         stored,
         "gigabytes are written and read again, and the server is started with them",
-        ("mb_per_s", "seconds", CPU, MEMORY),
+        (RATE_MB, "seconds", CPU, MEMORY),
         ("straum", "kafka", "also", "floor"),
         is_long=True,
     ),
     "grow": Work(
         grow,
-        "the cost of a record of 100 B, as records, partitions and connections grow",
-        (RATE, CPU, MEMORY, "seconds"),
+        "records of 1 KiB as partitions, connections and what is kept grow; then a kill, and a start with nothing in the cache",
+        (RATE, CPU, MEMORY, "start_s"),
+        ("straum",),
+        is_long=True,
+    ),
+    "far": Work(
+        far,
+        "five brokers on a store whose answers come 50 ms later, at the slowest of them",
+        ("p50_us", "p99_us", "aim_us"),
         ("straum",),
         is_long=True,
     ),
