@@ -5,7 +5,7 @@ mod lin_kv;
 mod messages;
 pub(crate) mod pending;
 
-use straum::shared::{Effect, Member, MemberFailure, MemberSettings, Pacing, Peer};
+use straum::shared::{Effect, Pacing, Peer, Replica, ReplicaFailure, ReplicaSettings};
 use straum::{Append, Command, Identity, Offset};
 
 use crate::errors::RequestError;
@@ -19,23 +19,26 @@ use messages::ServerMessage;
 use pending::{PendingBody, PendingRequest, PendingRequests};
 
 /// A node of a cluster, with its part in the journal.
-pub(crate) struct ClusterMember {
+pub(crate) struct ClusterNode {
     /// The node's id as a JSON string: the `src` of all its messages.
     src: String,
     /// The ids of the other nodes. The place of each is its number as a [`Peer`].
     peers: Vec<String>,
-    member: Member,
+    replica: Replica,
+    /// The timeout and the failure from the last poll of the replica.
+    timeout_at_ns: Option<u64>,
+    failure: Option<ReplicaFailure>,
     lin_kv: LinKv,
     pending: PendingRequests,
     max_poll_bytes: u64,
 }
 
 /// Times are in nanoseconds since 1970, and never go back. What is appended to `out` are whole lines.
-impl ClusterMember {
+impl ClusterNode {
     /// `instance` is a number that no other process of any node has.
     pub(crate) fn new(ids: &NodeIds, instance: u64, max_poll_bytes: u64, now_ns: u64) -> Self {
         let peers: Vec<_> = ids.all.iter().filter(|id| **id != ids.own).cloned().collect();
-        let settings = MemberSettings {
+        let settings = ReplicaSettings {
             instance,
             identity: Identity::new(u128::from(instance).to_le_bytes()),
             peers: u32::try_from(peers.len()).unwrap_or(u32::MAX),
@@ -46,7 +49,9 @@ impl ClusterMember {
         Self {
             src: to_json(&ids.own),
             peers,
-            member: Member::new(&settings, now_ns),
+            replica: Replica::new(&settings, now_ns),
+            timeout_at_ns: None,
+            failure: None,
             lin_kv: LinKv::new(instance),
             pending: PendingRequests::default(),
             max_poll_bytes,
@@ -59,10 +64,10 @@ impl ClusterMember {
         match message {
             None => return false,
             Some(ServerMessage::LinKv(reply)) => {
-                self.lin_kv.receive(now_ns, &reply, &mut self.member);
+                self.lin_kv.receive(now_ns, &reply, &mut self.replica);
             }
             Some(ServerMessage::Peer(peer, bytes)) => {
-                if let Err(why) = self.member.receive(now_ns, peer, &bytes) {
+                if let Err(why) = self.replica.handle_message(now_ns, peer, &bytes) {
                     let id = &self.peers[peer.0 as usize];
                     log::warn!("a message of {id} was not understood: {why}");
                 }
@@ -90,7 +95,7 @@ impl ClusterMember {
             }
             Body::Send { key, msg } => {
                 let append = Command::Append(Append::record(key, msg));
-                let submitted = self.member.submit(now_ns, token, &[append]);
+                let submitted = self.replica.submit(now_ns, token, &[append]);
                 submitted.map_err(|why| RequestError::refused(&why))?;
                 PendingBody::Send
             }
@@ -100,24 +105,24 @@ impl ClusterMember {
                     reply.commit_offsets_ok(out);
                     return Ok(());
                 }
-                let submitted = self.member.submit(now_ns, token, &commits);
+                let submitted = self.replica.submit(now_ns, token, &commits);
                 submitted.map_err(|why| RequestError::refused_commit(&why))?;
                 PendingBody::CommitOffsets
             }
             // A poll returns what the node knows. Only after a start, that may be less than it returned before.
-            Body::Poll(offsets) if self.member.is_ready() => {
-                reply.poll_ok(out, poll(self.member.engine(), offsets, self.max_poll_bytes));
-                self.member.was_read(now_ns);
+            Body::Poll(offsets) if self.replica.is_ready() => {
+                reply.poll_ok(out, poll(self.replica.engine(), offsets, self.max_poll_bytes));
+                self.replica.handle_local_read(now_ns);
                 return Ok(());
             }
             Body::Poll(offsets) => {
-                self.member.catch_up(now_ns, token);
+                self.replica.read_barrier(now_ns, token);
                 let owned = offsets.iter().map(|(key, offset)| (key.to_string(), *offset));
                 PendingBody::Poll(owned.collect())
             }
             // A client that asks where to go on must see every commit that was acknowledged.
             Body::ListCommittedOffsets(keys) => {
-                self.member.catch_up(now_ns, token);
+                self.replica.read_barrier(now_ns, token);
                 PendingBody::ListCommittedOffsets(keys.iter().map(ToString::to_string).collect())
             }
         };
@@ -127,35 +132,36 @@ impl ClusterMember {
 
     /// Does what has become due.
     pub(crate) fn wake(&mut self, now_ns: u64, out: &mut Vec<u8>) {
-        self.member.wake(now_ns);
+        self.replica.handle_timeout(now_ns);
         self.follow(now_ns, out);
     }
 
     /// The time at which [`wake`](Self::wake) is to be called, if no line comes before.
     pub(crate) fn wake_at_ns(&self) -> Option<u64> {
-        self.member.wake_at_ns()
+        self.timeout_at_ns
     }
 
     /// Why the node can serve no longer, if it cannot.
-    pub(crate) fn failure(&self) -> Option<&MemberFailure> {
-        self.member.failure()
+    pub(crate) fn failure(&self) -> Option<&ReplicaFailure> {
+        self.failure.as_ref()
     }
 
     /// Appends the replies that are ready, and the messages to `lin-kv` and to other nodes.
     pub(crate) fn follow(&mut self, now_ns: u64, out: &mut Vec<u8>) {
         for token in self.pending.remove_late(now_ns) {
-            self.member.forget(token);
+            self.replica.forget(token);
         }
-        let outcomes = self.member.outcomes().map(|(token, outcome)| (token, outcome.offset()));
-        let mut done: Vec<_> = outcomes.collect();
-        done.extend(self.member.up_to_date().map(|token| (token, None)));
-        for (token, offset) in done {
+        let ready = self.replica.poll();
+        (self.timeout_at_ns, self.failure) = (ready.timeout_at_ns, ready.failure);
+        let outcomes = ready.outcomes.into_iter().map(|(token, outcome)| (token, outcome.offset()));
+        let reads = ready.read_barriers.into_iter().map(|token| (token, None));
+        for (token, offset) in outcomes.chain(reads) {
             // A commit of several keys has several outcomes, which come together: the first one is enough.
             if let Some(request) = self.pending.remove(token) {
                 self.reply(&request, offset, out);
             }
         }
-        for effect in self.member.effects() {
+        for effect in ready.effects {
             match effect {
                 Effect::Put { place, bytes } => self.lin_kv.put(&self.src, place, &bytes, out),
                 Effect::Get { place } => self.lin_kv.get(now_ns, &self.src, place, out),
@@ -168,7 +174,7 @@ impl ClusterMember {
     }
 
     fn reply(&self, request: &PendingRequest, offset: Option<Offset>, out: &mut Vec<u8>) {
-        let engine = self.member.engine();
+        let engine = self.replica.engine();
         let reply = request.reply(self.src.as_bytes());
         match &request.body {
             PendingBody::Send => {

@@ -3,10 +3,10 @@
 
 use std::fmt;
 
-use straum::shared::MemberFailure;
+use straum::shared::ReplicaFailure;
 use straum::{Engine, Now};
 
-use crate::cluster::ClusterMember;
+use crate::cluster::ClusterNode;
 use crate::errors::{ErrorCode, RequestError};
 use crate::json::fields::{Field, Fields};
 use crate::json::templates::LineParser;
@@ -37,7 +37,7 @@ enum Storage {
     /// In the memory of a single node.
     Memory(Box<Engine>),
     /// In `lin-kv`, shared by several nodes.
-    LinKv(Box<ClusterMember>),
+    LinKv(Box<ClusterNode>),
 }
 
 /// Times are in nanoseconds since 1970, and never go back. What is appended to `out` are whole lines.
@@ -64,23 +64,23 @@ impl Node {
         let parsed = self.parser.parse(line, &mut fields);
         parsed.map_err(|reason| InvalidLine::new(reason, line))?;
         let src = fields.get(Field::Src);
-        if !self.member().is_some_and(|member| member.receive(now_ns, src, line)) {
+        if !self.cluster().is_some_and(|cluster| cluster.receive(now_ns, src, line)) {
             let request = Request::of(&fields).map_err(|reason| InvalidLine::new(reason, line))?;
             if let Err(error) = self.answer(now_ns, &request, out) {
                 let src = self.running.as_ref().map(|running| running.src.as_bytes());
                 Reply::to(&request, src).error(out, &error);
             }
         }
-        if let Some(member) = self.member() {
-            member.follow(now_ns, out);
+        if let Some(cluster) = self.cluster() {
+            cluster.follow(now_ns, out);
         }
         Ok(())
     }
 
     /// Does what has become due.
     pub fn wake(&mut self, now_ns: u64, out: &mut Vec<u8>) {
-        if let Some(member) = self.member() {
-            member.wake(now_ns, out);
+        if let Some(cluster) = self.cluster() {
+            cluster.wake(now_ns, out);
         }
     }
 
@@ -88,22 +88,22 @@ impl Node {
     pub fn wake_at_ns(&self) -> Option<u64> {
         match &self.running.as_ref()?.storage {
             Storage::Memory(_) => None,
-            Storage::LinKv(member) => member.wake_at_ns(),
+            Storage::LinKv(cluster) => cluster.wake_at_ns(),
         }
     }
 
     /// Why the node can serve no longer, if it cannot.
-    pub fn failure(&self) -> Option<&MemberFailure> {
+    pub fn failure(&self) -> Option<&ReplicaFailure> {
         match &self.running.as_ref()?.storage {
             Storage::Memory(_) => None,
-            Storage::LinKv(member) => member.failure(),
+            Storage::LinKv(cluster) => cluster.failure(),
         }
     }
 
-    fn member(&mut self) -> Option<&mut ClusterMember> {
+    fn cluster(&mut self) -> Option<&mut ClusterNode> {
         match &mut self.running.as_mut()?.storage {
             Storage::Memory(_) => None,
-            Storage::LinKv(member) => Some(member),
+            Storage::LinKv(cluster) => Some(cluster),
         }
     }
 
@@ -125,7 +125,7 @@ impl Node {
         let reply = Reply::to(request, Some(src.as_bytes()));
         match storage {
             Storage::Memory(engine) => answer(engine, &body, self.max_poll_bytes, reply, out),
-            Storage::LinKv(member) => member.answer(now_ns, &body, reply, out),
+            Storage::LinKv(cluster) => cluster.answer(now_ns, &body, reply, out),
         }
     }
 
@@ -146,8 +146,8 @@ impl Node {
         let storage = if ids.all.len() == 1 {
             Storage::Memory(Box::new(Engine::in_memory()))
         } else {
-            let member = ClusterMember::new(ids, self.instance, self.max_poll_bytes, now_ns);
-            Storage::LinKv(Box::new(member))
+            let cluster = ClusterNode::new(ids, self.instance, self.max_poll_bytes, now_ns);
+            Storage::LinKv(Box::new(cluster))
         };
         self.running = Some(Running { ids: ids.clone(), src: to_json(&ids.own), storage });
         Ok(())

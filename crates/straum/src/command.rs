@@ -32,7 +32,7 @@ pub(crate) const ABORTED: &str = "\0aborted";
 pub enum Command<'a> {
     /// Append a record to a log, which begins to exist with its first record.
     Append(Append<'a>),
-    /// Append a record that lies in an object of a shared journal. Only members of one make such commands.
+    /// Append a record that lies in an object of a shared journal. Only replicas of one make such commands.
     AppendReference(RecordReference<'a>),
     /// Commit a group's offset in a log.
     Commit {

@@ -44,7 +44,7 @@ enum Storage<F: Files> {
     /// Memory only.
     Memory,
     Disk(Box<DiskStorage<F>>),
-    /// A store that many members share. Older records are read from there.
+    /// A store that many replicas share. Older records are read from there.
     Shared(Arc<ObjectStorage>),
 }
 
@@ -55,7 +55,7 @@ impl Engine {
     }
 }
 
-/// Methods for members of a shared journal.
+/// Methods for replicas of a shared journal.
 impl Engine {
     /// An engine with a state. Its older records are in the object store.
     pub(crate) fn shared(state: State, stored: ObjectStorage) -> Self {

@@ -18,7 +18,7 @@
 //! - [`Engine::read`] never waits for a disk, and its result does not hold on to the engine: any thread can fetch the records,
 //!   later.
 //! - [`Handle`] is an engine for many threads. Each uses it in its turn, and all that wait share a sync.
-//! - [`shared::Member`] is one program's part in a journal that many share, in a store of their choice.
+//! - [`shared::Replica`] is one process's view of a journal that many share, in a store of their choice.
 //!
 //! The engine is plain data and functions over a few files. It has no clock: the time comes in with [`Engine::sync`] and
 //! [`Engine::set_time`]. It knows no JSON, sockets, async or randomness. [`system`] asks the operating system for the time and
@@ -55,13 +55,13 @@
 //!
 //! In a shared journal:
 //!
-//! - **Member**: one program's part in it. **Peers** are the other members.
-//! - **Instance**: a member from its start to its end, by a number that no other has. The identity of a batch is its instance
+//! - **Replica**: one process's view of it. **Peers** are the other replicas.
+//! - **Instance**: a replica from its start to its end, by a number that no other has. The identity of a batch is its instance
 //!   with a count.
 //! - **Forward**: to give a batch to a peer, which puts it into its next entry.
-//! - **Fence**: a read of the store, after which a member knows all that was in the journal before.
+//! - **Read barrier**: a read of the store, after which a replica has applied every entry that was in the journal before.
 //! - **Run**: a copy of 64 consecutive entries under one key.
-//! - **Data object**: records beside the journal, put together by one member. Entries have the places of these records.
+//! - **Data object**: records beside the journal, put together by one replica. Entries have the places of these records.
 
 mod bytes;
 mod chunk;

@@ -5,7 +5,7 @@
 //! place = instance (8) number at: varints crc (4)
 //! ```
 //!
-//! Data object *number* of the member's *instance* holds records, end to end, and one begins at byte *at*. The crc is
+//! Data object *number* of the replica's *instance* holds records, end to end, and one begins at byte *at*. The crc is
 //! of the instance, the number and *at* in 8 bytes each, and the record.
 
 pub(crate) mod place;

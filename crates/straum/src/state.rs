@@ -128,7 +128,7 @@ impl State {
         }
     }
 
-    /// Ends all conditions: none reaches beyond the commands of an entry, or of a member's batch.
+    /// Ends all conditions: none reaches beyond the commands of an entry, or of a replica's batch.
     pub(crate) fn end_conditions(&mut self) {
         self.skips = (0, 0);
     }
@@ -338,7 +338,7 @@ impl State {
         })
     }
 
-    /// Forgets the producers that have expired. In a shared journal all members do so at the same positions.
+    /// Forgets the producers that have expired. In a shared journal all replicas do so at the same positions.
     fn forget_old_producers(&mut self) {
         if self.time_ms.saturating_sub(self.oldest_producer_ms) >= EXPIRES_MS {
             self.oldest_producer_ms = self.time_ms;

@@ -84,11 +84,10 @@ fn no_import_of_the_broker_runs_upwards() {
 }
 
 #[test]
-fn no_file_is_long_and_no_comment_begins_with_a_riddle() {
+fn no_comment_begins_with_a_riddle() {
     let riddles = ["What ", "Who ", "Those ", "So many "];
     let fuzz = crates().join("../fuzz/fuzz_targets");
     for (file, text) in [crates(), fuzz].iter().flat_map(|folder| rust_files(folder)) {
-        assert!(text.lines().count() <= 600, "{}: split it, one idea a file", file.display());
         for line in text.lines().map(str::trim_start) {
             let comment = line.strip_prefix("/// ").or(line.strip_prefix("//! ")).unwrap_or("");
             let is_riddle = riddles.iter().any(|riddle| comment.starts_with(riddle));

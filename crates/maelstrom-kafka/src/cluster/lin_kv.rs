@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use straum::shared::{GetAnswer, Member, PutAnswer, StorePlace};
+use straum::shared::{GetAnswer, PutAnswer, Replica, StorePlace};
 
 use super::messages::{LIN_KV, LinKvReply, encode};
 
@@ -66,8 +66,8 @@ impl LinKv {
             .ok();
     }
 
-    /// Tells the member the outcome of its request.
-    pub(super) fn receive(&mut self, now_ns: u64, reply: &LinKvReply, member: &mut Member) {
+    /// Tells the replica the outcome of its request.
+    pub(super) fn receive(&mut self, now_ns: u64, reply: &LinKvReply, replica: &mut Replica) {
         let Some(request) = self.open.remove(&reply.in_reply_to) else { return };
         match request {
             OpenRequest::Put(place) => {
@@ -76,7 +76,7 @@ impl LinKv {
                     ("error", Some(TAKEN)) => PutAnswer::Taken,
                     _ => PutAnswer::Unknown,
                 };
-                member.put_answered(now_ns, place, outcome);
+                replica.handle_put(now_ns, place, outcome);
             }
             OpenRequest::Get { place, asked_at_ns } => {
                 let found = match (reply.kind.as_str(), reply.code) {
@@ -84,7 +84,7 @@ impl LinKv {
                     ("error", Some(ABSENT)) => GetAnswer::Absent,
                     _ => GetAnswer::Unknown,
                 };
-                member.get_answered(now_ns, place, asked_at_ns, found);
+                replica.handle_get(now_ns, place, asked_at_ns, found);
             }
         }
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use straum::shared::{
-    AppliedChanges, Effect, GetAnswer, Member, MemberFailure, MemberSettings, ObjectSettings,
-    Pacing, PutAnswer, Request, RewrittenSegments, Snapshot, StorePlace,
+    AppliedChanges, Effect, GetAnswer, ObjectSettings, Pacing, PutAnswer, Ready, Replica,
+    ReplicaFailure, ReplicaSettings, Request, RewrittenSegments, Snapshot, StorePlace,
 };
 use straum::{
     Command, Engine, Identity, Now, OpenError, Outcome, Position, Refused, RegisterVersion,
@@ -81,7 +81,9 @@ impl Decided {
 
 /// A broker's part in a shared journal.
 pub struct SharedJournal {
-    member: Member,
+    replica: Replica,
+    /// Outputs of the replica that have not been handled yet.
+    ready: Ready,
     store: Arc<dyn Backend>,
     runtime: Handle,
     events: Sender<StoreEvent>,
@@ -130,7 +132,7 @@ impl SharedJournal {
         };
         let snapshot = Snapshot::newest(&objects, segments)?;
         let random = || Uuid::new_v4().as_u64_pair().0;
-        let settings = MemberSettings {
+        let settings = ReplicaSettings {
             instance: random(),
             identity: Identity::new(Uuid::new_v4().into_bytes()),
             peers: 0,
@@ -138,13 +140,14 @@ impl SharedJournal {
             pacing: Pacing { base_ns: 0, bound_ns: 0, quiet_ns: 0 },
             objects: Some(objects),
         };
-        let member = match snapshot {
-            Some(snapshot) => Member::restored(&settings, snapshot, 0),
-            None => Member::new(&settings, 0),
+        let replica = match snapshot {
+            Some(snapshot) => Replica::restored(&settings, snapshot, 0),
+            None => Replica::new(&settings, 0),
         };
         let (events, received) = unbounded();
         let mut journal = Self {
-            member,
+            replica,
+            ready: Ready::default(),
             store,
             runtime,
             events,
@@ -159,31 +162,31 @@ impl SharedJournal {
             groups: Changes::default(),
             others: Changes::default(),
         };
-        journal.groups.rest_on(journal.member.engine());
-        journal.others.rest_on(journal.member.engine());
+        journal.groups.rest_on(journal.replica.engine());
+        journal.others.rest_on(journal.replica.engine());
         journal.carry_out_effects();
         Ok((journal, received))
     }
 
     /// The state of the journal, as far as this broker has applied its entries.
     pub fn engine(&self) -> &Engine {
-        self.member.engine()
+        self.replica.engine()
     }
 
     /// Whether this broker has applied all entries that were there at the start.
     pub fn is_ready(&self) -> bool {
-        self.member.is_ready()
+        self.replica.is_ready()
     }
 
     /// Whether the store has been silent for so long that clients should ask other brokers.
     pub fn is_cut_off(&self) -> bool {
-        self.now_ns() >= self.member.known_at_ns() + CUT_OFF_NS
+        self.now_ns() >= self.replica.known_at_ns() + CUT_OFF_NS
     }
 
     /// Sets the time of the entries to come. All brokers should agree about it, or what one writes is too old for another.
     pub fn set_time(&mut self, now: Now) {
         let now_ns = self.now_ns();
-        self.member.set_time(now_ns, now.time_ms);
+        self.replica.set_time(now_ns, now.time_ms);
     }
 
     fn now_ns(&self) -> u64 {
@@ -212,13 +215,13 @@ impl SharedJournal {
         }
         let (now_ns, token) = (self.now_ns(), self.token());
         if conditions.is_empty() {
-            self.member.submit(now_ns, token, commands)?;
+            self.replica.submit(now_ns, token, commands)?;
             self.requests.insert(token, Box::new(decided));
             return Ok(());
         }
         let mut request = Request::default();
         commands.iter().try_for_each(|command| request.push(command))?;
-        self.member.submit_if(now_ns, token, conditions, &request)?;
+        self.replica.submit_if(now_ns, token, conditions, &request)?;
         let conditions = conditions.len();
         let decided = move |engine: &Engine, all: &[Outcome]| decided(engine, &all[conditions..]);
         self.requests.insert(token, Box::new(decided));
@@ -233,16 +236,16 @@ impl SharedJournal {
             return caught_up;
         }
         self.readers.insert(token, reader);
-        self.member.catch_up(now_ns, token);
+        self.replica.read_barrier(now_ns, token);
         caught_up
     }
 
     /// Asks the store for new entries, unless it has answered a moment ago.
     pub fn poll(&mut self) {
         let now_ns = self.now_ns();
-        self.member.was_read(now_ns);
-        if now_ns >= self.member.known_at_ns() + MAX_SILENCE_NS {
-            self.member.catch_up(now_ns, NO_TOKEN);
+        self.replica.handle_local_read(now_ns);
+        if now_ns >= self.replica.known_at_ns() + MAX_SILENCE_NS {
+            self.replica.read_barrier(now_ns, NO_TOKEN);
         }
         self.forget_readers();
     }
@@ -250,11 +253,11 @@ impl SharedJournal {
     /// Forgets readers that no longer wait, and all if this broker is cut off. While the store is silent, clients ask again and again.
     fn forget_readers(&mut self) {
         let is_cut_off = self.is_cut_off();
-        let Self { readers, member, .. } = self;
+        let Self { readers, replica, .. } = self;
         readers.retain(|token, reader| {
             let is_gone = is_cut_off || reader.is_closed();
             if is_gone {
-                member.forget(*token);
+                replica.forget(*token);
             }
             !is_gone
         });
@@ -285,13 +288,13 @@ impl SharedJournal {
     /// [`take_changes_outcome`](Self::take_changes_outcome) before it sends the next ones.
     pub fn send_changes(&mut self) -> bool {
         let (now_ns, tokens) = (self.now_ns(), [self.token(), self.token()]);
-        let Self { member, groups, others, .. } = self;
+        let Self { replica, groups, others, .. } = self;
         let mut are_there = false;
         for (changes, token) in [groups, others].into_iter().zip(tokens) {
             let sent = changes.close().and_then(|gathered| {
                 let Some(gathered) = gathered else { return Ok(()) };
                 are_there = true;
-                member.submit_if(now_ns, token, &gathered.conditions(), &gathered.request)?;
+                replica.submit_if(now_ns, token, &gathered.conditions(), &gathered.request)?;
                 changes.sent(token, &gathered);
                 Ok(())
             });
@@ -338,7 +341,7 @@ impl SharedJournal {
     pub fn handle(&mut self, event: StoreEvent) {
         let now_ns = self.now_ns();
         match event {
-            StoreEvent::Put(place, answer) => self.member.put_answered(now_ns, place, answer),
+            StoreEvent::Put(place, answer) => self.replica.handle_put(now_ns, place, answer),
             StoreEvent::Get(position, asked_at_ns, entry) => {
                 let answer = match &entry {
                     EntryLookup::Found(bytes) => GetAnswer::Found(bytes),
@@ -347,21 +350,21 @@ impl SharedJournal {
                     EntryLookup::Unknown => GetAnswer::Unknown,
                 };
                 let place = StorePlace::Entry(position);
-                self.member.get_answered(now_ns, place, asked_at_ns, answer);
+                self.replica.handle_get(now_ns, place, asked_at_ns, answer);
             }
             StoreEvent::Rewritten(rewritten) => {
                 self.is_rewriting = false;
                 self.rewrite_at_ns =
                     now_ns + if rewritten.is_some() { 0 } else { REWRITE_PAUSE_NS };
                 if let Some(segments) = rewritten {
-                    self.member.finish_rewrite(now_ns, segments);
+                    self.replica.finish_rewrite(now_ns, segments);
                 }
             }
             StoreEvent::OldObjects(old) => {
                 // A broker that was halted may not know yet which objects are needed.
                 let token = self.token();
                 self.old = Some((token, old));
-                self.member.catch_up(now_ns, token);
+                self.replica.read_barrier(now_ns, token);
             }
         }
     }
@@ -369,38 +372,50 @@ impl SharedJournal {
     /// Lets time pass. Returns the changes that were applied, and the requests that were decided.
     ///
     /// # Errors
-    /// [`MemberFailure`]. This broker must start again.
-    pub fn advance(&mut self) -> Result<(AppliedChanges, Decided), MemberFailure> {
+    /// [`ReplicaFailure`]. This broker must start again.
+    pub fn advance(&mut self) -> Result<(AppliedChanges, Decided), ReplicaFailure> {
         let now_ns = self.now_ns();
-        if self.member.wake_at_ns().is_some_and(|at_ns| at_ns <= now_ns) {
-            self.member.wake(now_ns);
+        self.poll_replica();
+        if self.ready.timeout_at_ns.is_some_and(|at_ns| at_ns <= now_ns) {
+            self.replica.handle_timeout(now_ns);
+            self.poll_replica();
         }
-        if let Some(failure) = self.member.failure() {
+        if let Some(failure) = &self.ready.failure {
             return Err(failure.clone());
         }
         let decided = self.take_outcomes();
-        for token in self.member.up_to_date().collect::<Vec<_>>() {
+        for token in std::mem::take(&mut self.ready.read_barriers) {
             if let Some(reader) = self.readers.remove(&token) {
                 reader.send(()).ok(); // Or the reader no longer waits.
             } else if let Some((_, old)) = self.old.take_if(|(its, _)| *its == token) {
-                let unneeded = self.member.unneeded(now_ns, &old);
+                let unneeded = self.replica.unneeded(now_ns, &old);
                 let store = Arc::clone(&self.store);
                 self.runtime.spawn(async move { store.remove(unneeded).await });
             }
         }
         self.carry_out_effects();
-        Ok((self.member.news(), decided))
+        Ok((std::mem::take(&mut self.ready.applied), decided))
     }
 
     /// Bases the next changes on these, of which the caller has learnt.
     pub fn follow(&mut self, applied: &AppliedChanges) {
-        self.groups.follow(applied, self.member.engine());
-        self.others.follow(applied, self.member.engine());
+        self.groups.follow(applied, self.replica.engine());
+        self.others.follow(applied, self.replica.engine());
+    }
+
+    fn poll_replica(&mut self) {
+        let ready = self.replica.poll();
+        self.ready.effects.extend(ready.effects);
+        self.ready.outcomes.extend(ready.outcomes);
+        self.ready.read_barriers.extend(ready.read_barriers);
+        self.ready.applied.logs.extend(ready.applied.logs);
+        self.ready.applied.registers.extend(ready.applied.registers);
+        (self.ready.timeout_at_ns, self.ready.failure) = (ready.timeout_at_ns, ready.failure);
     }
 
     /// Takes the outcomes that the journal has decided. Those of one request follow each other.
     fn take_outcomes(&mut self) -> Decided {
-        let (tokens, outcomes): (Vec<_>, Vec<_>) = self.member.outcomes().unzip();
+        let (tokens, outcomes): (Vec<_>, Vec<_>) = self.ready.outcomes.drain(..).unzip();
         let (mut requests, mut begin) = (Vec::new(), 0);
         for same in tokens.chunk_by(PartialEq::eq) {
             let its = begin..begin + same.len();
@@ -418,7 +433,7 @@ impl SharedJournal {
 
     /// Whether segments are being rewritten, or the result is not in the journal yet.
     pub fn is_rewriting(&self) -> bool {
-        self.is_rewriting || self.member.is_rewriting()
+        self.is_rewriting || self.replica.is_rewriting()
     }
 
     /// Rewrites segments on another thread if that is due, so that they stay few.
@@ -426,7 +441,7 @@ impl SharedJournal {
         if self.is_rewriting() || self.now_ns() < self.rewrite_at_ns {
             return;
         }
-        let (Some(rewrite), events) = (self.member.next_rewrite(), self.events.clone()) else {
+        let (Some(rewrite), events) = (self.replica.next_rewrite(), self.events.clone()) else {
             return;
         };
         self.is_rewriting = true;
@@ -455,29 +470,30 @@ impl SharedJournal {
     pub fn update_links(&mut self, own_id: i32, own_address: &[u8], others: &[PeerAddress]) {
         let (now_ns, secret) = (self.now_ns(), handshake::secret(self.engine()));
         let changed = self.links.update((own_id, own_address), secret, others, &self.runtime);
-        changed.removed.into_iter().for_each(|peer| self.member.peer_goes(peer));
-        changed.added.into_iter().for_each(|peer| self.member.peer_comes(now_ns, peer));
+        changed.removed.into_iter().for_each(|peer| self.replica.remove_peer(peer));
+        changed.added.into_iter().for_each(|peer| self.replica.add_peer(now_ns, peer));
     }
 
     /// Takes a message of another broker.
     pub fn receive(&mut self, id: i32, message: &[u8]) {
         let now_ns = self.now_ns();
         let Some(peer) = self.links.peer(id) else { return };
-        if let Err(garbage) = self.member.receive(now_ns, peer, message) {
+        if let Err(garbage) = self.replica.handle_message(now_ns, peer, message) {
             tracing::warn!("what broker {id} tells is not understood: {garbage}");
         }
     }
 
     /// The time until the next [`advance`](Self::advance) is due, in milliseconds.
     pub fn wakes_in_ms(&self) -> Option<u64> {
-        let left_ns = self.member.wake_at_ns()?.saturating_sub(self.now_ns());
+        let left_ns = self.ready.timeout_at_ns?.saturating_sub(self.now_ns());
         Some(left_ns.div_ceil(MS))
     }
 
     /// Sends the requests of the journal to the store, and its messages to other brokers.
     pub fn carry_out_effects(&mut self) {
         let asked_at_ns = self.now_ns();
-        for effect in self.member.effects() {
+        self.poll_replica();
+        for effect in self.ready.effects.drain(..) {
             let (store, events) = (Arc::clone(&self.store), self.events.clone());
             // An event that nobody receives comes after the end of the broker.
             match effect {

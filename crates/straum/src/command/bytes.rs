@@ -1,4 +1,4 @@
-//! The bytes of commands, the same on disk, in a shared journal and between its members.
+//! The bytes of commands, the same on disk, in a shared journal and between its replicas.
 //!
 //! ```text
 //! command  = 1 log record                                     append one, at the time of its entry

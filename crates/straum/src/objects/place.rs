@@ -11,7 +11,7 @@ pub enum StorePlace {
     Run(u64),
     /// An object with records. Every put of one must be answered.
     Data {
-        /// The instance of the member that puts it.
+        /// The instance of the replica that puts it.
         instance: u64,
         /// Its number among the objects of that instance, from 1.
         number: u64,

@@ -22,7 +22,7 @@ pub(super) struct AppliedEntries {
     /// The sorted segments, with older records. None if all records stay in memory.
     segments: Option<Segments>,
     /// The changes since they were taken last.
-    news: AppliedChanges,
+    changes: AppliedChanges,
 }
 
 /// The changes by entries that were applied.
@@ -44,7 +44,7 @@ impl AppliedEntries {
 
     /// Begins with a snapshot of everything before a position.
     pub(super) fn restored(engine: Engine, next: Position, segments: Segments) -> Self {
-        Self { engine, next, segments: Some(segments), news: AppliedChanges::default() }
+        Self { engine, next, segments: Some(segments), changes: AppliedChanges::default() }
     }
 
     pub(super) fn engine(&self) -> &Engine {
@@ -69,8 +69,8 @@ impl AppliedEntries {
     }
 
     /// Takes the changes since the last call.
-    pub(super) fn take_news(&mut self) -> AppliedChanges {
-        std::mem::take(&mut self.news)
+    pub(super) fn take_changes(&mut self) -> AppliedChanges {
+        std::mem::take(&mut self.changes)
     }
 
     /// Whether a batch has taken effect, or never will.
@@ -105,7 +105,7 @@ impl AppliedEntries {
         let grown = self.engine.sync(now)?;
         self.next += 1;
         let Some(segments) = &mut self.segments else { return Ok(()) };
-        self.news.logs.extend(grown.map(|(key, _)| key.into()));
+        self.changes.logs.extend(grown.map(|(key, _)| key.into()));
         let changed = segments.applied(self.engine.state_mut(), identity, self.next, bytes);
         let unreadable = Refused::Malformed("the list of segments cannot be read");
         if let Some(stored) = changed.map_err(|()| unreadable)? {
@@ -126,7 +126,7 @@ impl AppliedEntries {
                     }
                 }
                 Command::Set { name, .. } if matches!(result, Outcome::Set(_)) => {
-                    self.news.registers.extend(self.segments.is_some().then(|| name.into()));
+                    self.changes.registers.extend(self.segments.is_some().then(|| name.into()));
                 }
                 _ => {}
             }

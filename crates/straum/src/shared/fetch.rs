@@ -1,18 +1,15 @@
 //! Reads missing entries from the store, one by one or by runs.
 //!
-//! There are three reasons to read an entry. It is known to exist, and no message brought it in time. Or a **fence**
-//! stands, which waits for everything that was in the journal when it was set. Or the own proposal needs to know the
-//! entry at its position.
-//!
-//! A fence falls when everything before a position is applied that was found absent since the fence was set.
+//! There are three reasons to read an entry. It is known to exist, and no message brought it in time. Or a read
+//! barrier is pending. Or the own proposal needs to know the entry at its position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Effect;
-use super::answers::{OpenRequest, StoreLatency};
-use super::fences::{FenceReason, Fences};
+use super::read_barriers::{BarrierReason, ReadBarriers};
 use super::runs::RUN_ENTRIES;
+use super::store_latency::{OpenRequest, StoreLatency};
 use crate::objects::place::StorePlace;
 use crate::offset::Position;
 
@@ -38,7 +35,7 @@ pub(super) struct EntryFetcher {
     /// The time since which the next entry is known to exist, and is missing.
     behind_since_ns: Option<u64>,
     asked: BTreeMap<StorePlace, OpenRequest>,
-    pub(super) fences: Fences,
+    pub(super) barriers: ReadBarriers,
     /// The numbers of entries and of runs that are requested at once: more after some were found, and fewer entries
     /// after one was absent.
     entries_at_once: u64,
@@ -64,7 +61,7 @@ impl EntryFetcher {
             known_since_ns: 0,
             behind_since_ns: None,
             asked: BTreeMap::new(),
-            fences: Fences::default(),
+            barriers: ReadBarriers::default(),
             entries_at_once: 1,
             runs_at_once: 1,
             missing_run: None,
@@ -72,15 +69,15 @@ impl EntryFetcher {
         }
     }
 
-    /// Removes the fences that have fallen, and returns them.
-    pub(super) fn fallen(&mut self, next: Position) -> Vec<FenceReason> {
-        let fallen = self.fences.fallen(next);
-        if self.fences.is_empty() {
+    /// Removes and returns the read barriers that have completed.
+    pub(super) fn take_completed(&mut self, next: Position) -> Vec<BarrierReason> {
+        let completed = self.barriers.take_completed(next);
+        if self.barriers.is_empty() {
             self.entries_at_once = 1;
             self.runs_at_once = 1;
             self.missing_run = None;
         }
-        fallen
+        completed
     }
 
     pub(super) fn exists(&mut self, position: Position, now_ns: u64) {
@@ -90,7 +87,7 @@ impl EntryFetcher {
         }
     }
 
-    /// Notes that a position is absent. If the read began after news of later entries, that news was wrong.
+    /// Notes that a position is absent. If the read began after a report of later entries, that report was wrong.
     fn does_not_exist(&mut self, position: Position, asked_at_ns: u64) {
         if self.known_end > position && self.known_since_ns <= asked_at_ns {
             self.known_end = position;
@@ -139,7 +136,7 @@ impl EntryFetcher {
     }
 
     /// Notes that an entry was found. It counts even if a message brought the entry before, here and in
-    /// [`absent`](Self::absent): otherwise a member far from the store would never reach the end while others write.
+    /// [`absent`](Self::absent): otherwise a replica far from the store would never reach the end while others write.
     pub(super) fn found_entry(&mut self, at: Position, now_ns: u64, store: &mut StoreLatency) {
         self.close(StorePlace::Entry(at), now_ns, store);
         self.entries_at_once = (2 * self.entries_at_once).min(MOST_ENTRIES);
@@ -168,7 +165,7 @@ impl EntryFetcher {
                     self.does_not_exist(position, asked_at_ns);
                 }
                 self.entries_at_once = (self.entries_at_once / 2).max(1);
-                self.fences.absent(asked_at_ns, position);
+                self.barriers.absent(asked_at_ns, position);
             }
             _ => {}
         }
@@ -186,7 +183,7 @@ impl EntryFetcher {
     }
 
     /// Requests missing entries, and repeats requests without an answer.
-    pub(super) fn go_on(
+    pub(super) fn request_missing(
         &mut self,
         next: Position,
         courtesy_ns: u64,
@@ -235,7 +232,7 @@ impl EntryFetcher {
         let mut wanted = self.wanted_runs(next);
         let gap_end = if gap { self.known_end.min(next + MOST_ENTRIES) } else { next };
         let look_end = next + u64::from(std::mem::take(&mut self.look));
-        let end = gap_end.max(look_end).max(self.fence_end(next));
+        let end = gap_end.max(look_end).max(self.barrier_end(next));
         let in_run = |position: &Position| {
             if *position < look_end {
                 return false; // The proposal waits for it, and reads it once.
@@ -252,14 +249,14 @@ impl EntryFetcher {
         wanted
     }
 
-    /// The position up to which the fences require reads.
-    fn fence_end(&self, next: Position) -> Position {
-        self.fences.end().map_or(next, |end| end.min(next + self.entries_at_once))
+    /// The position up to which the read barriers require reads.
+    fn barrier_end(&self, next: Position) -> Position {
+        self.barriers.end().map_or(next, |end| end.min(next + self.entries_at_once))
     }
 
     fn wanted_runs(&self, next: Position) -> Vec<StorePlace> {
-        let far = self.fences.stands(FenceReason::Start)
-            || (!self.fences.is_empty()
+        let far = self.barriers.is_pending(BarrierReason::Start)
+            || (!self.barriers.is_empty()
                 && (self.entries_at_once == MOST_ENTRIES || self.behind_by(next) > RUN_ENTRIES));
         if !far || !self.has_runs {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! The bytes of the shared journal: values in the store, and messages between members. Reading never panics: bytes of
+//! The bytes of the shared journal: values in the store, and messages between replicas. Reading never panics: bytes of
 //! another form are a [`FormatError`].
 //!
 //! ```text
@@ -107,7 +107,7 @@ fn read_value(bytes: &[u8], place: u64) -> Result<Value<'_>, FormatError> {
 /// Commands under an identity. A batch takes effect once, however often and wherever it is put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Batch<'a> {
-    /// The instance of the member that made it.
+    /// The instance of the replica that made it.
     pub(crate) instance: u64,
     /// Its number among the batches of that instance, from 1.
     pub(crate) number: u64,
@@ -219,7 +219,7 @@ pub(crate) fn read_run(bytes: &[u8], run: u64) -> Result<Vec<&[u8]>, FormatError
     if value.kind == RUN { Ok(entries) } else { Err(FormatError::Malformed) }
 }
 
-/// A message between members.
+/// A message between replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerMessage<'a> {
     /// The sender has created this entry.
@@ -269,7 +269,7 @@ impl<'a> PeerMessage<'a> {
     }
 }
 
-/// The kind of a message between members, in a word, for tools that watch the network. None if the bytes are no
+/// The kind of a message between replicas, in a word, for tools that watch the network. None if the bytes are no
 /// message.
 pub fn kind_of(bytes: &[u8]) -> Option<&'static str> {
     match bytes.get(..2)? {

@@ -1,4 +1,4 @@
-//! Batches that other members have forwarded, to be put into the next own entry. There is one of each instance at
+//! Batches that other replicas have forwarded, to be put into the next own entry. There is one of each instance at
 //! most, since each has one under way.
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ struct ForwardedBatch {
     bytes: Arc<[u8]>,
     /// Whether it only changes the list of segments.
     is_list: bool,
-    /// Whether this member has made it beside its clients' commands: a list of segments, or the end of an instance.
+    /// Whether this replica has made it beside its clients' commands: a list of segments, or the end of an instance.
     is_own: bool,
 }
 

@@ -23,7 +23,7 @@ const LEAST_REFERRED_BYTES: usize = 256;
 /// The size of requests at which an object is closed, in bytes.
 const OBJECT_BYTES: usize = 4 << 20;
 
-/// After an entry of several members, the next one comes when all have gathered for the same time. They end this part of it earlier, so
+/// After an entry of several replicas, the next one comes when all have gathered for the same time. They end this part of it earlier, so
 /// that their requests are there in time.
 const PART_FOR_WAY: u64 = 8;
 
@@ -40,7 +40,7 @@ pub(super) struct RequestBuffer {
     linger_ns: u64,
     open: RequestGroup,
     closed_at_ns: Option<u64>,
-    /// The time of the last entry with requests of another member. All hear of it at about the same moment.
+    /// The time of the last entry with requests of another replica. All hear of it at about the same moment.
     shared_at_ns: Option<u64>,
     /// The groups whose objects are on their way, or that wait for earlier ones.
     closed: VecDeque<RequestGroup>,
@@ -113,13 +113,13 @@ impl RequestBuffer {
             if self.open.payload.len() > SMALL_BYTES {
                 return own_ns;
             }
-            // So the small requests of all members are in one entry, and none waits for much longer.
+            // So the small requests of all replicas are in one entry, and none waits for much longer.
             let latest_ns = self.open.since_ns + self.linger_ns * 3 / 2;
             own_ns.max(self.all_at_ns().min(latest_ns))
         })
     }
 
-    /// The time until which all members gather, if the last entry had requests of several.
+    /// The time until which all replicas gather, if the last entry had requests of several.
     fn all_at_ns(&self) -> u64 {
         self.shared_at_ns.map_or(0, |at_ns| at_ns + self.linger_ns - self.way_ns())
     }
@@ -133,12 +133,12 @@ impl RequestBuffer {
         self.linger_ns
     }
 
-    /// Notes an entry with requests of another member.
+    /// Notes an entry with requests of another replica.
     pub(super) fn shared(&mut self, now_ns: u64) {
         self.shared_at_ns = Some(now_ns);
     }
 
-    /// The earliest time for the next entry, so that it has what all members have gathered.
+    /// The earliest time for the next entry, so that it has what all replicas have gathered.
     pub(super) fn entry_at_ns(&self, now_ns: u64) -> u64 {
         let (all_at_ns, way_ns) = (self.all_at_ns(), self.way_ns());
         if now_ns + way_ns < all_at_ns { 0 } else { all_at_ns + way_ns }
@@ -149,7 +149,7 @@ impl RequestBuffer {
     }
 
     /// Passes on the requests that are due.
-    pub(super) fn go_on(
+    pub(super) fn flush_due(
         &mut self,
         now_ns: u64,
         own: &mut OwnCommands,

@@ -1,10 +1,12 @@
-//! The types that pass between a member and its driver: effects out, answers in, outcomes out. They are bytes and
+//! The types that pass between a replica and its driver: effects out, answers in, outcomes out. They are bytes and
 //! numbers, independent of the store.
 
 use std::fmt;
 use std::sync::Arc;
 
+use super::applied::AppliedChanges;
 use super::pace::Pacing;
+use crate::command::Outcome;
 use crate::identity::Identity;
 use crate::objects::Objects;
 use crate::objects::place::StorePlace;
@@ -13,7 +15,7 @@ use crate::offset::Position;
 /// The caller's name for a request, which comes back with its outcomes.
 pub type Token = u64;
 
-/// Another member, by a small number.
+/// Another replica, by a small number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer(pub u32);
 
@@ -31,14 +33,14 @@ pub struct ObjectSettings {
     pub segment_bytes: u64,
 }
 
-/// The settings of a member.
+/// The settings of a replica.
 #[derive(Clone, Debug)]
-pub struct MemberSettings {
-    /// The instance: a number that no other start of any member has had.
+pub struct ReplicaSettings {
+    /// The instance: a number that no other start of any replica has had.
     pub instance: u64,
     /// The identity that the journal gets if there is none yet.
     pub identity: Identity,
-    /// The number of other members.
+    /// The number of other replicas.
     pub peers: u32,
     /// The seed of the jitter of retries.
     pub seed: u64,
@@ -48,23 +50,43 @@ pub struct MemberSettings {
     pub objects: Option<ObjectSettings>,
 }
 
+/// The outputs of a replica since the previous [`Replica::poll`](super::Replica::poll). Each effect, outcome, barrier
+/// and change is returned once; the timeout and the failure are current state, and are returned by every call.
+#[derive(Debug, Default)]
+#[must_use = "effects and outcomes are returned only once"]
+pub struct Ready {
+    /// The I/O to start, in order.
+    pub effects: Vec<Effect>,
+    /// The outcomes of submitted commands that are durable and applied, in order. Those of one request are adjacent.
+    pub outcomes: Vec<(Token, Outcome)>,
+    /// The tokens of completed [read barriers](super::Replica::read_barrier).
+    pub read_barriers: Vec<Token>,
+    /// The logs and registers that applied entries have changed. Always empty without [`ObjectSettings`].
+    pub applied: AppliedChanges,
+    /// When to call [`Replica::handle_timeout`](super::Replica::handle_timeout), in nanoseconds. It replaces any
+    /// earlier timeout.
+    pub timeout_at_ns: Option<u64>,
+    /// Why the replica has stopped for good, if it has.
+    pub failure: Option<ReplicaFailure>,
+}
+
 /// An effect for the driver to carry out. It may fail, be late, or happen twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Create a value in the store if there is none, and answer with
-    /// [`Member::put_answered`](super::Member::put_answered).
+    /// [`Replica::handle_put`](super::Replica::handle_put).
     Put {
         /// The place of the value.
         place: StorePlace,
         /// The value.
         bytes: Arc<[u8]>,
     },
-    /// Read a value, and answer with [`Member::get_answered`](super::Member::get_answered).
+    /// Read a value, and answer with [`Replica::handle_get`](super::Replica::handle_get).
     Get {
         /// The place of the value.
         place: StorePlace,
     },
-    /// Send a message to a peer, which gets it as [`Member::receive`](super::Member::receive).
+    /// Send a message to a peer, which gets it as [`Replica::handle_message`](super::Replica::handle_message).
     Tell {
         /// The receiver.
         peer: Peer,
@@ -97,33 +119,33 @@ pub enum GetAnswer<'a> {
     Unknown,
 }
 
-/// A member has failed, and does nothing any more. Everything that was acknowledged is in the store.
+/// A replica has failed, and does nothing any more. Everything that was acknowledged is in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum MemberFailure {
+pub enum ReplicaFailure {
     /// The store holds something that this program cannot read, as said here.
     Unreadable(String),
-    /// The entry that comes next has made room for a later one while this member was away.
+    /// The entry that comes next has made room for a later one while this replica was away.
     CutOff {
         /// Its position.
         position: Position,
     },
-    /// This member was away for so long that others have taken it for dead.
+    /// This replica was away for so long that others have taken it for dead.
     TakenForDead,
 }
 
-impl fmt::Display for MemberFailure {
+impl fmt::Display for ReplicaFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreadable(what) => f.write_str(what),
             Self::CutOff { position } => {
-                write!(f, "entry {position} of the journal was removed while this member was away")
+                write!(f, "entry {position} of the journal was removed while this replica was away")
             }
             Self::TakenForDead => {
-                f.write_str("this member was away for so long that others have taken it for dead")
+                f.write_str("this replica was away for so long that others have taken it for dead")
             }
         }
     }
 }
 
-impl std::error::Error for MemberFailure {}
+impl std::error::Error for ReplicaFailure {}

@@ -1,4 +1,4 @@
-//! The commands of this member's own clients: those that wait, and the one batch that is under way.
+//! The commands of this replica's own clients: those that wait, and the one batch that is under way.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -162,7 +162,7 @@ impl OwnCommands {
         self.instance == instance
     }
 
-    /// Whether a batch ends this instance: others have put it, because they take this member for dead.
+    /// Whether a batch ends this instance: others have put it, because they take this replica for dead.
     pub(super) fn is_ended_by(&self, batch: &Batch<'_>) -> bool {
         batch.instance == self.instance && batch.number == LAST_BATCH
     }

@@ -2,8 +2,8 @@
 //! more. Nearly at once where there are too few commands for that.
 //!
 //! The clients that an entry has answered come back with their next commands soon after it, and clients that wait for
-//! answers send nothing else. So after an entry a member waits for a base time, and then on while its clients'
-//! commands keep coming, up to a bound. Waiting saves messages and costs time: two members with 25 clients each and
+//! answers send nothing else. So after an entry a replica waits for a base time, and then on while its clients'
+//! commands keep coming, up to a bound. Waiting saves messages and costs time: two replicas with 25 clients each and
 //! 1,000 commands a second send 1.74 messages for a command and answer in 0.4 ms (median) without a wait, 0.33 and 9.5
 //! ms with a base time of 6 ms, and 0.13 and 25.5 ms with one of 24 ms.
 
@@ -15,7 +15,7 @@ const RETURN_NS: u64 = MILLISECOND_NS;
 /// The time for which commands are counted, to know their rate.
 const COUNTED_NS: u64 = 100 * MILLISECOND_NS;
 
-/// The time that a member waits for more commands after an entry.
+/// The time that a replica waits for more commands after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pacing {
     /// The shortest wait, in nanoseconds.
@@ -46,7 +46,7 @@ fn most_lead_ns(round_trip_ns: u64) -> u64 {
     MOST_LEAD_NS.max(round_trip_ns / LEAD_PART)
 }
 
-/// The role of a member.
+/// The role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     /// It puts an entry.
@@ -64,7 +64,7 @@ pub(super) struct Pacer {
     newest_at_ns: u64,
     /// The pause after that entry before another one is put, in addition to the wait.
     pause_ns: u64,
-    /// The number of commands in the entries of all members since `counted_since_ns`.
+    /// The number of commands in the entries of all replicas since `counted_since_ns`.
     counted: u64,
     counted_since_ns: u64,
     /// Whether there are so many commands that waiting gathers some.

@@ -1,4 +1,4 @@
-//! Packs the records of each log together. A member puts the records of a moment into one object, for all logs, so the
+//! Packs the records of each log together. A replica puts the records of a moment into one object, for all logs, so the
 //! records of one log lie in many objects, and reading them takes a request for each. Packing makes one object of
 //! many, in which the records of each log lie together. Only the places of the records change in the segment. It also
 //! moves records out of objects of which most is dead, so that these can go.

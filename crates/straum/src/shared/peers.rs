@@ -1,14 +1,14 @@
-//! The state of the other members: which one creates entries, and which ones are silent. These are hints that make
+//! The state of the other replicas: which one creates entries, and which ones are silent. These are hints that make
 //! things fast. Nothing that must be true depends on them.
 
-use super::answers::RoundTrip;
+use super::store_latency::RoundTrip;
 use super::{MILLISECOND_NS, Peer, SECOND_NS};
 
 /// A peer may be unable to forward if it was silent for this time, and for this many own entries.
 const SILENCE_NS: u64 = 1_200 * MILLISECOND_NS;
 const SILENT_ENTRIES: u32 = 6;
 
-/// A member that has received this many entries from a peer, and has sent it nothing for this time, sends it a sign of
+/// A replica that has received this many entries from a peer, and has sent it nothing for this time, sends it a sign of
 /// life.
 const ALIVE_NS: u64 = SECOND_NS / 2;
 const ALIVE_TELLS: u32 = 4;
@@ -87,7 +87,7 @@ impl Peers {
         }
     }
 
-    /// Notes that this member has created an entry, and sends it to all.
+    /// Notes that this replica has created an entry, and sends it to all.
     pub(super) fn we_created(&mut self, now_ns: u64) {
         self.combiner = None;
         for known in &mut self.known {
@@ -122,7 +122,7 @@ impl Peers {
         if self.untold { 0 } else { trip.mean_ns.clamp(2 * MILLISECOND_NS, SECOND_NS / 2) }
     }
 
-    /// Whether a peer may want to forward to this member, and cannot.
+    /// Whether a peer may want to forward to this replica, and cannot.
     pub(super) fn anybody_silent(&self, now_ns: u64) -> bool {
         self.known.iter().any(|known| {
             known.is_there
@@ -131,7 +131,7 @@ impl Peers {
         })
     }
 
-    /// A peer that needs a sign of life from this member.
+    /// A peer that needs a sign of life from this replica.
     pub(super) fn worried(&self, now_ns: u64) -> Option<Peer> {
         let worried = |known: &PeerState| {
             known.is_there

@@ -1,10 +1,10 @@
-//! The own entry for the next position, until that position is applied. It never changes: a member always puts the
+//! The own entry for the next position, until that position is applied. It never changes: a replica always puts the
 //! same entry at a position.
 
 use std::sync::Arc;
 
 use super::Effect;
-use super::answers::{OpenRequest, StoreLatency};
+use super::store_latency::{OpenRequest, StoreLatency};
 use crate::objects::place::StorePlace;
 use crate::offset::Position;
 

@@ -1,14 +1,14 @@
-//! Finds the objects that are not needed any more. An object that is on no list may still get there, by a member that
+//! Finds the objects that are not needed any more. An object that is on no list may still get there, by a replica that
 //! was halted when it was about to list it. So it is removed only when that has become impossible.
 //!
 //! - A segment gets on the list only in the epoch of the list in which it was begun, so that epoch ends first.
-//! - A member refers to its objects in their order, so all before the last one that it has referred to are settled.
-//!   Objects after it can never count any more when an entry has ended the instance. If the member still lives, it
+//! - A replica refers to its objects in their order, so all before the last one that it has referred to are settled.
+//!   Objects after it can never count any more when an entry has ended the instance. If the replica still lives, it
 //!   finds that out, and starts again.
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::Member;
+use super::Replica;
 use super::format::Batch;
 use super::rewriting::place_of;
 use super::segments::DataObjects;
@@ -52,11 +52,11 @@ impl NeededObjects {
     }
 }
 
-impl Member {
+impl Replica {
     /// Returns those of the objects that are not needed. They must have been in the store for longer than any request
-    /// is on its way, and than a living member takes to refer to one: an hour is long. [Catch up](Self::catch_up)
-    /// after they were found, since a member that knows too little takes others for dead. Call this again after a
-    /// while: some objects need an entry first.
+    /// is on its way, and than a living replica takes to refer to one: an hour is long. Complete a
+    /// [read barrier](Self::read_barrier) after listing them, since a stale replica takes others for dead. Call this
+    /// again after a while: some objects need an entry first.
     pub fn unneeded(&mut self, now_ns: u64, old: &[StorePlace]) -> Vec<StorePlace> {
         if !self.is_ready()
             || self.fetch.is_behind(self.applied.next())
@@ -102,7 +102,7 @@ impl Member {
             list.epoch += 1;
             self.put_own_list(&list);
         }
-        self.go_on(now_ns);
+        self.advance(now_ns);
         unneeded
     }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::Member;
+use super::Replica;
 use super::packing::{MOST_RANGES, pack, places};
 use super::segments::{DataObjects, ListedSegment, SegmentList};
 use crate::chunk::Chunk;
@@ -38,7 +38,7 @@ const PART_BYTES: usize = 8 << 20;
 pub struct SegmentRewrite {
     objects: Arc<dyn Objects>,
     list: SegmentList,
-    /// An instance for this work alone. Its objects are as safe from removal as those of a member: if the instance is
+    /// An instance for this work alone. Its objects are as safe from removal as those of a replica: if the instance is
     /// ended, they cannot get on the list.
     instance: u64,
     /// The start offset of each log, and the size of all records before it, by the log's slot and id.
@@ -77,7 +77,7 @@ impl SegmentRewrite {
     /// # Errors
     /// [`ReadError`]; nothing has changed.
     pub fn run(self) -> Result<Option<RewrittenSegments>, ReadError> {
-        // The newest stays, since members start with it.
+        // The newest stays, since replicas start with it.
         let Some((_, [oldest, ..])) = self.list.segments.split_last() else { return Ok(None) };
         if self.left_of(oldest)?.left == 0.0 {
             return Ok(Some(self.kept(0..1, None)));
@@ -188,7 +188,7 @@ impl SegmentRewrite {
         Ok(self.kept(run, Some(ListedSegment { sorted, data, is_packed })))
     }
 
-    /// A generation that no segment on the list has, nor one that another member makes now.
+    /// A generation that no segment on the list has, nor one that another replica makes now.
     fn generation(&self) -> u32 {
         let all = &self.list.segments;
         let mut generation = (self.instance >> 32) as u32;
@@ -270,7 +270,7 @@ impl RewrittenSegments {
     }
 }
 
-impl Member {
+impl Replica {
     /// The next piece of rewriting, for another thread. Give its result to [`finish_rewrite`](Self::finish_rewrite).
     /// None while one is on its way to the journal.
     pub fn next_rewrite(&mut self) -> Option<SegmentRewrite> {
@@ -294,11 +294,11 @@ impl Member {
     /// Takes in rewritten segments. They count when they are in the journal.
     pub fn finish_rewrite(&mut self, now_ns: u64, kept: RewrittenSegments) {
         self.rewrite = Some(PendingRewrite { kept, version: RegisterVersion::MAX, number: 0 });
-        self.go_on(now_ns);
+        self.advance(now_ns);
     }
 
     /// Puts rewritten segments on the list, and does so again if the list has changed meanwhile.
-    pub(super) fn go_on_rewriting(&mut self) {
+    pub(super) fn advance_rewrite(&mut self) {
         let version = self.list_version();
         let Some(rewrite) = self.rewrite.as_ref().filter(|one| one.version != version) else {
             return;

@@ -1,5 +1,5 @@
-//! Runs: 64 consecutive entries under a key of their own, so that a member that comes late needs no round trip for
-//! each entry. A run is a copy: its bytes follow from its entries, so all members write the same, and without it the
+//! Runs: 64 consecutive entries under a key of their own, so that a replica that comes late needs no round trip for
+//! each entry. A run is a copy: its bytes follow from its entries, so all replicas write the same, and without it the
 //! entries are read one by one.
 
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! The sorted segments of a shared journal, which have its older records, and from which a member starts.
+//! The sorted segments of a shared journal, which have its older records, and from which a replica starts.
 //!
-//! All members freeze their state at the same positions, which follow from the journal alone, and make a segment of
+//! All replicas freeze their state at the same positions, which follow from the journal alone, and make a segment of
 //! it. The first one puts it into the store, and then on the list of segments, which is a register. When that takes
 //! effect, all remove the frozen records from memory. So the journal says which segments there are, and it does no
-//! harm if two members put the same one.
+//! harm if two replicas put the same one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -106,7 +106,7 @@ impl ListedSegment {
 /// The list of all segments: the value of the register.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SegmentList {
-    /// The epoch. It rises before unlisted segments are removed, so that no member lists one any more that it was
+    /// The epoch. It rises before unlisted segments are removed, so that no replica lists one any more that it was
     /// about to list.
     pub(crate) epoch: u64,
     /// The segments. Each begins where the one before ends.

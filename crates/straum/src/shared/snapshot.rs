@@ -1,4 +1,4 @@
-//! The snapshot from which a member starts: the newest sorted segment of a shared journal.
+//! The snapshot from which a replica starts: the newest sorted segment of a shared journal.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -1,20 +1,20 @@
-//! Turns the frozen state into a sorted segment: writes it, puts it into the store, and then on the list. The member
+//! Turns the frozen state into a sorted segment: writes it, puts it into the store, and then on the list. The replica
 //! that created its last entry begins at once. The others begin only if it is not on the list after a while.
 
 use std::sync::Arc;
 
-use super::answers::StoreLatency;
 use super::format::Batch;
 use super::rewriting::place_of;
 use super::segments::{SEGMENTS, SegmentList, Segments};
-use super::{Member, PutAnswer, SECOND_NS};
+use super::store_latency::StoreLatency;
+use super::{PutAnswer, Replica, SECOND_NS};
 use crate::command::bytes::put_command;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::objects::place::StorePlace;
 use crate::offset::Position;
 use crate::sorted::file::SortedSegment;
 
-/// The approximate time that a member leaves to others to make a segment.
+/// The approximate time that a replica leaves to others to make a segment.
 const PATIENCE_NS: u64 = 20 * SECOND_NS;
 
 /// The segment that is being made, and its stage.
@@ -29,7 +29,7 @@ enum SegmentStage {
     /// Nothing has been done yet.
     #[default]
     Begin,
-    /// It is made at this time, if no other member has done so before.
+    /// It is made at this time, if no other replica has done so before.
     Wait { until_ns: u64, generation: u32 },
     /// It is being put into the store.
     Put(SortedSegment),
@@ -52,8 +52,8 @@ impl NewSegment {
     }
 }
 
-impl Member {
-    pub(super) fn go_on_sorting(&mut self, now_ns: u64) {
+impl Replica {
+    pub(super) fn advance_sorting(&mut self, now_ns: u64) {
         let frozen = self.applied.segments().and_then(Segments::frozen_from);
         let Some(first_position) = frozen else {
             self.new_segment = NewSegment::default();
@@ -93,13 +93,13 @@ impl Member {
         }
     }
 
-    pub(super) fn segment_answered(&mut self, now_ns: u64, place: StorePlace, answer: PutAnswer) {
+    pub(super) fn handle_segment_put(&mut self, now_ns: u64, place: StorePlace, answer: PutAnswer) {
         if let SegmentStage::Put(sorted) = self.new_segment.stage
             && place_of(&sorted) == place
         {
             match answer {
                 PutAnswer::Created => self.list_segment(sorted),
-                // Another member has put it, and will list it. Or this one has, and the first answer was lost.
+                // Another replica has put it, and will list it. Or this one has, and the first answer was lost.
                 PutAnswer::Taken => {
                     let generation = sorted.trailer.generation + 1;
                     self.new_segment.stage =
@@ -117,7 +117,7 @@ impl Member {
         self.put_own_list(&list);
     }
 
-    /// Replaces the list of segments, like [`put_list`](Self::put_list), as this member's own change.
+    /// Replaces the list of segments, like [`put_list`](Self::put_list), as this replica's own change.
     pub(super) fn put_own_list(&mut self, list: &SegmentList) {
         self.own_lists.1 += 1;
         self.put_list(list, self.own_lists);

@@ -1,4 +1,4 @@
-//! Stories of members and a store. Never a clock, and never another cause than the one that is told.
+//! Stories of replicas and a store. Never a clock, and never another cause than the one that is told.
 
 mod stories_of_catching_up;
 mod stories_of_loss;

@@ -1,10 +1,10 @@
-//! Puts runs and objects into the store, each until it is there. All members put the same bytes at a place, so it does
+//! Puts runs and objects into the store, each until it is there. All replicas put the same bytes at a place, so it does
 //! not matter which one was first, or how often.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::answers::StoreLatency;
+use super::store_latency::StoreLatency;
 use super::{Effect, PutAnswer};
 use crate::objects::place::StorePlace;
 
@@ -64,7 +64,7 @@ impl Uploads {
         false
     }
 
-    pub(super) fn go_on(
+    pub(super) fn retry_due(
         &mut self,
         now_ns: u64,
         store: &mut StoreLatency,

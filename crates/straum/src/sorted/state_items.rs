@@ -1,11 +1,11 @@
-//! The items of a sorted segment's state section: committed offsets, registers, producers, instances of members, and the
+//! The items of a sorted segment's state section: committed offsets, registers, producers, instances of replicas, and the
 //! copies of logs.
 //!
 //! ```text
 //! item     = 1 group-and-log offset metadata time                       commit
 //!          | 2 name version value                                       register
 //!          | 3 log-id producer-id epoch time count appended{count}      producer
-//!          | 4 instance last-batch last-object first-object               a member's instance, in a shared journal
+//!          | 4 instance last-batch last-object first-object               a replica's instance, in a shared journal
 //!          | 5 log-id key note                                            a log's copies
 //!          | 6 …                                                          a transaction, see transaction_item.rs
 //! appended = first-sequence count offset

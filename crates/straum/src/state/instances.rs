@@ -1,4 +1,4 @@
-//! The instances of members of a shared journal: which of their batches have taken effect, and which objects these
+//! The instances of replicas of a shared journal: which of their batches have taken effect, and which objects these
 //! refer to.
 
 use std::collections::{BTreeMap, HashMap};
@@ -10,7 +10,7 @@ pub(crate) const MOST_INSTANCES: usize = 4096;
 /// The number of a batch that ends its instance: no other batch of it takes effect.
 pub(crate) const LAST_BATCH: u64 = u64::MAX;
 
-/// One instance of a member, from its start to its end.
+/// One instance of a replica, from its start to its end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Instance {
     pub(crate) id: u64,

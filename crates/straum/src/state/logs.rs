@@ -20,7 +20,7 @@ use crate::offset::Offset;
 #[derive(Debug, Default)]
 pub(crate) struct Logs {
     slots: Vec<Option<Slot>>,
-    /// The free slots. The lowest is taken first, so that slots follow from the commands alone: all members of a
+    /// The free slots. The lowest is taken first, so that slots follow from the commands alone: all replicas of a
     /// shared journal have the same, also after a restart.
     free: BinaryHeap<Reverse<u32>>,
     by_key: HashTable<KeyEntry>,

@@ -1,6 +1,6 @@
-//! Members of a shared journal on a store with objects, in one thread on a clock that jumps, with everything that can go
+//! Replicas of a shared journal on a store with objects, in one thread on a clock that jumps, with everything that can go
 //! wrong: answers lost, requests late by minutes or done twice, errors, halts, kills. What was acknowledged is there, once,
-//! at its offset, and every member says so.
+//! at its offset, and every replica says so.
 //!
 //! A seed that fails is printed; `STRAUM_SEED=n` runs it alone, `STRAUM_SEEDS=n` so many.
 
@@ -10,7 +10,7 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use store::Mistake;
-use straum::shared::MemberFailure;
+use straum::shared::ReplicaFailure;
 use world::{Faults, World};
 
 fn seeds(default: u64) -> std::ops::Range<u64> {
@@ -29,7 +29,7 @@ fn run(seed: u64, mistake: Option<Mistake>) -> World {
 }
 
 #[test]
-fn whatever_goes_wrong_what_was_acknowledged_is_there_once_and_all_members_agree() {
+fn whatever_goes_wrong_what_was_acknowledged_is_there_once_and_all_replicas_agree() {
     let (mut segments, mut laps, mut removed, mut packed) = (0, 0, 0, 0);
     let (mut passes, mut vain_passes, mut ended) = (0, 0, [0; 2]);
     for seed in seeds(10) {
@@ -75,7 +75,7 @@ fn a_promise_that_is_not_kept_is_found_out() {
     }
 }
 
-/// A member whose large record is in the store, but not in the journal yet.
+/// A replica whose large record is in the store, but not in the journal yet.
 fn halted_before_its_entry(span_ms: u64) -> World {
     let mut world = World::new(1, Faults::none());
     world.live_ms(1_000);
@@ -110,7 +110,7 @@ fn who_is_halted_for_so_long_that_its_object_went_finds_that_out_before_it_ackno
     }
     assert_eq!(world.data_objects(), 0);
     world.live_ms(200_000);
-    assert_eq!(world.failures, [MemberFailure::TakenForDead]);
+    assert_eq!(world.failures, [ReplicaFailure::TakenForDead]);
     assert_eq!(world.acknowledged(1), None);
     world.append(0, "a", 100_000);
     world.live_ms(1_000);
@@ -120,7 +120,7 @@ fn who_is_halted_for_so_long_that_its_object_went_finds_that_out_before_it_ackno
     }
 }
 
-/// A member with some records of a log, in the midst of a pass of compaction.
+/// A replica with some records of a log, in the midst of a pass of compaction.
 fn compacting() -> World {
     let mut world = World::new(1, Faults::none());
     world.live_ms(1_000);
@@ -135,7 +135,7 @@ fn compacting() -> World {
     world
 }
 
-/// Ends the passes that a member is in, or begins one; one of the others cleans up all the time.
+/// Ends the passes that a replica is in, or begins one; one of the others cleans up all the time.
 fn compact(world: &mut World) {
     let before = (world.passes, world.vain_passes);
     while (world.passes, world.vain_passes) == before {
@@ -182,9 +182,9 @@ fn who_is_halted_for_hours_in_a_pass_of_compaction_changes_nothing_by_it_but_by_
     }
 }
 
-/// A member remembers a limited number of others. Those that are ended take the places of others, which may have records.
+/// A replica remembers a limited number of others. Those that are ended take the places of others, which may have records.
 #[test]
-fn however_many_dead_members_leave_objects_the_records_of_all_others_stay() {
+fn however_many_dead_replicas_leave_objects_the_records_of_all_others_stay() {
     for records in 1..=2 {
         let mut world = World::new(1, Faults::none());
         world.leave_objects(5_000);

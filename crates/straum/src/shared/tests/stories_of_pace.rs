@@ -4,24 +4,24 @@ use super::world::{Flight, HOP_NS, World};
 use crate::shared::MILLISECOND_NS;
 use crate::shared::Token;
 
-/// Clients of all members, each of which sends its next message when the last one was answered.
-fn busy_clients(world: &mut World, per_member: u64, span_ms: u64) -> usize {
-    let members = world.members.len();
+/// Clients of all replicas, each of which sends its next message when the last one was answered.
+fn busy_clients(world: &mut World, per_replica: u64, span_ms: u64) -> usize {
+    let replicas = world.replicas.len();
     let mut token: Token = 1_000;
-    for member in 0..members {
-        for _ in 0..per_member {
+    for replica in 0..replicas {
+        for _ in 0..per_replica {
             token += 1;
-            world.send(member, token, "m");
+            world.send(replica, token, "m");
         }
     }
     let end_ns = world.now_ns + span_ms * MILLISECOND_NS;
     let mut answered = 0;
     while world.now_ns < end_ns {
         world.pass_ms(1);
-        for (_, member, ..) in world.outcomes.split_off(0) {
+        for (_, replica, ..) in world.outcomes.split_off(0) {
             answered += 1;
             token += 1;
-            world.send(member, token, "m");
+            world.send(replica, token, "m");
         }
     }
     answered
@@ -51,7 +51,7 @@ fn after_a_pause_a_send_takes_one_round_trip() {
     assert_eq!(world.sent.len(), 30);
 }
 
-/// Two members with two clients each: all four commands in an entry, for a forward, a put, its answer and a
+/// Two replicas with two clients each: all four commands in an entry, for a forward, a put, its answer and a
 /// tell.
 #[test]
 fn under_load_an_entry_carries_what_all_have() {
@@ -68,13 +68,13 @@ fn five_that_compete_forward_instead_and_none_starves() {
     busy_clients(&mut world, 1, 2_000);
     let puts = world.count(Flight::is_put);
     assert!(world.count(Flight::is_forward) > 3 * puts, "{puts} puts");
-    let by = |member: usize| world.members[member].position();
-    assert!((1..5).all(|member| by(member).abs_diff(by(0)) <= 1));
+    let by = |replica: usize| world.replicas[replica].position();
+    assert!((1..5).all(|replica| by(replica).abs_diff(by(0)) <= 1));
 }
 
-/// Else two members that both have batches of others compete for each position, and who loses is a round trip late.
+/// Else two replicas that both have batches of others compete for each position, and who loses is a round trip late.
 #[test]
-fn what_comes_to_a_member_that_creates_no_entries_now_goes_on_to_the_one_that_does() {
+fn what_comes_to_a_replica_that_creates_no_entries_now_goes_on_to_the_one_that_does() {
     let mut world = World::new(3);
     world.send(0, 1, "a");
     world.pass_ms(5);
@@ -91,9 +91,9 @@ fn what_comes_to_a_member_that_creates_no_entries_now_goes_on_to_the_one_that_do
     assert_eq!(world.count(|flight| matches!(flight, Flight::Put { from: 2, .. })), 0);
 }
 
-/// Members that cannot reach each other put their batches themselves, and who wins leaves room.
+/// Replicas that cannot reach each other put their batches themselves, and who wins leaves room.
 #[test]
-fn members_that_cannot_reach_each_other_do_not_starve() {
+fn replicas_that_cannot_reach_each_other_do_not_starve() {
     let mut world = World::new(3);
     world.lose = Box::new(|flight| matches!(flight, Flight::PeerMessage { .. }));
     let mut slowest_ns = [0; 3];
@@ -104,17 +104,17 @@ fn members_that_cannot_reach_each_other_do_not_starve() {
     let mut next = 3;
     for _ in 0..30_000 {
         world.pass_ms(1);
-        for (at_ns, member, ..) in world.outcomes.split_off(0) {
-            let (_, began_ns) = asked_ns[member];
-            slowest_ns[member] = slowest_ns[member].max(at_ns - began_ns);
-            asked_ns[member] = (next, at_ns);
-            world.send(member, next, "m");
+        for (at_ns, replica, ..) in world.outcomes.split_off(0) {
+            let (_, began_ns) = asked_ns[replica];
+            slowest_ns[replica] = slowest_ns[replica].max(at_ns - began_ns);
+            asked_ns[replica] = (next, at_ns);
+            world.send(replica, next, "m");
             next += 1;
         }
     }
-    for (member, slowest_ns) in slowest_ns.into_iter().enumerate() {
-        assert!(slowest_ns > 0, "n{member} was never answered");
-        assert!(slowest_ns < 2_000 * MILLISECOND_NS, "n{member} waited {slowest_ns} ns");
+    for (replica, slowest_ns) in slowest_ns.into_iter().enumerate() {
+        assert!(slowest_ns > 0, "n{replica} was never answered");
+        assert!(slowest_ns < 2_000 * MILLISECOND_NS, "n{replica} waited {slowest_ns} ns");
     }
 }
 
@@ -135,7 +135,7 @@ fn who_only_listens_says_now_and_then_that_it_lives() {
 
 /// Each request to an object store costs money.
 #[test]
-fn members_that_gather_put_one_entry_together_for_each_time() {
+fn replicas_that_gather_put_one_entry_together_for_each_time() {
     let mut world = World::with_linger(3, Some(100 * MILLISECOND_NS));
     for token in 0..300 {
         world.send(usize::try_from(token % 3).unwrap(), token, "m");
@@ -151,13 +151,13 @@ fn members_that_gather_put_one_entry_together_for_each_time() {
 
 /// Brokers have one request with changes of groups on its way at a time.
 #[test]
-fn members_that_gather_answer_each_in_every_round() {
+fn replicas_that_gather_answer_each_in_every_round() {
     let mut world = World::with_linger(3, Some(100 * MILLISECOND_NS));
     let answered = busy_clients(&mut world, 1, 10_000);
-    assert!(answered >= 3 * 90, "{answered} in 100 rounds of 3 members");
+    assert!(answered >= 3 * 90, "{answered} in 100 rounds of 3 replicas");
 }
 
-/// Members are some milliseconds apart, and the store is far away: who is late for an entry waits for a whole round trip.
+/// Replicas are some milliseconds apart, and the store is far away: who is late for an entry waits for a whole round trip.
 #[test]
 fn the_farther_the_store_the_longer_an_entry_waits_for_those_who_forward() {
     let mut world = World::with_linger(3, Some(100 * MILLISECOND_NS));
@@ -167,5 +167,5 @@ fn the_farther_the_store_the_longer_an_entry_waits_for_those_who_forward() {
     };
     let answered = busy_clients(&mut world, 1, 60_000);
     let puts = world.count(Flight::is_put);
-    assert!(2 * answered > 5 * puts, "{answered} answers of 3 members in {puts} entries");
+    assert!(2 * answered > 5 * puts, "{answered} answers of 3 replicas in {puts} entries");
 }

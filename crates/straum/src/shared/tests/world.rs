@@ -1,4 +1,4 @@
-//! Members, a store and what is on its way between them, on a clock that jumps. Loses what a story says.
+//! Replicas, a store and what is on its way between them, on a clock that jumps. Loses what a story says.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use crate::offset::{Offset, Position};
 use crate::shared::Token;
 use crate::shared::format::PeerMessage;
 use crate::shared::{
-    Effect, GetAnswer, MILLISECOND_NS, Member, MemberSettings, ObjectSettings, Pacing, Peer,
-    PutAnswer,
+    Effect, GetAnswer, MILLISECOND_NS, ObjectSettings, Pacing, Peer, PutAnswer, Replica,
+    ReplicaSettings,
 };
 
 /// The time that anything is on its way, unless a story says otherwise.
@@ -58,16 +58,17 @@ impl Flight {
 
 pub(super) struct World {
     pub(super) now_ns: u64,
-    /// The time for which members gather requests; `None` without objects.
+    /// The time for which replicas gather requests; `None` without objects.
     linger_ns: Option<u64>,
     pub(super) store: BTreeMap<StorePlace, Arc<[u8]>>,
     /// The entries before this have made room for others.
     pub(super) gone_before: Position,
-    pub(super) members: Vec<Member>,
+    pub(super) replicas: Vec<Replica>,
+    timeouts_ns: Vec<Option<u64>>,
     /// The outcomes of requests, each with its time.
     pub(super) outcomes: Vec<(u64, usize, Token, Outcome)>,
-    /// The members that are up to date, each with the token of its request.
-    pub(super) up_to_date: Vec<(usize, Token)>,
+    /// The completed read barriers, by replica and token.
+    pub(super) read_barriers: Vec<(usize, Token)>,
     /// All that was sent, lost or not.
     pub(super) sent: Vec<Flight>,
     /// Whether something that is sent gets lost.
@@ -79,39 +80,40 @@ pub(super) struct World {
 }
 
 impl World {
-    /// This many members, started and ready.
-    pub(super) fn new(members: usize) -> Self {
-        Self::with_linger(members, None)
+    /// This many replicas, started and ready.
+    pub(super) fn new(replicas: usize) -> Self {
+        Self::with_linger(replicas, None)
     }
 
-    /// Members that also have a place for objects, and gather requests for this time.
-    pub(super) fn with_linger(members: usize, linger_ns: Option<u64>) -> Self {
+    /// Replicas that also have a place for objects, and gather requests for this time.
+    pub(super) fn with_linger(replicas: usize, linger_ns: Option<u64>) -> Self {
         let mut world = Self {
             now_ns: 0,
             linger_ns,
             store: BTreeMap::new(),
             gone_before: 0,
-            members: Vec::new(),
+            replicas: Vec::new(),
+            timeouts_ns: Vec::new(),
             outcomes: Vec::new(),
-            up_to_date: Vec::new(),
+            read_barriers: Vec::new(),
             sent: Vec::new(),
             lose: Box::new(|_| false),
             hop_ns: |_| HOP_NS,
             on_the_way: BTreeMap::new(),
             lives: 0,
         };
-        for _ in 0..members {
-            let member = world.start(members);
-            world.members.push(member);
+        for _ in 0..replicas {
+            let replica = world.start(replicas);
+            world.replicas.push(replica);
         }
         world.pass_ms(100);
         world.sent.clear();
         world
     }
 
-    pub(super) fn start(&mut self, members: usize) -> Member {
+    pub(super) fn start(&mut self, replicas: usize) -> Replica {
         self.lives += 1;
-        let peers = u32::try_from(members - 1).unwrap();
+        let peers = u32::try_from(replicas - 1).unwrap();
         let pacing = match self.linger_ns {
             None => Pacing::default(),
             Some(_) => Pacing { base_ns: 0, bound_ns: 0, quiet_ns: 0 },
@@ -123,7 +125,7 @@ impl World {
             segment_bytes: 16 << 20,
         });
         let identity = Identity::new([u8::try_from(self.lives).unwrap(); 16]);
-        let settings = MemberSettings {
+        let settings = ReplicaSettings {
             instance: self.lives,
             identity,
             peers,
@@ -131,13 +133,13 @@ impl World {
             pacing,
             objects,
         };
-        Member::new(&settings, self.now_ns)
+        Replica::new(&settings, self.now_ns)
     }
 
-    pub(super) fn send(&mut self, member: usize, token: Token, message: &str) {
+    pub(super) fn send(&mut self, replica: usize, token: Token, message: &str) {
         let now_ns = self.now_ns;
         let command = Command::Append(Append::record("k", message.as_bytes()));
-        self.members[member].submit(now_ns, token, &[command]).unwrap();
+        self.replicas[replica].submit(now_ns, token, &[command]).unwrap();
         self.collect();
     }
 
@@ -149,7 +151,7 @@ impl World {
         self.collect();
         loop {
             let arrives = self.on_the_way.first_key_value().map(|((at_ns, _), _)| *at_ns);
-            let wakes = self.members.iter().filter_map(Member::wake_at_ns).min();
+            let wakes = self.timeouts_ns.iter().flatten().copied().min();
             let Some(next_ns) = arrives.into_iter().chain(wakes).min().filter(|ns| *ns <= end_ns)
             else {
                 break;
@@ -159,26 +161,28 @@ impl World {
                 let (_, flight) = self.on_the_way.pop_first().unwrap();
                 self.arrive(flight);
             }
-            for member in &mut self.members {
-                if member.wake_at_ns().is_some_and(|at_ns| at_ns <= self.now_ns) {
-                    member.wake(self.now_ns);
-                    let again = member.wake_at_ns().is_some_and(|at_ns| at_ns <= self.now_ns);
-                    assert!(!again, "a member that was woken wants to be woken at once");
+            for (replica, timeout) in self.replicas.iter_mut().zip(&self.timeouts_ns) {
+                if timeout.is_some_and(|at_ns| at_ns <= self.now_ns) {
+                    replica.handle_timeout(self.now_ns);
                 }
             }
             self.collect();
+            let is_due = self.timeouts_ns.iter().flatten().any(|at_ns| *at_ns <= self.now_ns);
+            assert!(!is_due, "a timeout that was handled is due again at once");
         }
         self.now_ns = end_ns;
     }
 
     fn collect(&mut self) {
-        for from in 0..self.members.len() {
-            let outcomes: Vec<_> = self.members[from].outcomes().collect();
+        self.timeouts_ns.clear();
+        for from in 0..self.replicas.len() {
+            let ready = self.replicas[from].poll();
+            self.timeouts_ns.push(ready.timeout_at_ns);
             let now_ns = self.now_ns;
             self.outcomes
-                .extend(outcomes.into_iter().map(|(token, one)| (now_ns, from, token, one)));
-            self.up_to_date.extend(self.members[from].up_to_date().map(|token| (from, token)));
-            for effect in self.members[from].effects().collect::<Vec<_>>() {
+                .extend(ready.outcomes.into_iter().map(|(token, one)| (now_ns, from, token, one)));
+            self.read_barriers.extend(ready.read_barriers.into_iter().map(|token| (from, token)));
+            for effect in ready.effects {
                 self.fly(match effect {
                     Effect::Put { place, bytes } => Flight::Put { from, place, bytes },
                     Effect::Get { place } => Flight::Get { from, place, asked_at_ns: self.now_ns },
@@ -219,7 +223,7 @@ impl World {
                 self.fly(Flight::GetAnswer { to: from, place, asked_at_ns, found });
             }
             Flight::PutAnswer { to, place, answer } => {
-                self.members[to].put_answered(now_ns, place, answer);
+                self.replicas[to].handle_put(now_ns, place, answer);
             }
             Flight::GetAnswer { to, place, asked_at_ns, found } => {
                 let answer = match &found {
@@ -227,10 +231,10 @@ impl World {
                     None if self.is_gone(place) => GetAnswer::Gone,
                     None => GetAnswer::Absent,
                 };
-                self.members[to].get_answered(now_ns, place, asked_at_ns, answer);
+                self.replicas[to].handle_get(now_ns, place, asked_at_ns, answer);
             }
             Flight::PeerMessage { from, to, bytes } => {
-                self.members[to].receive(now_ns, peer_of(from, to), &bytes).unwrap();
+                self.replicas[to].handle_message(now_ns, peer_of(from, to), &bytes).unwrap();
             }
         }
         self.collect();
@@ -245,10 +249,10 @@ impl World {
         self.sent.iter().filter(|flight| such(flight)).count()
     }
 
-    /// The log that all stories write to, as a member sees it.
-    pub(super) fn log(&self, member: usize) -> Vec<String> {
+    /// The log that all stories write to, as a replica sees it.
+    pub(super) fn log(&self, replica: usize) -> Vec<String> {
         let mut budget = Budget::new(u64::MAX, 0);
-        let read = self.members[member].engine().read("k", 0, u64::MAX, &mut budget);
+        let read = self.replicas[replica].engine().read("k", 0, u64::MAX, &mut budget);
         let records = read.map(|read| read.fetch().unwrap()).unwrap_or_default();
         records.iter().map(|record| String::from_utf8(record.bytes.to_vec()).unwrap()).collect()
     }
@@ -283,7 +287,7 @@ impl World {
     }
 }
 
-/// A member's number for another, and back.
+/// A replica's number for another, and back.
 pub(super) fn peer_of(from: usize, to: usize) -> Peer {
     Peer(u32::try_from(if from < to { from } else { from - 1 }).unwrap())
 }

@@ -11,7 +11,7 @@ use straum::{Position, ReadError};
 /// The number of entries that the store keeps.
 pub(crate) const KEPT_ENTRIES: u64 = 128;
 
-/// A promise that is not kept: by the store, or by who drives the members.
+/// A promise that is not kept: by the store, or by who drives the replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mistake {
     /// An entry takes the place of the one that is there.
@@ -26,7 +26,7 @@ pub(crate) enum Mistake {
     RemovesAllOld,
     /// Half of the time the newest entry is not found.
     ReadsStale,
-    /// All members live the same life.
+    /// All replicas live the same life.
     ReusesLife,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Contents {
     pub(crate) now_ns: u64,
     /// The objects that were removed.
     pub(crate) removed: BTreeSet<StorePlace>,
-    /// Of what is not asked through a member, one in so many fails; none if 0.
+    /// Of what is not asked through a replica, one in so many fails; none if 0.
     pub(crate) fails_one_in: u64,
     asked: u64,
     pub(crate) mistake: Option<Mistake>,

@@ -1,4 +1,4 @@
-//! Members, their clients, the store and what is on its way between them. A seed decides everything.
+//! Replicas, their clients, the store and what is on its way between them. A seed decides everything.
 
 mod clients;
 mod compaction;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use straum::shared::{
-    Effect, GetAnswer, Member, MemberFailure, MemberSettings, ObjectSettings, Pacing, Peer,
-    PutAnswer, SegmentRewrite, Snapshot, StorePlace,
+    Effect, GetAnswer, ObjectSettings, Pacing, Peer, PutAnswer, Ready, Replica, ReplicaFailure,
+    ReplicaSettings, SegmentRewrite, Snapshot, StorePlace,
 };
 use straum::{Engine, Identity, Offset, Outcome, RegisterVersion};
 
@@ -21,9 +21,9 @@ use transactions::{Client, Transactions};
 use super::store::{Found, KEPT_ENTRIES, Mistake, Store};
 
 const MS: u64 = 1_000_000;
-const MEMBERS: usize = 3;
+const REPLICAS: usize = 3;
 
-/// The token of a member that cleans up.
+/// The token of a replica that cleans up.
 const CLEANS_UP: u64 = u64::MAX - 1;
 
 /// The token of who wants to know all that there is.
@@ -32,7 +32,7 @@ const READER: u64 = u64::MAX - 2;
 /// The token of what nobody waits for.
 const NOBODY: u64 = u64::MAX;
 
-/// Longer than any request is on its way, and than a member that lives takes to refer to its object. That saves members
+/// Longer than any request is on its way, and than a replica that lives takes to refer to its object. That saves replicas
 /// from being taken for dead; nothing is lost if it is too short, as it is in some runs.
 const GRACE_NS: u64 = 60_000 * MS;
 
@@ -70,7 +70,7 @@ impl Faults {
 /// A register that is raised by one, if it is as it was.
 const COUNTER: &str = "counter";
 
-/// Something that happens to a member.
+/// Something that happens to a replica.
 #[derive(Clone, Debug)]
 enum Event {
     /// A request reaches the store; the answer is on its way then, if it comes.
@@ -99,8 +99,9 @@ enum Event {
 }
 
 struct Seat {
-    member: Option<Member>,
-    /// Tells the lives of this member apart.
+    replica: Option<Replica>,
+    timeout_at_ns: Option<u64>,
+    /// Tells the lives of this replica apart.
     life: u64,
     /// It does nothing before this.
     halted_until_ns: u64,
@@ -130,7 +131,7 @@ pub(crate) struct World {
     now_ns: u64,
     store: Store,
     seats: Vec<Seat>,
-    /// By time, with the member and its life.
+    /// By time, with the replica and its life.
     events: BTreeMap<(u64, u64), (usize, u64, Event)>,
     count: u64,
     lives: u64,
@@ -143,8 +144,8 @@ pub(crate) struct World {
     /// All messages that were ever read, by log and offset.
     seen: BTreeMap<(&'static str, Offset), String>,
     contradiction: Option<String>,
-    /// Why members had to start again.
-    pub(crate) failures: Vec<MemberFailure>,
+    /// Why replicas had to start again.
+    pub(crate) failures: Vec<ReplicaFailure>,
     grace_ns: u64,
     /// The records before these may have been cut off.
     cut: BTreeMap<&'static str, Offset>,
@@ -162,7 +163,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, faults: Faults) -> Self {
         let seat = || Seat {
-            member: None,
+            replica: None,
             life: 0,
             halted_until_ns: 0,
             cut_off_until_ns: 0,
@@ -182,7 +183,7 @@ impl World {
             faults,
             now_ns: 0,
             store: Store::default(),
-            seats: (0..MEMBERS).map(|_| seat()).collect(),
+            seats: (0..REPLICAS).map(|_| seat()).collect(),
             events: BTreeMap::new(),
             count: 0,
             lives: 0,
@@ -205,11 +206,11 @@ impl World {
         };
         world.store.contents().mistake = faults.mistake;
         world.store.contents().fails_one_in = 2 * faults.error;
-        (0..MEMBERS).for_each(|seat| world.start(seat));
+        (0..REPLICAS).for_each(|seat| world.start(seat));
         world
     }
 
-    /// Starts a member with the newest segment that is in the store.
+    /// Starts a replica with the newest segment that is in the store.
     pub(crate) fn start(&mut self, seat: usize) {
         if let Some(upkeep) = self.seats[seat].upkeep.take() {
             upkeep.run().ok(); // It was killed before it could tell of it.
@@ -224,7 +225,7 @@ impl World {
         let fails_one_in = std::mem::take(&mut self.store.contents().fails_one_in);
         let snapshot = Snapshot::newest(&objects, self.store.segments()).unwrap();
         self.store.contents().fails_one_in = fails_one_in;
-        let settings = MemberSettings {
+        let settings = ReplicaSettings {
             instance: if self.makes(Mistake::ReusesLife) { 1 << 32 } else { self.lives << 32 },
             identity: Identity::new([self.lives.to_le_bytes()[0]; 16]),
             peers: 2,
@@ -232,12 +233,12 @@ impl World {
             pacing: Pacing { base_ns: 0, bound_ns: 0, quiet_ns: 0 },
             objects: Some(objects),
         };
-        let member = match snapshot {
-            Some(snapshot) => Member::restored(&settings, snapshot, self.now_ns),
-            None => Member::new(&settings, self.now_ns),
+        let replica = match snapshot {
+            Some(snapshot) => Replica::restored(&settings, snapshot, self.now_ns),
+            None => Replica::new(&settings, self.now_ns),
         };
         let seat_of = &mut self.seats[seat];
-        seat_of.member = Some(member);
+        seat_of.replica = Some(replica);
         seat_of.life = self.lives;
         seat_of.asked.clear();
         seat_of.raises.clear();
@@ -269,21 +270,27 @@ impl World {
         self.events.insert((self.now_ns + delay_ns, self.count), (seat, life, event));
     }
 
-    /// Does what a member wants, and hears what it has to say.
+    /// Does what a replica wants, and hears what it has to say.
     fn follow(&mut self, seat: usize) {
-        let Seat { member: Some(member), old, .. } = &mut self.seats[seat] else { return };
-        let effects: Vec<_> = member.effects().collect();
-        let up_to_date: Vec<_> = member.up_to_date().collect();
-        if up_to_date.contains(&CLEANS_UP) {
+        let Seat { replica: Some(replica), old, timeout_at_ns: timeout, .. } =
+            &mut self.seats[seat]
+        else {
+            return;
+        };
+        let Ready { mut effects, mut outcomes, read_barriers, timeout_at_ns, failure, .. } =
+            replica.poll();
+        *timeout = timeout_at_ns;
+        if read_barriers.contains(&CLEANS_UP) {
             let old = std::mem::take(old);
-            let unneeded = member.unneeded(self.now_ns, &old);
+            let unneeded = replica.unneeded(self.now_ns, &old);
             let removes_all = self.faults.mistake == Some(Mistake::RemovesAllOld);
             self.store.remove(if removes_all { &old } else { &unneeded });
+            let more = replica.poll();
+            effects.extend(more.effects);
+            outcomes.extend(more.outcomes);
+            *timeout = more.timeout_at_ns;
         }
-        let effects: Vec<_> = effects.into_iter().chain(member.effects()).collect();
-        let outcomes: Vec<_> = member.outcomes().collect();
-        let failure = member.failure().cloned();
-        if up_to_date.contains(&READER)
+        if read_barriers.contains(&READER)
             && let Some(since_ns) = self.seats[seat].reader_since_ns.take()
         {
             self.must_know(seat, since_ns);
@@ -386,9 +393,9 @@ impl World {
 
     fn happens(&mut self, seat: usize, event: Event) {
         let now_ns = self.now_ns;
-        let Some(member) = &mut self.seats[seat].member else { return };
+        let Some(replica) = &mut self.seats[seat].replica else { return };
         match event {
-            Event::PutAnswered { place, answer } => member.put_answered(now_ns, place, answer),
+            Event::PutAnswered { place, answer } => replica.handle_put(now_ns, place, answer),
             Event::GetAnswered { place, asked_at_ns, found } => {
                 let answer = match &found {
                     None => GetAnswer::Unknown,
@@ -396,12 +403,12 @@ impl World {
                     Some(Err(true)) => GetAnswer::Gone,
                     Some(Err(false)) => GetAnswer::Absent,
                 };
-                member.get_answered(now_ns, place, asked_at_ns, answer);
+                replica.handle_get(now_ns, place, asked_at_ns, answer);
             }
             Event::Told { from, bytes } => {
                 let peer = if from < seat { from } else { from - 1 };
                 let peer = Peer(u32::try_from(peer).unwrap());
-                member.receive(now_ns, peer, &bytes).unwrap();
+                replica.handle_message(now_ns, peer, &bytes).unwrap();
             }
             Event::Put { .. } | Event::Get { .. } => {}
         }
@@ -414,7 +421,7 @@ impl World {
         while self.now_ns < end_ns {
             let next = self.events.first_key_value().map_or(u64::MAX, |((at_ns, _), _)| *at_ns);
             let awake = |seat: &Seat| {
-                let at_ns = seat.member.as_ref()?.wake_at_ns()?;
+                let at_ns = seat.timeout_at_ns?;
                 Some(at_ns.max(seat.halted_until_ns))
             };
             let wakes = self.seats.iter().filter_map(awake).min().unwrap_or(u64::MAX);
@@ -436,10 +443,10 @@ impl World {
                     self.happens(seat, event);
                 }
             } else if wakes <= self.now_ns {
-                for seat in 0..MEMBERS {
+                for seat in 0..REPLICAS {
                     let is_due = awake(&self.seats[seat]).is_some_and(|at_ns| at_ns <= self.now_ns);
                     if is_due {
-                        self.seats[seat].member.as_mut().unwrap().wake(self.now_ns);
+                        self.seats[seat].replica.as_mut().unwrap().handle_timeout(self.now_ns);
                         self.follow(seat);
                     }
                 }
@@ -451,7 +458,7 @@ impl World {
         }
     }
 
-    /// A member does nothing for so long. What it has asked of the store is done there all the same.
+    /// A replica does nothing for so long. What it has asked of the store is done there all the same.
     pub(crate) fn halt(&mut self, seat: usize, span_ms: u64) {
         self.seats[seat].halted_until_ns = self.now_ns + span_ms * MS;
     }
@@ -460,7 +467,7 @@ impl World {
         self.now_ns < self.seats[seat].cut_off_until_ns
     }
 
-    /// Puts so many objects into the store, each of a member that died before it could refer to it.
+    /// Puts so many objects into the store, each of a replica that died before it could refer to it.
     pub(crate) fn leave_objects(&mut self, count: u64) {
         for instance in 0..count {
             self.store.put(StorePlace::Data { instance, number: 1 }, [7].into());
@@ -472,7 +479,7 @@ impl World {
             return;
         }
         self.next_trouble_ns = self.now_ns + self.rng.u64(..2 * self.faults.trouble_ms) * MS;
-        let seat = self.rng.usize(..MEMBERS);
+        let seat = self.rng.usize(..REPLICAS);
         let most_ms = match self.rng.u8(..20) {
             0 => 150_000,
             1..5 => 30_000,
@@ -486,24 +493,24 @@ impl World {
         }
     }
 
-    /// Nothing goes wrong any more. Whoever appends something is answered then, and all members catch up.
+    /// Nothing goes wrong any more. Whoever appends something is answered then, and all replicas catch up.
     pub(crate) fn heal_and_settle(&mut self) {
         self.faults = Faults::none();
         self.store.contents().fails_one_in = 0;
         self.live_ms(200_000);
-        for seat in 0..MEMBERS {
+        for seat in 0..REPLICAS {
             self.seats[seat].asked.clear();
             self.append(seat, LOGS[0], 10);
         }
         let has_asked = self.seats.iter().all(|seat| !seat.asked.is_empty());
         self.live_ms(10_000);
         if !has_asked || self.seats.iter().any(|seat| !seat.asked.is_empty()) {
-            self.contradiction = Some("a member takes nothing, or is never answered".into());
+            self.contradiction = Some("a replica takes nothing, or is never answered".into());
         }
         self.end_transactions();
-        for seat in 0..MEMBERS {
+        for seat in 0..REPLICAS {
             let now_ns = self.now_ns;
-            self.seats[seat].member.as_mut().unwrap().catch_up(now_ns, NOBODY);
+            self.seats[seat].replica.as_mut().unwrap().read_barrier(now_ns, NOBODY);
             self.follow(seat);
         }
         self.live_ms(10_000);

@@ -3,12 +3,12 @@
 use straum::shared::{Request, StorePlace};
 use straum::{Append, Budget, Command, Offset, ReadError};
 
-use super::{CLEANS_UP, COUNTER, LOGS, MEMBERS, NOBODY, READER, Seat, World, compaction, count};
+use super::{CLEANS_UP, COUNTER, LOGS, NOBODY, READER, REPLICAS, Seat, World, compaction, count};
 
 impl World {
-    /// A client of any member appends something, or reads.
+    /// A client of any replica appends something, or reads.
     pub(super) fn client(&mut self) {
-        let seat = self.rng.usize(..MEMBERS);
+        let seat = self.rng.usize(..REPLICAS);
         if self.seats[seat].halted_until_ns > self.now_ns {
             return;
         }
@@ -34,13 +34,13 @@ impl World {
         self.append(seat, log, size);
     }
 
-    /// A client of a member that is ready appends a message of about this size.
+    /// A client of a replica that is ready appends a message of about this size.
     pub(crate) fn append(&mut self, seat: usize, log: &'static str, size: usize) {
         self.messages += 1;
         let message = format!("{}:{}", self.messages, "x".repeat(size));
-        let Seat { member: Some(member), asked, .. } = &mut self.seats[seat] else { return };
+        let Seat { replica: Some(replica), asked, .. } = &mut self.seats[seat] else { return };
         let command = Command::Append(Append::record(log, message.as_bytes()));
-        if member.is_ready() && member.submit(self.now_ns, self.messages, &[command]).is_ok() {
+        if replica.is_ready() && replica.submit(self.now_ns, self.messages, &[command]).is_ok() {
             asked.insert(self.messages, (log, message));
         }
         self.follow(seat);
@@ -50,13 +50,13 @@ impl World {
     fn raise(&mut self, seat: usize) {
         self.messages += 1;
         let (now_ns, token) = (self.now_ns, self.messages);
-        let Seat { member: Some(member), raises, .. } = &mut self.seats[seat] else { return };
-        let (version, value) = count(member.engine());
+        let Seat { replica: Some(replica), raises, .. } = &mut self.seats[seat] else { return };
+        let (version, value) = count(replica.engine());
         let (mut request, next) = (Request::default(), (value + 1).to_le_bytes());
         let command = Command::Set { name: COUNTER, value: Some(&next), if_version: None };
         request.push(&command).unwrap();
-        if member.is_ready()
-            && member.submit_if(now_ns, token, &[(COUNTER, version)], &request).is_ok()
+        if replica.is_ready()
+            && replica.submit_if(now_ns, token, &[(COUNTER, version)], &request).is_ok()
         {
             raises.insert(token, value + 1);
         }
@@ -66,99 +66,101 @@ impl World {
     /// A client wants to know all that was there when it asked.
     fn ask_for_all(&mut self, seat: usize) {
         let now_ns = self.now_ns;
-        let Seat { member: Some(member), reader_since_ns: since @ None, .. } =
+        let Seat { replica: Some(replica), reader_since_ns: since @ None, .. } =
             &mut self.seats[seat]
         else {
             return;
         };
         *since = Some(now_ns);
-        member.catch_up(now_ns, READER);
+        replica.read_barrier(now_ns, READER);
         self.follow(seat);
     }
 
-    /// A member has to know what was acknowledged by then.
+    /// A replica has to know what was acknowledged by then.
     pub(super) fn must_know(&mut self, seat: usize, by_ns: u64) {
-        let Some(member) = &self.seats[seat].member else { return };
+        let Some(replica) = &self.seats[seat].replica else { return };
         for (log, ends) in &self.ends {
             let by_then = ends.partition_point(|(at_ns, _)| *at_ns <= by_ns);
             let Some((_, last)) = ends[..by_then].last() else { continue };
-            let known = member.engine().bounds(log).map_or(0, |bounds| bounds.high_watermark);
+            let known = replica.engine().bounds(log).map_or(0, |bounds| bounds.high_watermark);
             if known <= *last {
-                let missing = format!("member {seat} has {log} to {known}, and takes it for all");
+                let missing = format!("replica {seat} has {log} to {known}, and takes it for all");
                 self.contradiction = Some(format!("{missing}: {last} was acknowledged"));
             }
         }
     }
 
-    /// Logs that come and go, with which all members must keep count of the others in the same way.
+    /// Logs that come and go, with which all replicas must keep count of the others in the same way.
     fn pass_through(&mut self, seat: usize) {
         let (now_ns, name) = (self.now_ns, format!("passing {}", self.rng.u8(..6)));
-        let Some(member) = &mut self.seats[seat].member else { return };
+        let Some(replica) = &mut self.seats[seat].replica else { return };
         let command = if self.rng.bool() {
             Command::Append(Append::record(&name, &[7; 400]))
         } else {
             Command::Drop { log: &name }
         };
-        member.submit(now_ns, NOBODY, &[command]).ok();
+        replica.submit(now_ns, NOBODY, &[command]).ok();
+        self.follow(seat);
     }
 
     fn cut(&mut self, seat: usize, log: &'static str) {
         let (now_ns, rng) = (self.now_ns, &mut self.rng);
-        let Some(member) = &mut self.seats[seat].member else { return };
-        let before = member.engine().bounds(log).map_or(0, |log| rng.u64(..=log.high_watermark));
+        let Some(replica) = &mut self.seats[seat].replica else { return };
+        let before = replica.engine().bounds(log).map_or(0, |log| rng.u64(..=log.high_watermark));
         let most = self.cut.entry(log).or_default();
         *most = before.max(*most);
-        member.submit(now_ns, NOBODY, &[Command::Cut { log, before }]).ok();
+        replica.submit(now_ns, NOBODY, &[Command::Cut { log, before }]).ok();
+        self.follow(seat);
     }
 
     /// Does the next piece of work on segments; false if there was none.
     pub(crate) fn keep_up(&mut self, seat: usize) -> bool {
-        let member = self.seats[seat].member.as_mut().unwrap();
-        let Some(kept) = member.next_rewrite().and_then(|upkeep| upkeep.run().unwrap()) else {
+        let replica = self.seats[seat].replica.as_mut().unwrap();
+        let Some(kept) = replica.next_rewrite().and_then(|upkeep| upkeep.run().unwrap()) else {
             return false;
         };
-        member.finish_rewrite(self.now_ns, kept);
+        replica.finish_rewrite(self.now_ns, kept);
         self.follow(seat);
         true
     }
 
     /// Removes the records of a log before an offset.
     pub(crate) fn cut_before(&mut self, seat: usize, log: &'static str, before: Offset) {
-        let member = self.seats[seat].member.as_mut().unwrap();
-        member.submit(self.now_ns, NOBODY, &[Command::Cut { log, before }]).unwrap();
+        let replica = self.seats[seat].replica.as_mut().unwrap();
+        replica.submit(self.now_ns, NOBODY, &[Command::Cut { log, before }]).unwrap();
         self.follow(seat);
     }
 
     /// Makes segments fewer, and removes what nobody needs.
     pub(crate) fn clean_up(&mut self, seat: usize) {
         let now_ns = self.now_ns;
-        let Seat { member: Some(member), upkeep, .. } = &mut self.seats[seat] else { return };
+        let Seat { replica: Some(replica), upkeep, .. } = &mut self.seats[seat] else { return };
         // It was begun the last time.
         if let Some(kept) = upkeep.take().and_then(|upkeep| upkeep.run().ok().flatten()) {
-            member.finish_rewrite(now_ns, kept);
+            replica.finish_rewrite(now_ns, kept);
         }
-        *upkeep = member.next_rewrite();
+        *upkeep = replica.next_rewrite();
         // Who was halted may not know yet what is needed.
-        member.catch_up(now_ns, CLEANS_UP);
+        replica.read_barrier(now_ns, CLEANS_UP);
         self.seats[seat].old = self.store.old(self.grace_ns);
         self.follow(seat);
     }
 
     fn read(&mut self, seat: usize, log: &'static str) {
-        let Some(member) = &self.seats[seat].member else { return };
-        let known_ns = member.known_at_ns();
-        if member.is_ready() {
+        let Some(replica) = &self.seats[seat].replica else { return };
+        let known_ns = replica.known_at_ns();
+        if replica.is_ready() {
             self.must_know(seat, known_ns);
         }
-        let Some(member) = &self.seats[seat].member else { return };
-        let Some(bounds) = member.engine().bounds(log) else { return };
+        let Some(replica) = &self.seats[seat].replica else { return };
+        let Some(bounds) = replica.engine().bounds(log) else { return };
         let began = self.seats[seat].starts.insert(log, bounds.start_offset);
         if began > Some(bounds.start_offset) {
             self.contradiction = Some(format!("{log} began at {began:?}, and is back: {bounds:?}"));
         }
-        let Some(member) = &self.seats[seat].member else { return };
+        let Some(replica) = &self.seats[seat].replica else { return };
         let from = self.rng.u64(..=bounds.high_watermark);
-        let read = member.engine().read(log, from, 50_000, &mut Budget::new(50_000, 0));
+        let read = replica.engine().read(log, from, 50_000, &mut Budget::new(50_000, 0));
         let records = match read.map(straum::Read::fetch) {
             Some(Ok(records)) => records,
             Some(Err(error)) => return self.cannot_read(log, from, &error),
@@ -174,7 +176,7 @@ impl World {
         }
     }
 
-    /// A read may fail, also because this member has not heard yet where the records are now. But nothing is told of before it
+    /// A read may fail, also because this replica has not heard yet where the records are now. But nothing is told of before it
     /// is there, and it is what was written.
     fn cannot_read(&mut self, log: &'static str, from: Offset, error: &ReadError) {
         let is_lost = match error {

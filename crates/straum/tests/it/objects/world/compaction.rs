@@ -1,9 +1,9 @@
 //! Compaction as a broker does it, a step at a time: the newest record of each key is copied, and the copies take the place
-//! of all records before an offset. Any member may do so, also when another one is at it.
+//! of all records before an offset. Any replica may do so, also when another one is at it.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use straum::shared::Member;
+use straum::shared::Replica;
 use straum::{Append, Budget, COPIES, Command, LogBounds, Offset, Outcome, Record};
 
 use super::{LOGS, NOBODY, Seat, World};
@@ -44,8 +44,8 @@ pub(super) fn offset(record: &Record<'_>) -> Offset {
 }
 
 impl Pass {
-    fn begin(log: &'static str, number: u64, member: &Member) -> Option<Self> {
-        let LogBounds { id, high_watermark: end, .. } = member.engine().bounds(log)?;
+    fn begin(log: &'static str, number: u64, replica: &Replica) -> Option<Self> {
+        let LogBounds { id, high_watermark: end, .. } = replica.engine().bounds(log)?;
         Some(Self {
             log,
             id,
@@ -60,8 +60,8 @@ impl Pass {
     }
 
     /// Looks at some more records. None if they cannot be read.
-    fn look(&mut self, member: &Member) -> Option<()> {
-        let read = member.engine().read(self.log, self.from, 50_000, &mut Budget::new(50_000, 0));
+    fn look(&mut self, replica: &Replica) -> Option<()> {
+        let read = replica.engine().read(self.log, self.from, 50_000, &mut Budget::new(50_000, 0));
         let records = read.map(straum::Read::fetch).transpose().ok()?.unwrap_or_default();
         self.from = records.next_offset().unwrap_or(self.end);
         for record in records.iter().filter(|record| offset(record) < self.end) {
@@ -78,27 +78,29 @@ impl Pass {
 }
 
 impl World {
-    /// Does the next step of a member's pass, or begins one.
+    /// Does the next step of a replica's pass, or begins one.
     pub(crate) fn compact(&mut self, seat: usize) {
         self.messages += 1;
         let (now_ns, token) = (self.now_ns, self.messages);
         let log = COMPACTED[self.rng.usize(..COMPACTED.len())];
-        let Seat { member: Some(member), pass: its, .. } = &mut self.seats[seat] else { return };
-        let Some(mut pass) = its.take().or_else(|| Pass::begin(log, token, member)) else { return };
+        let Seat { replica: Some(replica), pass: its, .. } = &mut self.seats[seat] else { return };
+        let Some(mut pass) = its.take().or_else(|| Pass::begin(log, token, replica)) else {
+            return;
+        };
         let is_copied = pass.left.as_ref().is_some_and(VecDeque::is_empty);
         let most_waiting = if is_copied { 0 } else { MOST_WAITING };
-        if !member.is_ready() || pass.waits.len() > most_waiting {
+        if !replica.is_ready() || pass.waits.len() > most_waiting {
             *its = Some(pass);
             return;
         }
         let Some(left) = &mut pass.left else {
-            *its = pass.look(member).map(|()| pass);
+            *its = pass.look(replica).map(|()| pass);
             return;
         };
         if let Some((offset, message)) = left.front() {
             let count = u32::try_from(offset + 1 - pass.copied).unwrap();
             let append = Append { count, ..Append::record(&pass.copies, message.as_bytes()) };
-            if member.submit(now_ns, token, &[Command::Append(append)]).is_ok() {
+            if replica.submit(now_ns, token, &[Command::Append(append)]).is_ok() {
                 pass.waits.insert(token);
                 pass.copied = offset + 1;
                 left.pop_front();
@@ -107,7 +109,7 @@ impl World {
         } else {
             let Pass { log, id, copies, copied: end, .. } = pass;
             let compact = Command::Compact { log, id, copies: &copies, end, note: b"" };
-            if member.submit(now_ns, token, &[compact]).is_ok() {
+            if replica.submit(now_ns, token, &[compact]).is_ok() {
                 self.compacting.insert(token);
             }
         }
@@ -128,8 +130,8 @@ impl World {
     /// Drops copies that no log has, and that have not grown for long: whoever made them is no more.
     pub(crate) fn drop_lost_copies(&mut self, seat: usize) {
         let (now_ns, grace_ns) = (self.now_ns, self.grace_ns);
-        let Seat { member: Some(member), lost, .. } = &mut self.seats[seat] else { return };
-        let engine = member.engine();
+        let Seat { replica: Some(replica), lost, .. } = &mut self.seats[seat] else { return };
+        let engine = replica.engine();
         let counts = |key: &str| {
             COMPACTED.iter().any(|log| engine.copies(log).is_some_and(|copies| copies.key == key))
         };
@@ -143,8 +145,9 @@ impl World {
         *lost = all;
         for ((copies, _), since_ns) in &*lost {
             if now_ns - since_ns >= grace_ns {
-                member.submit(now_ns, NOBODY, &[Command::Drop { log: copies }]).ok();
+                replica.submit(now_ns, NOBODY, &[Command::Drop { log: copies }]).ok();
             }
         }
+        self.follow(seat);
     }
 }

@@ -6,19 +6,19 @@ use straum::shared::StorePlace;
 use straum::{Budget, COPIES, Offset};
 
 use super::compaction::{self, key};
-use super::{LOGS, MEMBERS, World, count};
+use super::{LOGS, REPLICAS, World, count};
 use crate::objects::store::KEPT_ENTRIES;
 
 impl World {
-    /// All records of all logs that a member has.
+    /// All records of all logs that a replica has.
     fn all(&self, seat: usize) -> BTreeMap<(&'static str, Offset), String> {
-        let engine = self.seats[seat].member.as_ref().unwrap().engine();
+        let engine = self.seats[seat].replica.as_ref().unwrap().engine();
         let mut all = BTreeMap::new();
         for log in LOGS {
             let mut from = engine.bounds(log).map_or(0, |bounds| bounds.start_offset);
             while let Some(read) = engine.read(log, from, 1 << 20, &mut Budget::new(1 << 20, 0)) {
                 let records = read.fetch().unwrap();
-                assert!(!records.is_empty(), "member {seat} has lost {log} {from}");
+                assert!(!records.is_empty(), "replica {seat} has lost {log} {from}");
                 for record in &records {
                     assert!(record.offset <= from, "{log} has a hole");
                     from = compaction::offset(&record) + 1;
@@ -38,16 +38,16 @@ impl World {
         self.judge_transactions()?;
         let truth = self.all(0);
         self.judge_compaction(&truth)?;
-        for seat in 1..MEMBERS {
+        for seat in 1..REPLICAS {
             if self.keys(0) != self.keys(seat) {
-                return Err(format!("members 0 and {seat} have other logs"));
+                return Err(format!("replicas 0 and {seat} have other logs"));
             }
             let other = self.all(seat);
             if let Some((place, _)) = truth.iter().find(|(place, it)| other.get(place) != Some(it))
             {
                 let counts = (truth.len(), other.len());
                 return Err(format!(
-                    "members 0 and {seat} do not agree about {place:?}: {counts:?}"
+                    "replicas 0 and {seat} do not agree about {place:?}: {counts:?}"
                 ));
             }
         }
@@ -73,7 +73,7 @@ impl World {
         if messages.len() < all {
             return Err("a message is there twice".into());
         }
-        let (_, counted) = count(self.seats[0].member.as_ref().unwrap().engine());
+        let (_, counted) = count(self.seats[0].replica.as_ref().unwrap().engine());
         if self.counted.last().is_some_and(|last| *last > counted) {
             return Err(format!("the counter is {counted}, and was {:?}", self.counted.last()));
         }
@@ -99,13 +99,13 @@ impl World {
 
     /// The offset behind the copies that a log has.
     fn copies_end(&self, log: &str) -> Offset {
-        let engine = self.seats[0].member.as_ref().unwrap().engine();
+        let engine = self.seats[0].replica.as_ref().unwrap().engine();
         engine.copies(log).map_or(0, |copies| copies.end)
     }
 
-    /// The keys of all logs that a member has, each with that of its copies.
+    /// The keys of all logs that a replica has, each with that of its copies.
     fn keys(&self, seat: usize) -> BTreeMap<&str, Option<&str>> {
-        let engine = self.seats[seat].member.as_ref().unwrap().engine();
+        let engine = self.seats[seat].replica.as_ref().unwrap().engine();
         engine.keys().map(|log| (log, engine.copies(log).map(|copies| copies.key))).collect()
     }
 
@@ -114,7 +114,7 @@ impl World {
         self.keys(0).keys().filter(|key| key.contains(COPIES)).count()
     }
 
-    /// The numbers of the messages that a member has of a log.
+    /// The numbers of the messages that a replica has of a log.
     pub(crate) fn messages(&self, seat: usize, log: &str) -> Vec<u64> {
         let all = self.all(seat).into_iter().filter(|((its, _), _)| *its == log);
         all.map(|(_, message)| message.split(':').next().unwrap().parse().unwrap()).collect()
@@ -132,7 +132,7 @@ impl World {
         self.store.contents().objects.keys().filter_map(instance).count()
     }
 
-    /// How many there ever were that had taken the place of others: no member has their names.
+    /// How many there ever were that had taken the place of others: no replica has their names.
     pub(crate) fn packed_objects(&self) -> usize {
         let contents = self.store.contents();
         let all = contents.objects.keys().chain(&contents.removed);
@@ -146,7 +146,7 @@ impl World {
 
     /// The size of the records that are left of all logs, in bytes.
     pub(crate) fn left_bytes(&self) -> u64 {
-        let engine = self.seats[0].member.as_ref().unwrap().engine();
+        let engine = self.seats[0].replica.as_ref().unwrap().engine();
         LOGS.iter().filter_map(|log| engine.bounds(log)).map(|bounds| bounds.size_bytes).sum()
     }
 

@@ -1,4 +1,4 @@
-//! Producers with transactional ids. Each sends its requests to any member, asks another one if it gets no answer, and may be
+//! Producers with transactional ids. Each sends its requests to any replica, asks another one if it gets no answer, and may be
 //! killed, followed by another life, or too slow. Its transactions are there whole or not at all.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use straum::{
     TransactionState, TransactionalProducer,
 };
 
-use super::{MEMBERS, MS, NOBODY, Seat, World};
+use super::{MS, NOBODY, REPLICAS, Seat, World};
 use crate::transactions::committed;
 
 /// The logs that have records of transactions only.
@@ -27,7 +27,7 @@ const MOST_BYTES: u64 = 50_000;
 /// A message with its log and its offset.
 type Message = (&'static str, Offset, Vec<u8>);
 
-/// The time after which a producer asks another member. It is so short that many requests come twice, and late.
+/// The time after which a producer asks another replica. It is so short that many requests come twice, and late.
 const PATIENCE_NS: u64 = 100 * MS;
 
 /// A request of a producer.
@@ -76,7 +76,7 @@ enum Fate {
 pub(super) struct Transactions {
     ended: Vec<(Vec<Vec<u8>>, Fate)>,
     read: BTreeSet<Message>,
-    /// The last stable offsets of members, by life and log.
+    /// The last stable offsets of replicas, by life and log.
     stable: BTreeMap<(u64, &'static str), Offset>,
 }
 
@@ -104,7 +104,7 @@ impl Client {
     fn next(&self, rng: &mut Rng, number: u64) -> Step {
         let Some(ProducerEpoch { id, .. }) = self.producer else { return Step::Initialize };
         match rng.u8(..10) {
-            // Once: a broker takes these only while it coordinates the group, so that none overtakes another. Members know nothing of that.
+            // Once: a broker takes these only while it coordinates the group, so that none overtakes another. Replicas know nothing of that.
             0 if self.staged.is_none() => Step::Stage { offset: number },
             1..4 if !self.messages.is_empty() => Step::End { commits: rng.bool() },
             _ => {
@@ -243,7 +243,7 @@ fn abort<'a>(
 }
 
 impl World {
-    /// A producer does its next step at a member, or waits.
+    /// A producer does its next step at a replica, or waits.
     pub(super) fn transact(&mut self, seat: usize) {
         let Self { producers, transactions, rng, seats, now_ns, .. } = self;
         let index = rng.usize(..producers.len());
@@ -264,16 +264,16 @@ impl World {
         self.ask(seat, index);
     }
 
-    /// A producer sends its request to a member.
+    /// A producer sends its request to a replica.
     fn ask(&mut self, seat: usize, index: usize) {
         self.messages += 1;
         let (now_ns, token, client) = (self.now_ns, self.messages, &mut self.producers[index]);
         client.asked = None;
-        let Seat { member: Some(member), life, .. } = &mut self.seats[seat] else { return };
-        let Some(step) = client.step.as_ref().filter(|_| member.is_ready()) else { return };
-        let known = member.engine().transaction(client.id);
+        let Seat { replica: Some(replica), life, .. } = &mut self.seats[seat] else { return };
+        let Some(step) = client.step.as_ref().filter(|_| replica.is_ready()) else { return };
+        let known = replica.engine().transaction(client.id);
         let left = submit(client, step, known, token, |commands| {
-            member.submit(now_ns, token, commands).is_ok()
+            replica.submit(now_ns, token, commands).is_ok()
         });
         client.asked = left.map(|left| Asked { token, life: *life, since_ns: now_ns, left });
         self.follow(seat);
@@ -297,28 +297,28 @@ impl World {
         true
     }
 
-    /// A member aborts a transaction that it takes for too slow.
+    /// A replica aborts a transaction that it takes for too slow.
     pub(super) fn abort_late(&mut self, seat: usize) {
         let (now_ns, id) = (self.now_ns, IDS[self.rng.usize(..IDS.len())]);
-        let Some(member) = &mut self.seats[seat].member else { return };
-        let known = member.engine().transaction(id);
+        let Some(replica) = &mut self.seats[seat].replica else { return };
+        let known = replica.engine().transaction(id);
         let Some(open) = known.filter(|known| known.begun_ms.is_some()) else { return };
-        member.submit(now_ns, NOBODY, &[abort(id, &open, true, &control(open.producer))]).ok();
+        replica.submit(now_ns, NOBODY, &[abort(id, &open, true, &control(open.producer))]).ok();
         self.follow(seat);
     }
 
     /// Somebody reads the committed records of a log from anywhere on.
     pub(super) fn read_committed(&mut self, seat: usize) {
         let log = TRANSACTIONAL[self.rng.usize(..TRANSACTIONAL.len())];
-        let Seat { member: Some(member), life, .. } = &self.seats[seat] else { return };
-        let Some(bounds) = member.engine().bounds(log) else { return };
+        let Seat { replica: Some(replica), life, .. } = &self.seats[seat] else { return };
+        let Some(bounds) = replica.engine().bounds(log) else { return };
         let before = self.transactions.stable.insert((*life, log), bounds.last_stable);
         if before > Some(bounds.last_stable) {
             self.contradiction = Some(format!("{log} was stable to {before:?}: {bounds:?}"));
         }
         let from = self.rng.u64(..=bounds.last_stable);
-        let found = committed(member.engine(), log, from, MOST_BYTES, &mut self.rng);
-        // The objects may have moved, as far as this member knows.
+        let found = committed(replica.engine(), log, from, MOST_BYTES, &mut self.rng);
+        // The objects may have moved, as far as this replica knows.
         let found = found.into_iter().flatten();
         self.transactions.read.extend(found.map(|(offset, message)| (log, offset, message)));
     }
@@ -332,7 +332,7 @@ impl World {
         for _ in 0..10 {
             for index in 0..self.producers.len() {
                 if self.producers[index].step.is_some() {
-                    self.ask(index % MEMBERS, index);
+                    self.ask(index % REPLICAS, index);
                 }
             }
             self.live_ms(2_000);
@@ -342,12 +342,12 @@ impl World {
         }
     }
 
-    /// Whether each transaction is there whole or not at all, for all members.
+    /// Whether each transaction is there whole or not at all, for all replicas.
     pub(super) fn judge_transactions(&self) -> Result<(), String> {
         let truth = self.committed(0);
-        for seat in 1..MEMBERS {
+        for seat in 1..REPLICAS {
             if self.committed(seat) != truth {
-                return Err(format!("members 0 and {seat} do not agree about transactions"));
+                return Err(format!("replicas 0 and {seat} do not agree about transactions"));
             }
         }
         let messages: BTreeSet<_> = truth.records.iter().map(|(_, _, message)| message).collect();
@@ -378,9 +378,9 @@ impl World {
         Ok(())
     }
 
-    /// The view of a member, when no transaction is open.
+    /// The view of a replica, when no transaction is open.
     fn committed(&self, seat: usize) -> Committed {
-        let engine = self.seats[seat].member.as_ref().unwrap().engine();
+        let engine = self.seats[seat].replica.as_ref().unwrap().engine();
         let mut records = BTreeSet::new();
         for log in TRANSACTIONAL {
             let Some(bounds) = engine.bounds(log) else { continue };
@@ -407,7 +407,7 @@ impl World {
     }
 }
 
-/// A member's view of transactions.
+/// A replica's view of transactions.
 #[derive(PartialEq, Eq)]
 struct Committed {
     records: BTreeSet<Message>,

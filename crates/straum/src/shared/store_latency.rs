@@ -1,5 +1,4 @@
-//! The times that answers of the store take: a running mean and its deviation, and the time-outs that follow from
-//! them.
+//! The latency of the store: a running mean and its deviation, and the request timeouts derived from them.
 
 use super::{MILLISECOND_NS, SECOND_NS};
 use crate::random::Random;
@@ -66,7 +65,7 @@ impl RoundTrip {
         Self { mean_ns: FIRST_GUESS_NS, deviation_ns: FIRST_GUESS_NS / 2, measured: false }
     }
 
-    /// Adds a measured time. A time longer than any time-out comes from a halted member or store, and counts as the
+    /// Adds a measured time. A time longer than any time-out comes from a halted replica or store, and counts as the
     /// longest time-out. Requests with several attempts must be left out, since it is not known which of them was
     /// answered.
     pub(super) fn note(&mut self, sample_ns: u64) {
@@ -91,7 +90,7 @@ impl RoundTrip {
     }
 
     /// The time-out of the `attempts`th attempt, from 1: at least two round trips, longer with more attempts, and with
-    /// jitter, so that members do not act together.
+    /// jitter, so that replicas do not act together.
     pub(super) fn timeout_ns(&self, attempts: u32, random: &mut Random) -> u64 {
         let first_ns = (2 * self.mean_ns).max(self.hardly_ever_ns()).max(LEAST_TIMEOUT_NS);
         let doublings = (attempts.saturating_sub(1) / 2).min(8);
