@@ -9,13 +9,13 @@ use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
 use straum::{Engine, system};
-use straum_server::broker::thread::BrokerHandle;
+use straum_server::api::APIS;
 use straum_server::broker::Broker;
-use straum_server::catalog::configs::Given;
+use straum_server::broker::thread::BrokerHandle;
+use straum_server::metadata::configs::Given;
 use straum_server::metrics::Metrics;
 use straum_server::net::connection::serve;
 use straum_server::net::listener::client;
-use straum_server::requests::APIS;
 use straum_server::server::Server;
 use straum_server::server::session::Session;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
@@ -35,8 +35,9 @@ fuzz_target!(|input: &[u8]| {
     let configs = Given::new();
     let broker = Broker::new(Engine::in_memory(), PathBuf::new(), configs, system::now());
     let metrics = Metrics::default();
-    let (shard, ended) = BrokerHandle::start(broker.expect("an empty engine is fine"), metrics.clone())
-        .expect("there is room for a thread");
+    let (shard, ended) =
+        BrokerHandle::start(broker.expect("an empty engine is fine"), metrics.clone())
+            .expect("there is room for a thread");
     let server = Arc::new(Server::new(shard, metrics, 10));
     RUNTIME.block_on(async {
         exchange(&server, &sent).await;

@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use straum_server::catalog::credentials::{Credential, Scram};
+use straum_server::metadata::credentials::{Credential, Scram};
 use straum_server::server::session::oauth::{self, Oauth};
 use straum_server::server::session::plain;
 use straum_server::server::session::scram::ClientFirst;
@@ -33,7 +33,8 @@ fuzz_target!(|input: &[u8]| {
         }
         1 => {
             let token = oauth::read(message).map_or("", |(token, _)| token);
-            let token = if token.is_empty() { str::from_utf8(message).unwrap_or("") } else { token };
+            let token =
+                if token.is_empty() { str::from_utf8(message).unwrap_or("") } else { token };
             assert!(OAUTH.check(token).is_err());
             OAUTH.set_keys(message).ok();
             OAUTH.set_keys(KEYS).expect("these are keys");

@@ -27,15 +27,15 @@ use uuid::Uuid;
 use crate::broker::cluster::Cluster;
 use crate::broker::coordinators::{OwnShards, restore};
 use crate::broker::delayed_fetches::DelayedFetches;
-use crate::catalog::clients::Client;
-use crate::catalog::configs::{BrokerConfigs, Configs, Given};
-use crate::catalog::nodes::Node;
-use crate::catalog::registers::{CLUSTER_ID, CommandSink, USER_PREFIX, USERS_SECRET};
-use crate::catalog::shards::Shard;
-use crate::catalog::topics::{KAFKAS_OWN, Topic, Topics, is_valid_name};
 use crate::groups::Groups;
 use crate::groups::stored::RegisterChanges;
 use crate::journal::{Journal, handshake};
+use crate::metadata::clients::Client;
+use crate::metadata::configs::{BrokerConfigs, Configs, Given};
+use crate::metadata::nodes::Node;
+use crate::metadata::registers::{CLUSTER_ID, CommandSink, USER_PREFIX, USERS_SECRET};
+use crate::metadata::shards::Shard;
+use crate::metadata::topics::{KAFKAS_OWN, Topic, Topics, is_valid_name};
 
 /// The state of a broker.
 #[derive(Debug)]
@@ -228,7 +228,7 @@ impl Broker {
     /// Takes the address that another broker sends, perhaps before the journal has it.
     ///
     /// # Errors
-    /// The address is no JSON of an [`Address`](crate::catalog::nodes::Address).
+    /// The address is no JSON of an [`Address`](crate::metadata::nodes::Address).
     pub fn introduce(&mut self, id: i32, address: &[u8]) -> serde_json::Result<()> {
         if let Some(cluster) = &mut self.cluster {
             cluster.introduce(id, serde_json::from_slice(address)?, self.now);

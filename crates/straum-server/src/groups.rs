@@ -22,10 +22,10 @@ use straum::Now;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use crate::catalog::clients::User;
-use crate::catalog::registers::{GROUP_PREFIX, MEMBER_PREFIX, member_register};
-use crate::catalog::topics::Topics;
-use crate::kafka::batch::Refusal;
+use crate::metadata::clients::User;
+use crate::metadata::registers::{GROUP_PREFIX, MEMBER_PREFIX, member_register};
+use crate::metadata::topics::Topics;
+use crate::protocol::batch::Refusal;
 use assignor::Partition;
 use classic::ClassicGroup;
 use consumer::ConsumerGroup;

@@ -1,11 +1,9 @@
 //! The journal of a broker: its own, or one that it shares with other brokers. Both are read as an engine, and changed through the
 //! same functions.
 
-pub mod backend;
 pub mod changes;
 pub mod handshake;
 pub mod links;
-pub mod marked_read;
 pub mod shared;
 pub mod tls;
 
@@ -16,7 +14,7 @@ use straum::{
     RegisterVersion,
 };
 
-use crate::catalog::registers::CommandSink;
+use crate::metadata::registers::CommandSink;
 use shared::SharedJournal;
 
 /// The journal of a broker.

@@ -7,17 +7,17 @@
 //! Tests of other programs can have a broker in their own process: [`testing::TestBroker`]. All else in this library is for the
 //! program `straum-server`, its tests and its fuzzers, and has no stable interface.
 
+pub mod api;
 pub mod broker;
-pub mod catalog;
+pub mod cli;
 pub mod compaction;
+pub mod console;
 pub mod groups;
 pub mod journal;
-pub mod kafka;
+pub mod metadata;
 pub mod metrics;
 pub mod net;
-pub mod program;
-pub mod requests;
+pub mod protocol;
 pub mod server;
-pub mod store;
+pub mod storage;
 pub mod testing;
-pub mod web;

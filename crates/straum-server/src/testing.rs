@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use crate::broker::Broker;
 use crate::broker::thread::BrokerHandle;
 use crate::broker::{compaction, retention};
-use crate::catalog::configs::Given;
+use crate::metadata::configs::Given;
 use crate::metrics::Metrics;
 use crate::net::listener::{Listener, accept};
 use crate::server::Server;

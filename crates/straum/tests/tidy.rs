@@ -11,7 +11,7 @@ const ENGINE: &str = "options handle shared engine disk objects sorted state fil
                       offset bytes identity time random lock";
 
 /// The folders of the broker, in the same way.
-const BROKER: &str = "program testing web net requests server broker groups store journal catalog compaction kafka metrics";
+const BROKER: &str = "cli testing console net api server broker groups journal storage metadata compaction protocol metrics";
 
 fn crates() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()
@@ -99,7 +99,7 @@ fn no_comment_begins_with_a_riddle() {
 /// `Access` finds topics, and checks the client's rights. A handler that looked them up itself could forget that.
 #[test]
 fn handlers_of_requests_find_topics_only_where_rights_are_checked() {
-    let folder = crates().join("straum-server/src/requests");
+    let folder = crates().join("straum-server/src/api");
     for (path, text) in rust_files(&folder) {
         for way in ["topics.get(", "topics.by_id(", "topics.from("] {
             assert!(!text.contains(way), "{} has {way}, and not `Access`", path.display());

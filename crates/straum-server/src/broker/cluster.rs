@@ -7,10 +7,10 @@ use std::iter;
 use straum::{Command, Engine, Now};
 use uuid::Uuid;
 
-use crate::catalog::nodes::{Address, Node, PeerAddress, weight};
-use crate::catalog::registers::{BROKER_PREFIX, CommandSink};
-use crate::catalog::shards::Shard;
 use crate::journal::Journal;
+use crate::metadata::nodes::{Address, Node, PeerAddress, weight};
+use crate::metadata::registers::{BROKER_PREFIX, CommandSink};
+use crate::metadata::shards::Shard;
 
 /// The time between two heartbeats of a broker, in milliseconds.
 const HEARTBEAT_INTERVAL_MS: u64 = 3_000;
@@ -209,7 +209,7 @@ impl Cluster {
         self.live_others(now).all(|(_, address)| weight(address) <= own)
     }
 
-    /// Whether all brokers can read something in a journal, like [`TRANSACTIONS`](crate::catalog::nodes::TRANSACTIONS). Others end when
+    /// Whether all brokers can read something in a journal, like [`TRANSACTIONS`](crate::metadata::nodes::TRANSACTIONS). Others end when
     /// they find it. Those count, too, whose heartbeats are late.
     pub fn all_know(&self, new: u32, now: Now) -> bool {
         let others = self.others.values().filter(|other| !self.is_former_self(other));
@@ -260,7 +260,7 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::nodes::{COMPACTION, TRANSACTIONS};
+    use crate::metadata::nodes::{COMPACTION, TRANSACTIONS};
 
     fn at(port: u16) -> Address {
         let (host, further) = ("here".to_owned(), Vec::new());

@@ -9,12 +9,12 @@ use straum::{Command, Now, Refused, RegisterVersion};
 use uuid::Uuid;
 
 use crate::broker::{Broker, long_values};
-use crate::catalog::clients::Client;
-use crate::catalog::nodes::Node;
-use crate::catalog::registers::{CommandSink, GROUP_PREFIX, LINKS_SECRET, MEMBER_PREFIX};
-use crate::catalog::shards::Shard;
 use crate::groups::Groups;
 use crate::journal::{Journal, handshake};
+use crate::metadata::clients::Client;
+use crate::metadata::nodes::Node;
+use crate::metadata::registers::{CommandSink, GROUP_PREFIX, LINKS_SECRET, MEMBER_PREFIX};
+use crate::metadata::shards::Shard;
 
 /// The time between two looks at who is to have which shard, in milliseconds. At each, one shard is given away at most.
 const LOOK_INTERVAL_MS: u64 = 1_000;

@@ -3,8 +3,8 @@
 use straum::Command;
 
 use crate::broker::Broker;
-use crate::catalog::nodes::TRANSACTIONS;
-use crate::catalog::registers::{CommandSink, FEATURES};
+use crate::metadata::nodes::TRANSACTIONS;
+use crate::metadata::registers::{CommandSink, FEATURES};
 
 impl Broker {
     /// Whether clients may use transactions. Once they may, they always may.

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 
 use straum::{Command, MAX_VALUE_BYTES, Refused};
 
-use crate::catalog::registers::{CommandSink, REST_PREFIX};
 use crate::journal::Journal;
+use crate::metadata::registers::{CommandSink, REST_PREFIX};
 
 /// The name of the register with a part of a value. The first part has the value's own name.
 fn register(name: &str, part: usize) -> String {

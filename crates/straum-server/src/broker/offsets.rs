@@ -11,8 +11,8 @@ use straum::{
 };
 
 use crate::broker::Broker;
-use crate::catalog::registers::CommandSink;
-use crate::catalog::topics::split_log;
+use crate::metadata::registers::CommandSink;
+use crate::metadata::topics::split_log;
 
 /// The longest text with an offset, in bytes, as in Kafka's default (`offset.metadata.max.bytes`).
 const MAX_METADATA_BYTES: usize = 4_096;
@@ -140,8 +140,8 @@ mod tests {
     use straum::{Engine, Now};
 
     use super::*;
-    use crate::catalog::configs::{Configs, Given};
     use crate::groups::ClientInfo;
+    use crate::metadata::configs::{Configs, Given};
 
     const HOUR_MS: u64 = 3_600_000;
 

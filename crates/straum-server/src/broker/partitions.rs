@@ -4,7 +4,7 @@
 use uuid::Uuid;
 
 use crate::broker::Broker;
-use crate::catalog::topics::Topic;
+use crate::metadata::topics::Topic;
 
 /// A partition of the topic with this id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

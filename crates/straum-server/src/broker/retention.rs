@@ -193,7 +193,7 @@ mod tests {
 
     use super::*;
     use crate::broker::offsets::OffsetCommit;
-    use crate::catalog::configs::{Configs, Given};
+    use crate::metadata::configs::{Configs, Given};
 
     const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
     const WEEK_MS: u64 = 7 * DAY_MS;

@@ -9,9 +9,9 @@ use straum::{Now, system};
 
 use crate::broker::Broker;
 use crate::broker::thread::{Job, MAX_JOBS, Reply};
-use crate::catalog::registers::{BROKER_PREFIX, LINKS_SECRET};
 use crate::journal::changes::ChangesOutcome;
 use crate::journal::shared::StoreEvent;
+use crate::metadata::registers::{BROKER_PREFIX, LINKS_SECRET};
 
 /// The time between two looks for entries of other brokers, in milliseconds, while fetches wait for records.
 const POLL_MS: u64 = 250;

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 
 use crate::broker::Broker;
 use crate::broker::shared_thread::SharedLoop;
-use crate::catalog::topics::TopicCodecs;
 use crate::journal::shared::StoreEvent;
+use crate::metadata::topics::TopicCodecs;
 use crate::metrics::Metrics;
 
 /// The largest number of jobs that share a sync, so that the first of them does not wait too long.

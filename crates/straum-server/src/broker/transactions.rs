@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::broker::Broker;
 use crate::broker::thread::BrokerHandle;
 use crate::groups::{Pending, at_once};
-use crate::kafka::batch::control_batch;
+use crate::protocol::batch::control_batch;
 
 /// The time between two looks for transactions that take too long.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -3,8 +3,8 @@
 use straum::{Command, Engine, Outcome, Refused, RegisterVersion};
 
 use crate::broker::Broker;
-use crate::catalog::credentials::{Credential, Scram, register};
-use crate::catalog::registers::{CommandSink, USER_PREFIX, USERS};
+use crate::metadata::credentials::{Credential, Scram, register};
+use crate::metadata::registers::{CommandSink, USER_PREFIX, USERS};
 
 impl Broker {
     /// Whether a user has a credential.

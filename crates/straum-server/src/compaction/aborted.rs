@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use straum::{AbortedTransaction, Record};
 
-use crate::kafka::batch::{base_offset, is_control, transactional_producer};
+use crate::protocol::batch::{base_offset, is_control, transactional_producer};
 
 /// The aborted transactions in some records of a log, which are looked at in order.
 #[derive(Debug)]

@@ -6,9 +6,9 @@ use straum::{Offset, Record};
 
 use super::looking::records_in;
 use super::marks::Marks;
-use crate::kafka::batch::{self, Header, base_offset, new_header, with_records};
-use crate::kafka::compression::Codec;
-use crate::kafka::records::{self, Records, decompress, put_record};
+use crate::protocol::batch::{self, Header, base_offset, new_header, with_records};
+use crate::protocol::compression::Codec;
+use crate::protocol::records::{self, Records, decompress, put_record};
 
 /// A batch of this size, in bytes, is copied as it is if all its records stay.
 const LARGE_BYTES: usize = 8 * 1024;

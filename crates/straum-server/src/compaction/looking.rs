@@ -7,8 +7,8 @@ use straum::{Offset, Record};
 
 use super::keys::Keys;
 use super::marks::Marks;
-use crate::kafka::batch::{Header, base_offset, is_control, is_gap, read_header};
-use crate::kafka::records::{Records, decompress};
+use crate::protocol::batch::{Header, base_offset, is_control, is_gap, read_header};
+use crate::protocol::records::{Records, decompress};
 
 /// The header and the number of records of a stored batch. One without a readable header counts as one record, and the end of a
 /// transaction as none: it goes with the records that it is about.

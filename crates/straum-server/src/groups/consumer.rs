@@ -21,9 +21,9 @@ use super::assignor::{Assignor, Partition, PartitionCounts, Subscriber, assign};
 use super::member::MemberInfo;
 use super::stored::{StoredGroup, StoredMember, text};
 use super::{ClientInfo, Committer, Group, most_frequent, own};
-use crate::catalog::patterns::MAX_COMPILED_BYTES;
-use crate::catalog::topics::Topics;
-use crate::kafka::batch::Refusal;
+use crate::metadata::patterns::MAX_COMPILED_BYTES;
+use crate::metadata::topics::Topics;
+use crate::protocol::batch::Refusal;
 use member::{Member, Pattern};
 
 /// The time between the heartbeats of a member, in milliseconds: Kafka's default.

@@ -8,8 +8,8 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
-use crate::kafka::shape::{self, Field};
-use crate::kafka::shapes;
+use crate::protocol::shape::{self, Field};
+use crate::protocol::shapes;
 
 /// Decodes a subscription. Some clients write a later version in front of a message of version 0.
 pub(super) fn subscription(bytes: &Bytes) -> Option<ConsumerProtocolSubscription> {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use straum::shared::{AppliedChanges, Request};
 use straum::{COPIES, Command, Engine, Outcome, Refused, RegisterVersion};
 
-use crate::catalog::registers::{CONFIGS, TOPIC_PREFIX, TOPICS};
-use crate::catalog::shards::Shard;
+use crate::metadata::registers::{CONFIGS, TOPIC_PREFIX, TOPICS};
+use crate::metadata::shards::Shard;
 
 /// The outcome of changes that were sent at the same time. Those of groups, and all others, have no effect if another broker has changed
 /// the same before.

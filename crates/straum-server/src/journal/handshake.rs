@@ -7,7 +7,7 @@ use straum::Engine;
 use subtle::ConstantTimeEq;
 use uuid::Uuid;
 
-use crate::catalog::registers::LINKS_SECRET;
+use crate::metadata::registers::LINKS_SECRET;
 
 /// The bytes that all who can read the journal know, and nobody else.
 pub type Secret = [u8; 32];

@@ -14,9 +14,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::{sleep, timeout};
 
-use crate::catalog::nodes::PeerAddress;
 use crate::journal::handshake::{self, Answer, Binding, Link, Secret};
 use crate::journal::tls;
+use crate::metadata::nodes::PeerAddress;
 
 /// The API key of a message between brokers. No request of Kafka has it.
 pub const PEER_MESSAGE: i16 = 0x5354;

@@ -20,11 +20,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::backend::{Backend, EntryLookup, MAX_ENTRIES};
-use crate::catalog::nodes::PeerAddress;
 use crate::journal::changes::{Changes, ChangesOutcome, are_of_groups};
 use crate::journal::handshake;
 use crate::journal::links::Links;
+use crate::metadata::nodes::PeerAddress;
+use crate::storage::backend::{Backend, EntryLookup, MAX_ENTRIES};
 
 /// The size of the commands in memory at which they are sorted into a segment, in bytes, roughly.
 const SEGMENT_BYTES: u64 = 16 << 20;

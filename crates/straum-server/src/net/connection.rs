@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zeroize::Zeroize;
 
 use super::parts_left::PartsLeft;
-use crate::requests;
+use crate::api;
 use crate::server::Server;
 use crate::server::call::{CloseConnection, PendingResponse, Response};
 use crate::server::memory::{MemoryPool, Reservation, SCARCE_TIMEOUT, SMALL_BYTES};
@@ -229,7 +229,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         server.metrics.received(frame.len() + 4);
         let since = Instant::now();
         let is_stranger = session.login_deadline().is_some();
-        let begun_request = requests::begin(&frame, server, session).await?;
+        let begun_request = api::begin(&frame, server, session).await?;
         if is_stranger {
             session.leave_place();
             wipe(frame);

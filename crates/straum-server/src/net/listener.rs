@@ -11,10 +11,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::server::TlsStream;
 
-use crate::catalog::clients::{ANONYMOUS, Client};
-use crate::catalog::nodes::Node;
-use crate::catalog::security_protocol::SecurityProtocol;
 use crate::journal::tls::binding;
+use crate::metadata::clients::{ANONYMOUS, Client};
+use crate::metadata::nodes::Node;
+use crate::metadata::security_protocol::SecurityProtocol;
 use crate::net::connection::{self, Error};
 use crate::net::tls::{Tls, principal};
 use crate::server::Server;

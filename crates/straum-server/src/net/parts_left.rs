@@ -12,7 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::broker::thread::{BrokerStopped, run_blocking};
-use crate::kafka::batch;
+use crate::protocol::batch;
 use crate::server::Server;
 use crate::server::call::{CloseConnection, FramePart, PIECE_BYTES};
 

@@ -18,10 +18,10 @@ use tokio::time::timeout;
 use crate::broker::Broker;
 use crate::broker::thread::BrokerStopped;
 use crate::broker::transactions::HeardTransactions;
-use crate::catalog::access::{Access, Rights};
-use crate::catalog::clients::Client;
-use crate::catalog::topics::Topics;
 use crate::groups::{ClientInfo, Pending, at_once, own};
+use crate::metadata::access::{Access, Rights};
+use crate::metadata::clients::Client;
+use crate::metadata::topics::Topics;
 use crate::server::Server;
 use crate::server::memory::{Reservation, SMALL_BYTES};
 

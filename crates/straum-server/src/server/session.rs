@@ -13,9 +13,9 @@ use kafka_protocol::protocol::StrBytes;
 use tokio::time::Instant;
 
 use crate::broker::transactions::HeardTransactions;
-use crate::catalog::clients::Client;
 use crate::journal::handshake::{Binding, Link};
 use crate::journal::links::PEER_MESSAGE;
+use crate::metadata::clients::Client;
 use crate::server::Server;
 use crate::server::session::login::{Login, Outcome, User};
 use crate::server::strangers::Place;

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::{panic, process, thread};
 
 use crate::common::{ANYONE, Client, batch, server, unhex};
-use straum_server::requests::{APIS, Api};
+use straum_server::api::{APIS, Api};
 
 const TRANSCRIPT: &str = include_str!("transcripts/session.txt");
 

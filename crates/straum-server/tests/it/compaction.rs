@@ -9,7 +9,7 @@ use straum::{Budget, COPIES, Now};
 use straum_server::broker::Broker;
 use straum_server::broker::compaction::Compaction;
 use straum_server::broker::retention::Retention;
-use straum_server::kafka::batch::read_header;
+use straum_server::protocol::batch::read_header;
 use straum_server::server::Server;
 
 use crate::common::{ANYONE, Client, Found, OnDisk, batch, batches, compressed, fetch, records_of};

@@ -8,7 +8,7 @@ use straum::files::simulated::{Failure, SimulatedFiles};
 use straum::{Append, Budget, COPIES, Command, Engine, Identity, Now, Options, Refused};
 use straum_server::compaction::copying::BatchCopy;
 use straum_server::compaction::pass::{Log, Part, Plan, run};
-use straum_server::kafka::batch::{base_offset, put_prefix};
+use straum_server::protocol::batch::{base_offset, put_prefix};
 
 use crate::common::{ANYONE, batch, records_of};
 

@@ -14,9 +14,9 @@ use kafka_protocol::messages::{
     CreateTopicsRequest, DescribeConfigsRequest, IncrementalAlterConfigsRequest, MetadataRequest,
 };
 use straum::system;
-use straum_server::catalog::config_defs::{CONFIG_DEFS, ConfigDef};
-use straum_server::kafka::batch;
-use straum_server::kafka::records::decompress;
+use straum_server::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
+use straum_server::protocol::batch;
+use straum_server::protocol::records::decompress;
 
 use crate::common::{ANYONE, Client, OnDisk, batch, batches, name, packed, server, text, unpacked};
 
@@ -144,7 +144,7 @@ fn in_codec(codec: i16) -> (Bytes, Vec<u8>) {
     let producer = (7, 0, 0);
     let plain = packed(producer, records.len(), times, 0, &body);
     let codecs = ["uncompressed", "gzip", "snappy", "lz4", "zstd"];
-    let codec = straum_server::kafka::compression::Codec::new(
+    let codec = straum_server::protocol::compression::Codec::new(
         codecs[usize::try_from(codec).unwrap()],
         "-1",
     );

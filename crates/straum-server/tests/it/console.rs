@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
 use serde_json::{Value, json};
-use straum_server::catalog::rules::Operation;
-use straum_server::catalog::security_protocol::SecurityProtocol::{self, Plaintext, SaslPlaintext};
-use straum_server::kafka::content::content_bytes;
-use straum_server::kafka::records::put_record;
+use straum_server::console::doors::Door;
+use straum_server::console::http;
+use straum_server::metadata::rules::Operation;
+use straum_server::metadata::security_protocol::SecurityProtocol::{
+    self, Plaintext, SaslPlaintext,
+};
 use straum_server::net::listener::Listener;
+use straum_server::protocol::content::content_bytes;
+use straum_server::protocol::records::put_record;
 use straum_server::server::Server;
-use straum_server::web;
-use straum_server::web::console::doors::Door;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -45,7 +47,7 @@ impl Page {
             host: "localhost".into(),
             addresses: vec!["127.0.0.1:9092".parse().unwrap()],
         };
-        tokio::spawn(web::serve(listener, Arc::clone(server), vec![door]));
+        tokio::spawn(http::serve(listener, Arc::clone(server), vec![door]));
         let mut page = Self { address, headers: vec![("Host", address.to_string())] };
         let shown = page.send("GET / HTTP/1.0", "").await;
         let token = shown.split_once("name=\"token\" content=\"").unwrap().1;

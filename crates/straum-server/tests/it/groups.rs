@@ -12,9 +12,9 @@ use std::ops::Range;
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::StrBytes;
 use straum::Now;
-use straum_server::catalog::registers::MEMBER_PREFIX;
-use straum_server::catalog::topics::Topics;
 use straum_server::groups::{ClientInfo, Groups};
+use straum_server::metadata::registers::MEMBER_PREFIX;
+use straum_server::metadata::topics::Topics;
 use uuid::Uuid;
 
 use crate::common::text;

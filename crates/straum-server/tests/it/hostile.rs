@@ -14,9 +14,9 @@ use kafka_protocol::messages::{
     MetadataRequest,
 };
 use straum::Budget;
+use straum_server::api::APIS;
 use straum_server::broker::Broker;
-use straum_server::kafka::shape::{self, ShapeError};
-use straum_server::requests::APIS;
+use straum_server::protocol::shape::{self, ShapeError};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

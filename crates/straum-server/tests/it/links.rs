@@ -11,9 +11,9 @@ use bytes::{BufMut, BytesMut};
 use kafka_protocol::messages::MetadataRequest;
 use object_store::memory::InMemory;
 use straum_server::broker::Broker;
-use straum_server::catalog::nodes::TRANSACTIONS;
 use straum_server::journal::handshake::{self, Binding, Secret};
 use straum_server::journal::links::{PEER_MESSAGE, VERSION};
+use straum_server::metadata::nodes::TRANSACTIONS;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 

@@ -22,7 +22,7 @@ use kafka_protocol::messages::{
     SaslAuthenticateResponse, SaslHandshakeRequest,
 };
 use straum_server::broker::Broker;
-use straum_server::catalog::credentials::{Credential, Scram};
+use straum_server::metadata::credentials::{Credential, Scram};
 use straum_server::server::Server;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kafka_protocol::messages::FetchResponse;
-use straum_server::kafka::batch::{PREFIX_BYTES, fetched};
+use straum_server::protocol::batch::{PREFIX_BYTES, fetched};
 
 use crate::common::{ANYONE, Client, OnDisk, batch, fetch, produce};
 

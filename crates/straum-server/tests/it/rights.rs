@@ -18,8 +18,8 @@ use kafka_protocol::messages::{
     DescribeAclsRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest,
     TransactionalId,
 };
-use straum_server::catalog::rules::{Operation, PatternType, Permission, ResourceType};
-use straum_server::requests::APIS;
+use straum_server::api::APIS;
+use straum_server::metadata::rules::{Operation, PatternType, Permission, ResourceType};
 use straum_server::server::Server;
 
 pub(crate) const ADMIN: &str = "User:admin";

@@ -28,16 +28,16 @@ use straum_server::broker::Broker;
 use straum_server::broker::cluster::Cluster;
 use straum_server::broker::retention::Retention;
 use straum_server::broker::thread::BrokerHandle;
-use straum_server::catalog::configs::Given;
-use straum_server::catalog::nodes::{Address, TRANSACTIONS};
-use straum_server::catalog::security_protocol::SecurityProtocol;
 use straum_server::journal::Journal;
 use straum_server::journal::shared::SharedJournal;
+use straum_server::metadata::configs::Given;
+use straum_server::metadata::nodes::{Address, TRANSACTIONS};
+use straum_server::metadata::security_protocol::SecurityProtocol;
 use straum_server::metrics::Metrics;
 use straum_server::net::listener::{Listener, accept};
 use straum_server::net::tls::Tls;
 use straum_server::server::Server;
-use straum_server::store::Store;
+use straum_server::storage::Store;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
@@ -527,7 +527,7 @@ async fn a_configuration_that_one_broker_is_given_all_have() {
         loop {
             let (_, _, records) = b.client.fetch("t", 0).await;
             let codecs = batches(&records)
-                .map(|it| straum_server::kafka::batch::check(it).unwrap().compression);
+                .map(|it| straum_server::protocol::batch::check(it).unwrap().compression);
             let codecs: Vec<_> = codecs.collect();
             assert!(codecs.iter().all(|codec| *codec == 4), "{codecs:?}");
             if codecs.len() == 2 {

@@ -8,7 +8,7 @@ use crate::rights::{ADMIN, ALICE, EVE, allow, topic};
 use crate::shared::{Running, story};
 use kafka_protocol::messages::AlterUserScramCredentialsRequest;
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
-use straum_server::catalog::rules::Operation;
+use straum_server::metadata::rules::Operation;
 use tokio::time::sleep;
 
 /// Starts a broker's rules, as a restart with `--super-user` does, and with `--acls` if they are to count.

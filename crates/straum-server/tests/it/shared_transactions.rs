@@ -12,8 +12,8 @@ use object_store::memory::InMemory;
 use straum::{Append, Command, Now, Outcome, ProducerEpoch, TransactionalProducer};
 use straum_server::broker::Broker;
 use straum_server::broker::offsets::OffsetCommit;
-use straum_server::catalog::nodes::{COMPACTION, TRANSACTIONS};
-use straum_server::catalog::registers::{CommandSink, TOPICS};
+use straum_server::metadata::nodes::{COMPACTION, TRANSACTIONS};
+use straum_server::metadata::registers::{CommandSink, TOPICS};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::faulty_store::FaultyStore;
 use object_store::path::Path;
 use straum::shared::{Objects, PutAnswer, StorePlace};
-use straum_server::journal::backend::{Backend, EntryLookup, MAX_ENTRIES};
 use straum_server::metrics::Metrics;
-use straum_server::store::Store;
-use straum_server::store::probe::ProbeError;
+use straum_server::storage::Store;
+use straum_server::storage::backend::{Backend, EntryLookup, MAX_ENTRIES};
+use straum_server::storage::probe::ProbeError;
 use tempfile::TempDir;
 use tokio::runtime::{Handle, Runtime};
 

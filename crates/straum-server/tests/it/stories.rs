@@ -21,7 +21,7 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest, MetadataRequest,
 };
 use straum_server::broker::retention::Retention;
-use straum_server::kafka::batch::check;
+use straum_server::protocol::batch::check;
 
 /// The time and the offset that `ListOffsets` finds in partition 0.
 pub(crate) async fn list(client: &mut Client, topic: &str, time: i64) -> (i64, i64) {

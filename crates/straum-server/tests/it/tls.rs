@@ -19,8 +19,8 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use straum_server::catalog::security_protocol::SecurityProtocol;
 use straum_server::journal::tls::provider;
+use straum_server::metadata::security_protocol::SecurityProtocol;
 use straum_server::metrics::Metrics;
 use straum_server::net::listener::{Listener, accept};
 use straum_server::net::tls::{Files, Tls};

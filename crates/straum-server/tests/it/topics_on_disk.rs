@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use straum::files::simulated::{Failure, SimulatedFiles};
 use straum::files::{File, Files, Folder, ReadFile};
 use straum::{Budget, Engine, Identity, Now, OpenError, OpenReport, Options, ReadError};
-use straum_server::catalog::configs::Configs;
-use straum_server::catalog::topics::{Topic, Topics};
+use straum_server::metadata::configs::Configs;
+use straum_server::metadata::topics::{Topic, Topics};
 use uuid::Uuid;
 
 const NOW: Now = Now { time_ms: 1_000, elapsed_ms: 0 };

@@ -7,7 +7,7 @@
 use std::fmt::Write;
 
 use crate::common::{Client, server, unhex};
-use straum_server::requests::APIS;
+use straum_server::api::APIS;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/transcripts/session.txt");
 

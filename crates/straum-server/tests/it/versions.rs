@@ -68,8 +68,8 @@ use kafka_protocol::messages::{
     TxnOffsetCommitRequest,
 };
 use kafka_protocol::protocol::Request;
-use straum_server::kafka::shape;
-use straum_server::requests::{APIS, Api};
+use straum_server::api::{APIS, Api};
+use straum_server::protocol::shape;
 
 /// The key of a request, and the answer to each of its versions.
 pub(crate) type Answers = (i16, Vec<String>);

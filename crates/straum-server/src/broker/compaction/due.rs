@@ -9,10 +9,10 @@ use straum::{Offset, Search, SearchTarget};
 use super::Seen;
 use crate::broker::Broker;
 use crate::broker::partitions::Partition;
-use crate::catalog::configs::CompactionConfigs;
-use crate::catalog::nodes::COMPACTION;
-use crate::catalog::topics::Topic;
 use crate::compaction::note::Note;
+use crate::metadata::configs::CompactionConfigs;
+use crate::metadata::nodes::COMPACTION;
+use crate::metadata::topics::Topic;
 
 /// Less than this, in bytes, waits for `segment.ms`: in Kafka, it would be in a segment that is not full.
 const MIN_NEW_BYTES: u64 = 1024 * 1024;

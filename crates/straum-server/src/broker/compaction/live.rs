@@ -18,8 +18,8 @@ use crate::broker::thread::BrokerHandle;
 use crate::compaction::copying::BatchCopy;
 use crate::compaction::note::Note;
 use crate::compaction::pass::{Log, Part};
-use crate::journal::marked_read::MarkedRead;
 use crate::metrics::Metrics;
+use crate::storage::marked_read::MarkedRead;
 
 /// The size of a read on a disk, in bytes: a larger one would keep the disk busy while producers wait for a sync.
 const READ_BYTES: u64 = 512 * 1024;

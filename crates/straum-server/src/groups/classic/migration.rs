@@ -11,7 +11,7 @@ use super::member::Member;
 use super::{CONSUMER, ClassicGroup, State, static_members};
 use crate::groups::member::MemberInfo;
 use crate::groups::{metadata, own};
-use crate::kafka::batch::Refusal;
+use crate::protocol::batch::Refusal;
 
 /// A member that goes on in a group of the other kind.
 #[derive(Debug)]

@@ -13,13 +13,13 @@ use kafka_protocol::protocol::StrBytes;
 
 use super::member::Member;
 use super::{ConsumerGroup, by_topic};
-use crate::catalog::topics::Topics;
 use crate::groups::assignor::Partition;
 use crate::groups::classic::migration::MigratingMember;
 use crate::groups::classic::{CONSUMER, ClassicGroup};
 use crate::groups::stored::text;
 use crate::groups::{ClientInfo, Group, metadata, own};
-use crate::kafka::batch::Refusal;
+use crate::metadata::topics::Topics;
+use crate::protocol::batch::Refusal;
 
 impl ConsumerGroup {
     /// The group that takes the place of a classic one, with all its members.

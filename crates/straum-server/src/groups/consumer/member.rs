@@ -8,15 +8,15 @@ use kafka_protocol::protocol::StrBytes;
 use regex::bytes::Regex;
 
 use super::by_topic;
-use crate::catalog::acls::Resource;
-use crate::catalog::patterns;
-use crate::catalog::rules::Operation;
-use crate::catalog::topics::{Topic, Topics};
 use crate::groups::assignor::{Assignor, Partition, PartitionCounts};
 use crate::groups::member::MemberInfo;
 use crate::groups::own;
 use crate::groups::stored::{StoredMember, StoredSubscription, text};
-use crate::kafka::batch::Refusal;
+use crate::metadata::acls::Resource;
+use crate::metadata::patterns;
+use crate::metadata::rules::Operation;
+use crate::metadata::topics::{Topic, Topics};
+use crate::protocol::batch::Refusal;
 
 /// A member. Times are in milliseconds of the monotonic clock.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::catalog::credentials::{Credential, Scram};
+use crate::metadata::credentials::{Credential, Scram};
 use crate::server::Server;
 use crate::server::session::scram::{ClientFirst, Exchange};
 use crate::server::session::{oauth, plain};

@@ -8,8 +8,8 @@ use ring::hmac;
 use tokio::sync::Semaphore;
 
 use crate::broker::thread::run_blocking;
-use crate::catalog::credentials::{Credential, random};
-use crate::catalog::secret::Secret;
+use crate::metadata::credentials::{Credential, random};
+use crate::metadata::secret::Secret;
 
 /// The largest number of passwords that are checked at once.
 const MAX_CHECKS: usize = 2;

@@ -7,7 +7,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::catalog::credentials::{Credential, random};
+use crate::metadata::credentials::{Credential, random};
 
 /// The first message of a client.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl Exchange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::credentials::Scram;
+    use crate::metadata::credentials::Scram;
 
     #[test]
     fn the_conversation_of_the_standard_ends_with_both_proofs() {

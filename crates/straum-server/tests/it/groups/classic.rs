@@ -14,8 +14,8 @@ use kafka_protocol::messages::{
     JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
-use straum_server::catalog::topics::Topics;
 use straum_server::groups::{Committer, Pending};
+use straum_server::metadata::topics::Topics;
 use tokio::sync::oneshot::error::TryRecvError;
 use uuid::Uuid;
 

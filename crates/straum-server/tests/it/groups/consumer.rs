@@ -11,10 +11,10 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use straum::Engine;
-use straum_server::catalog::configs::Configs;
-use straum_server::catalog::topics::{Topic, Topics};
 use straum_server::groups::Committer;
-use straum_server::kafka::batch::Refusal;
+use straum_server::metadata::configs::Configs;
+use straum_server::metadata::topics::{Topic, Topics};
+use straum_server::protocol::batch::Refusal;
 use uuid::Uuid;
 
 use super::{Durable, at, client, free_instance, seeds, text};

@@ -1,0 +1,66 @@
+//! `DescribeAcls`: the rules that a filter chooses.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
+use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
+
+use super::{error_fields, in_words, text};
+use crate::broker::Broker;
+use crate::metadata::access::Access;
+use crate::metadata::rules::{Entry, Filter, Rule};
+use crate::server::call::RequestContext;
+
+pub(crate) fn answer(
+    broker: &mut Broker,
+    request: &DescribeAclsRequest,
+    context: &RequestContext,
+) -> DescribeAclsResponse {
+    let allowed = check(&context.access(&broker.topics));
+    if allowed.is_err() {
+        let (error_code, message) = error_fields(allowed);
+        let response = DescribeAclsResponse::default().with_error_code(error_code);
+        return response.with_error_message(message);
+    }
+    let filter = Filter {
+        resource: request.resource_type_filter,
+        pattern: request.pattern_type_filter,
+        name: request.resource_name_filter.clone(),
+        principal: request.principal_filter.clone(),
+        host: request.host_filter.clone(),
+        operation: request.operation,
+        permission: request.permission_type,
+    };
+    let mut by_pattern = BTreeMap::<_, Vec<_>>::new();
+    for Rule { resources, entry } in broker.topics.acls().chosen(&filter) {
+        by_pattern.entry(resources).or_default().push(described(&entry));
+    }
+    let resources = by_pattern.into_iter().map(|(resources, acls)| {
+        DescribeAclsResource::default()
+            .with_resource_type(resources.resource as i8)
+            .with_pattern_type(resources.pattern as i8)
+            .with_resource_name(text(&resources.name))
+            .with_acls(acls)
+    });
+    DescribeAclsResponse::default().with_resources(resources.collect())
+}
+
+/// Checks whether a client may read and change rules.
+pub(super) fn check(access: &Access<'_>) -> Result<(), (ResponseError, String)> {
+    access.rules().map_err(|error| match error {
+        ResponseError::SecurityDisabled => {
+            let reason = "everybody may do everything here: rules count when a broker is started with --acls";
+            (error, reason.into())
+        }
+        error => in_words(error),
+    })
+}
+
+fn described(entry: &Entry) -> AclDescription {
+    AclDescription::default()
+        .with_principal(text(&entry.principal))
+        .with_host(text(&entry.host))
+        .with_operation(entry.operation as i8)
+        .with_permission_type(entry.permission as i8)
+}
