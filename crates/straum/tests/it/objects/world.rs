@@ -163,6 +163,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, faults: Faults) -> Self {
         let seat = || Seat {
+            timeout_at_ns: None,
             replica: None,
             life: 0,
             halted_until_ns: 0,
