@@ -163,8 +163,8 @@ impl Journal {
     ///
     /// # Errors
     /// The errors of the engine.
-    pub fn work(&mut self, now: Now) -> Result<(), JournalFailure> {
-        self.own().map_or(Ok(()), |engine| engine.work(now))
+    pub fn work(&mut self) -> Result<(), JournalFailure> {
+        self.own().map_or(Ok(()), Engine::work)
     }
 
     /// [`Engine::remarks`].

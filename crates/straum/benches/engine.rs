@@ -1,21 +1,15 @@
-//! The engine alone: what an append, a read and a commit cost without a protocol around them, and what many threads
-//! lose by sharing one. Never touches a process or a pipe; for those there is `straum-load`.
+//! The engine alone: what an append, a read and a commit cost without a protocol around them. Never touches a process
+//! or a pipe; for those there is `straum-load`.
 
 #![allow(missing_docs, reason = "criterion's macros make public items")]
 #![allow(clippy::unwrap_used, reason = "a benchmark may fail")]
 
 use std::hint::black_box;
-use std::thread;
-use std::time::Instant;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use straum::{Budget, Command, Engine, Handle, Now, Offset, OffsetCommitMode, Options, system};
+use straum::{Budget, Command, Engine, Now, Offset, OffsetCommitMode, Options, system};
 
 const RECORD: &[u8] = b"1234567890";
-
-/// How many threads share an engine, and how many appends each may have under way.
-const THREADS: u64 = 8;
-const UNDER_WAY: [u64; 2] = [1, 8];
 
 fn engine_with(records: u64) -> Engine {
     let mut engine = Engine::in_memory();
@@ -87,48 +81,24 @@ fn commits(c: &mut Criterion) {
     });
 }
 
-/// Durable appends to a real folder: by one thread that has the engine and syncs after as many as eight threads have
-/// under way, and by those threads.
+/// Durable appends to a real directory, by the number of appends per fsync.
 fn durable_appends(c: &mut Criterion) {
     let folder = tempfile::tempdir().unwrap();
     let mut group = c.benchmark_group("durable_append");
     group.sample_size(20);
-    for under_way in UNDER_WAY {
-        group.throughput(Throughput::Elements(THREADS * under_way));
+    for appends in [8, 64] {
+        group.throughput(Throughput::Elements(appends));
         let (mut engine, _) = Options::default().create(true).open(folder.path()).unwrap();
-        group.bench_function(BenchmarkId::new("one thread", under_way), |b| {
+        group.bench_function(BenchmarkId::from_parameter(appends), |b| {
             b.iter(|| {
-                for _ in 0..THREADS * under_way {
+                for _ in 0..appends {
                     append(&mut engine, "k0");
                 }
                 engine.sync(system::now()).unwrap();
             });
         });
-        let handle = Handle::new(engine).unwrap();
-        group.bench_function(BenchmarkId::new("eight threads", under_way), |b| {
-            b.iter_custom(|rounds| {
-                let began = Instant::now();
-                let append = |handle: Handle| {
-                    move || (0..rounds).for_each(|_| append_some(&handle, under_way))
-                };
-                let threads: Vec<_> =
-                    (0..THREADS).map(|_| thread::spawn(append(handle.clone()))).collect();
-                for thread in threads {
-                    thread.join().unwrap();
-                }
-                began.elapsed()
-            });
-        });
     }
     group.finish();
-}
-
-fn append_some(handle: &Handle, count: u64) {
-    let begin = |_| handle.begin(|engine| engine.append("k0", RECORD)).unwrap();
-    let pending: Vec<_> = (0..count).map(begin).collect();
-    for pending in pending {
-        pending.wait().unwrap().unwrap();
-    }
 }
 
 criterion_group!(benches, appends, tail_reads, catch_up_reads, commits, durable_appends);

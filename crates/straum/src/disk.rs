@@ -4,13 +4,12 @@
 //! This file puts the work of the others in order. Commands go to the write-ahead log (`wal.rs`). A full segment of it
 //! is sorted while the next one fills (`sorting.rs`). Then a sorted segment replaces it, or stands beside it, if its
 //! records are large. So there are never more than two unsorted segments, and never more records in memory than
-//! theirs. Sorted segments are removed when they are too many or too old (`retention.rs`), and rewritten when many of
-//! their records are dead (`rewriting.rs`). A start is `recovery.rs`.
+//! theirs. Sorted segments are rewritten when many of their records are dead (`rewriting.rs`). A start
+//! is `recovery.rs`.
 
 mod cache_use;
 mod entry_buffer;
 pub(crate) mod recovery;
-pub(crate) mod retention;
 pub(crate) mod rewriting;
 pub(crate) mod sorting;
 pub(crate) mod wal;
@@ -23,7 +22,6 @@ use std::sync::Arc;
 
 use self::cache_use::CacheUse;
 use self::recovery::{RecoveredJournal, recover};
-use self::retention::{Retention, RetentionClock};
 use self::rewriting::{RewriteSizes, Rewriter};
 use self::sorting::Sorting;
 use self::wal::{ActiveSegment, Flush, Wal};
@@ -42,7 +40,6 @@ use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::Header;
 use crate::state::State;
-use crate::time::Now;
 
 /// The largest segment, in bytes (1 GiB).
 pub(crate) const MOST_SEGMENT_BYTES: u32 = 1 << 30;
@@ -54,7 +51,6 @@ const WORK_FACTOR: usize = 5;
 pub(crate) struct DiskSettings {
     /// The size of new segments, in bytes. A larger entry gets a segment of its own size.
     pub(crate) segment_bytes: u32,
-    pub(crate) retention: Retention,
     /// The identity of a new journal. None if there must be one already.
     pub(crate) create: Option<Identity>,
 }
@@ -105,9 +101,8 @@ pub(crate) struct DiskStorage<F: Files> {
     owed_bytes: usize,
     rewriter: Rewriter<F::File>,
     rewriting_owed_bytes: usize,
-    /// Sorted segments that were replaced or removed, and that reads may still use.
+    /// Sorted segments that were replaced, and that reads may still use.
     retired: VecDeque<Arc<SortedSegment>>,
-    clock: RetentionClock,
     /// The reason why there was no room for another segment. It is tried again after the next sync.
     full: Option<String>,
     /// The failure after which nothing may be appended or synced.
@@ -158,7 +153,6 @@ impl<F: Files> DiskStorage<F> {
             rewriter: Rewriter::default(),
             rewriting_owed_bytes: 0,
             retired: VecDeque::new(),
-            clock: RetentionClock::default(),
             full: None,
             failure: None,
             remarks,
@@ -234,11 +228,6 @@ impl<F: Files> DiskStorage<F> {
     /// it is written, and a start repeats all commands since it was begun: no other command minds that some logs begin
     /// later already.
     fn allow_compaction(&self, compacts: bool) -> Result<(), Refused> {
-        if compacts && self.settings.retention != Retention::default() {
-            return Err(Refused::Malformed(
-                "retention would remove records behind the copies first",
-            ));
-        }
         if compacts && self.sorting.is_some() { Err(Refused::Busy) } else { Ok(()) }
     }
 
@@ -298,8 +287,8 @@ impl<F: Files> DiskStorage<F> {
     ///
     /// # Errors
     /// [`JournalFailure`]: nobody may be told of any command that is not durable.
-    pub(crate) fn work(&mut self, state: &mut State, now: Now) -> Result<(), JournalFailure> {
-        match self.do_owed_work(state, now) {
+    pub(crate) fn work(&mut self, state: &mut State) -> Result<(), JournalFailure> {
+        match self.do_owed_work(state) {
             Ok(()) | Err(Refused::Full(_)) => Ok(()), // Appends are refused when there is no room left.
             Err(_) => Err(self.failure.clone().unwrap_or_else(|| {
                 JournalFailure::new("go on", &io::Error::other("the journal has failed"))
@@ -312,12 +301,10 @@ impl<F: Files> DiskStorage<F> {
         self.finish_sync(self.wal.steps())
     }
 
-    fn do_owed_work(&mut self, state: &mut State, now: Now) -> Result<(), Refused> {
-        let now_ms = self.trusted_time(now);
-        let sorted = self.sort_owed(state).and_then(|()| self.sort_old(state, now_ms));
+    fn do_owed_work(&mut self, state: &mut State) -> Result<(), Refused> {
+        let sorted = self.sort_owed(state);
         // This makes room, if there was none for sorting.
         self.healthy()?;
-        self.retain(state, now_ms);
         let rewritten = self.rewrite_dead_segments(state);
         self.healthy()?;
         self.remove_retired()?;
@@ -384,12 +371,11 @@ impl<F: Files> DiskStorage<F> {
         self.owed_bytes = 0;
     }
 
-    /// Whether sorted segments are to leave out producers that an older one has. That one stays until a later segment is sorted: too
-    /// long for retention, and for ever on a full disk.
+    /// Whether sorted segments are to leave out producers that an older one has. That one stays until a later segment is sorted,
+    /// which never happens on a full disk.
     fn wants_base(&self, state: &State) -> bool {
-        let DiskSettings { segment_bytes, retention, .. } = self.settings;
+        let segment_bytes = self.settings.segment_bytes;
         state.producers.count() > u64::from(segment_bytes / BYTES_FOR_A_PRODUCER)
-            && retention == Retention::default()
             && self.files.free_bytes().is_ok_and(|free| free > 16 * u64::from(segment_bytes))
     }
 
@@ -457,65 +443,8 @@ impl<F: Files> DiskStorage<F> {
         Ok(())
     }
 
-    /// The current time, in milliseconds since 1970, if it can be trusted.
-    fn trusted_time(&mut self, now: Now) -> Option<u64> {
-        let max_age_ms = self.settings.retention.max_age_ms?;
-        let disagreed = self.clock.disagree;
-        let now_ms = self.clock.look(now, max_age_ms);
-        if now_ms.is_none() && !disagreed {
-            self.remarks.push(
-                "the clock has jumped by more than the age that records may have: none is removed by age \
-                 before it is back, or this program starts again"
-                    .into(),
-            );
-        }
-        now_ms
-    }
-
-    /// Ends the active segment if its first entry is too old, and goes on sorting even if little is written.
-    fn sort_old(&mut self, state: &mut State, now_ms: Option<u64>) -> Result<(), Refused> {
-        let retention = self.settings.retention;
-        if retention.max_age_ms.is_none() {
-            return Ok(());
-        }
-        let is_over = |active: &ActiveSegment| {
-            !active.is_empty() && retention.is_over(active.header.begun_at_ms, now_ms)
-        };
-        if self.sorting.is_some() {
-            self.sort_slice(state)
-        } else if self.wal.active().is_some_and(is_over) {
-            self.end_batch();
-            self.begin_segment(state, 0, FormatLevel::Basic)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Removes the oldest sorted segments by the settings for retention.
-    fn retain(&mut self, state: &mut State, now_ms: Option<u64>) {
-        let retention = self.settings.retention;
-        while let [oldest, .., newest] = self.sorted.all()
-            && !oldest.is_base_of(newest)
-            && retention.removes(self.size_bytes(), oldest.trailer.newest_time_ms, now_ms)
-        {
-            self.remove_oldest(state);
-        }
-    }
-
-    /// Removes the oldest sorted segment. All logs begin with the next one from now on.
-    fn remove_oldest(&mut self, state: &mut State) {
-        if let Some(next) = self.sorted.all().get(1)
-            && let Err(error) = rewriting::begin_logs_at(&*self.files, next, state)
-        {
-            self.remarks.push(format!("while the oldest segment was removed: {error}"));
-        }
-        let gone = Arc::make_mut(&mut self.sorted).replace(0..1, None);
-        self.retired.extend(gone);
-        self.rewriter.restart();
-    }
-
     /// Looks for sorted segments with many dead records, and rewrites them: one slice at a time, if enough is due.
-    fn rewrite_dead_segments(&mut self, state: &mut State) -> Result<(), Refused> {
+    fn rewrite_dead_segments(&mut self, state: &State) -> Result<(), Refused> {
         let slice_bytes = self.slice_bytes();
         let has_work =
             self.sorted.all().len() > 1 && self.rewriter.has_work(self.settings.segment_bytes);
@@ -526,16 +455,14 @@ impl<F: Files> DiskStorage<F> {
         if self.rewriter.may_replace() {
             self.make_durable()?;
         }
-        let DiskSettings { segment_bytes, retention, .. } = self.settings;
-        let sizes =
-            RewriteSizes { segment_bytes, slice_bytes, merges: retention.max_age_ms.is_none() };
+        let sizes = RewriteSizes { segment_bytes: self.settings.segment_bytes, slice_bytes };
         let rewritten = self
             .rewriter
             .slice(&self.files, self.sorted.all(), state, sizes)
             .map_err(|error| self.refused("rewrite a segment", &error))?;
         self.remarks.extend(self.rewriter.remark());
         if let Some((range, sorted)) = rewritten {
-            let gone = Arc::make_mut(&mut self.sorted).replace(range, sorted);
+            let gone = Arc::make_mut(&mut self.sorted).replace(range, Some(sorted));
             self.retired.extend(gone);
         }
         Ok(())
@@ -559,12 +486,6 @@ impl<F: Files> DiskStorage<F> {
             removed.map_err(|error| self.fail("remove a segment", &error))?;
         }
         Ok(())
-    }
-
-    fn size_bytes(&self) -> u64 {
-        let active_bytes = self.wal.active().map_or(0, ActiveSegment::size_bytes);
-        let sorting_bytes = self.sorting.as_ref().map_or(0, Sorting::size_bytes);
-        self.sorted.size_bytes() + active_bytes + sorting_bytes
     }
 
     fn healthy(&self) -> Result<(), JournalFailure> {

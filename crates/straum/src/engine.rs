@@ -170,8 +170,8 @@ impl<F: Files> Engine<F> {
     /// Makes every command so far as durable as the storage promises: on disk, it survives `kill -9` and power loss.
     /// Returns the logs that grew, each with the bytes of the records that can be read since.
     ///
-    /// On disk, this also does some of the work that keeps memory small: it sorts full segments, and removes records
-    /// by retention.
+    /// On disk, this also does some of the work that keeps memory small: it sorts full segments, and frees the
+    /// space of deleted records.
     ///
     /// # Errors
     /// [`JournalFailure`]. No outcome since the last sync may be shown, and every later command is refused. The
@@ -180,7 +180,7 @@ impl<F: Files> Engine<F> {
         self.begun.clear();
         let (sync, _) = self.next_sync()?;
         self.wait_for_disk(sync)?;
-        self.work(now)?;
+        self.work()?;
         Ok(self.show_synced(sync, now))
     }
 
@@ -225,15 +225,15 @@ impl<F: Files> Engine<F> {
         }
     }
 
-    /// Sorts some more of a full segment, if there is one, and removes records by retention. The more was written, the
+    /// Sorts some more of a full segment, if there is one, and frees the space of deleted records. The more was written, the
     /// more is done. Call it once for each sync, best while a [`Flush`] waits for the disk. Where segments are replaced or
     /// removed, it makes every command so far durable first.
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
-    pub fn work(&mut self, now: Now) -> Result<(), JournalFailure> {
+    pub fn work(&mut self) -> Result<(), JournalFailure> {
         match &mut self.storage {
-            Storage::Disk(disk) => disk.work(&mut self.state, now),
+            Storage::Disk(disk) => disk.work(&mut self.state),
             Storage::Memory | Storage::Shared(_) => Ok(()),
         }
     }

@@ -17,7 +17,6 @@
 //! - [`Engine`] is one journal, in memory or on disk, for one thread. [`Options`] opens one on disk.
 //! - [`Engine::read`] never waits for a disk, and its result does not hold on to the engine: any thread can fetch the records,
 //!   later.
-//! - [`Handle`] is an engine for many threads. Each uses it in its turn, and all that wait share a sync.
 //! - [`shared::Replica`] is one process's view of a journal that many share, in a store of their choice.
 //!
 //! The engine is plain data and functions over a few files. It has no clock: the time comes in with [`Engine::sync`] and
@@ -50,8 +49,7 @@
 //! - **Sorted segment**: a file with the records of full segments, sorted by log, which replaces them. Records that are being
 //!   written to one are **frozen**: their chunks do not change any more.
 //! - **Slot**: the number of a log for as long as it exists. **Id**: a number that no other log ever has.
-//! - **Retention**: the removal of the oldest records of all logs. **Rewriting**: making sorted segments anew without the
-//!   records that were cut off or whose logs were dropped.
+//! - **Rewriting**: replacing sorted segments by ones without the records that were truncated or whose logs were dropped.
 //!
 //! In a shared journal:
 //!
@@ -71,7 +69,6 @@ mod engine;
 mod errors;
 #[doc(hidden)]
 pub mod files;
-mod handle;
 mod identity;
 mod lock;
 mod objects;
@@ -93,13 +90,11 @@ pub use command::{
     OffsetCommitMode, Outcome, Producer, ProducerEpoch, RecordReference, RegisterVersion,
     TransactionEnd, TransactionPart, TransactionalProducer,
 };
-pub use disk::retention::Retention;
 pub use disk::wal::Flush;
 pub use engine::Engine;
 pub use engine::reads::{LogBounds, LogCopies, TransactionState};
 pub use errors::{JournalFailure, ReadError, Refused};
 pub use files::open_error::OpenError;
-pub use handle::{Handle, HandleError, Pending};
 #[doc(hidden)]
 pub use identity::Identity;
 pub use offset::{Offset, Position};

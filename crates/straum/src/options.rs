@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::retention::Retention;
 use crate::disk::{DiskSettings, DiskStorage, MOST_SEGMENT_BYTES};
 use crate::engine::Engine;
 use crate::files::Files;
@@ -24,7 +23,6 @@ const LEAST_SEGMENT_BYTES: u32 = 256;
 pub struct Options {
     create: bool,
     segment_bytes: u32,
-    retention: Retention,
 }
 
 /// A report on how a journal was opened.
@@ -41,9 +39,9 @@ pub struct OpenReport {
 }
 
 impl Default for Options {
-    /// An existing journal, segments of 32 MiB, and no retention.
+    /// An existing journal, and segments of 32 MiB.
     fn default() -> Self {
-        Self { create: false, segment_bytes: 32 * 1024 * 1024, retention: Retention::default() }
+        Self { create: false, segment_bytes: 32 * 1024 * 1024 }
     }
 }
 
@@ -59,11 +57,6 @@ impl Options {
     /// would outweigh the records.
     pub fn segment_bytes(self, segment_bytes: u32) -> Self {
         Self { segment_bytes, ..self }
-    }
-
-    /// The retention of records. By default, all are kept.
-    pub fn retention(self, retention: Retention) -> Self {
-        Self { retention, ..self }
     }
 
     /// Opens the journal in a folder, and locks the folder. Everything that was acknowledged is there.
@@ -103,7 +96,6 @@ impl Options {
         self.check()?;
         let settings = DiskSettings {
             segment_bytes: self.segment_bytes,
-            retention: self.retention,
             create: self.create.then_some(identity),
         };
         let opened = DiskStorage::open(Arc::new(files), settings)?;

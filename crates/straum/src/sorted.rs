@@ -96,10 +96,6 @@ impl<F: Folder> SortedSegments<F> {
         headers.filter(|header| header.kept_bytes > 0)
     }
 
-    pub(crate) fn size_bytes(&self) -> u64 {
-        self.segments.iter().map(|sorted| sorted.size_bytes()).sum()
-    }
-
     /// Replaces some segments by one or none, and returns them.
     pub(crate) fn replace(
         &mut self,

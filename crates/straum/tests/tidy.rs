@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The folders of the engine, from the top down: each imports only from those after it.
-const ENGINE: &str = "options handle shared engine disk objects sorted state files read chunk command system errors \
+const ENGINE: &str = "options shared engine disk objects sorted state files read chunk command system errors \
                       offset bytes identity time random lock";
 
 /// The folders of the broker, in the same way.
@@ -144,7 +144,7 @@ fn no_file_of_the_engine_says(words: &[&str], is_free: impl Fn(&str) -> bool) {
 
 #[test]
 fn the_engine_asks_for_the_time_and_for_chance_in_one_place() {
-    let free = ["system.rs", "files/real.rs", "src/handle", "tests", "options.rs"];
+    let free = ["system.rs", "files/real.rs", "tests", "options.rs"];
     no_file_of_the_engine_says(
         &["std::time", "std::fs", "std::net", "std::thread", "serde", "rustix", "getrandom"],
         |path| free.iter().any(|name| path.contains(name)),

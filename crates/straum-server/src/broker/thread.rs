@@ -352,7 +352,7 @@ impl GroupCommit {
 
     /// Does the upkeep of segments that is due since a sync, best while the disk is busy with that.
     fn work(&mut self) -> Result<(), JournalFailure> {
-        self.broker.journal.work(self.broker.now)?;
+        self.broker.journal.work()?;
         for remark in self.broker.journal.remarks() {
             tracing::warn!("{remark}");
         }

@@ -13,7 +13,6 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use super::DiskSettings;
-use super::rewriting::begin_logs_at;
 use super::sorting::Sorting;
 use super::wal::ActiveSegment;
 use super::wal_format::{ENTRY_HEADER_BYTES, Entry, SegmentHeader, read_entry};
@@ -144,9 +143,8 @@ impl<F: Files> RecoveryPlan<F> {
         while let Some((first_position, _)) = left.first() {
             let here = left.partition_point(|(position, _)| position == first_position);
             let (candidates, after) = left.split_at(here);
-            if let Some(expected) = self.sorted.end_position()
-                && expected != *first_position
-            {
+            let expected = self.sorted.end_position().unwrap_or(0);
+            if expected != *first_position {
                 return Err(missing(expected));
             }
             let chosen = self.choose_generation(files, candidates, after)?;
@@ -298,12 +296,6 @@ impl<T: File> Replay<T> {
                 state.producers = older.producers;
             }
             newest.open_rows(files)?.restore(&mut state)?;
-        }
-        if let Some(oldest) = plan.sorted.all().first()
-            && oldest.header.first_position > 0
-        {
-            // The records before it were removed. If this segment is damaged, a read there says so.
-            begin_logs_at(files, oldest, &mut state).ok();
         }
         let next_position = plan.sorted.end_position().unwrap_or(0);
         Ok(Self { state, identity, settings, next_position, segments: Vec::new(), sorting: None })

@@ -3,7 +3,7 @@
 //!
 //! First it looks through all segments, to see how much of each is left. Then it rewrites one run of neighbours after
 //! the other, reads the new file back, and replaces the old files by it. All of it is done in slices. The state does
-//! not change, but for the start offsets of logs when the oldest segment goes.
+//! not change.
 
 use std::io;
 use std::ops::Range;
@@ -75,13 +75,10 @@ impl<T> Default for Rewriter<T> {
 pub(crate) struct RewriteSizes {
     pub(crate) segment_bytes: u32,
     pub(crate) slice_bytes: usize,
-    /// Whether neighbours are merged. A file is as old as its newest record, so if records are removed by age, merging
-    /// again and again would keep the old ones for ever.
-    pub(crate) merges: bool,
 }
 
 /// Segments, by their indices, and the one that replaces them.
-type Replacement = (Range<usize>, Option<SortedSegment>);
+type Replacement = (Range<usize>, SortedSegment);
 
 impl<T: File> Rewriter<T> {
     /// Notes a command that is about to be applied.
@@ -127,16 +124,6 @@ impl<T: File> Rewriter<T> {
         self.dead_bytes = self.dead_bytes.saturating_add(bytes);
     }
 
-    /// Starts over, since the segments have changed.
-    pub(crate) fn restart(&mut self) {
-        if let RewritePass::Rewrite { rewrite, .. } =
-            std::mem::replace(&mut self.pass, RewritePass::None)
-        {
-            self.abandoned = Some(rewrite.new_name());
-            self.dead_bytes = u64::MAX;
-        }
-    }
-
     /// Whether there is work, or enough is dead to begin.
     pub(crate) fn has_work(&self, segment_bytes: u32) -> bool {
         !matches!(self.pass, RewritePass::None)
@@ -160,7 +147,7 @@ impl<T: File> Rewriter<T> {
         state: &State,
         sizes: RewriteSizes,
     ) -> io::Result<Option<Replacement>> {
-        let RewriteSizes { segment_bytes, slice_bytes, .. } = sizes;
+        let RewriteSizes { segment_bytes, slice_bytes } = sizes;
         if let Some(name) = self.abandoned.take() {
             match files.remove(&name) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -183,10 +170,12 @@ impl<T: File> Rewriter<T> {
                 RewritePass::Look { index, block, left_bytes, left } => {
                     self.look(&**files, all, state, (index, block), left_bytes, left)
                 }
-                RewritePass::Choose { index, left } => match choose(index, &left, all, sizes) {
-                    None => RewritePass::None,
-                    Some(run) => self.begin(&**files, run, all, left),
-                },
+                RewritePass::Choose { index, left } => {
+                    match choose(index, &left, all, segment_bytes) {
+                        None => RewritePass::None,
+                        Some(run) => self.begin(&**files, run, all, left),
+                    }
+                }
                 RewritePass::Rewrite { mut rewrite, left } => {
                     match rewrite.slice(&**files, state, slice_bytes) {
                         Ok(None) => {
@@ -201,7 +190,7 @@ impl<T: File> Rewriter<T> {
                             let sum = left[run.clone()].iter().sum();
                             left.splice(run.clone(), [sum]);
                             self.pass = RewritePass::Choose { index, left };
-                            return Ok(Some((run, Some(sorted))));
+                            return Ok(Some((run, sorted)));
                         }
                         Err(error) => {
                             self.give_up(&error);
@@ -280,9 +269,9 @@ fn choose(
     from: usize,
     left: &[u64],
     all: &[Arc<SortedSegment>],
-    sizes: RewriteSizes,
+    segment_bytes: u32,
 ) -> Option<Range<usize>> {
-    let half = if sizes.merges { u64::from(sizes.segment_bytes) / 2 } else { 0 };
+    let half = u64::from(segment_bytes) / 2;
     let newest = all.last()?;
     let is_free = |index: usize| all.get(index).is_some_and(|sorted| !sorted.is_base_of(newest));
     (from..left.len()).filter(|start| is_free(*start)).find_map(|start| {
@@ -315,24 +304,6 @@ fn left_in_block(
         Some(all_bytes - located.bytes_before(start).min(all_bytes))
     };
     Ok(Some(open.rows(&block)?.iter().filter_map(left).sum()))
-}
-
-/// Cuts off all records before a segment.
-pub(crate) fn begin_logs_at(
-    files: &impl Files,
-    sorted: &SortedSegment,
-    state: &mut State,
-) -> Result<(), ReadError> {
-    let (open, written) = (sorted.open_rows(files)?, state.written_epoch());
-    for number in 0..sorted.trailer.blocks() {
-        let Some(block) = open.block(number)? else { break };
-        for (_, slot, located) in open.rows(&block)? {
-            if let Some(log) = state.logs.at_mut(slot).filter(|log| log.id == located.summary.id) {
-                log.cut(located.first_offset, written);
-            }
-        }
-    }
-    Ok(())
 }
 
 /// A run of sorted segments that is being rewritten as one.

@@ -110,11 +110,6 @@ impl<T: File> Sorting<T> {
         matches!(self.step, SortingStep::Replace)
     }
 
-    /// The size of the segments that are being replaced, in bytes.
-    pub(crate) fn size_bytes(&self) -> u64 {
-        self.segments.iter().map(|(_, size_bytes)| size_bytes).sum()
-    }
-
     /// Does about `slice_bytes` of work, and at least something.
     ///
     /// # Errors

@@ -27,7 +27,7 @@ pub(crate) trait RecordFile: fmt::Debug + Send + Sync {
     fn prefetch(&self, place: Range<u64>);
 }
 
-/// A large record in a file. It can be read until it is removed, by retention for instance.
+/// A large record in a file. It can be read until its segment is rewritten.
 #[derive(Clone, Debug)]
 pub struct StoredRecord {
     /// The first offset that it takes.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use fastrand::Rng;
 use straum::files::simulated::SimulatedFiles;
 use straum::files::{File, Files, Folder, ReadFile};
-use straum::{Engine, OpenError, Outcome, Retention};
+use straum::{Engine, OpenError, Outcome};
 
 use crate::common::{Disk, Owned, now, open, options, try_open};
 
@@ -102,19 +102,6 @@ fn dead_records_of_a_base_go_when_there_is_another_and_not_before() {
         next_segment(&mut engine);
         assert_eq!(files.open(BASE).is_ok(), base(&files) == Some(0));
     }
-    assert!(files.open(BASE).is_err());
-    drop(engine);
-    assert_retries_are_known(&files);
-}
-
-#[test]
-fn retention_that_is_set_later_leaves_a_base_until_the_next_segment() {
-    let (files, _) = with_base();
-    let retention = Retention { max_bytes: Some(1), max_age_ms: None };
-    let mut engine = open(&files, options(SEGMENT_BYTES).retention(retention));
-    engine.sync(now(1_000)).unwrap();
-    assert!(files.open(BASE).is_ok());
-    next_segment(&mut engine);
     assert!(files.open(BASE).is_err());
     drop(engine);
     assert_retries_are_known(&files);

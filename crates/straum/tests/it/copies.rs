@@ -3,7 +3,7 @@
 use crate::common::{Disk, now, open, options, read_from};
 use straum::files::simulated::SimulatedFiles;
 use straum::files::{Files, Folder as _, ReadFile as _};
-use straum::{Append, Budget, Command, Engine, Offset, Outcome, Refused, Retention, SearchTarget};
+use straum::{Append, Budget, Command, Engine, Offset, Outcome, Refused, SearchTarget};
 
 const COPIES: &str = "k\0copies/1";
 
@@ -148,16 +148,6 @@ fn a_reader_that_has_copies_reads_on_when_they_are_replaced() {
     }
     assert_eq!(read.fetch().unwrap().iter().count(), 2);
     assert_eq!(read_from(&engine, "k", 0, u64::MAX).unwrap().len(), 3);
-}
-
-/// Retention would remove the oldest segments, and with them what follows the copies, before the copies go.
-#[test]
-fn an_engine_that_removes_whole_segments_takes_no_copies() {
-    let retention = Retention { max_bytes: Some(1_000), max_age_ms: None };
-    let mut engine = open(&SimulatedFiles::new(1), options(300).retention(retention));
-    append(&mut engine, "k", 1, 0);
-    append(&mut engine, COPIES, 1, 0);
-    assert!(matches!(compact(&mut engine, 1), Err(Refused::Malformed(_))));
 }
 
 /// The release before reads versions up to 2 and 3, and would take the log for one that begins behind the copies.

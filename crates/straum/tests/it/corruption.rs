@@ -340,10 +340,8 @@ fn what_is_missing_foreign_or_of_another_version_is_named() {
         restore(folder.path(), &all);
         fs::remove_file(folder.path().join(name)).unwrap();
         let opened = open(folder.path());
-        // What cannot be missed: the first sorted segment, as if retention had removed it, and the last segment, if
-        // there is one before it.
-        let cannot_be_missed =
-            index == 0 || (index + 1 == remaining.len() && is(&remaining[index - 1].0, ".wal"));
+        // A missing last WAL segment cannot be detected if there is another one before it.
+        let cannot_be_missed = index + 1 == remaining.len() && is(&remaining[index - 1].0, ".wal");
         assert!(
             cannot_be_missed || matches!(opened, Err(OpenError::Missing { .. })),
             "{name}: {opened:?}"

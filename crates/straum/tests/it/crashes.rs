@@ -8,7 +8,7 @@ use crate::common::{
     self, Disk, GROUPS, Owned, Shown, now, open, options, states, try_open, try_shown,
 };
 use straum::files::simulated::{Failure, ReadFailure, SimulatedFiles};
-use straum::{Command, Options, Refused, Retention};
+use straum::{Command, Options, Refused};
 
 /// Small, so that the workload fills many, which are sorted, rewritten and merged.
 const SEGMENT_BYTES: u32 = 400;
@@ -115,7 +115,7 @@ fn run_on(engine: &mut Disk, run: &mut Run) -> Result<(), Refused> {
         if let Some(taken) = begun.take() {
             engine.finish_sync(now)?;
             run.acknowledged = taken;
-            engine.work(now)?;
+            engine.work()?;
         }
         if sync && run.taken.is_multiple_of(2) {
             // Here it is done by who finishes the sync.
@@ -370,69 +370,6 @@ fn a_disk_that_does_not_sync_is_found_out_before_a_source_is_removed() {
     assert!(failed);
 }
 
-/// Syncs as the broker does: work is done before the sync is finished.
-fn sync_in_steps(engine: &mut Disk, time_ms: u64) -> Result<(), Refused> {
-    engine.begin_sync()?;
-    engine.work(now(time_ms))?;
-    engine.finish_sync(now(time_ms))?;
-    Ok(())
-}
-
-/// Removal by size and by age, with many logs, under a crash at every step: each log keeps its end, and what is
-/// left of it is what it was.
-#[test]
-fn a_crash_while_the_oldest_is_removed_never_leaves_a_gap_nor_takes_what_is_to_stay() {
-    let by_size = Retention { max_bytes: Some(2_500), max_age_ms: None };
-    let by_age = Retention { max_bytes: None, max_age_ms: Some(40) };
-    for retention in [by_size, by_age] {
-        let options = || options(SEGMENT_BYTES).retention(retention);
-        let work = |engine: &mut Disk| -> usize {
-            for n in 0..200_u64 {
-                let log = format!("log {}", n * n % 17);
-                if engine.append(&log, &n.to_le_bytes()).is_err() {
-                    return usize::try_from(n).unwrap();
-                }
-                if sync_in_steps(engine, 1_000 + 3 * n).is_err() {
-                    return usize::try_from(n).unwrap();
-                }
-            }
-            200
-        };
-        let whole = SimulatedFiles::new(0);
-        assert_eq!(work(&mut open(&whole, options())), 200);
-        for step in (0..whole.steps()).step_by(2) {
-            let files = SimulatedFiles::new(step);
-            files.fail_at(step, Failure::Crash);
-            let acknowledged =
-                try_open(&files, options()).map_or(0, |(mut engine, _)| work(&mut engine));
-            files.crash();
-            let engine = open(&files, options());
-            let shown = try_shown(&engine, &GROUPS, 200).unwrap();
-            let mut logs = std::collections::BTreeMap::<String, Vec<Vec<u8>>>::new();
-            for n in 0..=acknowledged.min(199) as u64 {
-                logs.entry(format!("log {}", n * n % 17))
-                    .or_default()
-                    .push(n.to_le_bytes().to_vec());
-            }
-            for (key, all) in &logs {
-                let Some((start, end, records)) = shown.logs.get(key) else {
-                    assert!(all.len() == 1, "step {step}: {key} is gone");
-                    continue;
-                };
-                let lost = all.len() as u64 - end;
-                assert!(lost <= 1, "step {step}: {key} lost {lost}");
-                let left: Vec<_> = records.iter().map(|record| record.2.clone()).collect();
-                let first = records.first().map_or(*end, |record| record.0);
-                assert_eq!(
-                    left,
-                    all[usize::try_from(first).unwrap()..usize::try_from(*end).unwrap()]
-                );
-                assert_eq!(*start, first, "step {step}: {key} says where it begins");
-            }
-        }
-    }
-}
-
 /// A start that may not remove or rename some files says so, and loses nothing.
 #[test]
 fn a_store_that_refuses_some_places_loses_nothing() {
@@ -476,7 +413,7 @@ fn a_crash_after_work_on_segments_undoes_no_part_of_what_is_not_synced() {
         let before = try_shown(&engine, &GROUPS, u64::MAX).unwrap();
         engine.apply(&Command::Set { name: "r", value: Some(b"first"), if_version: None }).unwrap();
         engine.apply(&Command::Drop { log: "a" }).unwrap();
-        engine.work(now(2_001)).unwrap();
+        engine.work().unwrap();
         files.crash();
         let seen = try_shown(&open(&files, small()), &GROUPS, u64::MAX).unwrap();
         let is_after = seen.logs.is_empty() && seen.registers.len() == 1;
@@ -500,7 +437,7 @@ fn a_crash_while_segments_are_rewritten_brings_no_half_of_a_dropped_log_back() {
         engine.apply(&Command::Drop { log: "a" }).unwrap();
         for _ in 0..500 {
             engine.begin_sync().unwrap(); // Nobody runs it.
-            engine.work(now(2_001)).unwrap();
+            engine.work().unwrap();
         }
         files.crash();
         let seen = try_shown(&open(&files, small()), &GROUPS, u64::MAX).unwrap();

@@ -343,7 +343,7 @@ fn carry_out(operations: &[Operation], segment_bytes: u32) {
             }
             Operation::FinishSync => {
                 disk.engine.finish_sync(now(disk.time_ms)).unwrap();
-                disk.engine.work(now(disk.time_ms)).unwrap();
+                disk.engine.work().unwrap();
             }
             _ => {}
         }

@@ -163,12 +163,12 @@ impl Story {
                         return Ok(());
                     }
                     self.acknowledged = begun.pop_front().unwrap_or(self.acknowledged);
-                    if engine.work(now(self.time_ms)).is_err() {
+                    if engine.work().is_err() {
                         return Ok(());
                     }
                 }
                 16 => {
-                    if engine.work(now(self.time_ms)).is_err() {
+                    if engine.work().is_err() {
                         return Ok(());
                     }
                 }

@@ -1,10 +1,10 @@
-//! Room on the disk: retention by size and age, the room that cut and dropped logs give back, and how little a read or
-//! a start reads, however much is stored.
+//! Disk space: what truncated and dropped logs give back, and how little a read or a start reads, however much is
+//! stored.
 
 use crate::common::{self, Disk, open, options, read_from};
 use straum::files::simulated::SimulatedFiles;
 use straum::files::{File, Files, Folder};
-use straum::{Budget, Command, Located, Now, Offset, OffsetCommitMode, Retention};
+use straum::{Budget, Command, Located, Offset, OffsetCommitMode};
 
 fn size_bytes(files: &SimulatedFiles) -> u64 {
     let names = files.names().unwrap();
@@ -18,95 +18,11 @@ fn append(engine: &mut Disk, log: &str, records: u64, time_ms: u64) {
     }
 }
 
-fn first_offset(engine: &Disk, log: &str) -> Offset {
-    let records = read_from(engine, log, 0, u64::MAX).unwrap();
-    let first =
-        records.first().map_or(engine.bounds(log).unwrap().high_watermark, |record| record.0);
-    assert_eq!(engine.bounds(log).unwrap().start_offset, first);
-    first
-}
-
-#[test]
-fn by_default_nothing_is_removed() {
-    let mut engine = open(&SimulatedFiles::new(1), options(512));
-    append(&mut engine, "k", 200, 1_000);
-    append(&mut engine, "k", 1, 1 << 40);
-    assert_eq!(first_offset(&engine, "k"), 0);
-}
-
-#[test]
-fn the_oldest_go_when_there_are_too_many_bytes_and_each_log_says_where_it_begins() {
-    let files = SimulatedFiles::new(1);
-    let retention = Retention { max_bytes: Some(4_000), max_age_ms: None };
-    let settings = || options(512).retention(retention);
-    let mut engine = open(&files, settings());
-    append(&mut engine, "idle", 1, 1_000);
-    append(&mut engine, "k", 300, 1_000);
-    assert!(size_bytes(&files) <= 4_000 + 512, "{}", size_bytes(&files));
-    let first = first_offset(&engine, "k");
-    assert!(first > 100 && first < 300, "{first}");
-    assert_eq!(first_offset(&engine, "idle"), 1);
-    files.crash();
-    let mut engine = open(&files, settings());
-    assert!(first_offset(&engine, "k") >= first);
-    assert_eq!(engine.append("idle", b"m").unwrap(), 1);
-    assert_eq!(engine.append("k", b"m").unwrap(), 300);
-}
-
-#[test]
-fn a_segment_goes_when_it_is_too_old_even_if_it_was_never_full() {
-    let files = SimulatedFiles::new(1);
-    let retention = Retention { max_bytes: None, max_age_ms: Some(1_000) };
-    let mut engine = open(&files, options(4096).retention(retention));
-    append(&mut engine, "k", 3, 10_000);
-    append(&mut engine, "k", 1, 11_500);
-    for time_ms in (12_000..20_000).step_by(100) {
-        engine.sync(common::now(time_ms)).unwrap();
+fn truncate_and_rewrite(engine: &mut Disk, log: &str, before: Offset) {
+    engine.apply(&Command::Cut { log, before }).unwrap();
+    for _ in 0..3_000 {
+        engine.sync(common::now(1_000)).unwrap();
     }
-    append(&mut engine, "k", 1, 20_000);
-    for time_ms in (20_000..25_000).step_by(100) {
-        engine.sync(common::now(time_ms)).unwrap();
-    }
-    assert!(first_offset(&engine, "k") >= 3);
-    assert_eq!(engine.bounds("k").unwrap().next_offset, 5);
-}
-
-/// Commands may come between a sync and the work after it.
-#[test]
-fn a_segment_that_is_too_old_ends_with_what_is_not_synced() {
-    let files = SimulatedFiles::new(1);
-    let retention = Retention { max_bytes: None, max_age_ms: Some(1_000) };
-    let mut engine = open(&files, options(4096).retention(retention));
-    for time_ms in (10_000..20_000).step_by(500) {
-        append(&mut engine, "k", 1, time_ms);
-        engine.append("k", b"m").unwrap();
-        engine.work(common::now(time_ms + 400)).unwrap();
-    }
-    engine.sync(common::now(20_000)).unwrap();
-    files.crash();
-    let engine = open(&files, options(4096).retention(retention));
-    assert_eq!(engine.bounds("k").unwrap().next_offset, 40);
-}
-
-#[test]
-fn one_jump_of_the_clock_removes_nothing_by_age_and_is_told_once() {
-    let retention = Retention { max_bytes: None, max_age_ms: Some(10_000) };
-    let mut engine = open(&SimulatedFiles::new(1), options(512).retention(retention));
-    append(&mut engine, "k", 100, 1_000);
-    engine.remarks();
-    let jump = |elapsed_ms| Now { time_ms: 1_000_000_000 + elapsed_ms, elapsed_ms };
-    for elapsed_ms in 1_000..1_100 {
-        engine.sync(jump(elapsed_ms)).unwrap();
-    }
-    assert_eq!(first_offset(&engine, "k"), 0);
-    let remarks = engine.remarks();
-    assert!(remarks.len() == 1 && remarks[0].contains("clock"), "{remarks:?}");
-    // Back again, it is believed.
-    append(&mut engine, "k", 1, 1_200);
-    for elapsed_ms in (13_000..15_000).step_by(10) {
-        engine.sync(common::now(elapsed_ms)).unwrap();
-    }
-    assert!(first_offset(&engine, "k") > 50);
 }
 
 /// `docs/operating.md` promises that dead records take at most as much room as the others, and half a segment and the newest
@@ -195,16 +111,11 @@ fn logs_that_are_cut_while_a_segment_is_rewritten_do_not_damage_it() {
 #[test]
 fn a_read_that_was_planned_is_carried_out_though_what_it_reads_is_removed() {
     let files = SimulatedFiles::new(1);
-    let retention = Retention { max_bytes: Some(4_000), max_age_ms: None };
     let mut engine = open(&files, options(512));
     append(&mut engine, "k", 300, 1_000);
-    drop(engine);
-    files.kill();
-    let mut engine = open(&files, options(512).retention(retention));
     let read = engine.read("k", 0, u64::MAX, &mut Budget::new(u64::MAX, 0)).unwrap();
     assert!(read.is_on_disk());
-    append(&mut engine, "k", 1, 1_000);
-    assert!(first_offset(&engine, "k") > 100);
+    truncate_and_rewrite(&mut engine, "k", 300);
     let before_bytes = size_bytes(&files);
     let records = std::thread::spawn(move || read.fetch().unwrap()).join().unwrap();
     assert_eq!(records.iter().next().unwrap().offset, 0);
@@ -216,17 +127,12 @@ fn a_read_that_was_planned_is_carried_out_though_what_it_reads_is_removed() {
 #[test]
 fn a_large_record_that_was_located_is_read_later_and_does_not_keep_its_file() {
     let files = SimulatedFiles::new(1);
-    let retention = Retention { max_bytes: Some(4_000), max_age_ms: None };
-    let mut engine = open(&files, options(512).retention(retention));
-    let mut append = |count: u8| {
-        for n in 0..count {
-            engine.append("k", &[n; 100]).unwrap();
-            engine.sync(common::now(1_000)).unwrap();
-        }
-        let from = engine.bounds("k").unwrap().start_offset;
-        engine.read("k", from, 1_000, &mut Budget::new(1_000, 0)).unwrap().locate().unwrap()
-    };
-    let located = append(20);
+    let mut engine = open(&files, options(512));
+    for n in 0..20 {
+        engine.append("k", &[n; 100]).unwrap();
+        engine.sync(common::now(1_000)).unwrap();
+    }
+    let located = engine.read("k", 0, 1_000, &mut Budget::new(1_000, 0)).unwrap().locate().unwrap();
     let stored = |part: &Located| match part {
         Located::InFile(record) => Some(record.clone()),
         Located::InMemory(_) => None,
@@ -238,8 +144,7 @@ fn a_large_record_that_was_located_is_read_later_and_does_not_keep_its_file() {
         assert!(record.read(true, &mut buffer).unwrap());
         assert_eq!(u64::from(buffer[0]) + 1, record.next_offset());
     }
-    append(100);
-    assert!(size_bytes(&files) < 8_000);
+    truncate_and_rewrite(&mut engine, "k", 20);
     assert!(stored[0].read(true, &mut buffer).unwrap_err().is_removal());
 }
 

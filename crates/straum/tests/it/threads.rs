@@ -80,7 +80,7 @@ fn nobody_writes_anything_after_a_failure() {
                 flushes.extend(engine.begin_sync()?);
                 engine.append("a", &[n; 20])?;
                 flushes.extend(engine.begin_sync()?);
-                engine.work(now(2_000))?;
+                engine.work()?;
                 engine.finish_sync(now(2_000))?;
             }
             Ok(())
@@ -117,7 +117,7 @@ fn a_crash_under_threads_that_write_at_once_loses_nothing_that_was_acknowledged(
                 let flush = engine.begin_sync()?.unwrap();
                 flushes[usize::from(taken) % flushes.len()].send(flush).unwrap();
                 begun.push_back(taken);
-                engine.work(now(2_000))?;
+                engine.work()?;
                 if begun.len() == threads.len() {
                     engine.finish_sync(now(2_000))?;
                     acknowledged = begun.pop_front().unwrap();

@@ -251,7 +251,7 @@ impl Story {
         if self.rng.bool() {
             self.disk.begin_sync().unwrap();
         }
-        self.disk.work(now(self.time_ms)).unwrap();
+        self.disk.work().unwrap();
     }
 
     fn reopen(&mut self) {
