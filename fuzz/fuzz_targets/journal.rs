@@ -14,10 +14,11 @@ use straum::files::{File, Files};
 use straum::{Budget, Engine, Identity, Now, Options};
 
 const IDENTITY: [u8; 16] = *b"identity of test";
+const VERSION: u32 = 7;
 const WAL: &str = "00000000000000000000.wal";
 const SORTED: &str = "00000000000000000000-0000000000.sorted";
 const KEPT: &[u8] =
-    include_bytes!("../../crates/straum/tests/fixtures/v3/00000000000000000000.wal");
+    include_bytes!("../../crates/straum/tests/fixtures/kept/00000000000000000000.wal");
 
 fuzz_target!(|input: &[u8]| {
     let Some((kind, bytes)) = input.split_first() else { return };
@@ -121,9 +122,9 @@ fn set_crc(bytes: &mut [u8], at: usize, parts: &[&[u8]]) {
     bytes[at..at + 4].copy_from_slice(&crc.finalize().to_le_bytes());
 }
 
-fn right_header(bytes: &mut [u8], magic: &[u8], version: u32, size: usize) {
+fn right_header(bytes: &mut [u8], magic: &[u8], size: usize) {
     bytes[..8].copy_from_slice(magic);
-    bytes[8..12].copy_from_slice(&version.to_le_bytes());
+    bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
     bytes[12..16].copy_from_slice(&u32::try_from(size).unwrap_or(0).to_le_bytes());
     bytes[16..32].copy_from_slice(&IDENTITY);
     let head = bytes[..60].to_vec();
@@ -136,7 +137,7 @@ fn right_wal(mut bytes: Vec<u8>) -> Vec<u8> {
         return bytes;
     }
     let size = bytes.len();
-    right_header(&mut bytes, b"STRAUMW\n", 2, size);
+    right_header(&mut bytes, b"STRAUMW\n", size);
     let mut position = number(&bytes, 32).unwrap_or(0);
     let mut at = 64;
     while at + 24 <= size {
@@ -159,7 +160,7 @@ fn right_sorted(mut bytes: Vec<u8>, kept_bytes: usize) -> Vec<u8> {
     if bytes.len() < 200 {
         return bytes;
     }
-    right_header(&mut bytes, b"STRAUMS\n", if kept_bytes > 0 { 3 } else { 2 }, kept_bytes);
+    right_header(&mut bytes, b"STRAUMS\n", kept_bytes);
     bytes[32..40].fill(0);
     let size = bytes.len();
     let trailer = size - 96;

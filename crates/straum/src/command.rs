@@ -227,35 +227,6 @@ pub struct Append<'a> {
     pub transaction: Option<u64>,
 }
 
-/// The newest part of the formats that a program must know to read something. Each knows those before it, too. So files have a
-/// higher version only from the first command on that needs it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FormatLevel {
-    #[default]
-    Basic,
-    Copies,
-    Transactions,
-}
-
-impl Command<'_> {
-    pub(crate) fn level(&self) -> FormatLevel {
-        match self {
-            Self::Compact { .. } => FormatLevel::Copies,
-            Self::Append(Append { transaction: Some(_), .. })
-            | Self::AppendReference(RecordReference {
-                append: Append { transaction: Some(_), .. },
-                ..
-            })
-            | Self::Initialize { .. }
-            | Self::Join { .. }
-            | Self::Stage { .. }
-            | Self::End(_)
-            | Self::Expire { .. } => FormatLevel::Transactions,
-            _ => FormatLevel::Basic,
-        }
-    }
-}
-
 impl<'a> Append<'a> {
     /// A record that takes one offset, of no producer, appended now.
     pub fn record(log: &'a str, record: &'a [u8]) -> Self {

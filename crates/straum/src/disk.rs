@@ -28,7 +28,7 @@ use self::wal::{ActiveSegment, Flush, Wal};
 use self::wal_format::ENTRY_HEADER_BYTES;
 use crate::chunk::{RecordLocation, WalPlace};
 use crate::command::bytes::command_bytes;
-use crate::command::{Append, Command, FormatLevel, Outcome};
+use crate::command::{Append, Command, Outcome};
 use crate::errors::{JournalFailure, Refused};
 use crate::files::Files;
 use crate::files::header::SEGMENT_HEADER_BYTES;
@@ -205,12 +205,9 @@ impl<F: Files> DiskStorage<F> {
     /// Begins another segment if the active one has no room for the commands.
     fn make_room(&mut self, state: &mut State, commands: &[Command<'_>]) -> Result<(), Refused> {
         self.healthy()?;
-        let level = commands.iter().map(Command::level).max().unwrap_or_default();
-        let compacts = level > FormatLevel::Basic
-            && commands.iter().any(|command| matches!(command, Command::Compact { .. }));
-        self.allow_compaction(compacts)?;
+        self.allow_compaction(commands)?;
         let size_bytes = commands.iter().map(command_bytes).sum();
-        if !self.has_room(size_bytes, commands) || self.level() < level || self.is_outgrown() {
+        if !self.has_room(size_bytes, commands) || self.is_outgrown() {
             let headers_bytes = SEGMENT_HEADER_BYTES + ENTRY_HEADER_BYTES;
             Refused::at_most("request", size_bytes, MOST_SEGMENT_BYTES as usize - headers_bytes)?;
             if let Some(reason) = &self.full {
@@ -218,8 +215,8 @@ impl<F: Files> DiskStorage<F> {
             }
             self.end_batch();
             let least_bytes = u32::try_from(size_bytes + headers_bytes).unwrap_or(u32::MAX);
-            self.begin_segment(state, least_bytes, level)?;
-            self.allow_compaction(compacts)?;
+            self.begin_segment(state, least_bytes)?;
+            self.allow_compaction(commands)?;
         }
         Ok(())
     }
@@ -227,18 +224,14 @@ impl<F: Files> DiskStorage<F> {
     /// Refuses to put copies in the place of records while a segment is sorted. A sorted segment says where logs begin when
     /// it is written, and a start repeats all commands since it was begun: no other command minds that some logs begin
     /// later already.
-    fn allow_compaction(&self, compacts: bool) -> Result<(), Refused> {
-        if compacts && self.sorting.is_some() { Err(Refused::Busy) } else { Ok(()) }
+    fn allow_compaction(&self, commands: &[Command<'_>]) -> Result<(), Refused> {
+        let compacts = || commands.iter().any(|command| matches!(command, Command::Compact { .. }));
+        if self.sorting.is_some() && compacts() { Err(Refused::Busy) } else { Ok(()) }
     }
 
     /// Whether as much was added in memory as a segment may have.
     fn is_outgrown(&self) -> bool {
         self.added_bytes >= u64::from(self.settings.segment_bytes)
-    }
-
-    /// The newest part of the formats that the active segment may have.
-    fn level(&self) -> FormatLevel {
-        self.wal.active().map(|active| active.header.level).unwrap_or_default()
     }
 
     /// Whether commands of this size fit into the active segment. Its last bytes are reserved for commands that make
@@ -313,21 +306,15 @@ impl<F: Files> DiskStorage<F> {
 
     /// Ends the active segment and begins another, of at least this size. The journal survives a full disk only here, where
     /// nothing but the reservation of room has been tried.
-    fn begin_segment(
-        &mut self,
-        state: &mut State,
-        least_bytes: u32,
-        level: FormatLevel,
-    ) -> Result<(), Refused> {
+    fn begin_segment(&mut self, state: &mut State, least_bytes: u32) -> Result<(), Refused> {
         let begun = self.sort_all(state).and_then(|()| {
             let size_bytes = self.next_segment_bytes(state).max(least_bytes);
-            let level = level.max(state.level());
             let is_direct = self.wal.active().is_some_and(|active| {
                 let was_read = self.sorted.take_was_read();
                 self.cache_use.bypasses(active.header.begun_at_ms, state.time_ms, was_read)
             });
             let begun = self.leaves_room(size_bytes).and_then(|()| {
-                self.wal.begin_segment(&*self.files, size_bytes, state.time_ms, level, is_direct)
+                self.wal.begin_segment(&*self.files, size_bytes, state.time_ms, is_direct)
             });
             begun.map_err(|error| self.refused("begin a segment", &error))
         });
@@ -361,7 +348,6 @@ impl<F: Files> DiskStorage<F> {
             identity: self.wal.identity,
             kept_bytes: 0,
             base: None,
-            level: state.level(),
             first_position: ended.header.first_position,
             base_time_ms: ended.header.begun_at_ms,
         };

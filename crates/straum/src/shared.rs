@@ -57,7 +57,7 @@ mod uploads;
 pub use crate::objects::Objects;
 pub use crate::objects::place::StorePlace;
 pub use applied::AppliedChanges;
-pub use format::{FormatError, kind_of};
+pub use format::{FormatError, check_version, kind_of};
 pub use interface::{
     Effect, GetAnswer, ObjectSettings, Peer, PutAnswer, Ready, ReplicaFailure, ReplicaSettings,
     Token,

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::chunk::RecordLocation;
 use crate::command::{
-    ABORTED, Append, Command, FormatLevel, OffsetCommitMode, Outcome, Producer, ProducerEpoch,
-    RecordReference, RegisterVersion,
+    ABORTED, Append, Command, OffsetCommitMode, Outcome, Producer, ProducerEpoch, RecordReference,
+    RegisterVersion,
 };
 use crate::offset::Offset;
 
@@ -303,17 +303,6 @@ impl State {
         self.transactions.take_snapshot();
         self.instances.freeze();
         self.logs.freeze()
-    }
-
-    /// The newest part of the formats that this state needs.
-    pub(crate) fn level(&self) -> FormatLevel {
-        if self.transactions.count() > 0 {
-            FormatLevel::Transactions
-        } else if self.copies.count() > 0 {
-            FormatLevel::Copies
-        } else {
-            FormatLevel::Basic
-        }
     }
 
     /// The approximate size of a sorted segment without its records, in bytes.

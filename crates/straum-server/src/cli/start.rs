@@ -158,6 +158,7 @@ fn start_shared(
     let probed = runtime.spawn({
         let store = Arc::clone(&store);
         async move {
+            store.check_format().await?;
             let (probed, time_ms) = tokio::join!(store.probe(), store.time_ms());
             probed?;
             Ok::<_, ProbeError>(Now { time_ms: time_ms?, ..system::now() })

@@ -6,8 +6,10 @@ use std::fmt;
 use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutMode, PutPayload, UpdateVersion};
+use straum::shared::{FormatError, StorePlace, check_version};
 
 use super::{Store, version_of};
+use crate::metrics::StoreRequest;
 
 /// The number of requests that compete.
 const RIVALS: u8 = 32;
@@ -21,6 +23,8 @@ pub enum ProbeError {
     Stale,
     /// A put ignored its condition.
     Overwritten,
+    /// The store holds a journal that this build cannot read.
+    Format(FormatError),
     /// A request failed, for this reason.
     Failed(String),
 }
@@ -40,6 +44,7 @@ impl fmt::Display for ProbeError {
                 "a condition was ignored when a value was put: records would be lost. A newer version of the store may keep \
                  conditional puts",
             ),
+            Self::Format(error) => error.fmt(f),
             Self::Failed(reason) => f.write_str(reason),
         }
     }
@@ -54,6 +59,23 @@ impl From<Error> for ProbeError {
 }
 
 impl Store {
+    /// Checks that the store is empty or holds a journal of this build's format version. It only reads, so call it
+    /// before anything that writes.
+    ///
+    /// # Errors
+    /// [`ProbeError::Format`], or [`ProbeError::Failed`] if the request fails.
+    pub async fn check_format(&self) -> Result<(), ProbeError> {
+        // The first slot of the ring is never deleted. It holds a position of 8 bytes, and then the entry.
+        self.metrics.store_request(StoreRequest::Get, 0);
+        match self.inner.get_range(&self.path(StorePlace::Entry(0)), 0..9).await {
+            Ok(bytes) => {
+                check_version(bytes.get(8..).unwrap_or_default()).map_err(ProbeError::Format)
+            }
+            Err(Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Checks the store with an object of its own, which is removed at the end.
     ///
     /// # Errors

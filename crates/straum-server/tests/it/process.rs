@@ -5,10 +5,10 @@ use std::fs::{File, Permissions};
 use std::io::{BufRead, BufReader, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::common::{ANYONE, Client, batch, commit, frame, name, produce};
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialDeletion;
@@ -227,6 +227,41 @@ async fn what_cannot_work_is_told_with_an_exit_code_of_its_own() {
     existing.arg("--existing");
     let (code, reason) = run(existing);
     assert!(code == Some(3) && reason.contains("no journal"), "{code:?} {reason}");
+}
+
+/// Every path below a directory, with its modification time and, for a file, its content.
+fn tree(path: &Path) -> Vec<(PathBuf, SystemTime, Option<Vec<u8>>)> {
+    let modified = path.metadata().unwrap().modified().unwrap();
+    let mut all = vec![(path.to_owned(), modified, std::fs::read(path).ok())];
+    all.extend(
+        path.read_dir().into_iter().flatten().flat_map(|entry| tree(&entry.unwrap().path())),
+    );
+    all.sort_unstable();
+    all
+}
+
+/// The bytes are the header of a WAL segment and the start of a journal entry, both in format version 2.
+#[test]
+fn data_of_an_older_format_is_rejected_before_anything_is_written() {
+    let wal = b"STRAUMW\n\x02\0\0\0\0\x02\0\0identity of test\0\0\0\0\0\0\0\0\
+        \0\xd0\xb3\x05\xa2\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\xd6\xd1\x4c\x45";
+    let entry = b"\0\0\0\0\0\0\0\0\x02\x01identity of test";
+    for (option, name, bytes) in [
+        ("--data-dir=", "00000000000000000000.wal", &wal[..]),
+        ("--store=file://", "entry/00000000000000000000", &entry[..]),
+    ] {
+        let directory = TempDir::new().unwrap();
+        let file = directory.path().join(name);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, bytes).unwrap();
+        let before = tree(directory.path());
+        let mut command = Command::new(env!("CARGO_BIN_EXE_straum-server"));
+        command.arg(format!("{option}{}", directory.path().display()));
+        command.arg(format!("--listen=127.0.0.1:{}", free_port()));
+        let (code, reason) = run(command);
+        assert!(code == Some(3) && reason.contains("has format version 2,"), "{code:?} {reason}");
+        assert_eq!(tree(directory.path()), before, "{option}");
+    }
 }
 
 /// A torn end is what a power cut leaves. The segment is small, since a start looks through all of a torn one.

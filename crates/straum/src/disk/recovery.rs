@@ -325,7 +325,6 @@ impl<T: File> Replay<T> {
                 identity: self.identity,
                 kept_bytes: 0,
                 base: None,
-                level: self.state.level(),
                 first_position: first.first_position,
                 base_time_ms: first.begun_at_ms,
             };

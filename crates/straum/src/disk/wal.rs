@@ -20,8 +20,8 @@ use std::sync::{Arc, Mutex};
 use super::entry_buffer::{EntryBuffer, HUGE_PAGE_BYTES};
 use super::wal_format::{ENTRY_HEADER_BYTES, SegmentHeader, finish_entry};
 use super::zeros_ahead::ZerosAhead;
+use crate::command::Command;
 use crate::command::bytes::put_command_head;
-use crate::command::{Command, FormatLevel};
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::{NEW_SUFFIX, segment_name};
 use crate::files::real::RealFiles;
@@ -332,12 +332,11 @@ impl<F: Files> Wal<F> {
         files: &F,
         size_bytes: u32,
         begun_at_ms: u64,
-        level: FormatLevel,
         is_direct: bool,
     ) -> io::Result<Option<ActiveSegment>> {
         assert!(!self.has_open_batch(), "a segment is begun between batches");
         let (identity, first_position) = (self.identity, self.next_position);
-        let header = SegmentHeader { identity, first_position, size_bytes, begun_at_ms, level };
+        let header = SegmentHeader { identity, first_position, size_bytes, begun_at_ms };
         let name = segment_name(first_position);
         let mut file = files.create(&format!("{name}{NEW_SUFFIX}"), size_bytes.into())?;
         self.block_bytes = if is_direct { file.bypass_cache().unwrap_or(1) } else { 1 };

@@ -10,20 +10,12 @@
 //! ```
 
 use crate::bytes::ByteReader;
-use crate::command::FormatLevel;
 use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES, VERSION, checked_header};
 use crate::identity::{IDENTITY_BYTES, Identity};
 use crate::offset::Position;
 
 /// The first bytes of every segment.
 const MAGIC: [u8; 8] = *b"STRAUMW\n";
-
-/// The highest version of a segment.
-const NEWEST: u32 = 4;
-
-/// The versions of segments, by their levels.
-const VERSIONS: [(u32, FormatLevel); 3] =
-    [(VERSION, FormatLevel::Basic), (3, FormatLevel::Copies), (NEWEST, FormatLevel::Transactions)];
 
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
@@ -35,17 +27,13 @@ pub(crate) struct SegmentHeader {
     pub(crate) size_bytes: u32,
     /// The time when it was begun, in milliseconds since 1970. No entry in it is older.
     pub(crate) begun_at_ms: u64,
-    /// The newest part of the formats that a reader must know.
-    pub(crate) level: FormatLevel,
 }
 
 impl SegmentHeader {
     pub(crate) fn write(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
-        let version = VERSIONS.iter().find(|(_, level)| *level == self.level);
-        let version = version.map_or(VERSION, |(version, _)| *version);
-        bytes[8..12].copy_from_slice(&version.to_le_bytes());
+        bytes[8..12].copy_from_slice(&u32::from(VERSION).to_le_bytes());
         bytes[12..16].copy_from_slice(&self.size_bytes.to_le_bytes());
         bytes[16..32].copy_from_slice(self.identity.bytes());
         bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
@@ -58,14 +46,13 @@ impl SegmentHeader {
     /// # Errors
     /// [`HeaderError`].
     pub(crate) fn read(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> Result<Self, HeaderError> {
-        let (version, mut reader) = checked_header(bytes, MAGIC, NEWEST)?;
+        let mut reader = checked_header(bytes, MAGIC)?;
         let mut header = || {
             Some(Self {
                 size_bytes: reader.u32()?,
                 identity: Identity::new(reader.array::<IDENTITY_BYTES>()?),
                 first_position: reader.u64()?,
                 begun_at_ms: reader.u64()?,
-                level: VERSIONS.iter().find(|(known, _)| *known == version)?.1,
             })
         };
         header().ok_or(HeaderError::Damaged)
@@ -126,13 +113,7 @@ mod tests {
     fn header() -> SegmentHeader {
         let identity = Identity::new(*b"0123456789abcdef");
         let (first_position, size_bytes, begun_at_ms) = (9, 512, 1_000);
-        SegmentHeader {
-            identity,
-            first_position,
-            size_bytes,
-            begun_at_ms,
-            level: FormatLevel::Copies,
-        }
+        SegmentHeader { identity, first_position, size_bytes, begun_at_ms }
     }
 
     fn entry(position: Position) -> Vec<u8> {
@@ -177,14 +158,5 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(SegmentHeader::read(&bad).is_err(), "bit {bit}");
         }
-    }
-
-    #[test]
-    fn a_later_version_is_told_from_damage() {
-        let mut bytes = header().write();
-        bytes[8] = 5;
-        let crc = crc32fast::hash(&bytes[..60]);
-        bytes[60..].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(SegmentHeader::read(&bytes), Err(HeaderError::Version(5)));
     }
 }

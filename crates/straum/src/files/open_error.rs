@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 
 use crate::errors::ReadError;
-use crate::files::header::NEWEST_VERSION;
+use crate::files::header::UnsupportedVersion;
 
 /// A journal cannot be opened. Nothing was lost, and nothing was changed unless it says so.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub enum OpenError {
         /// Its name.
         file: String,
     },
-    /// A file is of a version that this program does not read.
+    /// A file has a format version that this build does not read.
     Version {
         /// Its name.
         file: String,
@@ -66,18 +66,7 @@ impl fmt::Display for OpenError {
             Self::OtherJournal { file } => {
                 write!(f, "{file} belongs to another journal: put the right one back from a copy")
             }
-            Self::Version { file, version: 1 } => write!(
-                f,
-                "{file} is of version 1, which straum 0.1 wrote and this program cannot read: read it with \
-                 straum 0.1, and append its messages to a new journal"
-            ),
-            Self::Version { file, version } => {
-                write!(
-                    f,
-                    "{file} is of version {version}, which a later program wrote; this one reads versions up to \
-                     {NEWEST_VERSION}"
-                )
-            }
+            Self::Version { file, version } => write!(f, "{file} {}", UnsupportedVersion(*version)),
             Self::Missing { file } => write!(
                 f,
                 "{file} is missing, though files before or after it are there: put it back from a copy"

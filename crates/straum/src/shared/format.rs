@@ -17,25 +17,11 @@
 use std::fmt;
 
 use crate::bytes::{ByteReader, put_bytes, put_varint};
+use crate::command::Command;
 use crate::command::bytes::take_command;
-use crate::command::{Command, FormatLevel};
+use crate::files::header::{UnsupportedVersion, VERSION};
 use crate::identity::{IDENTITY_BYTES, Identity};
 use crate::offset::Position;
-
-/// The version of all values but some entries.
-pub(crate) const VERSION: u8 = 2;
-
-/// The highest version of an entry.
-const NEWEST: u8 = 4;
-
-/// The version of an entry with commands of a level: older programs must end there, and say why.
-fn version_of(level: FormatLevel) -> u8 {
-    match level {
-        FormatLevel::Basic => VERSION,
-        FormatLevel::Copies => 3,
-        FormatLevel::Transactions => NEWEST,
-    }
-}
 
 const ENTRY: u8 = 1;
 const RUN: u8 = 2;
@@ -47,7 +33,7 @@ const ALIVE: u8 = 6;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FormatError {
-    /// This program does not know their version.
+    /// They have a format version that this build does not read.
     Version(u8),
     /// They are of another journal.
     OtherJournal,
@@ -58,9 +44,7 @@ pub enum FormatError {
 impl fmt::Display for FormatError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Version(version) => {
-                write!(f, "it is of version {version}, not {VERSION} to {NEWEST}")
-            }
+            Self::Version(version) => write!(f, "it {}", UnsupportedVersion((*version).into())),
             Self::OtherJournal => f.write_str("it is of another journal"),
             Self::Malformed => f.write_str("it is malformed"),
         }
@@ -71,7 +55,6 @@ impl std::error::Error for FormatError {}
 
 /// A value whose checksum is right.
 struct Value<'a> {
-    version: u8,
     kind: u8,
     identity: Identity,
     body: &'a [u8],
@@ -87,19 +70,28 @@ fn write_value(kind: u8, identity: &Identity, place: u64, body: &[u8]) -> Vec<u8
     bytes
 }
 
-fn read_value(bytes: &[u8], place: u64) -> Result<Value<'_>, FormatError> {
-    let mut reader = ByteReader(bytes);
-    let version = reader.byte().ok_or(FormatError::Malformed)?;
-    if !(VERSION..=NEWEST).contains(&version) {
-        return Err(FormatError::Version(version));
+/// Checks the format version of an entry or a peer message, given at least its first byte. A driver can call this on
+/// any stored entry before it writes to the store.
+///
+/// # Errors
+/// [`FormatError::Version`], or [`FormatError::Malformed`] if `bytes` is empty.
+pub fn check_version(bytes: &[u8]) -> Result<(), FormatError> {
+    match bytes.first() {
+        Some(&VERSION) => Ok(()),
+        Some(&version) => Err(FormatError::Version(version)),
+        None => Err(FormatError::Malformed),
     }
+}
+
+fn read_value(bytes: &[u8], place: u64) -> Result<Value<'_>, FormatError> {
+    check_version(bytes)?;
+    let mut reader = ByteReader(&bytes[1..]);
     let mut value = || {
         let (kind, identity) = (reader.byte()?, Identity::new(reader.array()?));
         let crc = reader.u32()?;
         let body = reader.0;
         let is_whole = crc == identity.checksum(&[kind.into(), place], body);
-        let is_possible = version == VERSION || kind == ENTRY;
-        (is_whole && is_possible).then_some(Value { version, kind, identity, body })
+        is_whole.then_some(Value { kind, identity, body })
     };
     value().ok_or(FormatError::Malformed)
 }
@@ -118,10 +110,6 @@ impl<'a> Batch<'a> {
     pub(crate) fn commands(&self) -> impl Iterator<Item = Command<'a>> + use<'a> {
         let mut reader = ByteReader(self.payload);
         std::iter::from_fn(move || take_command(&mut reader))
-    }
-
-    fn level(&self) -> FormatLevel {
-        self.commands().map(|command| command.level()).max().unwrap_or_default()
     }
 
     pub(crate) fn to_bytes(self) -> Vec<u8> {
@@ -158,16 +146,10 @@ pub(crate) fn write_entry<'a>(
     time_ms: u64,
     batches: impl IntoIterator<Item = &'a [u8]>,
 ) -> Vec<u8> {
-    let (mut body, mut level) = (Vec::new(), FormatLevel::Basic);
+    let mut body = Vec::new();
     put_varint(time_ms, &mut body);
-    for batch in batches {
-        body.extend_from_slice(batch);
-        let batch = Batch::take(&mut ByteReader(batch));
-        level = level.max(batch.map_or(FormatLevel::Basic, |batch| batch.level()));
-    }
-    let mut value = write_value(ENTRY, identity, position, &body);
-    value[0] = version_of(level);
-    value
+    batches.into_iter().for_each(|batch| body.extend_from_slice(batch));
+    write_value(ENTRY, identity, position, &body)
 }
 
 /// Decodes the entry at a position, and returns the journal's identity, too.
@@ -186,9 +168,7 @@ pub(crate) fn read_entry(
         while !reader.is_empty() {
             batches.push(Batch::take(&mut reader)?);
         }
-        let level = || batches.iter().map(Batch::level).max().unwrap_or_default();
-        let is_right = value.version == VERSION || value.version == version_of(level());
-        (value.kind == ENTRY && is_right).then_some(Entry { time_ms, batches })
+        (value.kind == ENTRY).then_some(Entry { time_ms, batches })
     };
     let read = read();
     Ok((value.identity, read.ok_or(FormatError::Malformed)?))
@@ -311,30 +291,6 @@ mod tests {
         ] {
             assert_eq!(PeerMessage::read(&message.to_bytes(&identity)), Ok((identity, message)));
         }
-    }
-
-    #[test]
-    fn an_entry_that_older_programs_cannot_read_has_a_version_that_they_do_not_know() {
-        let compact =
-            Command::Compact { log: "k", id: 1, copies: "k\0copies/1", end: 1, note: b"" };
-        let append = Append { transaction: Some(0), ..Append::record("k", b"m") };
-        let expire = Command::Expire { group: "g", log: "k", time_ms: 1 };
-        let identity = Identity::new(IDENTITY);
-        let version = |commands: &[Command<'_>]| {
-            let batches = commands.iter().map(|command| {
-                let mut payload = Vec::new();
-                put_command(command, &mut payload);
-                Batch { instance: 7, number: 1, payload: &payload }.to_bytes()
-            });
-            let batches: Vec<_> = batches.collect();
-            let entry = write_entry(&identity, 5, 90, batches.iter().map(|batch| &**batch));
-            assert!(read_entry(&entry, 5).is_ok());
-            entry[0]
-        };
-        let basic = Command::Append(Append::record("k", b"m"));
-        assert_eq!(version(&[basic]), 2);
-        assert_eq!(version(&[basic, compact, basic]), 3);
-        assert_eq!([Command::Append(append), expire].map(|one| version(&[one, compact])), [4, 4]);
     }
 
     #[test]

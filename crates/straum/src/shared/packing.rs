@@ -274,7 +274,7 @@ mod tests {
     use super::*;
     use crate::chunk::RecordLocation;
     use crate::chunk::budget::LogBudget;
-    use crate::command::{Append, Command, FormatLevel, RecordReference};
+    use crate::command::{Append, Command, RecordReference};
     use crate::identity::Identity;
     use crate::objects::{ObjectStorage, ObjectsInMemory};
     use crate::read::{ColdLogId, ColdStorage};
@@ -320,14 +320,8 @@ mod tests {
         state.logs.finish_sync(sync);
         state.freeze();
         let identity = Identity::new([1; 16]);
-        let header = Header {
-            identity,
-            kept_bytes: 0,
-            base: None,
-            level: FormatLevel::Basic,
-            first_position: 0,
-            base_time_ms: 0,
-        };
+        let header =
+            Header { identity, kept_bytes: 0, base: None, first_position: 0, base_time_ms: 0 };
         let (sorted, bytes) = write(&state, header, objects.len() as u64);
         (state, SegmentInMemory { sorted, bytes: Arc::new(bytes) })
     }

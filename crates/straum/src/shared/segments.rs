@@ -217,7 +217,6 @@ impl Segments {
                 identity: *identity,
                 kept_bytes: 0,
                 base: None,
-                level: state.level(),
                 first_position: self.first_position,
                 base_time_ms: self.begun_at_ms,
             };

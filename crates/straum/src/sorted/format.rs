@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! sorted segment = header  group*  state block*  index entry*  trailer
-//! header         = magic (8) version (4) kept size (4) identity (16) first position (8) base time (8) base (8)
+//! header         = magic (8) version (4) kept size (4) identity (16) first position (8) base time (8) base + 1 (8)
 //!                  zero (4) crc (4)
 //! group          = records of 64 slots, in order; then their row block
 //! records        = chunk, or at least two chunks and a chunk row for each; nothing if there are none
@@ -22,25 +22,12 @@
 
 use crate::bytes::{ByteReader, put_bytes, put_difference, put_varint};
 use crate::chunk::{Chunk, ChunkCounts, WalPlace};
-use crate::command::FormatLevel;
-use crate::files::header::{
-    HeaderError, NEWEST_VERSION, SEGMENT_HEADER_BYTES, VERSION, checked_header,
-};
+use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES, VERSION, checked_header};
 use crate::identity::{IDENTITY_BYTES, Identity};
 use crate::offset::{MAX_OFFSET, Offset, Position};
 use crate::state::log::LogSummary;
 
 const MAGIC: [u8; 8] = *b"STRAUMS\n";
-
-/// The version of a sorted segment that refers to a segment of the write-ahead log, in which large records stay.
-const KEPT_VERSION: u32 = 3;
-
-/// The versions of sorted segments of higher levels. They may refer to a segment as well.
-const COPIES_VERSION: u32 = 4;
-const TRANSACTIONS_VERSION: u32 = 5;
-
-/// The version of a sorted segment with a base, of any level.
-const BASE_VERSION: u32 = NEWEST_VERSION;
 
 pub(crate) const HEADER_BYTES: usize = SEGMENT_HEADER_BYTES;
 
@@ -61,8 +48,6 @@ pub(crate) struct Header {
     pub(crate) kept_bytes: u32,
     /// The first position of an older sorted segment with all producers, if this one has only those that have changed since.
     pub(crate) base: Option<Position>,
-    /// The newest part of the formats that the state needs.
-    pub(crate) level: FormatLevel,
     /// The position of the first entry whose records are here.
     pub(crate) first_position: Position,
     /// The time that others are differences from, in milliseconds since 1970.
@@ -73,19 +58,12 @@ impl Header {
     pub(crate) fn write(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
-        let version = match self {
-            Self { base: Some(_), .. } => BASE_VERSION,
-            Self { level: FormatLevel::Transactions, .. } => TRANSACTIONS_VERSION,
-            Self { level: FormatLevel::Copies, .. } => COPIES_VERSION,
-            Self { kept_bytes: 0, .. } => VERSION,
-            _ => KEPT_VERSION,
-        };
-        bytes[8..12].copy_from_slice(&version.to_le_bytes());
+        bytes[8..12].copy_from_slice(&u32::from(VERSION).to_le_bytes());
         bytes[12..16].copy_from_slice(&self.kept_bytes.to_le_bytes());
         bytes[16..32].copy_from_slice(self.identity.bytes());
         bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.base_time_ms.to_le_bytes());
-        bytes[48..56].copy_from_slice(&self.base.unwrap_or(0).to_le_bytes());
+        bytes[48..56].copy_from_slice(&self.base.map_or(0, |base| base + 1).to_le_bytes());
         let crc = crc32fast::hash(&bytes[..60]);
         bytes[60..].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -94,20 +72,14 @@ impl Header {
     /// # Errors
     /// [`HeaderError`].
     pub(crate) fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, HeaderError> {
-        let (version, mut reader) = checked_header(bytes, MAGIC, NEWEST_VERSION)?;
+        let mut reader = checked_header(bytes, MAGIC)?;
         let mut header = || {
-            let kept_bytes = reader.u32()?;
             Some(Self {
-                kept_bytes: if version >= KEPT_VERSION { kept_bytes } else { 0 },
-                level: match version {
-                    TRANSACTIONS_VERSION.. => FormatLevel::Transactions,
-                    COPIES_VERSION => FormatLevel::Copies,
-                    _ => FormatLevel::Basic,
-                },
+                kept_bytes: reader.u32()?,
                 identity: Identity::new(reader.array::<IDENTITY_BYTES>()?),
                 first_position: reader.u64()?,
                 base_time_ms: reader.u64()?,
-                base: reader.u64().filter(|_| version >= BASE_VERSION),
+                base: reader.u64()?.checked_sub(1),
             })
         };
         header().ok_or(HeaderError::Damaged)
@@ -468,14 +440,8 @@ mod tests {
     #[test]
     fn a_trailer_whose_numbers_leave_no_room_for_the_next_is_none() {
         let identity = Identity::new(*b"0123456789abcdef");
-        let header = Header {
-            identity,
-            kept_bytes: 0,
-            base: None,
-            level: FormatLevel::Basic,
-            first_position: 0,
-            base_time_ms: 0,
-        };
+        let header =
+            Header { identity, kept_bytes: 0, base: None, first_position: 0, base_time_ms: 0 };
         let end = (HEADER_BYTES + TRAILER_BYTES) as u64;
         let good = Trailer {
             end_position: 1,

@@ -9,7 +9,6 @@ use super::file::{LogInSegment, SegmentReader, SortedSegment};
 use super::format::{Header, Trailer};
 use super::writer::{SegmentTotals, SegmentWriter};
 use crate::chunk::Chunk;
-use crate::command::FormatLevel;
 use crate::errors::ReadError;
 use crate::files::{Folder, ReadFile};
 use crate::offset::Offset;
@@ -55,12 +54,8 @@ impl<T: ReadFile> SegmentMerge<T> {
     ) -> Result<Self, ReadError> {
         let sources: Vec<_> =
             segments.iter().map(|sorted| sorted.open(folder)).collect::<Result<_, _>>()?;
-        let header = segments.first().map(|sorted| Header {
-            kept_bytes: 0,
-            base: None,
-            level: FormatLevel::Basic,
-            ..sorted.header
-        });
+        let header =
+            segments.first().map(|sorted| Header { kept_bytes: 0, base: None, ..sorted.header });
         let generations = segments.iter().map(|sorted| sorted.trailer.generation);
         let generation = generations.max().unwrap_or(0) + 1;
         let Some(header) = header else {

@@ -39,7 +39,7 @@ fn contents(files: &SimulatedFiles) -> Vec<(String, Vec<u8>)> {
 /// The base of the newest sorted segment, by `docs/format.md`.
 fn base(files: &SimulatedFiles) -> Option<u64> {
     let (_, newest) = contents(files).into_iter().rfind(|(name, _)| name.ends_with("sorted"))?;
-    (newest[8] == 6).then(|| u64::from_le_bytes(newest[48..56].try_into().unwrap()))
+    u64::from_le_bytes(newest[48..56].try_into().unwrap()).checked_sub(1)
 }
 
 /// All producers append in the first segment, and one of them in the second. Their records are dead.
@@ -64,7 +64,7 @@ fn assert_retries_are_known(files: &SimulatedFiles) {
 }
 
 fn fixtures() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v6")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/base")
 }
 
 /// Makes the fixtures anew: only before a version is released.
@@ -77,7 +77,7 @@ fn make_the_fixtures() {
 }
 
 #[test]
-fn the_bytes_are_those_of_version_6_and_a_start_knows_the_producers_of_both_segments() {
+fn the_bytes_are_those_of_the_fixtures_and_a_start_knows_the_producers_of_both_segments() {
     let (files, _) = with_base();
     for (name, bytes) in contents(&files) {
         assert!(bytes == fs::read(fixtures().join(&name)).unwrap(), "{name}");

@@ -1,8 +1,8 @@
 //! Copies in the place of a log's first records, as clients of the engine see them.
 
-use crate::common::{Disk, now, open, options, read_from};
+use crate::common::{now, open, options, read_from};
 use straum::files::simulated::SimulatedFiles;
-use straum::files::{Files, Folder as _, ReadFile as _};
+use straum::files::Files;
 use straum::{Append, Budget, Command, Engine, Offset, Outcome, Refused, SearchTarget};
 
 const COPIES: &str = "k\0copies/1";
@@ -148,35 +148,6 @@ fn a_reader_that_has_copies_reads_on_when_they_are_replaced() {
     }
     assert_eq!(read.fetch().unwrap().iter().count(), 2);
     assert_eq!(read_from(&engine, "k", 0, u64::MAX).unwrap().len(), 3);
-}
-
-/// The release before reads versions up to 2 and 3, and would take the log for one that begins behind the copies.
-#[test]
-fn files_have_a_later_version_from_the_first_copies_on() {
-    let files = SimulatedFiles::new(1);
-    let newest = |files: &SimulatedFiles, suffix| {
-        let names = files.names().unwrap();
-        let newest = names.into_iter().filter(|name| name.ends_with(suffix)).max().unwrap();
-        let mut header = [0; 12];
-        files.open(&newest).unwrap().read_at(0, &mut header).unwrap();
-        header[8]
-    };
-    let fill = |engine: &mut Disk| {
-        for _ in 0..60 {
-            append(engine, "other", 1, 1);
-            engine.sync(now(1_000)).unwrap();
-        }
-    };
-    let mut engine = open(&files, options(300));
-    fill(&mut engine);
-    assert_eq!((newest(&files, ".wal"), newest(&files, ".sorted")), (2, 2));
-    compacted(&mut engine);
-    assert_eq!(newest(&files, ".wal"), 3);
-    fill(&mut engine);
-    assert_eq!((newest(&files, ".wal"), newest(&files, ".sorted")), (3, 4));
-    engine.apply(&Command::Drop { log: "k" }).unwrap();
-    fill(&mut engine);
-    assert_eq!((newest(&files, ".wal"), newest(&files, ".sorted")), (2, 2));
 }
 
 /// A sorted segment says where a log begins when the log is written, and a start repeats all commands since the segment was begun.

@@ -332,7 +332,7 @@ fn a_kept_segment_that_is_missing_is_named() {
 }
 
 #[test]
-fn what_is_missing_foreign_or_of_another_version_is_named() {
+fn a_missing_or_foreign_file_is_named() {
     let folder = journal(60);
     let all = files(folder.path());
     let remaining: Vec<_> = all.iter().filter(|(name, _)| !is(name, ".new")).collect();
@@ -353,22 +353,39 @@ fn what_is_missing_foreign_or_of_another_version_is_named() {
         let refused = open(folder.path()).unwrap_err();
         assert!(matches!(&refused, OpenError::Foreign { file } if file == foreign), "{refused}");
     }
-    for old in ["00000000000000000000.segment", "00000000000000000000.sealed"] {
-        restore(folder.path(), &[]);
-        fs::write(folder.path().join(old), "").unwrap();
-        let refused = open(folder.path()).unwrap_err();
-        assert!(refused.to_string().contains("straum 0.1"), "{refused}");
+}
+
+#[test]
+fn another_format_version_is_rejected_and_no_file_changes() {
+    let folder = journal(60);
+    let with_version = |(name, mut bytes): (String, Vec<u8>), version: u8| {
+        if !is(&name, ".new") {
+            bytes[8] = version;
+            let crc = crc32fast::hash(&bytes[..60]);
+            bytes[60..64].copy_from_slice(&crc.to_le_bytes());
+        }
+        (name, bytes)
+    };
+    let mut sorted_and_wal = files(folder.path());
+    // A successful recovery would remove this file.
+    sorted_and_wal.push(("00000000000000009999.wal.new".into(), vec![1]));
+    let only_wal = files(journal(2).path());
+    let mut cases = vec![(1, vec![("00000000000000000000.segment".to_owned(), vec![1])])];
+    for version in [2, 6, 8] {
+        for all in [&sorted_and_wal, &only_wal] {
+            cases.push((
+                version,
+                all.iter().map(|file| with_version(file.clone(), version)).collect(),
+            ));
+        }
     }
-    for (name, good) in [&all[0], all.last().unwrap()] {
+    for (version, all) in cases {
         restore(folder.path(), &all);
-        let mut newer = good.clone();
-        newer[8] = 7;
-        let crc = crc32fast::hash(&newer[..60]);
-        newer[60..64].copy_from_slice(&crc.to_le_bytes());
-        fs::write(folder.path().join(name), newer).unwrap();
-        let refused = open(folder.path()).unwrap_err();
-        let expected = matches!(&refused, OpenError::Version { file, version: 7 } if file == name);
-        assert!(expected, "{refused}");
+        let message = open(folder.path()).unwrap_err().to_string();
+        let cause = format!("{} has format version {version},", all[0].0);
+        let advice = if version < 7 { "start with an empty directory" } else { "newer build" };
+        assert!(message.starts_with(&cause) && message.contains(advice), "{message}");
+        assert!(files(folder.path()) == all, "version {version}");
     }
 }
 

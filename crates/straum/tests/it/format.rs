@@ -1,4 +1,4 @@
-//! Versions 2 to 5 of the formats on disk, pinned: the fixtures are read, the same commands make the same bytes, and a decoder
+//! The formats on disk, pinned: the fixtures are read, the same commands make the same bytes, and a decoder
 //! that was made from `docs/format.md` alone agrees with the engine. Never uses the engine's own reading of bytes.
 
 use std::collections::BTreeMap;
@@ -10,14 +10,13 @@ use straum::files::simulated::SimulatedFiles;
 use straum::files::{File, Files, Folder, ReadFile};
 use straum::{
     AbortedTransaction, Append, Command, Identity, OffsetCommitMode, Options, Producer,
-    ProducerEpoch, Refused, TransactionEnd, TransactionPart, TransactionalProducer,
+    ProducerEpoch, TransactionEnd, TransactionPart, TransactionalProducer,
 };
 
 const WAL: &str = "00000000000000000000.wal";
 const SORTED: &str = "00000000000000000000-0000000000.sorted";
 const SECOND_WAL: &str = "00000000000000000002.wal";
-const COMPACTED_WAL: &str = "00000000000000000001.wal";
-const COMPACTED: &str = "00000000000000000001-0000000000.sorted";
+const WAL_AT_1: &str = "00000000000000000001.wal";
 const TIME_MS: u64 = 1_795_392_000_000;
 
 fn small() -> Options {
@@ -70,11 +69,11 @@ fn write_entries(engine: &mut Disk) {
 
 /// The files that these commands make.
 fn write_today() -> Vec<(String, Vec<u8>)> {
-    let named = |version| move |(name, bytes)| (format!("{version}/{name}"), bytes);
-    let all = write_sorted().into_iter().map(named("v2"));
-    let all = all.chain(write_kept().into_iter().map(named("v3")));
-    let all = all.chain(write_compacted().into_iter().map(named("v4")));
-    all.chain(write_transactions().into_iter().map(named("v5"))).collect()
+    let named = |scenario| move |(name, bytes)| (format!("{scenario}/{name}"), bytes);
+    let all = write_sorted().into_iter().map(named("basic"));
+    let all = all.chain(write_kept().into_iter().map(named("kept")));
+    let all = all.chain(write_compacted().into_iter().map(named("compacted")));
+    all.chain(write_transactions().into_iter().map(named("transactions"))).collect()
 }
 
 /// The first segment when it is written, and all when it was sorted.
@@ -114,29 +113,21 @@ fn write_compacted() -> Vec<(&'static str, Vec<u8>)> {
     let files = SimulatedFiles::new(1);
     let (mut engine, _) =
         small().open_files(files.clone(), Identity::new(IDENTITY), now(TIME_MS)).unwrap();
-    let mut compact = |log: &str, copies: &str| {
-        for record in [b"1", b"2", b"3"] {
-            engine.append(log, record).unwrap();
-        }
-        let copy = Append { count: 2, ..Append::record(copies, b"2") };
-        engine.apply(&Command::Append(copy)).unwrap();
-        engine.sync(now(TIME_MS + 9)).unwrap();
-        let id = engine.bounds(log).unwrap().id;
-        let compact = Command::Compact { log, id, copies, end: 2, note: b"note" };
-        while engine.apply(&compact) == Err(Refused::Busy) {
-            engine.sync(now(TIME_MS + 10)).unwrap();
-        }
-    };
-    compact("first", "first\0copies/1"); // With this, the version rises.
-    compact("k", "k\0copies/1");
+    let (log, copies) = ("k", "k\0copies/1");
+    for record in [b"1", b"2", b"3"] {
+        engine.append(log, record).unwrap();
+    }
+    engine.apply(&Command::Append(Append { count: 2, ..Append::record(copies, b"2") })).unwrap();
+    engine.sync(now(TIME_MS + 9)).unwrap();
+    let id = engine.bounds(log).unwrap().id;
+    engine.apply(&Command::Compact { log, id, copies, end: 2, note: b"note" }).unwrap();
     engine.sync(now(TIME_MS + 20)).unwrap();
-    let wal = content(&files, COMPACTED_WAL);
+    let wal = content(&files, WAL);
     engine.append("k", &[b'x'; 400]).unwrap(); // This fits into the next segment only.
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    let sorted = content(&files, SORTED);
-    vec![(SORTED, sorted), (COMPACTED_WAL, wal), (COMPACTED, content(&files, COMPACTED))]
+    vec![(WAL, wal), (SORTED, content(&files, SORTED))]
 }
 
 /// A transaction that was aborted, and one that is open: a segment with all of that, and the sorted segment that is made of it.
@@ -184,11 +175,7 @@ fn write_transactions() -> Vec<(&'static str, Vec<u8>)> {
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    vec![
-        (WAL, wal),
-        (SORTED, content(&files, SORTED)),
-        (COMPACTED_WAL, content(&files, COMPACTED_WAL)),
-    ]
+    vec![(WAL, wal), (SORTED, content(&files, SORTED)), (WAL_AT_1, content(&files, WAL_AT_1))]
 }
 
 fn content(files: &SimulatedFiles, name: &str) -> Vec<u8> {
@@ -222,10 +209,10 @@ fn the_same_commands_are_the_same_bytes_today() {
     }
 }
 
-fn open_fixtures(version: &str, names: &[&str]) -> Disk {
+fn open_fixtures(scenario: &str, names: &[&str]) -> Disk {
     let files = SimulatedFiles::new(1);
     for name in names {
-        let bytes = fixture(&format!("{version}/{name}"));
+        let bytes = fixture(&format!("{scenario}/{name}"));
         let file = files.create(name, bytes.len() as u64).unwrap();
         file.write_at(0, &bytes).unwrap();
     }
@@ -234,38 +221,38 @@ fn open_fixtures(version: &str, names: &[&str]) -> Disk {
 
 #[test]
 fn a_decoder_made_from_the_document_agrees() {
-    let wal = decode_wal(&fixture(&format!("v2/{WAL}")));
+    let wal = decode_wal(&fixture(&format!("basic/{WAL}")));
     assert_eq!(wal.commits[&("g".into(), "k".into())], (7, b"meta".to_vec()));
-    assert_eq!(wal, shown(&open_fixtures("v2", &[WAL]), &GROUPS));
+    assert_eq!(wal, shown(&open_fixtures("basic", &[WAL]), &GROUPS));
 
-    let mut sorted = decode_sorted(&fixture(&format!("v2/{SORTED}")), 2, &[]);
+    let mut sorted = decode_sorted(&fixture(&format!("basic/{SORTED}")), &[]);
     assert_eq!(sorted, wal, "sorting changes nothing");
     let (_, end, records) = sorted.logs.get_mut("k").unwrap();
     *end += 1;
     records.push((2, 1, vec![b'x'; 300]));
-    assert_eq!(sorted, shown(&open_fixtures("v2", &[SORTED, SECOND_WAL]), &GROUPS));
+    assert_eq!(sorted, shown(&open_fixtures("basic", &[SORTED, SECOND_WAL]), &GROUPS));
 }
 
 #[test]
 fn a_decoder_made_from_the_document_finds_the_records_of_a_kept_segment() {
-    let wal = fixture(&format!("v3/{WAL}"));
-    let sorted = decode_sorted(&fixture(&format!("v3/{SORTED}")), 3, &wal);
+    let wal = fixture(&format!("kept/{WAL}"));
+    let sorted = decode_sorted(&fixture(&format!("kept/{SORTED}")), &wal);
     assert_eq!(sorted.logs, decode_wal(&wal).logs);
     assert_eq!(sorted.logs["k"].2[1], (1, 2, vec![b'y'; 200]));
 }
 
 #[test]
 fn a_decoder_made_from_the_document_finds_copies_in_the_place_of_records() {
-    let today = shown(&open_fixtures("v4", &[SORTED, COMPACTED_WAL]), &GROUPS);
+    let today = shown(&open_fixtures("compacted", &[WAL]), &GROUPS);
     assert_eq!(today.logs["k"], (0, 3, vec![(0, 2, b"2".to_vec()), (2, 1, b"3".to_vec())]));
-    let sorted = decode_sorted(&fixture(&format!("v4/{COMPACTED}")), 4, &[]);
+    let sorted = decode_sorted(&fixture(&format!("compacted/{SORTED}")), &[]);
     assert_eq!(sorted.logs["k"], today.logs["k"]);
 }
 
 #[test]
 fn transactions_are_as_they_were_written_before_and_after_they_were_sorted() {
-    for names in [&[WAL][..], &[SORTED, COMPACTED_WAL]] {
-        let engine = open_fixtures("v5", names);
+    for names in [&[WAL][..], &[SORTED, WAL_AT_1]] {
+        let engine = open_fixtures("transactions", names);
         let known = engine.transaction("a").unwrap();
         assert_eq!((known.producer, known.number), (ProducerEpoch { id: 300, epoch: 1 }, 2));
         assert!(known.begun_ms.is_some() && engine.is_staged("g", "k"));
@@ -281,7 +268,7 @@ fn the_examples_in_the_document_are_these_files() {
         fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/format.md"))
             .unwrap();
     for name in [WAL, SORTED] {
-        let (_, after) = page.split_once(&format!("tests/fixtures/v2/{name}`")).expect(name);
+        let (_, after) = page.split_once(&format!("tests/fixtures/basic/{name}`")).expect(name);
         let (_, example) = after.split_once("```text\n").unwrap();
         let (example, _) = example.split_once("```").unwrap();
         let mut bytes = Vec::new();
@@ -291,7 +278,7 @@ fn the_examples_in_the_document_are_these_files() {
             let digits = rest.split("  ").next().unwrap();
             bytes.extend(digits.split(' ').map(|digits| u8::from_str_radix(digits, 16).unwrap()));
         }
-        let mut file = fixture(&format!("v2/{name}"));
+        let mut file = fixture(&format!("basic/{name}"));
         if name == WAL {
             assert!(file[bytes.len()..].iter().all(|byte| *byte == 0));
             file.truncate(bytes.len());
@@ -359,9 +346,9 @@ fn size(number: u64) -> usize {
 }
 
 /// The header that both kinds of file have: the first position, and the time in it.
-fn decode_header(file: &[u8], magic: &[u8], version: u64) -> (u64, u64) {
+fn decode_header(file: &[u8], magic: &[u8]) -> (u64, u64) {
     let mut header = Cursor(&file[..64]);
-    assert_eq!((header.take(8), header.fixed(4)), (magic, version));
+    assert_eq!((header.take(8), header.fixed(4)), (magic, 7));
     header.fixed(4);
     assert_eq!(header.take(16), IDENTITY);
     let fields = (header.fixed(8), header.fixed(8));
@@ -371,7 +358,7 @@ fn decode_header(file: &[u8], magic: &[u8], version: u64) -> (u64, u64) {
 }
 
 fn decode_wal(file: &[u8]) -> Shown {
-    let (mut position, _) = decode_header(file, b"STRAUMW\n", 2);
+    let (mut position, _) = decode_header(file, b"STRAUMW\n");
     let mut shown = Shown::default();
     let mut rest = Cursor(&file[64..]);
     while rest.0.len() >= 24 && rest.0[..4] != [0; 4] {
@@ -447,8 +434,8 @@ fn decode_command(command: &mut Cursor<'_>, shown: &mut Shown) {
 }
 
 /// A sorted segment, and the segment of the write-ahead log that is kept with it, if one is.
-fn decode_sorted(file: &[u8], version: u64, kept: &[u8]) -> Shown {
-    let (first_position, _) = decode_header(file, b"STRAUMS\n", version);
+fn decode_sorted(file: &[u8], kept: &[u8]) -> Shown {
+    let (first_position, _) = decode_header(file, b"STRAUMS\n");
     assert_eq!(size(Cursor(&file[12..]).fixed(4)), kept.len());
     let body = &file[..file.len() - 96];
     let mut trailer = Cursor(&file[body.len()..]);

@@ -198,7 +198,7 @@ fn garbage_is_refused_when_told_and_ends_the_replica_when_stored() {
     let now_ns = world.now_ns;
     world.replicas[0].handle_get(now_ns, StorePlace::Entry(0), 0, GetAnswer::Found(b"\x09"));
     let failure = world.replicas[0].poll().failure.unwrap().to_string();
-    assert_eq!(failure, "entry 0 of the journal: it is of version 9, not 2 to 4");
+    assert!(failure.starts_with("entry 0 of the journal: it has format version 9,"), "{failure}");
     assert_eq!(world.replicas[0].poll().timeout_at_ns, None);
 }
 
