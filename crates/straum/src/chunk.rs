@@ -53,7 +53,7 @@ pub(crate) struct Chunk {
     /// The size of all records of the log before this chunk, in bytes.
     start_bytes: u64,
     base_time_ms: u64,
-    /// Invariant: the cursor at the end of `frames`.
+    /// The cursor at the end of `frames`.
     end: Cursor,
     frames: Vec<u8>,
     /// Cursors to some of the frames, in order.
@@ -128,6 +128,10 @@ impl Chunk {
     }
 
     /// A chunk of one record of `record_bytes`, which `read` fills in.
+    #[expect(
+        clippy::expect_used,
+        reason = "larger sizes are rejected as corrupt when they are read"
+    )]
     pub(crate) fn of_one<E>(
         first_offset: Offset,
         start_bytes: u64,
@@ -145,7 +149,7 @@ impl Chunk {
         frames.resize(start + record_bytes as usize, 0);
         read(&mut frames[start..])?;
         let end = Cursor {
-            at: u32::try_from(frames.len()).unwrap_or(u32::MAX),
+            at: u32::try_from(frames.len()).expect("a record has at most 1 GiB"),
             offsets: count,
             records: 1,
             bytes: record_bytes,
@@ -182,6 +186,7 @@ impl Chunk {
     #[expect(clippy::cast_possible_truncation, reason = "a chunk is one record, or `CHUNK_BYTES`")]
     pub(crate) fn push(&mut self, record: &[u8], in_object: Option<u32>, count: u32, time_ms: u64) {
         debug_assert!(self.has_room(record.len(), count));
+        debug_assert_eq!(self.end.at as usize, self.frames.len());
         if self.is_empty() {
             self.base_time_ms = time_ms;
             self.end.time_ms = time_ms;

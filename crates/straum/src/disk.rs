@@ -214,7 +214,8 @@ impl<F: Files> DiskStorage<F> {
                 return Err(Refused::Full(reason.clone()));
             }
             self.end_batch();
-            let least_bytes = u32::try_from(size_bytes + headers_bytes).unwrap_or(u32::MAX);
+            #[expect(clippy::expect_used, reason = "the size was checked above")]
+            let least_bytes = u32::try_from(size_bytes + headers_bytes).expect("at most 1 GiB");
             self.begin_segment(state, least_bytes)?;
             self.allow_compaction(commands)?;
         }

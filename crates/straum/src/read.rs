@@ -220,12 +220,15 @@ impl Read {
 pub struct Records {
     /// Most reads find one piece, which needs no allocation.
     first: Option<Piece>,
-    /// Invariant: each follows the one before without a gap.
     more: Vec<Piece>,
 }
 
 impl Records {
     pub(crate) fn push(&mut self, piece: Piece) {
+        debug_assert!(
+            self.next_offset().is_none_or(|next| next == piece.first_offset()),
+            "pieces follow each other without a gap"
+        );
         match self.first {
             None => self.first = Some(piece),
             Some(_) => self.more.push(piece),

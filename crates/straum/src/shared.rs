@@ -171,7 +171,7 @@ pub struct Replica {
     applied: AppliedEntries,
     own: OwnCommands,
     pool: ForwardedBatches,
-    /// The own entry for the next position. Invariant: everything before it is applied, nothing at it.
+    /// This replica's entry for the next position, while it is in flight.
     proposal: Option<Proposal>,
     fetch: EntryFetcher,
     runs: EntryRuns,
@@ -638,7 +638,10 @@ impl Replica {
         self.propose_or_forward(now_ns);
         self.timeout_at_ns = self.next_timeout_ns(now_ns);
         let next = self.applied.next();
-        debug_assert!(self.proposal.as_ref().is_none_or(|proposal| proposal.position == next));
+        assert!(
+            self.proposal.as_ref().is_none_or(|proposal| proposal.position == next),
+            "a proposal is for the first position that is not applied"
+        );
     }
 
     fn next_timeout_ns(&self, now_ns: u64) -> Option<u64> {
@@ -670,6 +673,7 @@ impl Replica {
     }
 
     fn apply(&mut self, now_ns: u64, position: Position, entry: Arc<[u8]>) {
+        assert_eq!(position, self.applied.next(), "entries are applied once, in order");
         let commands = match self.apply_entry(now_ns, position, &entry) {
             Ok(commands) => commands,
             Err(failure) => return self.failure = Some(failure),

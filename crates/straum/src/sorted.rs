@@ -40,7 +40,7 @@ pub(crate) struct SortedSegments<F: Folder> {
     bookmarks: Arc<Bookmarks>,
     /// Whether records were read lately, from this list or an older one.
     was_read: Arc<AtomicBool>,
-    /// Invariant: in order, and each begins where the one before ends.
+    /// In the order of their positions.
     segments: Vec<Arc<SortedSegment>>,
 }
 
@@ -102,7 +102,12 @@ impl<F: Folder> SortedSegments<F> {
         range: std::ops::Range<usize>,
         by: Option<SortedSegment>,
     ) -> Vec<Arc<SortedSegment>> {
-        self.segments.splice(range, by.map(Arc::new)).collect()
+        let replaced = self.segments.splice(range, by.map(Arc::new)).collect();
+        debug_assert!(
+            self.segments.is_sorted_by(|a, b| a.trailer.end_position == b.header.first_position),
+            "a sorted segment begins where the one before ends"
+        );
+        replaced
     }
 
     fn open(&self, index: usize) -> Result<Option<SegmentReader<F::File>>, ReadError> {

@@ -12,8 +12,7 @@ use crate::time::Now;
 
 static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// The current time. If the machine sleeps for longer than the maximum age of records, its clock seems to have jumped:
-/// nothing is removed by age then until the program starts again.
+/// The current time, on the wall clock and on a monotonic one. A wall clock outside the range of [`Now`] is clamped.
 pub fn now() -> Now {
     let milliseconds =
         |span: std::time::Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);

@@ -82,6 +82,7 @@ type Replacement = (Range<usize>, SortedSegment);
 
 impl<T: File> Rewriter<T> {
     /// Notes a command that is about to be applied.
+    #[expect(clippy::expect_used, reason = "a fraction of a u64 fits into one")]
     pub(crate) fn note(&mut self, command: &Command<'_>, state: &State) {
         let (key, before) = match *command {
             Command::Cut { log, before } => (log, before),
@@ -94,7 +95,7 @@ impl<T: File> Rewriter<T> {
         let dead_bytes = copies.into_iter().chain([log]).map(|log| {
             let (start, next) = (log.start_offset(), log.next_offset());
             let cut = u128::from(before.clamp(start, next) - start) * u128::from(log.size_bytes());
-            u64::try_from(cut / u128::from((next - start).max(1))).unwrap_or(u64::MAX)
+            u64::try_from(cut / u128::from((next - start).max(1))).expect("at most the log's size")
         });
         self.note_dead(dead_bytes.sum());
     }

@@ -59,7 +59,7 @@ pub(crate) struct Wal<F: Files> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActiveSegment {
     pub(crate) header: SegmentHeader,
-    /// The place of the next entry, in bytes. Invariant: at most the size of the segment.
+    /// The place of the next entry, in bytes.
     pub(crate) end: u64,
 }
 

@@ -17,7 +17,7 @@ use crate::time::Now;
 #[derive(Debug, Default)]
 pub(super) struct AppliedEntries {
     engine: Engine,
-    /// Invariant: the entries before this position are applied, each once, in order, and none else.
+    /// The first position that is not applied.
     next: Position,
     /// The sorted segments, with older records. None if all records stay in memory.
     segments: Option<Segments>,

@@ -27,7 +27,7 @@ const KEPT_BYTES: usize = 16 << 20;
 pub(super) struct EntryFetcher {
     /// Entries that wait for earlier ones.
     learnt: BTreeMap<Position, Arc<[u8]>>,
-    /// Invariant: the size of all of them, in bytes.
+    /// Their total size, in bytes.
     learnt_bytes: usize,
     /// All entries before this position exist, as far as is known, and since this time.
     known_end: Position,
@@ -210,6 +210,7 @@ impl EntryFetcher {
         let needed = self.learnt.split_off(&next);
         self.learnt_bytes -= bytes_of(&self.learnt);
         self.learnt = needed;
+        debug_assert_eq!(self.learnt_bytes, bytes_of(&self.learnt));
         self.asked.retain(|place, _| match place {
             StorePlace::Entry(position) => *position >= next,
             StorePlace::Run(run) => (run + 1) * RUN_ENTRIES > next,

@@ -21,8 +21,6 @@ const KEPT_BYTES: usize = 16 << 20;
 pub(super) struct ForwardedBatches {
     /// The batches, in the order in which they came.
     batches: Vec<ForwardedBatch>,
-    /// Invariant: the size of all batches, in bytes.
-    size_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -48,7 +46,6 @@ impl ForwardedBatches {
 
     /// Takes all batches, to pass them on. If one gets lost, its sender puts it after a while.
     pub(super) fn take(&mut self) -> Vec<Arc<[u8]>> {
-        self.size_bytes = 0;
         std::mem::take(&mut self.batches).into_iter().map(|one| one.bytes).collect()
     }
 
@@ -64,14 +61,14 @@ impl ForwardedBatches {
         if applied.has(instance, number) || self.batches.iter().any(known) {
             return;
         }
-        self.retain(|one| one.instance != instance);
+        self.batches.retain(|one| one.instance != instance);
         let bytes: Arc<[u8]> = batch.to_bytes().into();
-        while self.size_bytes + bytes.len() > KEPT_BYTES
+        let mut size_bytes: usize = self.batches.iter().map(|one| one.bytes.len()).sum();
+        while size_bytes + bytes.len() > KEPT_BYTES
             && let Some(oldest) = self.batches.iter().position(|one| !one.is_list)
         {
-            self.size_bytes -= self.batches.remove(oldest).bytes.len();
+            size_bytes -= self.batches.remove(oldest).bytes.len();
         }
-        self.size_bytes += bytes.len();
         let mut commands = batch.commands();
         let is_list = matches!(commands.next(), Some(Command::Set { name: SEGMENTS, .. }))
             && commands.next().is_none();
@@ -81,12 +78,7 @@ impl ForwardedBatches {
 
     /// Drops batches that have taken effect.
     pub(super) fn drop_applied(&mut self, applied: &AppliedEntries) {
-        self.retain(|one| !applied.has(one.instance, one.number));
-    }
-
-    fn retain(&mut self, keeps: impl FnMut(&ForwardedBatch) -> bool) {
-        self.batches.retain(keeps);
-        self.size_bytes = self.batches.iter().map(|one| one.bytes.len()).sum();
+        self.batches.retain(|one| !applied.has(one.instance, one.number));
     }
 
     /// The batches that change the list of segments, for an entry that has nothing else.
@@ -149,7 +141,7 @@ mod tests {
         let payload = payload(KEPT_BYTES / 3);
         for instance in 0..10 {
             pool.add(&Batch { instance, number: 1, payload: &payload }, &AppliedEntries::default());
-            assert!(pool.size_bytes <= KEPT_BYTES);
+            assert!(pool.batches.iter().map(|one| one.bytes.len()).sum::<usize>() <= KEPT_BYTES);
         }
         let kept: Vec<_> = pool.batches.iter().map(|one| one.instance).collect();
         assert_eq!(kept, [8, 9]);

@@ -46,7 +46,7 @@ pub(super) struct RequestBuffer {
     closed: VecDeque<RequestGroup>,
     /// The number of objects so far.
     objects: u64,
-    /// Invariant: the size of all requests here, as they came, in bytes.
+    /// The size of all requests here, as they came, in bytes.
     held_bytes: usize,
 }
 
@@ -172,6 +172,8 @@ impl RequestBuffer {
             self.held_bytes -= group.came_bytes;
             own.push_all(group.tokens, group.payload);
         }
+        let closed_bytes = || self.closed.iter().map(|group| group.came_bytes).sum::<usize>();
+        debug_assert_eq!(self.held_bytes, self.open.payload.len() + closed_bytes());
     }
 
     /// Puts the records into an object, those of each log together, in the order of slots. References take their place
@@ -220,10 +222,11 @@ impl RequestBuffer {
 }
 
 /// Writes the command that appends a record by its place in an object.
+#[expect(clippy::expect_used, reason = "commands are checked on submission")]
 fn refer(append: &Append<'_>, place: &RecordPlace, payload: &mut Vec<u8>) {
     let mut where_it_lies = Vec::new();
     place.put(&mut where_it_lies);
-    let size_bytes = u32::try_from(append.record.len()).unwrap_or(u32::MAX);
+    let size_bytes = u32::try_from(append.record.len()).expect("a record has at most 1 GiB");
     let append = Append { record: &where_it_lies, ..*append };
     put_command(&Command::AppendReference(RecordReference { append, size_bytes }), payload);
 }

@@ -25,7 +25,7 @@ pub(super) struct OwnCommands {
     places: HashMap<Token, u64>,
     /// The number of requests so far.
     came: u64,
-    /// Invariant: the size of all requests that wait, in bytes.
+    /// The size of all requests that wait, in bytes.
     waiting_bytes: usize,
     frozen: Option<FrozenBatch>,
 }
@@ -150,7 +150,10 @@ impl OwnCommands {
             payload.extend_from_slice(&request.payload);
             tokens.extend(request.tokens);
         }
-        debug_assert!(!self.waiting.is_empty() || self.waiting_bytes == 0);
+        debug_assert_eq!(
+            self.waiting_bytes,
+            self.waiting.values().map(|request| request.payload.len()).sum()
+        );
         self.last_number += 1;
         let number = self.last_number;
         let batch = Batch { instance: self.instance, number, payload: &payload };

@@ -22,6 +22,7 @@
 
 use crate::bytes::{ByteReader, put_bytes, put_difference, put_varint};
 use crate::chunk::{Chunk, ChunkCounts, WalPlace};
+use crate::command::MAX_RECORD_BYTES;
 use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES, VERSION, checked_header};
 use crate::identity::{IDENTITY_BYTES, Identity};
 use crate::offset::{MAX_OFFSET, Offset, Position};
@@ -421,7 +422,8 @@ pub(crate) fn read_chunk(bytes: &[u8], header: &Header, log_id: u64) -> Option<S
     }
     let (at, crc) = (reader.varint32()?, reader.u32()?);
     let end = at.checked_add(record_bytes).filter(|end| *end <= header.kept_bytes);
-    (count > 0 && end.is_some()).then_some(StoredChunk::InWal(WalChunk {
+    let is_valid = count > 0 && end.is_some() && record_bytes as usize <= MAX_RECORD_BYTES;
+    is_valid.then_some(StoredChunk::InWal(WalChunk {
         first_offset,
         start_bytes,
         time_ms,

@@ -1,8 +1,8 @@
 //! Copies in the place of a log's first records, as clients of the engine see them.
 
 use crate::common::{now, open, options, read_from};
-use straum::files::simulated::SimulatedFiles;
 use straum::files::Files;
+use straum::files::simulated::SimulatedFiles;
 use straum::{Append, Budget, Command, Engine, Offset, Outcome, Refused, SearchTarget};
 
 const COPIES: &str = "k\0copies/1";
