@@ -154,8 +154,8 @@ impl ClusterNode {
         let ready = self.replica.poll();
         (self.timeout_at_ns, self.failure) = (ready.timeout_at_ns, ready.failure);
         let outcomes = ready.outcomes.into_iter().map(|(token, outcome)| (token, outcome.offset()));
-        let reads = ready.read_barriers.into_iter().map(|token| (token, None));
-        for (token, offset) in outcomes.chain(reads) {
+        let barriers = ready.read_barriers.into_iter().map(|token| (token, None));
+        for (token, offset) in outcomes.chain(barriers) {
             // A commit of several keys has several outcomes, which come together: the first one is enough.
             if let Some(request) = self.pending.remove(token) {
                 self.reply(&request, offset, out);

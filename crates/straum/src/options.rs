@@ -109,7 +109,7 @@ impl Options {
         Ok((engine, report))
     }
 
-    fn check(&self) -> Result<(), OpenError> {
+    fn check(self) -> Result<(), OpenError> {
         if !(LEAST_SEGMENT_BYTES..=MOST_SEGMENT_BYTES).contains(&self.segment_bytes) {
             return Err(OpenError::Options(format!(
                 "a segment has {LEAST_SEGMENT_BYTES} to {MOST_SEGMENT_BYTES} bytes, not {}",

@@ -135,7 +135,12 @@ fn a_reader_that_has_copies_reads_on_when_they_are_replaced() {
     let files = SimulatedFiles::new(1);
     let mut engine = open(&files, options(300));
     compacted(&mut engine);
+    for _ in 0..200 {
+        append(&mut engine, "other", 1, 1);
+        engine.sync(now(1_000)).unwrap();
+    }
     let read = engine.read("k", 0, u64::MAX, &mut Budget::new(u64::MAX, 0)).unwrap();
+    assert!(read.is_on_disk());
     append(&mut engine, "k\0copies/2", 8, 70);
     engine.sync(now(1_000)).unwrap();
     let other = Command::Compact { log: "k", id: 0, copies: "k\0copies/2", end: 8, note: b"" };
