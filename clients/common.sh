@@ -129,9 +129,9 @@ kill_broker() {
   brokers=("${brokers[@]:1}" "$port $broker_pid")
 }
 
-# Builds our broker, unless BROKER names another one, and chooses a free port and a fresh data folder for it.
+# Builds the broker, unless BROKER names another one or BUILT is set, and chooses a free port and an empty data directory for it.
 prepare_broker() {
-  [ -n "${BROKER:-}" ] || cargo build --quiet --release --manifest-path "$root/Cargo.toml" -p straum-server
+  [ -n "${BROKER:-}${BUILT:-}" ] || cargo build --quiet --release --manifest-path "$root/Cargo.toml" -p straum-server
   mkdir -p "$build"
   data=$(mktemp -d "$build/data.XXXXXX")
   free_port
