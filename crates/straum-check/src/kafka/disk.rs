@@ -68,8 +68,8 @@ impl Disk {
             full: false,
             hanging: None,
         };
-        File::create(&disk.image)?.set_len(SIZE_BYTES)?;
         fs::create_dir_all(&disk.root)?;
+        File::create(&disk.image)?.set_len(SIZE_BYTES)?;
         tool("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), disk.image.as_ref()]).map_err(needs)?;
         reaper::adopt_mount(&disk.root)?;
         disk.mount().map_err(needs)?;
