@@ -1,122 +1,72 @@
-//! Facts in certificates: who it is for, and when it ends. Checks nothing: who asks has done so.
+//! The subject and the expiry time of an X.509 certificate. Nothing is verified here: rustls does that.
 
 use std::fmt::Write;
 
-use chrono::NaiveDateTime;
+use x509_parser::asn1_rs::{Any, Tag, ToDer};
+use x509_parser::certificate::{X509Certificate, X509CertificateParser};
+use x509_parser::nom::Parser;
+use x509_parser::x509::AttributeTypeAndValue;
 
-/// The tags of DER that are looked at.
-const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
-const UTF8_STRING: u8 = 0x0c;
-const BMP_STRING: u8 = 0x1e;
-const UNIVERSAL_STRING: u8 = 0x1c;
-/// Strings with a byte for each character: `PrintableString`, `T61String`, `IA5String` and `GeneralString`.
-const BYTE_STRINGS: [u8; 4] = [0x13, 0x14, 0x16, 0x1b];
-
-/// The kinds of names that have a name of their own in RFC 2253, by their identifiers.
-const KEYWORDS: [(&[u8], &str); 9] = [
-    (&[85, 4, 3], "CN"),
-    (&[85, 4, 6], "C"),
-    (&[85, 4, 7], "L"),
-    (&[85, 4, 8], "ST"),
-    (&[85, 4, 9], "STREET"),
-    (&[85, 4, 10], "O"),
-    (&[85, 4, 11], "OU"),
-    (&[9, 146, 38, 137, 147, 242, 44, 100, 1, 25], "DC"),
-    (&[9, 146, 38, 137, 147, 242, 44, 100, 1, 1], "UID"),
+/// The attribute types that have a keyword in RFC 2253, by OID.
+const KEYWORDS: [(&str, &str); 9] = [
+    ("2.5.4.3", "CN"),
+    ("2.5.4.6", "C"),
+    ("2.5.4.7", "L"),
+    ("2.5.4.8", "ST"),
+    ("2.5.4.9", "STREET"),
+    ("2.5.4.10", "O"),
+    ("2.5.4.11", "OU"),
+    ("0.9.2342.19200300.100.1.25", "DC"),
+    ("0.9.2342.19200300.100.1.1", "UID"),
 ];
 
-/// A value in DER: its tag, its content, and all its bytes.
-struct Value<'a> {
-    tag: u8,
-    content: &'a [u8],
-    whole: &'a [u8],
+fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    let mut parser = X509CertificateParser::new().with_deep_parse_extensions(false);
+    parser.parse(der).ok().map(|(_, certificate)| certificate)
 }
 
-/// Takes the next value off.
-fn next<'a>(bytes: &mut &'a [u8]) -> Option<Value<'a>> {
-    let whole = *bytes;
-    let (&[tag, length], mut rest) = whole.split_first_chunk()?;
-    let mut length = usize::from(length);
-    if length >= 0x80 {
-        let (size, content) = rest.split_at_checked(length - 0x80)?;
-        length = size
-            .iter()
-            .try_fold(0_usize, |sum, byte| sum.checked_mul(256)?.checked_add(usize::from(*byte)))?;
-        rest = content;
-    }
-    let (content, rest) = rest.split_at_checked(length)?;
-    *bytes = rest;
-    Some(Value { tag, content, whole: &whole[..whole.len() - rest.len()] })
-}
-
-fn all(mut bytes: &[u8]) -> impl Iterator<Item = Value<'_>> {
-    std::iter::from_fn(move || next(&mut bytes))
-}
-
-/// The parts of a certificate from its validity on: that, and the subject.
-fn validity_and_subject(certificate: &[u8]) -> Option<(&[u8], &[u8])> {
-    let to_be_signed = next(&mut next(&mut &*certificate)?.content)?;
-    let mut parts = all(to_be_signed.content).skip_while(|part| part.tag == VERSION);
-    let validity = parts.nth(3)?; // Behind the serial number, the algorithm and the issuer.
-    let subject = parts.next().filter(|subject| subject.tag == SEQUENCE)?;
-    Some((validity.content, subject.content))
-}
-
-/// The time at which a certificate ends, in seconds since 1970.
+/// The expiry time of a certificate, in seconds since 1970. `None` if the certificate is malformed.
 pub(super) fn expires_s(certificate: &[u8]) -> Option<i64> {
-    let (validity, _) = validity_and_subject(certificate)?;
-    let end = all(validity).nth(1)?;
-    let mut text = str::from_utf8(end.content).ok()?.to_owned();
-    if end.tag == UTC_TIME {
-        text.insert_str(0, if text.as_str() < "50" { "20" } else { "19" });
-    }
-    Some(NaiveDateTime::parse_from_str(&text, "%Y%m%d%H%M%SZ").ok()?.and_utc().timestamp())
+    Some(parse(certificate)?.validity().not_after.timestamp())
 }
 
-/// The subject of a certificate as in RFC 2253, `CN=alice,O=acme`, as Java writes it.
+/// The subject of a certificate in RFC 2253 form, such as `CN=alice,O=acme`. `None` if the certificate is malformed.
+///
+/// ACLs must match the principal that Kafka derives, so this follows Java. The parser's own `Display` uses another order and
+/// does not escape.
 pub(super) fn subject(certificate: &[u8]) -> Option<String> {
-    let (_, subject) = validity_and_subject(certificate)?;
+    let certificate = parse(certificate)?;
     let mut names = Vec::new();
-    for name in all(subject) {
-        let parts: Option<Vec<_>> = all(name.content).map(|part| attribute(part.content)).collect();
-        names.push(parts?.join("+"));
+    for name in certificate.subject().iter() {
+        let attributes: Option<Vec<_>> = name.iter().map(format_attribute).collect();
+        names.push(attributes?.join("+"));
     }
     names.reverse();
     Some(names.join(","))
 }
 
-/// A kind of name and its value. What has no name in RFC 2253, or is no text, is written as the bytes that it is.
-fn attribute(mut bytes: &[u8]) -> Option<String> {
-    let (kind, value) = (next(&mut bytes)?, next(&mut bytes)?);
-    let keyword = KEYWORDS.iter().find(|(known, _)| *known == kind.content);
-    if let (Some((_, keyword)), Some(text)) = (keyword, text(&value)) {
+/// Formats `TYPE=value`. The value is hexadecimal DER if the type has no keyword or the value is not a string.
+fn format_attribute(attribute: &AttributeTypeAndValue) -> Option<String> {
+    let (oid, value) = (attribute.attr_type().to_id_string(), attribute.attr_value());
+    let keyword = KEYWORDS.iter().find(|(known, _)| *known == oid).map(|(_, keyword)| *keyword);
+    if let (Some(keyword), Some(text)) = (keyword, decode_string(value)) {
         return Some(format!("{keyword}={}", escaped(&text)));
     }
-    let kind = keyword.map_or_else(|| dotted(kind.content), |(_, keyword)| (*keyword).to_owned());
-    let hex = value.whole.iter().fold(String::new(), |mut hex, byte| {
-        write!(hex, "{byte:02x}").ok();
-        hex
-    });
-    Some(format!("{kind}=#{hex}"))
+    let mut formatted = format!("{}=#", keyword.unwrap_or(&oid));
+    for byte in value.to_der_vec().ok()? {
+        write!(formatted, "{byte:02x}").ok()?;
+    }
+    Some(formatted)
 }
 
-fn text(value: &Value) -> Option<String> {
-    let wide = |characters: Vec<u32>| characters.into_iter().map(char::from_u32).collect();
-    match value.tag {
-        UTF8_STRING => Some(str::from_utf8(value.content).ok()?.to_owned()),
-        BMP_STRING => {
-            let units = value.content.chunks_exact(2);
-            let units: Vec<_> = units.map(|two| u16::from_be_bytes([two[0], two[1]])).collect();
-            String::from_utf16(&units).ok()
-        }
-        UNIVERSAL_STRING => {
-            let (characters, _) = value.content.as_chunks::<4>();
-            wide(characters.iter().map(|four| u32::from_be_bytes(*four)).collect())
-        }
-        tag if BYTE_STRINGS.contains(&tag) => {
-            Some(value.content.iter().map(|byte| char::from(*byte)).collect())
+fn decode_string(value: &Any) -> Option<String> {
+    match value.tag() {
+        Tag::Utf8String => Some(value.as_utf8string().ok()?.string()),
+        Tag::BmpString => Some(value.as_bmpstring().ok()?.string()),
+        Tag::UniversalString => Some(value.as_universalstring().ok()?.string()),
+        // Latin-1. The parser would reject characters outside each type's alphabet, which real certificates contain.
+        Tag::PrintableString | Tag::T61String | Tag::Ia5String | Tag::GeneralString => {
+            Some(value.data.iter().copied().map(char::from).collect())
         }
         _ => None,
     }
@@ -138,23 +88,6 @@ fn escaped(text: &str) -> String {
         escaped.push(letter);
     }
     escaped
-}
-
-/// An identifier as numbers with dots between them.
-fn dotted(identifier: &[u8]) -> String {
-    let (mut numbers, mut number) = (Vec::new(), 0_u64);
-    for byte in identifier {
-        number = (number << 7) | u64::from(byte & 0x7f);
-        if byte & 0x80 == 0 {
-            if numbers.is_empty() {
-                let first = (number / 40).min(2);
-                numbers.push(first.to_string());
-                number -= first * 40;
-            }
-            numbers.push(std::mem::take(&mut number).to_string());
-        }
-    }
-    numbers.join(".")
 }
 
 #[cfg(test)]

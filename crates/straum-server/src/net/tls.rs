@@ -134,7 +134,7 @@ fn hash(found: &Found) -> Vec<u8> {
 /// Notes when the certificate ends, for monitoring; and in the log, if that is past.
 fn note_end(metrics: &Metrics, expires_s: i64) {
     metrics.certificate_expires(expires_s);
-    if expires_s < chrono::Utc::now().timestamp() {
+    if expires_s < (straum::system::now().time_ms / 1000).cast_signed() {
         tracing::warn!("the certificate has expired: clients will not connect");
     }
 }
