@@ -15,6 +15,7 @@ mod names;
 mod order;
 mod replaced;
 mod sequences;
+mod topics;
 mod transactions;
 mod views;
 
@@ -98,12 +99,13 @@ pub fn check(history: &History, availability: Option<f64>) -> Verdict {
     }
     deletions::check(history, &mut findings);
     generations::check(history, &mut findings);
+    let is_complete = topics::check(history, &mut findings);
     availability::check(history, availability, &mut findings);
     let findings = findings.into_findings();
-    Verdict { validity: validity(history, &findings), findings }
+    Verdict { validity: validity(history, &findings, is_complete), findings }
 }
 
-fn validity(history: &History, findings: &[Finding]) -> Validity {
+fn validity(history: &History, findings: &[Finding], is_complete: bool) -> Validity {
     let succeeded = |kind: fn(&Action) -> bool| {
         let mut operations = history.operations.iter();
         operations.any(|operation| operation.outcome == Outcome::Ok && kind(&operation.action))
@@ -111,6 +113,7 @@ fn validity(history: &History, findings: &[Finding]) -> Validity {
     if !findings.is_empty() {
         Validity::Invalid
     } else if history.finished
+        && is_complete
         && succeeded(|action| matches!(action, Action::Send { .. }))
         && succeeded(|action| matches!(action, Action::Poll { .. }))
     {

@@ -6,6 +6,8 @@
 pub(crate) mod ends;
 pub mod file;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::time::{Nanos, SECOND};
@@ -198,9 +200,79 @@ pub enum Action {
         /// Whether it commits. Else it aborts.
         commits: bool,
     },
+    /// A request about a topic that several clients change at the same time. No client produces to such a topic.
+    Admin {
+        /// The name of the topic.
+        topic: String,
+        /// The request, and the result of a read.
+        request: AdminRequest,
+    },
+    /// Offset commits that a member sent after it had been removed from its group and its successor had joined. The outcome is
+    /// `Ok` if any of them was accepted.
+    ZombieCommit {
+        /// Whether they were `TxnOffsetCommit` requests, followed by a commit of the transaction.
+        transactional: bool,
+        /// Whether `OffsetFetch` returned their offset afterwards.
+        took_effect: bool,
+    },
     /// The client crashed on purpose. The outcome is always `Ok`.
     Crash,
 }
+
+/// An admin request for one topic. It ends as `Fail` only with [`UNKNOWN_TOPIC_OR_PARTITION`], [`TOPIC_ALREADY_EXISTS`] or
+/// [`INVALID_PARTITIONS`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AdminRequest {
+    /// `CreateTopics`.
+    CreateTopic {
+        /// The number of partitions.
+        partitions: i32,
+    },
+    /// `CreatePartitions`.
+    CreatePartitions {
+        /// The new total.
+        count: i32,
+    },
+    /// `IncrementalAlterConfigs` that sets one config.
+    SetConfig {
+        /// The name of the config.
+        name: String,
+        /// Its new value.
+        value: String,
+    },
+    /// `DeleteTopics`.
+    DeleteTopic,
+    /// `Metadata`.
+    Metadata {
+        /// From the response: the number of partitions.
+        partitions: i32,
+    },
+    /// `DescribeConfigs`.
+    DescribeConfigs {
+        /// From the response: the configs that are set on the topic, of those that clients change.
+        configs: BTreeMap<String, String>,
+    },
+}
+
+impl AdminRequest {
+    /// Whether the request is `Metadata` or `DescribeConfigs`.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::Metadata { .. } | Self::DescribeConfigs { .. })
+    }
+}
+
+/// Kafka's error code for a topic that does not exist.
+pub const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+
+/// Kafka's error code for `CreateTopics` of a topic that exists.
+pub const TOPIC_ALREADY_EXISTS: i16 = 36;
+
+/// Kafka's error code for `CreatePartitions` that would not increase the number of partitions.
+pub const INVALID_PARTITIONS: i16 = 37;
+
+/// The time by which `Metadata` and `DescribeConfigs` may lag behind acknowledged changes while there is no fault.
+pub const METADATA_LAG: Nanos = 5 * SECOND;
 
 /// The key of a record of a compacted topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

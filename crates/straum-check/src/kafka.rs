@@ -6,12 +6,15 @@
 //! - `leaders`: where not every broker serves all partitions.
 //! - `client`: requests that are retried. `producer`, `consumer` and `member` use it.
 //! - `renewed`: a topic that is deleted and created again.
+//! - `admin`: concurrent changes of topics.
+//! - `zombie`: members that were replaced and go on committing.
 //! - `groups`: the groups, and the number of their members.
 //! - `transaction`: a transactional producer. `writer` uses it, and `member` where it copies messages.
 //! - `run`: the state that all clients share.
 //! - [`machine`]: a broker with its `broker` process, `disk` and `proxy`.
 //! - [`fault`], `nemesis`: the faults of a machine, and their schedule.
 
+mod admin;
 mod batch;
 mod broker;
 mod bytes;
@@ -34,6 +37,7 @@ mod requests;
 mod run;
 mod transaction;
 mod writer;
+mod zombie;
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -43,7 +47,7 @@ use std::time::{Duration, SystemTime};
 
 use fastrand::Rng;
 
-use crate::history::Crash;
+use crate::history::{Crash, TOPIC_ALREADY_EXISTS};
 use crate::network::MessageCounts;
 use crate::run::{Observer, Recording, RunProgress};
 use crate::time::{MILLISECOND, Nanos, SECOND};
@@ -144,6 +148,7 @@ pub fn run(
     let topics = Topics {
         names: (0..settings.groups + others).map(|topic| format!("{name}-{topic}")).collect(),
         renewed: format!("{name}-renewed"),
+        empty: format!("{name}-empty"),
         prefix: name,
         partitions: PARTITIONS,
         groups: settings.groups,
@@ -160,6 +165,8 @@ pub fn run(
     let run = run;
     let groups = groups::groups(&run);
     wait_for_coordinators(&run, &groups);
+    let can_fail_over = matches!(brokers, Brokers::Managed(machines, faults)
+        if machines.len() > 1 && faults.contains(&Kind::Pause));
     let nemeses = match brokers {
         Brokers::Running(_) => Vec::new(),
         Brokers::Managed(machines, faults) => {
@@ -178,7 +185,7 @@ pub fn run(
     let mut elapsed_ns = 0;
     let crash = thread::scope(|scope| {
         scope.spawn(|| run.note_halts(&is_over));
-        let clients = start_clients(scope, settings, &run, &groups);
+        let clients = start_clients(scope, settings, &run, &groups, can_fail_over);
         let crash = inject_faults(nemeses, &run, &mut reporter).err();
         elapsed_ns = run.worked();
         run.finish();
@@ -224,7 +231,8 @@ fn inject_faults(
 
 /// Creates all topics. A broker that refuses to compact some gets ordinary ones.
 fn create_topics(run: &mut SharedRun) -> io::Result<()> {
-    let even = run.topics.names.iter().step_by(2).cloned().collect::<Vec<_>>();
+    let even =
+        run.topics.names.iter().step_by(2).chain([&run.topics.empty]).cloned().collect::<Vec<_>>();
     let odd = run.topics.names.iter().skip(1).step_by(2).cloned().collect::<Vec<_>>();
     create(run, &even, &[])?;
     run.topics.compacts = run.topics.compacts && create(run, &odd, &compacted::SETTINGS).is_ok();
@@ -237,18 +245,20 @@ fn create_timeout_ms() -> i32 {
 }
 
 fn create(run: &SharedRun, names: &[String], settings: &[(&str, &str)]) -> io::Result<()> {
-    const EXISTS: i16 = 36;
     let shape = (run.topics.partitions, run.replicas());
     let request = requests::create_topics(names, shape, settings, create_timeout_ms());
     run.give_up_in(CREATE);
     let created = Client::new(run).retry(&request, |created| {
         // A topic exists if an earlier try created it whose response was lost.
-        created.iter().map(|(_, code)| if *code == EXISTS { 0 } else { *code }).collect()
+        created
+            .iter()
+            .map(|(_, code)| if *code == TOPIC_ALREADY_EXISTS { 0 } else { *code })
+            .collect()
     });
     run.give_up_in(Nanos::MAX);
     let created = created
         .map_err(|error| io::Error::other(format!("cannot create topics: {}", error.text)))?;
-    match created.iter().find(|(_, code)| *code != 0 && *code != EXISTS) {
+    match created.iter().find(|(_, code)| *code != 0 && *code != TOPIC_ALREADY_EXISTS) {
         Some((topic, code)) => Err(io::Error::other(format!(
             "cannot create the topic {topic}: {}",
             errors::name(*code)
@@ -274,6 +284,7 @@ fn start_clients<'s, 'r: 's>(
     settings: &Settings,
     run: &'r SharedRun,
     groups: &'r [Group],
+    can_fail_over: bool,
 ) -> Vec<ScopedJoinHandle<'s, ()>> {
     let mut seeds = Rng::with_seed(settings.seed);
     let mut clients = Vec::new();
@@ -322,6 +333,15 @@ fn start_clients<'s, 'r: 's>(
             clients.push(scope.spawn(move || user.work()));
         }
     }
+    if Client::new(run).serves(&requests::topics::NEEDED_FOR_ADMIN) {
+        for _ in 0..admin::TOPICS {
+            let seed = seeds.u64(..);
+            clients.push(scope.spawn(move || admin::work(run, seed)));
+        }
+    }
+    let (failover_interval, seed) =
+        (can_fail_over.then_some(settings.fault_interval_ns), seeds.u64(..));
+    clients.push(scope.spawn(move || zombie::work(run, failover_interval, seed)));
     clients
 }
 

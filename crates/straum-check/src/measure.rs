@@ -61,13 +61,17 @@ pub enum OperationKind {
     Delete,
     /// An `EndTxn`.
     End,
+    /// An admin request for a topic that several clients change.
+    Admin,
+    /// The offset commits of a member that was replaced.
+    Zombie,
     /// The crash of a client.
     Crash,
 }
 
 impl OperationKind {
     /// All kinds, in the order of the report.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::Send,
         Self::Poll,
         Self::Commit,
@@ -75,6 +79,8 @@ impl OperationKind {
         Self::Latest,
         Self::Delete,
         Self::End,
+        Self::Admin,
+        Self::Zombie,
         Self::Crash,
     ];
 
@@ -88,6 +94,8 @@ impl OperationKind {
             Action::Latest { .. } => Self::Latest,
             Action::Delete { .. } => Self::Delete,
             Action::End { .. } => Self::End,
+            Action::Admin { .. } => Self::Admin,
+            Action::ZombieCommit { .. } => Self::Zombie,
             Action::Crash => Self::Crash,
         }
     }
@@ -102,6 +110,8 @@ impl OperationKind {
             Self::Latest => "latest",
             Self::Delete => "delete",
             Self::End => "end",
+            Self::Admin => "admin",
+            Self::Zombie => "zombie",
             Self::Crash => "crash",
         }
     }

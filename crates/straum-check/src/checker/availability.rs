@@ -45,13 +45,14 @@ fn request_name(operation: &Operation) -> Option<&'static str> {
         Action::Latest { .. } => Some("latest"),
         Action::Delete { .. } => Some("delete"),
         Action::End { .. } => Some("end"),
-        Action::Assign { .. } | Action::Crash => None,
+        Action::Admin { .. } => Some("admin"),
+        Action::Assign { .. } | Action::ZombieCommit { .. } | Action::Crash => None,
     }
 }
 
 fn never_succeeds(history: &History, findings: &mut AnomalyCollector<'_>) {
     let labels = Labels(history);
-    for kind in ["send", "poll", "commit", "assign", "latest", "delete", "end"] {
+    for kind in ["send", "poll", "commit", "assign", "latest", "delete", "end", "admin"] {
         let tries = history.operations.iter().enumerate();
         let tries = tries.filter(|(_, operation)| request_name(operation) == Some(kind));
         let mut bounds: Option<(usize, usize)> = None;

@@ -1,4 +1,4 @@
-//! Checks the generations of consumer groups: `owned-twice`, `commit-of-old-generation`.
+//! Checks the generations of consumer groups: `owned-twice`, `commit-of-old-generation`, `zombie-commit`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,6 +10,7 @@ use crate::history::{Action, History, KeyId, Operation, Outcome};
 /// Compares a member's commits with what happened after its own assign. Generation numbers alone prove nothing: a group
 /// that was forgotten counts from the beginning again.
 pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
+    zombie_commits(history, findings);
     let operations = &history.operations;
     let assigns = assigns(history);
     let mut owned_twice = HashSet::new();
@@ -60,6 +61,25 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
                 });
             }
         }
+    }
+}
+
+fn zombie_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
+    for (index, operation) in history.operations.iter().enumerate() {
+        let Action::ZombieCommit { transactional, took_effect } = operation.action else {
+            continue;
+        };
+        let what = match (operation.outcome == Outcome::Ok, took_effect) {
+            (false, false) => continue,
+            (true, false) => "was accepted",
+            (true, true) => "was accepted and took effect",
+            (false, true) => "was not acknowledged, but took effect",
+        };
+        findings.add(AnomalyName::ZombieCommit, None, &[index], || {
+            let request = if transactional { "TxnOffsetCommit" } else { "OffsetCommit" };
+            let by = Labels(history).operation(index);
+            format!("{request} of a member that had been replaced {what} ({by})")
+        });
     }
 }
 

@@ -17,6 +17,7 @@ pub(super) enum AnomalyName {
     NotCopied,
     Invented,
     Undeleted,
+    NonlinearizableTopic,
     InconsistentOffsets,
     Duplicate,
     DuplicateAppend,
@@ -27,6 +28,7 @@ pub(super) enum AnomalyName {
     CommitMissing,
     CommitWentBack,
     CommitOfOldGeneration,
+    ZombieCommit,
     CommitNeverAsked,
     EndNotReached,
     UnreadAfterRestart,
@@ -48,7 +50,7 @@ pub(super) enum AnomalyName {
 }
 
 /// The names as text, each with its meaning, in the order of [`AnomalyName`].
-pub(super) const NAMES: [(AnomalyName, &str, &str); 40] = [
+pub(super) const NAMES: [(AnomalyName, &str, &str); 42] = [
     (AnomalyName::LostWrite, "lost-write", "An acknowledged message is gone."),
     (AnomalyName::Unseen, "unseen", "An acknowledged message was never there to be read."),
     (AnomalyName::Vanished, "vanished", "A message that was read is not there at the end."),
@@ -65,6 +67,11 @@ pub(super) const NAMES: [(AnomalyName, &str, &str); 40] = [
     (AnomalyName::NotCopied, "not-copied", "Offsets were committed without their transaction."),
     (AnomalyName::Invented, "invented", "A poll returned what nobody had sent."),
     (AnomalyName::Undeleted, "undeleted", "A deleted topic is there again, or something of it."),
+    (
+        AnomalyName::NonlinearizableTopic,
+        "nonlinearizable-topic",
+        "No order of the changes of a topic explains their responses.",
+    ),
     (AnomalyName::InconsistentOffsets, "inconsistent-offsets", "Two messages stand at one offset."),
     (AnomalyName::Duplicate, "duplicate", "A message stands at two offsets."),
     (
@@ -98,6 +105,11 @@ pub(super) const NAMES: [(AnomalyName, &str, &str); 40] = [
         AnomalyName::CommitOfOldGeneration,
         "commit-of-old-generation",
         "A commit counted though its generation was over.",
+    ),
+    (
+        AnomalyName::ZombieCommit,
+        "zombie-commit",
+        "A member that had been replaced committed an offset.",
     ),
     (
         AnomalyName::CommitNeverAsked,

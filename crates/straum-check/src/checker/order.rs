@@ -80,7 +80,9 @@ impl<'h> OrderChecker<'_, 'h> {
             | Action::Commit { .. }
             | Action::Latest { .. }
             | Action::Delete { .. }
-            | Action::End { .. } => {}
+            | Action::End { .. }
+            | Action::Admin { .. }
+            | Action::ZombieCommit { .. } => {}
         }
     }
 

@@ -127,7 +127,9 @@ impl Action {
             }
             Self::Latest { keys, ends } => [&keys[..], &of(ends)].concat(),
             Self::Delete { keys } => keys.clone(),
-            Self::End { .. } | Self::Crash => Vec::new(),
+            Self::End { .. } | Self::Admin { .. } | Self::ZombieCommit { .. } | Self::Crash => {
+                Vec::new()
+            }
         }
     }
 }

@@ -31,6 +31,8 @@ pub(super) struct Client<'r> {
     pub(super) run: &'r SharedRun,
     /// That to whose coordinator it connects. None for any broker.
     coordinated: Option<Coordinated>,
+    /// The only broker that it connects to, if it is bound to one.
+    broker: Option<SocketAddr>,
     /// The state in which the renewed topic must be, if the client uses that one. Then it tries each request once.
     renewed: Option<Renewed>,
     /// The partition whose leader it uses, if leaders matter.
@@ -59,12 +61,18 @@ impl<'r> Client<'r> {
         Self {
             run,
             coordinated: None,
+            broker: None,
             renewed: None,
             partition: None,
             polls: 0,
             connection: None,
             connected_to: None,
         }
+    }
+
+    /// A client of the broker at this address.
+    pub(super) fn at(run: &'r SharedRun, broker: SocketAddr) -> Self {
+        Self { broker: Some(broker), ..Self::new(run) }
     }
 
     /// A client of the renewed topic. What it does counts only while the topic is in this state.
@@ -82,7 +90,7 @@ impl<'r> Client<'r> {
     }
 
     fn connect(&self) -> Result<Connection, RequestError> {
-        let mut connection = Connection::open(self.run.address())?;
+        let mut connection = Connection::open(self.broker.unwrap_or_else(|| self.run.address()))?;
         let Some(of) = &self.coordinated else { return Ok(connection) };
         let (code, host, port) = connection.call(&requests::find_coordinator(of), PATIENCE)?;
         if code != 0 {

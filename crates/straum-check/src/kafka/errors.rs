@@ -19,7 +19,7 @@ pub(super) enum Effect {
 }
 
 /// The error codes that brokers may send to our clients, with their names and effects. All others are unsure.
-pub(super) const CODES: [(ErrorCode, &str, Effect); 43] = [
+pub(super) const CODES: [(ErrorCode, &str, Effect); 45] = [
     (0, "NONE", Effect::Done),
     (1, "OFFSET_OUT_OF_RANGE", Effect::Refused),
     (2, "CORRUPT_MESSAGE", Effect::NotNow),
@@ -42,6 +42,8 @@ pub(super) const CODES: [(ErrorCode, &str, Effect); 43] = [
     (30, "GROUP_AUTHORIZATION_FAILED", Effect::Refused),
     (31, "CLUSTER_AUTHORIZATION_FAILED", Effect::Refused),
     (35, "UNSUPPORTED_VERSION", Effect::Refused),
+    (36, "TOPIC_ALREADY_EXISTS", Effect::Refused),
+    (37, "INVALID_PARTITIONS", Effect::Refused),
     (42, "INVALID_REQUEST", Effect::Refused),
     (43, "UNSUPPORTED_FOR_MESSAGE_FORMAT", Effect::Refused),
     (45, "OUT_OF_ORDER_SEQUENCE_NUMBER", Effect::Refused),

@@ -5,7 +5,7 @@ use super::member::GroupProtocol;
 use super::member::classic::ClassicProtocol;
 use super::member::consumer::ConsumerProtocol;
 use super::requests::consumer_groups;
-use super::run::SharedRun;
+use super::run::{SESSION, SharedRun};
 
 /// The largest number of members of all groups together, unless that leaves a group fewer than two.
 const MAX_MEMBERS: usize = 60;
@@ -26,7 +26,7 @@ impl Group {
             let topic = run.topics.names[self.number as usize].clone();
             Box::new(ConsumerProtocol::new(self.name.clone(), topic))
         } else {
-            Box::new(ClassicProtocol::new(self.name.clone(), partitions))
+            Box::new(ClassicProtocol::new(self.name.clone(), partitions, SESSION))
         }
     }
 }

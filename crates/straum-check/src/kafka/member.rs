@@ -8,7 +8,7 @@ pub(super) mod classic;
 pub(super) mod consumer;
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fastrand::Rng;
 
@@ -34,7 +34,7 @@ const MISHAPS: [&str; 3] = ["lost member", "leaving member", "halted member"];
 /// Where a session is long, one halted member in so many is halted for all of it.
 const HALTS_PER_SESSION: u32 = 4;
 
-const UNKNOWN_MEMBER_ID: ErrorCode = 25;
+pub(super) const UNKNOWN_MEMBER_ID: ErrorCode = 25;
 
 /// A protocol by which a member belongs to its group.
 pub(super) trait GroupProtocol: Send {
@@ -274,7 +274,7 @@ impl<'r> Member<'r> {
                 if !self.has_long_session() {
                     thread::sleep(Duration::from_nanos(SESSION + SESSION / 3));
                 } else if self.rng.u32(..HALTS_PER_SESSION) == 0 {
-                    self.sleep_through_session();
+                    self.run.sleep(self.protocol.session() + self.protocol.session() / 3);
                 } else {
                     self.put_out();
                     thread::sleep(3 * HEARTBEAT);
@@ -298,15 +298,6 @@ impl<'r> Member<'r> {
     fn put_out(&self) {
         let mut coordinator = Client::to_coordinator(self.run, &self.group.name);
         let _ = coordinator.retry(&self.protocol.leave(), |code| vec![*code]);
-    }
-
-    /// Sleeps for longer than a session, but no longer than the workload.
-    fn sleep_through_session(&self) {
-        let begun = Instant::now();
-        let span = self.protocol.session() + self.protocol.session() / 3;
-        while begun.elapsed() < span && !self.run.is_finishing() {
-            back_off();
-        }
     }
 
     fn commit(&mut self, offsets: Vec<(KeyId, Offset)>) -> Membership {

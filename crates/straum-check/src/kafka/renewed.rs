@@ -18,7 +18,9 @@ use super::member::first_error;
 use super::producer::{DUPLICATE_SEQUENCE_NUMBER, time_ms};
 use super::requests::{self, ErrorCode, PerPartition, Request, codes, topics};
 use super::run::{Caller, SharedRun, back_off};
-use crate::history::{Action, Error, KeyId, Offset, Outcome};
+use crate::history::{
+    Action, Error, KeyId, Offset, Outcome, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
+};
 
 /// The longest life of the topic.
 const LIFE: Duration = Duration::from_secs(4);
@@ -36,9 +38,6 @@ const MAX_MESSAGES: usize = 4;
 /// One step in so many commits offsets, and one in so many asks for the ends of the logs.
 const STEPS_PER_COMMIT: u32 = 8;
 const STEPS_PER_LATEST: u32 = 10;
-
-const UNKNOWN_TOPIC_OR_PARTITION: ErrorCode = 3;
-const TOPIC_ALREADY_EXISTS: ErrorCode = 36;
 
 /// The state of the topic, with the number of its life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::connection::RequestError;
 use super::leaders::Leaders;
+use super::nemesis::Pauses;
 use super::renewed::Renewed;
 use super::requests::Partition;
 use crate::history::{
@@ -64,6 +65,7 @@ pub(super) struct RunState {
     pub(super) history: History,
     pub(super) outcomes: OutcomeCounts,
     pub(super) renewed: Renewed,
+    pub(super) pauses: Pauses,
     processes: u32,
     /// The known end of each log.
     ends: BTreeMap<KeyId, Offset>,
@@ -93,6 +95,8 @@ pub(super) struct Topics {
     pub(super) names: Vec<String>,
     /// The topic that is deleted and created again. Its logs have the keys after all others.
     pub(super) renewed: String,
+    /// The topic without records, for which zombie members commit offsets. It has no keys.
+    pub(super) empty: String,
     pub(super) partitions: i32,
     /// The number of groups. Group *n* reads topic *n*.
     pub(super) groups: u32,
@@ -229,6 +233,12 @@ impl SharedRun {
         self.addresses.iter().map(|(listens, _)| *listens)
     }
 
+    /// The address that bypasses network faults, of the broker with this address for clients.
+    pub(super) fn listener_of(&self, address: SocketAddr) -> SocketAddr {
+        let known = self.addresses.iter().find(|(_, for_clients)| *for_clients == address);
+        known.map_or(address, |(listens, _)| *listens)
+    }
+
     /// The address for clients of the broker that listens there; that of any broker if there is no such address.
     pub(super) fn address_of(&self, host: &str, port: u16) -> SocketAddr {
         if self.addresses.len() == 1 {
@@ -284,6 +294,14 @@ impl SharedRun {
 
     pub(super) fn is_finishing(&self) -> bool {
         self.now() >= self.last_send.load(Ordering::Relaxed)
+    }
+
+    /// Sleeps for this time, or until the workload is over.
+    pub(super) fn sleep(&self, span: Duration) {
+        let deadline = Instant::now() + span;
+        while Instant::now() < deadline && !self.is_finishing() {
+            back_off();
+        }
     }
 
     pub(super) fn gives_up(&self) -> bool {

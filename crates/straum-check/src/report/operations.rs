@@ -1,7 +1,7 @@
 //! Operations of the history as text, each on one line.
 
 use super::figures::shorten;
-use crate::history::{Action, History, KeyId, Message, Offset, Operation, Outcome};
+use crate::history::{Action, AdminRequest, History, KeyId, Message, Offset, Operation, Outcome};
 
 /// The largest number of keys, and of stretches of a key's messages.
 const SHOWN: usize = 6;
@@ -30,6 +30,26 @@ pub(super) fn request(history: &History, operation: &Operation, about: Option<Ke
         }
         Action::End { commits: true } => "commit the transaction".to_owned(),
         Action::End { commits: false } => "abort the transaction".to_owned(),
+        Action::Admin { topic, request } => match request {
+            AdminRequest::CreateTopic { partitions } => {
+                format!("CreateTopics {topic}, partitions: {partitions}")
+            }
+            AdminRequest::CreatePartitions { count } => {
+                format!("CreatePartitions {topic}, total: {count}")
+            }
+            AdminRequest::SetConfig { name, value } => {
+                format!("IncrementalAlterConfigs {topic}, {name}={value}")
+            }
+            AdminRequest::DeleteTopic => format!("DeleteTopics {topic}"),
+            AdminRequest::Metadata { .. } => format!("Metadata {topic}"),
+            AdminRequest::DescribeConfigs { .. } => format!("DescribeConfigs {topic}"),
+        },
+        Action::ZombieCommit { transactional: true, .. } => {
+            "TxnOffsetCommit as a replaced member".to_owned()
+        }
+        Action::ZombieCommit { transactional: false, .. } => {
+            "OffsetCommit as a replaced member".to_owned()
+        }
         Action::Crash => "the client is thrown away".to_owned(),
     }
 }
@@ -47,7 +67,15 @@ pub(super) fn response(history: &History, operation: &Operation, about: Option<K
 fn success(history: &History, operation: &Operation, about: Option<KeyId>) -> String {
     match &operation.action {
         Action::Send { offset: Some(offset), .. } => format!("at offset {offset}"),
+        Action::Admin { request: AdminRequest::Metadata { partitions }, .. } => {
+            format!("partitions: {partitions}")
+        }
+        Action::Admin { request: AdminRequest::DescribeConfigs { configs }, .. } => {
+            format!("{configs:?}")
+        }
         Action::Send { .. }
+        | Action::Admin { .. }
+        | Action::ZombieCommit { .. }
         | Action::Commit { .. }
         | Action::Delete { .. }
         | Action::End { .. } => "done".to_owned(),

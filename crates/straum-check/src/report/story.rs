@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::FinishedRun;
 use super::figures::{count, plural, shorten, span};
-use super::operations::{name, offsets, polled};
+use super::operations::{name, offsets, polled, request, response};
 use crate::checker::{Anomaly, Finding};
 use crate::history::{Action, Fault, Operation, Outcome};
 use crate::time::Nanos;
@@ -101,6 +101,9 @@ fn step(run: &FinishedRun<'_>, operation: &Operation, anomaly: &Anomaly) -> Stri
         Action::Delete { .. } => format!("{who} deleted the topic"),
         Action::End { commits: true } => format!("{who} committed its transaction"),
         Action::End { commits: false } => format!("{who} aborted its transaction"),
+        Action::Admin { .. } | Action::ZombieCommit { .. } => {
+            format!("{who} sent {}", request(history, operation, about))
+        }
         Action::Crash => format!("{who} crashed"),
     };
     let answered = match (&operation.outcome, &operation.action) {
@@ -114,6 +117,9 @@ fn step(run: &FinishedRun<'_>, operation: &Operation, anomaly: &Anomaly) -> Stri
             format!("was told that {} is committed", offsets(history, committed, about))
         }
         (_, Action::Latest { ends, .. }) => format!("was told {}", offsets(history, ends, about)),
+        (_, Action::Admin { request, .. }) if request.is_read() => {
+            format!("got {}", response(history, operation, about))
+        }
         (_, Action::Crash) => return asked,
         _ => "was told that this is done".to_owned(),
     };

@@ -58,7 +58,7 @@ fn no_near_miss_of_the_page_has_any() {
         assert_eq!(verdict.validity, Validity::Valid, "{name}");
         count += 1;
     }
-    assert_eq!(count, 35);
+    assert_eq!(count, 37);
 }
 
 #[test]
@@ -582,4 +582,88 @@ fn offsets_at_the_ends_of_their_range_are_judged_like_others() {
          p1@n0 poll k:-9 -> ok k -5=1 {max}=2",
     ));
     assert_eq!(names, [""; 0]);
+}
+
+/// The findings in requests for one topic, which are separated by `;`. It was created with one partition before them.
+fn found_in_topic(requests: &str) -> Vec<&'static str> {
+    let line = |request: &str| {
+        if request.contains("->") { format!("p0@n0 topic t {request}") } else { request.to_owned() }
+    };
+    let lines: Vec<_> = requests.split(';').map(line).collect();
+    found(&format!("p0@n0 topic t create 1 -> ok\n{}", lines.join("\n")))
+}
+
+#[test]
+fn topic_changes_that_are_undone_or_invented_are_not_linearizable() {
+    for requests in [
+        "create 1 -> ok",
+        "grow 4 -> ok; grow 3 -> ok",
+        "grow 2 -> invalid-partitions",
+        "delete -> ok; create 1 -> exists",
+        "delete -> ok; set a=1 -> ok",
+        "delete -> ok +1; delete -> ok",
+        "set a=1 -> unknown-topic",
+        "set a=1 -> ok; delete -> ok; create 1 -> ok; set b=2 -> ok; configs -> ok a=1 b=2",
+        // A stale read is still a state that the topic had, and never one of the future.
+        "fault for 9s; set a=1 -> ok; set b=2 -> ok; configs -> ok b=2",
+        "metadata -> ok 4; grow 4 -> ok",
+        // Reads catch up.
+        "grow 4 -> ok; 6s later; metadata -> ok 1",
+        "delete -> ok; 6s later; configs -> ok",
+        "fault of g0 for 9s; set a=1 -> ok; 6s later; configs -> ok",
+        // An indefinite request takes effect at most once, and not before it is sent.
+        "delete -> info; create 1 -> ok; create 1 -> ok",
+        "create 1 -> ok; delete -> info",
+    ] {
+        assert_eq!(found_in_topic(requests), ["nonlinearizable-topic"], "{requests}");
+    }
+}
+
+#[test]
+fn concurrent_changes_indefinite_outcomes_and_stale_reads_are_linearizable() {
+    for requests in [
+        "grow 4 -> ok +1; grow 3 -> ok; grow 4 -> invalid-partitions",
+        "create 2 -> ok +1; delete -> ok; grow 2 -> invalid-partitions",
+        "set a=1 -> ok +1; set a=2 -> ok; 6s later; configs -> ok a=1",
+        "delete -> info; create 1 -> exists",
+        "delete -> info; create 1 -> exists; 60s later; grow 2 -> unknown-topic",
+        "grow 4 -> ok; metadata -> ok 4; metadata -> ok 1; metadata -> unknown-topic",
+        "grow 4 -> ok; fault for 9s; 12s later; metadata -> ok 1",
+        "6s later; metadata -> info",
+    ] {
+        assert_eq!(found_in_topic(requests), [""; 0], "{requests}");
+    }
+}
+
+#[test]
+fn a_nonlinearizable_topic_names_the_first_response_that_no_order_explains() {
+    let finding = only(
+        "p0@n0 topic t create 1 -> ok
+         p0@n0 topic u create 1 -> ok
+         p0@n0 topic t delete -> ok
+         p1@n0 topic t create 1 -> exists
+         p0@n0 topic t delete -> ok",
+    );
+    assert!(finding.examples[0].text.contains("op 3,"), "{finding:?}");
+    assert_eq!(finding.examples[0].evidence, [0, 2, 3]);
+}
+
+#[test]
+fn a_search_that_reaches_its_limit_makes_the_verdict_unknown() {
+    let indefinite = "p1@n0 topic t delete -> info\np1@n0 topic t create 1 -> info\n".repeat(12);
+    let verdict = verdict(&format!(
+        "p0@n0 send k 1 -> ok 0
+         p0@n0 poll k:0 -> ok k 0=1
+         {indefinite}
+         p0@n0 topic t metadata -> ok 2"
+    ));
+    assert_eq!(verdict.validity, Validity::Unknown);
+}
+
+#[test]
+fn a_zombie_commit_that_takes_effect_counts_whatever_the_response_was() {
+    for outcome in ["ok", "fail", "info"] {
+        let names = found(&format!("p1@n0 zombie commit -> {outcome} took-effect"));
+        assert_eq!(names, ["zombie-commit"], "{outcome}");
+    }
 }

@@ -10,8 +10,8 @@ use crate::kafka::requests::transactions::{Committer, stable_offsets};
 use crate::kafka::requests::{
     self, ErrorCode, JoinGroupResponse, Partition, PerPartition, Request,
 };
-use crate::kafka::run::{SESSION, back_off};
-use crate::time::MILLISECOND;
+use crate::kafka::run::back_off;
+use crate::time::{MILLISECOND, Nanos};
 
 const MEMBER_ID_REQUIRED: ErrorCode = 79;
 
@@ -22,18 +22,19 @@ pub(in crate::kafka) struct ClassicProtocol {
     /// The id that the coordinator gave the member. Empty until then.
     id: String,
     generation: i32,
+    session: Nanos,
     last_heard: Instant,
 }
 
 impl ClassicProtocol {
-    pub(in crate::kafka) fn new(group: String, partitions: Vec<Partition>) -> Self {
+    pub(in crate::kafka) fn new(group: String, partitions: Vec<Partition>, session: Nanos) -> Self {
         let last_heard = Instant::now();
-        Self { group, partitions, id: String::new(), generation: -1, last_heard }
+        Self { group, partitions, id: String::new(), generation: -1, session, last_heard }
     }
 
     fn ask_to_join(&self, coordinator: &mut Client<'_>) -> Result<JoinGroupResponse, Error> {
         let topic = self.partitions.first().map(|(topic, _)| topic.clone());
-        let session_ms = i32::try_from(SESSION / MILLISECOND).unwrap_or(i32::MAX);
+        let session_ms = i32::try_from(self.session / MILLISECOND).unwrap_or(i32::MAX);
         let join = requests::join_group(&self.group, &self.id, topic.as_slice(), session_ms);
         ask(coordinator, &join, |_| 0)
     }
@@ -129,6 +130,6 @@ impl GroupProtocol for ClassicProtocol {
     }
 
     fn session(&self) -> Duration {
-        Duration::from_nanos(SESSION)
+        Duration::from_nanos(self.session)
     }
 }

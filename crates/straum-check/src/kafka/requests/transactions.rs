@@ -16,6 +16,9 @@ pub(in crate::kafka) enum Protocol {
     V2,
 }
 
+/// The newest requests that offset commits in transactions use: `TxnOffsetCommit` and `EndTxn` of version 2 of the protocol.
+pub(in crate::kafka) const NEEDED_FOR_OFFSETS: [(i16, i16); 2] = [(28, 5), (26, 5)];
+
 /// A producer id and its epoch.
 pub(in crate::kafka) type Identity = (i64, i16);
 

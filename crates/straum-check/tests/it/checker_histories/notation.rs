@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use straum_check::history::{
-    ABANDONED, Action, Error, Fault, History, KeyId, Keyed, Message, OUT_OF_RANGE, Offset,
-    Operation, Outcome, Rule, Violation,
+    ABANDONED, Action, AdminRequest, Error, Fault, History, INVALID_PARTITIONS, KeyId, Keyed,
+    Message, OUT_OF_RANGE, Offset, Operation, Outcome, Rule, TOPIC_ALREADY_EXISTS,
+    UNKNOWN_TOPIC_OR_PARTITION, Violation,
 };
 use straum_check::time::SECOND;
 
@@ -147,6 +148,13 @@ impl Parser {
                 keys: keys.iter().map(|key| self.key(key)).collect(),
                 ends: self.offsets(response),
             },
+            ["topic", topic, request @ ..] => {
+                Action::Admin { topic: (*topic).into(), request: admin(request, response) }
+            }
+            ["zombie", kind] => Action::ZombieCommit {
+                transactional: *kind == "txn-commit",
+                took_effect: response == ["took-effect"],
+            },
             ["crash"] => Action::Crash,
             _ => panic!("no operation: {request:?}"),
         }
@@ -191,6 +199,29 @@ impl Parser {
     }
 }
 
+fn admin(request: &[&str], response: &[&str]) -> AdminRequest {
+    let config = |word: &&str| {
+        let (name, value) = word.split_once('=').unwrap();
+        (name.to_owned(), value.to_owned())
+    };
+    match request {
+        ["create", count] => AdminRequest::CreateTopic { partitions: count.parse().unwrap() },
+        ["grow", count] => AdminRequest::CreatePartitions { count: count.parse().unwrap() },
+        ["set", word] => {
+            let (name, value) = config(word);
+            AdminRequest::SetConfig { name, value }
+        }
+        ["delete"] => AdminRequest::DeleteTopic,
+        ["metadata"] => AdminRequest::Metadata {
+            partitions: response.first().map_or(0, |count| count.parse().unwrap()),
+        },
+        ["configs"] => {
+            AdminRequest::DescribeConfigs { configs: response.iter().map(config).collect() }
+        }
+        _ => panic!("no admin request: {request:?}"),
+    }
+}
+
 /// `12s` in seconds, `3` in lines.
 fn span(text: &str) -> u64 {
     match text.strip_suffix('s') {
@@ -209,6 +240,9 @@ fn outcome(word: &str) -> Outcome {
         "ok" => Outcome::Ok,
         "fail" => Outcome::Fail(error(11, "not now")),
         "out-of-range" => Outcome::Fail(error(OUT_OF_RANGE, "OFFSET_OUT_OF_RANGE")),
+        "unknown-topic" => Outcome::Fail(error(UNKNOWN_TOPIC_OR_PARTITION.into(), word)),
+        "exists" => Outcome::Fail(error(TOPIC_ALREADY_EXISTS.into(), word)),
+        "invalid-partitions" => Outcome::Fail(error(INVALID_PARTITIONS.into(), word)),
         "info" => Outcome::Info(error(0, "no answer in 5 s")),
         "abandoned" => Outcome::Info(error(ABANDONED, "the client did not wait")),
         _ => panic!("no outcome: {word}"),
