@@ -4,20 +4,18 @@
 
 #![no_main]
 
-use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
 use straum::{Engine, system};
 use straum_server::api::APIS;
-use straum_server::broker::Broker;
-use straum_server::broker::thread::BrokerHandle;
-use straum_server::metadata::configs::Given;
+use straum_server::api::server::Server;
+use straum_server::api::session::Session;
+use straum_server::broker::handle::BrokerHandle;
+use straum_server::broker::{Broker, BrokerOptions};
 use straum_server::metrics::Metrics;
 use straum_server::net::connection::serve;
-use straum_server::net::listener::client;
-use straum_server::server::Server;
-use straum_server::server::session::Session;
+use straum_server::net::listener::{Listener, client};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
@@ -32,8 +30,7 @@ const VERSIONS: &[u8] = b"\0\0\0\x0a\0\x12\0\0\0\0\0\x01\xff\xff";
 fuzz_target!(|input: &[u8]| {
     let Some((first, rest)) = input.split_first() else { return };
     let sent = if *first == 0 { rest.to_vec() } else { requests(rest) };
-    let configs = Given::new();
-    let broker = Broker::new(Engine::in_memory(), PathBuf::new(), configs, system::now());
+    let broker = Broker::standalone(Engine::in_memory(), BrokerOptions::default(), system::now());
     let metrics = Metrics::default();
     let (shard, ended) =
         BrokerHandle::start(broker.expect("an empty engine is fine"), metrics.clone())
@@ -52,7 +49,7 @@ fuzz_target!(|input: &[u8]| {
 async fn exchange(server: &Arc<Server>, sent: &[u8]) -> Vec<u8> {
     let (mut ours, theirs) = duplex(1 << 22);
     let address = ([127, 0, 0, 1], 9092).into();
-    let session = Session::new(client((0, None), address, address));
+    let session = Session::new(client(&Listener::default(), address, address));
     ours.write_all(sent).await.expect("there is room for all of it");
     ours.shutdown().await.expect("a pipe can be ended");
     let served = async { serve(server, split(theirs), session).await.ok() };

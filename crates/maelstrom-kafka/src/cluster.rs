@@ -6,7 +6,7 @@ mod messages;
 pub(crate) mod pending;
 
 use straum::shared::{Effect, Pacing, Peer, Replica, ReplicaFailure, ReplicaSettings};
-use straum::{Append, Command, Identity, Offset};
+use straum::{Append, Command, Identity, Offset, WriteBatch};
 
 use crate::errors::RequestError;
 use crate::json::fields::Json;
@@ -95,18 +95,18 @@ impl ClusterNode {
             }
             Body::Send { key, msg } => {
                 let append = Command::Append(Append::record(key, msg));
-                let submitted = self.replica.submit(now_ns, token, &[append]);
-                submitted.map_err(|why| RequestError::refused(&why))?;
+                let proposed = self.replica.propose(now_ns, token, &append.into());
+                proposed.map_err(|why| RequestError::refused(&why))?;
                 PendingBody::Send
             }
             Body::CommitOffsets(offsets) => {
-                let commits = commit_commands(offsets);
+                let commits = WriteBatch::from_iter(commit_commands(offsets));
                 if commits.is_empty() {
                     reply.commit_offsets_ok(out);
                     return Ok(());
                 }
-                let submitted = self.replica.submit(now_ns, token, &commits);
-                submitted.map_err(|why| RequestError::refused_commit(&why))?;
+                let proposed = self.replica.propose(now_ns, token, &commits);
+                proposed.map_err(|why| RequestError::refused_commit(&why))?;
                 PendingBody::CommitOffsets
             }
             // A poll returns what the node knows. Only after a start, that may be less than it returned before.
@@ -177,11 +177,13 @@ impl ClusterNode {
         let engine = self.replica.engine();
         let reply = request.reply(self.src.as_bytes());
         match &request.body {
-            PendingBody::Send => {
-                if let Some(offset) = offset {
-                    reply.send_ok(out, offset);
-                }
-            }
+            PendingBody::Send => match offset {
+                Some(offset) => reply.send_ok(out, offset),
+                None => reply.error(
+                    out,
+                    &RequestError::malformed("the key is reserved, or its log is full"),
+                ),
+            },
             PendingBody::CommitOffsets => reply.commit_offsets_ok(out),
             PendingBody::Poll(offsets) => {
                 reply.poll_ok(out, poll(engine, offsets, self.max_poll_bytes));

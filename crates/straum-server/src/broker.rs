@@ -1,386 +1,450 @@
-//! The state of a broker, which one thread owns: the journal, the topics and groups in it, and the fetches that wait for
-//! records. Never touches a socket.
+//! The broker's state machine, owned by one thread, and the handle through which everything else
+//! reaches it. Never touches a socket.
+//!
+//! Outside this module a [`Broker`] is only ever borrowed immutably. All writes pass through
+//! `Broker::propose`, and every reply is held back until what it reveals is durable. The two event
+//! loops differ only in what durable means: an fsync, or an entry in the shared journal.
 
-pub mod cluster;
-pub mod compaction;
-mod coordinators;
+pub mod cluster_loop;
+pub mod coordination;
 pub mod delayed_fetches;
-mod features;
-mod long_values;
-pub mod offsets;
-mod partitions;
-pub mod retention;
-pub mod shared_thread;
-pub mod thread;
-pub mod transactions;
-pub mod users;
+pub mod handle;
+mod local_loop;
 
+use std::cell::{RefCell, RefMut};
 use std::collections::HashSet;
-use std::path::PathBuf;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
-use straum::shared::AppliedChanges;
-use straum::{Command, Flush, JournalFailure, Now, Refused};
-use tokio::sync::watch;
+use straum::{Engine, Now, Outcome, Refused, WriteBatch};
 use uuid::Uuid;
 
-use crate::broker::cluster::Cluster;
-use crate::broker::coordinators::{OwnShards, restore};
+use crate::broker::cluster_loop::Cluster;
 use crate::broker::delayed_fetches::DelayedFetches;
-use crate::groups::Groups;
-use crate::groups::stored::RegisterChanges;
-use crate::journal::{Journal, handshake};
+use crate::cluster::handshake;
+use crate::cluster::journal::SharedJournal;
+use crate::cluster::membership::Membership;
+use crate::groups::coordinator::{Coordinator, LoadedShard};
 use crate::metadata::clients::Client;
-use crate::metadata::configs::{BrokerConfigs, Configs, Given};
-use crate::metadata::nodes::Node;
-use crate::metadata::registers::{CLUSTER_ID, CommandSink, USER_PREFIX, USERS_SECRET};
-use crate::metadata::shards::Shard;
-use crate::metadata::topics::{KAFKAS_OWN, Topic, Topics, is_valid_name};
+use crate::metadata::configs::Given;
+use crate::metadata::image::{MetadataImage, SUPPORTED_CLUSTER_VERSION};
+use crate::metadata::nodes::{Address, Node};
+use crate::metadata::registers::{
+    ACLS, CLUSTER_ID, CLUSTER_VERSION, TOPIC_PREFIX, USERS_SECRET, UnreadableRegister, set,
+};
+use crate::metadata::shards::{Shard, ShardOwner};
+use crate::metadata::topics::Topic;
 
-/// The state of a broker.
-#[derive(Debug)]
-pub struct Broker {
-    /// Logs, committed offsets and registers: all that is durable.
-    pub journal: Journal,
-    /// The brokers that share the journal; `None` if it is not shared.
-    pub cluster: Option<Cluster>,
-    /// The consumer groups and transactional ids that this broker coordinates.
-    shards: OwnShards,
-    /// The topics in the journal.
-    pub topics: Topics,
-    /// The consumer groups, if this broker coordinates them.
-    pub groups: Groups,
-    /// The fetches that wait for records.
-    pub delayed_fetches: DelayedFetches,
-    /// The folder of the journal; empty if it has none.
-    pub data_dir: PathBuf,
-    /// The id of the cluster.
-    pub cluster_id: String,
-    /// Tells connections that users may have been removed.
-    pub users_changed: watch::Sender<()>,
-    /// The time at the start, and what has passed since. So nothing gets old because a clock was set.
-    pub now: Now,
-    /// The time on the machine's clock, in milliseconds since 1970. It may be set, forth and back.
-    pub clock_ms: u64,
+/// Why a proposal has no outcomes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WriteError {
+    /// A condition failed, so no command ran. The published image includes the conflicting write.
+    Conflict,
+    /// The batch was never journaled.
+    Rejected(Refused),
+    /// The journal did not decide in time. The batch may still be applied, in its original order.
+    Unavailable,
+    /// The broker has stopped. The batch may or may not be durable.
+    ShuttingDown,
 }
 
+impl WriteError {
+    /// The error for a client. An unknown outcome is `REQUEST_TIMED_OUT`, never a definite failure.
+    pub fn error_code(&self) -> ResponseError {
+        match self {
+            Self::Rejected(Refused::TooLarge { .. }) => ResponseError::MessageTooLarge,
+            Self::Rejected(Refused::Malformed(_)) => ResponseError::InvalidRequest,
+            Self::Rejected(_) => ResponseError::KafkaStorageError,
+            Self::Conflict | Self::Unavailable | Self::ShuttingDown => {
+                ResponseError::RequestTimedOut
+            }
+        }
+    }
+}
+
+impl fmt::Display for WriteError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Conflict => f.write_str("a concurrent change took precedence; retry"),
+            Self::Rejected(reason) => reason.fmt(f),
+            Self::Unavailable => f.write_str("storage is unavailable; the change may still apply"),
+            Self::ShuttingDown => f.write_str("the broker is stopping; the change may still apply"),
+        }
+    }
+}
+
+impl std::error::Error for WriteError {}
+
+/// The outcome of each command of a batch, in order.
+pub type WriteResult = Result<Vec<Outcome>, WriteError>;
+
+/// A result on its way to the task that waits for it.
+type Reply = Box<dyn FnOnce() + Send>;
+
+fn send(replies: Vec<Reply>) {
+    for reply in replies {
+        reply();
+    }
+}
+
+/// Who gets the result of a proposal.
+enum Proposer {
+    /// A request or a background task, once the result is durable.
+    Task(Box<dyn FnOnce(WriteResult) + Send>),
+    /// The group coordinator, for a membership write.
+    Coordinator(Shard),
+    /// The cluster's own heartbeats and shard moves, of which one round is in flight at a time.
+    Maintenance,
+    /// Nobody.
+    Detached,
+}
+
+enum Journal {
+    /// On a local disk, or in memory.
+    Local(Box<Engine>),
+    Cluster(Box<Cluster>),
+}
+
+/// The settings with which a broker is started.
+#[derive(Clone, Debug, Default)]
+pub struct BrokerOptions {
+    /// The data directory; empty if the journal is not on a local disk.
+    pub data_dir: PathBuf,
+    /// The static broker configs.
+    pub configs: Given,
+    /// The principals that bypass ACLs at this broker, such as `User:admin`.
+    pub super_users: HashSet<String>,
+    /// Whether to enforce ACLs cluster-wide and permanently, before serving any request.
+    pub enforce_acls: bool,
+}
+
+/// The state of a broker. Its public methods only read.
+pub struct Broker {
+    journal: Journal,
+    /// Invariant: the image of everything that the engine has applied, whenever a job runs.
+    image: Arc<MetadataImage>,
+    coordinator: Coordinator,
+    /// Parking a fetch changes no durable state, so a read may do it.
+    delayed_fetches: RefCell<DelayedFetches>,
+    /// The replies that the event loop sends once everything applied so far is durable.
+    replies: Vec<Reply>,
+    /// The reason why the event loop must stop without sending any more replies.
+    failure: Option<UnreadableRegister>,
+    options: BrokerOptions,
+    now: Now,
+    clock_ms: u64,
+}
+
+/// Construction.
 impl Broker {
-    /// Reads topics and groups from a journal, which gets a cluster id if it has none. `configs` are those with which the broker is
-    /// started.
+    /// A standalone broker. A new journal is bootstrapped, and synced.
     ///
     /// # Errors
-    /// A sentence that says which register cannot be read.
-    pub fn new(
-        journal: impl Into<Journal>,
-        data_dir: PathBuf,
-        configs: Given,
+    /// The journal has unreadable metadata, or cannot be written.
+    pub fn standalone(
+        engine: Engine,
+        options: BrokerOptions,
         now: Now,
-    ) -> Result<Self, String> {
-        let journal = journal.into();
-        let mut topics = Topics::of(&journal)?;
-        let shared = topics.broker_configs().shared.clone();
-        topics.set_broker_configs(BrokerConfigs { shared, at_start: configs });
-        let mut groups = Groups::new(Uuid::new_v4());
-        let shards = if journal.is_shared() { OwnShards::default() } else { OwnShards::all(now) };
-        restore(&mut groups, &journal, &shards.all_own(), now)?;
-        let cluster_id =
-            stored_cluster_id(&journal).unwrap_or_else(|| Uuid::new_v4().simple().to_string());
-        let mut broker = Self {
-            journal,
-            cluster: None,
-            shards,
-            topics,
-            groups,
-            delayed_fetches: DelayedFetches::default(),
-            data_dir,
-            cluster_id,
-            users_changed: watch::Sender::new(()),
-            now,
-            clock_ms: now.time_ms,
-        };
-        if !broker.journal.is_shared() {
-            broker.store_identity().map_err(|refused| refused.to_string())?;
+    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        let mut broker = Self::new(Journal::Local(Box::new(engine)), options, now)?;
+        for batch in broker.bootstrap_writes() {
+            broker.local_engine().write(&batch)?;
+            broker.local_engine().sync(now)?;
+            broker.update_image(batch.registers());
         }
+        broker.reconcile_shards();
+        broker.check()?;
         Ok(broker)
     }
 
-    /// Writes the cluster's id and the secret for unknown users into the journal, unless that has them.
-    fn store_identity(&mut self) -> Result<(), Refused> {
-        let secret = handshake::random();
-        for (name, value) in [(CLUSTER_ID, self.cluster_id.as_bytes()), (USERS_SECRET, &secret)] {
-            if self.journal.register(name).is_none() {
-                let value = Some(value);
-                self.journal.change(&[Command::Set { name, value, if_version: Some(0) }])?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Sets the users who may do everything at this broker, as `User:admin`, and whether rules count from now on, at all brokers and
-    /// for good.
+    /// A broker that joins the cluster of a shared journal, and is advertised at `address`.
     ///
     /// # Errors
-    /// [`Refused`]: the journal has no room.
-    pub fn set_acls(&mut self, super_users: HashSet<String>, are_on: bool) -> Result<(), Refused> {
-        self.topics.change_acls().set_options(super_users, are_on);
-        if self.journal.is_shared() { Ok(()) } else { self.turn_on_acls() }
+    /// [`UnreadableRegister`].
+    pub fn clustered(
+        journal: SharedJournal,
+        address: Address,
+        options: BrokerOptions,
+        now: Now,
+    ) -> Result<Self, UnreadableRegister> {
+        let membership = Membership::new(address, journal.engine(), now);
+        Self::new(Journal::Cluster(Box::new(Cluster::new(journal, membership))), options, now)
     }
 
-    /// Writes into the journal that rules count, if that is wanted and not there yet.
-    fn turn_on_acls(&mut self) -> Result<(), Refused> {
-        let turn_on = self.topics.acls().turning_on(&self.journal);
-        turn_on.map_or(Ok(()), |turn_on| self.journal.change(&[turn_on]))
+    fn new(journal: Journal, options: BrokerOptions, now: Now) -> Result<Self, UnreadableRegister> {
+        let (configs, super_users) = (options.configs.clone(), options.super_users.clone());
+        Ok(Self {
+            image: MetadataImage::load(journal.engine(), configs, super_users)?,
+            journal,
+            coordinator: Coordinator::default(),
+            delayed_fetches: RefCell::default(),
+            replies: Vec::new(),
+            failure: None,
+            options,
+            now,
+            clock_ms: now.time_ms,
+        })
     }
+}
 
-    /// Lets time pass until `now`. Group members whose session has ended by then are removed.
-    pub fn set_time(&mut self, now: Now) {
-        self.clock_ms = now.time_ms;
-        let passed_ms = now.elapsed_ms.saturating_sub(self.now.elapsed_ms);
-        self.now = Now { time_ms: self.now.time_ms + passed_ms, ..now };
-        self.journal.set_time(self.now);
-        self.groups.tick(&self.topics, self.now);
-    }
-
-    /// Begins to make all changes so far durable. The returned [`Flush`] waits for the disk, and may do so on another thread.
-    ///
-    /// # Errors
-    /// [`JournalFailure`]: no change since the last sync may be acknowledged, and the process must end.
-    pub fn begin_sync(&mut self) -> Result<Option<Flush>, JournalFailure> {
-        self.store_groups(usize::MAX);
-        self.journal.begin_sync()
-    }
-
-    /// Finishes the oldest sync that was begun, and wakes the fetches that waited for its records.
-    ///
-    /// # Errors
-    /// As for [`begin_sync`](Self::begin_sync).
-    pub fn finish_sync(&mut self) -> Result<(), JournalFailure> {
-        let grown = self.journal.finish_sync(self.now)?;
-        self.delayed_fetches.wake(grown.into_iter().flatten());
-        Ok(())
-    }
-
-    /// Writes changes of groups into the journal, from which a restart reads them, until they have so many bytes. If the disk is full, the
-    /// next call tries again.
-    pub fn store_groups(&mut self, most_bytes: usize) {
-        let (mut left, mut bytes) = (RegisterChanges::new(), 0);
-        for (name, value) in self.groups.take_unsaved() {
-            if bytes >= most_bytes {
-                left.insert(name, value);
-                continue;
-            }
-            bytes += value.as_ref().map_or(0, Vec::len);
-            match long_values::put(&mut self.journal, &name, value.as_deref()) {
-                Ok(()) => {}
-                Err(Refused::Full(_)) => _ = left.insert(name, value),
-                Err(refused) => {
-                    let name = &name[..name.floor_char_boundary(100)];
-                    tracing::warn!("a restart will not know of {name}: {refused}");
-                }
-            }
-        }
-        self.groups.retry_later(left);
-    }
-
-    /// Follows the changes that a shared journal has applied.
-    pub fn follow(&mut self, changes: &AppliedChanges) {
-        let moved = changes.registers.iter().filter_map(|register| Shard::of_register(register));
-        let moved: Vec<_> = moved.collect();
-        if !moved.is_empty() {
-            self.store_groups(usize::MAX); // In vain, if another broker has these groups now.
-        }
-        if let Some(journal) = self.journal.shared() {
-            journal.follow(changes);
-        }
-        for register in &changes.registers {
-            if let Err(reason) = self.topics.learn(register, &self.journal) {
-                tracing::error!("{reason}");
-            }
-            if let Some(cluster) = &mut self.cluster {
-                cluster.follow(register, &self.journal, self.now);
-            }
-            match &**register {
-                CLUSTER_ID => {
-                    self.cluster_id = stored_cluster_id(&self.journal).unwrap_or_default();
-                }
-                name if name.starts_with(USER_PREFIX) => self.users_changed.send_replace(()),
-                _ => {}
-            }
-        }
-        if !moved.is_empty() {
-            self.follow_shards(&moved);
-        }
-        // It is not known by how much a log grew, so its fetches look again.
-        self.delayed_fetches.wake(changes.logs.iter().map(|log| (&**log, u64::MAX)));
-    }
-
-    /// Opens connections to brokers that are new, and closes those to brokers that are gone. A broker that leaves does not introduce
-    /// itself again.
-    pub fn update_links(&mut self) {
-        let Self { cluster, journal, now, .. } = self;
-        if let (Some(cluster), Some(journal)) = (cluster, journal.shared())
-            && !cluster.is_leaving()
-        {
-            journal.update_links(cluster.own_id, &cluster.encoded_address(), &cluster.peers(*now));
+impl Journal {
+    fn engine(&self) -> &Engine {
+        match self {
+            Self::Local(engine) => engine,
+            Self::Cluster(cluster) => cluster.journal.engine(),
         }
     }
 
-    /// Takes the address that another broker sends, perhaps before the journal has it.
-    ///
-    /// # Errors
-    /// The address is no JSON of an [`Address`](crate::metadata::nodes::Address).
-    pub fn introduce(&mut self, id: i32, address: &[u8]) -> serde_json::Result<()> {
-        if let Some(cluster) = &mut self.cluster {
-            cluster.introduce(id, serde_json::from_slice(address)?, self.now);
-        }
-        self.update_links();
-        Ok(())
-    }
-
-    /// Removes this broker from the journal's list. Returns true once the journal has that, and false if the call must be repeated.
-    pub fn leave(&mut self) -> bool {
-        let Some(cluster) = &mut self.cluster else { return true };
-        let was_leaving = cluster.is_leaving();
-        let has_left = cluster.leave(&mut self.journal);
-        if !was_leaving {
-            self.give_all_shards();
-        }
-        has_left
-    }
-
-    /// Restarts the session timeouts of all brokers, after a time in which this one may not have heard their heartbeats.
-    fn reset_timeouts(&mut self, now: Now) {
-        if let Some(cluster) = &mut self.cluster {
-            cluster.reset_timeouts(now);
+    fn membership(&self) -> Option<&Membership> {
+        match self {
+            Self::Local(_) => None,
+            Self::Cluster(cluster) => Some(&cluster.membership),
         }
     }
+}
 
-    /// Whether this broker has not reached the shared store for so long that others may know much more.
-    pub fn is_cut_off(&mut self) -> bool {
-        self.journal.shared().is_some_and(|journal| journal.is_cut_off())
+/// Reads.
+impl Broker {
+    /// Logs, committed offsets and transactions, as far as this broker has applied the journal.
+    pub fn engine(&self) -> &Engine {
+        self.journal.engine()
     }
 
-    /// Whether this broker leads a partition. Only the leader reports its size, so that tools can add up what all brokers report.
-    pub fn leads(&self, topic: &Topic, partition: i32) -> bool {
-        self.cluster.as_ref().is_none_or(|cluster| cluster.leads(topic.id, partition, self.now))
+    /// The image of [`engine`](Self::engine). It may not be durable yet, so a
+    /// [`read_local`](handle::BrokerHandle::read_local) must not reveal it to a client.
+    pub fn image(&self) -> &MetadataImage {
+        &self.image
     }
 
-    /// Drops changes of groups that did not take effect, and reads groups from the journal again.
-    pub fn roll_back_groups(&mut self) {
-        if let Some(journal) = self.journal.shared() {
-            journal.forget_changes_of_groups();
-        }
-        self.reload_groups();
+    /// The group coordinator.
+    pub fn coordinator(&self) -> &Coordinator {
+        &self.coordinator
     }
 
-    /// Drops all other changes that did not take effect, and reads topics from the journal again.
-    pub fn roll_back_others(&mut self) {
-        if let Some(journal) = self.journal.shared() {
-            journal.forget_other_changes();
-        }
-        if let Some(cluster) = &mut self.cluster {
-            cluster.repeat_heartbeat();
-        }
-        if let Err(reason) = self.topics.reload(&self.journal) {
-            tracing::error!("{reason}");
-        }
+    /// The parked fetches.
+    pub fn delayed_fetches(&self) -> RefMut<'_, DelayedFetches> {
+        self.delayed_fetches.borrow_mut()
     }
 
-    /// This broker's id among those that share its journal.
-    pub fn id(&self) -> i32 {
-        self.cluster.as_ref().map_or(Node::ONLY_ID, |cluster| cluster.own_id)
+    /// The data directory; empty if the journal is not on a local disk.
+    pub fn data_dir(&self) -> &Path {
+        &self.options.data_dir
     }
 
-    /// The id by which clients know this broker.
+    /// The time at startup plus the monotonic time since, so that a clock jump expires nothing.
+    pub fn now(&self) -> Now {
+        self.now
+    }
+
+    /// The wall clock, in milliseconds since 1970. It may jump in either direction.
+    pub fn clock_ms(&self) -> u64 {
+        self.clock_ms
+    }
+
+    /// The other brokers; `None` for a standalone broker. Not for request handlers, which must not
+    /// depend on the storage mode.
+    pub fn membership(&self) -> Option<&Membership> {
+        self.journal.membership()
+    }
+
+    /// The id of this process, by which shards are owned and brokers address each other.
+    pub fn instance_id(&self) -> i32 {
+        self.membership().map_or(Node::ONLY_ID, Membership::instance_id)
+    }
+
+    /// The id by which clients know this broker. It survives a restart.
     pub fn node_id(&self) -> i32 {
-        self.cluster.as_ref().map_or(Node::ONLY_ID, Cluster::node_id)
+        self.membership().map_or(Node::ONLY_ID, Membership::node_id)
     }
 
-    /// The brokers that a client can go to, this one first. They are at the addresses for the client's listener.
+    /// The live brokers, this one first, at their advertised addresses for the client's listener.
     pub fn nodes(&self, client: &Client) -> Vec<Node> {
-        match &self.cluster {
-            Some(cluster) => cluster.live(self.now, client.listener),
+        match self.membership() {
+            Some(membership) => membership.live(self.now, client.listener),
             None => vec![client.broker.clone()],
         }
     }
 
-    /// Creates a topic.
-    ///
-    /// # Errors
-    /// The error for the client; nothing was created.
-    pub fn create_topic(
-        &mut self,
-        name: &str,
-        partitions: u32,
-        configs: Configs,
-    ) -> Result<&Topic, ResponseError> {
-        if !is_valid_name(name) {
-            return Err(ResponseError::InvalidTopicException);
-        }
-        if self.topics.get(name).is_some() {
-            return Err(ResponseError::TopicAlreadyExists);
-        }
-        if !self.topics.have_room_for(partitions) {
-            return Err(ResponseError::PolicyViolation);
-        }
-        let topic = Topic::new(name, Uuid::new_v4(), partitions, configs);
-        self.drop_leftovers(&topic.logs)?;
-        let put = self.topics.put(&mut self.journal, name, topic);
-        put.map_err(|refused| error_code(&refused))?;
-        self.topics.get(name).ok_or(ResponseError::UnknownTopicOrPartition)
+    /// Whether this broker is advertised as a partition's leader. Any broker serves any partition;
+    /// the leader compacts it and reports its size.
+    pub fn leads(&self, topic: &Topic, partition: i32) -> bool {
+        self.membership().is_none_or(|membership| membership.leads(topic.id, partition, self.now))
     }
 
-    /// Empties the logs of new partitions. In a shared journal, another broker may have appended to a topic of the same name while
-    /// that was being deleted.
-    ///
-    /// # Errors
-    /// The error for the client; nothing has changed.
-    pub fn drop_leftovers(&mut self, logs: &[Box<str>]) -> Result<(), ResponseError> {
-        if !self.journal.is_shared() {
-            return Ok(());
-        }
-        let drops: Vec<_> = logs.iter().map(|log| Command::Drop { log }).collect();
-        self.journal.change(&drops).map_err(|refused| error_code(&refused))
+    /// The load of the shard of a group or a transactional id, if this broker coordinates it.
+    pub fn coordinated(&self, name: &str) -> Option<LoadedShard> {
+        self.coordinator.loaded(Shard::of(name))
     }
 
-    /// Whether a topic is created when a client asks for it: if the configurations allow that, and it is none of Kafka's own.
-    pub fn creates_on_demand(&self, name: &str) -> bool {
-        self.topics.broker_configs().creates_topics() && !KAFKAS_OWN.contains(&name)
+    /// Whether this broker runs the background maintenance that a cluster needs only once.
+    pub fn runs_maintenance(&self) -> bool {
+        self.coordinator.loaded(Shard::FIRST).is_some()
     }
 
-    /// Removes a topic with all its records. Returns its id.
-    ///
-    /// # Errors
-    /// The error for the client; nothing was removed.
-    pub fn delete_topic(&mut self, name: &str) -> Result<Uuid, ResponseError> {
-        let topic = self.topics.get(name).ok_or(ResponseError::UnknownTopicOrPartition)?;
-        let (id, logs) = (topic.id, topic.logs.clone());
-        let removed = self.topics.remove(&mut self.journal, name);
-        removed.map_err(|refused| error_code(&refused))?;
-        for log in &logs {
-            self.delayed_fetches.log_removed(log);
-        }
-        Ok(id)
+    /// The coordinator of a shard, at its advertised address; `None` if it has no live owner.
+    pub fn coordinator_node(&self, client: &Client, shard: Shard) -> Option<Node> {
+        let Some(membership) = self.membership() else { return Some(client.broker.clone()) };
+        membership.node(self.image.shard_owner(shard).broker?, self.now, client.listener)
     }
 
-    /// A new id for an idempotent producer, drawn from 2⁶².
-    pub fn new_producer_id(&mut self) -> i64 {
-        let (_, random) = Uuid::new_v4().as_u64_pair();
-        (random & (u64::MAX >> 2)).cast_signed() // Without the two bits that are fixed in a UUID.
+    /// Whether every shard is loaded here or owned by another live broker. If not, listing the
+    /// groups of all brokers would miss some.
+    pub fn has_all_coordinators(&self) -> bool {
+        let is_live_peer = |id| {
+            id != self.instance_id()
+                && self.membership().is_some_and(|it| it.is_alive(id, self.now))
+        };
+        Shard::all().all(|shard| {
+            self.coordinator.loaded(shard).is_some()
+                || self.image.shard_owner(shard).broker.is_some_and(is_live_peer)
+        })
     }
 }
 
-fn stored_cluster_id(journal: &Journal) -> Option<String> {
-    let (_, id) = journal.register(CLUSTER_ID)?;
-    String::from_utf8(id.into()).ok()
+/// State transitions, for the event loops and the handle.
+impl Broker {
+    /// The only way to write. The batch takes its place in the journal's order now.
+    fn propose(&mut self, batch: &WriteBatch, proposer: Proposer) {
+        let written = match &mut self.journal {
+            _ if batch.is_empty() => Ok(Vec::new()),
+            Journal::Local(engine) => engine.write(batch),
+            Journal::Cluster(cluster) => match cluster.journal.propose(batch) {
+                Ok(token) => return cluster.track(token, proposer, self.now),
+                Err(rejected) => Err(rejected),
+            },
+        };
+        let result = written.map_err(WriteError::Rejected).and_then(unless_conflict);
+        if result.is_ok() {
+            self.update_image(batch.registers());
+        }
+        self.complete(proposer, result);
+    }
+
+    /// Delivers the final result of a proposal. The image is up to date.
+    fn complete(&mut self, proposer: Proposer, result: WriteResult) {
+        match (proposer, result) {
+            (Proposer::Task(reply), result) => self.replies.push(Box::new(move || reply(result))),
+            (Proposer::Coordinator(shard), Err(WriteError::Rejected(error))) => {
+                tracing::warn!(shard = shard.index(), %error, "group metadata write rejected");
+                self.coordinator.rejected(shard);
+                self.reconcile_shards();
+            }
+            (Proposer::Coordinator(shard), result) => {
+                self.coordinator.decided(shard, result.is_ok());
+            }
+            (Proposer::Maintenance | Proposer::Detached, Err(WriteError::Rejected(error))) => {
+                tracing::warn!(%error, "background write rejected");
+            }
+            (Proposer::Maintenance | Proposer::Detached, _) => {}
+        }
+    }
+
+    /// Brings the image up to date with registers that the engine has just changed.
+    fn update_image<'a>(&mut self, registers: impl Iterator<Item = &'a str>) {
+        for register in registers {
+            let name = register.strip_prefix(TOPIC_PREFIX);
+            let topic = name.and_then(|name| self.image.topic(name));
+            let previous = topic.map(|topic| (topic.id, Arc::clone(&topic.logs)));
+            let updated = MetadataImage::update(&mut self.image, self.journal.engine(), register);
+            self.failure = self.failure.take().or(updated.err());
+            if let Some((id, logs)) = previous
+                && self.image.topic_by_id(id).is_none()
+            {
+                logs.iter().for_each(|log| self.delayed_fetches.get_mut().log_removed(log));
+            }
+        }
+    }
+
+    /// Loads the shards that this broker owns according to the image, and unloads all others.
+    fn reconcile_shards(&mut self) {
+        let owns = |owner: ShardOwner| match &self.journal {
+            Journal::Local(_) => true,
+            Journal::Cluster(cluster) => cluster.coordinates(owner),
+        };
+        let loaded = self.coordinator.reconcile(self.journal.engine(), &self.image, owns, self.now);
+        self.failure = self.failure.take().or(loaded.err());
+    }
+
+    /// The writes that a journal needs before any request is served. None once it has them all.
+    fn bootstrap_writes(&self) -> Vec<WriteBatch> {
+        let mut batches = Vec::new();
+        if self.image.cluster_id().is_none() {
+            let mut batch = WriteBatch::default();
+            batch.require(CLUSTER_ID, 0);
+            batch.push(&set(CLUSTER_ID, Uuid::new_v4().simple().to_string().as_bytes()));
+            batch.push(&set(CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION.to_string().as_bytes()));
+            batch.push(&set(USERS_SECRET, &handshake::random()));
+            batches.push(batch);
+        }
+        if self.options.enforce_acls && !self.image.acls().are_enforced() {
+            batches.push(set(ACLS, b"").into());
+        }
+        batches
+    }
+
+    /// Advances the clock, which expires group sessions and completes rebalances.
+    fn set_time(&mut self, now: Now) {
+        self.clock_ms = now.time_ms;
+        let passed_ms = now.elapsed_ms.saturating_sub(self.now.elapsed_ms);
+        self.now = Now { time_ms: self.now.time_ms + passed_ms, ..now };
+        match &mut self.journal {
+            Journal::Local(engine) => engine.set_time(self.now),
+            Journal::Cluster(cluster) => cluster.journal.set_time(self.now),
+        }
+        self.coordinator.groups_mut().tick(&self.image, self.now);
+        for (shard, batch) in self.coordinator.take_writes(self.journal.engine()) {
+            self.propose(&batch, Proposer::Coordinator(shard));
+        }
+    }
+
+    /// Whether the broker may go on.
+    fn check(&self) -> Result<(), UnreadableRegister> {
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn local_engine(&mut self) -> &mut Engine {
+        let Journal::Local(engine) = &mut self.journal else { unreachable!("it is standalone") };
+        engine
+    }
 }
 
-/// The error for a client whose command the engine refuses.
-pub fn error_code(refused: &Refused) -> ResponseError {
-    match refused {
-        Refused::TooLarge { .. } => ResponseError::MessageTooLarge,
-        Refused::Malformed(_) => ResponseError::InvalidRequest,
-        // The disk is full, which may pass; or it failed, and the broker ends before it answers.
-        _ => ResponseError::KafkaStorageError,
+/// The outcomes of a batch, unless one of its conditions failed.
+fn unless_conflict(outcomes: Vec<Outcome>) -> WriteResult {
+    match outcomes.first() {
+        Some(Outcome::Conflict) => Err(WriteError::Conflict),
+        _ => Ok(outcomes),
+    }
+}
+
+/// Drives a broker without an event loop, on a test's clock.
+#[cfg(test)]
+impl Broker {
+    pub(crate) fn in_memory(now: Now) -> Self {
+        Self::standalone(Engine::in_memory(), BrokerOptions::default(), now).unwrap()
+    }
+
+    pub(crate) fn write(&mut self, batch: &WriteBatch) {
+        self.propose(batch, Proposer::Detached);
+        let now = self.now;
+        self.local_engine().sync(now).unwrap();
+    }
+
+    /// Creates a topic with one partition and the default configs. Returns its log's name.
+    pub(crate) fn create_topic(&mut self, name: &str) -> String {
+        use crate::metadata::{configs::Configs, topics};
+        let (mut batch, id) = (WriteBatch::default(), Uuid::new_v4());
+        topics::put(&mut batch, name, id, 1, &Configs::default());
+        self.write(&batch);
+        straum::partition_log(id.as_u128(), 0)
+    }
+
+    pub(crate) fn advance_to(&mut self, now: Now) {
+        self.set_time(now);
+    }
+
+    pub(crate) fn coordinate(&mut self, work: impl FnOnce(&mut coordination::Coordination<'_>)) {
+        coordination::Coordination::run(self, work);
     }
 }

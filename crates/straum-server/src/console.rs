@@ -29,13 +29,13 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
+use crate::api::call::CloseConnection;
+use crate::api::server::Server;
+use crate::api::session::Session;
 use crate::console::ask::{Guest, Problem};
 use crate::console::doors::{Door, Visitor, visitor};
 use crate::console::guests::{Guests, secret};
 use crate::console::http::Ends;
-use crate::server::Server;
-use crate::server::call::CloseConnection;
-use crate::server::session::Session;
 
 /// The page, with a place for the token.
 const PAGE: &str = include_str!("console/page/page.html");
@@ -171,17 +171,14 @@ impl Console {
         };
         if name == "login" {
             let Credentials { user, password } = read(body)?;
-            let guest = self.guest(Session::stranger(visitor.client));
+            let guest = self.guest(Session::unauthenticated(visitor.client));
             return Ok(set_cookie(&self.guests.log_in(guest, &user, &password).await?));
         }
         if name == "logout" {
             self.guests.log_out(cookie.unwrap_or_default());
             return Ok(set_cookie(""));
         }
-        let known = match cookie {
-            Some(cookie) => self.guests.find(cookie).await,
-            None => None,
-        };
+        let known = cookie.and_then(|cookie| self.guests.find(cookie));
         let (guest, user) = match known {
             Some((guest, user)) => (guest, Some(user)),
             None if visitor.must_log_in => {
@@ -190,18 +187,20 @@ impl Console {
             None => (self.guest(Session::new(visitor.client)), None),
         };
         let answer = match name {
-            "about" => self.about(user).await?,
+            "about" => self.about(user.as_deref()).await?,
             "listeners" => cluster::listeners(&self.doors).await,
             _ => ask(&guest, name, body).await?,
         };
         Ok(sent(StatusCode::OK, "application/json", answer.to_string()))
     }
 
-    /// The visitor, and whether there are users to log in as.
-    async fn about(&self, user: Option<String>) -> Result<Value, Problem> {
-        let has_users = self.server.broker.read(|broker| broker.users().next().is_some()).await;
-        let has_users = has_users.map_err(CloseConnection::from)?;
-        Ok(json!({ "user": user, "hasUsers": has_users, "isShared": self.server.is_shared }))
+    /// The signed-in user, whether any users exist, and whether the broker is part of a cluster.
+    async fn about(&self, user: Option<&str>) -> Result<Value, Problem> {
+        let broker = &self.server.broker;
+        let is_shared = broker.read_local(|broker| broker.membership().is_some()).await;
+        let is_shared = is_shared.map_err(CloseConnection::from)?;
+        let has_users = broker.image().users().names().next().is_some();
+        Ok(json!({ "user": user, "hasUsers": has_users, "isShared": is_shared }))
     }
 
     fn guest(&self, session: Session) -> Guest {

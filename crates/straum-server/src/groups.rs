@@ -1,11 +1,15 @@
-//! Consumer groups: their members, and the partitions that each member consumes. Requests and the clock drive them. They never do
-//! I/O and never ask for the time. Registers of the journal hold groups and members, so that members do not notice a restart.
+//! Consumer groups: their members and partition assignments. They are driven by requests and ticks,
+//! do no I/O, and never read the clock. Groups and members are stored in registers, so that members
+//! do not notice a restart.
 
 pub mod assignor;
 pub mod classic;
 pub mod consumer;
+pub mod coordinator;
+mod long_values;
 mod member;
 mod metadata;
+pub mod offsets;
 pub mod stored;
 
 use std::cmp::Reverse;
@@ -23,43 +27,50 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::metadata::clients::User;
-use crate::metadata::registers::{GROUP_PREFIX, MEMBER_PREFIX, member_register};
-use crate::metadata::topics::Topics;
+use crate::metadata::image::MetadataImage;
+use crate::metadata::registers::{
+    GROUP_PREFIX, MEMBER_PREFIX, UnreadableRegister, member_register,
+};
+use crate::metadata::shards::Shard;
 use crate::protocol::batch::Refusal;
 use assignor::Partition;
 use classic::ClassicGroup;
 use consumer::ConsumerGroup;
 use stored::{RegisterChanges, StoredGroup, StoredMember};
 
-/// The memory for all groups, in bytes. When it is full, nobody can join.
+/// The memory limit for all groups, in bytes. At the limit, joins are rejected.
 const MAX_BYTES: usize = 256 * 1024 * 1024;
 
-/// The memory for one group, in bytes. Who fills it keeps members of this group out, and of no other.
+/// The memory limit for one group, in bytes, so that it cannot starve the others.
 const MAX_GROUP_BYTES: usize = MAX_BYTES / 4;
 
-/// The longest name in a new member id, in bytes. Clients choose the name.
+/// The maximum length of the client-chosen prefix of a member id, in bytes.
 const MAX_ID_NAME_BYTES: usize = 100;
 
-/// The largest metadata or assignment of a member, in bytes. Kafka keeps about a megabyte for a whole group; but a client sends its
-/// subscription once for each of its assignors.
+/// The maximum length of a member id that the client generates, in bytes. Together with the longest
+/// group id it must fit a register's name, since a rejected write unloads the whole shard.
+const MAX_MEMBER_ID_BYTES: usize = 32_000;
+
+/// The maximum metadata or assignment size of a member, in bytes. Kafka allows about 1 MB per
+/// group, but a client sends its subscription once per assignor.
 const MAX_MEMBER_BYTES: usize = 2 * 1024 * 1024;
 
-/// An answer that may come later.
+/// A response that may come later.
 pub type Pending<T> = oneshot::Receiver<T>;
 
-/// An answer that is there already.
+/// A response that is ready immediately.
 pub(crate) fn at_once<T>(answer: T) -> Pending<T> {
     let (sender, pending) = oneshot::channel();
     sender.send(answer).ok();
     pending
 }
 
-/// Copies a text, so that it does not keep the whole request in memory.
+/// Copies a string, so that it does not keep the whole request in memory.
 pub(crate) fn own(text: &StrBytes) -> StrBytes {
     StrBytes::from_string((**text).to_owned())
 }
 
-/// The value that comes up most often. Among equals, it is the greatest.
+/// The most frequent value. Ties go to the greatest.
 fn most_frequent<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
     let mut counts: BTreeMap<T, usize> = BTreeMap::new();
     for value in values {
@@ -71,11 +82,11 @@ fn most_frequent<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
 /// The client of a member, as other clients see it.
 #[derive(Clone, Debug, Default)]
 pub struct ClientInfo {
-    /// The name that the client gives itself.
+    /// The client's `client.id`.
     pub id: StrBytes,
     /// The client's address.
     pub host: StrBytes,
-    /// The user. Its rights decide which topics a pattern matches.
+    /// The principal. Its permissions decide which topics a pattern matches.
     pub principal: StrBytes,
 }
 
@@ -88,15 +99,15 @@ impl ClientInfo {
 /// The sender of an offset commit, as the request names it.
 #[derive(Clone, Copy, Debug)]
 pub struct Committer<'a> {
-    /// The member's id; empty if the sender is no member.
+    /// The member id; empty if the sender is not a member.
     pub member_id: &'a StrBytes,
     /// The instance id of a static member.
     pub instance_id: Option<&'a StrBytes>,
-    /// The generation, or the member's epoch; -1 if the sender is no member.
+    /// The generation or member epoch; -1 if the sender is not a member.
     pub generation: i32,
 }
 
-/// The functions that both kinds of groups have.
+/// What classic and consumer groups have in common.
 pub trait Group {
     /// The number of members.
     fn member_count(&self) -> usize;
@@ -108,7 +119,7 @@ pub trait Group {
     fn generation(&self) -> i32;
     /// The time at which the group needs a tick, in milliseconds of the monotonic clock.
     fn alarm_ms(&self) -> u64;
-    /// The memory that the group takes, in bytes, roughly.
+    /// The group's approximate memory use, in bytes.
     fn memory_bytes(&self) -> usize;
     /// The group as its register holds it.
     fn stored(&self) -> StoredGroup;
@@ -159,7 +170,7 @@ impl AnyGroup {
         self.member_count() > 0
     }
 
-    /// Whether no member is about to get other partitions.
+    /// Whether no rebalance is in progress.
     pub fn is_settled(&self) -> bool {
         ["Empty", "Stable"].contains(&self.state())
     }
@@ -175,7 +186,7 @@ impl AnyGroup {
     }
 }
 
-/// A group, with the facts that [`Groups`] keeps about it.
+/// A group, with the bookkeeping of [`Groups`].
 #[derive(Debug)]
 struct TrackedGroup {
     group: AnyGroup,
@@ -188,7 +199,7 @@ struct TrackedGroup {
     memory_bytes: usize,
     /// The time of the next tick, which is never later than the group needs it.
     alarm_ms: u64,
-    /// The time since which the group has no members, in milliseconds since 1970.
+    /// When the group became empty, in milliseconds since 1970.
     empty_since_ms: Option<u64>,
 }
 
@@ -211,7 +222,7 @@ impl TrackedGroup {
 pub struct Groups {
     by_id: BTreeMap<GroupId, TrackedGroup>,
     memory_bytes: usize,
-    /// The times at which groups need a tick, the next one first.
+    /// The times at which groups need a tick, earliest first.
     alarms: BinaryHeap<Reverse<(u64, GroupId)>>,
     /// The changes that are not in the journal yet.
     unsaved: RegisterChanges,
@@ -220,7 +231,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// No groups. The ids of members will follow `first_id`.
+    /// No groups. Member ids start after `first_id`.
     pub fn new(first_id: Uuid) -> Self {
         Self {
             by_id: BTreeMap::new(),
@@ -234,16 +245,16 @@ impl Groups {
     /// Adds the groups in registers, which are given as names and values.
     ///
     /// # Errors
-    /// The name of a register that cannot be read, and the reason.
+    /// [`UnreadableRegister`]. No group was added.
     pub fn restore<'a>(
         &mut self,
         registers: impl Iterator<Item = (&'a str, &'a [u8])>,
         now: Now,
-    ) -> Result<(), String> {
+    ) -> Result<(), UnreadableRegister> {
         let mut groups = BTreeMap::new();
         let mut members: BTreeMap<String, Vec<StoredMember>> = BTreeMap::new();
         for (name, value) in registers {
-            let cannot = |error| format!("{name} cannot be read: {error}");
+            let cannot = |error| UnreadableRegister::new(name, &error);
             if let Some(group) = name.strip_prefix(GROUP_PREFIX) {
                 let stored: StoredGroup = serde_json::from_slice(value).map_err(cannot)?;
                 groups.insert(group.to_owned(), stored);
@@ -268,29 +279,19 @@ impl Groups {
         Ok(())
     }
 
-    /// Takes the changes of registers. They must be durable before any member gets an answer.
+    /// Takes the register changes. They must be durable before any member gets a response.
     pub fn take_unsaved(&mut self) -> RegisterChanges {
         std::mem::take(&mut self.unsaved)
     }
 
-    /// Whether [`take_unsaved`](Self::take_unsaved) has something to give.
-    pub fn has_unsaved(&self) -> bool {
-        !self.unsaved.is_empty()
-    }
-
-    /// Gives back changes for which the journal had no room. The next [`take_unsaved`](Self::take_unsaved) has them again.
-    pub fn retry_later(&mut self, changes: RegisterChanges) {
-        self.unsaved = changes;
-    }
-
-    /// A new member id: a name for people, and a number that no member of any group has had.
+    /// A new member id: a readable name, and a number that is unique across all groups.
     pub fn new_id(&mut self, name: &str) -> StrBytes {
         self.last_id = self.last_id.wrapping_add(1);
         let name = &name[..name.floor_char_boundary(MAX_ID_NAME_BYTES)];
         StrBytes::from_string(format!("{name}-{}", Uuid::from_u128(self.last_id)))
     }
 
-    /// Handles `JoinGroup`. The answer comes when the generation is complete.
+    /// Handles `JoinGroup`. The response is ready when the join phase completes.
     ///
     /// # Errors
     /// The error code for the client. The group is unchanged.
@@ -299,7 +300,7 @@ impl Groups {
         request: &JoinGroupRequest,
         version: i16,
         client: ClientInfo,
-        topics: &Topics,
+        image: &MetadataImage,
         now: Now,
     ) -> Result<Pending<JoinGroupResponse>, ResponseError> {
         let metadata = request.protocols.iter().map(|protocol| protocol.metadata.len());
@@ -323,7 +324,7 @@ impl Groups {
                     group.join(request, version, client, new_id, now.elapsed_ms)
                 }
                 AnyGroup::Consumer(group) => {
-                    group.join_classic(request, client, new_id, topics, now.elapsed_ms).map(at_once)
+                    group.join_classic(request, client, new_id, image, now.elapsed_ms).map(at_once)
                 }
             }
         })
@@ -336,7 +337,7 @@ impl Groups {
     pub fn sync(
         &mut self,
         request: &SyncGroupRequest,
-        topics: &Topics,
+        image: &MetadataImage,
         now: Now,
     ) -> Result<Pending<SyncGroupResponse>, ResponseError> {
         let assignments = request.assignments.iter().map(|assigned| assigned.assignment.len());
@@ -344,7 +345,7 @@ impl Groups {
         self.change_known(&request.group_id, now, |group| match group {
             AnyGroup::Classic(group) => group.sync(request, now.elapsed_ms),
             AnyGroup::Consumer(group) => {
-                group.sync_classic(request, topics, now.elapsed_ms).map(at_once)
+                group.sync_classic(request, image, now.elapsed_ms).map(at_once)
             }
         })
     }
@@ -356,12 +357,12 @@ impl Groups {
     pub fn heartbeat(
         &mut self,
         request: &HeartbeatRequest,
-        topics: &Topics,
+        image: &MetadataImage,
         now: Now,
     ) -> Result<(), ResponseError> {
         self.change_known(&request.group_id, now, |group| match group {
             AnyGroup::Classic(group) => group.heartbeat(request, now.elapsed_ms),
-            AnyGroup::Consumer(group) => group.heartbeat_classic(request, topics, now.elapsed_ms),
+            AnyGroup::Consumer(group) => group.heartbeat_classic(request, image, now.elapsed_ms),
         })
     }
 
@@ -374,17 +375,17 @@ impl Groups {
         group: &GroupId,
         member_id: &StrBytes,
         instance_id: Option<&StrBytes>,
-        topics: &Topics,
+        image: &MetadataImage,
         now: Now,
     ) -> Result<(), ResponseError> {
         self.change_known(group, now, |group| match group {
             AnyGroup::Classic(group) => group.leave(member_id, instance_id, now.elapsed_ms),
-            AnyGroup::Consumer(group) => group.leave_classic(member_id, instance_id, topics),
+            AnyGroup::Consumer(group) => group.leave_classic(member_id, instance_id, image),
         })
     }
 
-    /// Handles `ConsumerGroupHeartbeat`, by which a member of a consumer group joins, reports its partitions, gets new ones and
-    /// leaves.
+    /// Handles `ConsumerGroupHeartbeat`, by which a member of a consumer group joins, reports its
+    /// partitions, gets new ones and leaves.
     ///
     /// # Errors
     /// [`Refusal`].
@@ -392,9 +393,12 @@ impl Groups {
         &mut self,
         request: &ConsumerGroupHeartbeatRequest,
         client: ClientInfo,
-        topics: &Topics,
+        image: &MetadataImage,
         now: Now,
     ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+        if request.member_id.len() > MAX_MEMBER_ID_BYTES {
+            return Err((ResponseError::InvalidRequest, "the member id is too long"));
+        }
         let unknown = (ResponseError::UnknownMemberId, "nobody is in the group");
         let names = request.subscribed_topic_names.iter().flatten();
         let bytes = names.map(|name| name.len()).sum();
@@ -408,13 +412,13 @@ impl Groups {
         self.change(&request.group_id, now, |group| {
             let response = match group {
                 AnyGroup::Consumer(group) => {
-                    group.heartbeat(request, client, topics, now.elapsed_ms)
+                    group.heartbeat(request, client, image, now.elapsed_ms)
                 }
                 AnyGroup::Classic(_) if request.member_epoch != 0 => Err(unknown),
-                // The classic group stays if the member is refused.
+                // The group stays classic if the member is rejected.
                 AnyGroup::Classic(classic) => {
-                    let mut upgraded = ConsumerGroup::upgraded(classic, topics, now.elapsed_ms)?;
-                    let response = upgraded.heartbeat(request, client, topics, now.elapsed_ms)?;
+                    let mut upgraded = ConsumerGroup::upgraded(classic, image, now.elapsed_ms)?;
+                    let response = upgraded.heartbeat(request, client, image, now.elapsed_ms)?;
                     classic.refuse_waiting();
                     *group = AnyGroup::Consumer(upgraded);
                     Ok(response)
@@ -425,7 +429,7 @@ impl Groups {
         })
     }
 
-    /// Checks whether the sender of a commit may commit an offset of a partition.
+    /// Checks whether the sender may commit an offset for a partition.
     ///
     /// # Errors
     /// The error code for the client.
@@ -497,11 +501,11 @@ impl Groups {
         }
         tracked.member_count = group.member_count();
         if !group.has_members() && group.generation() == 0 && alarm_ms == u64::MAX {
-            self.forget(id); // The request that created the group was refused.
+            self.forget(id); // The request that created the group was rejected.
         }
     }
 
-    /// Checks whether a member of a group may add so many bytes.
+    /// Checks that this many more bytes fit within the memory limits.
     fn check_room(&self, group: &GroupId, bytes: usize) -> Result<(), ResponseError> {
         let group_bytes = self.by_id.get(group).map_or(0, |tracked| tracked.memory_bytes);
         let has_room = bytes <= MAX_MEMBER_BYTES
@@ -515,17 +519,17 @@ impl Groups {
         self.alarms.peek().map(|Reverse((alarm_ms, _))| *alarm_ms)
     }
 
-    /// Completes rebalances that are due, and removes members whose sessions have ended.
-    pub fn tick(&mut self, topics: &Topics, now: Now) {
+    /// Completes rebalances that are due, and removes members whose sessions have expired.
+    pub fn tick(&mut self, image: &MetadataImage, now: Now) {
         while self.alarm_ms().is_some_and(|alarm_ms| alarm_ms <= now.elapsed_ms) {
             let Some(Reverse((alarm_ms, id))) = self.alarms.pop() else { return };
-            // An earlier alarm may have taken the place of this one.
+            // An earlier alarm may have replaced this one.
             let tracked = self.by_id.get_mut(&id).filter(|tracked| tracked.alarm_ms == alarm_ms);
             let Some(tracked) = tracked else { continue };
             tracked.alarm_ms = u64::MAX;
             match &mut tracked.group {
                 AnyGroup::Classic(group) => group.tick(now.elapsed_ms),
-                AnyGroup::Consumer(group) => group.tick(topics, now.elapsed_ms),
+                AnyGroup::Consumer(group) => group.tick(image, now.elapsed_ms),
             }
             tracked.group.downgrade_if_all_classic(now.elapsed_ms);
             self.track(&id, now);
@@ -542,25 +546,32 @@ impl Groups {
         self.by_id.iter().map(|(id, tracked)| (id, &tracked.group))
     }
 
-    /// The time since which a group has no members, in milliseconds since 1970. `None` if it has members, or never had any.
+    /// When a group became empty, in milliseconds since 1970. `None` if it has members, or never
+    /// had any.
     pub fn empty_since_ms(&self, id: &GroupId) -> Option<u64> {
         self.by_id.get(id)?.empty_since_ms
     }
 
-    /// The names of the topics to which members of a group subscribe; `None` if the broker cannot read all subscriptions.
-    pub fn subscribed_topics(&self, group: &GroupId, topics: &Topics) -> Option<BTreeSet<String>> {
+    /// The topics that a group subscribes to; `None` if a subscription cannot be parsed.
+    pub fn subscribed_topics(
+        &self,
+        group: &GroupId,
+        image: &MetadataImage,
+    ) -> Option<BTreeSet<String>> {
         match self.get(group) {
             Some(AnyGroup::Classic(group)) => group.subscribed_topics(),
-            Some(AnyGroup::Consumer(group)) => Some(group.subscribed_topics(topics)),
+            Some(AnyGroup::Consumer(group)) => Some(group.subscribed_topics(image)),
             None => Some(BTreeSet::new()),
         }
     }
 
-    /// Forgets groups that another broker coordinates now. Their registers stay. Whoever waits for an answer gets none.
-    pub fn hand_over(&mut self, is_meant: impl Fn(&GroupId) -> bool) {
-        for (_, tracked) in self.by_id.extract_if(.., |id, _| is_meant(id)) {
+    /// Drops a shard's groups from memory, with their unsaved changes. Pending `JoinGroup` and
+    /// `SyncGroup` responses are cancelled.
+    pub fn unload(&mut self, shard: Shard) {
+        for (_, tracked) in self.by_id.extract_if(.., |id, _| Shard::of(id) == shard) {
             self.memory_bytes -= tracked.memory_bytes;
         }
+        self.unsaved.retain(|register, _| Shard::of_groups_register(register) != Some(shard));
     }
 
     /// Removes a group, unless it has members.

@@ -1,23 +1,27 @@
-//! A broker that Kafka's clients connect to unmodified. It syncs before it acknowledges.
+//! A Kafka-compatible broker that acknowledges a write only when it is durable.
 //!
-//! A request passes `net/connection.rs`, which cuts off its frame, and `requests.rs`, the table of what is served. Its file in
-//! `requests/` decodes it and gives a job to the broker's thread (`broker/thread.rs`). That thread runs all jobs that wait, syncs
-//! once, and lets the responses go. `docs/kafka.md` lists what is served.
+//! `net` reads a request's frame, and `api.rs`, the table of all requests, dispatches it to its
+//! handler in `api/`. The handler authorizes it against the metadata image, and reads or proposes
+//! through `broker/handle.rs`. `docs/kafka.md` lists the supported requests.
 //!
-//! Tests of other programs can have a broker in their own process: [`testing::TestBroker`]. All else in this library is for the
-//! program `straum-server`, its tests and its fuzzers, and has no stable interface.
+//! Tests of other crates can run a broker in-process with [`testing::TestBroker`]. The rest of this
+//! library serves the `straum-server` binary, its tests and its fuzzers, and is not a stable API.
 
 pub mod api;
+pub mod auth;
 pub mod broker;
+pub mod cleaner;
 pub mod cli;
-pub mod compaction;
+pub mod cluster;
 pub mod console;
+pub mod convert;
+mod crypto;
 pub mod groups;
-pub mod journal;
+pub mod limits;
 pub mod metadata;
 pub mod metrics;
 pub mod net;
 pub mod protocol;
-pub mod server;
 pub mod storage;
 pub mod testing;
+pub mod transactions;

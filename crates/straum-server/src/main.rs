@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
+use futures_util::TryFutureExt;
 use straum_server::cli::doctor;
 use straum_server::cli::log_limit::LogLimit;
 use straum_server::cli::settings::Settings;
@@ -76,7 +77,8 @@ fn examine_store(url: &str) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let probed = runtime.map_err(|error| error.to_string()).and_then(|runtime| {
         let store = Store::open(url, runtime.handle().clone(), Metrics::default())?;
-        runtime.block_on(store.probe()).map_err(|unfit| unfit.to_string())
+        let probed = runtime.block_on(store.check_format().and_then(|()| store.probe()));
+        probed.map_err(|unfit| unfit.to_string())
     });
     let (report, code) = match probed {
         Ok(()) => (format!("✓ {url} keeps what many brokers rely on"), ExitCode::SUCCESS),

@@ -1,15 +1,16 @@
-//! The catalog: the values in registers of the journal, which describe topics, brokers and the cluster.
+//! Cluster metadata: topics, configs, ACLs, users and shard owners, as stored in the journal's
+//! registers and as the immutable [`MetadataImage`](image::MetadataImage) derived from them.
 
-pub mod access;
+pub mod acl_binding;
 pub mod acls;
 pub mod clients;
 pub mod config_defs;
 pub mod configs;
 pub mod credentials;
+pub mod image;
 pub mod nodes;
 pub mod patterns;
 pub mod registers;
-pub mod rules;
 pub mod secret;
 pub mod security_protocol;
 pub mod shards;

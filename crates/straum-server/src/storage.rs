@@ -1,8 +1,9 @@
-//! The object store that many brokers share: objects that are created once, and a ring of the last entries of the journal. It never
-//! looks into an object.
+//! The object storage that a cluster shares: immutable objects, and a ring of the latest journal
+//! entries. It never interprets an object.
 //!
-//! Entry *n* has the name of *n* modulo [`MAX_ENTRIES`], and begins with its position in 8 bytes. It replaces the entry one lap
-//! before, and no other. So a broker that was halted for a lap or more finds its position taken.
+//! Entry *n* is stored in slot *n* modulo [`MAX_ENTRIES`], and starts with its position in 8 bytes.
+//! It can only replace the entry one lap earlier, so a broker that was paused for a lap or more
+//! finds its position taken.
 
 pub mod backend;
 mod cache;
@@ -41,28 +42,28 @@ use cache::BlockCache;
 use disk::DiskCache;
 use folder::ConditionalPutLock;
 
-/// The answer to any other URL.
+/// The error message for any other URL.
 const KNOWN_URLS: &str = "a store is file:///FOLDER (three slashes), s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX";
 
 #[cfg(not(feature = "cloud"))]
 const WITHOUT_CLOUD: &str = "this program was built without cloud stores; \
     `cargo build --release -p straum-server --features cloud` builds one with them";
 
-/// The size of the parts in which a segment is put, in bytes.
+/// The part size of a segment's multipart upload, in bytes.
 const PART_BYTES: usize = 8 * 1024 * 1024;
 
-/// The number of objects that the store lists per request.
+/// The number of objects per list request.
 const LIST_PAGE: usize = 1_000;
 
-/// The largest number of objects that the store is asked for their sizes at a time.
+/// The maximum number of concurrent requests for object sizes.
 const SIZES_AT_ONCE: usize = 32;
 
-/// An object store, or a part of one.
+/// A bucket, or a prefix in one.
 pub struct Store {
     inner: Arc<dyn ObjectStore>,
-    /// The prefix of all names.
+    /// The prefix of all object keys.
     base: Path,
-    /// The lock of a local folder, which has no conditional puts.
+    /// The lock of a local directory, which has no conditional puts.
     lock: Option<ConditionalPutLock>,
     cache: BlockCache,
     /// The known versions of entries, by position modulo [`MAX_ENTRIES`].
@@ -81,17 +82,18 @@ fn version_of(meta: &ObjectMeta) -> UpdateVersion {
     UpdateVersion { e_tag: meta.e_tag.clone(), version: meta.version.clone() }
 }
 
-/// The time at which the store wrote an object, in milliseconds since 1970.
+/// An object's last-modified time, in milliseconds since 1970.
 fn written_ms(meta: &ObjectMeta) -> u64 {
     u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0)
 }
 
 impl Store {
-    /// The store of a URL: `s3://`, `gs://` or `az://` with a bucket and a prefix, `file://` with a folder, or `memory://`. The
-    /// environment has the endpoint and the credentials, in the variables of each cloud's tools. The runtime carries out requests.
+    /// Opens a URL: `s3://`, `gs://` or `az://` with a bucket and a prefix, `file://` with a
+    /// directory, or `memory://`. The endpoint and credentials come from each cloud's standard
+    /// environment variables. Requests run on `runtime`.
     ///
     /// # Errors
-    /// A sentence that says what is wrong with the URL or the environment.
+    /// A message that says what is wrong with the URL or the environment.
     pub fn open(url: &str, runtime: Handle, metrics: Metrics) -> Result<Self, String> {
         let parsed = Url::parse(url).map_err(|error| format!("it is no URL: {error}"))?;
         let (scheme, mut base) = ObjectStoreScheme::parse(&parsed).map_err(|_| KNOWN_URLS)?;
@@ -101,7 +103,7 @@ impl Store {
                 let folder = parsed.to_file_path().map_err(|()| "it names no folder")?;
                 std::fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
                 lock = Some(ConditionalPutLock::of(&folder));
-                base = Path::default(); // The folder is the whole store.
+                base = Path::default(); // The directory is the root.
                 LocalFileSystem::new_with_prefix(&folder)
                     .map(|store| Arc::new(store.with_fsync(true)) as _)
             }
@@ -118,7 +120,7 @@ impl Store {
         store.map_err(|error| error.to_string())
     }
 
-    /// The objects of a store whose names begin with `base`.
+    /// The objects whose keys start with `base`.
     pub fn new(
         inner: Arc<dyn ObjectStore>,
         base: Path,
@@ -130,10 +132,10 @@ impl Store {
         Self { inner, base, lock, cache, versions, runtime, metrics }
     }
 
-    /// Caches up to `bytes` bytes in a local folder, too. The cache ends with the process.
+    /// Also caches up to `bytes` bytes in a local directory, until the process exits.
     ///
     /// # Errors
-    /// The errors of the file system.
+    /// File system errors.
     pub fn cache_on_disk(&mut self, folder: &std::path::Path, bytes: u64) -> io::Result<()> {
         self.cache.disk = Some(Arc::new(DiskCache::new(folder, bytes)?));
         Ok(())
@@ -151,7 +153,7 @@ impl Store {
         name.split('/').fold(self.base.clone(), Path::join)
     }
 
-    /// Creates an object if there is none.
+    /// Creates an object unless it exists.
     pub async fn put(&self, place: StorePlace, bytes: Arc<[u8]>) -> PutAnswer {
         let bytes = Bytes::from_owner(bytes);
         let StorePlace::Entry(position) = place else {
@@ -202,7 +204,7 @@ impl Store {
     ) -> PutAnswer {
         match put {
             Ok(_) => PutAnswer::Created,
-            // S3 also says so while another put is under way, which may yet fail.
+            // S3 also reports this during a concurrent put, which may yet fail.
             Err(Error::AlreadyExists { .. })
                 if self.inner.head(&self.path(place)).await.is_err() =>
             {
@@ -273,7 +275,7 @@ impl Store {
         }
     }
 
-    /// The wanted objects of a kind, with their sizes in bytes.
+    /// Lists the wanted objects of a kind, with their sizes in bytes.
     async fn list(
         &self,
         kind: &str,
@@ -296,11 +298,11 @@ impl Store {
         Ok(wanted)
     }
 
-    /// The time on the store's clock, in milliseconds since 1970: that of an object that is written now. The clocks of brokers
-    /// may differ, and one that is ahead would take new objects for old.
+    /// The object storage's clock, in milliseconds since 1970: the timestamp of an object written
+    /// now. A broker whose own clock is ahead would mistake new objects for old.
     ///
     /// # Errors
-    /// The errors of the store.
+    /// Object storage errors.
     pub async fn time_ms(&self) -> object_store::Result<u64> {
         let path = self.named("clock");
         self.create(&path, PutPayload::default(), PutMode::Overwrite).await?;
@@ -404,10 +406,10 @@ impl Objects for Store {
             Ok(())
         };
         if let Err(error) = put_all() {
-            self.runtime.block_on(upload.abort()).ok(); // Else the store removes the parts some day.
+            self.runtime.block_on(upload.abort()).ok(); // On failure, the parts are left to expire.
             return Err(error);
         }
-        // The requests that begin and end the upload cost as much as a part.
+        // The requests that start and complete the upload cost as much as a part.
         (0..=bytes / PART_BYTES + 1).for_each(|_| self.metrics.store_request(StoreRequest::Put, 0));
         self.metrics.store_request(StoreRequest::Put, bytes);
         self.runtime.block_on(upload.finish()).map(|_| ()).map_err(failed)

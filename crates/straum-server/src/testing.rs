@@ -1,7 +1,6 @@
 //! A broker for tests of Rust programs. It runs in the process of the test, and has its data in memory.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::{env, io};
@@ -11,13 +10,12 @@ use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::oneshot;
 
-use crate::broker::Broker;
-use crate::broker::thread::BrokerHandle;
-use crate::broker::{compaction, retention};
-use crate::metadata::configs::Given;
+use crate::api::server::Server;
+use crate::broker::handle::BrokerHandle;
+use crate::broker::{Broker, BrokerOptions};
+use crate::cleaner::{compaction, retention};
 use crate::metrics::Metrics;
 use crate::net::listener::{Listener, accept};
-use crate::server::Server;
 
 /// The largest number of connections.
 const MAX_CONNECTIONS: u32 = 1_000;
@@ -53,7 +51,8 @@ impl TestBroker {
     }
 
     fn try_start() -> io::Result<Self> {
-        let broker = Broker::new(Engine::in_memory(), PathBuf::new(), Given::new(), system::now());
+        let broker =
+            Broker::standalone(Engine::in_memory(), BrokerOptions::default(), system::now());
         let metrics = Metrics::default();
         let (broker, ended) =
             BrokerHandle::start(broker.map_err(io::Error::other)?, metrics.clone())?;

@@ -2,7 +2,9 @@
 
 pub(crate) mod bytes;
 pub(crate) mod limits;
+pub(crate) mod partition_log;
 pub(crate) mod transaction_bytes;
+pub(crate) mod write_batch;
 
 use crate::offset::Offset;
 
@@ -17,6 +19,9 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The largest note of [`Command::Compact`], in bytes (1 KiB).
 pub const MAX_NOTE_BYTES: usize = 1 << 10;
+
+/// The prefix of the names of the registers that hold topics. The topic's name follows it.
+pub const TOPIC_PREFIX: &str = "topic/";
 
 /// The part of a copies' key between the key of its log and a name of its own.
 pub const COPIES: &str = "\0copies/";
@@ -57,24 +62,33 @@ pub enum Command<'a> {
     },
     /// Give a register a value, or remove it.
     Set {
-        /// The register's name.
+        /// The register's name, which must not begin with [`TOPIC_PREFIX`].
         name: &'a str,
         /// At most [`MAX_VALUE_BYTES`]; none to remove it.
         value: Option<&'a [u8]>,
-        /// Only if the register has this version: 0 if there is none of this name.
-        if_version: Option<RegisterVersion>,
     },
-    /// Carry out the next commands only if a register has this version. Otherwise the outcome of each of them is
-    /// [`Outcome::Conflict`], and so is that of this one.
-    If {
-        /// The register's name.
-        name: &'a str,
-        /// 0 if there must be no register of this name.
-        version: RegisterVersion,
-        /// The number of commands. They follow in the same request.
-        commands: u32,
+    /// Create or update a topic. The outcome is [`Outcome::Set`], or else nothing has changed: [`Outcome::Absent`] if the
+    /// register has another id, the id belongs to another register, or the partition count would shrink;
+    /// [`Outcome::TooManyPartitions`] if it would raise the total of all topics above the limit.
+    PutTopic {
+        /// [`TOPIC_PREFIX`], then the topic's name.
+        register: &'a str,
+        /// The topic id, by which [`partition_log`](crate::partition_log) names its logs.
+        id: u128,
+        /// The number of partitions.
+        partitions: u32,
+        /// The limit on the partitions of all topics together.
+        max_total_partitions: u32,
+        /// Bytes that are stored with the topic, at most [`MAX_VALUE_BYTES`].
+        metadata: &'a [u8],
     },
-    /// Remove a log, with all offsets that were committed for it. A log of the same key begins anew at offset 0.
+    /// Delete a topic with the logs, hidden logs, producer state, and committed and staged offsets of its partitions.
+    /// Open transactions go on without them. The outcome is [`Outcome::Done`] or [`Outcome::Absent`].
+    DeleteTopic {
+        /// [`TOPIC_PREFIX`], then the topic's name.
+        register: &'a str,
+    },
+    /// Remove a log, but not the offsets that were committed for it. A log of the same key begins again at offset 0.
     Drop {
         /// The log's key.
         log: &'a str,
@@ -223,14 +237,37 @@ pub struct Append<'a> {
     pub time_ms: Option<u64>,
     /// The producer, if a retry is to be recognised.
     pub producer: Option<Producer>,
+    /// Whether an earlier payload of the producer may still be retried. A producer that the log does not know may
+    /// otherwise start at any sequence number; with this flag the outcome is [`Outcome::OutOfOrder`].
+    pub follows: bool,
     /// The transaction of the record, as in [`TransactionalProducer`]. None if it is in none.
     pub transaction: Option<u64>,
 }
 
+impl<'a> Command<'a> {
+    /// The register that it changes, if it succeeds.
+    pub(crate) fn register(&self) -> Option<&'a str> {
+        match *self {
+            Self::Set { name: register, .. }
+            | Self::PutTopic { register, .. }
+            | Self::DeleteTopic { register } => Some(register),
+            _ => None,
+        }
+    }
+}
+
 impl<'a> Append<'a> {
     /// A record that takes one offset, of no producer, appended now.
-    pub fn record(log: &'a str, record: &'a [u8]) -> Self {
-        Self { log, record, count: 1, time_ms: None, producer: None, transaction: None }
+    pub const fn record(log: &'a str, record: &'a [u8]) -> Self {
+        Self {
+            log,
+            record,
+            count: 1,
+            time_ms: None,
+            producer: None,
+            follows: false,
+            transaction: None,
+        }
     }
 }
 
@@ -285,12 +322,15 @@ pub enum Outcome {
     Done,
     /// The register has the value, under this version.
     Set(RegisterVersion),
-    /// A register has this version and not the one that was asked for (0 if there is no such register). Nothing was
-    /// changed.
-    Conflict(RegisterVersion),
+    /// A condition of the write batch has failed. None of its commands ran.
+    Conflict,
+    /// The log name is that of a partition which does not exist. Nothing was changed.
+    UnknownPartition,
+    /// All topics together would have too many partitions. Nothing was changed.
+    TooManyPartitions,
     /// The log's start offset.
     Cut(Offset),
-    /// There is no such log, or no committed offset, or the log still needs these copies. Nothing was changed.
+    /// There is no such log, committed offset or topic, or the log still needs these copies. Nothing was changed.
     Absent,
     /// The log has no more offsets. Nothing was appended.
     Full,

@@ -34,7 +34,6 @@ use crate::files::Files;
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::open_error::OpenError;
 use crate::identity::Identity;
-use crate::offset::Position;
 use crate::read::ColdStorage;
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
@@ -157,12 +156,8 @@ impl<F: Files> DiskStorage<F> {
             failure: None,
             remarks,
         };
-        let created = storage.wal.active().is_none() && storage.next_position() == 0;
+        let created = storage.wal.active().is_none() && storage.wal.next_position() == 0;
         Ok(OpenedJournal { storage, state, cut, created })
-    }
-
-    pub(crate) fn next_position(&self) -> Position {
-        self.wal.next_position()
     }
 
     pub(crate) fn has_open_batch(&self) -> bool {
@@ -239,8 +234,12 @@ impl<F: Files> DiskStorage<F> {
     /// room, so that a full disk can be emptied, also after a restart.
     fn has_room(&self, size_bytes: usize, commands: &[Command<'_>]) -> bool {
         let spare_bytes = self.settings.segment_bytes as usize / SPARE_SHARE;
-        let makes_room =
-            || matches!(commands.first(), Some(Command::Drop { .. } | Command::Cut { .. }));
+        let makes_room = || {
+            matches!(
+                commands.first(),
+                Some(Command::DeleteTopic { .. } | Command::Drop { .. } | Command::Cut { .. })
+            )
+        };
         self.wal.has_room(size_bytes + spare_bytes)
             || self.wal.has_room(size_bytes) && (makes_room() || self.wal.is_empty())
     }

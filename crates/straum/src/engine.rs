@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::chunk::RecordLocation;
-use crate::command::limits::{check, check_all};
+use crate::command::limits::check;
+use crate::command::write_batch::WriteBatch;
 use crate::command::{Append, Command, OffsetCommitMode, Outcome};
 use crate::disk::DiskStorage;
 use crate::disk::wal::Flush;
@@ -109,7 +110,12 @@ impl<F: Files> Engine<F> {
     /// [`Refused`]; nothing was appended.
     pub fn append(&mut self, log: &str, record: &[u8]) -> Result<Offset, Refused> {
         let outcome = self.apply(&Command::Append(Append::record(log, record)))?;
-        outcome.offset().ok_or_else(|| Refused::Full("the log has no more offsets".into()))
+        outcome.offset().ok_or_else(|| match outcome {
+            Outcome::UnknownPartition => {
+                Refused::Malformed("the log name is reserved for a partition that does not exist")
+            }
+            _ => Refused::Full("the log has no more offsets".into()),
+        })
     }
 
     /// Commits a group's offset in a log. The offset may go back, and need not exist.
@@ -140,9 +146,35 @@ impl<F: Files> Engine<F> {
     pub fn apply_all(
         &mut self,
         commands: &[Command<'_>],
+        outcome: impl FnMut(Outcome),
+    ) -> Result<(), Refused> {
+        commands.iter().try_for_each(check)?;
+        self.apply_checked(commands, outcome)
+    }
+
+    /// Applies a write batch, and returns the outcome of each command. The outcomes may be shown after the next
+    /// [`sync`](Self::sync), conflicts too. A batch whose conditions fail is not written to the write-ahead log.
+    ///
+    /// # Errors
+    /// [`Refused`]; nothing has changed.
+    pub fn write(&mut self, batch: &WriteBatch) -> Result<Vec<Outcome>, Refused> {
+        batch.check()?;
+        if !self.state.satisfies(batch.conditions()) {
+            return Ok(vec![Outcome::Conflict; batch.len()]);
+        }
+        let mut commands = Vec::with_capacity(batch.len());
+        commands.extend(batch.commands());
+        let mut outcomes = Vec::with_capacity(batch.len());
+        self.apply_checked(&commands, |outcome| outcomes.push(outcome))?;
+        Ok(outcomes)
+    }
+
+    #[inline]
+    fn apply_checked(
+        &mut self,
+        commands: &[Command<'_>],
         mut outcome: impl FnMut(Outcome),
     ) -> Result<(), Refused> {
-        check_all(commands)?;
         if let Storage::Disk(disk) = &mut self.storage
             && !commands.iter().all(|command| self.state.is_done_already(command))
         {
@@ -252,11 +284,6 @@ impl<F: Files> Engine<F> {
         }
     }
 
-    /// Whether a sync has to wait for a disk.
-    pub fn is_on_disk(&self) -> bool {
-        matches!(self.storage, Storage::Disk(_))
-    }
-
     /// Messages for the operator since the last call, one sentence each.
     pub fn remarks(&mut self) -> Vec<String> {
         match &mut self.storage {
@@ -315,14 +342,14 @@ mod tests {
     #[test]
     fn outcomes_are_decided_in_order() {
         let mut engine = Engine::in_memory();
-        let set = |value| Command::Set { name: "r", value: Some(value), if_version: Some(0) };
+        let set = |value| Command::Set { name: "r", value: Some(value) };
         let append = Command::Append(Append::record("k", b"m"));
-        let mut outcomes = Vec::new();
-        engine
-            .apply_all(&[set(b"x"), set(b"y"), append], |outcome| outcomes.push(outcome))
-            .unwrap();
-        assert_eq!(outcomes, [Outcome::Set(1), Outcome::Conflict(1), Outcome::Appended(0)]);
-        assert_eq!(engine.register("r"), Some((1, &b"x"[..])));
+        let mut batch = WriteBatch::from_iter([set(b"x"), set(b"y"), append]);
+        batch.require("r", 0);
+        let outcomes = engine.write(&batch).unwrap();
+        assert_eq!(outcomes, [Outcome::Set(1), Outcome::Set(2), Outcome::Appended(0)]);
+        assert_eq!(engine.write(&batch).unwrap(), [Outcome::Conflict; 3]);
+        assert_eq!(engine.register("r"), Some((2, &b"y"[..])));
     }
 
     #[test]
@@ -371,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_log_begins_anew_and_nothing_is_committed_for_it() {
+    fn a_dropped_log_begins_again_and_keeps_its_committed_offsets() {
         let mut engine = Engine::in_memory();
         engine.append("k", b"old").unwrap();
         engine.commit("g", "k", 1).unwrap();
@@ -380,9 +407,7 @@ mod tests {
         assert_eq!(engine.groups().collect::<Vec<_>>(), ["g", "late"]);
         assert_eq!(engine.apply(&Command::Drop { log: "k" }).unwrap(), Outcome::Done);
         assert_eq!(engine.apply(&Command::Drop { log: "k" }).unwrap(), Outcome::Absent);
-        assert_eq!(engine.committed("g", "k"), None);
-        assert_eq!(engine.groups().collect::<Vec<_>>(), ["g"]);
-        assert_eq!(engine.commits("g").map(|(log, _)| log).collect::<Vec<_>>(), ["other"]);
+        assert_eq!(engine.commits("g").map(|(log, _)| log).collect::<Vec<_>>(), ["k", "other"]);
         assert_eq!(engine.append("k", b"new").unwrap(), 0);
         engine.sync(NOW).unwrap();
         assert_eq!(read(&engine, "k", 0), [(0, b"new".to_vec())]);
@@ -420,6 +445,14 @@ mod tests {
         let good = Command::Append(Append::record("k", b"m"));
         let refused = engine.apply_all(&[good, none], |_| panic!("nothing is carried out"));
         assert!(matches!(refused, Err(Refused::Malformed(_))));
+        let refused = engine.write(&WriteBatch::from_iter([good, none, good]));
+        assert!(matches!(refused, Err(Refused::Malformed(_))));
+        let mut batch = WriteBatch::from(good);
+        batch.push_append(&Append::record("k", b""), too_large.into());
+        assert!(matches!(engine.write(&batch), Err(Refused::TooLarge { what: "record", .. })));
+        let mut batch = WriteBatch::from(good);
+        batch.require(&too_long, 0);
+        assert!(matches!(engine.write(&batch), Err(Refused::TooLarge { what: "name", .. })));
         assert_eq!(engine.keys().count(), 0);
     }
 

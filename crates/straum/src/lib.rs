@@ -35,12 +35,16 @@
 //! - **Start offset**: the first offset that is left; the records before it are removed (Kafka: log start offset).
 //! - **Committed offset**: the offset up to which a **group** has processed a log.
 //! - **Register**: a name with a value and a version.
+//! - **Topic**: a register with a **topic id** and a number of **partitions**. The log of a partition has a reserved name
+//!   ([`partition_log`]), and so have its **hidden logs**: its aborted-transaction index and its compacted copies. They appear with
+//!   their first append, which is rejected unless the partition exists. Logs with any other name need no topic.
 //! - **Producer**: a client that numbers its records, so that a retry is recognised.
 //! - **Transaction**: records and committed offsets that readers find all together or not at all. A **transactional id** names its
 //!   producer beyond the life of a process. A **control record** says in a log how a transaction ended. A log can be read up to its
 //!   **last stable offset** without records of open transactions.
-//! - **Batch**: commands that become durable together. **Entry**: one batch at its **position** in the journal, or several in a
-//!   shared journal. An entry takes effect whole or not at all.
+//! - **Write batch**: commands that commit together, if its **conditions** on the versions of registers hold ([`WriteBatch`]).
+//! - **Batch**: write batches that become durable together. **Entry**: one batch at its **position** in the journal, or several
+//!   in a shared journal. An entry takes effect whole or not at all.
 //! - **Chunk**: consecutive records of one log, in one piece in memory and in files.
 //!
 //! On disk:
@@ -85,10 +89,12 @@ mod time;
 pub use chunk::budget::Budget;
 pub use chunk::frames::Record;
 pub use chunk::threshold::FoundRecord;
+pub use command::partition_log::{partition_log, split_partition_log};
+pub use command::write_batch::{Condition, WriteBatch};
 pub use command::{
     Append, COPIES, Command, MAX_NAME_BYTES, MAX_NOTE_BYTES, MAX_RECORD_BYTES, MAX_VALUE_BYTES,
     OffsetCommitMode, Outcome, Producer, ProducerEpoch, RecordReference, RegisterVersion,
-    TransactionEnd, TransactionPart, TransactionalProducer,
+    TOPIC_PREFIX, TransactionEnd, TransactionPart, TransactionalProducer,
 };
 pub use disk::wal::Flush;
 pub use engine::Engine;
@@ -107,4 +113,5 @@ pub use shared::Token;
 pub use state::commits::CommittedOffset;
 pub use state::logs::GrownLogs;
 pub use state::producers::LogProducer;
+pub use state::topics::StoredTopic;
 pub use time::Now;

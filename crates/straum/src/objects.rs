@@ -163,6 +163,10 @@ impl ColdStorage for ObjectStorage {
         self.sorted.search(log, threshold)
     }
 
+    fn is_remote(&self) -> bool {
+        true
+    }
+
     fn resolve(&self, records: Records) -> Result<Records, ReadError> {
         let mut resolved = Records::default();
         for piece in records.into_pieces() {

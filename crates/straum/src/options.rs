@@ -10,7 +10,6 @@ use crate::files::Files;
 use crate::files::open_error::OpenError;
 use crate::files::real::RealFiles;
 use crate::identity::Identity;
-use crate::offset::Position;
 use crate::system;
 use crate::time::Now;
 
@@ -31,8 +30,6 @@ pub struct Options {
 pub struct OpenReport {
     /// Whether the journal was begun now.
     pub created: bool,
-    /// The position that the next entry will have.
-    pub next_position: Position,
     /// The file and the byte from which on a torn end was cut off, if a crash left one. Nothing in it was
     /// acknowledged, as far as can be told.
     pub cut: Option<(String, u64)>,
@@ -99,11 +96,7 @@ impl Options {
             create: self.create.then_some(identity),
         };
         let opened = DiskStorage::open(Arc::new(files), settings)?;
-        let report = OpenReport {
-            created: opened.created,
-            next_position: opened.storage.next_position(),
-            cut: opened.cut,
-        };
+        let report = OpenReport { created: opened.created, cut: opened.cut };
         let mut engine = Engine::on_disk(opened.state, opened.storage);
         engine.set_time(now);
         Ok((engine, report))

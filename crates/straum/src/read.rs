@@ -35,6 +35,11 @@ pub(crate) trait ColdStorage: fmt::Debug + Send + Sync {
         threshold: Threshold,
     ) -> Result<Option<FoundRecord>, ReadError>;
 
+    /// Whether it is object storage.
+    fn is_remote(&self) -> bool {
+        false
+    }
+
     /// Fetches the bytes of those records that lie in objects.
     fn resolve(&self, records: Records) -> Result<Records, ReadError> {
         Ok(records)
@@ -162,6 +167,16 @@ impl Read {
     /// Whether [`fetch`](Self::fetch) has to read from files, which takes time.
     pub fn is_on_disk(&self) -> bool {
         !matches!(self.0, ReadSource::Memory(_))
+    }
+
+    /// Whether [`fetch`](Self::fetch) has to read from object storage. Then [`is_on_disk`](Self::is_on_disk) is true, too.
+    pub fn is_remote(&self) -> bool {
+        match &self.0 {
+            ReadSource::Memory(_) => false,
+            ReadSource::InObjects(storage, _) | ReadSource::Cold { storage, .. } => {
+                storage.is_remote()
+            }
+        }
     }
 
     /// Whether [`size_bytes`](Self::size_bytes) is the size of the records, and not only what the budget allows.

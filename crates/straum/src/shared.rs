@@ -69,9 +69,8 @@ pub use snapshot::Snapshot;
 use std::sync::Arc;
 
 use crate::bytes::ByteReader;
-use crate::command::bytes::{command_bytes, put_command};
-use crate::command::limits::check_all;
-use crate::command::{Command, OffsetCommitMode, Outcome, RegisterVersion};
+use crate::command::write_batch::WriteBatch;
+use crate::command::{Command, OffsetCommitMode, Outcome};
 use crate::engine::Engine;
 use crate::errors::Refused;
 use crate::identity::Identity;
@@ -126,37 +125,6 @@ enum NextStep {
     Propose(u64),
     /// Forward the batch at this time.
     Forward(u64, Peer),
-}
-
-/// Commands that are carried out together.
-#[derive(Clone, Debug, Default)]
-pub struct Request {
-    payload: Vec<u8>,
-    commands: usize,
-}
-
-impl Request {
-    /// Adds a command.
-    ///
-    /// # Errors
-    /// [`Refused`]; the request is as it was.
-    pub fn push(&mut self, command: &Command<'_>) -> Result<(), Refused> {
-        check_all(std::slice::from_ref(command))?;
-        put_command(command, &mut self.payload);
-        self.commands += 1;
-        Ok(())
-    }
-
-    /// Adds the commands of another request, behind those that are there.
-    pub fn append(&mut self, other: &Self) {
-        self.payload.extend_from_slice(&other.payload);
-        self.commands += other.commands;
-    }
-
-    /// Whether there is no command in it.
-    pub fn is_empty(&self) -> bool {
-        self.commands == 0
-    }
 }
 
 /// One process's view of a shared journal.
@@ -263,67 +231,38 @@ impl Replica {
         replica
     }
 
-    /// Carries commands out, all of them or none, in one batch. When they are in the store,
-    /// [`Ready::outcomes`] has one outcome for each command, with this token.
+    /// Proposes a write batch. Once it is in the store and applied, [`Ready::outcomes`] has one outcome for each command,
+    /// with this token. The proposals of one replica take effect in the order of these calls.
     ///
     /// # Errors
-    /// [`Refused`]; nothing will be carried out, and no outcome follows.
-    pub fn submit(
+    /// [`Refused`]; the batch is never journaled, and no outcome follows.
+    ///
+    /// # Panics
+    /// If the batch has no command.
+    pub fn propose(
         &mut self,
         now_ns: u64,
         token: Token,
-        commands: &[Command<'_>],
+        batch: &WriteBatch,
     ) -> Result<(), Refused> {
-        check_all(commands)?;
-        if commands.iter().all(|command| self.is_done_already(command)) {
-            self.outcomes.extend(commands.iter().map(|_| (token, Outcome::Done)));
+        assert!(!batch.is_empty(), "a proposal needs a command");
+        batch.check()?;
+        if batch.conditions().is_empty()
+            && batch.commands().all(|command| self.is_done_already(&command))
+        {
+            self.outcomes.extend(std::iter::repeat_n((token, Outcome::Done), batch.len()));
             return Ok(());
         }
-        let mut payload = Vec::with_capacity(commands.iter().map(command_bytes).sum());
-        for command in commands {
-            put_command(command, &mut payload);
-        }
-        self.enqueue(now_ns, token, payload, commands.len())
-    }
-
-    /// Carries out a request, if all these registers have these versions, 0 for one that does not exist. The
-    /// [`Ready::outcomes`] begin with one for each condition. If any of them is [`Outcome::Conflict`],
-    /// nothing was done.
-    ///
-    /// # Errors
-    /// The errors of [`submit`](Self::submit).
-    pub fn submit_if(
-        &mut self,
-        now_ns: u64,
-        token: Token,
-        conditions: &[(&str, RegisterVersion)],
-        request: &Request,
-    ) -> Result<(), Refused> {
-        let commands = conditions.len() + request.commands;
-        let mut payload = Vec::new();
-        for (index, (name, version)) in conditions.iter().enumerate() {
-            let left = u32::try_from(commands - index - 1).unwrap_or(u32::MAX);
-            put_command(&Command::If { name, version: *version, commands: left }, &mut payload);
-        }
-        payload.extend_from_slice(&request.payload);
-        self.enqueue(now_ns, token, payload, commands)
-    }
-
-    fn enqueue(
-        &mut self,
-        now_ns: u64,
-        token: Token,
-        payload: Vec<u8>,
-        commands: usize,
-    ) -> Result<(), Refused> {
         if self.waits_to_be_sorted() {
             return Err(Refused::Full("the journal waits to be sorted".into()));
         }
         if let Some(gather) = &mut self.gather {
-            gather.push(now_ns, token, &payload, commands)?;
+            gather.push(now_ns, token, batch)?;
         } else {
+            let mut payload = Vec::new();
+            batch.encode(&mut payload);
             Refused::at_most("request", payload.len(), MAX_REQUEST_BYTES)?;
-            self.own.push(token, payload, commands)?;
+            self.own.push(token, payload, batch.len())?;
         }
         self.pace.came(now_ns);
         self.advance(now_ns);
@@ -469,11 +408,6 @@ impl Replica {
     /// The engine, with everything that was applied so far: a prefix of the journal.
     pub fn engine(&self) -> &Engine {
         self.applied.engine()
-    }
-
-    /// The number of entries that were applied.
-    pub fn position(&self) -> Position {
-        self.applied.next()
     }
 
     /// Whether everything was read that was in the store at the start. Before that, the engine may be older than what
@@ -781,7 +715,7 @@ impl Replica {
 
     fn propose_or_forward(&mut self, now_ns: u64) {
         match self.next_step(now_ns) {
-            NextStep::Propose(at_ns) if at_ns <= now_ns => self.propose(now_ns),
+            NextStep::Propose(at_ns) if at_ns <= now_ns => self.propose_entry(now_ns),
             NextStep::Forward(at_ns, peer) if at_ns <= now_ns => self.forward(now_ns, peer),
             _ => {}
         }
@@ -838,7 +772,7 @@ impl Replica {
         self.applied.unsorted_entries() >= self.kept_entries - self.kept_entries / 4
     }
 
-    fn propose(&mut self, now_ns: u64) {
+    fn propose_entry(&mut self, now_ns: u64) {
         let position = self.applied.next();
         let batches = if self.has_room_for_lists_only() {
             self.pool.lists()

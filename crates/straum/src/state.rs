@@ -9,14 +9,16 @@ pub(crate) mod log;
 pub(crate) mod logs;
 pub(crate) mod producers;
 pub(crate) mod snapshot_map;
+pub(crate) mod topics;
 pub(crate) mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::chunk::RecordLocation;
+use crate::command::write_batch::Condition;
 use crate::command::{
     ABORTED, Append, Command, OffsetCommitMode, Outcome, Producer, ProducerEpoch, RecordReference,
-    RegisterVersion,
+    RegisterVersion, TransactionPart,
 };
 use crate::offset::Offset;
 
@@ -28,6 +30,7 @@ use log::LogId;
 use logs::Logs;
 use producers::{EXPIRES_MS, LogProducer, ProducerState};
 use snapshot_map::SnapshotMap;
+use topics::TopicIndexes;
 use transactions::Transaction;
 
 /// The approximate size of a log in a sorted segment without its key and its records, in bytes.
@@ -63,8 +66,7 @@ pub(crate) struct State {
     /// Invariant: no version of a register is higher.
     pub(crate) last_version: RegisterVersion,
     pub(crate) instances: Instances,
-    /// The number of commands that are still to be skipped, and the version of the register that caused this.
-    skips: (u32, RegisterVersion),
+    topics: TopicIndexes,
     /// The time at which commands are applied, in milliseconds since 1970. It may go back, as clocks do.
     pub(crate) time_ms: u64,
 }
@@ -84,33 +86,31 @@ impl State {
     /// Applies a command, whose sizes have been checked. `location` is that of the record, if the command appends one.
     #[inline]
     pub(crate) fn apply(&mut self, command: &Command<'_>, location: RecordLocation) -> Outcome {
-        if self.skips.0 > 0 {
-            self.skips.0 -= 1;
-            return Outcome::Conflict(self.skips.1);
-        }
         match *command {
             Command::Append(append) => self.append(&append, location),
             Command::AppendReference(RecordReference { append, size_bytes }) => {
                 self.append(&append, RecordLocation::Object(size_bytes))
             }
+            Command::Commit { log, .. }
+            | Command::Stage { log, .. }
+            | Command::Join { part: TransactionPart::Log(log), .. }
+                if self.is_unknown_partition(log) =>
+            {
+                Outcome::UnknownPartition
+            }
             Command::Commit { group, log, offset, metadata, mode } => {
                 self.commit(group, log, offset, metadata, mode)
             }
             Command::Uncommit { group, log } => {
-                let key: Box<[u8]> = commit_key(group, log).into();
+                let key = commit_key(group, log);
                 self.unstage(&key, RegisterVersion::MAX);
-                let removed = self.commits.remove(&key);
-                if removed { Outcome::Done } else { Outcome::Absent }
+                if self.remove_commit(&key) { Outcome::Done } else { Outcome::Absent }
             }
-            Command::Set { name, value, if_version } => self.set(name, value, if_version),
-            Command::If { name, version: wanted, commands } => {
-                let version = self.version(name);
-                if version == wanted {
-                    return Outcome::Done;
-                }
-                self.skips = (commands, version);
-                Outcome::Conflict(version)
+            Command::Set { name, value } => self.set(name, value),
+            Command::PutTopic { register, id, partitions, max_total_partitions, metadata } => {
+                self.put_topic(register, id, partitions, max_total_partitions, metadata)
             }
+            Command::DeleteTopic { register } => self.delete_topic(register),
             Command::Drop { log } => self.drop_log(log),
             Command::Cut { log, before } => self.cut(log, before),
             Command::Compact { log, id, copies, end, note } => {
@@ -128,13 +128,11 @@ impl State {
         }
     }
 
-    /// Ends all conditions: none reaches beyond the commands of an entry, or of a replica's batch.
-    pub(crate) fn end_conditions(&mut self) {
-        self.skips = (0, 0);
-    }
-
-    fn version(&self, register: &str) -> RegisterVersion {
-        self.registers.get(register).map_or(0, |register| register.version)
+    /// Whether all conditions of a write batch hold.
+    pub(crate) fn satisfies(&self, conditions: &[Condition]) -> bool {
+        conditions.iter().all(|Condition { register, version }| {
+            self.registers.get(register).map_or(0, |register| register.version) == *version
+        })
     }
 
     pub(crate) fn committed(&self, group: &str, log: &str) -> Option<CommittedOffset<'_>> {
@@ -154,13 +152,20 @@ impl State {
 
     #[inline]
     fn append(&mut self, append: &Append<'_>, location: RecordLocation) -> Outcome {
-        let Append { log, record, count, time_ms, producer, transaction } = *append;
+        let Append { log, record, count, time_ms, producer, follows, transaction } = *append;
         let time_ms = time_ms.unwrap_or(self.time_ms);
+        let slot = self.logs.slot(log);
+        // The partition of an existing log exists: deleting a topic drops its logs.
+        if slot.is_none() && self.is_unknown_partition(log) {
+            return Outcome::UnknownPartition;
+        }
         let Some(producer) = producer else {
-            let appended = self.logs.append(log, record, count, time_ms, location);
+            let slot = slot.unwrap_or_else(|| self.logs.create(log));
+            let appended = self.logs.append_at(slot, record, count, time_ms, location);
             return appended.map_or(Outcome::Full, Outcome::Appended);
         };
-        let known = self.logs.get(log).and_then(|log| self.known_producer(log.id, producer));
+        let existing = slot.and_then(|slot| self.logs.at(slot));
+        let known = existing.and_then(|(_, log)| self.known_producer(log.id, producer));
         let refused = known.and_then(|known| known.refuses(producer, count));
         let is_transactional = transaction.is_some() || !self.transactional_ids.is_empty();
         if is_transactional && let Some(refused) = self.refuses_in_transaction(append, refused) {
@@ -169,16 +174,17 @@ impl State {
         if let Some(refused) = refused {
             return refused;
         }
-        if transaction == Some(0) && known.is_none() && producer.first_sequence != 0 {
-            return Outcome::OutOfOrder; // The first one of its epoch is still on its way.
+        if (follows || transaction == Some(0)) && known.is_none() && producer.first_sequence != 0 {
+            return Outcome::OutOfOrder; // An earlier payload of this producer has yet to arrive.
         }
         let mut known = known.cloned().unwrap_or_default();
-        let Some(offset) = self.logs.append(log, record, count, time_ms, location) else {
+        let slot = slot.unwrap_or_else(|| self.logs.create(log));
+        let Some(offset) = self.logs.append_at(slot, record, count, time_ms, location) else {
             return Outcome::Full;
         };
         known.note(producer, count, offset, self.time_ms);
         self.oldest_producer_ms = self.oldest_producer_ms.min(self.time_ms);
-        if let Some(log) = self.logs.get(log) {
+        if let Some((_, log)) = self.logs.at(slot) {
             self.producers.insert((log.id, producer.id), known);
             if let Some(changed) = &mut self.changed_producers {
                 changed.keys.insert((log.id, producer.id));
@@ -215,27 +221,33 @@ impl State {
         }
         self.unstage(&key, RegisterVersion::MAX);
         let commit = Commit { offset, metadata: metadata.into(), time_ms: self.time_ms };
-        self.commits.insert(key.into(), commit);
+        self.put_commit(key.into(), commit);
         Outcome::Done
+    }
+
+    fn put_commit(&mut self, key: Box<[u8]>, commit: Commit) {
+        if let Some(existing) = self.commits.get_mut(&key) {
+            *existing = commit;
+        } else {
+            self.topics.commits.insert_key(&key);
+            self.commits.insert(key, commit);
+        }
+    }
+
+    /// Returns whether there was such a committed offset.
+    fn remove_commit(&mut self, key: &[u8]) -> bool {
+        self.topics.commits.remove_key(key);
+        self.commits.remove(&key.into())
     }
 
     fn expire(&mut self, group: &str, log: &str, time_ms: u64) -> Outcome {
         let key: Box<[u8]> = commit_key(group, log).into();
         let is_old = self.commits.get(&key).is_some_and(|commit| commit.time_ms <= time_ms);
-        let removed = is_old && !self.is_staged(group, log) && self.commits.remove(&key);
+        let removed = is_old && !self.is_staged(group, log) && self.remove_commit(&key);
         if removed { Outcome::Done } else { Outcome::Absent }
     }
 
-    fn set(
-        &mut self,
-        name: &str,
-        value: Option<&[u8]>,
-        if_version: Option<RegisterVersion>,
-    ) -> Outcome {
-        let version = self.version(name);
-        if if_version.is_some_and(|wanted| wanted != version) {
-            return Outcome::Conflict(version);
-        }
+    fn set(&mut self, name: &str, value: Option<&[u8]>) -> Outcome {
         self.last_version += 1;
         let version = self.last_version;
         match value {
@@ -266,24 +278,16 @@ impl State {
         })
     }
 
-    /// Removes a log, with its copies, its committed offsets and producers. Every group is asked for its offset, since
-    /// there is no index by log. Copies that a log has stay.
+    /// Removes a log with its transaction index, its copies and its producers, unless it holds copies that a log uses.
     fn drop_log(&mut self, key: &str) -> Outcome {
-        if self.are_needed(key) {
+        let found = self.logs.find(key).filter(|_| !self.are_needed(key));
+        let Some((slot, id)) = found.map(|(slot, log)| (slot, log.id)) else {
             return Outcome::Absent;
-        }
-        let of_log = |group| commit_key(group, key).into();
-        let all: Vec<_> = self.groups().map(of_log).collect();
-        let had_commits = all.iter().filter(|commit| self.commits.remove(commit)).count() > 0;
-        if let Some((slot, _)) = self.logs.find(key) {
-            self.leave_transactions(slot, key);
-            self.logs.drop_log(&format!("{key}{ABORTED}"), self.written_epoch());
-        }
-        let Some(id) = self.logs.drop_log(key, self.written_epoch()) else {
-            return if had_commits { Outcome::Done } else { Outcome::Absent };
         };
-        let all = self.producers.from((id, 0));
-        let gone = all.map(|(producer, _)| *producer).take_while(|(log, _)| *log == id);
+        self.leave_transactions(slot);
+        self.logs.drop_log(&format!("{key}{ABORTED}"), self.written_epoch());
+        self.logs.drop_log(key, self.written_epoch());
+        let gone = self.producers.range((id, 0)..=(id, u64::MAX)).map(|(producer, _)| *producer);
         for producer in gone.collect::<Vec<_>>() {
             self.producers.remove(&producer);
             self.changed_producers = None;
@@ -316,8 +320,7 @@ impl State {
 
     /// The producers of the log in a slot.
     pub(crate) fn producers_of(&self, slot: u32, log: LogId) -> impl Iterator<Item = LogProducer> {
-        let all =
-            self.producers.from((log, 0)).take_while(move |((its_log, _), _)| *its_log == log);
+        let all = self.producers.range((log, 0)..=(log, u64::MAX));
         all.map(move |((_, id), known)| {
             let open = self.transactional_id(*id).and_then(|id| self.transaction(id));
             let open_from = open.and_then(|open| Some(open.logs.get(&slot)?.1));

@@ -11,7 +11,8 @@ const ENGINE: &str = "options shared engine disk objects sorted state files read
                       offset bytes identity time random lock";
 
 /// The folders of the broker, in the same way.
-const BROKER: &str = "cli testing console net api server broker groups journal storage metadata compaction protocol metrics";
+const BROKER: &str = "cli testing console net api auth cleaner transactions broker cluster groups storage metadata \
+                      limits protocol metrics crypto convert";
 
 fn crates() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()
@@ -101,8 +102,27 @@ fn no_comment_begins_with_a_riddle() {
 fn handlers_of_requests_find_topics_only_where_rights_are_checked() {
     let folder = crates().join("straum-server/src/api");
     for (path, text) in rust_files(&folder) {
-        for way in ["topics.get(", "topics.by_id(", "topics.from("] {
+        for way in [
+            "image.topic(",
+            "image().topic(",
+            "image.topic_by_id(",
+            "image().topic_by_id(",
+            "image.topics_from(",
+            "image().topics_from(",
+        ] {
             assert!(!text.contains(way), "{} has {way}, and not `Access`", path.display());
+        }
+    }
+}
+
+/// A wrong answer to "which storage mode is this?" would pass every test on a disk.
+#[test]
+fn handlers_and_connections_neither_know_the_storage_mode_nor_mutate_the_broker() {
+    for module in ["api", "auth", "net"] {
+        for (path, text) in rust_files(&crates().join("straum-server/src").join(module)) {
+            for forbidden in ["membership(", "SharedJournal", "is_shared", "&mut Broker"] {
+                assert!(!text.contains(forbidden), "{} has {forbidden}", path.display());
+            }
         }
     }
 }
@@ -128,7 +148,8 @@ fn dependencies(name: &str) -> Vec<String> {
 fn the_engine_depends_on_files_a_checksum_and_maps_and_nothing_else() {
     for name in dependencies("straum") {
         assert!(
-            ["crc32fast", "foldhash", "hashbrown", "memmap2", "rustix"].contains(&name.as_str()),
+            ["bytes", "crc32fast", "foldhash", "hashbrown", "memmap2", "rustix"]
+                .contains(&name.as_str()),
             "{name}"
         );
     }

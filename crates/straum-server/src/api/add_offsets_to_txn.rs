@@ -1,41 +1,31 @@
-//! `AddOffsetsToTxn`: announces the consumer group whose offsets a transaction is going to commit.
+//! `AddOffsetsToTxn`: adds a consumer group's offsets to a transaction.
 
-use kafka_protocol::error::ResponseError;
+use std::sync::Arc;
+
 use kafka_protocol::messages::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
 use straum::{Command, TransactionPart, TransactionalProducer};
 
-use super::transactional::{Later, decided, producer};
-use crate::broker::Broker;
-use crate::broker::transactions::Outcomes;
-use crate::groups::at_once;
-use crate::server::call::RequestContext;
+use super::call::{Call, CloseConnection};
+use super::code;
+use super::transactional::{producer, propose};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &AddOffsetsToTxnRequest,
-    context: &RequestContext,
-) -> Later<AddOffsetsToTxnResponse> {
-    let joined = join(broker, request, context).unwrap_or_else(|error| at_once(Err(error)));
-    let knows_fencing = context.version >= 2;
-    Box::pin(async move {
-        let error = decided(joined, knows_fencing).await?.err();
-        let error = error.map_or(0, |error| error.code());
-        Ok(AddOffsetsToTxnResponse::default().with_error_code(error))
-    })
-}
-
-fn join(
-    broker: &mut Broker,
-    request: &AddOffsetsToTxnRequest,
-    context: &RequestContext,
-) -> Result<Outcomes, ResponseError> {
-    let transactional_id = &request.transactional_id;
-    let access = context.access(&broker.topics);
-    access.transactional_id(transactional_id)?;
-    access.group(&request.group_id)?;
-    let transaction = broker.heard_transaction(transactional_id, &context.heard);
-    let producer = producer(request.producer_id, request.producer_epoch);
-    let by = TransactionalProducer { transactional_id, producer, transaction };
-    let part = TransactionPart::Group(&request.group_id);
-    Ok(broker.submit(&[], &[Command::Join { by, part }]))
+pub(crate) async fn handle(
+    call: Call,
+    request: AddOffsetsToTxnRequest,
+) -> Result<AddOffsetsToTxnResponse, CloseConnection> {
+    let image = call.image().await?;
+    let access = call.context.access(&image);
+    let allowed = access.transactional_id(&request.transactional_id);
+    if let Err(error) = allowed.and_then(|()| access.group(&request.group_id)) {
+        return Ok(AddOffsetsToTxnResponse::default().with_error_code(error.code()));
+    }
+    let history = Arc::clone(&call.context.producers);
+    let joined = propose(&call, call.context.version >= 2, move |broker| {
+        let transactional_id = &request.transactional_id;
+        let transaction = history.transactions.number_to_join(broker.engine(), transactional_id);
+        let producer = producer(request.producer_id, request.producer_epoch);
+        let by = TransactionalProducer { transactional_id, producer, transaction };
+        Command::Join { by, part: TransactionPart::Group(&request.group_id) }.into()
+    });
+    Ok(AddOffsetsToTxnResponse::default().with_error_code(code(&joined.await?)))
 }

@@ -1,65 +1,63 @@
-//! `AddPartitionsToTxn`: announces the partitions that a transaction is going to write to. Producers that get a new epoch with each
-//! transaction need none of this. If one partition is unknown, none is announced.
+//! `AddPartitionsToTxn`: adds partitions to a transaction. Producers that bump the epoch per
+//! transaction do not send it. If one partition is unknown, none is added.
+
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
 };
-use kafka_protocol::messages::{AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, TopicName};
+use kafka_protocol::messages::{AddPartitionsToTxnRequest, AddPartitionsToTxnResponse};
 use straum::{Command, TransactionPart, TransactionalProducer};
 
-use super::transactional::{Later, decided, producer};
-use crate::broker::Broker;
-use crate::groups::at_once;
-use crate::server::call::RequestContext;
+use super::call::{Call, CloseConnection};
+use super::transactional::{producer, propose};
+use super::{code, partition_batch};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &AddPartitionsToTxnRequest,
-    context: &RequestContext,
-) -> Later<AddPartitionsToTxnResponse> {
-    let transactional_id = &request.v3_and_below_transactional_id;
-    let access = context.access(&broker.topics);
-    let refused = access.transactional_id(transactional_id).err();
-    let transaction = match refused {
-        Some(_) => u64::MAX,
-        None => broker.heard_transaction(transactional_id, &context.heard),
-    };
-    let producer = producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
-    let by = TransactionalProducer { transactional_id, producer, transaction };
-    let log = |topic: &TopicName, partition| match refused {
-        Some(error) => Err(error),
-        None => access.log(topic, partition).map(str::to_owned),
-    };
-    let topics = request.v3_and_below_topics.clone();
-    let partitions =
-        topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (&topic.name, *it)));
-    let logs: Vec<_> = partitions.map(|(topic, partition)| log(topic, partition)).collect();
-    let join = |log| Command::Join { by, part: TransactionPart::Log(log) };
-    let joins = logs.iter().map(|log| log.as_deref().map(join));
-    let joined = match joins.collect::<Result<Vec<_>, _>>() {
-        Ok(joins) => broker.submit(&[], &joins),
-        Err(_) => at_once(Err(ResponseError::OperationNotAttempted)),
-    };
-    let knows_fencing = context.version >= 2;
-    Box::pin(async move {
-        let error = decided(joined, knows_fencing).await?.err().map_or(0, |error| error.code());
-        let mut logs = logs.iter();
-        let topics = topics.into_iter().map(|topic| {
-            let partitions = topic.partitions.iter().map(|partition| {
-                let error = match logs.next() {
-                    Some(Err(error)) => error.code(),
-                    _ => error,
-                };
-                AddPartitionsToTxnPartitionResult::default()
-                    .with_partition_index(*partition)
-                    .with_partition_error_code(error)
+pub(crate) async fn handle(
+    call: Call,
+    request: AddPartitionsToTxnRequest,
+) -> Result<AddPartitionsToTxnResponse, CloseConnection> {
+    // The barrier also lets this broker see the end of the previous transaction.
+    let image = call.barrier().await?;
+    let access = call.context.access(&image);
+    let transactional_id = request.v3_and_below_transactional_id;
+    let allowed = access.transactional_id(&transactional_id);
+    let log = |topic: &str, partition| allowed.and_then(|()| access.log(topic, partition));
+    let topics = request.v3_and_below_topics;
+    let mut logs: Vec<Result<String, _>> = Vec::new();
+    for topic in &topics {
+        logs.extend(topic.partitions.iter().map(|it| log(&topic.name, *it).map(str::to_owned)));
+    }
+    let joined = match logs.into_iter().collect::<Result<Vec<String>, _>>() {
+        Err(_) => Err(ResponseError::OperationNotAttempted),
+        Ok(logs) => {
+            let history = Arc::clone(&call.context.producers);
+            let producer =
+                producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
+            let joined = propose(&call, call.context.version >= 2, move |broker| {
+                let transactional_id = &transactional_id;
+                let transaction =
+                    history.transactions.number_to_join(broker.engine(), transactional_id);
+                let by = TransactionalProducer { transactional_id, producer, transaction };
+                let mut batch = partition_batch();
+                batch.extend(
+                    logs.iter().map(|it| Command::Join { by, part: TransactionPart::Log(it) }),
+                );
+                batch
             });
-            AddPartitionsToTxnTopicResult::default()
-                .with_results_by_partition(partitions.collect())
-                .with_name(topic.name)
+            joined.await?
+        }
+    };
+    let topics = topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|partition| {
+            AddPartitionsToTxnPartitionResult::default()
+                .with_partition_index(*partition)
+                .with_partition_error_code(code(&log(&topic.name, *partition).and(joined)))
         });
-        let topics = topics.collect();
-        Ok(AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(topics))
-    })
+        AddPartitionsToTxnTopicResult::default()
+            .with_results_by_partition(partitions.collect())
+            .with_name(topic.name)
+    });
+    Ok(AddPartitionsToTxnResponse::default().with_results_by_topic_v3_and_below(topics.collect()))
 }

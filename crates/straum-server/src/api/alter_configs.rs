@@ -1,39 +1,34 @@
-//! `AlterConfigs`: gives a topic or the brokers these configurations and no others. All others get their defaults again.
+//! `AlterConfigs`: replaces all configs of a topic or of the brokers. Those that the request does
+//! not name revert to their defaults.
 
-use kafka_protocol::messages::alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsRequest, AlterConfigsResponse};
 
+use super::call::{Call, CloseConnection};
 use super::error_fields;
 use super::incremental_alter_configs::{Alteration, alter};
-use crate::broker::Broker;
 use crate::metadata::configs::Change;
-use crate::server::call::RequestContext;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &AlterConfigsRequest,
-    context: &RequestContext,
-) -> AlterConfigsResponse {
-    let one = |resource: &AlterConfigsResource| {
-        let (kind, name) = (resource.resource_type, resource.resource_name.clone());
+pub(crate) async fn handle(
+    call: Call,
+    request: AlterConfigsRequest,
+) -> Result<AlterConfigsResponse, CloseConnection> {
+    let alterations = request.resources.iter().map(|resource| {
         let changes = resource.configs.iter().map(|config| {
             (&*config.name, config.value.as_deref().map_or(Change::Reset, Change::Set))
         });
-        let altered = alter(
-            broker,
-            context,
-            &Alteration {
-                resource: (kind, &name),
-                only_validate: request.validate_only,
-                resets_others: true,
-                changes: changes.collect(),
-            },
-        );
-        let (error_code, message) = error_fields(altered);
-        let response = AlterConfigsResourceResponse::default().with_resource_type(kind);
-        let response = response.with_resource_name(name).with_error_code(error_code);
-        response.with_error_message(message)
-    };
-    AlterConfigsResponse::default().with_responses(request.resources.iter().map(one).collect())
+        let resource = (resource.resource_type, &*resource.resource_name);
+        Alteration { resource, resets_others: true, changes: Ok(changes.collect()) }
+    });
+    let alterations: Vec<_> = alterations.collect();
+    let results = alter(&call, &alterations, request.validate_only).await?;
+    let responses = request.resources.iter().zip(results).map(|(resource, result)| {
+        let (error_code, message) = error_fields(result);
+        AlterConfigsResourceResponse::default()
+            .with_resource_type(resource.resource_type)
+            .with_resource_name(resource.resource_name.clone())
+            .with_error_code(error_code)
+            .with_error_message(message)
+    });
+    Ok(AlterConfigsResponse::default().with_responses(responses.collect()))
 }

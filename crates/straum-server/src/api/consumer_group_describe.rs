@@ -1,6 +1,7 @@
 //! `ConsumerGroupDescribe`: groups whose partitions the broker assigns (KIP-848).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_group_describe_response::DescribedGroup;
@@ -9,42 +10,42 @@ use kafka_protocol::messages::{
 };
 
 use super::text;
-use crate::broker::Broker;
+use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::auth::access::Access;
+use crate::broker::coordination::Coordination;
 use crate::groups::AnyGroup;
-use crate::metadata::access::Access;
 use crate::metadata::acls::Resource;
-use crate::server::call::{CoordinatorRequest, RequestContext};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &ConsumerGroupDescribeRequest,
+#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<ConsumerGroupDescribeRequest>,
     context: &RequestContext,
-) -> ConsumerGroupDescribeResponse {
-    let access = context.access(&broker.topics);
-    let one = |group: &GroupId| {
-        let usable = access.group(group).and_then(|()| broker.check_coordinator(group));
-        if let Err(error) = usable {
-            let described = DescribedGroup::default().with_group_id(group.clone());
-            return described.with_error_code(error.code());
-        }
-        let described = match broker.groups.get(group) {
-            Some(AnyGroup::Consumer(group)) => visible(group.describe(&broker.topics), &access),
-            // Clients then ask with DescribeGroups.
+) -> Result<ConsumerGroupDescribeResponse, ResponseError> {
+    let mut describe = |id: &GroupId| -> Result<_, ResponseError> {
+        context.access(coordination.broker().image()).group(id)?;
+        let group = coordination.group(id)?;
+        let access = context.access(group.image);
+        let described = match group.groups.get(id) {
+            Some(AnyGroup::Consumer(found)) => visible(found.describe(group.image), &access),
+            // Clients then fall back to `DescribeGroups`.
             _ => DescribedGroup::default()
                 .with_error_code(ResponseError::GroupIdNotFound.code())
                 .with_error_message(Some(text("there is no group of this protocol and name"))),
         };
-        let described = described.with_group_id(group.clone());
         if !request.include_authorized_operations || described.error_code != 0 {
-            return described;
+            return Ok(described);
         }
-        described.with_authorized_operations(access.operations(Resource::Group(group)))
+        Ok(described.with_authorized_operations(access.operations(Resource::Group(id))))
     };
-    let groups = request.group_ids.iter().map(one).collect();
-    ConsumerGroupDescribeResponse::default().with_groups(groups)
+    let groups = request.group_ids.iter().map(|id| {
+        let failed = |error: ResponseError| DescribedGroup::default().with_error_code(error.code());
+        describe(id).unwrap_or_else(failed).with_group_id(id.clone())
+    });
+    Ok(ConsumerGroupDescribeResponse::default().with_groups(groups.collect()))
 }
 
-/// The group, unless a member has to do with a topic that the client may not describe.
+/// The group, unless a member uses a topic that the client may not describe.
 fn visible(described: DescribedGroup, access: &Access<'_>) -> DescribedGroup {
     let names = described.members.iter().flat_map(|member| {
         let assignments = [&member.assignment, &member.target_assignment];

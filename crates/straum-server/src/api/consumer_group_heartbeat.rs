@@ -1,4 +1,7 @@
-//! `ConsumerGroupHeartbeat` (KIP-848): a member of a group whose partitions the broker assigns joins, stays or leaves.
+//! `ConsumerGroupHeartbeat` (KIP-848): a member of a group whose partitions the broker assigns
+//! joins, stays or leaves.
+
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{
@@ -6,41 +9,35 @@ use kafka_protocol::messages::{
 };
 
 use super::text;
-use crate::broker::Broker;
+use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::broker::coordination::Coordination;
 use crate::groups::assignor::Assignor;
 use crate::protocol::batch::Refusal;
-use crate::server::call::{CoordinatorRequest, RequestContext};
 
 /// The first version in which members choose their ids themselves.
 const FIRST_WITH_OWN_IDS: i16 = 1;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &ConsumerGroupHeartbeatRequest,
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<ConsumerGroupHeartbeatRequest>,
     context: &RequestContext,
-) -> ConsumerGroupHeartbeatResponse {
+) -> Result<ConsumerGroupHeartbeatResponse, ResponseError> {
+    let group = coordination.group(&request.group_id)?;
     let checked = check(request, context.version).and_then(|()| {
-        let access = context.access(&broker.topics);
+        let access = context.access(group.image);
         let mut names = request.subscribed_topic_names.iter().flatten();
         names.try_for_each(|name| access.topic_name(name)).map_err(|error| (error, ""))
     });
     let response = checked.and_then(|()| {
-        let mut request = request.clone();
+        let mut request = ConsumerGroupHeartbeatRequest::clone(request);
         if request.member_id.is_empty() {
-            request.member_id = broker.groups.new_id(&context.client_id);
+            request.member_id = group.groups.new_id(&context.client_id);
         }
-        broker.groups.consumer_heartbeat(
-            &request,
-            context.client_info(),
-            &broker.topics,
-            broker.now,
-        )
+        group.groups.consumer_heartbeat(&request, context.client_info(), group.image, group.now)
     });
-    response.unwrap_or_else(|(error, reason)| {
-        ConsumerGroupHeartbeatResponse::default()
-            .with_error_code(error.code())
-            .with_error_message(Some(text(reason)))
-    })
+    Ok(response.unwrap_or_else(|(error, reason)| {
+        request.refuse(error).with_error_message(Some(text(reason)))
+    }))
 }
 
 impl CoordinatorRequest for ConsumerGroupHeartbeatRequest {
@@ -53,7 +50,7 @@ impl CoordinatorRequest for ConsumerGroupHeartbeatRequest {
     }
 }
 
-/// Checks that the request has all fields that the protocol demands.
+/// Checks that the request has all required fields.
 fn check(request: &ConsumerGroupHeartbeatRequest, version: i16) -> Result<(), Refusal> {
     let joins = request.member_epoch == 0;
     let invalid = |reason| Err((ResponseError::InvalidRequest, reason));

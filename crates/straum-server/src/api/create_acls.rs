@@ -1,43 +1,45 @@
-//! `CreateAcls`: adds rules for who may do what.
-
-use std::collections::BTreeSet;
+//! `CreateAcls`: adds ACL bindings.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::{CreateAclsRequest, CreateAclsResponse};
+use straum::WriteBatch;
 
+use super::admin::{Admin, ApiError, MAX_TIMEOUT_MS};
+use super::call::{Call, CloseConnection};
 use super::describe_acls::check;
 use super::error_fields;
-use crate::broker::{Broker, error_code};
-use crate::metadata::rules::{
-    CLUSTER, Entry, Operation, Pattern, PatternType, Permission, ResourceType, Rule, host,
+use crate::metadata::acl_binding::{
+    AclBinding, CLUSTER, Entry, Operation, Pattern, PatternType, Permission, ResourceType, host,
 };
-use crate::server::call::RequestContext;
+use crate::metadata::{acls, registers};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &CreateAclsRequest,
-    context: &RequestContext,
-) -> CreateAclsResponse {
-    let allowed = check(&context.access(&broker.topics));
-    let rules: Vec<_> =
-        request.creations.iter().map(|it| allowed.clone().and_then(|()| rule(it))).collect();
-    let valid: BTreeSet<_> = rules.iter().flatten().cloned().collect();
-    let put = if valid.is_empty() {
-        Ok(())
-    } else {
-        broker.topics.change_acls().put(&mut broker.journal, &valid, true)
-    };
-    let put = put.map_err(|refused| (error_code(&refused), refused.to_string()));
-    let results = rules.into_iter().map(|rule| {
-        let (error_code, message) = error_fields(rule.and_then(|_| put.clone()));
+pub(crate) async fn handle(
+    call: Call,
+    request: CreateAclsRequest,
+) -> Result<CreateAclsResponse, CloseConnection> {
+    let admin = Admin::begin(&call, MAX_TIMEOUT_MS).await?;
+    let allowed = check(&call.context.access(admin.image()));
+    let bindings = request.creations.iter().map(|it| allowed.clone().and_then(|()| binding(it)));
+    let bindings: Vec<_> = bindings.collect();
+    // Creating a binding is idempotent and depends on nothing else, so there is no condition.
+    let created = admin.change(|_| {
+        let mut batch = WriteBatch::default();
+        for binding in bindings.iter().flatten() {
+            batch.push(&registers::set(&acls::register(binding), b""));
+        }
+        Ok((batch, ()))
+    });
+    let created = created.await;
+    let results = bindings.into_iter().map(|binding| {
+        let (error_code, message) = error_fields(binding.and_then(|_| created.clone()));
         AclCreationResult::default().with_error_code(error_code).with_error_message(message)
     });
-    CreateAclsResponse::default().with_results(results.collect())
+    Ok(CreateAclsResponse::default().with_results(results.collect()))
 }
 
-fn rule(creation: &AclCreation) -> Result<Rule, (ResponseError, String)> {
+fn binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {
     let invalid = |reason: &str| (ResponseError::InvalidRequest, reason.to_owned());
     let resource = ResourceType::of(creation.resource_type);
     let resource = resource.ok_or_else(|| invalid("there is no such type of resource"))?;
@@ -58,7 +60,7 @@ fn rule(creation: &AclCreation) -> Result<Rule, (ResponseError, String)> {
         return Err(invalid("a principal is a type and a name, such as User:alice"));
     }
     let (principal, host) = (creation.principal.to_string(), host(&creation.host));
-    Ok(Rule {
+    Ok(AclBinding {
         resources: Pattern { resource, pattern, name },
         entry: Entry { principal, host, operation, permission },
     })

@@ -1,6 +1,7 @@
 //! `CreatePartitions`: adds partitions to a topic.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::{
@@ -10,58 +11,61 @@ use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicR
 use kafka_protocol::messages::{
     BrokerId, CreatePartitionsRequest, CreatePartitionsResponse, TopicName,
 };
+use straum::WriteBatch;
 
-use super::{error_fields, in_words, repeated};
-use crate::broker::{Broker, error_code};
-use crate::metadata::topics::{MAX_PARTITIONS, Topic};
-use crate::server::call::RequestContext;
+use super::admin::{Admin, ApiError, concurrently, too_many_partitions};
+use super::call::{Call, CloseConnection};
+use super::{error_fields, repeated, with_message};
+use crate::metadata::image::MetadataImage;
+use crate::metadata::topics::{self, MAX_PARTITIONS};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &CreatePartitionsRequest,
-    context: &RequestContext,
-) -> CreatePartitionsResponse {
-    let ids: Vec<_> = broker.nodes(&context.client).iter().map(|node| BrokerId(node.id)).collect();
+pub(crate) async fn handle(
+    call: Call,
+    request: CreatePartitionsRequest,
+) -> Result<CreatePartitionsResponse, CloseConnection> {
+    let admin = &Admin::begin(&call, request.timeout_ms).await?;
+    let client = Arc::clone(&call.context.client);
+    let nodes = call.server.broker.read_local(move |broker| broker.nodes(&client)).await?;
+    let ids = &nodes.iter().map(|node| BrokerId(node.id)).collect::<Vec<_>>();
     let repeated = repeated(request.topics.iter().map(|topic| &topic.name));
-    let result = |name: &TopicName, created| {
-        let (error_code, message) = error_fields(created);
-        let result = CreatePartitionsTopicResult::default().with_name(name.clone());
-        result.with_error_code(error_code).with_error_message(message)
-    };
-    let once = request.topics.iter().filter(|topic| !repeated.contains(&topic.name));
-    let created = once.map(|topic| {
-        let found = context.access(&broker.topics).topic(&topic.name).cloned();
-        let created = found
-            .map_err(in_words)
-            .and_then(|found| create(broker, found, topic, &ids, request.validate_only));
-        result(&topic.name, created)
-    });
-    let refused = repeated.iter().map(|name| {
-        let reason = "the topic is there more than once".into();
+    let (call, validate_only) = (&call, request.validate_only);
+    let mut changes = Vec::new();
+    for topic in request.topics.iter().filter(|topic| !repeated.contains(&topic.name)) {
+        changes.push(move || async move {
+            result(&topic.name, admin.change(|it| plan(call, it, topic, ids, validate_only)).await)
+        });
+    }
+    let mut results = concurrently(changes).await;
+    results.extend(repeated.iter().map(|name| {
+        let reason = "the request names the topic more than once".into();
         result(name, Err((ResponseError::InvalidRequest, reason)))
-    });
-    CreatePartitionsResponse::default().with_results(created.chain(refused).collect())
+    }));
+    Ok(CreatePartitionsResponse::default().with_results(results))
 }
 
-fn create(
-    broker: &mut Broker,
-    topic: Topic,
+fn result(name: &TopicName, created: Result<(), ApiError>) -> CreatePartitionsTopicResult {
+    let (error_code, message) = error_fields(created);
+    let result = CreatePartitionsTopicResult::default().with_name(name.clone());
+    result.with_error_code(error_code).with_error_message(message)
+}
+
+fn plan(
+    call: &Call,
+    image: &MetadataImage,
     wanted: &CreatePartitionsTopic,
     ids: &[BrokerId],
-    only_validate: bool,
-) -> Result<(), (ResponseError, String)> {
-    let before = u32::try_from(topic.logs.len()).unwrap_or(u32::MAX);
+    validate_only: bool,
+) -> Result<(WriteBatch, ()), ApiError> {
+    let topic = call.context.access(image).topic(&wanted.name).map_err(with_message)?;
+    let before = topic.partition_count();
     let count = u32::try_from(wanted.count).unwrap_or(0);
     if count <= before || count > MAX_PARTITIONS {
         let reason =
-            format!("the topic has {before} partitions, and can get up to {MAX_PARTITIONS}");
+            format!("the partition count must be above {before} and at most {MAX_PARTITIONS}");
         return Err((ResponseError::InvalidPartitions, reason));
     }
-    if !broker.topics.have_room_for(count - before) {
-        return Err((
-            ResponseError::PolicyViolation,
-            "there are too many partitions in all".into(),
-        ));
+    if !image.has_capacity_for(count - before) {
+        return Err(too_many_partitions());
     }
     let is_possible = |replicas: &CreatePartitionsAssignment| {
         let mut others = HashSet::new();
@@ -74,12 +78,9 @@ fn create(
         let reason = format!("each new partition can be assigned to these brokers only: {ids:?}");
         return Err((ResponseError::InvalidReplicaAssignment, reason));
     }
-    if only_validate {
-        return Ok(());
+    let mut batch = image.if_topic_unchanged(&topic.name);
+    if !validate_only {
+        topics::put(&mut batch, &topic.name, topic.id, count, &topic.configs);
     }
-    let topic = Topic::new(&wanted.name, topic.id, count, topic.configs);
-    let dropped = broker.drop_leftovers(&topic.logs[before as usize..]);
-    dropped.map_err(in_words)?;
-    let put = broker.topics.put(&mut broker.journal, &wanted.name, topic);
-    put.map_err(|refused| (error_code(&refused), refused.to_string()))
+    Ok((batch, ()))
 }

@@ -8,36 +8,40 @@ use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
 use kafka_protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, TopicName};
+use straum::WriteBatch;
+use uuid::Uuid;
 
+use super::admin::{Admin, ApiError, concurrently, too_many_partitions};
+use super::call::{Call, CloseConnection};
 use super::describe_configs::source_number;
-use super::{in_words, repeated, text};
-use crate::broker::Broker;
+use super::{repeated, text};
+use crate::auth::access::Access;
+use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::config_defs::CONFIG_DEFS;
 use crate::metadata::configs::{Configs, Given};
-use crate::metadata::rules::Operation;
-use crate::metadata::topics::{MAX_PARTITIONS, is_valid_name};
-use crate::server::call::RequestContext;
+use crate::metadata::image::MetadataImage;
+use crate::metadata::topics::{self, MAX_PARTITIONS, is_valid_name};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &CreateTopicsRequest,
-    context: &RequestContext,
-) -> CreateTopicsResponse {
+pub(crate) async fn handle(
+    call: Call,
+    request: CreateTopicsRequest,
+) -> Result<CreateTopicsResponse, CloseConnection> {
+    let admin = &Admin::begin(&call, request.timeout_ms).await?;
     let repeated = repeated(request.topics.iter().map(|topic| &topic.name));
-    let once = request.topics.iter().filter(|topic| !repeated.contains(&topic.name));
-    let created = once.map(|topic| {
-        let access = context.access(&broker.topics);
-        if let Err(error) = access.topic_name(&topic.name) {
-            return refused(&topic.name, error, "you may not create it");
-        }
-        let shows = access.may(Operation::DescribeConfigs, Resource::Topic(&topic.name));
-        let created = create(broker, topic, request.validate_only, context.version);
-        if shows || created.error_code != 0 { created } else { without_configs(&created) }
-    });
-    let reason = "the topic is there more than once";
-    let refused = repeated.iter().map(|name| refused(name, ResponseError::InvalidRequest, reason));
-    CreateTopicsResponse::default().with_topics(created.chain(refused).collect())
+    let (call, validate_only) = (&call, request.validate_only);
+    let mut creations = Vec::new();
+    for topic in request.topics.iter().filter(|topic| !repeated.contains(&topic.name)) {
+        creations.push(move || async move {
+            let created = admin.change(|image| plan(call, image, topic, validate_only)).await;
+            created.unwrap_or_else(|(error, reason)| refused(&topic.name, error, &reason))
+        });
+    }
+    let mut results = concurrently(creations).await;
+    let reason = "the request names the topic more than once";
+    results
+        .extend(repeated.iter().map(|name| refused(name, ResponseError::InvalidRequest, reason)));
+    Ok(CreateTopicsResponse::default().with_topics(results))
 }
 
 fn refused(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTopicResult {
@@ -45,59 +49,49 @@ fn refused(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTop
     result.with_error_code(error.code()).with_error_message(Some(text(reason)))
 }
 
-/// A response for a client that may not know the configurations of its topic.
-fn without_configs(created: &CreatableTopicResult) -> CreatableTopicResult {
-    CreatableTopicResult::default()
-        .with_name(created.name.clone())
-        .with_topic_id(created.topic_id)
-        .with_error_message(None)
-        .with_configs(None)
-        .with_topic_config_error_code(ResponseError::TopicAuthorizationFailed.code())
-}
-
-fn create(
-    broker: &mut Broker,
+/// The batch that creates a topic, and the result if it is applied.
+fn plan(
+    call: &Call,
+    image: &MetadataImage,
     wanted: &CreatableTopic,
-    only_validate: bool,
-    version: i16,
-) -> CreatableTopicResult {
-    let result = CreatableTopicResult::default().with_name(wanted.name.clone());
-    let result = result.with_error_message(None);
-    let created = settings_of(broker, wanted).and_then(|(partitions, configs)| {
-        if only_validate {
-            return Ok((None, partitions, configs));
-        }
-        let created = broker.create_topic(&wanted.name, partitions, configs);
-        let topic = created.map_err(in_words)?;
-        Ok((Some(topic.id), partitions, topic.configs.clone()))
-    });
-    match created {
-        Ok((id, partitions, configs)) => {
-            let result = result.with_error_message(None).with_replication_factor(1);
-            let result = result.with_topic_id(id.unwrap_or_default());
-            let result = result.with_num_partitions(partitions.cast_signed());
-            // The Java tools fail without them from version 5 on.
-            if version < 5 { result } else { result.with_configs(Some(described(&configs))) }
-        }
-        Err((error, reason)) => refused(&wanted.name, error, &reason),
+    validate_only: bool,
+) -> Result<(WriteBatch, CreatableTopicResult), ApiError> {
+    let access = call.context.access(image);
+    access.topic_name(&wanted.name).map_err(|error| (error, "authorization failed".into()))?;
+    let (partitions, configs) = settings_of(&access, image, wanted)?;
+    let mut batch = image.if_topic_unchanged(&wanted.name);
+    let mut result =
+        CreatableTopicResult::default().with_name(wanted.name.clone()).with_error_message(None);
+    if !validate_only {
+        result.topic_id = Uuid::new_v4();
+        topics::put(&mut batch, &wanted.name, result.topic_id, partitions, &configs);
     }
+    if !access.may(Operation::DescribeConfigs, Resource::Topic(&wanted.name)) {
+        let error = ResponseError::TopicAuthorizationFailed.code();
+        return Ok((batch, result.with_configs(None).with_topic_config_error_code(error)));
+    }
+    if call.context.version >= 5 {
+        result.configs = Some(described(&configs)); // Kafka's tools fail without them.
+    }
+    Ok((batch, result.with_replication_factor(1).with_num_partitions(partitions.cast_signed())))
 }
 
-/// The partitions and configurations of the new topic.
+/// The partition count and the configs of a new topic.
 fn settings_of(
-    broker: &Broker,
+    access: &Access<'_>,
+    image: &MetadataImage,
     wanted: &CreatableTopic,
-) -> Result<(u32, Configs), (ResponseError, String)> {
+) -> Result<(u32, Configs), ApiError> {
     if !is_valid_name(&wanted.name) {
         let reason = "a topic's name has 1 to 249 letters, digits, dots, underscores and hyphens, and is not . or ..";
         return Err((ResponseError::InvalidTopicException, reason.into()));
     }
-    if broker.topics.contains(&wanted.name) {
+    if access.topic(&wanted.name).is_ok() {
         let reason = format!("the topic {} exists", &*wanted.name);
         return Err((ResponseError::TopicAlreadyExists, reason));
     }
     let partitions = match (wanted.num_partitions, wanted.assignments.len()) {
-        (-1, 0) => Some(broker.topics.broker_configs().partitions()),
+        (-1, 0) => Some(image.broker_configs().partitions()),
         (-1, assigned) => u32::try_from(assigned).ok(),
         (partitions, _) => u32::try_from(partitions).ok(),
     };
@@ -106,10 +100,13 @@ fn settings_of(
         let reason = format!("a topic has 1 to {MAX_PARTITIONS} partitions");
         (ResponseError::InvalidPartitions, reason)
     })?;
-    let mut configs = Configs::new(Given::new(), Arc::clone(broker.topics.broker_configs()));
+    let mut configs = Configs::new(Given::new(), Arc::clone(image.broker_configs()));
     let set = |config: &CreatableTopicConfig| configs.set(&config.name, config.value.as_deref());
     let set = wanted.configs.iter().try_for_each(set).and_then(|()| configs.check());
     set.map_err(|reason| (ResponseError::InvalidConfig, reason))?;
+    if !image.has_capacity_for(partitions) {
+        return Err(too_many_partitions());
+    }
     Ok((partitions, configs))
 }
 

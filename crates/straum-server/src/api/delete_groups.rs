@@ -1,30 +1,56 @@
 //! `DeleteGroups`: deletes groups without members, with their committed offsets.
 
+use std::collections::HashSet;
+use std::sync::Arc;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupId};
 use straum::Command;
 
+use super::call::{AfterWrite, CoordinatorRequest, RequestContext};
 use super::code;
-use crate::broker::{Broker, error_code};
+use crate::broker::coordination::Coordination;
 use crate::groups::AnyGroup;
-use crate::metadata::registers::CommandSink;
-use crate::server::call::{CoordinatorRequest, RequestContext};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &DeleteGroupsRequest,
+#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<DeleteGroupsRequest>,
     context: &RequestContext,
-) -> DeleteGroupsResponse {
-    let delete = |group: &GroupId| {
-        let allowed = context.access(&broker.topics).group(group);
-        let deleted = allowed.and_then(|()| delete(broker, group));
-        DeletableGroupResult::default().with_group_id(group.clone()).with_error_code(code(&deleted))
+) -> Result<AfterWrite<DeleteGroupsResponse>, ResponseError> {
+    let mut delete = |id: &GroupId| {
+        context.access(coordination.broker().image()).group(id)?;
+        let mut group = coordination.group(id)?;
+        if !group.exists(id) {
+            return Err(ResponseError::GroupIdNotFound);
+        }
+        if group.groups.get(id).is_some_and(AnyGroup::has_members) {
+            return Err(ResponseError::NonEmptyGroup);
+        }
+        group.groups.forget(id);
+        let offsets = group.engine.commits(id);
+        Ok(group.propose(offsets.map(|(log, _)| Command::Uncommit { group: id, log }).collect()))
     };
-    DeleteGroupsResponse::default().with_results(request.groups_names.iter().map(delete).collect())
+    // A repeated name must not propose the group's offsets again.
+    let mut seen = HashSet::new();
+    let ids = request.groups_names.iter().filter(|id| seen.insert(*id));
+    let deletions: Vec<_> = ids.map(|id| (id.clone(), delete(id))).collect();
+    Ok(Box::pin(async move {
+        let mut results = Vec::new();
+        for (id, deletion) in deletions {
+            let error_code = code(&async { deletion?.await }.await);
+            results.push(
+                DeletableGroupResult::default().with_group_id(id).with_error_code(error_code),
+            );
+        }
+        Ok(DeleteGroupsResponse::default().with_results(results))
+    }))
 }
 
 impl CoordinatorRequest for DeleteGroupsRequest {
+    const IS_LINEARIZABLE: bool = true;
+
     fn group(&self) -> Option<&GroupId> {
         None
     }
@@ -37,19 +63,4 @@ impl CoordinatorRequest for DeleteGroupsRequest {
         };
         DeleteGroupsResponse::default().with_results(self.groups_names.iter().map(result).collect())
     }
-}
-
-fn delete(broker: &mut Broker, group: &GroupId) -> Result<(), ResponseError> {
-    broker.check_coordinator(group)?;
-    if !broker.has_group(group) {
-        return Err(ResponseError::GroupIdNotFound);
-    }
-    if broker.groups.get(group).is_some_and(AnyGroup::has_members) {
-        return Err(ResponseError::NonEmptyGroup);
-    }
-    let logs: Vec<_> = broker.journal.commits(group).map(|(log, _)| log.to_owned()).collect();
-    let forget: Vec<_> = logs.iter().map(|log| Command::Uncommit { group, log }).collect();
-    broker.journal.change(&forget).map_err(|refused| error_code(&refused))?;
-    broker.groups.forget(group);
-    Ok(())
 }

@@ -1,60 +1,87 @@
-//! `DeleteRecords`: deletes the records of a partition before an offset. A record batch goes when all its records do. As in
-//! Kafka, no client can do that where `cleanup.policy` is `compact` alone.
+//! `DeleteRecords`: truncates a partition before an offset. A record batch is deleted once all its
+//! records are. As in Kafka, it is rejected if `cleanup.policy` is only `compact`.
 
 use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
 use kafka_protocol::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
-use straum::{Command, Outcome};
+use straum::{Command, Offset, Outcome, WriteBatch};
 
-use super::signed;
-use crate::broker::{Broker, error_code};
-use crate::server::call::RequestContext;
+use super::admin::{Admin, ApiError, concurrently};
+use super::call::{Call, CloseConnection};
+use super::{signed, with_message};
+use crate::metadata::image::MetadataImage;
 
-/// Kafka's number for the offset after the last record.
+/// Kafka's sentinel for the high watermark.
 const ALL: i64 = -1;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &DeleteRecordsRequest,
-    context: &RequestContext,
-) -> DeleteRecordsResponse {
+pub(crate) async fn handle(
+    call: Call,
+    request: DeleteRecordsRequest,
+) -> Result<DeleteRecordsResponse, CloseConnection> {
+    let (call, admin) = (&call, &Admin::begin(&call, request.timeout_ms).await?);
+    let mut truncations = Vec::new();
+    for topic in &request.topics {
+        for partition in &topic.partitions {
+            truncations.push(move || truncate(call, admin, &topic.name, partition));
+        }
+    }
+    let mut results = concurrently(truncations).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|partition| {
+        let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, start)| {
             let index = partition.partition_index;
             let result = DeleteRecordsPartitionResult::default().with_partition_index(index);
-            match delete(broker, context, (&topic.name, index), partition.offset) {
-                Ok(start) => result.with_low_watermark(start),
-                Err(error) => result.with_low_watermark(-1).with_error_code(error.code()),
+            match start {
+                Ok(start) => result.with_low_watermark(signed(start)),
+                Err((error, _)) => result.with_low_watermark(-1).with_error_code(error.code()),
             }
         });
-        let partitions = partitions.collect();
-        DeleteRecordsTopicResult::default()
-            .with_name(topic.name.clone())
-            .with_partitions(partitions)
+        let result = DeleteRecordsTopicResult::default().with_name(topic.name.clone());
+        result.with_partitions(partitions.collect())
     });
-    DeleteRecordsResponse::default().with_topics(topics.collect())
+    Ok(DeleteRecordsResponse::default().with_topics(topics.collect()))
 }
 
-fn delete(
-    broker: &mut Broker,
-    context: &RequestContext,
-    (topic, partition): (&str, i32),
-    offset: i64,
-) -> Result<i64, ResponseError> {
-    let topic = context.access(&broker.topics).topic(topic)?;
-    let log = topic.log(partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    if !topic.configs.removes_old() {
-        return Err(ResponseError::PolicyViolation);
+/// Truncates a partition, and returns its log start offset.
+async fn truncate(
+    call: &Call,
+    admin: &Admin<'_>,
+    topic: &str,
+    wanted: &DeleteRecordsPartition,
+) -> Result<Offset, ApiError> {
+    let log = deletable_log(call, admin.image(), topic, wanted.partition_index)?;
+    let name = log.to_owned();
+    let bounds = call.server.broker.read_local(move |broker| broker.engine().bounds(&name)).await;
+    let bounds = bounds.map_err(|_| with_message(ResponseError::RequestTimedOut))?;
+    let end = bounds.map_or(0, |bounds| bounds.next_offset);
+    let before = if wanted.offset == ALL { Some(end) } else { u64::try_from(wanted.offset).ok() };
+    let before = before.filter(|before| *before <= end);
+    let before = before.ok_or_else(|| with_message(ResponseError::OffsetOutOfRange))?;
+    let plan = |image: &MetadataImage| -> Result<(WriteBatch, ()), ApiError> {
+        if deletable_log(call, image, topic, wanted.partition_index)? != log {
+            return Err(with_message(ResponseError::UnknownTopicOrPartition)); // It was recreated.
+        }
+        let mut batch = image.if_topic_unchanged(topic);
+        batch.push(&Command::Cut { log, before });
+        Ok((batch, ()))
+    };
+    match admin.change_with_outcomes(plan).await?.1[..] {
+        [Outcome::Cut(start)] => Ok(start),
+        _ => Ok(0), // Nothing was ever appended.
     }
-    let next_offset = broker.journal.bounds(log).map_or(0, |bounds| bounds.next_offset);
-    let before = if offset == ALL { Some(next_offset) } else { u64::try_from(offset).ok() };
-    let before = before.filter(|before| *before <= next_offset);
-    let before = before.ok_or(ResponseError::OffsetOutOfRange)?;
-    match broker.journal.apply(&Command::Cut { log, before }) {
-        Ok(Outcome::Cut(start)) => Ok(signed(start)),
-        Ok(_) => Ok(0), // Nothing was ever appended.
-        Err(refused) => Err(error_code(&refused)),
-    }
+}
+
+fn deletable_log<'a>(
+    call: &'a Call,
+    image: &'a MetadataImage,
+    topic: &str,
+    partition: i32,
+) -> Result<&'a str, ApiError> {
+    let topic = call.context.access(image).topic(topic).map_err(with_message)?;
+    let log = topic.log(partition).ok_or(ResponseError::UnknownTopicOrPartition);
+    let is_allowed = topic.configs.removes_old();
+    log.and_then(|log| is_allowed.then_some(log).ok_or(ResponseError::PolicyViolation))
+        .map_err(with_message)
 }

@@ -1,4 +1,4 @@
-//! `DescribeAcls`: the rules that a filter chooses.
+//! `DescribeAcls`: the ACL bindings that match a filter.
 
 use std::collections::BTreeMap;
 
@@ -6,18 +6,18 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
 use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
 
-use super::{error_fields, in_words, text};
+use super::{error_fields, text, with_message};
+use crate::api::call::RequestContext;
+use crate::auth::access::Access;
 use crate::broker::Broker;
-use crate::metadata::access::Access;
-use crate::metadata::rules::{Entry, Filter, Rule};
-use crate::server::call::RequestContext;
+use crate::metadata::acl_binding::{AclBinding, Entry, Filter};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &DescribeAclsRequest,
     context: &RequestContext,
 ) -> DescribeAclsResponse {
-    let allowed = check(&context.access(&broker.topics));
+    let allowed = check(&context.access(broker.image()));
     if allowed.is_err() {
         let (error_code, message) = error_fields(allowed);
         let response = DescribeAclsResponse::default().with_error_code(error_code);
@@ -33,8 +33,8 @@ pub(crate) fn answer(
         permission: request.permission_type,
     };
     let mut by_pattern = BTreeMap::<_, Vec<_>>::new();
-    for Rule { resources, entry } in broker.topics.acls().chosen(&filter) {
-        by_pattern.entry(resources).or_default().push(described(&entry));
+    for (AclBinding { resources, entry }, _) in broker.image().acls().matching(&filter) {
+        by_pattern.entry(resources).or_default().push(described(entry));
     }
     let resources = by_pattern.into_iter().map(|(resources, acls)| {
         DescribeAclsResource::default()
@@ -46,14 +46,14 @@ pub(crate) fn answer(
     DescribeAclsResponse::default().with_resources(resources.collect())
 }
 
-/// Checks whether a client may read and change rules.
+/// Checks whether a client may describe and alter ACLs.
 pub(super) fn check(access: &Access<'_>) -> Result<(), (ResponseError, String)> {
-    access.rules().map_err(|error| match error {
+    access.acls().map_err(|error| match error {
         ResponseError::SecurityDisabled => {
             let reason = "everybody may do everything here: rules count when a broker is started with --acls";
             (error, reason.into())
         }
-        error => in_words(error),
+        error => with_message(error),
     })
 }
 

@@ -5,18 +5,19 @@ use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeClusterResponse};
 
 use super::text;
+use crate::api::call::RequestContext;
 use crate::broker::Broker;
-use crate::server::call::RequestContext;
 
-/// Kafka's number for endpoints of brokers, not controllers.
+/// Kafka's endpoint type for brokers, as opposed to controllers.
 const BROKERS: i8 = 1;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &DescribeClusterRequest,
     context: &RequestContext,
 ) -> DescribeClusterResponse {
-    let response = DescribeClusterResponse::default().with_cluster_id(text(&broker.cluster_id));
+    let cluster_id = text(broker.image().cluster_id().unwrap_or_default());
+    let response = DescribeClusterResponse::default().with_cluster_id(cluster_id);
     if request.endpoint_type != BROKERS {
         return response
             .with_error_code(ResponseError::UnsupportedEndpointType.code())
@@ -30,7 +31,7 @@ pub(crate) fn answer(
     let response = response.with_brokers(nodes.collect());
     if request.include_cluster_authorized_operations {
         response
-            .with_cluster_authorized_operations(context.access(&broker.topics).cluster_operations())
+            .with_cluster_authorized_operations(context.access(broker.image()).cluster_operations())
     } else {
         response
     }

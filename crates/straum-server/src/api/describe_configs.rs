@@ -1,4 +1,4 @@
-//! `DescribeConfigs`: the configurations of topics and of the broker, and where they were given.
+//! `DescribeConfigs`: topic and broker configs, with their sources.
 
 use std::collections::HashSet;
 
@@ -9,19 +9,19 @@ use kafka_protocol::messages::describe_configs_response::{
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 
-use super::{in_words, text};
+use super::{text, with_message};
+use crate::api::call::RequestContext;
+use crate::auth::access::Access;
 use crate::broker::Broker;
-use crate::metadata::access::Access;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, Effect};
 use crate::metadata::configs::{BrokerConfigs, Configs, Source};
-use crate::server::call::RequestContext;
 
-/// Kafka's number for topics, as a type of resource.
+/// Kafka's resource type for topics.
 pub(crate) const TOPIC: i8 = 2;
-/// Kafka's number for brokers. The name of one is its id; without a name, all are meant.
+/// Kafka's resource type for brokers. The name is a node id, or empty for all brokers.
 pub(crate) const BROKER: i8 = 4;
 
-/// Kafka's number for the type of a text.
+/// Kafka's config type for strings.
 const TEXT: i8 = 2;
 
 /// A resource whose configurations are shown.
@@ -29,12 +29,12 @@ enum Resource<'a> {
     Topic(&'a Configs),
     /// This broker.
     Broker(&'a BrokerConfigs),
-    /// The configurations that all brokers were given while they run.
+    /// The cluster-wide dynamic broker configs.
     AllBrokers(&'a BrokerConfigs),
 }
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &DescribeConfigsRequest,
     context: &RequestContext,
 ) -> DescribeConfigsResponse {
@@ -42,7 +42,7 @@ pub(crate) fn answer(
         let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone());
-        let found = match find(broker, &context.access(&broker.topics), resource) {
+        let found = match find(broker, &context.access(broker.image()), resource) {
             Ok(found) => found,
             Err((error, reason)) => {
                 let result = result.with_error_code(error.code());
@@ -74,34 +74,34 @@ fn find<'a>(
 ) -> Result<Resource<'a>, (ResponseError, String)> {
     let name = &*resource.resource_name;
     match resource.resource_type {
-        TOPIC => Ok(Resource::Topic(&access.topic(name).map_err(in_words)?.configs)),
+        TOPIC => Ok(Resource::Topic(&access.topic(name).map_err(with_message)?.configs)),
         BROKER => {
-            access.cluster().map_err(in_words)?;
+            access.cluster().map_err(with_message)?;
             if name.is_empty() {
-                return Ok(Resource::AllBrokers(broker.topics.broker_configs()));
+                return Ok(Resource::AllBrokers(broker.image().broker_configs()));
             }
-            check_broker(broker, name)?;
-            Ok(Resource::Broker(broker.topics.broker_configs()))
+            check_broker(broker.node_id(), name)?;
+            Ok(Resource::Broker(broker.image().broker_configs()))
         }
         _ => Err(no_configs()),
     }
 }
 
 /// Checks that a resource's name is this broker's id.
-pub(super) fn check_broker(broker: &Broker, name: &str) -> Result<(), (ResponseError, String)> {
-    if name == broker.node_id().to_string() {
+pub(super) fn check_broker(node_id: i32, name: &str) -> Result<(), (ResponseError, String)> {
+    if name == node_id.to_string() {
         return Ok(());
     }
-    let reason = format!("this is broker {}, and not {name:?}", broker.node_id());
+    let reason = format!("this is broker {node_id}, and not {name:?}");
     Err((ResponseError::InvalidRequest, reason))
 }
 
-/// The refusal for a resource that is no topic and no broker.
+/// The error for a resource that is neither a topic nor a broker.
 pub(super) fn no_configs() -> (ResponseError, String) {
     (ResponseError::InvalidRequest, "only topics and brokers have configurations".into())
 }
 
-/// Kafka's number for the place where a configuration was given.
+/// Kafka's code for a config source.
 pub(super) fn source_number(source: Source) -> i8 {
     match source {
         Source::Topic => 1,
@@ -124,7 +124,7 @@ fn described(
         }
     };
     let number = match (resource, source) {
-        // Kafka's tools show no other ones of a broker.
+        // Kafka's tools show only a broker's dynamic configs.
         (Resource::Broker(_), Source::AllBrokers) => 2,
         (Resource::AllBrokers(configs), _) if !configs.shared.contains_key(name) => return None,
         _ => source_number(source),
@@ -150,14 +150,14 @@ fn described(
     Some(described)
 }
 
-/// The configurations of this broker that say where it is.
+/// The configs that identify and locate this broker.
 fn facts(broker: &Broker, context: &RequestContext) -> Vec<DescribeConfigsResourceResult> {
     let (node, protocol) = (&context.client.broker, context.client.protocol);
     let id = broker.node_id().to_string();
     let facts = [
         ("advertised.listeners", format!("{protocol}://{}:{}", &*node.host, node.port)),
         ("broker.id", id.clone()),
-        ("log.dirs", broker.data_dir.display().to_string()),
+        ("log.dirs", broker.data_dir().display().to_string()),
         ("node.id", id),
     ];
     let described = facts.map(|(name, value)| {

@@ -1,42 +1,43 @@
-//! `DescribeGroups`: groups of the classic protocol. An unknown group is reported as dead, and not as an error, as in
-//! Kafka.
+//! `DescribeGroups`: groups of the classic protocol. An unknown group is reported as dead, and not
+//! as an error, as in Kafka.
+
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
 use super::text;
-use crate::broker::Broker;
+use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::broker::coordination::Coordination;
 use crate::groups::AnyGroup;
 use crate::metadata::acls::Resource;
-use crate::server::call::{CoordinatorRequest, RequestContext};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &DescribeGroupsRequest,
+#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<DescribeGroupsRequest>,
     context: &RequestContext,
-) -> DescribeGroupsResponse {
-    let access = context.access(&broker.topics);
-    let describe = |group: &GroupId| {
-        let usable = access.group(group).and_then(|()| broker.check_coordinator(group));
-        if let Err(error) = usable {
-            let described = DescribedGroup::default().with_group_id(group.clone());
-            return described.with_error_code(error.code());
-        }
-        let described = match broker.groups.get(group) {
-            Some(AnyGroup::Classic(group)) => group.describe(),
-            None if broker.has_group(group) => {
-                DescribedGroup::default().with_group_state(text("Empty"))
-            }
+) -> Result<DescribeGroupsResponse, ResponseError> {
+    let mut describe = |id: &GroupId| -> Result<_, ResponseError> {
+        context.access(coordination.broker().image()).group(id)?;
+        let group = coordination.group(id)?;
+        let described = match group.groups.get(id) {
+            Some(AnyGroup::Classic(found)) => found.describe(),
+            None if group.exists(id) => DescribedGroup::default().with_group_state(text("Empty")),
             _ => DescribedGroup::default().with_group_state(text("Dead")),
         };
-        let described = described.with_group_id(group.clone());
         if !request.include_authorized_operations {
-            return described;
+            return Ok(described);
         }
-        described.with_authorized_operations(access.operations(Resource::Group(group)))
+        let operations = context.access(group.image).operations(Resource::Group(id));
+        Ok(described.with_authorized_operations(operations))
     };
-    DescribeGroupsResponse::default().with_groups(request.groups.iter().map(describe).collect())
+    let groups = request.groups.iter().map(|id| {
+        let failed = |error: ResponseError| DescribedGroup::default().with_error_code(error.code());
+        describe(id).unwrap_or_else(failed).with_group_id(id.clone())
+    });
+    Ok(DescribeGroupsResponse::default().with_groups(groups.collect()))
 }
 
 impl CoordinatorRequest for DescribeGroupsRequest {

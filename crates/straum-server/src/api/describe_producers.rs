@@ -1,4 +1,5 @@
-//! `DescribeProducers`: the idempotent producers of partitions, and where the open transactions of these begin.
+//! `DescribeProducers`: a partition's idempotent producers, and where their open transactions
+//! start.
 
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
@@ -8,22 +9,22 @@ use straum::LogProducer;
 
 use super::signed;
 use super::transactional::fields;
+use crate::api::call::RequestContext;
 use crate::broker::Broker;
-use crate::server::call::RequestContext;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &DescribeProducersRequest,
     context: &RequestContext,
 ) -> DescribeProducersResponse {
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partition_indexes.iter().map(|partition| {
             let response = PartitionResponse::default().with_partition_index(*partition);
-            let log = match context.access(&broker.topics).log(&topic.name, *partition) {
+            let log = match context.access(broker.image()).log(&topic.name, *partition) {
                 Ok(log) => log,
                 Err(error) => return response.with_error_code(error.code()),
             };
-            let producers = broker.journal.producers(log).map(|producer| describe(&producer));
+            let producers = broker.engine().producers(log).map(|producer| describe(&producer));
             response.with_active_producers(producers.collect())
         });
         let partitions = partitions.collect();

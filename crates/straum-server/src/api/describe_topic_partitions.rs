@@ -10,17 +10,17 @@ use kafka_protocol::messages::{
 
 use super::metadata::replica_ids;
 use super::text;
+use crate::api::call::RequestContext;
+use crate::auth::access::Access;
 use crate::broker::Broker;
-use crate::metadata::access::Access;
 use crate::metadata::acls::Resource;
 use crate::metadata::nodes::Node;
-use crate::server::call::RequestContext;
 
-/// The largest number of partitions in a page, as in Kafka (`max.request.partition.size.limit`).
+/// The maximum partitions per page, as in Kafka (`max.request.partition.size.limit`).
 const MAX_PARTITIONS: usize = 2_000;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &DescribeTopicPartitionsRequest,
     context: &RequestContext,
 ) -> DescribeTopicPartitionsResponse {
@@ -28,9 +28,9 @@ pub(crate) fn answer(
         Some(cursor) => (cursor.topic_name.to_string(), cursor.partition_index),
         None => (String::new(), 0),
     };
-    let access = context.access(&broker.topics);
+    let access = context.access(broker.image());
     let mut names: Vec<String> = if request.topics.is_empty() {
-        access.topics_from(&start).map(|(name, _)| name.to_owned()).collect()
+        access.topics_from(&start).map(|topic| topic.name.to_string()).collect()
     } else {
         request.topics.iter().map(|topic| topic.name.to_string()).collect()
     };
@@ -92,6 +92,6 @@ fn described(
     };
     described
         .with_topic_id(topic.id)
-        .with_partitions((0..).zip(&topic.logs).skip(skipped).take(most).map(partition).collect())
+        .with_partitions((0..).zip(&*topic.logs).skip(skipped).take(most).map(partition).collect())
         .with_topic_authorized_operations(operations())
 }

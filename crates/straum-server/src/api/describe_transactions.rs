@@ -1,4 +1,5 @@
-//! `DescribeTransactions`: the state of transactional ids, and the partitions of those that have an open transaction.
+//! `DescribeTransactions`: the state of transactional ids, and the partitions of those that have an
+//! open transaction.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +11,16 @@ use kafka_protocol::messages::{
 
 use super::transactional::{fields, state};
 use super::{signed, text};
+use crate::api::call::RequestContext;
+use crate::auth::access::Access;
 use crate::broker::Broker;
-use crate::metadata::access::Access;
-use crate::metadata::topics::split_log;
-use crate::server::call::RequestContext;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &DescribeTransactionsRequest,
     context: &RequestContext,
 ) -> DescribeTransactionsResponse {
-    let access = context.access(&broker.topics);
+    let access = context.access(broker.image());
     let states = request.transactional_ids.iter().map(|id| describe(broker, &access, id));
     DescribeTransactionsResponse::default().with_transaction_states(states.collect())
 }
@@ -30,15 +30,14 @@ fn describe(broker: &Broker, access: &Access<'_>, id: &TransactionalId) -> Trans
     if let Err(error) = access.transactional_id(id) {
         return described.with_error_code(error.code());
     }
-    let Some(known) = broker.journal.transaction(id) else {
+    let Some(known) = broker.engine().transaction(id) else {
         return described.with_error_code(ResponseError::TransactionalIdNotFound.code());
     };
     let mut topics = BTreeMap::<_, Vec<_>>::new();
-    let logs = broker.journal.transaction_logs(id);
-    for (topic, partition) in logs.into_iter().filter_map(split_log) {
-        topics.entry(topic).or_default().push(partition);
+    let logs = broker.engine().transaction_logs(id);
+    for (topic, partition) in logs.into_iter().filter_map(|log| access.partition_of(log)) {
+        topics.entry(&*topic.name).or_default().push(partition);
     }
-    topics.retain(|topic, _| access.topic_name(topic).is_ok());
     let topics = topics.into_iter().map(|(topic, partitions)| {
         TopicData::default().with_topic(TopicName(text(topic))).with_partitions(partitions)
     });

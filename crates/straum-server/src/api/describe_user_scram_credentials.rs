@@ -1,4 +1,4 @@
-//! `DescribeUserScramCredentials`: the mechanisms by which users can log in. No key is told.
+//! `DescribeUserScramCredentials`: the SCRAM mechanisms of users. It reveals no keys.
 
 use std::collections::BTreeMap;
 
@@ -12,33 +12,33 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 
 use super::{error_fields, text};
+use crate::api::call::RequestContext;
 use crate::broker::Broker;
-use crate::metadata::credentials::{Credential, Scram};
-use crate::server::call::RequestContext;
+use crate::metadata::credentials::{Scram, Users};
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &DescribeUserScramCredentialsRequest,
     context: &RequestContext,
 ) -> DescribeUserScramCredentialsResponse {
-    if let Err(error) = context.access(&broker.topics).cluster() {
+    if let Err(error) = context.access(broker.image()).cluster() {
         return DescribeUserScramCredentialsResponse::default().with_error_code(error.code());
     }
+    let users = broker.image().users();
     let mut asked = BTreeMap::<StrBytes, usize>::new();
     for user in request.users.iter().flatten() {
         *asked.entry(user.name.clone()).or_default() += 1;
     }
     if asked.is_empty() {
-        asked.extend(broker.users().map(|user| (StrBytes::from_string(user.to_owned()), 1)));
+        asked.extend(users.names().map(|user| (StrBytes::from_string(user.to_owned()), 1)));
     }
-    let results = asked.into_iter().map(|(user, times)| describe(broker, &user, times)).collect();
+    let results = asked.into_iter().map(|(user, times)| describe(users, &user, times)).collect();
     DescribeUserScramCredentialsResponse::default().with_results(results)
 }
 
-fn describe(broker: &Broker, user: &StrBytes, times: usize) -> DescribeUserScramCredentialsResult {
+fn describe(users: &Users, user: &StrBytes, times: usize) -> DescribeUserScramCredentialsResult {
     let result = DescribeUserScramCredentialsResult::default();
-    let found =
-        Scram::ALL.iter().filter_map(|scram| Credential::find(&broker.journal, *scram, user));
+    let found = Scram::ALL.into_iter().filter_map(|scram| users.credential(scram, user));
     let infos: Vec<_> = found
         .map(|credential| {
             let info = CredentialInfo::default().with_mechanism(credential.scram.number());

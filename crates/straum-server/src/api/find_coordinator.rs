@@ -1,4 +1,4 @@
-//! `FindCoordinator`: the broker that coordinates consumer groups, and looks after transactions.
+//! `FindCoordinator`: the coordinator of a consumer group or a transactional id.
 
 use std::collections::BTreeMap;
 
@@ -7,28 +7,28 @@ use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
 
 use super::text;
+use crate::api::call::RequestContext;
 use crate::broker::Broker;
 use crate::metadata::nodes::Node;
 use crate::metadata::shards::Shard;
-use crate::server::call::RequestContext;
 
-/// Kafka's number for the coordinator of a group.
+/// Kafka's key type for a group.
 const GROUP: i8 = 0;
-/// Kafka's number for the coordinator of a transactional id.
+/// Kafka's key type for a transactional id.
 const TRANSACTIONAL_ID: i8 = 1;
 
 /// The first version that asks for several coordinators at once.
 const FIRST_WITH_SEVERAL: i16 = 4;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &FindCoordinatorRequest,
     context: &RequestContext,
 ) -> FindCoordinatorResponse {
     let mut known = BTreeMap::new(); // A request may have many keys.
     let mut coordinator = |key: &str| {
         let shard = Shard::of(key);
-        let find = || broker.coordinator(&context.client, shard);
+        let find = || broker.coordinator_node(&context.client, shard);
         known.entry(shard).or_insert_with(find).clone()
     };
     let mut find = |key| match find(broker, context, request.key_type, key, &mut coordinator) {
@@ -66,7 +66,7 @@ fn find(
     key: &str,
     coordinator: impl FnOnce(&str) -> Option<Node>,
 ) -> Result<Node, (ResponseError, Option<&'static str>)> {
-    let access = context.access(&broker.topics);
+    let access = context.access(broker.image());
     let allowed = match kind {
         GROUP => access.group(key),
         TRANSACTIONAL_ID => access.transactional_id(key),

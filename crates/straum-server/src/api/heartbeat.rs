@@ -1,22 +1,21 @@
-//! `Heartbeat`: a member stays in its group, and learns whether it is to join again.
+//! `Heartbeat`: keeps a member's session alive, and tells it when to rejoin.
+
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, HeartbeatRequest, HeartbeatResponse};
 
-use super::code;
-use crate::broker::Broker;
-use crate::server::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::broker::coordination::Coordination;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &HeartbeatRequest,
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<HeartbeatRequest>,
     _: &RequestContext,
-) -> HeartbeatResponse {
-    HeartbeatResponse::default().with_error_code(code(&broker.groups.heartbeat(
-        request,
-        &broker.topics,
-        broker.now,
-    )))
+) -> Result<HeartbeatResponse, ResponseError> {
+    let group = coordination.group(&request.group_id)?;
+    group.groups.heartbeat(request, group.image, group.now)?;
+    Ok(HeartbeatResponse::default())
 }
 
 impl CoordinatorRequest for HeartbeatRequest {

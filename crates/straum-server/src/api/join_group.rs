@@ -1,30 +1,30 @@
-//! `JoinGroup`: the response comes when all members have joined, so perhaps after minutes.
+//! `JoinGroup`: the response waits until all members have joined, which may take minutes.
+
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, JoinGroupRequest, JoinGroupResponse};
 
+use crate::api::call::{CoordinatorRequest, RequestContext};
 use crate::api::check_group;
-use crate::broker::Broker;
-use crate::groups::{Pending, at_once};
-use crate::server::call::{CoordinatorRequest, RequestContext};
+use crate::broker::coordination::Coordination;
+use crate::groups::Pending;
 
-/// The allowed session time-outs, in milliseconds, as in Kafka's defaults (`group.min.session.timeout.ms` and
-/// `group.max.session.timeout.ms`).
+/// The allowed session timeouts, in milliseconds: Kafka's defaults for
+/// `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
 const SESSION_TIMEOUTS_MS: std::ops::RangeInclusive<i32> = 6_000..=1_800_000;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &JoinGroupRequest,
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<JoinGroupRequest>,
     context: &RequestContext,
-) -> Pending<JoinGroupResponse> {
-    let joined = check_group(&request.group_id).and_then(|()| {
-        if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
-            return Err(ResponseError::InvalidSessionTimeout);
-        }
-        let Broker { groups, topics, now, .. } = broker;
-        groups.join(request, context.version, context.client_info(), topics, *now)
-    });
-    joined.unwrap_or_else(|error| at_once(request.refuse(error)))
+) -> Result<Pending<JoinGroupResponse>, ResponseError> {
+    check_group(&request.group_id)?;
+    if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
+        return Err(ResponseError::InvalidSessionTimeout);
+    }
+    let group = coordination.group(&request.group_id)?;
+    group.groups.join(request, context.version, context.client_info(), group.image, group.now)
 }
 
 impl CoordinatorRequest for JoinGroupRequest {

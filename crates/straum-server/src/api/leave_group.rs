@@ -1,36 +1,38 @@
-//! `LeaveGroup`: one member leaves, or from version 3 on several, as tools remove static members.
+//! `LeaveGroup`: removes one member or, from version 3, several, as tools do for static members.
+
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{GroupId, LeaveGroupRequest, LeaveGroupResponse};
 
 use super::code;
-use crate::broker::Broker;
-use crate::server::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::broker::coordination::Coordination;
 
 /// The first version in which several members can leave.
 const FIRST_WITH_SEVERAL: i16 = 3;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &LeaveGroupRequest,
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<LeaveGroupRequest>,
     context: &RequestContext,
-) -> LeaveGroupResponse {
-    let Broker { groups, topics, now, .. } = broker;
-    let group = &request.group_id;
+) -> Result<LeaveGroupResponse, ResponseError> {
+    let id = &request.group_id;
+    let group = coordination.group(id)?;
     if context.version < FIRST_WITH_SEVERAL {
-        let left = groups.leave(group, &request.member_id, None, topics, *now);
-        return LeaveGroupResponse::default().with_error_code(code(&left));
+        group.groups.leave(id, &request.member_id, None, group.image, group.now)?;
+        return Ok(LeaveGroupResponse::default());
     }
     let members = request.members.iter().map(|member| {
         let instance = member.group_instance_id.as_ref();
-        let left = groups.leave(group, &member.member_id, instance, topics, *now);
+        let left = group.groups.leave(id, &member.member_id, instance, group.image, group.now);
         MemberResponse::default()
             .with_member_id(member.member_id.clone())
             .with_group_instance_id(member.group_instance_id.clone())
             .with_error_code(code(&left))
     });
-    LeaveGroupResponse::default().with_members(members.collect())
+    Ok(LeaveGroupResponse::default().with_members(members.collect()))
 }
 
 impl CoordinatorRequest for LeaveGroupRequest {

@@ -1,5 +1,5 @@
-//! `ListOffsets`: the start and the end of a partition, or its first record of a time. Such a record is looked for in files, on a
-//! thread that may wait for them.
+//! `ListOffsets`: a partition's earliest or latest offset, or the offset for a timestamp. Timestamp
+//! searches read files, so they run on a blocking thread.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,80 +12,87 @@ use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicNam
 use straum::{Budget, LogBounds, Offset, Read, SearchTarget};
 
 use super::{READ_COMMITTED, signed};
+use crate::api::call::{Call, CloseConnection, RequestContext};
+use crate::api::server::Server;
 use crate::broker::Broker;
-use crate::broker::thread::{BrokerStopped, run_blocking};
+use crate::broker::handle::{BrokerError, run_blocking};
 use crate::protocol::batch;
 use crate::protocol::records::{Records, decompress};
-use crate::server::Server;
-use crate::server::call::{Call, CloseConnection, PendingResponse, RequestContext};
 
-/// Kafka's numbers for places, which stand in the field for a time.
+/// Kafka's sentinel values for the timestamp field.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
 /// The earliest record outside of Kafka's tiered storage, which does not exist here.
 const EARLIEST_LOCAL: i64 = -4;
 
-/// The size of a read in search of a record, in bytes, if the batch that was found has none that is left.
+/// The read size, in bytes, for scanning on when the batch that was found has no match left.
 const SCAN_BYTES: u64 = 1024 * 1024;
 
-/// A time and an offset for the response; -1 for both if there is no such record.
+/// A timestamp and an offset for the response; -1 for both if there is no such record.
 type Found = Result<(i64, i64), ResponseError>;
 
-/// The outcome of a look at some batches.
+/// The result of scanning some batches.
 enum Look {
-    /// The time and the offset of the record.
+    /// The timestamp and the offset of the record.
     Found((i64, i64)),
     /// There is none before this offset.
     NoneBefore(Offset),
 }
 
-/// The answer for a partition, or the record to search for in its log.
+/// The result for a partition, or the record to search for in its log.
 enum Answer {
     Found(Found),
-    /// The first record of this time or a later one, if it lies before this offset.
+    /// The first record at or after this timestamp, if it is before this offset.
     Time(Arc<str>, u64, Offset),
-    /// The first record of the latest time, if it lies before this offset. That of this time may be gone, and then it is an earlier one.
+    /// The first record with the maximum timestamp, if it is before this offset. The record with
+    /// this timestamp may have been deleted; then the maximum is lower.
     MaxTime(Arc<str>, u64, Offset),
 }
 
-pub(crate) fn begin(call: &Call) -> Result<PendingResponse, CloseConnection> {
-    let request: ListOffsetsRequest = call.decode()?;
-    let (server, frame, context) = (Arc::clone(&call.server), call.frame(), call.context.clone());
-    Ok(Box::pin(async move {
-        server.catch_up().await?; // Another broker may have appended more.
-        let answers = server.broker.read(move |broker| answers(broker, request, &context));
-        let mut topics = Vec::new();
-        for (name, partitions) in answers.await? {
-            let mut responses = Vec::new();
-            for (index, answer) in partitions {
-                let found = match answer {
-                    Answer::Found(found) => found,
-                    Answer::Time(log, time_ms, end) => {
-                        before(end, find(&server, &log, time_ms).await?)
-                    }
-                    Answer::MaxTime(log, time_ms, end) => {
-                        // The record may not be durable yet: after a sync, it is.
-                        server.broker.change(|_| ()).await?;
-                        before(end, find_latest(&server, &log, time_ms).await?)
-                    }
-                };
-                responses.push(response(index, found, frame.version));
-            }
-            let topic = ListOffsetsTopicResponse::default().with_name(name);
-            topics.push(topic.with_partitions(responses));
-        }
-        frame.of(&ListOffsetsResponse::default().with_topics(topics))
-    }))
+/// A partition whose log is searched.
+struct Partition<'a> {
+    topic: &'a str,
+    index: i32,
+    log: Arc<str>,
 }
 
-/// Leaves out a record at or behind the end of what the client may read, as Kafka does.
+pub(crate) async fn handle(
+    call: Call,
+    request: ListOffsetsRequest,
+) -> Result<ListOffsetsResponse, CloseConnection> {
+    let Call { server, context, .. } = call;
+    let version = context.version;
+    // Once this resolves, the records that it saw are durable, so local reads can find them.
+    let answers = server.broker.read(move |broker| answers(broker, request, &context)).await?;
+    let mut topics = Vec::new();
+    for (name, partitions) in answers {
+        let mut responses = Vec::new();
+        for (index, answer) in partitions {
+            let partition = |log| Partition { topic: &name, index, log };
+            let found = match answer {
+                Answer::Found(found) => found,
+                Answer::Time(log, time_ms, end) => {
+                    before(end, find(&server, &partition(log), time_ms).await?)
+                }
+                Answer::MaxTime(log, time_ms, end) => {
+                    before(end, find_latest(&server, &partition(log), time_ms).await?)
+                }
+            };
+            responses.push(response(index, found, version));
+        }
+        topics.push(ListOffsetsTopicResponse::default().with_name(name).with_partitions(responses));
+    }
+    Ok(ListOffsetsResponse::default().with_topics(topics))
+}
+
+/// Omits a record at or after the end of what the client may read, as Kafka does.
 fn before(end: Offset, found: Found) -> Found {
     found.map(|found| if found.1 < signed(end) { found } else { (-1, -1) })
 }
 
 fn answers(
-    broker: &mut Broker,
+    broker: &Broker,
     request: ListOffsetsRequest,
     context: &RequestContext,
 ) -> Vec<(TopicName, Vec<(i32, Answer)>)> {
@@ -95,7 +102,7 @@ fn answers(
             *seen.entry((topic.name.clone(), partition.partition_index)).or_insert(0) += 1;
         }
     }
-    let access = context.access(&broker.topics);
+    let access = context.access(broker.image());
     let is_committed = request.isolation_level == READ_COMMITTED;
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|asked| {
@@ -122,7 +129,7 @@ fn answers(
 
 fn answer(broker: &Broker, log: &str, wanted: i64, is_committed: bool) -> Answer {
     let Some(LogBounds { start_offset, high_watermark, last_stable, max_time_ms, .. }) =
-        broker.journal.bounds(log)
+        broker.engine().bounds(log)
     else {
         // Nothing was ever appended.
         let is_end = [LATEST, EARLIEST, EARLIEST_LOCAL].contains(&wanted);
@@ -142,33 +149,39 @@ fn answer(broker: &Broker, log: &str, wanted: i64, is_committed: bool) -> Answer
     }
 }
 
-/// Finds the first record of a time or a later one: first its batch, and then the record in it.
-async fn find(server: &Server, log: &Arc<str>, time_ms: u64) -> Result<Found, BrokerStopped> {
-    let _permit = server.scan_permits.acquire().await;
-    let key = Arc::clone(log);
-    let search =
-        server.broker.read(move |broker| broker.journal.search(&key, SearchTarget::Time(time_ms)));
+/// Finds the first record at or after a timestamp: first its batch, then the record in it.
+async fn find(
+    server: &Server,
+    partition: &Partition<'_>,
+    time_ms: u64,
+) -> Result<Found, BrokerError> {
+    let _permit = server.limits.scan_permits.acquire().await;
+    let log = Arc::clone(&partition.log);
+    let search = server
+        .broker
+        .read_local(move |broker| broker.engine().search(&log, SearchTarget::Time(time_ms)));
     let Some(search) = search.await? else { return Ok(Ok((-1, -1))) };
     let offset = match run_blocking(|| search.find()).await? {
         Ok(Some(found)) => found.offset,
         Ok(None) => return Ok(Ok((-1, -1))),
         Err(error) => {
-            tracing::warn!("cannot look for a time in {log}: {error}");
+            let Partition { topic, index, .. } = partition;
+            tracing::warn!(topic, partition = index, %error, "timestamp lookup failed");
             return Ok(Err(ResponseError::KafkaStorageError));
         }
     };
     let (mut next, mut most_bytes) = (offset, 0);
     loop {
-        let key = Arc::clone(log);
-        let read = server.broker.read(move |broker| {
-            let start = broker.journal.bounds(&key)?.start_offset;
+        let log = Arc::clone(&partition.log);
+        let read = server.broker.read_local(move |broker| {
+            let start = broker.engine().bounds(&log)?.start_offset;
             let budget = &mut Budget::new(most_bytes, 0);
-            Some((broker.journal.read(&key, next, most_bytes, budget)?, start))
+            Some((broker.engine().read(&log, next, most_bytes, budget)?, start))
         });
         let Some((read, start)) = read.await? else { return Ok(Ok((-1, -1))) };
         match run_blocking(move || record_of(read, time_ms, start)).await? {
             Ok(Look::Found(found)) => return Ok(Ok(found)),
-            // The records of that time in this batch were removed.
+            // This batch's matching records were deleted.
             Ok(Look::NoneBefore(end)) if end > next => (next, most_bytes) = (end, SCAN_BYTES),
             Ok(Look::NoneBefore(_)) => return Ok(Ok((-1, -1))),
             Err(error) => return Ok(Err(error)),
@@ -176,16 +189,17 @@ async fn find(server: &Server, log: &Arc<str>, time_ms: u64) -> Result<Found, Br
     }
 }
 
-/// Finds the first record of the latest time. If that of `time_ms` is gone, the time of the latest one that is left is narrowed down.
+/// Finds the first record with the maximum timestamp. If the one at `time_ms` was deleted, searches
+/// for the highest remaining timestamp.
 async fn find_latest(
     server: &Server,
-    log: &Arc<str>,
+    partition: &Partition<'_>,
     time_ms: u64,
-) -> Result<Found, BrokerStopped> {
+) -> Result<Found, BrokerError> {
     let (mut latest, mut from_ms, mut to_ms) = ((-1, -1), 0, time_ms);
     let mut wanted_ms = time_ms;
     while from_ms <= to_ms {
-        match find(server, log, wanted_ms).await? {
+        match find(server, partition, wanted_ms).await? {
             Ok((found_ms, offset)) if offset >= 0 => {
                 latest = (found_ms, offset);
                 from_ms = u64::try_from(found_ms).unwrap_or(0).max(wanted_ms) + 1;
@@ -199,8 +213,8 @@ async fn find_latest(
     Ok(Ok(latest))
 }
 
-/// The first record of this time or a later one that is left, or else the end of what was read. If a batch cannot be decompressed, its
-/// first record, so that the client misses none.
+/// The first remaining record at or after this timestamp, or else the end of the read. If a batch
+/// cannot be decompressed, its first record, so that the client misses none.
 fn record_of(read: Read, time_ms: u64, start: Offset) -> Result<Look, ResponseError> {
     let records = read.fetch().map_err(|_| ResponseError::KafkaStorageError)?;
     for stored in records.iter().filter(|stored| !batch::is_control(stored.bytes)) {

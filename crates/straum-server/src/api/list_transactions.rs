@@ -1,4 +1,5 @@
-//! `ListTransactions`: the transactional ids that this broker looks after. Tools ask all brokers, and put the lists together.
+//! `ListTransactions`: the transactional ids that this broker coordinates. Tools query all brokers,
+//! and merge the lists.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::list_transactions_response::TransactionState;
@@ -8,11 +9,11 @@ use kafka_protocol::messages::{
 
 use super::transactional::{fields, state};
 use super::{signed, text};
+use crate::api::call::RequestContext;
 use crate::broker::Broker;
 use crate::metadata::patterns;
-use crate::server::call::RequestContext;
 
-/// Kafka's names for states. Those that begin with `Prepare` never occur here, since a transaction ends at once.
+/// Kafka's state names. The `Prepare` states never occur here: a transaction ends atomically.
 const STATES: [&str; 8] = [
     "Empty",
     "Ongoing",
@@ -24,8 +25,8 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &ListTransactionsRequest,
     context: &RequestContext,
 ) -> ListTransactionsResponse {
@@ -37,9 +38,9 @@ pub(crate) fn answer(
     };
     let states = &request.state_filters;
     let unknown = states.iter().filter(|state| !STATES.contains(&&***state)).cloned().collect();
-    let now_ms = signed(broker.now.time_ms);
-    let all = broker.journal.transactions().filter(|(id, _)| broker.coordinates(id));
-    let access = context.access(&broker.topics);
+    let now_ms = signed(broker.now().time_ms);
+    let all = broker.engine().transactions().filter(|(id, _)| broker.coordinated(id).is_some());
+    let access = context.access(broker.image());
     let all = all.filter(|(id, _)| access.transactional_id(id).is_ok());
     let wanted = all.filter(|(id, known)| {
         let producers = &request.producer_id_filters;

@@ -1,123 +1,162 @@
-//! `Metadata`: the brokers, topics and partitions. A topic that is asked for is created if it does not exist, unless
-//! the request or the settings forbid that.
+//! `Metadata`: the brokers, topics and partitions. A requested topic that does not exist is
+//! auto-created, unless the request or the configs forbid it.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
+use futures_util::FutureExt;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use kafka_protocol::messages::{BrokerId, MetadataRequest, MetadataResponse, TopicName};
+use straum::WriteBatch;
 use uuid::Uuid;
 
-use super::text;
-use crate::broker::Broker;
+use super::admin::{Admin, ApiError, MAX_TIMEOUT_MS, concurrently, too_many_partitions};
+use super::call::{Call, CloseConnection, RequestContext, ResponseResult};
+use super::{text, with_message};
+use crate::auth::access::Access;
+use crate::broker::handle::run_blocking;
+use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::Configs;
+use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{Node, replicas};
-use crate::metadata::rules::Operation;
-use crate::metadata::topics::{Topic, is_valid_name};
-use crate::server::call::RequestContext;
+use crate::metadata::topics::{self, Topic, is_valid_name};
 
-/// Kafka's number for operations that were not asked for.
-const NOT_ASKED: i32 = i32::MIN;
+/// Kafka's value for authorized operations that were not requested.
+const NOT_REQUESTED: i32 = i32::MIN;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &MetadataRequest,
+/// A response with more partitions than this is built on a blocking thread.
+const LARGE_PARTITIONS: usize = 1_000;
+
+pub(crate) async fn handle(call: Call, mut request: MetadataRequest) -> ResponseResult {
+    // Before version 1, an empty list means all topics.
+    request.topics.take_if(|topics| call.context.version == 0 && topics.is_empty());
+    if let Some(topics) = &mut request.topics {
+        let mut seen = HashSet::new();
+        topics.retain(|topic| seen.insert((topic.name.clone(), topic.topic_id)));
+    }
+    let errors = create_missing(&call, &request).await?;
+    let client = Arc::clone(&call.context.client);
+    let nodes = call.server.broker.read_local(move |it| (it.nodes(&client), it.node_id())).await?;
+    let _permit = call.server.limits.respond_permits.acquire().await;
+    let (image, context) = (call.server.broker.image(), call.context.clone());
+    let partitions = |it| find(&context.access(&image), it).map_or(1, |topic| topic.logs.len());
+    let partitions = request.topics.as_ref().map(|it| it.iter().map(partitions).sum::<usize>());
+    let respond = move || respond(&image, &context, &request, &nodes, &errors);
+    let is_small = partitions.is_some_and(|count| count <= LARGE_PARTITIONS);
+    call.encode(if is_small { respond() } else { run_blocking(respond).await? }).await
+}
+
+fn respond(
+    image: &MetadataImage,
     context: &RequestContext,
+    request: &MetadataRequest,
+    (nodes, node_id): &(Vec<Node>, i32),
+    creation_errors: &HashMap<TopicName, ResponseError>,
 ) -> MetadataResponse {
-    let nodes = &broker.nodes(&context.client)[..];
-    let topics: Vec<_> = match &request.topics {
-        // Before version 1, an empty list stood for all topics.
-        Some(wanted) if context.version > 0 || !wanted.is_empty() => {
-            let mut seen = HashSet::new();
-            let wanted = wanted.iter().filter(|one| seen.insert((&one.name, one.topic_id)));
-            let may_create = request.allow_auto_topic_creation;
-            wanted.map(|wanted| one(broker, context, nodes, wanted, may_create)).collect()
-        }
-        _ => {
-            let topics = context.access(&broker.topics).topics_from("");
-            topics.map(|(name, topic)| described(nodes, name, topic)).collect()
+    let access = context.access(image);
+    let look_up = |wanted: &MetadataRequestTopic| match find(&access, wanted) {
+        Ok(topic) => described(nodes, topic),
+        Err(error) => {
+            let error =
+                wanted.name.as_ref().and_then(|it| creation_errors.get(it)).unwrap_or(&error);
+            let id = if wanted.name.is_some() { Uuid::nil() } else { wanted.topic_id };
+            let failed = MetadataResponseTopic::default().with_error_code(error.code());
+            failed.with_name(wanted.name.clone()).with_topic_id(id)
         }
     };
-    let access = context.access(&broker.topics);
-    let topics = topics.into_iter().map(|topic| match &topic.name {
-        Some(name)
-            if request.include_topic_authorized_operations
-                && topic.error_code != ResponseError::TopicAuthorizationFailed.code() =>
+    let mut topics: Vec<_> = match &request.topics {
+        Some(wanted) => wanted.iter().map(look_up).collect(),
+        None => access.topics_from("").map(|topic| described(nodes, topic)).collect(),
+    };
+    for topic in topics.iter_mut().filter(|_| request.include_topic_authorized_operations) {
+        if let Some(name) = &topic.name
+            && topic.error_code != ResponseError::TopicAuthorizationFailed.code()
         {
-            let may = access.operations(Resource::Topic(name));
-            topic.with_topic_authorized_operations(may)
+            topic.topic_authorized_operations = access.operations(Resource::Topic(name));
         }
-        _ => topic,
-    });
+    }
     let brokers = nodes.iter().map(|node| {
         let broker = MetadataResponseBroker::default().with_node_id(BrokerId(node.id));
         broker.with_host(node.host.clone()).with_port(node.port).with_rack(node.rack.clone())
     });
-    let is_asked = request.include_cluster_authorized_operations;
-    let may = if is_asked { access.cluster_operations() } else { NOT_ASKED };
+    let is_requested = request.include_cluster_authorized_operations;
+    let operations = if is_requested { access.cluster_operations() } else { NOT_REQUESTED };
     MetadataResponse::default()
         .with_brokers(brokers.collect())
-        .with_cluster_id(Some(text(&broker.cluster_id)))
-        .with_controller_id(BrokerId(broker.node_id()))
-        .with_topics(topics.collect())
-        .with_cluster_authorized_operations(may)
+        .with_cluster_id(image.cluster_id().map(text))
+        .with_controller_id(BrokerId(*node_id))
+        .with_topics(topics)
+        .with_cluster_authorized_operations(operations)
 }
 
-fn one(
-    broker: &mut Broker,
-    context: &RequestContext,
-    nodes: &[Node],
-    wanted: &MetadataRequestTopic,
-    may_create: bool,
-) -> MetadataResponseTopic {
-    let access = context.access(&broker.topics);
-    let refused = |error: ResponseError| {
-        MetadataResponseTopic::default().with_error_code(error.code()).with_name(None)
-    };
-    let Some(name) = &wanted.name else {
-        return match access.topic_by_id(wanted.topic_id) {
-            Ok((name, topic)) => described(nodes, name, topic),
-            Err(error) => refused(error).with_topic_id(wanted.topic_id),
-        };
-    };
-    let found = match access.topic(name) {
-        Err(ResponseError::UnknownTopicOrPartition) => create(broker, context, name, may_create),
-        found => found.map(|_| ()),
-    };
-    match found.and_then(|()| context.access(&broker.topics).topic(name)) {
-        Ok(topic) => described(nodes, name, topic),
-        Err(error) => refused(error).with_name(Some(name.clone())),
+/// Auto-creates the requested topics that do not exist. Returns the error of each that was not.
+async fn create_missing(
+    call: &Call,
+    request: &MetadataRequest,
+) -> Result<HashMap<TopicName, ResponseError>, CloseConnection> {
+    let admin = &Admin::begin(call, MAX_TIMEOUT_MS).await?;
+    let access = call.context.access(admin.image());
+    let mut creations = Vec::new();
+    for name in request.topics.iter().flatten().filter_map(|topic| topic.name.as_ref()) {
+        if access.topic(name).err() == Some(ResponseError::UnknownTopicOrPartition) {
+            let is_wanted = request.allow_auto_topic_creation;
+            let plan = move |image: &_| plan_creation(call, image, name, is_wanted);
+            creations.push(move || admin.change(plan).map(move |result| (name.clone(), result)));
+        }
     }
+    let results = concurrently(creations).await.into_iter();
+    let errors = results.filter_map(|(name, result)| match result.err()?.0 {
+        // Clients treat this error as transient, and the others as fatal.
+        ResponseError::RequestTimedOut => Some((name, ResponseError::LeaderNotAvailable)),
+        error => Some((name, error)),
+    });
+    Ok(errors.collect())
 }
 
-/// Creates a topic that does not exist, if that is wanted and allowed.
-fn create(
-    broker: &mut Broker,
-    context: &RequestContext,
+fn plan_creation(
+    call: &Call,
+    image: &MetadataImage,
     name: &str,
     is_wanted: bool,
-) -> Result<(), ResponseError> {
-    let is_wanted = is_wanted && broker.creates_on_demand(name);
-    let access = context.access(&broker.topics);
+) -> Result<(WriteBatch, ()), ApiError> {
+    let access = call.context.access(image);
+    if access.topic(name).is_ok() {
+        return Ok(Default::default()); // Another client was faster.
+    }
+    let is_wanted = is_wanted && image.allows_auto_creation(name);
     let may_create = || {
         let mut resources = [Resource::Cluster, Resource::Topic(name)].into_iter();
         resources.any(|resource| access.may(Operation::Create, resource))
     };
+    access.topic_name(name).map_err(with_message)?;
     if is_wanted && !may_create() {
-        return Err(ResponseError::TopicAuthorizationFailed);
+        return Err(with_message(ResponseError::TopicAuthorizationFailed));
     }
     if !is_valid_name(name) {
-        return Err(ResponseError::InvalidTopicException);
+        return Err(with_message(ResponseError::InvalidTopicException));
     }
     if !is_wanted {
-        return Err(ResponseError::UnknownTopicOrPartition);
+        return Err(with_message(ResponseError::UnknownTopicOrPartition));
     }
-    let partitions = broker.topics.broker_configs().partitions();
-    broker.create_topic(name, partitions, Configs::default()).map(|_| ())
+    let partitions = image.broker_configs().partitions();
+    if !image.has_capacity_for(partitions) {
+        return Err(too_many_partitions());
+    }
+    let mut batch = image.if_topic_unchanged(name);
+    topics::put(&mut batch, name, Uuid::new_v4(), partitions, &Configs::default());
+    Ok((batch, ()))
+}
+
+fn find<'a>(
+    access: &Access<'a>,
+    wanted: &MetadataRequestTopic,
+) -> Result<&'a Topic, ResponseError> {
+    wanted.name.as_ref().map_or_else(|| access.topic_by_id(wanted.topic_id), |it| access.topic(it))
 }
 
 /// The ids of a partition's replicas, the leader first.
@@ -125,7 +164,7 @@ pub(super) fn replica_ids(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<Br
     replicas(nodes, topic, partition).iter().map(|node| BrokerId(node.id)).collect()
 }
 
-fn described(nodes: &[Node], name: &str, topic: &Topic) -> MetadataResponseTopic {
+fn described(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
     let partition = |(partition, _)| {
         let replicas = replica_ids(nodes, topic.id, partition);
         MetadataResponsePartition::default()
@@ -136,7 +175,7 @@ fn described(nodes: &[Node], name: &str, topic: &Topic) -> MetadataResponseTopic
             .with_isr_nodes(replicas)
     };
     MetadataResponseTopic::default()
-        .with_name(Some(TopicName(text(name))))
+        .with_name(Some(TopicName(text(&topic.name))))
         .with_topic_id(topic.id)
-        .with_partitions((0..).zip(&topic.logs).map(partition).collect())
+        .with_partitions((0..).zip(topic.logs.iter()).map(partition).collect())
 }

@@ -1,60 +1,82 @@
-//! `OffsetCommit`: commits offsets, which are durable when the response is sent. Apart from refused partitions, all of
-//! a request are committed, or none.
+//! `OffsetCommit`: commits offsets, which are durable when the response is sent. Apart from
+//! rejected partitions, a request is atomic.
 
 use std::iter;
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
 use kafka_protocol::messages::{GroupId, OffsetCommitRequest, OffsetCommitResponse};
+use straum::Outcome;
 
-use super::{check_group, code};
-use crate::broker::Broker;
-use crate::broker::offsets::OffsetCommit;
+use super::call::{AfterWrite, CoordinatorRequest, RequestContext};
+use super::{check_group, code, partition_batch};
+use crate::broker::coordination::Coordination;
 use crate::groups::Committer;
-use crate::metadata::registers::CommandSink;
-use crate::server::call::{CoordinatorRequest, RequestContext};
+use crate::groups::offsets::OffsetCommit;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &OffsetCommitRequest,
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<OffsetCommitRequest>,
     context: &RequestContext,
-) -> OffsetCommitResponse {
+) -> Result<AfterWrite<OffsetCommitResponse>, ResponseError> {
     let by = Committer {
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_ref(),
         generation: request.generation_id_or_member_epoch,
     };
-    let group = &request.group_id;
-    let Broker { journal, groups, topics, now, .. } = broker;
-    let access = context.access(topics);
-    let mut commits = Vec::new();
-    let mut outcomes = Vec::new();
+    let id = &request.group_id;
+    check_group(id)?;
+    let mut group = coordination.group(id)?;
+    let access = context.access(group.image);
+    let (mut batch, mut admitted) = (partition_batch(), Vec::new());
     for topic in &request.topics {
-        for partition in &topic.partitions {
+        admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;
-            let known = access.partition(&topic.name, index);
-            let commit = check_group(group).and(known).and_then(|(topic, log)| {
-                groups.check_commit(group, &by, (topic, index), *now)?;
-                let (offset, epoch) =
-                    (partition.committed_offset, partition.committed_leader_epoch);
-                OffsetCommit::new(log, offset, epoch, partition.committed_metadata.as_ref())
-            });
-            outcomes.push(commit.as_ref().map(|_| ()).map_err(|error| *error));
-            commits.extend(commit);
-        }
+            let (topic, log) = access.partition(&topic.name, index)?;
+            group.groups.check_commit(id, &by, (topic, index), group.now)?;
+            let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
+            let commit =
+                OffsetCommit::new(log, offset, epoch, partition.committed_metadata.as_ref())?;
+            batch.push(&commit.command(id));
+            Ok(())
+        }));
     }
-    let commands: Vec<_> = commits.iter().map(|commit| commit.command(group)).collect();
-    let committed = journal.change(&commands);
-    // This error makes clients try again, which helps if the disk was full.
-    let committed = committed.map_err(|_| ResponseError::CoordinatorNotAvailable);
-    response(request, outcomes.into_iter().map(|outcome| outcome.and(committed)))
+    let (written, request) = (group.propose(batch), Arc::clone(request));
+    Ok(Box::pin(async move {
+        Ok(response(&request, partition_results(admitted, written.await, |_| Ok(()))))
+    }))
+}
+
+/// The result of each partition of a request, given that each admitted one has one command in the
+/// written batch.
+pub(super) fn partition_results(
+    admitted: Vec<Result<(), ResponseError>>,
+    written: Result<Vec<Outcome>, ResponseError>,
+    result: impl Fn(Outcome) -> Result<(), ResponseError>,
+) -> impl Iterator<Item = Result<(), ResponseError>> {
+    let mut outcomes = written.map(Vec::into_iter);
+    admitted.into_iter().map(move |admitted| {
+        admitted?;
+        match outcomes.as_mut().map_err(|error| *error)?.next() {
+            Some(Outcome::UnknownPartition) => Err(ResponseError::UnknownTopicOrPartition),
+            Some(outcome) => result(outcome),
+            None => unreachable!("every command has an outcome"),
+        }
+    })
 }
 
 impl CoordinatorRequest for OffsetCommitRequest {
     fn group(&self) -> Option<&GroupId> {
         Some(&self.group_id)
+    }
+
+    fn partitions(&self) -> impl Iterator<Item = (&str, i32)> {
+        let topics = self.topics.iter();
+        topics
+            .flat_map(|topic| topic.partitions.iter().map(|it| (&**topic.name, it.partition_index)))
     }
 
     fn refuse(&self, error: ResponseError) -> OffsetCommitResponse {

@@ -1,5 +1,8 @@
 //! `OffsetFetch`: the committed offsets of groups. A partition without one has -1, and no error.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::offset_fetch_request::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
@@ -9,31 +12,34 @@ use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
 use kafka_protocol::messages::{GroupId, OffsetFetchRequest, OffsetFetchResponse, TopicName};
+use straum::Engine;
 
-use super::{code, text};
-use crate::broker::Broker;
-use crate::broker::offsets;
+use super::text;
+use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::auth::access::Access;
+use crate::broker::coordination::{CoordinatedGroup, Coordination};
 use crate::groups::AnyGroup;
-use crate::metadata::access::Access;
-use crate::metadata::topics::split_log;
-use crate::server::call::{CoordinatorRequest, RequestContext};
+use crate::groups::offsets;
 
 /// The first version that asks for several groups.
 const FIRST_WITH_SEVERAL: i16 = 8;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &OffsetFetchRequest,
+#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<OffsetFetchRequest>,
     context: &RequestContext,
-) -> OffsetFetchResponse {
-    let access = context.access(&broker.topics);
+) -> Result<OffsetFetchResponse, ResponseError> {
+    let mut fetch_group = |asked: &OffsetFetchRequestGroup| {
+        let response = OffsetFetchResponseGroup::default().with_group_id(asked.group_id.clone());
+        match fetch(coordination, context, asked, request.require_stable) {
+            Ok(topics) => response.with_topics(topics),
+            Err(error) => response.with_error_code(error.code()),
+        }
+    };
     if context.version >= FIRST_WITH_SEVERAL {
-        let groups = request
-            .groups
-            .iter()
-            .map(|group| fetch(broker, &access, group, request.require_stable))
-            .collect();
-        return OffsetFetchResponse::default().with_groups(groups);
+        let groups = request.groups.iter().map(fetch_group);
+        return Ok(OffsetFetchResponse::default().with_groups(groups.collect()));
     }
     let topics = request.topics.as_ref().map(|topics| {
         let topic =
@@ -45,7 +51,7 @@ pub(crate) fn answer(
         topics.iter().map(topic).collect()
     });
     let group = OffsetFetchRequestGroup::default().with_group_id(request.group_id.clone());
-    let found = fetch(broker, &access, &group.with_topics(topics), request.require_stable);
+    let found = fetch_group(&group.with_topics(topics));
     let partition = |found: OffsetFetchResponsePartitions| {
         OffsetFetchResponsePartition::default()
             .with_partition_index(found.partition_index)
@@ -59,10 +65,13 @@ pub(crate) fn answer(
             .with_name(topic.name)
             .with_partitions(topic.partitions.into_iter().map(partition).collect())
     });
-    OffsetFetchResponse::default().with_topics(topics.collect()).with_error_code(found.error_code)
+    let response = OffsetFetchResponse::default().with_topics(topics.collect());
+    Ok(response.with_error_code(found.error_code))
 }
 
 impl CoordinatorRequest for OffsetFetchRequest {
+    const IS_LINEARIZABLE: bool = true;
+
     fn group(&self) -> Option<&GroupId> {
         self.groups.is_empty().then_some(&self.group_id)
     }
@@ -79,7 +88,7 @@ impl CoordinatorRequest for OffsetFetchRequest {
                 OffsetFetchResponsePartition::default()
                     .with_partition_index(*index)
                     .with_committed_offset(-1)
-                    .with_error_code(error) // Version 1 has no other place for it.
+                    .with_error_code(error) // Version 1 has no other field for it.
             });
             OffsetFetchResponseTopic::default()
                 .with_name(topic.name.clone())
@@ -92,19 +101,19 @@ impl CoordinatorRequest for OffsetFetchRequest {
     }
 }
 
-/// The offsets of a group. If `is_stable`, the client asks again for one that a transaction may be about to commit (KIP-447).
+/// The committed offsets of a group. If `is_stable`, one that an open transaction may still change
+/// fails with `UNSTABLE_OFFSET_COMMIT` (KIP-447).
 fn fetch(
-    broker: &Broker,
-    access: &Access<'_>,
+    coordination: &mut Coordination<'_>,
+    context: &RequestContext,
     asked: &OffsetFetchRequestGroup,
     is_stable: bool,
-) -> OffsetFetchResponseGroup {
-    let group = &asked.group_id;
-    let response = OffsetFetchResponseGroup::default().with_group_id(group.clone());
-    let checked = access.group(group).and_then(|()| check_member(broker, asked));
-    if checked.is_err() {
-        return response.with_error_code(code(&checked));
-    }
+) -> Result<Vec<OffsetFetchResponseTopics>, ResponseError> {
+    let id = &asked.group_id;
+    context.access(coordination.broker().image()).group(id)?;
+    let group = coordination.group(id)?;
+    check_member(&group, asked)?;
+    let (access, engine) = (context.access(group.image), group.engine);
     let wanted = match &asked.topics {
         Some(topics) => {
             let partitions = |topic: &OffsetFetchRequestTopics| {
@@ -112,7 +121,7 @@ fn fetch(
             };
             topics.iter().map(partitions).collect()
         }
-        None => all(broker, access, group),
+        None => all(engine, &access, id),
     };
     let topics = wanted.into_iter().map(|(name, partitions)| {
         let partition = |index: i32| {
@@ -126,10 +135,10 @@ fn fetch(
                 }
                 log => log.ok(),
             };
-            if is_stable && log.is_some_and(|log| broker.journal.is_staged(group, log)) {
+            if is_stable && log.is_some_and(|log| engine.is_staged(id, log)) {
                 return found.with_error_code(ResponseError::UnstableOffsetCommit.code());
             }
-            let Some(committed) = log.and_then(|log| broker.journal.committed(group, log)) else {
+            let Some(committed) = log.and_then(|log| engine.committed(id, log)) else {
                 return found;
             };
             let (epoch, metadata) = offsets::epoch_and_metadata(&committed);
@@ -141,14 +150,16 @@ fn fetch(
         let partitions = partitions.into_iter().map(partition).collect();
         OffsetFetchResponseTopics::default().with_name(name.clone()).with_partitions(partitions)
     });
-    response.with_topics(topics.collect())
+    Ok(topics.collect())
 }
 
 /// Checks that the request comes from a member of this epoch, if it names one (KIP-848).
-fn check_member(broker: &Broker, asked: &OffsetFetchRequestGroup) -> Result<(), ResponseError> {
-    broker.check_coordinator(&asked.group_id)?;
+fn check_member(
+    group: &CoordinatedGroup<'_>,
+    asked: &OffsetFetchRequestGroup,
+) -> Result<(), ResponseError> {
     let (Some(member_id), Some(AnyGroup::Consumer(group))) =
-        (&asked.member_id, broker.groups.get(&asked.group_id))
+        (&asked.member_id, group.groups.get(&asked.group_id))
     else {
         return Ok(());
     };
@@ -156,14 +167,10 @@ fn check_member(broker: &Broker, asked: &OffsetFetchRequestGroup) -> Result<(), 
 }
 
 /// All partitions for which a group has committed offsets, and which the client may describe.
-fn all(broker: &Broker, access: &Access<'_>, group: &str) -> Vec<(TopicName, Vec<i32>)> {
-    let mut topics: Vec<(TopicName, Vec<i32>)> = Vec::new();
-    let all = broker.journal.commits(group).filter_map(|(log, _)| split_log(log));
-    for (topic, partition) in all.filter(|(topic, _)| access.topic_name(topic).is_ok()) {
-        match topics.last_mut() {
-            Some((name, partitions)) if ***name == *topic => partitions.push(partition),
-            _ => topics.push((TopicName(text(topic)), vec![partition])),
-        }
+fn all(engine: &Engine, access: &Access<'_>, group: &str) -> Vec<(TopicName, Vec<i32>)> {
+    let mut topics = BTreeMap::<&str, Vec<i32>>::new();
+    for (topic, index) in engine.commits(group).filter_map(|(log, _)| access.partition_of(log)) {
+        topics.entry(&topic.name).or_default().push(index);
     }
-    topics
+    topics.into_iter().map(|(name, partitions)| (TopicName(text(name)), partitions)).collect()
 }

@@ -1,4 +1,5 @@
-//! `OffsetForLeaderEpoch`: the end of a leader's records. There is one leader, and its epoch is always 0.
+//! `OffsetForLeaderEpoch`: the end of a leader's records. There is one leader, and its epoch is
+//! always 0.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::offset_for_leader_epoch_request::OffsetForLeaderPartition;
@@ -8,11 +9,11 @@ use kafka_protocol::messages::offset_for_leader_epoch_response::{
 use kafka_protocol::messages::{OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse};
 
 use super::signed;
+use crate::api::call::RequestContext;
 use crate::broker::Broker;
-use crate::server::call::RequestContext;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
+pub(crate) fn handle(
+    broker: &Broker,
     request: &OffsetForLeaderEpochRequest,
     context: &RequestContext,
 ) -> OffsetForLeaderEpochResponse {
@@ -33,7 +34,7 @@ fn end(
     asked: &OffsetForLeaderPartition,
 ) -> EpochEndOffset {
     let end = EpochEndOffset::default().with_partition(asked.partition);
-    let log = match context.access(&broker.topics).log(topic, asked.partition) {
+    let log = match context.access(broker.image()).log(topic, asked.partition) {
         Ok(log) => log,
         Err(error) => return end.with_error_code(error.code()),
     };
@@ -43,6 +44,6 @@ fn end(
     if asked.leader_epoch != 0 {
         return end; // There was no other leader: the defaults are -1.
     }
-    let high_watermark = broker.journal.bounds(log).map_or(0, |bounds| bounds.high_watermark);
+    let high_watermark = broker.engine().bounds(log).map_or(0, |bounds| bounds.high_watermark);
     end.with_leader_epoch(0).with_end_offset(signed(high_watermark))
 }

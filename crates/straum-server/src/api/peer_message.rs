@@ -1,20 +1,21 @@
-//! Messages between brokers that share a journal. Only the first one of a connection has a response.
+//! Inter-broker messages. Only the first one on a connection has a response.
 
 use bytes::BufMut;
 
-use crate::journal::handshake;
-use crate::journal::links;
-use crate::server::call::{Call, PendingResponse, ResponseFrame, ready};
-use crate::server::session::Session;
+use crate::api::call::{Call, PendingResponse, ResponseFrame, ready};
+use crate::api::session::Session;
+use crate::cluster::handshake;
+use crate::cluster::links;
 
-/// Takes a message. `None` if the client is no broker that knows the secret of this one: then the connection ends.
+/// Handles a message. `None` if the sender fails authentication: then the connection is closed.
 pub(crate) async fn begin(call: &Call, session: &mut Session) -> Option<PendingResponse> {
     if call.context.version != links::VERSION {
         return None;
     }
     let broker = &call.server.broker;
     let Some(link) = &mut session.link else {
-        let known = broker.read(|broker| (broker.id(), handshake::secret(&broker.journal)));
+        let known =
+            broker.read_local(|broker| (broker.instance_id(), handshake::secret(broker.engine())));
         let (own_id, secret) = known.await.ok()?;
         let (answer, begun) = handshake::answer(&secret?, own_id, &call.body, &session.binding)?;
         session.link = Some(begun);
@@ -24,19 +25,6 @@ pub(crate) async fn begin(call: &Call, session: &mut Session) -> Option<PendingR
     };
     let is_introduction = link.is_new();
     let message = link.open(&call.body)?;
-    let (id, secret) = (link.caller, link.secret);
-    let taken = broker.read(move |broker| {
-        if handshake::secret(&broker.journal) != Some(secret) {
-            return false;
-        }
-        if is_introduction {
-            if let Err(error) = broker.introduce(id, &message) {
-                tracing::warn!("broker {id} does not say where it is: {error}");
-            }
-        } else if let Some(journal) = broker.journal.shared() {
-            journal.receive(id, &message);
-        }
-        true
-    });
-    taken.await.ok()?.then(|| ready(Ok(None)))
+    let received = broker.receive_from_peer((link.caller, link.secret), is_introduction, message);
+    received.await.then(|| ready(Ok(None)))
 }

@@ -1,59 +1,60 @@
-//! `Produce`: record batches are appended as they came, or in the codec that their topic names. They are acknowledged when they
-//! are durable, whatever `acks` says. With `acks=0` there is no response; as in Kafka, the connection is closed if a batch is
-//! refused.
+//! `Produce`: record batches are appended as they arrived, or recompressed in their topic's codec.
+//! They are acknowledged when they are durable, whatever `acks` says. With `acks=0` there is no
+//! response; as in Kafka, the connection is closed if a batch is rejected.
+//!
+//! Authorization and validation run on the connection's task, against the metadata image. The
+//! request then visits the broker's thread once, as one write batch.
 
 pub(crate) mod old;
+pub(super) mod sequences;
 
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::produce_request::TopicProduceData;
 use kafka_protocol::messages::produce_response::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName};
-use straum::{Append, Engine, Outcome};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tokio::time::timeout;
+use straum::{Append, Outcome, WriteBatch, system};
 
+use super::call::{
+    Call, CloseConnection, PendingResponse, RequestContext, ResponseFrame, ResponseResult,
+};
 use super::transactional::IN_EPOCH;
 use super::{signed, text};
-use crate::broker::thread::{BrokerStopped, run_blocking};
-use crate::broker::{Broker, error_code};
-use crate::groups::{Pending, at_once, own};
+use crate::auth::access::Access;
+use crate::broker::handle::run_blocking;
+use crate::broker::{Broker, WriteError};
+use crate::groups::own;
 use crate::metadata::configs::Configs;
+use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
 use crate::protocol::batch::{self, Header, Refusal};
 use crate::protocol::compression::Codec;
 use crate::protocol::records::{Verified, decompress, verify};
-use crate::server::call::{
-    Call, CloseConnection, PendingResponse, RequestContext, ResponseFrame, ResponseResult,
-};
+use crate::transactions;
+use sequences::{Sequenced, UnsettledBatches};
 
-/// The first version whose clients know zstd.
+/// The first version that supports zstd.
 const FIRST_WITH_ZSTD: i16 = 7;
 
 const ZSTD: i16 = 4;
 
-/// The first version whose clients know `TRANSACTION_ABORTABLE`.
+/// The first version that supports `TRANSACTION_ABORTABLE`.
 const FIRST_WITH_ABORTABLE: i16 = 11;
 
-/// The first version with a new epoch for each transaction, which needs no `AddPartitionsToTxn` before it (KIP-890).
+/// The first version that bumps the epoch per transaction, and needs no `AddPartitionsToTxn`
+/// (KIP-890).
 const FIRST_WITHOUT_JOINING: i16 = 12;
 
-/// The longest wait for a partition that another broker may just have created. Kafka's clients wait as long
-/// (`request.timeout.ms`).
-const NEW_TOPIC_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The largest number of records without a key that a response lists.
+/// The maximum number of keyless records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
 
-/// The largest size of all batches of a request that are compressed anew, in bytes: as large as a request.
+/// The maximum total size of a request's recompressed batches, in bytes: the request size limit.
 const MAX_REPACKED_BYTES: usize = 100 * 1024 * 1024;
 
 const TOO_MUCH_REPACKED: Refusal = (
@@ -66,26 +67,27 @@ const NO_TRANSACTIONAL_ID: Refusal = (
     "a record batch of a transaction comes with the transactional id",
 );
 
-const NO_TRANSACTIONS: Refusal =
-    (ResponseError::KafkaStorageError, "not all brokers of the store know transactions yet");
+const PREDECESSOR_REJECTED: Refusal =
+    (ResponseError::NotEnoughReplicas, "an earlier batch of this producer must be retried first");
 
 const UNKNOWN: Refusal = (ResponseError::UnknownTopicOrPartition, "there is no such partition");
 
-/// A batch that is whole and holds the records that its header announces.
+/// A batch that is intact and whose records match its header.
 struct CheckedBatch {
     header: Header,
     bytes: Bytes,
-    /// The size in bytes, as it came or as it is now, whichever is larger.
+    /// The size in bytes before or after recompression, whichever is larger.
     max_bytes: usize,
-    /// Whether it came in another codec.
+    /// Whether it was recompressed.
     is_repacked: bool,
-    /// The earliest time of a record, in milliseconds since 1970; `None` if none has a time.
+    /// The earliest record timestamp, in milliseconds since 1970; `None` if no record has one.
     min_time_ms: Option<i64>,
     /// The indexes of its records without a key.
     keyless: Vec<Range<u32>>,
 }
 
-/// The error for a partition, and a sentence about it, which is empty if there is nothing to add.
+/// A partition's error code and message, which may be empty.
+#[derive(Clone)]
 struct PartitionError(ResponseError, Cow<'static, str>);
 
 impl From<Refusal> for PartitionError {
@@ -100,71 +102,98 @@ impl From<ResponseError> for PartitionError {
     }
 }
 
-/// The batches for a topic, each with the number of its partition.
-type TopicBatches = (TopicName, Vec<(i32, Result<CheckedBatch, Refusal>)>);
-
-/// A batch on its way into a partition.
-struct PendingAppend {
-    partition: i32,
-    /// The number of records.
-    count: u32,
-    keyless: Vec<Range<u32>>,
-    appended: Pending<Result<Appended, PartitionError>>,
+impl From<&WriteError> for PartitionError {
+    fn from(error: &WriteError) -> Self {
+        Self(error.error_code(), "".into()) // The reason may name files and buckets.
+    }
 }
 
-/// The place of an appended batch, as the response has it.
-struct Appended {
-    offset: i64,
-    /// The time at which it was appended; -1 if its records have their own times.
-    log_append_time_ms: i64,
-    log_start_offset: i64,
+/// The partitions of one topic of the request.
+type TopicAppends = (TopicName, Vec<PartitionAppend>);
+
+/// A batch to append to a partition.
+struct PartitionAppend {
+    partition: i32,
+    sequenced: Option<Sequenced>,
+    /// The indexes of the records without a key.
+    keyless: Vec<Range<u32>>,
+    admitted: Result<Admitted, PartitionError>,
+}
+
+/// A batch that has passed authorization and validation.
+struct Admitted {
+    header: Header,
+    /// Empty once the write batch has taken it.
+    bytes: Bytes,
+    /// The logs of its topic.
+    logs: Arc<[Box<str>]>,
+    /// Whether the topic uses `LogAppendTime`.
+    has_append_time: bool,
+    /// Its log append time, in milliseconds since 1970.
+    append_time_ms: Option<u64>,
+    log_start_offset: u64,
 }
 
 pub(crate) async fn begin(call: &Call) -> Result<PendingResponse, CloseConnection> {
-    let mut request: ProduceRequest = call.decode()?;
-    let acks = request.acks;
-    if call.server.is_shared {
-        request = wait_for_topics(call, request).await?;
+    let request: ProduceRequest = call.decode()?;
+    let producers = Arc::clone(&call.context.producers);
+    if producers.batches.is_full() {
+        return Err(CloseConnection("too many rejected batches await their retry".into()));
     }
-    let (context, transactional_id) = (call.context.clone(), request.transactional_id.clone());
-    let (topics, permits) = check_all(call, request).await?;
-    let in_backlog = call.server.backlog.add(call.body.len());
-    let append = move |broker: &mut Broker| {
-        let transaction = transactional_id.map(|id| {
-            context.access(&broker.topics).transactional_id(&id)?;
-            Ok(match context.version {
-                FIRST_WITHOUT_JOINING.. => IN_EPOCH,
-                _ => broker.transaction_number(&id),
-            })
-        });
-        let transaction = transaction.transpose();
-        let append = |topic| append_to_topic(broker, &context, topic, transaction);
-        let appended = topics.into_iter().map(append).collect::<Vec<_>>();
-        drop((permits, in_backlog)); // The journal has its own copies.
-        appended
-    };
-    let pending = if call.server.is_shared {
-        call.server.broker.read(append) // The journal says when each batch is durable.
+    let (acks, version) = (request.acks, call.context.version);
+    let transactional_id = request.transactional_id.as_deref().map(own);
+    // The connection's later requests wait behind this one while it waits for a barrier.
+    let image = call.image_with(request.topic_data.iter().flat_map(partitions)).await?;
+    let access = call.context.access(&image);
+    let copies = request.topic_data.iter().map(|topic| copies(&access, topic)).max().unwrap_or(0);
+    let (mut topics, permits) = if copies == 0 {
+        (admit_all(&image, &call.context, request), None)
     } else {
-        call.server.broker.change(append)
+        let permits = Arc::clone(&call.server.limits.scan_permits).acquire_many_owned(copies).await;
+        let context = call.context.clone();
+        (run_blocking(move || admit_all(&image, &context, request)).await?, permits.ok())
     };
+    let in_backlog = call.server.limits.backlog.add(call.body.len());
+    let proposed = call.server.broker.propose_with(move |broker| {
+        let transaction = transactional_id.map(|id| match version {
+            FIRST_WITHOUT_JOINING.. => IN_EPOCH,
+            _ => transactions::current_number(broker.engine(), &id),
+        });
+        let mut batch = WriteBatch::default();
+        for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
+            partition.add_to(&mut batch, broker, transaction);
+        }
+        drop((permits, in_backlog));
+        (batch, topics)
+    });
     let (frame, metrics) = (call.frame(), call.server.metrics.clone());
     Ok(Box::pin(async move {
-        let mut topics = Vec::new();
-        for (name, partitions) in pending.await? {
-            let mut responses = Vec::with_capacity(partitions.len());
-            for mut partition in partitions {
-                let appended = (&mut partition.appended).await?;
-                if appended.is_ok() {
-                    metrics.appended(partition.count);
-                }
-                responses.push(partition.response(&appended));
-            }
-            let topic = TopicProduceResponse::default().with_name(name);
-            topics.push(topic.with_partition_responses(responses));
+        let (topics, written) = proposed.await?;
+        let mut outcomes = written.as_deref().map(<[_]>::iter);
+        let mut response = |partition: PartitionAppend| {
+            let offset = partition.admitted.as_ref().map_err(Clone::clone).and_then(|admitted| {
+                let outcome =
+                    outcomes.as_mut().map_err(|error| PartitionError::from(*error))?.next();
+                let offset = base_offset(outcome.copied(), version)?;
+                metrics.appended(admitted.header.count);
+                Ok(offset)
+            });
+            partition.response(offset, &producers.batches)
+        };
+        let topics = topics.into_iter().map(|(name, partitions)| {
+            let partitions = partitions.into_iter().map(&mut response).collect();
+            TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
+        });
+        let response = ProduceResponse::default().with_responses(topics.collect());
+        if let Err(WriteError::Rejected(error)) = &written {
+            tracing::warn!(%error, "produce request rejected");
         }
-        respond(frame, &ProduceResponse::default().with_responses(topics), acks)
+        respond(frame, &response, acks)
     }))
+}
+
+fn partitions(topic: &TopicProduceData) -> impl Iterator<Item = (&str, i32)> {
+    topic.partition_data.iter().map(|data| (&**topic.name, data.index))
 }
 
 fn respond(frame: ResponseFrame, response: &ProduceResponse, acks: i16) -> ResponseResult {
@@ -181,105 +210,80 @@ fn respond(frame: ResponseFrame, response: &ProduceResponse, acks: i16) -> Respo
     }
 }
 
-/// Waits until this broker knows all partitions, which another one may just have created. Pending requests of the connection wait,
-/// too: if this one were refused and the next one not, an idempotent producer could not send this one again.
-async fn wait_for_topics(
-    call: &Call,
-    request: ProduceRequest,
-) -> Result<ProduceRequest, CloseConnection> {
-    let context = call.context.clone();
-    let look = move |broker: &mut Broker| {
-        let access = context.access(&broker.topics);
-        let is_known = |data: &TopicProduceData| match access.topic(&data.name) {
-            Ok(topic) => data.partition_data.iter().all(|data| topic.is_in_journal(data.index)),
-            Err(error) => error != ResponseError::UnknownTopicOrPartition,
-        };
-        (request.topic_data.iter().all(is_known), request)
-    };
-    let (are_known, request) = call.server.broker.read(look).await?;
-    if !are_known {
-        let silent =
-            |_| CloseConnection("it is not known whether there is such a partition".into());
-        timeout(NEW_TOPIC_TIMEOUT, call.server.catch_up()).await.map_err(silent)??;
-    }
-    Ok(request)
-}
-
-/// Checks all batches before the broker's thread gets them, and compresses them anew if their topic names another codec. If there
-/// is something to compress or to decompress, this takes long and runs on another thread. The permits are for the memory of the
-/// batches.
-async fn check_all(
-    call: &Call,
-    request: ProduceRequest,
-) -> Result<(Vec<TopicBatches>, Option<OwnedSemaphorePermit>), CloseConnection> {
-    let has_acks = (-1..=1).contains(&request.acks);
-    let refused = (!has_acks).then_some((ResponseError::InvalidRequiredAcks, "acks is 0, 1 or -1"));
-    let version = call.context.version;
-    let is_transactional = request.transactional_id.is_some();
-    let codecs = &call.server.broker.codecs;
-    let topics = request.topic_data.into_iter().map(|topic| (codecs.get(&topic.name), topic));
-    let mut topics: Vec<_> = topics.collect();
-    // The memory for the records of a batch, and for a copy in another codec.
-    let copies = topics.iter().map(|(codec, topic)| copies(*codec, topic)).max().unwrap_or(0);
-    if copies > 0 && call.server.broker.acls_are_on.load(Ordering::Relaxed) {
-        topics = without_denied(call, topics).await?;
-    }
-    let mut left_bytes = MAX_REPACKED_BYTES;
-    let check_topic = move |(codec, topic): (Option<Codec>, TopicProduceData)| {
-        let mut check_one = |batch| {
-            let batch = check(&batch, codec, version)?;
-            if batch.header.is_transactional && !is_transactional {
-                return Err(NO_TRANSACTIONAL_ID);
-            }
-            if batch.is_repacked {
-                left_bytes = left_bytes.checked_sub(batch.bytes.len()).ok_or(TOO_MUCH_REPACKED)?;
-            }
-            Ok(batch)
-        };
-        let check = |data: PartitionProduceData| {
-            let batch = data.records.unwrap_or_default();
-            (data.index, refused.map_or_else(|| check_one(batch), Err))
-        };
-        let name = TopicName(own(&topic.name)); // Else all of the request stays until it is answered.
-        (name, topic.partition_data.into_iter().map(check).collect())
-    };
-    let check = move || topics.into_iter().map(check_topic).collect();
-    if copies == 0 {
-        return Ok((check(), None));
-    }
-    let permits = Arc::clone(&call.server.scan_permits).acquire_many_owned(copies).await.ok();
-    Ok((run_blocking(check).await?, permits))
-}
-
-/// Drops the records for topics that the client may not write to. Else the broker would decompress and compress them for it, and the time
-/// would tell which codec a topic has.
-async fn without_denied(
-    call: &Call,
-    mut topics: Vec<(Option<Codec>, TopicProduceData)>,
-) -> Result<Vec<(Option<Codec>, TopicProduceData)>, BrokerStopped> {
-    let context = call.context.clone();
-    let drop_denied = move |broker: &mut Broker| {
-        let access = context.access(&broker.topics);
-        for (_, topic) in &mut topics {
-            if access.topic_name(&topic.name).is_err() {
-                topic.partition_data.iter_mut().for_each(|data| data.records = None);
-            }
-        }
-        topics
-    };
-    Ok(call.server.broker.read(drop_denied).await?)
-}
-
-/// The number of copies that a batch for this topic needs at most: its records, and these in another codec.
-fn copies(codec: Option<Codec>, topic: &TopicProduceData) -> u32 {
-    let headers = topic.partition_data.iter().filter_map(|data| {
-        data.records.as_deref().and_then(batch::read_header) // Without a header it is refused.
+/// The maximum number of buffers needed to validate a batch of this topic: one to decompress, one
+/// to recompress. Records for an unauthorized topic are not inspected.
+fn copies(access: &Access<'_>, data: &TopicProduceData) -> u32 {
+    let Ok(topic) = access.topic(&data.name) else { return 0 };
+    let headers = data.partition_data.iter().filter_map(|data| {
+        data.records.as_deref().and_then(batch::read_header) // Without a header it is rejected.
     });
     let copies = headers.map(|header| {
-        let is_repacked = codec.is_some_and(|codec| codec.number() != header.compression);
+        let is_repacked = topic.configs.codec().is_some_and(|it| it.number() != header.compression);
         u32::from(header.compression != 0) + u32::from(is_repacked)
     });
     copies.max().unwrap_or(0)
+}
+
+/// Authorizes and validates all batches, and recompresses them if their topic has another codec.
+fn admit_all(
+    image: &MetadataImage,
+    context: &RequestContext,
+    request: ProduceRequest,
+) -> Vec<TopicAppends> {
+    let access = context.access(image);
+    let transactional_id = request.transactional_id.as_ref();
+    let may_transact = transactional_id.map_or(Ok(()), |id| access.transactional_id(id));
+    let now_ms = system::now().time_ms;
+    let mut left_bytes = MAX_REPACKED_BYTES;
+    let mut admit = |topic: &Topic, partition, records: &Bytes, keyless: &mut Vec<_>| {
+        topic.log(partition).ok_or(UNKNOWN)?;
+        if !(-1..=1).contains(&request.acks) {
+            return Err((ResponseError::InvalidRequiredAcks, "acks must be 0, 1 or -1").into());
+        }
+        let batch = check(records, topic.configs.codec(), context.version)?;
+        if batch.header.is_transactional && transactional_id.is_none() {
+            return Err(NO_TRANSACTIONAL_ID.into());
+        }
+        if batch.is_repacked {
+            left_bytes = left_bytes.checked_sub(batch.bytes.len()).ok_or(TOO_MUCH_REPACKED)?;
+        }
+        let allowed = check_configs(topic, &batch).map_err(PartitionError::from);
+        let allowed = allowed.and_then(|()| check_times(&topic.configs, &batch, now_ms));
+        *keyless = batch.keyless;
+        allowed.map(|()| Admitted {
+            header: batch.header,
+            bytes: batch.bytes,
+            logs: Arc::clone(&topic.logs),
+            has_append_time: topic.configs.has_append_time(),
+            append_time_ms: None,
+            log_start_offset: 0,
+        })
+    };
+    let topics =
+        request.topic_data.into_iter().map(|TopicProduceData { name, partition_data, .. }| {
+            // Only `Metadata` creates topics. Otherwise a producer would bring back a deleted one.
+            let topic = may_transact.and_then(|()| access.topic(&name));
+            let partitions = partition_data.into_iter().map(|data| {
+                let (partition, records) = (data.index, data.records.unwrap_or_default());
+                let mut keyless = Vec::new();
+                let topic = topic.map_err(PartitionError::from);
+                let admitted =
+                    topic.and_then(|topic| admit(topic, partition, &records, &mut keyless));
+                let producer = match &admitted {
+                    Ok(admitted) => admitted.header.producer,
+                    Err(error) if error.0.is_retriable() => {
+                        batch::read_header(&records).and_then(|header| header.producer)
+                    }
+                    Err(_) => None,
+                };
+                let sequenced =
+                    producer.map(|it| context.producers.batches.arrived(it, &name, partition));
+                PartitionAppend { partition, sequenced, keyless, admitted }
+            });
+            let partitions = partitions.collect();
+            (TopicName(own(&name)), partitions) // A slice would keep the whole request in memory.
+        });
+    topics.collect()
 }
 
 fn check(came: &Bytes, codec: Option<Codec>, version: i16) -> Result<CheckedBatch, Refusal> {
@@ -296,7 +300,8 @@ fn check(came: &Bytes, codec: Option<Codec>, version: i16) -> Result<CheckedBatc
     let Verified { keyless, min_time_ms, max_time_ms } = verify(&header, &records).ok_or(wrong)?;
     let mut bytes = came.clone();
     if header.max_time_ms != max_time_ms {
-        // Some producers leave it out, such as sarama before 2025. Offsets are found by it, and retention goes by it.
+        // Some producers omit it, such as sarama before 2025. Timestamp lookups and retention need
+        // it.
         header.max_time_ms = max_time_ms;
         bytes = batch::with_max_time(&bytes, max_time_ms).into();
     }
@@ -310,31 +315,52 @@ fn check(came: &Bytes, codec: Option<Codec>, version: i16) -> Result<CheckedBatc
     Ok(CheckedBatch { header, bytes, max_bytes, is_repacked, min_time_ms, keyless })
 }
 
-fn append_to_topic(
-    broker: &mut Broker,
-    context: &RequestContext,
-    (name, batches): TopicBatches,
-    transaction: Result<Option<u64>, ResponseError>,
-) -> (TopicName, Vec<PendingAppend>) {
-    let append = |(partition, batch): (i32, Result<CheckedBatch, Refusal>)| {
-        let appended = append(broker, context, (&name, partition), batch.as_ref(), transaction);
-        let appended = appended.unwrap_or_else(|refusal| at_once(Err(refusal)));
-        let (count, keyless) =
-            batch.map_or_else(|_| (0, Vec::new()), |it| (it.header.count, it.keyless));
-        PendingAppend { partition, count, keyless, appended }
-    };
-    let partitions = batches.into_iter().map(append).collect();
-    (name, partitions)
-}
+impl PartitionAppend {
+    /// Adds the append to the write batch, unless the batch was not admitted.
+    fn add_to(&mut self, batch: &mut WriteBatch, broker: &Broker, transaction: Option<u64>) {
+        let Ok(admitted) = &mut self.admitted else { return };
+        let (header, mut bytes) = (&admitted.header, std::mem::take(&mut admitted.bytes));
+        let log = &admitted.logs[self.partition.unsigned_abs() as usize];
+        admitted.log_start_offset = broker.engine().bounds(log).map_or(0, |it| it.start_offset);
+        if admitted.has_append_time {
+            // Stamped here, so that one broker's timestamps are in offset order.
+            admitted.append_time_ms = Some(broker.clock_ms());
+            bytes = batch::with_append_time(&bytes, broker.clock_ms()).into();
+        }
+        let append = Append {
+            log,
+            record: &[],
+            count: header.count,
+            time_ms: admitted.append_time_ms.or(header.max_time_ms.try_into().ok()),
+            producer: header.producer,
+            follows: self.sequenced.is_some_and(|sequenced| sequenced.follows),
+            transaction: transaction.filter(|_| header.is_transactional),
+        };
+        batch.push_append(&append, bytes);
+    }
 
-impl PendingAppend {
-    fn response(self, appended: &Result<Appended, PartitionError>) -> PartitionProduceResponse {
+    fn response(
+        self,
+        mut offset: Result<u64, PartitionError>,
+        unsettled: &UnsettledBatches,
+    ) -> PartitionProduceResponse {
+        if let Some(batch) = self.sequenced {
+            match &offset {
+                Err(PartitionError(ResponseError::OutOfOrderSequenceNumber, _))
+                    if unsettled.has_predecessor(batch) =>
+                {
+                    offset = Err(PREDECESSOR_REJECTED.into());
+                }
+                Err(PartitionError(error, _)) if error.is_retriable() => {}
+                _ => unsettled.settled(batch, offset.is_ok()),
+            }
+        }
         let response = PartitionProduceResponse::default().with_index(self.partition);
-        match appended {
-            &Ok(Appended { offset, log_append_time_ms, log_start_offset }) => response
-                .with_base_offset(offset)
-                .with_log_append_time_ms(log_append_time_ms)
-                .with_log_start_offset(log_start_offset),
+        match offset.and_then(|offset| Ok((offset, self.admitted?))) {
+            Ok((offset, admitted)) => response
+                .with_base_offset(signed(offset))
+                .with_log_append_time_ms(admitted.append_time_ms.map_or(-1, signed))
+                .with_log_start_offset(signed(admitted.log_start_offset)),
             Err(PartitionError(error, reason)) => response
                 .with_error_code(error.code())
                 .with_base_offset(-1)
@@ -342,12 +368,12 @@ impl PendingAppend {
                     ResponseError::InvalidRecord => record_errors(self.keyless),
                     _ => Vec::new(),
                 })
-                .with_error_message((!reason.is_empty()).then(|| text(reason))),
+                .with_error_message((!reason.is_empty()).then(|| text(&reason))),
         }
     }
 }
 
-/// The records without a key, for which a whole batch was refused. Clients then know which others they can send again.
+/// The keyless records for which a batch was rejected, so that clients can resend the others.
 fn record_errors(keyless: Vec<Range<u32>>) -> Vec<BatchIndexAndErrorMessage> {
     let indexes = keyless.into_iter().flatten().take(MAX_RECORD_ERRORS);
     let error = |index: u32| {
@@ -358,97 +384,37 @@ fn record_errors(keyless: Vec<Range<u32>>) -> Vec<BatchIndexAndErrorMessage> {
     indexes.map(error).collect()
 }
 
-fn append(
-    broker: &mut Broker,
-    context: &RequestContext,
-    (topic, partition): (&str, i32),
-    batch: Result<&CheckedBatch, &Refusal>,
-    transaction: Result<Option<u64>, ResponseError>,
-) -> Result<Pending<Result<Appended, PartitionError>>, PartitionError> {
-    let transaction = transaction?;
-    if transaction.is_some() && !broker.offers_transactions() {
-        return Err(NO_TRANSACTIONS.into());
-    }
-    let Broker { topics, journal, clock_ms, .. } = broker;
-    // Only `Metadata` creates topics: else a producer would bring back one that was deleted.
-    let topic = context.access(topics).topic(topic)?;
-    let log = topic.log(partition).ok_or(UNKNOWN)?;
-    let batch = batch.map_err(|refusal| *refusal)?;
-    check_configs(topic, batch)?;
-    check_times(&topic.configs, batch, *clock_ms)?;
-    if journal.is_shared() && !topic.is_in_journal(partition) {
-        // The client asks again, when all brokers know the topic.
-        return Err((ResponseError::UnknownTopicOrPartition, "the topic is being created").into());
-    }
-    let append_time_ms = topic.configs.has_append_time().then_some(*clock_ms);
-    let record = match append_time_ms {
-        Some(time_ms) => Cow::Owned(batch::with_append_time(&batch.bytes, time_ms)),
-        None => Cow::Borrowed(&batch.bytes[..]),
-    };
-    let append = Append {
-        log,
-        record: &record,
-        count: batch.header.count,
-        time_ms: append_time_ms.or(batch.header.max_time_ms.try_into().ok()), // Without one: now.
-        producer: batch.header.producer,
-        transaction: transaction.filter(|_| batch.header.is_transactional),
-    };
-    let (result, appended) = oneshot::channel();
-    let (key, version) = (log.to_owned(), context.version);
-    let submitted = journal.append(append, move |engine, outcome| {
-        let appended = appended_at(engine, &key, append_time_ms, outcome, version);
-        result.send(appended.map_err(PartitionError::from)).ok(); // The client may be gone.
-    });
-    submitted.map_err(|refused| {
-        tracing::warn!("records for {log} are refused: {refused}");
-        (error_code(&refused), "")
-    })?;
-    Ok(appended)
-}
-
-fn appended_at(
-    engine: &Engine,
-    log: &str,
-    append_time_ms: Option<u64>,
-    outcome: Outcome,
-    version: i16,
-) -> Result<Appended, Refusal> {
-    let offset = match outcome {
-        Outcome::Appended(offset) | Outcome::Duplicate(offset) => offset,
-        Outcome::OutOfOrder => {
-            let reason = "there is a gap before the batch";
-            return Err((ResponseError::OutOfOrderSequenceNumber, reason));
+/// The offset of an appended batch, or the error for its outcome.
+fn base_offset(outcome: Option<Outcome>, version: i16) -> Result<u64, Refusal> {
+    Err(match outcome {
+        Some(Outcome::Appended(offset) | Outcome::Duplicate(offset)) => return Ok(offset),
+        Some(Outcome::UnknownPartition) => UNKNOWN,
+        Some(Outcome::OutOfOrder) => {
+            (ResponseError::OutOfOrderSequenceNumber, "there is a gap before the batch")
         }
-        Outcome::Fenced => {
-            return Err((ResponseError::InvalidProducerEpoch, "the producer has a later epoch"));
+        Some(Outcome::Fenced) => {
+            (ResponseError::InvalidProducerEpoch, "the producer has a later epoch")
         }
-        Outcome::UnknownProducer => {
-            let reason = "no transactional id has this producer";
-            return Err((ResponseError::InvalidProducerIdMapping, reason));
+        Some(Outcome::UnknownProducer) => {
+            (ResponseError::InvalidProducerIdMapping, "no transactional id has this producer")
         }
-        Outcome::NotInTransaction => {
+        Some(Outcome::NotInTransaction) => {
             let error = match version {
                 FIRST_WITH_ABORTABLE.. => ResponseError::TransactionAbortable,
                 _ => ResponseError::InvalidTxnState,
             };
-            return Err((error, "the partition is in no open transaction of the producer"));
+            (error, "the partition is in no open transaction of the producer")
         }
-        Outcome::Outdated(_) => {
-            // The client asks again. By then this broker knows the transaction.
-            return Err((ResponseError::NotEnoughReplicas, "the broker lagged behind"));
+        // By the time of the retry, this broker knows the transaction.
+        Some(Outcome::Outdated(_)) => {
+            (ResponseError::NotEnoughReplicas, "the broker lagged behind")
         }
-        _ => {
-            return Err((ResponseError::KafkaStorageError, "the partition has no more offsets"));
-        }
-    };
-    Ok(Appended {
-        offset: signed(offset),
-        log_append_time_ms: append_time_ms.map_or(-1, signed),
-        log_start_offset: signed(engine.bounds(log).map_or(0, |bounds| bounds.start_offset)),
+        Some(_) => (ResponseError::KafkaStorageError, "the partition has no more offsets"),
+        None => unreachable!("every command has an outcome"),
     })
 }
 
-/// Checks that the configurations of a topic allow a batch.
+/// Checks a batch against the topic's configs.
 fn check_configs(topic: &Topic, batch: &CheckedBatch) -> Result<(), Refusal> {
     if batch.max_bytes > topic.configs.max_message_bytes() {
         let reason = "the record batch is larger than the topic's max.message.bytes";
@@ -461,7 +427,8 @@ fn check_configs(topic: &Topic, batch: &CheckedBatch) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks that the times of records are near enough to the broker's, unless the broker's take their place.
+/// Checks that record timestamps are close enough to the broker's clock, except with
+/// `LogAppendTime`.
 fn check_times(configs: &Configs, batch: &CheckedBatch, now_ms: u64) -> Result<(), PartitionError> {
     if configs.has_append_time() {
         return Ok(());

@@ -1,4 +1,5 @@
-//! `SaslAuthenticate`: a token of the client's login. After version 0 of `SaslHandshake`, tokens come without a request around them.
+//! `SaslAuthenticate`: carries a SASL token. After `SaslHandshake` version 0, tokens are sent raw,
+//! without a request header.
 
 use std::time::Duration;
 
@@ -8,15 +9,16 @@ use kafka_protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateResponse
 use tokio::time::sleep;
 
 use super::text;
-use crate::server::Server;
-use crate::server::call::{Call, CloseConnection, PendingResponse, ResponseFrame, ready};
-use crate::server::session::Session;
-use crate::server::session::login::Outcome;
+use crate::api::call::{Call, CloseConnection, PendingResponse, ResponseFrame, ready};
+use crate::api::server::Server;
+use crate::api::session::Session;
+use crate::auth::sasl::Outcome;
 
-/// The time that the answer to a failed login waits, as in Kafka (`connection.failed.authentication.delay.ms`).
+/// The delay before a failure is reported, as in Kafka
+/// (`connection.failed.authentication.delay.ms`).
 const FAILURE_DELAY: Duration = Duration::from_millis(100);
 
-/// Refuses a client that needs no login, or has not begun one.
+/// Rejects a client that needs no authentication, or has not started it.
 pub(crate) fn refuse(call: &Call) -> PendingResponse {
     let error_code = ResponseError::IllegalSaslState.code();
     let response = SaslAuthenticateResponse::default().with_error_code(error_code);
@@ -55,7 +57,7 @@ pub(crate) async fn begin(
     Ok(ready(frame.of(&response)))
 }
 
-/// Takes a token without a request around it. The answer has none either, and the connection ends if the login fails.
+/// Handles a raw token. The response is raw too, and a failure closes the connection.
 pub(crate) async fn begin_bare(
     token: &Bytes,
     server: &Server,

@@ -1,14 +1,14 @@
-//! `SaslHandshake`: the client chooses the mechanism of its login.
+//! `SaslHandshake`: the client chooses its SASL mechanism.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{SaslHandshakeRequest, SaslHandshakeResponse};
 
 use super::text;
-use crate::server::call::{Call, CloseConnection, PendingResponse, ready};
-use crate::server::session::Session;
-use crate::server::session::login::Mechanism;
+use crate::api::call::{Call, CloseConnection, PendingResponse, ready};
+use crate::api::session::Session;
+use crate::auth::sasl::Mechanism;
 
-/// Refuses a client that needs no login, or has logged in for good.
+/// Rejects a client that needs no authentication, or whose session never expires.
 pub(crate) fn refuse(call: &Call) -> PendingResponse {
     let error_code = ResponseError::IllegalSaslState.code();
     ready(call.frame().of(&SaslHandshakeResponse::default().with_error_code(error_code)))
@@ -22,9 +22,9 @@ pub(crate) fn begin(
         return Ok(refuse(call));
     };
     let request: SaslHandshakeRequest = call.decode()?;
-    let is_known = login.begin(&request.mechanism, call.context.version == 0, &call.server);
+    let is_known = login.begin(&request.mechanism, call.context.version == 0, &call.server.auth);
     let error_code = if is_known { 0 } else { ResponseError::UnsupportedSaslMechanism.code() };
-    let mechanisms = Mechanism::all(&call.server).into_iter().map(|known| text(known.name()));
+    let mechanisms = Mechanism::all(&call.server.auth).into_iter().map(|known| text(known.name()));
     let response = SaslHandshakeResponse::default().with_mechanisms(mechanisms.collect());
     Ok(ready(call.frame().of(&response.with_error_code(error_code))))
 }

@@ -1,19 +1,21 @@
 //! `SyncGroup`: the response comes when the leader has assigned the partitions.
 
+use std::sync::Arc;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, SyncGroupRequest, SyncGroupResponse};
 
-use crate::broker::Broker;
-use crate::groups::{Pending, at_once};
-use crate::server::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::broker::coordination::Coordination;
+use crate::groups::Pending;
 
-pub(crate) fn answer(
-    broker: &mut Broker,
-    request: &SyncGroupRequest,
+pub(crate) fn handle(
+    coordination: &mut Coordination<'_>,
+    request: &Arc<SyncGroupRequest>,
     _: &RequestContext,
-) -> Pending<SyncGroupResponse> {
-    let synced = broker.groups.sync(request, &broker.topics, broker.now);
-    synced.unwrap_or_else(|error| at_once(request.refuse(error)))
+) -> Result<Pending<SyncGroupResponse>, ResponseError> {
+    let group = coordination.group(&request.group_id)?;
+    group.groups.sync(request, group.image, group.now)
 }
 
 impl CoordinatorRequest for SyncGroupRequest {

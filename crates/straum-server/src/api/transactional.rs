@@ -1,22 +1,29 @@
-//! The parts that the requests of transactions share.
+//! What the transaction APIs share.
 
-use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ProducerId;
-use straum::{Outcome, ProducerEpoch, TransactionState};
-use tokio::sync::oneshot::error::RecvError;
+use straum::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
 
-use crate::broker::transactions::Outcomes;
+use super::call::{Call, CloseConnection};
+use crate::broker::Broker;
 
-/// A response that comes when the commands of its request are decided.
-pub(crate) type Later<A> = BoxFuture<'static, Result<A, RecvError>>;
-
-/// The outcome of the last command, or the error for the client. Older clients do not know `PRODUCER_FENCED`.
-pub(super) async fn decided(
-    outcomes: Outcomes,
+/// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the
+/// client. Older clients do not know `PRODUCER_FENCED`.
+pub(super) async fn propose(
+    call: &Call,
     knows_fencing: bool,
-) -> Result<Result<Outcome, ResponseError>, RecvError> {
-    Ok(outcomes.await?.and_then(|outcomes| match outcomes.last() {
+    build: impl FnOnce(&Broker) -> WriteBatch + Send + 'static,
+) -> Result<Result<Outcome, ResponseError>, CloseConnection> {
+    let ((), written) = call.server.broker.propose_with(|broker| (build(broker), ())).await?;
+    let outcomes = written.map_err(|error| {
+        tracing::warn!(%error, "transaction write failed");
+        ResponseError::CoordinatorNotAvailable // Clients retry it, and assume no outcome.
+    });
+    Ok(outcomes.and_then(|outcomes| match outcomes.last() {
+        // The topic was deleted after the request was admitted. The retry reports which one.
+        _ if outcomes.contains(&Outcome::UnknownPartition) => {
+            Err(ResponseError::ConcurrentTransactions)
+        }
         None | Some(Outcome::Done) => Ok(Outcome::Done),
         Some(Outcome::Producer(producer)) => Ok(Outcome::Producer(*producer)),
         Some(Outcome::UnknownProducer) => Err(ResponseError::InvalidProducerIdMapping),
@@ -38,15 +45,15 @@ pub(super) fn state(known: &TransactionState) -> &'static str {
     }
 }
 
-/// A producer as a request has it. Numbers below 0 are those of no producer.
+/// A producer from a request's fields. Negative values match no producer.
 pub(super) fn producer(id: ProducerId, epoch: i16) -> ProducerEpoch {
     ProducerEpoch { id: id.0.cast_unsigned(), epoch: epoch.cast_unsigned() }
 }
 
-/// The number of a transaction whose epoch says which one it is.
+/// The transaction number when the producer epoch identifies the transaction.
 pub(super) const IN_EPOCH: u64 = 0;
 
-/// A producer as a response has it.
+/// A producer as a response's fields.
 pub(super) fn fields(producer: ProducerEpoch) -> (ProducerId, i16) {
     (ProducerId(producer.id.cast_signed()), producer.epoch.cast_signed())
 }

@@ -1,13 +1,13 @@
-//! Requests that are not served, and not advertised. Clients that send one are told `UNSUPPORTED_VERSION`, if the
-//! response has a field for it.
+//! Unsupported APIs, which are not advertised. They fail with `UNSUPPORTED_VERSION`, if the
+//! response has an error field.
 
 use kafka_protocol::error::ResponseError::UnsupportedVersion;
 use kafka_protocol::messages::{self, ApiKey};
 
 use super::{api_versions, name, produce};
-use crate::server::call::{Call, CloseConnection, PendingResponse, ResponseResult, ready};
+use crate::api::call::{Call, CloseConnection, PendingResponse, ResponseResult, ready};
 
-/// Builds the response with an error, for the kinds that have a field for one.
+/// Builds the error response, for the APIs that have an error field.
 macro_rules! refusal {
     ($call:expr, $($key:ident: $response:ident),* $(,)?) => {
         match ApiKey::try_from($call.key) {
@@ -26,7 +26,7 @@ fn is_known(key: ApiKey, version: i16) -> bool {
     (versions.min..=versions.max).contains(&version)
 }
 
-/// The response with an error; `None` if it has no field for one.
+/// The error response; `None` if it has no error field.
 fn refuse(call: &Call) -> Option<ResponseResult> {
     refusal!(
         call,
@@ -40,7 +40,7 @@ fn refuse(call: &Call) -> Option<ResponseResult> {
     )
 }
 
-/// Refuses a request, or closes the connection if the response has no field for an error.
+/// Rejects a request, or closes the connection if the response has no error field.
 pub(crate) fn begin(call: &Call) -> Result<PendingResponse, CloseConnection> {
     let version = call.context.version;
     if call.key == ApiKey::ApiVersions as i16 {

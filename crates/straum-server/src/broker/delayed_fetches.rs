@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
-/// Fetches that have ended are removed from a log's list when it has this length, or twice the length that it had after
-/// the last time.
+/// Completed fetches are purged from a log's list when it reaches this length, or twice its length
+/// after the last purge.
 const MIN_CLEANUP_LENGTH: usize = 16;
 
 /// A fetch that waits for records. Dropping it ends the wait.
@@ -34,11 +34,11 @@ impl DelayedFetch {
     }
 }
 
-/// All fetches that wait, by the keys of their logs.
+/// All delayed fetches, by log name.
 #[derive(Debug, Default)]
 pub struct DelayedFetches {
     logs: HashMap<Box<str>, Log>,
-    /// The fetches that are woken after the next sync, whatever it brings.
+    /// The fetches to wake unconditionally after the next fsync.
     next_sync: Vec<Weak<DelayedFetch>>,
 }
 
@@ -59,8 +59,8 @@ impl Log {
 }
 
 impl DelayedFetches {
-    /// Adds a fetch that waits until these logs have grown by `missing_bytes` together. If one of them has records that
-    /// are not durable yet (`is_growing`), the fetch is woken after the next sync already.
+    /// Adds a fetch that waits until these logs have grown by `missing_bytes` in total. If one has
+    /// records that are not durable yet (`is_growing`), the next fsync wakes the fetch.
     pub fn add<'a>(
         &mut self,
         logs: impl Iterator<Item = &'a str>,
@@ -84,7 +84,7 @@ impl DelayedFetches {
         fetch
     }
 
-    /// Forgets the fetches that have ended.
+    /// Purges completed fetches.
     pub fn forget_ended(&mut self) {
         self.logs.retain(|_, log| {
             log.fetches.retain(|fetch| fetch.strong_count() > 0);
@@ -97,12 +97,18 @@ impl DelayedFetches {
         self.logs.is_empty() && self.next_sync.is_empty()
     }
 
-    /// Lets the fetches of a removed log look again after the next sync.
+    /// Wakes the fetches of a deleted log after the next fsync.
     pub fn log_removed(&mut self, key: &str) {
         self.next_sync.extend(self.logs.remove(key).into_iter().flat_map(|log| log.fetches));
     }
 
-    /// Wakes the fetches for which logs have grown enough. Each log comes with the number of its new, durable bytes.
+    /// Wakes every fetch.
+    pub fn wake_all(&mut self) {
+        self.next_sync.extend(self.logs.drain().flat_map(|(_, log)| log.fetches));
+        self.wake(std::iter::empty());
+    }
+
+    /// Wakes the fetches whose logs have grown enough. `grown` has each log's newly durable bytes.
     pub fn wake<'a>(&mut self, grown: impl Iterator<Item = (&'a str, u64)>) {
         for fetch in self.next_sync.drain(..).filter_map(|fetch| fetch.upgrade()) {
             fetch.enough.notify_one();

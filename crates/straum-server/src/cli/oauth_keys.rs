@@ -8,11 +8,11 @@ use tokio::time::sleep;
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::broker::thread::run_blocking;
+use crate::api::server::Server;
+use crate::auth::oauth::Oauth;
+use crate::broker::handle::run_blocking;
 use crate::cli::trust;
-use crate::journal::tls::provider;
-use crate::server::Server;
-use crate::server::session::oauth::Oauth;
+use crate::crypto::provider;
 
 /// The time between two looks.
 const PERIOD: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// # Errors
 /// A sentence that says why the keys in a file cannot be used.
 pub(super) async fn follow(place: String, server: Arc<Server>) -> Result<(), String> {
-    let Some(oauth) = &server.oauth else { return Ok(()) };
+    let Some(oauth) = &server.auth.oauth else { return Ok(()) };
     match read(&place, oauth).await {
         Err(reason) if place.contains("://") => warn(&reason),
         Err(reason) => return Err(reason),
@@ -34,7 +34,7 @@ pub(super) async fn follow(place: String, server: Arc<Server>) -> Result<(), Str
     }
     let server = Arc::clone(&server);
     tokio::spawn(async move {
-        while let Some(oauth) = &server.oauth {
+        while let Some(oauth) = &server.auth.oauth {
             sleep(PERIOD).await;
             match read(&place, oauth).await {
                 Ok(true) => tracing::info!("there are other keys for tokens at {place}"),

@@ -205,8 +205,8 @@ What would a client see?
   straum-server doctor 127.0.0.1:9092
 
 Many servers on one object store, with nothing else between them:
-  straum-server --store s3://bucket/prefix --listen 10.0.0.1:9092
-  straum-server --store s3://bucket/prefix --listen 10.0.0.2:9092
+  straum-server --store s3://bucket/prefix --listen PLAINTEXT://10.0.0.1:9092
+  straum-server --store s3://bucket/prefix --listen PLAINTEXT://10.0.0.2:9092
 
 Exit codes:
   0  SIGTERM or SIGINT came, and all requests in flight were answered

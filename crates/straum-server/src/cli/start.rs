@@ -1,35 +1,34 @@
 //! Puts the broker together from its settings, and serves until a signal comes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::{env, io};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use straum::{Now, OpenError, system};
+use straum::{Now, OpenError, WriteBatch, system};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-use crate::broker::Broker;
-use crate::broker::cluster::Cluster;
-use crate::broker::thread::{BrokerHandle, Ended};
-use crate::broker::{compaction, retention, transactions};
+use crate::api::server::Server;
+use crate::auth::oauth::Oauth;
+use crate::broker::handle::{BrokerHandle, Ended};
+use crate::broker::{Broker, BrokerOptions};
+use crate::cleaner::{compaction, retention};
 use crate::cli::listeners::{self, Planned, cannot_listen};
 use crate::cli::settings::Settings;
 use crate::cli::{oauth_keys, users};
+use crate::cluster::journal::SharedJournal;
 use crate::console::doors::Door;
 use crate::console::http;
-use crate::journal::Journal;
-use crate::journal::shared::SharedJournal;
-use crate::metadata::nodes::{Address, TRANSACTIONS};
+use crate::metadata::nodes::Address;
 use crate::metrics::Metrics;
 use crate::net::listener::accept;
-use crate::server::Server;
-use crate::server::session::oauth::Oauth;
 use crate::storage::Store;
 use crate::storage::probe::ProbeError;
+use crate::transactions;
 
 /// File handles that clients leave for the journal and monitoring.
 const OTHER_FILES: u64 = 128;
@@ -69,9 +68,8 @@ pub fn run(settings: &Settings) -> Result<(), Failure> {
         (None, None) => return Err(Failure(2, "there is no --data-dir and no --store".into())),
     };
     let mut server = Server::new(broker, metrics, max_connections);
-    server.is_shared = settings.store.is_some();
     if let (Some(issuer), Some(audience)) = (&settings.oauth_issuer, &settings.oauth_audience) {
-        server.oauth = Some(Oauth::new(issuer.clone(), audience.clone()));
+        server.auth.oauth = Some(Oauth::new(issuer.clone(), audience.clone()));
     }
     let outcome = runtime.block_on(serve(settings, &listeners, Arc::new(server), ended));
     // Only clients are left that did not take their responses. Their threads end with the process: glibc 2.36 can crash when a thread is
@@ -98,11 +96,8 @@ fn start_alone(
     if let Some((file, byte)) = &found.cut {
         tracing::warn!("a torn end was cut off, as a crash leaves it: {file} from byte {byte}");
     }
-    let configs = settings.broker_configs.0.clone();
-    let broker = Broker::new(engine, folder.into(), configs, system::now());
-    let mut broker = broker.map_err(unusable)?;
-    let acls = broker.set_acls(settings.super_users(), settings.acls);
-    acls.map_err(|refused| unusable(refused.to_string()))?;
+    let broker = Broker::standalone(engine, broker_options(settings), system::now());
+    let broker = broker.map_err(|error| unusable(error.to_string()))?;
     BrokerHandle::start(broker, metrics.clone()).map_err(|error| Failure(1, error.to_string()))
 }
 
@@ -135,7 +130,7 @@ fn own_address(settings: &Settings, listeners: &[Planned]) -> Result<Address, Fa
     let (host, port) = all.next().unwrap_or_default();
     let further = all.collect();
     let protocols = listeners().map(|listener| listener.protocol).collect();
-    Ok(Address { host, port, rack: settings.rack.clone(), further, protocols, knows: TRANSACTIONS })
+    Ok(Address { host, port, rack: settings.rack.clone(), further, protocols })
 }
 
 fn start_shared(
@@ -164,31 +159,33 @@ fn start_shared(
             Ok::<_, ProbeError>(Now { time_ms: time_ms?, ..system::now() })
         }
     });
-    let begun = SharedJournal::begin(store, settings.linger, runtime.clone());
+    let begun = SharedJournal::open(store, settings.linger, runtime.clone());
     let probed = runtime.block_on(probed).map_err(|error| unusable(error.to_string()))?;
     let now = probed.map_err(|unfit| match unfit {
         ProbeError::Failed(reason) => unreachable(reason),
         unfit => unusable(unfit.to_string()),
     })?;
-    let (journal, answered) = begun.map_err(|error| match error {
+    let journal = begun.map_err(|error| match error {
         OpenError::Io { .. } => unreachable(error.to_string()),
         error => unusable(error.to_string()),
     })?;
     let address = own_address(settings, listeners)?;
-    let journal = Journal::Shared(Box::new(journal));
-    let broker = Broker::new(journal, PathBuf::new(), settings.broker_configs.0.clone(), now);
-    let mut broker = broker.map_err(unusable)?;
-    let acls = broker.set_acls(settings.super_users(), settings.acls);
-    acls.map_err(|refused| unusable(refused.to_string()))?;
-    let cluster = Cluster::new(address, &broker.journal, now);
-    if let Some([own, other]) = cluster.other_listeners(now) {
-        tracing::warn!(
-            "this server listens at {own}, and another one of the store at {other}: clients are told only of servers with the \
-             protocol by which they came"
-        );
+    let broker = Broker::clustered(journal, address, broker_options(settings), now);
+    let broker = broker.map_err(|error| unusable(error.to_string()))?;
+    BrokerHandle::start(broker, metrics.clone()).map_err(|error| Failure(1, error.to_string()))
+}
+
+fn broker_options(settings: &Settings) -> BrokerOptions {
+    BrokerOptions {
+        data_dir: settings
+            .data_dir
+            .clone()
+            .filter(|_| settings.store.is_none())
+            .unwrap_or_default(),
+        configs: settings.broker_configs.0.clone(),
+        super_users: settings.super_users(),
+        enforce_acls: settings.acls,
     }
-    broker.cluster = Some(cluster);
-    BrokerHandle::start_shared(broker, answered).map_err(|error| Failure(1, error.to_string()))
 }
 
 async fn serve(
@@ -197,14 +194,15 @@ async fn serve(
     server: Arc<Server>,
     mut ended: Ended,
 ) -> Result<(), Failure> {
-    let retention = server.broker.read(|broker| broker.topics.broker_configs().retention());
+    // This also waits until a clustered broker has caught up with the journal.
+    let retention = server.broker.read_local(|broker| broker.image().broker_configs().retention());
     if let Ok(retention) = retention.await {
         tracing::info!(
             "records are kept {retention}, unless their topic says otherwise (log.retention.*)"
         );
     }
     if let Some(path) = &settings.users {
-        users::make(path, &server).await.map_err(|reason| Failure(2, reason))?;
+        users::import(path, &server).await.map_err(|reason| Failure(2, reason))?;
     }
     if let Some(place) = settings.oauth_keys.clone() {
         let followed = oauth_keys::follow(place, Arc::clone(&server)).await;
@@ -245,12 +243,9 @@ async fn serve(
         () = server.stop() => {}
         failed = &mut ended => return Err(failure(failed)),
     }
-    if server.is_shared {
-        return Ok(());
-    }
-    // All acknowledged changes are synced; this syncs the others.
-    match server.broker.change(|_| ()).await {
-        Ok(()) => Ok(()),
+    // Acknowledged writes are durable. An empty batch waits for the fsync of all others.
+    match server.broker.propose(WriteBatch::default()).await {
+        Ok(_) => Ok(()),
         Err(_) => Err(failure(ended.await)),
     }
 }

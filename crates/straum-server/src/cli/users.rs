@@ -4,39 +4,37 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use tokio::sync::oneshot;
+use straum::WriteBatch;
 use zeroize::Zeroizing;
 
-use crate::metadata::credentials::{Credential, Scram};
-use crate::metadata::registers::USERS;
-use crate::server::Server;
+use crate::api::server::Server;
+use crate::broker::WriteError;
+use crate::metadata::credentials::{self, Credential, Scram};
+use crate::metadata::registers::{USERS, set};
 
 /// The bits of a file's mode by which others than its owner can write to it.
 const OTHERS_WRITE: u32 = 0o022;
 
-/// Makes the users in a file, if the journal never had any from one.
+/// Imports the users in a file. A cluster does this only once, so that a deleted user stays deleted.
 ///
 /// # Errors
-/// A sentence that says why the file cannot be used, or the journal does not take the users.
-pub(super) async fn make(path: &Path, server: &Server) -> Result<(), String> {
-    let stopped = "the broker has ended";
+/// Why the file cannot be used, or the users cannot be written.
+pub(super) async fn import(path: &Path, server: &Server) -> Result<(), String> {
     let file = path.display();
-    let has_counted = server.broker.read(|broker| broker.journal.register(USERS).is_some());
-    if has_counted.await.map_err(|_| stopped)? {
-        tracing::info!(
-            "{file} is ignored: it has counted once, and kafka-configs changes users since"
-        );
+    let is_imported = server.broker.read_local(|it| it.engine().register(USERS).is_some());
+    if is_imported.await.map_err(|error| error.to_string())? {
+        tracing::info!(%file, "ignoring the users file: it was imported before; use kafka-configs");
         return Ok(());
     }
-    let users = read(path).map_err(|reason| format!("{file}: {reason}"))?;
-    let (tell, made) = oneshot::channel();
-    let submitted = server.broker.change(move |broker| {
-        let tell = |is_made| _ = tell.send(is_made);
-        broker.make_first_users(&users, tell).map_err(|refused| refused.to_string())
-    });
-    submitted.await.map_err(|_| stopped)??;
-    if made.await.map_err(|_| stopped)? {
-        tracing::info!("the users in {file} are made");
+    let mut batch = WriteBatch::from(set(USERS, b""));
+    batch.require(USERS, 0);
+    for (user, credential) in read(path).map_err(|reason| format!("{file}: {reason}"))? {
+        batch.push(&set(&credentials::register(credential.scram, &user), &credential.stored()));
+    }
+    match server.broker.propose(batch).await {
+        Ok(_) => tracing::info!(%file, "imported the users file"),
+        Err(WriteError::Conflict) => {} // Another broker has just imported its file.
+        Err(error) => return Err(format!("cannot import {file}: {error}")),
     }
     Ok(())
 }

@@ -11,10 +11,10 @@ use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, Str
 use tokio::sync::Mutex;
 
 use crate::api;
+use crate::api::call::{CloseConnection, Response};
+use crate::api::server::Server;
+use crate::api::session::Session;
 use crate::net::parts_left::PartsLeft;
-use crate::server::Server;
-use crate::server::call::{CloseConnection, Response};
-use crate::server::session::Session;
 
 /// Somebody who looks at the console, as the broker knows a client.
 #[derive(Clone)]

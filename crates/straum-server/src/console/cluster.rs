@@ -1,6 +1,7 @@
 //! The brokers, their disk, open transactions, users and rules; and whether clients can reach the addresses that they are told.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::{
@@ -12,10 +13,11 @@ use serde_json::{Value, json};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
+use crate::auth::access::{Access, Permissions};
 use crate::console::ask::{Guest, Problem, check};
 use crate::console::doors::Door;
 use crate::console::warnings;
-use crate::metadata::rules::{Operation, PatternType, Permission, ResourceType};
+use crate::metadata::acl_binding::{Operation, PatternType, Permission, ResourceType};
 use crate::net::listener::is_local;
 
 /// An address is out of reach if nobody answers there in this time.
@@ -26,6 +28,9 @@ const ANY: i8 = 1;
 
 /// The brokers, and what a visitor may know of them.
 pub(super) async fn cluster(guest: &Guest) -> Result<Value, Problem> {
+    if guest.server.broker.fresh_image().is_none() {
+        return Ok(stale_cluster(guest).await);
+    }
     let request =
         DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
     let cluster = guest.ask(1, &request).await?;
@@ -44,6 +49,15 @@ pub(super) async fn cluster(guest: &Guest) -> Result<Value, Problem> {
         "rules": rules(guest).await?,
         "warnings": if may_describe { warnings::newest() } else { Vec::new() },
     }))
+}
+
+/// What a stale broker can still show. It serves no requests, but its warnings may say why.
+async fn stale_cluster(guest: &Guest) -> Value {
+    let client = Arc::clone(&guest.session.lock().await.client);
+    let permissions = Permissions::NONE.cluster(Operation::Describe);
+    let image = guest.server.broker.image();
+    let may_describe = Access::new(&image, &client, &permissions).cluster().is_ok();
+    json!({ "isStale": true, "warnings": if may_describe { warnings::newest() } else { Vec::new() } })
 }
 
 /// The room on the disk; null if it is not known, or not for the visitor.

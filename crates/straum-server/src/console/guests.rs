@@ -12,9 +12,10 @@ use kafka_protocol::protocol::StrBytes;
 use straum::RegisterVersion;
 use tokio::time::Instant;
 
+use crate::api::call::CloseConnection;
 use crate::console::ask::{Guest, Problem, check};
-use crate::metadata::credentials::random;
-use crate::server::call::CloseConnection;
+use crate::metadata::credentials::{Scram, random};
+use crate::metadata::image::MetadataImage;
 
 /// The largest number of logins. Another one ends that which was used least lately.
 const MAX_LOGINS: usize = 100;
@@ -26,7 +27,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_hours(8);
 struct Login {
     guest: Guest,
     user: String,
-    credentials: Vec<RegisterVersion>,
+    credentials: [RegisterVersion; 2],
     used: Instant,
 }
 
@@ -40,10 +41,9 @@ pub(super) fn secret() -> Result<String, Problem> {
     Ok(URL_SAFE_NO_PAD.encode(random::<24>().ok_or_else(none)?))
 }
 
-async fn credentials(guest: &Guest, user: &str) -> Result<Vec<RegisterVersion>, Problem> {
-    let user = user.to_owned();
-    let found = guest.server.broker.read(move |broker| broker.credential_versions(&user)).await;
-    Ok(found.map_err(CloseConnection::from)?)
+/// The versions of a user's credentials. They change with the password, and if the user is recreated.
+fn credentials(image: &MetadataImage, user: &str) -> [RegisterVersion; 2] {
+    Scram::ALL.map(|scram| image.users().version(scram, user))
 }
 
 impl Guests {
@@ -54,7 +54,8 @@ impl Guests {
         user: &str,
         password: &str,
     ) -> Result<String, Problem> {
-        let credentials = credentials(&guest, user).await?;
+        let image = guest.server.broker.barrier().await.map_err(CloseConnection::from)?;
+        let credentials = credentials(&image, user);
         let mechanism = StrBytes::from_static_str("PLAIN");
         let chosen = SaslHandshakeRequest::default().with_mechanism(mechanism);
         check(guest.ask(1, &chosen).await?.error_code)?;
@@ -78,16 +79,13 @@ impl Guests {
 
     /// The guest with this cookie, and the user's name. `None` if the login has ended, or the user was removed or has
     /// another password.
-    pub(super) async fn find(&self, cookie: &str) -> Option<(Guest, String)> {
-        let (guest, user, known) = {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            all.retain(|_, login| login.used.elapsed() < LOGIN_TIMEOUT);
-            let login = all.get_mut(cookie)?;
-            login.used = Instant::now();
-            (login.guest.clone(), login.user.clone(), login.credentials.clone())
-        };
-        let is_same = credentials(&guest, &user).await.is_ok_and(|now| now == known);
-        is_same.then_some((guest, user))
+    pub(super) fn find(&self, cookie: &str) -> Option<(Guest, String)> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, login| login.used.elapsed() < LOGIN_TIMEOUT);
+        let login = all.get_mut(cookie)?;
+        login.used = Instant::now();
+        let current = credentials(&login.guest.server.broker.image(), &login.user);
+        (current == login.credentials).then(|| (login.guest.clone(), login.user.clone()))
     }
 
     pub(super) fn log_out(&self, cookie: &str) {

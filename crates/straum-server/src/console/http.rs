@@ -13,9 +13,9 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 
+use crate::api::server::Server;
 use crate::console::doors::Door;
 use crate::net::listener::is_local;
-use crate::server::Server;
 
 /// The largest number of connections over HTTP: clients and the journal need file handles, too. A browser has up to six.
 const MAX_CONNECTIONS: usize = 32;

@@ -10,17 +10,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::time::timeout;
 
+use crate::api::server::Server;
 use crate::broker::Broker;
-use crate::broker::compaction::dirty_bytes;
-use crate::broker::offsets::lag;
+use crate::cleaner::compaction::dirty_bytes;
 use crate::console::ask::Problem;
 use crate::console::doors::Door;
 use crate::console::guard::check_host;
-use crate::metadata::topics::split_log;
-use crate::server::Server;
+use crate::groups::offsets::lag;
 
-/// A broker that does not answer in this time catches up with a shared journal, or is in trouble.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// A broker whose thread takes longer is replaying the shared journal, or is in trouble.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pages of a broker. If only its own machine reaches them, `doors` has the names by which a browser there may ask for metrics.
 pub(super) fn routes(server: &Arc<Server>, doors: Option<Vec<Door>>) -> Router {
@@ -37,32 +36,33 @@ pub(super) fn routes(server: &Arc<Server>, doors: Option<Vec<Door>>) -> Router {
         .route("/metrics", get(metrics))
 }
 
-/// Asks the broker; `None` if it has ended, or does not answer soon.
-async fn ask<T: Send + 'static>(
+/// A local read, which needs no storage; `None` if the broker has stopped or is too slow.
+async fn read_local<T: Send + 'static>(
     server: &Server,
-    question: impl FnOnce(&mut Broker) -> T + Send + 'static,
+    read: impl FnOnce(&Broker) -> T + Send + 'static,
 ) -> Option<T> {
-    timeout(PATIENCE, server.broker.read(question)).await.ok()?.ok()
+    timeout(READ_TIMEOUT, server.broker.read_local(read)).await.ok()?.ok()
 }
 
-/// The broker is ready if its thread answers and it reaches the store that it shares.
+/// The broker is ready if its thread responds and it is not stale.
 async fn is_ready(server: Arc<Server>) -> Response {
-    let reason = match ask(&server, Broker::is_cut_off).await {
-        Some(false) => return "clients are served\n".into_response(),
-        Some(true) => "the store cannot be reached\n",
+    let reason = match read_local(&server, |_| ()).await {
+        Some(()) if server.broker.fresh_image().is_some() => {
+            return "clients are served\n".into_response();
+        }
+        Some(()) => "the store cannot be reached\n",
         None => "the broker catches up, or ends\n",
     };
     (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
 }
 
 async fn metrics(server: Arc<Server>) -> Response {
-    let all = ask(&server, |broker| {
-        if broker.is_cut_off() {
-            return String::new(); // Other brokers report the same, and know more.
-        }
-        logs(broker) + &dirty(broker) + &groups(broker) + &transactions(broker)
-    });
-    let logs = all.await.unwrap_or_default();
+    let gauges =
+        |broker: &Broker| logs(broker) + &dirty(broker) + &groups(broker) + &transactions(broker);
+    let logs = match server.broker.fresh_image() {
+        Some(_) => read_local(&server, gauges).await.unwrap_or_default(),
+        None => String::new(), // Other brokers report the same partitions, with current values.
+    };
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     let all = server.metrics.text().replace("# EOF\n", "") + &logs + &memory() + "# EOF\n";
     ([(header::CONTENT_TYPE, kind)], all).into_response()
@@ -72,7 +72,7 @@ async fn metrics(server: Arc<Server>) -> Response {
 type Value = fn(&straum::LogBounds) -> u64;
 
 /// Start, end and size of each partition that this broker leads.
-fn logs(broker: &mut Broker) -> String {
+fn logs(broker: &Broker) -> String {
     let mut text = String::new();
     let metrics: [(&str, &str, Value); 4] = [
         ("log_start_offset", "The first offset of a partition", |log| log.start_offset),
@@ -90,13 +90,13 @@ fn logs(broker: &mut Broker) -> String {
     ];
     for (name, help, value) in metrics {
         writeln!(text, "# HELP straum_{name} {help}.\n# TYPE straum_{name} gauge").ok();
-        for (topic, partitions) in broker.topics.from("") {
-            for (partition, log) in (0..).zip(&partitions.logs) {
-                if !broker.leads(partitions, partition) {
+        for topic in broker.image().topics_from("") {
+            for (partition, log) in (0..).zip(&*topic.logs) {
+                if !broker.leads(topic, partition) {
                     continue;
                 }
-                let value = broker.journal.bounds(log).map_or(0, |bounds| value(&bounds));
-                let labels = format!("topic=\"{topic}\",partition=\"{partition}\"");
+                let value = broker.engine().bounds(log).map_or(0, |bounds| value(&bounds));
+                let labels = format!("topic=\"{}\",partition=\"{partition}\"", topic.name);
                 writeln!(text, "straum_{name}{{{labels}}} {value}").ok();
             }
         }
@@ -105,16 +105,16 @@ fn logs(broker: &mut Broker) -> String {
 }
 
 /// The size of what was never compacted, of each partition that this broker compacts.
-fn dirty(broker: &mut Broker) -> String {
+fn dirty(broker: &Broker) -> String {
     let name = "compaction_dirty_bytes";
     let mut text = format!(
         "# HELP straum_{name} About how many bytes of a partition were never compacted.\n\
          # TYPE straum_{name} gauge\n"
     );
-    for (topic, partitions) in broker.topics.from("") {
-        for (partition, _) in (0..).zip(&partitions.logs) {
-            if let Some(bytes) = dirty_bytes(broker, partitions, partition) {
-                let labels = format!("topic=\"{topic}\",partition=\"{partition}\"");
+    for topic in broker.image().topics_from("") {
+        for partition in 0..topic.partition_count() {
+            if let Some(bytes) = dirty_bytes(broker, topic, partition) {
+                let labels = format!("topic=\"{}\",partition=\"{partition}\"", topic.name);
                 writeln!(text, "straum_{name}{{{labels}}} {bytes}").ok();
             }
         }
@@ -123,16 +123,17 @@ fn dirty(broker: &mut Broker) -> String {
 }
 
 /// The lag of the consumer groups that this broker coordinates, by their committed offsets.
-fn groups(broker: &mut Broker) -> String {
+fn groups(broker: &Broker) -> String {
     let mut text = String::from(
         "# HELP straum_group_lag Records of a partition that a group has not committed.\n\
          # TYPE straum_group_lag gauge\n",
     );
-    for group in broker.journal.groups().filter(|group| broker.coordinates(group)) {
+    for group in broker.engine().groups().filter(|group| broker.coordinated(group).is_some()) {
         let name = group.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        for (log, committed) in broker.journal.commits(group) {
-            let Some((topic, partition)) = split_log(log) else { continue };
-            let lag = broker.journal.bounds(log).map_or(0, |bounds| lag(&bounds, &committed));
+        for (log, committed) in broker.engine().commits(group) {
+            let Some((topic, partition)) = broker.image().partition_of(log) else { continue };
+            let topic = &topic.name;
+            let lag = broker.engine().bounds(log).map_or(0, |bounds| lag(&bounds, &committed));
             let labels = format!("group=\"{name}\",topic=\"{topic}\",partition=\"{partition}\"");
             writeln!(text, "straum_group_lag{{{labels}}} {lag}").ok();
         }
@@ -141,12 +142,13 @@ fn groups(broker: &mut Broker) -> String {
 }
 
 /// The open transactions that this broker looks after.
-fn transactions(broker: &mut Broker) -> String {
-    let open = broker.journal.open_transactions().filter(|(id, _)| broker.coordinates(id));
+fn transactions(broker: &Broker) -> String {
+    let open =
+        broker.engine().open_transactions().filter(|(id, _)| broker.coordinated(id).is_some());
     let begun_ms = open.filter_map(|(_, open)| open.begun_ms);
     let (count, oldest) =
         begun_ms.fold((0, u64::MAX), |(count, oldest), at| (count + 1, oldest.min(at)));
-    let seconds = broker.now.time_ms.saturating_sub(oldest) / 1_000;
+    let seconds = broker.now().time_ms.saturating_sub(oldest) / 1_000;
     format!(
         "# HELP straum_open_transactions Transactions that are neither committed nor aborted.\n\
          # TYPE straum_open_transactions gauge\nstraum_open_transactions {count}\n\
@@ -167,24 +169,23 @@ fn memory() -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
     use std::sync::mpsc::channel;
 
     use straum::{Engine, Now};
 
     use super::*;
-    use crate::broker::thread::BrokerHandle;
-    use crate::metadata::configs::Given;
+    use crate::broker::BrokerOptions;
+    use crate::broker::handle::BrokerHandle;
     use crate::metrics::Metrics;
 
     #[tokio::test]
     async fn a_broker_that_does_not_answer_is_not_ready() {
-        let configs = Given::new();
-        let broker = Broker::new(Engine::in_memory(), PathBuf::new(), configs, Now::default());
+        let broker =
+            Broker::standalone(Engine::in_memory(), BrokerOptions::default(), Now::default());
         let (broker, _) = BrokerHandle::start(broker.unwrap(), Metrics::default()).unwrap();
         let server = Arc::new(Server::new(broker, Metrics::default(), 1));
         let (end, is_busy) = channel::<()>();
-        let busy = server.broker.read(move |_| is_busy.recv().is_err());
+        let busy = server.broker.read_local(move |_| is_busy.recv().is_err());
         assert_eq!(is_ready(Arc::clone(&server)).await.status(), StatusCode::SERVICE_UNAVAILABLE);
         drop(end);
         assert!(busy.await.unwrap());

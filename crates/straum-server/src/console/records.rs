@@ -11,14 +11,14 @@ use regex::bytes::{Regex, RegexBuilder};
 use serde_json::{Value, json};
 use straum::{AbortedTransaction, Record};
 
-use crate::broker::thread::run_blocking;
-use crate::compaction::aborted::Aborted;
+use crate::api::call::CloseConnection;
+use crate::broker::handle::run_blocking;
+use crate::cleaner::compaction::aborted::Aborted;
 use crate::console::ask::{Guest, Problem, check};
 use crate::console::offsets::{READ_COMMITTED, topic_name};
 use crate::protocol::batch::{fetched, is_control, read_header};
 use crate::protocol::content::Content;
 use crate::protocol::records::{Records, decompress};
-use crate::server::call::CloseConnection;
 
 /// The largest number of messages that are found at once.
 pub(super) const MESSAGES: usize = 50;
@@ -147,7 +147,7 @@ impl Reader {
             end,
             asked: Arc::downgrade(&asked),
         };
-        let permit = Arc::clone(&self.guest.server.scan_permits).acquire_owned().await;
+        let permit = Arc::clone(&self.guest.server.limits.scan_permits).acquire_owned().await;
         let work = move || {
             let _permit = permit; // Until the end of the work, even if nobody waits for it.
             look.at(&bytes, aborted)

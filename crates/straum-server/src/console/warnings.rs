@@ -22,13 +22,15 @@ static NEWEST: Mutex<VecDeque<(u64, u64, String)>> = Mutex::new(VecDeque::new())
 #[derive(Debug)]
 pub struct KeepWarnings;
 
-/// The words of a line.
+/// The text of a log line: its message, and then its fields.
 struct Words(String);
 
 impl Visit for Words {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() == "message" {
-            write!(self.0, "{value:?}").ok();
+            self.0.insert_str(0, &format!("{value:?}"));
+        } else {
+            write!(self.0, " {field}={value:?}").ok();
         }
     }
 }
@@ -66,11 +68,12 @@ mod tests {
         let log = tracing_subscriber::registry().with(KeepWarnings);
         tracing::subscriber::with_default(log, || {
             for words in ["the same", "another", "the same"] {
-                tracing::warn!("{words}");
+                tracing::warn!(partition = 3, "{words}");
             }
         });
         let lines: Vec<_> =
             newest().iter().map(|it| (it["times"].clone(), it["words"].clone())).collect();
-        assert_eq!(lines, [(json!(2), json!("the same")), (json!(1), json!("another"))]);
+        let expected = [(2, "the same partition=3"), (1, "another partition=3")];
+        assert_eq!(lines, expected.map(|(times, text)| (json!(times), json!(text))));
     }
 }

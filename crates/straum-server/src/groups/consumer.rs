@@ -21,8 +21,8 @@ use super::assignor::{Assignor, Partition, PartitionCounts, Subscriber, assign};
 use super::member::MemberInfo;
 use super::stored::{StoredGroup, StoredMember, text};
 use super::{ClientInfo, Committer, Group, most_frequent, own};
+use crate::metadata::image::MetadataImage;
 use crate::metadata::patterns::MAX_COMPILED_BYTES;
-use crate::metadata::topics::Topics;
 use crate::protocol::batch::Refusal;
 use member::{Member, Pattern};
 
@@ -49,7 +49,7 @@ pub struct ConsumerGroup {
     members: BTreeMap<StrBytes, Member>,
     /// The topics to which members subscribe, as they were at the newest target assignment.
     topics: PartitionCounts,
-    /// The version of the catalog's [`Topics`] that the group has seen.
+    /// The [`MetadataImage::topics_version`] from which the target assignment was computed.
     topics_version: u64,
 }
 
@@ -77,13 +77,13 @@ impl ConsumerGroup {
         &mut self,
         request: &ConsumerGroupHeartbeatRequest,
         client: ClientInfo,
-        topics: &Topics,
+        image: &MetadataImage,
         now_ms: u64,
     ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
         let id = own(&request.member_id);
         self.check_instance(request)?;
         if request.member_epoch < JOIN_EPOCH {
-            self.leave(request, topics)?;
+            self.leave(request, image)?;
             let response = ConsumerGroupHeartbeatResponse::default();
             return Ok(response.with_member_id(Some(id)).with_member_epoch(request.member_epoch));
         }
@@ -111,7 +111,7 @@ impl ConsumerGroup {
         member.info.client = client;
         let before = member.assigned.clone();
         let has_changed = member.update(request, pattern);
-        self.update_targets(topics, is_new || has_changed);
+        self.update_targets(image, is_new || has_changed);
         self.reconcile(&id, owned.as_ref(), now_ms);
         let member = &self.members[&id];
         // A member that reports its partitions gets its assignment again, as an earlier response may have been lost.
@@ -184,7 +184,7 @@ impl ConsumerGroup {
     fn leave(
         &mut self,
         request: &ConsumerGroupHeartbeatRequest,
-        topics: &Topics,
+        image: &MetadataImage,
     ) -> Result<(), Refusal> {
         let member = self.members.get_mut(&request.member_id).ok_or(UNKNOWN)?;
         if request.member_epoch == STATIC_LEAVE_EPOCH {
@@ -193,17 +193,17 @@ impl ConsumerGroup {
             return Ok(());
         }
         self.members.remove(&request.member_id);
-        self.update_targets(topics, true);
+        self.update_targets(image, true);
         Ok(())
     }
 
     /// Assigns all partitions anew if members, subscriptions or topics have changed.
-    fn update_targets(&mut self, topics: &Topics, has_changed: bool) {
-        if !has_changed && topics.version() == self.topics_version {
+    fn update_targets(&mut self, image: &MetadataImage, has_changed: bool) {
+        if !has_changed && image.topics_version() == self.topics_version {
             return;
         }
-        self.topics_version = topics.version();
-        let (subscriptions, all) = self.subscriptions(topics);
+        self.topics_version = image.topics_version();
+        let (subscriptions, all) = self.subscriptions(image);
         if !has_changed && all == self.topics {
             return;
         }
@@ -225,13 +225,13 @@ impl ConsumerGroup {
 
     /// The topics of each member, and those of all. Members with the same subscription, and the same rights, share
     /// one lookup.
-    fn subscriptions(&self, topics: &Topics) -> (Vec<Rc<PartitionCounts>>, PartitionCounts) {
+    fn subscriptions(&self, image: &MetadataImage) -> (Vec<Rc<PartitionCounts>>, PartitionCounts) {
         let mut known = BTreeMap::new();
         let mut subscriptions = Vec::new();
         for member in self.members.values() {
             let pattern = member.pattern.as_ref().map(|pattern| &pattern.text);
-            let look_up = || Rc::new(member.subscribed_topics(topics));
-            let user = topics.acls().are_on().then(|| member.info.client.user());
+            let look_up = || Rc::new(member.subscribed_topics(image));
+            let user = image.acls().are_enforced().then(|| member.info.client.user());
             let subscription = (&member.topic_names, pattern, user);
             let subscribed = known.entry(subscription).or_insert_with(look_up);
             subscriptions.push(Rc::clone(subscribed));
@@ -288,18 +288,18 @@ impl ConsumerGroup {
     }
 
     /// Removes members whose sessions have ended, or that do not give up their revoked partitions.
-    pub(super) fn tick(&mut self, topics: &Topics, now_ms: u64) {
+    pub(super) fn tick(&mut self, image: &MetadataImage, now_ms: u64) {
         let before = self.members.len();
         self.members.retain(|_, member| member.expires_at_ms() > now_ms);
         if self.members.len() < before {
-            self.update_targets(topics, true);
+            self.update_targets(image, true);
         }
     }
 
     /// The names of the topics to which members subscribe.
-    pub(super) fn subscribed_topics(&self, topics: &Topics) -> BTreeSet<String> {
-        let (_, all) = self.subscriptions(topics);
-        all.keys().filter_map(|id| Some(topics.by_id(*id)?.0.to_owned())).collect()
+    pub(super) fn subscribed_topics(&self, image: &MetadataImage) -> BTreeSet<String> {
+        let (_, all) = self.subscriptions(image);
+        all.keys().filter_map(|id| Some(image.topic_by_id(*id)?.name.to_string())).collect()
     }
 
     /// The highest epoch that a member has reached.
@@ -308,10 +308,10 @@ impl ConsumerGroup {
     }
 
     /// The description of the group, without its id.
-    pub fn describe(&self, topics: &Topics) -> described::DescribedGroup {
+    pub fn describe(&self, image: &MetadataImage) -> described::DescribedGroup {
         let assignment = |partitions| {
             let of_topic = |id, numbers| {
-                let name = topics.by_id(id).map_or("", |(name, _)| name);
+                let name = image.topic_by_id(id).map_or("", |topic| &topic.name);
                 described::TopicPartitions::default()
                     .with_topic_id(id)
                     .with_topic_name(TopicName(text(name)))

@@ -5,7 +5,7 @@ use kafka_protocol::messages::JoinGroupRequest;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::protocol::StrBytes;
 
-use super::stored::{StoredMember, from_hex, text, to_hex};
+use super::stored::{StoredMember, from_base64, text, to_base64};
 use super::{ClientInfo, own};
 
 /// The facts about a member that both kinds of groups know.
@@ -24,7 +24,7 @@ impl MemberInfo {
     pub(super) fn restore(stored: &StoredMember) -> Self {
         let protocol = |(name, metadata): &(String, String)| {
             let protocol = JoinGroupRequestProtocol::default().with_name(text(name));
-            protocol.with_metadata(from_hex(metadata))
+            protocol.with_metadata(from_base64(metadata))
         };
         Self {
             instance_id: stored.instance_id.as_deref().map(text),
@@ -49,7 +49,7 @@ impl MemberInfo {
             principal: self.client.principal.to_string(),
             session_ms: self.session_timeout_ms,
             rebalance_timeout_ms: self.rebalance_timeout_ms,
-            protocols: protocols.map(|it| (it.name.to_string(), to_hex(&it.metadata))).collect(),
+            protocols: protocols.map(|it| (it.name.to_string(), to_base64(&it.metadata))).collect(),
             ..StoredMember::default()
         }
     }

@@ -3,10 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
+
+use crate::metadata::registers::to_json;
 
 /// The new values of registers, by name. `None` removes the register.
 pub type RegisterChanges = BTreeMap<String, Option<Vec<u8>>>;
@@ -40,10 +44,10 @@ pub struct StoredMember {
     pub(super) principal: String,
     pub(super) session_ms: u64,
     pub(super) rebalance_timeout_ms: u64,
-    /// The assignment protocols of a classic member: their names, and their metadata in hexadecimal.
+    /// The assignment protocols of a classic member: their names, and their metadata in Base64.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) protocols: Vec<(String, String)>,
-    /// The assignment of a classic group's member, in hexadecimal.
+    /// The assignment of a classic group's member, in Base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) assignment: String,
     /// The subscription of a consumer group's member.
@@ -70,32 +74,18 @@ pub struct StoredSubscription {
 
 /// Notes the new value of a register.
 pub(super) fn put(changes: &mut RegisterChanges, name: String, value: &impl Serialize) {
-    changes.insert(name, serde_json::to_vec(value).ok());
+    changes.insert(name, Some(to_json(value).into_bytes()));
 }
 
 pub(super) fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
-pub(super) fn to_hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half & 0xF)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(*byte)]).collect()
+pub(super) fn to_base64(bytes: &[u8]) -> String {
+    STANDARD.encode(bytes)
 }
 
-/// The bytes of hexadecimal digits. Other characters count as 0.
-pub(super) fn from_hex(text: &str) -> Bytes {
-    let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|it| u8::try_from(it).ok());
-    let digit = |it: u8| digit(it).unwrap_or(0);
-    text.as_bytes().chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bytes_are_found_again_in_their_digits() {
-        let bytes: Vec<u8> = (0..=255).collect();
-        assert_eq!(from_hex(&to_hex(&bytes)), bytes);
-    }
+/// Only [`to_base64`] writes these values, and the journal's checksums protect them.
+pub(super) fn from_base64(text: &str) -> Bytes {
+    STANDARD.decode(text).unwrap_or_default().into()
 }

@@ -1,21 +1,20 @@
-//! All rules for who may do what. They decide like Kafka's `StandardAuthorizer`: who is denied something may not do it, else who is
-//! allowed it may, else nobody. Super users may do everything.
+//! The authorizer. It decides like Kafka's `StandardAuthorizer`: a matching DENY binding wins, then
+//! a matching ALLOW binding, and otherwise access is denied. Super users are always allowed.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use kafka_protocol::error::ResponseError;
-use straum::files::Files;
-use straum::{Command, Engine, Refused};
+use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
+use straum::RegisterVersion;
 
-use crate::metadata::clients::{ANONYMOUS, User};
-use crate::metadata::registers::{ACL_PREFIX, ACLS, CommandSink};
-use crate::metadata::rules::{
-    ALL, CLUSTER, Entry, Filter, Operation, Pattern, PatternType, Permission, ResourceType, Rule,
+use crate::metadata::acl_binding::{
+    ALL, AclBinding, CLUSTER, Entry, Filter, Operation, PatternType, Permission, ResourceType,
 };
+use crate::metadata::clients::{ANONYMOUS, User};
+use crate::metadata::registers::{ACL_PREFIX, to_json};
 
-/// Something that a client wants to use, with its name.
+/// A named resource to authorize.
 #[derive(Clone, Copy, Debug)]
 pub enum Resource<'a> {
     /// A topic.
@@ -38,7 +37,7 @@ impl<'a> Resource<'a> {
         }
     }
 
-    /// The error for a client that may not use it.
+    /// The error when authorization fails.
     pub fn refusal(self) -> ResponseError {
         match self {
             Self::Topic(_) => ResponseError::TopicAuthorizationFailed,
@@ -48,7 +47,7 @@ impl<'a> Resource<'a> {
         }
     }
 
-    /// The operations that there are for a resource of this type.
+    /// The operations that apply to this resource type.
     fn operations(self) -> &'static [Operation] {
         use Operation::{
             Alter, AlterConfigs, ClusterAction, Create, Delete, Describe, DescribeConfigs,
@@ -73,126 +72,105 @@ impl<'a> Resource<'a> {
     }
 }
 
-/// The rules for one type of resource, by the names in them.
-#[derive(Debug, Default)]
+/// ACL entries by resource name or prefix.
+type EntriesByName = HashTrieMapSync<Box<str>, Vec<Entry>>;
+
+/// The bindings of one resource type, indexed for authorization.
+#[derive(Clone, Debug, Default)]
 struct Patterns {
-    literal: HashMap<Box<str>, Vec<Entry>>,
-    prefixed: HashMap<Box<str>, Vec<Entry>>,
-    /// The lengths of the prefixes, in bytes.
-    prefix_lengths: BTreeSet<usize>,
+    literal: EntriesByName,
+    prefixed: EntriesByName,
+    /// The number of prefixed bindings for each prefix length, in bytes.
+    prefix_lengths: RedBlackTreeMapSync<usize, usize>,
 }
 
 impl Patterns {
-    fn of(&mut self, pattern: PatternType) -> &mut HashMap<Box<str>, Vec<Entry>> {
-        match pattern {
+    /// Adds a binding that is absent, or removes one that is present.
+    fn set(&mut self, AclBinding { resources, entry }: &AclBinding, is_added: bool) {
+        let name = resources.name.as_str();
+        let by_name = match resources.pattern {
             PatternType::Literal => &mut self.literal,
-            PatternType::Prefixed => &mut self.prefixed,
+            PatternType::Prefixed => {
+                let count = self.prefix_lengths.get(&name.len()).copied().unwrap_or(0);
+                match if is_added { count + 1 } else { count - 1 } {
+                    0 => _ = self.prefix_lengths.remove_mut(&name.len()),
+                    count => self.prefix_lengths.insert_mut(name.len(), count),
+                }
+                &mut self.prefixed
+            }
+        };
+        match by_name.get_mut(name) {
+            None => by_name.insert_mut(name.into(), vec![entry.clone()]),
+            Some(entries) if is_added => entries.push(entry.clone()),
+            Some(entries) if entries.len() > 1 => entries.retain(|it| it != entry),
+            Some(_) => _ = by_name.remove_mut(name),
         }
     }
 
-    fn add(&mut self, pattern: PatternType, name: &str, entry: Entry) {
-        let entries = self.of(pattern).entry(name.into()).or_default();
-        if !entries.contains(&entry) {
-            entries.push(entry);
-        }
-        if pattern == PatternType::Prefixed {
-            self.prefix_lengths.insert(name.len());
-        }
+    /// The prefixes of `name` for which there may be bindings.
+    fn prefixes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.prefix_lengths.range(..=name.len()).filter_map(|(length, _)| name.get(..*length))
     }
 
-    fn remove(&mut self, pattern: PatternType, name: &str, entry: &Entry) {
-        let named = self.of(pattern);
-        let Some(entries) = named.get_mut(name) else { return };
-        entries.retain(|it| it != entry);
-        if entries.is_empty() {
-            named.remove(name);
-            self.prefix_lengths = self.prefixed.keys().map(|name| name.len()).collect();
-        }
-    }
-
-    /// The rules that hold for a resource.
+    /// The entries that apply to a resource.
     fn matching<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Entry> {
-        let lengths = self.prefix_lengths.range(..=name.len());
-        let prefixes = lengths.filter_map(|length| self.prefixed.get(name.get(..*length)?));
-        [name, ALL].into_iter().filter_map(|name| self.literal.get(name)).chain(prefixes).flatten()
-    }
-
-    fn rules(&self, resource: ResourceType) -> impl Iterator<Item = Rule> {
-        let literal = self.literal.iter().map(|named| (PatternType::Literal, named));
-        let prefixed = self.prefixed.iter().map(|named| (PatternType::Prefixed, named));
-        literal.chain(prefixed).flat_map(move |(pattern, (name, entries))| {
-            let resources = Pattern { resource, pattern, name: name.to_string() };
-            entries
-                .iter()
-                .map(move |entry| Rule { resources: resources.clone(), entry: entry.clone() })
-        })
+        let prefixed = self.prefixes(name).filter_map(|prefix| self.prefixed.get(prefix));
+        [name, ALL].into_iter().filter_map(|name| self.literal.get(name)).chain(prefixed).flatten()
     }
 }
 
-/// All rules, and whether they count.
-#[derive(Debug, Default)]
+/// The name of a binding's register. One register per binding lets concurrent changes commute.
+pub fn register(binding: &AclBinding) -> String {
+    format!("{ACL_PREFIX}{}", to_json(binding))
+}
+
+/// All ACL bindings, and whether they are enforced.
+#[derive(Clone, Debug)]
 pub struct Acls {
-    /// Whether rules count. If not, everybody may do everything. Other threads look at it, too.
-    are_on: Arc<AtomicBool>,
-    /// Whether this broker is started with rules that count, whatever the journal says.
-    are_on_here: bool,
-    /// The principals of super users.
-    super_users: HashSet<String>,
+    are_enforced: bool,
+    super_users: Arc<HashSet<String>>,
+    /// Each binding with the version of its register.
+    bindings: RedBlackTreeMapSync<AclBinding, RegisterVersion>,
     by_type: BTreeMap<ResourceType, Patterns>,
 }
 
 impl Acls {
-    /// Reads all rules from the journal again.
-    ///
-    /// # Errors
-    /// A rule that cannot be read, and the reason.
-    pub fn reload<F: Files>(&mut self, engine: &Engine<F>) -> Result<(), String> {
-        self.by_type.clear();
-        self.learn(ACLS, engine)?;
-        let rules: Vec<_> = engine.registers(ACL_PREFIX).map(|(name, ..)| name).collect();
-        rules.into_iter().try_for_each(|rule| self.learn(rule, engine))
+    /// No bindings, not enforced. Super users are principals such as `User:admin`.
+    pub(super) fn new(super_users: HashSet<String>) -> Self {
+        Self {
+            are_enforced: false,
+            super_users: Arc::new(super_users),
+            bindings: RedBlackTreeMapSync::default(),
+            by_type: BTreeMap::new(),
+        }
     }
 
-    /// Follows a change of a register.
-    ///
-    /// # Errors
-    /// The errors of [`reload`](Self::reload). Nothing has changed.
-    pub fn learn<F: Files>(&mut self, register: &str, engine: &Engine<F>) -> Result<(), String> {
-        let is_there = engine.register(register).is_some();
-        if register == ACLS {
-            self.are_on.store(is_there || self.are_on_here, Ordering::Relaxed);
+    /// Applies a change of a binding's register or of [`ACLS`](super::registers::ACLS). The version
+    /// is `None` if the register was deleted.
+    pub(super) fn update(
+        &mut self,
+        register: &str,
+        version: Option<RegisterVersion>,
+    ) -> serde_json::Result<()> {
+        let Some(json) = register.strip_prefix(ACL_PREFIX) else {
+            self.are_enforced = version.is_some();
+            return Ok(());
+        };
+        let binding: AclBinding = serde_json::from_str(json)?;
+        if self.bindings.contains_key(&binding) != version.is_some() {
+            let patterns = self.by_type.entry(binding.resources.resource).or_default();
+            patterns.set(&binding, version.is_some());
         }
-        let Some(stored) = register.strip_prefix(ACL_PREFIX) else { return Ok(()) };
-        let rule: Rule = serde_json::from_str(stored)
-            .map_err(|error| format!("the rule {stored} cannot be read: {error}"))?;
-        if is_there {
-            self.add(rule);
-        } else {
-            self.remove(&rule);
+        match version {
+            Some(version) => self.bindings.insert_mut(binding, version),
+            None => _ = self.bindings.remove_mut(&binding),
         }
         Ok(())
     }
 
-    /// Sets who may do everything at this broker, and whether rules count here before the journal says so.
-    pub fn set_options(&mut self, super_users: HashSet<String>, are_on: bool) {
-        (self.super_users, self.are_on_here) = (super_users, are_on);
-        self.are_on.fetch_or(are_on, Ordering::Relaxed);
-    }
-
-    /// The command by which rules count at all brokers, for good. `None` if they do, or if that is not wanted.
-    pub fn turning_on<F: Files>(&self, engine: &Engine<F>) -> Option<Command<'static>> {
-        let is_due = self.are_on_here && engine.register(ACLS).is_none();
-        is_due.then_some(Command::Set { name: ACLS, value: Some(b""), if_version: None })
-    }
-
-    /// Whether rules count.
-    pub fn are_on(&self) -> bool {
-        self.are_on.load(Ordering::Relaxed)
-    }
-
-    /// Says whether rules count, on other threads.
-    pub fn switch(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.are_on)
+    /// Whether ACLs are enforced. If not, every operation is allowed.
+    pub fn are_enforced(&self) -> bool {
+        self.are_enforced
     }
 
     /// Whether a client may do everything.
@@ -200,18 +178,18 @@ impl Acls {
         self.super_users.contains(user.principal)
     }
 
-    /// Whether a client may change users and rules. Before rules count, only super users may: else anybody could set an administrator's
-    /// password. Without any, it is whoever needs no login.
+    /// Whether a client may change users and ACLs. Until ACLs are enforced, only super users may,
+    /// or anybody could set an administrator's password. If there are none, anonymous clients may.
     pub fn may_administer(&self, user: User<'_>) -> bool {
-        if self.are_on() {
+        if self.are_enforced {
             return self.may(user, Operation::Alter, Resource::Cluster);
         }
         self.is_super_user(user) || self.super_users.is_empty() && user.principal == &*ANONYMOUS
     }
 
-    /// Whether a client may do something.
+    /// Authorizes an operation on a resource.
     pub fn may(&self, user: User<'_>, operation: Operation, resource: Resource<'_>) -> bool {
-        !self.are_on() || self.is_super_user(user) || self.is_allowed(user, operation, resource)
+        !self.are_enforced || self.is_super_user(user) || self.is_allowed(user, operation, resource)
     }
 
     fn is_allowed(&self, user: User<'_>, operation: Operation, resource: Resource<'_>) -> bool {
@@ -228,25 +206,21 @@ impl Acls {
         is_allowed
     }
 
-    /// Whether there can be a topic with which a client may do something (KIP-679).
+    /// Whether an operation is authorized on at least one possible topic (KIP-679).
     pub fn may_with_some_topic(&self, user: User<'_>, operation: Operation) -> bool {
-        if !self.are_on() || self.is_super_user(user) {
+        if !self.are_enforced || self.is_super_user(user) {
             return true;
         }
         let Some(topics) = self.by_type.get(&ResourceType::Topic) else { return false };
-        let has = |named: &HashMap<Box<str>, Vec<Entry>>, name: &str, permission| {
+        let has = |named: &EntriesByName, name: &str, permission| {
             named.get(name).into_iter().flatten().any(|entry| {
                 let is_about = [operation, Operation::All].contains(&entry.operation);
                 is_about && entry.permission == permission && entry.is_for(user)
             })
         };
         let is_denied = |named, name: &str| has(named, name, Permission::Deny);
-        let is_prefix_denied = |name: &str| {
-            let lengths = topics.prefix_lengths.range(..=name.len());
-            lengths
-                .filter_map(|length| name.get(..*length))
-                .any(|it| is_denied(&topics.prefixed, it))
-        };
+        let is_prefix_denied =
+            |name: &str| topics.prefixes(name).any(|it| is_denied(&topics.prefixed, it));
         let is_allowed =
             |named, name: &str| has(named, name, Permission::Allow) && !is_prefix_denied(name);
         !is_denied(&topics.literal, ALL)
@@ -257,70 +231,48 @@ impl Acls {
                 }))
     }
 
-    /// All operations that a client may do with a resource, as a set of bits.
+    /// The authorized operations on a resource, as a bit set.
     pub fn operations(&self, user: User<'_>, resource: Resource<'_>) -> i32 {
         let all = resource.operations().iter();
         let allowed = all.filter(|operation| self.may(user, **operation, resource));
         allowed.fold(0, |bits, operation| bits | 1 << *operation as i32)
     }
 
-    /// The rules that a filter chooses, in order.
-    pub fn chosen(&self, filter: &Filter) -> BTreeSet<Rule> {
-        let all = self.by_type.iter().flat_map(|(resource, patterns)| patterns.rules(*resource));
-        all.filter(|rule| filter.chooses(rule)).collect()
-    }
-
-    /// Writes rules into the journal, or removes them. Each has a register of its own, so that two who change rules at two brokers undo
-    /// nothing of each other.
-    ///
-    /// # Errors
-    /// [`Refused`]. Nothing has changed.
-    pub fn put(
-        &mut self,
-        journal: &mut impl CommandSink,
-        rules: &BTreeSet<Rule>,
-        are_there: bool,
-    ) -> Result<(), Refused> {
-        let name = |rule| {
-            let rule = serde_json::to_string(rule);
-            rule.map(|rule| format!("{ACL_PREFIX}{rule}"))
-                .map_err(|_| Refused::Malformed("a rule cannot be written down"))
-        };
-        let names = rules.iter().map(name).collect::<Result<Vec<_>, _>>()?;
-        let value = are_there.then_some(&b""[..]);
-        let set = names.iter().map(|name| Command::Set { name, value, if_version: None });
-        journal.change(&set.collect::<Vec<_>>())?;
-        for rule in rules {
-            if are_there { self.add(rule.clone()) } else { self.remove(rule) }
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, Rule { resources, entry }: Rule) {
-        let patterns = self.by_type.entry(resources.resource).or_default();
-        patterns.add(resources.pattern, &resources.name, entry);
-    }
-
-    fn remove(&mut self, Rule { resources, entry }: &Rule) {
-        if let Some(patterns) = self.by_type.get_mut(&resources.resource) {
-            patterns.remove(resources.pattern, &resources.name, entry);
-        }
+    /// The bindings that match a filter, in order, each with the version of its register.
+    pub fn matching<'a>(
+        &'a self,
+        filter: &'a Filter,
+    ) -> impl Iterator<Item = (&'a AclBinding, RegisterVersion)> {
+        let matching = self.bindings.iter().filter(|(binding, _)| filter.chooses(binding));
+        matching.map(|(binding, version)| (binding, *version))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+    use crate::metadata::acl_binding::Pattern;
+    use crate::metadata::registers::ACLS;
     use PatternType::{Literal, Prefixed};
     use Permission::{Allow, Deny};
 
     const ALICE: User<'_> = User { principal: "User:alice", host: "/127.0.0.1" };
 
+    fn enforced(bindings: impl IntoIterator<Item = AclBinding>) -> Acls {
+        let mut acls = Acls::new(HashSet::new());
+        for name in bindings.into_iter().map(|it| register(&it)).chain([ACLS.into()]) {
+            acls.update(&name, Some(1)).unwrap();
+        }
+        acls
+    }
+
     fn any<T: Clone>(random: &mut fastrand::Rng, all: &[T]) -> T {
         all[random.usize(..all.len())].clone()
     }
 
-    fn any_rule(random: &mut fastrand::Rng) -> Rule {
+    fn any_rule(random: &mut fastrand::Rng) -> AclBinding {
         let text = |text: &str| text.to_owned();
         let resources = Pattern {
             resource: any(random, &[ResourceType::Topic, ResourceType::Group]),
@@ -333,12 +285,12 @@ mod tests {
             operation: any(random, &[Operation::Read, Operation::Write, Operation::All]),
             permission: any(random, &[Allow, Allow, Deny]),
         };
-        Rule { resources, entry }
+        AclBinding { resources, entry }
     }
 
     /// The decision as Kafka's documentation has it: all rules are looked at.
-    fn is_allowed(rules: &BTreeSet<Rule>, operation: Operation, name: &str) -> bool {
-        let mut effects = rules.iter().filter_map(|Rule { resources, entry }| {
+    fn is_allowed(rules: &BTreeSet<AclBinding>, operation: Operation, name: &str) -> bool {
+        let mut effects = rules.iter().filter_map(|AclBinding { resources, entry }| {
             let is_meant = match resources.pattern {
                 Literal => resources.name == name || resources.name == ALL,
                 Prefixed => name.starts_with(&resources.name),
@@ -354,23 +306,17 @@ mod tests {
     fn rules_decide_as_if_all_were_looked_at_also_after_a_restart() {
         for seed in 0..200 {
             let random = &mut fastrand::Rng::with_seed(seed);
-            let (mut engine, mut acls) = (Engine::in_memory(), Acls::default());
-            acls.set_options(HashSet::new(), true);
-            let mut all = BTreeSet::new();
+            let (mut acls, mut all) = (enforced([]), BTreeSet::new());
             for _ in 0..30 {
                 let rule = any_rule(random);
                 let is_new = random.u8(..4) > 0;
                 let chosen = if is_new { rule } else { all.pop_first().unwrap_or(rule) };
-                acls.put(&mut engine, &[chosen.clone()].into(), is_new).unwrap();
+                acls.update(&register(&chosen), is_new.then_some(1)).unwrap();
                 if is_new {
-                    all.insert(chosen)
-                } else {
-                    all.remove(&chosen)
-                };
+                    all.insert(chosen);
+                }
             }
-            let mut again = Acls::default();
-            again.set_options(HashSet::new(), true);
-            again.reload(&engine).unwrap();
+            let again = enforced(all.clone());
             for name in ["a", "ab", "abc", "abcd", "é", "éa", "b", "*"] {
                 for operation in [Operation::Read, Operation::Write, Operation::Describe] {
                     let may = |acls: &Acls| acls.may(ALICE, operation, Resource::Topic(name));
@@ -384,17 +330,15 @@ mod tests {
     #[test]
     fn some_topic_can_be_written_to_unless_a_denial_covers_all_that_is_allowed() {
         let may = |rules: &[(Permission, PatternType, &str)]| {
-            let mut acls = Acls::default();
-            acls.set_options(HashSet::new(), true);
-            for (permission, pattern, name) in rules {
+            let bindings = rules.iter().map(|(permission, pattern, name)| {
                 let (principal, host) = (ALICE.principal.to_owned(), ALL.to_owned());
                 let (resource, name) = (ResourceType::Topic, (*name).to_owned());
                 let resources = Pattern { resource, pattern: *pattern, name };
                 let operation = Operation::Write;
                 let entry = Entry { principal, host, operation, permission: *permission };
-                acls.add(Rule { resources, entry });
-            }
-            acls.may_with_some_topic(ALICE, Operation::Write)
+                AclBinding { resources, entry }
+            });
+            enforced(bindings).may_with_some_topic(ALICE, Operation::Write)
         };
         assert!(!may(&[]));
         assert!(may(&[(Allow, Literal, "a"), (Deny, Literal, "b")]));

@@ -1,41 +1,41 @@
-//! Clients, as their connections tell.
+//! The identity of a connection's client.
 
 use kafka_protocol::protocol::StrBytes;
 
 use crate::metadata::nodes::Node;
 use crate::metadata::security_protocol::SecurityProtocol;
 
-/// The principal of clients that nobody has asked who they are.
+/// The principal of unauthenticated clients.
 pub const ANONYMOUS: StrBytes = StrBytes::from_static_str("User:ANONYMOUS");
 
-/// The facts about a client that rules are about.
+/// What ACLs match a client by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct User<'a> {
-    /// The user, as rules name one: `User:alice`.
+    /// The principal, such as `User:alice`.
     pub principal: &'a str,
-    /// The address, with a slash before it.
+    /// The IP address, with a leading slash.
     pub host: &'a str,
 }
 
 /// A client of this broker.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// The user, as rules name one: `User:alice`.
+    /// The principal, such as `User:alice`.
     pub principal: StrBytes,
-    /// The client's own address, with a slash before it, as Kafka's tools show it.
+    /// The client's IP address, with a leading slash as in Kafka's tools.
     pub host: StrBytes,
-    /// Whether nobody else can read what it sends: it comes by TLS, or from the same machine.
+    /// Whether the connection is confidential: it uses TLS, or comes from the same machine.
     pub is_private: bool,
-    /// The number of the listener to which it came. The first is 0.
+    /// The index of the listener that accepted it.
     pub listener: usize,
     /// The protocol of that listener.
     pub protocol: SecurityProtocol,
-    /// The broker, at the address where this client is told to find it.
+    /// This broker, with the address advertised to this client.
     pub broker: Node,
 }
 
 impl Client {
-    /// The facts that rules are about.
+    /// What ACLs match this client by.
     pub fn user(&self) -> User<'_> {
         User { principal: &self.principal, host: &self.host }
     }

@@ -1,6 +1,6 @@
-//! The definitions of all configurations: their names, defaults and values are Kafka's. Parsing, `DescribeConfigs`, the command
-//! line and `docs/kafka.md` follow from `CONFIG_DEFS`. Configurations without an effect are kept and shown, since tools copy them
-//! from cluster to cluster.
+//! The definitions of all configs, with Kafka's names, defaults and values. Parsing,
+//! `DescribeConfigs`, the command line and `docs/kafka.md` derive from `CONFIG_DEFS`. Configs
+//! without an effect are stored and reported, since tools copy them between clusters.
 
 use std::ops::RangeInclusive;
 
@@ -9,11 +9,12 @@ use crate::metadata::topics::MAX_PARTITIONS;
 /// The definition of a configuration.
 #[derive(Debug)]
 pub struct ConfigDef {
-    /// Kafka's name for the configuration of a topic; `None` if only brokers have it.
+    /// Kafka's name for the topic config; `None` if only brokers have it.
     pub topic: Option<&'static str>,
-    /// Kafka's name for the same of a broker, which topics have that were given none; `None` if there is no such.
+    /// Kafka's name for the broker config, which is the default for topics; `None` if there is
+    /// none.
     pub broker: Option<&'static str>,
-    /// The value where none was given.
+    /// The default value.
     pub default: &'static str,
     /// The values that are accepted.
     pub values: Values,
@@ -28,21 +29,21 @@ pub enum Values {
     Bool,
     /// `false` only.
     False,
-    /// A number of 32 bits.
+    /// A 32-bit integer.
     Int(RangeInclusive<i32>),
-    /// A number of 32 bits, or -1 for what is usual, or for no limit.
+    /// A 32-bit integer, or -1 for the default or no limit.
     MinusOneOr(RangeInclusive<i32>),
-    /// A number of 64 bits, at least this.
+    /// A 64-bit integer with this minimum.
     Long(i64),
-    /// A number of 64 bits, at least 1, or -1 for ever.
+    /// A positive 64-bit integer, or -1 for unlimited.
     Retention,
     /// A number from 0 to 1.
     Ratio,
     /// A number above 0.
     Rate,
-    /// One of these texts.
+    /// One of these strings.
     OneOf(&'static [&'static str]),
-    /// Some of these texts, with commas.
+    /// A comma-separated list of these strings.
     List(&'static [&'static str]),
     /// `*`, or partitions with their brokers, as `0:1,1:1`.
     Replicas,
@@ -51,11 +52,11 @@ pub enum Values {
 /// The effect of a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It does what the sentence says.
+    /// It has the described effect.
     Has(&'static str),
-    /// It is only kept, for this reason.
+    /// It is stored but ignored, for this reason.
     None(&'static str),
-    /// It says how the broker is, and cannot be changed.
+    /// It describes the broker, and is read-only.
     Fixed(&'static str),
 }
 
@@ -102,8 +103,8 @@ const FOREVER: &str = "9223372036854775807";
 const CODECS: &[&str] = &["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"];
 const TIMES: &[&str] = &["CreateTime", "LogAppendTime"];
 
-/// All configurations: those of topics in the order of their names, then those that only brokers have.
-#[rustfmt::skip] // A configuration a line, or two.
+/// All configs: topic configs ordered by name, then broker-only configs.
+#[rustfmt::skip] // One config per line or two.
 pub const CONFIG_DEFS: &[ConfigDef] = &[
     both("cleanup.policy", "log.cleanup.policy", "delete", List(&["compact", "delete"]),
         Has("delete: records go as retention.ms and retention.bytes say. compact: every record needs a key, and goes when its key has a newer one. Both: they go for either reason")),
@@ -182,8 +183,8 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
 ];
 
 impl ConfigDef {
-    /// The values that the configuration takes under one of its names. A topic may keep its records for no time, but all topics
-    /// may not.
+    /// The values accepted under one of the config's names. A topic's retention may be zero, but
+    /// the broker default may not.
     pub fn values_of(&self, name: &str) -> Values {
         match name {
             "log.retention.ms" => Retention,
@@ -193,7 +194,7 @@ impl ConfigDef {
 }
 
 impl Values {
-    /// Kafka's number for the type.
+    /// Kafka's code for the type.
     pub fn config_type(&self) -> i8 {
         match self {
             Bool | False => 1,
@@ -205,7 +206,7 @@ impl Values {
         }
     }
 
-    /// Whether a value is one of these. The rules are Kafka's.
+    /// Whether a value is valid, as in Kafka.
     pub fn contain(&self, value: &str) -> bool {
         let value = value.trim();
         match self {

@@ -1,5 +1,5 @@
-//! The configurations that topics and brokers were given, and what follows from them. A topic has its own, else what brokers were
-//! given while they run, else what this broker was started with, else Kafka's defaults.
+//! Topic and broker configs, and their effective values. In order of precedence: the topic's
+//! override, the dynamic broker config, the static broker config, and Kafka's default.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,23 +8,23 @@ use std::sync::Arc;
 use super::config_defs::{CONFIG_DEFS, ConfigDef, Effect, Values, items};
 use crate::protocol::compression::Codec;
 
-/// Configurations that were given, by their names.
+/// Explicitly set configs, by name.
 pub type Given = BTreeMap<String, String>;
 
-/// The place where a configuration was given.
+/// The source of a config's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// For a topic.
+    /// A topic override.
     Topic,
-    /// For all brokers, while they run.
+    /// A cluster-wide dynamic broker config.
     AllBrokers,
-    /// For this broker, when it was started.
+    /// A static broker config.
     Start,
-    /// Nowhere.
+    /// The default.
     Default,
 }
 
-/// The names for the retention time of brokers, the first of which wins, and their units in milliseconds.
+/// The broker's retention time configs in order of precedence, with their units in milliseconds.
 const RETENTION_TIMES: [(&str, i64); 3] = [
     ("log.retention.ms", 1),
     ("log.retention.minutes", 60_000),
@@ -34,13 +34,13 @@ const RETENTION_TIMES: [(&str, i64); 3] = [
 /// The configurations of brokers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokerConfigs {
-    /// Given while brokers run. All brokers of a journal share them.
+    /// The dynamic configs, shared by the cluster.
     pub shared: Given,
-    /// Given when this broker was started.
+    /// The static configs of this broker.
     pub at_start: Given,
 }
 
-/// The retention time that was given in any unit, in milliseconds.
+/// The retention time, if set in any unit, in milliseconds.
 fn retention_ms(given: &Given) -> Option<i64> {
     let time = |(name, unit_ms): &(&str, i64)| {
         Some(given.get(*name)?.trim().parse::<i64>().ok()?.saturating_mul(*unit_ms).max(-1))
@@ -49,7 +49,7 @@ fn retention_ms(given: &Given) -> Option<i64> {
 }
 
 impl BrokerConfigs {
-    /// The value of a configuration, and where it was given.
+    /// The value of a config, and its source.
     pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, Source) {
         let name = def.broker.unwrap_or_default();
         let look_up = |given| match name {
@@ -76,7 +76,7 @@ impl BrokerConfigs {
         self.value_of("auto.create.topics.enable").trim().eq_ignore_ascii_case("true")
     }
 
-    /// The time for which records are kept, and the size of a partition, in words.
+    /// The retention time and size, in words.
     pub fn retention(&self) -> String {
         let Parsed { retention_ms, retention_bytes, .. } = Parsed::of(&Given::new(), self);
         let units = [("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000), ("ms", 1)];
@@ -91,32 +91,32 @@ impl BrokerConfigs {
         }
     }
 
-    /// The largest number of bytes that compaction reads and writes in a second; `None` if it is turned off.
+    /// The I/O rate limit of compaction, in bytes per second; `None` if it is disabled.
     pub fn compaction_rate(&self) -> Option<f64> {
         let is_on = self.value_of("log.cleaner.enable").trim().eq_ignore_ascii_case("true");
         is_on.then(|| self.value_of("log.cleaner.io.max.bytes.per.second").trim().parse().ok())?
     }
 
-    /// The number of partitions of a new topic if the request does not say, at least 1.
+    /// The default partition count of a new topic, at least 1.
     pub fn partitions(&self) -> u32 {
         u32::try_from(self.number("num.partitions")).unwrap_or(u32::MAX).max(1)
     }
 
-    /// The time for which committed offsets are kept after the last member of their group has left, in milliseconds.
+    /// How long committed offsets are retained after their group becomes empty, in milliseconds.
     pub fn offsets_retention_ms(&self) -> u64 {
         self.number("offsets.retention.minutes").saturating_mul(60_000)
     }
 
-    /// The longest time that a producer can ask for before its transaction is aborted, in milliseconds.
+    /// The maximum transaction timeout that a producer may request, in milliseconds.
     pub fn max_transaction_timeout_ms(&self) -> u32 {
         u32::try_from(self.number("transaction.max.timeout.ms")).unwrap_or(u32::MAX)
     }
 }
 
-/// Finds the definition of a configuration that can be given.
+/// Finds the definition of a config that can be set.
 ///
 /// # Errors
-/// A sentence that says why it cannot.
+/// A message that says why it cannot.
 fn find(
     name: &str,
     name_of: impl Fn(&ConfigDef) -> Option<&'static str>,
@@ -131,12 +131,12 @@ fn find(
     }
 }
 
-/// A change of configurations that were given.
+/// A change to a config.
 #[derive(Clone, Copy, Debug)]
 pub enum Change<'a> {
-    /// Gives a value.
+    /// Sets a value.
     Set(&'a str),
-    /// Goes back to the default.
+    /// Reverts to the default.
     Reset,
     /// Adds items to a list.
     Append(&'a str),
@@ -144,7 +144,7 @@ pub enum Change<'a> {
     Subtract(&'a str),
 }
 
-/// Changes the configuration `name`. `value` is the one that it has so far.
+/// Changes the config `name`, whose current value is `value`.
 fn change(
     given: &mut Given,
     def: &ConfigDef,
@@ -181,10 +181,10 @@ fn change(
 }
 
 impl BrokerConfigs {
-    /// Changes a configuration that all brokers share.
+    /// Changes a cluster-wide dynamic config.
     ///
     /// # Errors
-    /// A sentence that says what is wrong. Nothing has changed.
+    /// A message that says what is wrong. Nothing has changed.
     pub fn change(&mut self, name: &str, how: Change<'_>) -> Result<(), String> {
         let def = find(name, |def| def.broker)?;
         let value = self.value(def).0.into_owned();
@@ -200,22 +200,22 @@ pub struct Configs {
     parsed: Parsed,
 }
 
-/// The values by which a topic is compacted.
+/// A topic's compaction configs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CompactionConfigs {
-    /// The share of new bytes above which a partition is compacted, from 0 to 1.
+    /// The dirty ratio above which a partition is compacted, from 0 to 1.
     pub min_dirty_ratio: f64,
-    /// The age from which on records are compacted, in milliseconds.
+    /// The minimum age of a record before it is compacted, in milliseconds.
     pub min_lag_ms: u64,
-    /// The time after which anything new is compacted, in milliseconds.
+    /// The maximum time until new records are compacted, in milliseconds.
     pub max_lag_ms: u64,
-    /// The time for which little that is new waits, in milliseconds.
+    /// How long a small dirty range waits, in milliseconds.
     pub segment_ms: u64,
-    /// The time for which a record without a value stays, in milliseconds.
+    /// How long tombstones are retained, in milliseconds.
     pub delete_retention_ms: u64,
 }
 
-/// The values that the broker acts on for each record. They are parsed when they change.
+/// The values needed for each record, parsed once per change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Parsed {
     is_compacted: bool,
@@ -241,7 +241,7 @@ impl Parsed {
         let number = |name| value(name).trim().parse::<u64>();
         let policy = value("cleanup.policy");
         let removes_old = items(&policy).any(|item| item == "delete");
-        // A number below 0 is no limit.
+        // A negative value means no limit.
         let retention = |name| number(name).ok().filter(|_| removes_old);
         Self {
             is_compacted: items(&policy).any(|item| item == "compact"),
@@ -266,24 +266,24 @@ fn value<'a>(given: &'a Given, broker: &'a BrokerConfigs, name: &str) -> Cow<'a,
 }
 
 impl Configs {
-    /// The configurations of a topic that was given these.
+    /// The configs of a topic with these overrides.
     pub fn new(given: Given, broker: Arc<BrokerConfigs>) -> Self {
         let parsed = Parsed::of(&given, &broker);
         Self { given, broker, parsed }
     }
 
-    /// The same, with other configurations of the broker behind them.
+    /// The same overrides, with other broker defaults.
     #[must_use]
     pub fn with_defaults(self, broker: &Arc<BrokerConfigs>) -> Self {
         if self.broker == *broker { self } else { Self::new(self.given, Arc::clone(broker)) }
     }
 
-    /// The configurations that the topic was given.
+    /// The topic's overrides.
     pub fn given(&self) -> &Given {
         &self.given
     }
 
-    /// The value of a configuration, and where it was given.
+    /// The value of a config, and its source.
     pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, Source) {
         match def.topic.and_then(|name| self.given.get(name)) {
             Some(value) => (value.into(), Source::Topic),
@@ -291,10 +291,10 @@ impl Configs {
         }
     }
 
-    /// Changes a configuration.
+    /// Changes a config.
     ///
     /// # Errors
-    /// A sentence that says what is wrong. Nothing has changed.
+    /// A message that says what is wrong. Nothing has changed.
     pub fn change(&mut self, name: &str, how: Change<'_>) -> Result<(), String> {
         let def = find(name, |def| def.topic)?;
         let value = self.value(def).0.into_owned();
@@ -303,18 +303,18 @@ impl Configs {
         Ok(())
     }
 
-    /// Sets a configuration, or resets it to its default.
+    /// Sets a config, or resets it to its default.
     ///
     /// # Errors
-    /// A sentence that says what is wrong. Nothing has changed.
+    /// A message that says what is wrong. Nothing has changed.
     pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), String> {
         self.change(name, value.map_or(Change::Reset, Change::Set))
     }
 
-    /// Checks that the configurations do not contradict each other.
+    /// Checks that the configs do not conflict.
     ///
     /// # Errors
-    /// A sentence that says which do.
+    /// A message that names the conflict.
     pub fn check(&self) -> Result<(), String> {
         let lag = |name| value(&self.given, &self.broker, name).trim().parse::<i64>();
         match (lag("min.compaction.lag.ms"), lag("max.compaction.lag.ms")) {
@@ -325,27 +325,27 @@ impl Configs {
         }
     }
 
-    /// The codec in which batches are stored; `None` if they are stored as they come.
+    /// The codec in which batches are stored; `None` keeps the producer's.
     pub fn codec(&self) -> Option<Codec> {
         self.parsed.codec
     }
 
-    /// The largest record batch, in bytes.
+    /// The maximum size of a record batch, in bytes.
     pub fn max_message_bytes(&self) -> usize {
         self.parsed.max_message_bytes
     }
 
-    /// Whether records get the time at which they are appended.
+    /// Whether the topic uses `LogAppendTime`.
     pub fn has_append_time(&self) -> bool {
         self.parsed.has_append_time
     }
 
-    /// The largest time by which a record may be ahead of the broker's clock, in milliseconds.
+    /// How far a record's timestamp may be ahead of the broker's clock, in milliseconds.
     pub fn max_ahead_ms(&self) -> u64 {
         self.parsed.max_ahead_ms
     }
 
-    /// The largest time by which a record may be behind the broker's clock, in milliseconds.
+    /// How far a record's timestamp may be behind the broker's clock, in milliseconds.
     pub fn max_behind_ms(&self) -> u64 {
         self.parsed.max_behind_ms
     }
@@ -355,7 +355,7 @@ impl Configs {
         self.parsed.is_compacted
     }
 
-    /// The values by which the topic is compacted; `None` if it is not.
+    /// The compaction configs; `None` if the topic is not compacted.
     pub fn compaction(&self) -> Option<CompactionConfigs> {
         let value = |name| value(&self.given, &self.broker, name);
         let number = |name| value(name).trim().parse().unwrap_or(u64::MAX);
@@ -368,17 +368,17 @@ impl Configs {
         })
     }
 
-    /// Whether records may go because they are old, or because somebody asks for it.
+    /// Whether retention and `DeleteRecords` may delete records.
     pub fn removes_old(&self) -> bool {
         self.parsed.removes_old
     }
 
-    /// The largest size of a partition, in bytes; `None` if there is no limit.
+    /// The maximum size of a partition, in bytes; `None` if there is no limit.
     pub fn retention_bytes(&self) -> Option<u64> {
         self.parsed.retention_bytes
     }
 
-    /// The largest age of a record, in milliseconds; `None` if there is no limit.
+    /// The maximum age of a record, in milliseconds; `None` if there is no limit.
     pub fn retention_ms(&self) -> Option<u64> {
         self.parsed.retention_ms
     }

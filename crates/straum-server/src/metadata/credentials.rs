@@ -1,26 +1,28 @@
-//! Credentials of users, by which SCRAM (RFC 5802) checks a password that the server does not know. Each has a register of the
-//! journal, so all brokers know it.
+//! SCRAM credentials (RFC 5802), which verify a password without storing it. Each is a register of
+//! the journal, so all brokers have it.
 
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{digest, hmac, pbkdf2};
+use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
-use straum::Engine;
+use straum::RegisterVersion;
 use subtle::ConstantTimeEq;
 
-use crate::metadata::registers::{USER_PREFIX, USERS_SECRET};
+use crate::metadata::registers::{USER_PREFIX, USERS_SECRET, UnreadableRegister, to_json};
 use crate::metadata::secret::Secret;
 
-/// The fewest iterations of a credential, as in Kafka. It is also the number for users who are given a password in a file.
+/// The minimum iteration count, as in Kafka. It is also used for passwords from a file.
 pub const MIN_ITERATIONS: i32 = 4_096;
 
-/// The most iterations, as in Kafka: clients derive a key for each connection.
+/// The maximum iteration count, as in Kafka: clients derive a key for each connection.
 pub const MAX_ITERATIONS: i32 = 16_384;
 
-/// A hash function that SCRAM is used with.
+/// A SCRAM mechanism, by its hash function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scram {
     /// SCRAM-SHA-256.
@@ -30,7 +32,7 @@ pub enum Scram {
 }
 
 impl Scram {
-    /// Both, the one first that more clients have.
+    /// Both, the more widely supported one first.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
     /// The name of the mechanism.
@@ -41,7 +43,7 @@ impl Scram {
         }
     }
 
-    /// Kafka's number for the mechanism.
+    /// Kafka's code for the mechanism.
     pub fn number(self) -> i8 {
         match self {
             Self::Sha256 => 1,
@@ -68,21 +70,21 @@ impl Scram {
         self.hmac().digest_algorithm().output_len()
     }
 
-    /// The code of a message under a key.
+    /// The HMAC of a message.
     pub fn sign(self, key: &[u8], message: &[u8]) -> hmac::Tag {
         hmac::sign(&hmac::Key::new(self.hmac(), key), message)
     }
 }
 
-/// Random bytes that nobody can foresee. `None` if the system has none.
+/// Cryptographically secure random bytes. `None` if the system's generator fails.
 pub fn random<const BYTES: usize>() -> Option<[u8; BYTES]> {
     let mut bytes = [0; BYTES];
     SystemRandom::new().fill(&mut bytes).ok()?;
     Some(bytes)
 }
 
-/// A salt as Kafka's tools make it: a number of 130 bits, as text with the digits 0 to 9 and a to z. So it does not tell where a user
-/// comes from, or whether there is one.
+/// A salt as Kafka's tools generate it: 130 bits in base 36. So it reveals neither how a user was
+/// created nor whether it exists.
 fn salt(random: [u8; 17]) -> Vec<u8> {
     let mut number = random;
     number[0] &= 3;
@@ -100,14 +102,14 @@ fn salt(random: [u8; 17]) -> Vec<u8> {
     digits
 }
 
-/// The server's knowledge of a password, by which it recognizes the password.
+/// What the server stores to verify a password.
 #[derive(Clone, Debug)]
 pub struct Credential {
     /// The hash function.
     pub scram: Scram,
-    /// Random bytes that make equal passwords differ.
+    /// The random salt.
     pub salt: Vec<u8>,
-    /// The number of times that the password is hashed.
+    /// The PBKDF2 iteration count.
     pub iterations: u32,
     /// The hash of the key by which a client proves that it knows the password.
     stored_key: Secret,
@@ -115,7 +117,8 @@ pub struct Credential {
     server_key: Secret,
 }
 
-/// A credential as its register holds it, in JSON with Base64. Fields may be added; none may change its meaning.
+/// A credential as its register holds it, in JSON with Base64. Fields may be added; none may change
+/// its meaning.
 #[derive(Serialize, Deserialize)]
 struct StoredCredential {
     salt: String,
@@ -129,7 +132,79 @@ pub fn register(scram: Scram, user: &str) -> String {
     format!("{USER_PREFIX}{}/{user}", scram.name())
 }
 
-/// The password, hashed so many times that guessing takes long.
+/// The users that have SCRAM credentials.
+#[derive(Clone, Debug, Default)]
+pub struct Users {
+    /// For each mechanism of [`Scram::ALL`], the credentials by user name, with their versions.
+    credentials: [RedBlackTreeMapSync<Box<str>, (RegisterVersion, Credential)>; 2],
+    secret: Option<Arc<Secret>>,
+}
+
+impl Users {
+    /// Applies a change of a credential's register or of [`USERS_SECRET`].
+    pub(super) fn update(
+        &mut self,
+        register: &str,
+        stored: Option<(RegisterVersion, &[u8])>,
+    ) -> Result<(), UnreadableRegister> {
+        if register == USERS_SECRET {
+            self.secret = stored.map(|(_, secret)| Arc::new(secret.into()));
+            return Ok(());
+        }
+        let unreadable = || UnreadableRegister::new(register, &"it is not a SCRAM credential");
+        let (mechanism, user) =
+            register[USER_PREFIX.len()..].split_once('/').ok_or_else(unreadable)?;
+        let scram =
+            Scram::ALL.into_iter().find(|it| it.name() == mechanism).ok_or_else(unreadable)?;
+        let credentials = &mut self.credentials[scram as usize];
+        match stored {
+            Some((version, value)) => {
+                let credential = Credential::read(scram, value).ok_or_else(unreadable)?;
+                credentials.insert_mut(user.into(), (version, credential));
+            }
+            None => _ = credentials.remove_mut(user),
+        }
+        Ok(())
+    }
+
+    /// A user's credential for a mechanism.
+    pub fn credential(&self, scram: Scram, user: &str) -> Option<&Credential> {
+        self.credentials[scram as usize].get(user).map(|(_, credential)| credential)
+    }
+
+    /// The version of a credential's register; 0 if there is no such credential.
+    pub fn version(&self, scram: Scram, user: &str) -> RegisterVersion {
+        self.credentials[scram as usize].get(user).map_or(0, |(version, _)| *version)
+    }
+
+    /// Whether a user has any credential.
+    pub fn contains(&self, user: &str) -> bool {
+        self.credentials.iter().any(|credentials| credentials.contains_key(user))
+    }
+
+    /// The user names, once for each credential.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.credentials.iter().flat_map(|credentials| credentials.keys().map(|name| &**name))
+    }
+
+    /// A credential for an unknown user, which no password matches. It resembles real ones and is
+    /// the same at every broker, so authentication does not reveal whether a user exists.
+    pub fn fake_credential(&self, scram: Scram, user: &str) -> Credential {
+        let secret = self.secret.as_deref().map_or(&[][..], |secret| secret);
+        let bytes = |word: &str| scram.sign(secret, format!("{word} {user}").as_bytes());
+        let real = self.credentials[scram as usize].values().next();
+        let random = bytes("salt").as_ref().first_chunk().copied().unwrap_or_default();
+        Credential {
+            scram,
+            salt: salt(random),
+            iterations: real.map_or(MIN_ITERATIONS.unsigned_abs(), |(_, real)| real.iterations),
+            stored_key: bytes("stored").as_ref().into(),
+            server_key: bytes("server").as_ref().into(),
+        }
+    }
+}
+
+/// SCRAM's `SaltedPassword`, derived with PBKDF2.
 fn salted(scram: Scram, salt: &[u8], iterations: u32, password: &[u8]) -> Secret {
     let mut salted = Secret::from(&*vec![0; scram.hash_bytes()]);
     let iterations = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
@@ -142,7 +217,7 @@ fn xor(a: &[u8], b: &[u8]) -> Vec<u8> {
 }
 
 impl Credential {
-    /// The credential for a password that the client has hashed already.
+    /// The credential for a password that the client has already salted.
     pub fn new(scram: Scram, salt: &[u8], iterations: u32, salted_password: &[u8]) -> Self {
         let client_key = scram.sign(salted_password, b"Client Key");
         let algorithm = scram.hmac().digest_algorithm();
@@ -155,7 +230,7 @@ impl Credential {
         }
     }
 
-    /// A credential for a password. This takes some milliseconds. `None` if the system has no random bytes.
+    /// A credential for a password. This takes milliseconds. `None` if no salt can be generated.
     pub fn of_password(scram: Scram, password: &[u8]) -> Option<Self> {
         let salt = salt(random()?);
         Some(Self::with_salt(scram, &salt, MIN_ITERATIONS.unsigned_abs(), password))
@@ -164,30 +239,6 @@ impl Credential {
     /// The credential for a password with this salt. This takes some milliseconds.
     pub fn with_salt(scram: Scram, salt: &[u8], iterations: u32, password: &[u8]) -> Self {
         Self::new(scram, salt, iterations, &salted(scram, salt, iterations, password))
-    }
-
-    /// A credential for a user who has none. It looks like the others, and all brokers make the same one, so strangers do not learn
-    /// whether there is such a user. No password fits.
-    pub fn of_nobody(journal: &Engine, scram: Scram, user: &str) -> Self {
-        let secret = journal.register(USERS_SECRET).map_or(&[][..], |(_, secret)| secret);
-        let bytes = |word: &str| scram.sign(secret, format!("{word} {user}").as_bytes());
-        let others = register(scram, "");
-        let other =
-            journal.registers(&others).next().and_then(|(_, _, value)| Self::read(scram, value));
-        let random = bytes("salt").as_ref().first_chunk().copied().unwrap_or_default();
-        Self {
-            scram,
-            salt: salt(random),
-            iterations: other.map_or(MIN_ITERATIONS.unsigned_abs(), |other| other.iterations),
-            stored_key: bytes("stored").as_ref().into(),
-            server_key: bytes("server").as_ref().into(),
-        }
-    }
-
-    /// A user's credential in a journal.
-    pub fn find(journal: &Engine, scram: Scram, user: &str) -> Option<Self> {
-        let (_, value) = journal.register(&register(scram, user))?;
-        Self::read(scram, value)
     }
 
     fn read(scram: Scram, value: &[u8]) -> Option<Self> {
@@ -210,7 +261,7 @@ impl Credential {
             stored_key: STANDARD.encode(&*self.stored_key),
             server_key: STANDARD.encode(&*self.server_key),
         };
-        serde_json::to_vec(&stored).unwrap_or_default()
+        to_json(&stored).into_bytes()
     }
 
     /// Whether this is the password. This takes some milliseconds.
@@ -219,7 +270,7 @@ impl Credential {
         other.stored_key.ct_eq(&self.stored_key).into()
     }
 
-    /// The proof for a conversation that a client sends who knows the password. This takes some milliseconds.
+    /// SCRAM's `ClientProof` for a conversation. This takes some milliseconds.
     pub fn prove(
         scram: Scram,
         password: &[u8],
@@ -232,7 +283,7 @@ impl Credential {
         xor(scram.sign(&salted, b"Client Key").as_ref(), signature.as_ref())
     }
 
-    /// Checks a client's proof for a conversation. Returns the server's own, or `None` if the client does not know the password.
+    /// Verifies a client's proof. Returns the server's signature, or `None` if the proof is wrong.
     pub fn check(&self, conversation: &[u8], proof: &[u8]) -> Option<hmac::Tag> {
         let signature = self.scram.sign(&self.stored_key, conversation);
         if proof.len() != signature.as_ref().len() {

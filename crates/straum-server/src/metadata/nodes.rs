@@ -11,14 +11,7 @@ use uuid::Uuid;
 
 use crate::metadata::security_protocol::SecurityProtocol;
 
-/// The number of compacted logs among the things in a journal that not all programs can read. A program knows those with lower
-/// numbers, too.
-pub const COMPACTION: u32 = 1;
-
-/// The number of transactions among them.
-pub const TRANSACTIONS: u32 = 2;
-
-/// The address at which clients find a broker.
+/// A broker's advertised addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Address {
     /// A host name or an IP address.
@@ -28,20 +21,17 @@ pub struct Address {
     /// The broker's rack or zone, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
-    /// The hosts and ports for clients of the second listener, the third, and so on.
+    /// The advertised hosts and ports of the listeners after the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub further: Vec<(String, u16)>,
-    /// The protocol at each of these addresses. Where none is said, it is `PLAINTEXT`.
+    /// The protocol of each listener. The default is `PLAINTEXT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub protocols: Vec<SecurityProtocol>,
-    /// The newest thing that the broker's program can read in a journal, like [`TRANSACTIONS`]. The oldest ones do not say it.
-    #[serde(default)]
-    pub knows: u32,
 }
 
 impl Address {
-    /// The id by which clients know the broker at this address. It stays when the broker is started again: some clients keep the
-    /// ids of brokers for minutes. It is 2 or more, so that no broker of a shared journal has the id of one that is alone.
+    /// The node id of the broker at this address. It is stable across restarts, since some clients
+    /// cache ids for minutes. It is at least 2, so it never equals a standalone broker's id.
     pub fn node_id(&self) -> i32 {
         let checksum = crc32c::crc32c(self.host.as_bytes());
         let checksum = crc32c::crc32c_append(checksum, &self.port.to_be_bytes());
@@ -57,20 +47,20 @@ impl Address {
         all.zip(protocols).map(|((host, port), protocol)| (protocol, host, port))
     }
 
-    /// The kind of a listener. Brokers need not have the same listeners, so that they can be given others one by one.
+    /// The kind of a listener. Brokers may have different listeners, which allows rolling changes.
     pub fn kind(&self, listener: usize) -> ListenerKind {
         let protocols = || self.listeners().map(|(protocol, ..)| protocol);
         let protocol = protocols().nth(listener).unwrap_or_default();
         (protocol, protocols().take(listener).filter(|before| *before == protocol).count())
     }
 
-    /// The host and port for clients of a kind of listener. `None` if this broker has none.
+    /// The advertised host and port of a kind of listener. `None` if this broker has none.
     fn at(&self, (wanted, before): ListenerKind) -> Option<(&str, u16)> {
         let mut all = self.listeners().filter(|(protocol, ..)| *protocol == wanted);
         all.nth(before).map(|(_, host, port)| (host, port))
     }
 
-    /// The address for other brokers: one with TLS, if there is any.
+    /// The address for inter-broker connections, preferring TLS.
     pub fn for_broker(&self, id: i32) -> PeerAddress {
         let with_tls = self.listeners().find(|(protocol, ..)| protocol.has_tls());
         let (host, port) =
@@ -78,7 +68,7 @@ impl Address {
         PeerAddress { id, host: host.to_owned(), port, has_tls: with_tls.is_some() }
     }
 
-    /// The protocols of all listeners, for people and in an order that is always the same.
+    /// The protocols of all listeners, for display, in a stable order.
     pub fn protocols_in_words(&self) -> String {
         let mut all: Vec<_> = self.listeners().map(|(protocol, ..)| protocol.name()).collect();
         all.sort_unstable();
@@ -89,16 +79,16 @@ impl Address {
 /// A protocol, and the number of listeners with it that come before this one.
 pub type ListenerKind = (SecurityProtocol, usize);
 
-/// The address at which other brokers find a broker.
+/// A broker's address for inter-broker connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
-    /// The id that this start of the broker has.
+    /// The broker's instance id.
     pub id: i32,
     /// A host name or an IP address.
     pub host: String,
     /// The port.
     pub port: u16,
-    /// Whether it is reached by TLS.
+    /// Whether it uses TLS.
     pub has_tls: bool,
 }
 
@@ -116,15 +106,15 @@ pub struct Node {
 }
 
 impl Node {
-    /// The id of a broker with a journal of its own.
+    /// The node id of a standalone broker.
     pub(crate) const ONLY_ID: i32 = 1;
 
-    /// A broker with a journal of its own.
+    /// A standalone broker.
     pub fn alone(host: String, port: u16) -> Self {
         Self { id: Self::ONLY_ID, host: StrBytes::from_string(host), port: port.into(), rack: None }
     }
 
-    /// A broker, as clients of a kind of listener find it. `None` if they cannot.
+    /// A broker as advertised on a kind of listener. `None` if it has none.
     pub fn new(address: &Address, listener: ListenerKind) -> Option<Self> {
         let (host, port) = address.at(listener)?;
         Some(Self {
@@ -136,14 +126,15 @@ impl Node {
     }
 }
 
-/// The weight of a broker for a partition. The broker with the highest weight leads it (rendezvous hashing).
+/// The weight of a broker for a partition. The broker with the highest weight leads it (rendezvous
+/// hashing).
 pub(crate) fn weight(id: i32, topic: Uuid, partition: i32) -> u64 {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     hasher.hash_one((topic.as_bytes(), partition, id))
 }
 
-/// The brokers that serve a partition: first its leader, then one in each other rack, from which consumers there read. All brokers
-/// choose the same ones. When a broker comes or goes, few partitions move.
+/// The brokers that serve a partition: its leader, then one in each other rack for consumers there.
+/// All brokers choose the same. When a broker joins or leaves, few partitions move.
 pub fn replicas(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<&Node> {
     let mut all: Vec<_> = nodes.iter().collect();
     all.sort_by_cached_key(|node| Reverse(weight(node.id, topic, partition)));
@@ -152,8 +143,8 @@ pub fn replicas(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<&Node> {
     all
 }
 
-/// The broker from which consumers in `rack` read a partition. `None` if the rack has no broker, or the first of `nodes`, which is
-/// this broker, is in it.
+/// The broker from which consumers in `rack` read a partition. `None` if the rack has no broker, or
+/// the first of `nodes`, which is this broker, is in it.
 pub fn preferred_read_replica(
     nodes: &[Node],
     rack: &StrBytes,
@@ -198,7 +189,6 @@ mod tests {
             rack: None,
             further: (2..=3).map(|port| (host.to_owned(), port)).collect(),
             protocols: protocols.to_vec(),
-            knows: 0,
         };
         let own = broker("own", &[Plaintext, Ssl, Ssl]);
         let other = broker("other", &[Ssl, SaslSsl, Ssl]);

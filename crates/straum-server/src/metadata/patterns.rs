@@ -1,18 +1,19 @@
-//! Regular expressions for the names of topics and transactional ids. Clients send them, and the broker's thread compiles them.
+//! Regular expressions for topic names and transactional ids. Clients send them, and the broker's
+//! thread compiles them.
 
 use regex::bytes::{Regex, RegexBuilder};
 
-/// The longest pattern, in bytes.
+/// The maximum length of a pattern, in bytes.
 const MAX_TEXT_BYTES: usize = 16 * 1024;
 
-/// The largest compiled pattern, in bytes. It takes some milliseconds.
+/// The maximum compiled size, in bytes. Compiling that takes milliseconds.
 pub const MAX_COMPILED_BYTES: usize = 512 * 1024;
 
-/// Compiles a pattern for whole names. Letters are those of ASCII, as in names of topics: some kilobytes of Unicode's classes would hold up
-/// all clients for seconds.
+/// Compiles a pattern that matches whole names. Classes are ASCII, like topic names: a few
+/// kilobytes of Unicode classes would block all clients for seconds.
 ///
 /// # Errors
-/// The reason why it is refused.
+/// Why the pattern is rejected.
 pub fn compile(text: &str) -> Result<Regex, &'static str> {
     if text.len() > MAX_TEXT_BYTES {
         return Err("the pattern is longer than 16 KiB");

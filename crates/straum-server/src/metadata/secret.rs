@@ -1,4 +1,4 @@
-//! Passwords, keys and tokens: bytes that no log shows, and that do not stay in memory.
+//! Passwords, keys and tokens: bytes that are never logged, and are zeroed on drop.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};

@@ -1,22 +1,22 @@
-//! Protocols of listeners, by Kafka's names.
+//! Kafka's security protocols.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The protocol between the clients of a listener and the broker.
+/// The security protocol of a listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum SecurityProtocol {
-    /// Neither TLS nor a login.
+    /// Neither TLS nor SASL.
     #[default]
     Plaintext,
-    /// TLS, without a login.
+    /// TLS without SASL.
     Ssl,
-    /// A login, without TLS.
+    /// SASL without TLS.
     SaslPlaintext,
-    /// TLS, and then a login.
+    /// SASL over TLS.
     SaslSsl,
 }
 
@@ -29,7 +29,7 @@ impl SecurityProtocol {
         matches!(self, Self::Ssl | Self::SaslSsl)
     }
 
-    /// Whether clients must log in.
+    /// Whether clients must authenticate with SASL.
     pub fn has_sasl(self) -> bool {
         matches!(self, Self::SaslPlaintext | Self::SaslSsl)
     }

@@ -1,34 +1,51 @@
-//! Shards: all consumer groups and transactional ids in 64 parts. The brokers that share a journal coordinate some shards each. A shard
-//! has a register, which decides who that is.
+//! Shards: consumer groups and transactional ids, hashed into 64 sets. In a cluster each shard has
+//! a register that names the broker that coordinates it.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use straum::RegisterVersion;
+
 use crate::metadata::registers::{COORDINATOR_PREFIX, GROUP_PREFIX, MEMBER_PREFIX, REST_PREFIX};
 
-/// The number of shards. It never changes, since groups would move.
-const COUNT: usize = 64;
+/// The number of shards. Changing it would move groups between shards.
+pub const SHARD_COUNT: usize = 64;
+
+/// The contents of a shard's register.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ShardOwner {
+    /// The instance id of the owner; `None` if the register was never written.
+    pub broker: Option<i32>,
+    /// The coordinator epoch: the version of the register. Every change of owner raises it.
+    pub epoch: RegisterVersion,
+}
 
 /// The names of the shards' registers.
-static REGISTERS: LazyLock<Vec<String>> =
-    LazyLock::new(|| (0..COUNT).map(|shard| format!("{COORDINATOR_PREFIX}{shard:02}")).collect());
+static REGISTERS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    (0..SHARD_COUNT).map(|shard| format!("{COORDINATOR_PREFIX}{shard:02}")).collect()
+});
 
 /// A shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shard(usize);
 
 impl Shard {
-    /// The first shard. Its broker also does what only one broker is to do.
+    /// The first shard. Its owner also runs the cluster's singleton tasks.
     pub const FIRST: Self = Self(0);
 
     /// All shards, in order.
     pub fn all() -> impl Iterator<Item = Self> {
-        (0..COUNT).map(Self)
+        (0..SHARD_COUNT).map(Self)
+    }
+
+    /// The shard's number, below [`SHARD_COUNT`].
+    pub fn index(self) -> usize {
+        self.0
     }
 
     /// The shard of a consumer group or a transactional id.
     pub fn of(name: &str) -> Self {
-        Self(crc32c::crc32c(name.as_bytes()) as usize % COUNT)
+        Self(crc32c::crc32c(name.as_bytes()) as usize % SHARD_COUNT)
     }
 
     /// The name of the register with the id of the broker that coordinates the shard.
@@ -39,10 +56,10 @@ impl Shard {
     /// The shard that has this register.
     pub fn of_register(name: &str) -> Option<Self> {
         let shard = name.strip_prefix(COORDINATOR_PREFIX)?.parse().ok()?;
-        (shard < COUNT).then_some(Self(shard))
+        (shard < SHARD_COUNT).then_some(Self(shard))
     }
 
-    /// The shard of the group that a register is about: its own, or that of a member.
+    /// The shard of the group that a group or member register belongs to.
     pub fn of_groups_register(name: &str) -> Option<Self> {
         if let Some(rest) = name.strip_prefix(REST_PREFIX) {
             return Self::of_groups_register(rest.split_once('/')?.1);
@@ -54,11 +71,12 @@ impl Shard {
         Some(Self::of(rest.get(..length.parse().ok()?)?))
     }
 
-    /// The broker that is to coordinate each shard, of some by their ids, each with the id by which clients know it. It is the one with the
-    /// greatest weight for it (rendezvous hashing) that has not its full part yet. So all have about as many, and few move when a broker
-    /// comes or goes. All versions of the program must agree.
+    /// Assigns the shards to brokers, given as instance id and node id. Each shard goes to the
+    /// broker with the highest weight (rendezvous hashing) that is below its quota. So the load is
+    /// even, and few shards move when a broker joins or leaves. All releases must compute the same
+    /// result.
     pub fn share_out(brokers: &[(i32, i32)]) -> BTreeMap<Self, i32> {
-        let full = COUNT.div_ceil(brokers.len().max(1));
+        let full = SHARD_COUNT.div_ceil(brokers.len().max(1));
         let mut counts = BTreeMap::new();
         let find = |shard: Self| {
             let free = brokers.iter().filter(|(id, _)| counts.get(id).is_none_or(|it| *it < full));
@@ -70,7 +88,7 @@ impl Shard {
     }
 
     fn weight(self, node_id: i32) -> u64 {
-        // The end of SplitMix64, which spreads neighbouring numbers (Steele et al., 2014).
+        // The SplitMix64 finalizer, which spreads adjacent numbers (Steele et al., 2014).
         let mut bits = (self.0 as u64) << 32 | u64::from(node_id.cast_unsigned());
         bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

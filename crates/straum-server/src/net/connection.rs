@@ -2,36 +2,36 @@
 //! looks into a request, but for its kind.
 
 use std::future::{pending, poll_fn};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use std::{io, iter, mem};
 
 use buf_list::BufList;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
+use futures_util::task::AtomicWaker;
 use kafka_protocol::messages::ApiKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::mpsc::{self, error::TryRecvError};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zeroize::Zeroize;
 
 use super::parts_left::PartsLeft;
 use crate::api;
-use crate::server::Server;
-use crate::server::call::{CloseConnection, PendingResponse, Response};
-use crate::server::memory::{MemoryPool, Reservation, SCARCE_TIMEOUT, SMALL_BYTES};
-use crate::server::session::Session;
+use crate::api::call::{CloseConnection, PendingResponse, Response};
+use crate::api::server::Server;
+use crate::api::session::Session;
+use crate::limits::memory::{MemoryPool, Reservation, SCARCE_TIMEOUT, SMALL_BYTES};
 
 /// The largest request, in bytes, as in Kafka (`socket.request.max.bytes`).
 const MAX_FRAME_BYTES: usize = 100 * 1024 * 1024;
 
-/// The largest request of a client that has not logged in, in bytes. Tokens of all that is common are shorter, and those who send none
-/// take little memory.
-const MAX_STRANGERS_FRAME_BYTES: usize = 32 * 1024;
+/// The largest request on an unauthenticated connection, in bytes. It fits all common tokens, and
+/// bounds the memory of clients that never authenticate.
+const MAX_UNAUTHENTICATED_FRAME_BYTES: usize = 32 * 1024;
 
 /// The size of the read buffer of an idle connection, in bytes.
 const READ_BYTES: usize = 4 * 1024;
@@ -134,8 +134,56 @@ pub async fn serve(
             () = client_ended(ended) => Ok(()),
         }
     };
-    let ((read, _end), written) = tokio::join!(biased; reading, writing);
+    let ((read, _end), written) = join_in_order(pin!(reading), pin!(writing)).await;
     written.and(read)
+}
+
+/// Runs two futures to completion, always polling `second` right after `first`.
+///
+/// So when `first` wakes `second`, the task need not be woken. That matters because the reader wakes
+/// the writer for each request, and a task that wakes itself also wakes another worker thread.
+async fn join_in_order<A, B>(
+    mut first: Pin<&mut impl Future<Output = A>>,
+    mut second: Pin<&mut impl Future<Output = B>>,
+) -> (A, B) {
+    let filter = Arc::new(WakeFilter::default());
+    let waker = Waker::from(Arc::clone(&filter));
+    let (mut first_output, mut second_output) = (None, None);
+    poll_fn(|task| {
+        filter.task.register(task.waker());
+        if first_output.is_none() {
+            filter.is_poll_due.swap(true, Ordering::AcqRel);
+            if let Poll::Ready(output) = first.as_mut().poll(task) {
+                first_output = Some(output);
+            }
+            filter.is_poll_due.swap(false, Ordering::AcqRel);
+        }
+        if second_output.is_none()
+            && let Poll::Ready(output) = second.as_mut().poll(&mut Context::from_waker(&waker))
+        {
+            second_output = Some(output);
+        }
+        let is_done = first_output.is_some() && second_output.is_some();
+        let outputs = is_done.then(|| first_output.take().zip(second_output.take()));
+        outputs.flatten().map_or(Poll::Pending, Poll::Ready)
+    })
+    .await
+}
+
+/// The waker of a future. It wakes the task unless the future is about to be polled anyway.
+#[derive(Default)]
+struct WakeFilter {
+    /// Only accessed by read-modify-write, so the poll sees all that preceded a filtered wake.
+    is_poll_due: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for WakeFilter {
+    fn wake(self: Arc<Self>) {
+        if !self.is_poll_due.fetch_or(false, Ordering::AcqRel) {
+            self.task.wake();
+        }
+    }
 }
 
 /// Returns when the client has closed its side, and had time for its last responses; or at once when it was told that it may do nothing
@@ -203,7 +251,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         session: &mut Session,
         queue: &Queue,
     ) -> Result<(), Error> {
-        let mut revoked: BoxFuture<'static, ()> = Box::pin(pending());
+        let mut revoked: BoxFuture<'_, ()> = Box::pin(pending());
         loop {
             let deadline = session.login_deadline();
             tokio::select! {
@@ -213,7 +261,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
                 () = passed(deadline) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
             }
             if let Some(user) = session.take_new_user() {
-                revoked = Box::pin(user.removed(Arc::clone(server)));
+                revoked = Box::pin(user.removed(&server.auth));
             }
         }
     }
@@ -228,10 +276,10 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         let Some((frame, memory)) = self.next(server, session).await? else { return Ok(false) };
         server.metrics.received(frame.len() + 4);
         let since = Instant::now();
-        let is_stranger = session.login_deadline().is_some();
+        let is_unauthenticated = session.login_deadline().is_some();
         let begun_request = api::begin(&frame, server, session).await?;
-        if is_stranger {
-            session.leave_place();
+        if is_unauthenticated {
+            session.release_slot();
             wipe(frame);
         }
         let Some((key, response)) = begun_request else { return Ok(false) };
@@ -249,26 +297,26 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         session: &mut Session,
     ) -> Result<Option<(Bytes, Reservation)>, Error> {
         if let Some(deadline) = session.login_deadline() {
-            let has_spoken = session.place.as_ref().is_none_or(|place| place.has_spoken);
-            let impatient = server.strangers.lose_patience(deadline, has_spoken);
-            let frame = self.strangers_frame(impatient).await?;
+            let has_spoken = session.slot.as_ref().is_none_or(|slot| slot.has_spoken);
+            let timed_out = server.auth.unauthenticated.timed_out(deadline, has_spoken);
+            let frame = self.unauthenticated_frame(timed_out).await?;
             session.has_spoken();
             return Ok(frame.map(|frame| (frame, Reservation::default())));
         }
         self.frame(server).await
     }
 
-    /// The next request of a client that must log in before the server is impatient. `None` if it has closed its side.
-    async fn strangers_frame(
+    /// The next request on an unauthenticated connection; `None` if the client has closed its side.
+    async fn unauthenticated_frame(
         &mut self,
-        impatient: impl Future<Output = ()>,
+        timed_out: impl Future<Output = ()>,
     ) -> Result<Option<Bytes>, Error> {
-        let mut impatient = pin!(impatient);
+        let mut timed_out = pin!(timed_out);
         loop {
             if let Some((length, sent)) = self.buffer.split_first_chunk() {
                 let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-                if length > MAX_STRANGERS_FRAME_BYTES {
-                    return Err(too_large(length, MAX_STRANGERS_FRAME_BYTES).into());
+                if length > MAX_UNAUTHENTICATED_FRAME_BYTES {
+                    return Err(too_large(length, MAX_UNAUTHENTICATED_FRAME_BYTES).into());
                 }
                 if let Some((_, rest)) = sent.split_at_checked(length) {
                     // The frame does not share its memory, so it can be wiped.
@@ -282,7 +330,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
             let read = tokio::select! {
                 biased;
                 read = self.input.read_buf(&mut self.buffer) => read?,
-                () = &mut impatient => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+                () = &mut timed_out => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
             };
             if read == 0 {
                 return Ok(None);
@@ -292,7 +340,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
 
     /// The next request, with its memory; `None` if the client has closed its side.
     async fn frame(&mut self, server: &Server) -> Result<Option<(Bytes, Reservation)>, Error> {
-        let memory = &server.request_memory;
+        let memory = &server.limits.request_memory;
         if self.buffer.is_empty() {
             self.buffer = BytesMut::with_capacity(READ_BYTES); // An idle connection keeps no large buffer.
             let read = timeout(IDLE_TIMEOUT, self.input.read_buf(&mut self.buffer)).await;
@@ -314,7 +362,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
             self.read_more(memory, &held, deadline).await?;
         }
         if self.buffer.starts_with(&produce) {
-            server.backlog.room(length).await;
+            server.limits.backlog.room(length).await;
             deadline = Instant::now() + REQUEST_TIMEOUT;
         }
         // A client must send this much before it gets memory for the rest. Announcing a large request is not enough.
@@ -369,7 +417,7 @@ async fn write_responses(
 ) -> Result<(), Error> {
     let mut writer = ResponseWriter { output, small: Vec::new() };
     loop {
-        let Some(mut next) = writer.write_while_waiting(next_request(&mut in_flight)).await? else {
+        let Some(mut next) = writer.write_while_waiting(in_flight.recv()).await? else {
             break;
         };
         if next.until.is_some_and(|until| Instant::now() >= until) {
@@ -377,7 +425,7 @@ async fn write_responses(
         }
         large.fetch_sub(usize::from(next.memory.is_some()), Ordering::Relaxed);
         let response = wait(&mut next.response, || {
-            large.load(Ordering::Relaxed) > 0 && server.request_memory.is_scarce()
+            large.load(Ordering::Relaxed) > 0 && server.limits.request_memory.is_scarce()
         });
         let Some(response) = writer.write_while_waiting(response).await?? else {
             continue;
@@ -388,19 +436,6 @@ async fn write_responses(
     }
     writer.write_small().await?;
     Ok(writer.output.shutdown().await?)
-}
-
-/// The next request in flight; `None` if no more can come.
-///
-/// The reader does not wake the writer: both are one task, which runs the writer right after the reader. A task that wakes itself also
-/// wakes another thread.
-async fn next_request(in_flight: &mut mpsc::Receiver<PendingRequest>) -> Option<PendingRequest> {
-    poll_fn(|_| match in_flight.try_recv() {
-        Ok(request) => Poll::Ready(Some(request)),
-        Err(TryRecvError::Empty) => Poll::Pending,
-        Err(TryRecvError::Disconnected) => Poll::Ready(None),
-    })
-    .await
 }
 
 /// Waits for a response, unless large requests behind it keep the memory that others need (`is_in_the_way`).
@@ -440,7 +475,7 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<W> {
 
     async fn put(&mut self, response: Response, server: &Server) -> Result<(), Error> {
         let Response { frame, size_bytes, memory: held } = response;
-        let is_needed = || held.is_some() && server.response_memory.is_scarce();
+        let is_needed = || held.is_some() && server.limits.response_memory.is_scarce();
         let is_small = self.small.len() + size_bytes <= SMALL_BYTES;
         if !is_small {
             self.write_small().await?;
@@ -498,4 +533,39 @@ async fn write(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Default)]
+    struct WakeCount(AtomicUsize);
+
+    impl Wake for WakeCount {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn the_second_future_wakes_the_task_unless_the_first_one_woke_it() {
+        let (start, started) = oneshot::channel();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let first = pin!(async { sender.send(started.await.unwrap()).unwrap() });
+        let second = pin!(async { [receiver.recv().await, receiver.recv().await] });
+        let mut both = pin!(join_in_order(first, second));
+        let count = Arc::new(WakeCount::default());
+        let waker = Waker::from(Arc::clone(&count));
+        let mut poll = || both.as_mut().poll(&mut Context::from_waker(&waker));
+        let times_woken = || count.0.load(Ordering::Relaxed);
+
+        assert!(poll().is_pending());
+        start.send(1).unwrap();
+        assert!(poll().is_pending());
+        assert_eq!(times_woken(), 1, "only for the start");
+        sender.send(2).unwrap();
+        assert_eq!(times_woken(), 2);
+        assert_eq!(poll(), Poll::Ready(((), [Some(1), Some(2)])));
+    }
 }

@@ -11,16 +11,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::server::TlsStream;
 
-use crate::journal::tls::binding;
+use crate::api::call::CloseConnection;
+use crate::api::server::Server;
+use crate::api::session::Session;
+use crate::auth::unauthenticated::Slot;
+use crate::cluster::tls::binding;
 use crate::metadata::clients::{ANONYMOUS, Client};
 use crate::metadata::nodes::Node;
 use crate::metadata::security_protocol::SecurityProtocol;
 use crate::net::connection::{self, Error};
 use crate::net::tls::{Tls, principal};
-use crate::server::Server;
-use crate::server::call::CloseConnection;
-use crate::server::session::Session;
-use crate::server::strangers::Place;
 
 /// A listener, as the settings describe it. The default is the first one, for clients that need neither TLS nor a login.
 #[derive(Clone, Debug, Default)]
@@ -35,21 +35,23 @@ pub struct Listener {
     pub advertised: Option<(String, u16)>,
 }
 
-/// Accepts connections until the server ends. Those that begin with TLS or a login wait for a place among strangers.
+/// Accepts connections until the server stops. With TLS or SASL, each first waits for a slot among
+/// the unauthenticated connections.
 pub async fn accept(server: Arc<Server>, socket: TcpListener, listener: Listener) {
     let listener = Arc::new(listener);
-    let has_strangers = listener.tls.is_some() || listener.protocol.has_sasl();
+    let authenticates = listener.tls.is_some() || listener.protocol.has_sasl();
     loop {
         let next = async {
-            let accepted = socket.accept().await; // First, or idle listeners would take places.
-            (accepted, if has_strangers { Some(server.strangers.enter().await) } else { None })
+            let accepted = socket.accept().await; // First, or idle listeners would hold slots.
+            let slots = &server.auth.unauthenticated;
+            (accepted, if authenticates { Some(slots.acquire().await) } else { None })
         };
-        let (accepted, place) = tokio::select! {
+        let (accepted, slot) = tokio::select! {
             next = next => next,
             () = server.stopped() => return,
         };
         match accepted {
-            Ok((stream, peer)) => spawn_connection(&server, (stream, peer), &listener, place),
+            Ok((stream, peer)) => spawn_connection(&server, (stream, peer), &listener, slot),
             Err(error) => {
                 // Such as too many open files, which passes when clients leave.
                 tracing::warn!("cannot accept a connection: {error}");
@@ -63,16 +65,19 @@ fn spawn_connection(
     server: &Arc<Server>,
     (stream, peer): (TcpStream, SocketAddr),
     listener: &Arc<Listener>,
-    place: Option<Place>,
+    slot: Option<Slot>,
 ) {
-    let Ok(permit) = Arc::clone(&server.connection_permits).try_acquire_owned() else {
-        tracing::warn!("{peer} was sent away: there are {} connections", server.max_connections);
+    let Ok(permit) = Arc::clone(&server.limits.connection_permits).try_acquire_owned() else {
+        tracing::warn!(
+            "{peer} was sent away: there are {} connections",
+            server.limits.max_connections
+        );
         return;
     };
     let (server, listener) = (Arc::clone(server), Arc::clone(listener));
     tokio::spawn(async move {
         let _counted = server.metrics.connected();
-        match serve(&server, (stream, peer), &listener, place).await {
+        match serve(&server, (stream, peer), &listener, slot).await {
             Ok(()) => tracing::debug!("{peer} is gone"),
             Err(Error::Io(error)) => tracing::debug!("{peer} is gone: {error}"),
             Err(Error::Revoked) => tracing::info!("{peer} may do nothing more"),
@@ -88,14 +93,14 @@ async fn serve(
     server: &Arc<Server>,
     (stream, peer): (TcpStream, SocketAddr),
     listener: &Listener,
-    place: Option<Place>,
+    slot: Option<Slot>,
 ) -> Result<(), Error> {
     let prepared: io::Result<_> = stream.set_nodelay(true).and_then(|()| stream.local_addr());
     let client = client(listener, prepared?, peer);
-    let Some(place) = place else {
+    let Some(slot) = slot else {
         return connection::serve(server, stream.into_split(), Session::new(client)).await;
     };
-    let session = Session { place: Some(place), ..Session::stranger(client) };
+    let session = Session { slot: Some(slot), ..Session::unauthenticated(client) };
     let Some(tls) = &listener.tls else {
         return connection::serve(server, stream.into_split(), session).await;
     };
@@ -127,7 +132,7 @@ async fn in_time<T>(
     tokio::select! {
         biased;
         done = part => done.map_err(not_begun),
-        () = server.strangers.lose_patience(deadline, has_spoken) => {
+        () = server.auth.unauthenticated.timed_out(deadline, has_spoken) => {
             Err(io::Error::from(io::ErrorKind::TimedOut).into())
         }
     }
@@ -143,7 +148,7 @@ fn not_begun(error: io::Error) -> Error {
 
 /// The session of a client that came by TLS. Who should have a certificate, and has none, can only be a broker.
 fn begin(
-    stranger: Session,
+    unauthenticated: Session,
     stream: &TlsStream<TcpStream>,
     protocol: SecurityProtocol,
     wants_certificate: bool,
@@ -151,11 +156,11 @@ fn begin(
     let (principal, binding) = (principal(stream), binding(stream.get_ref().1));
     let is_known = principal.is_some() || !wants_certificate;
     let principal = principal.map_or(ANONYMOUS, StrBytes::from_string);
-    let client = Client { principal, ..(*stranger.client).clone() };
+    let client = Client { principal, ..(*unauthenticated.client).clone() };
     if is_known && !protocol.has_sasl() {
         return Session { binding, ..Session::new(client) };
     }
-    Session { client: client.into(), binding, must_be_broker: !is_known, ..stranger }
+    Session { client: client.into(), binding, must_be_broker: !is_known, ..unauthenticated }
 }
 
 /// Whether an address is that of this machine, and of no other.

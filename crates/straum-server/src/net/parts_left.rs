@@ -11,10 +11,10 @@ use straum::{ReadError, StoredRecord};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::broker::thread::{BrokerStopped, run_blocking};
+use crate::api::call::{CloseConnection, FramePart, PIECE_BYTES};
+use crate::api::server::Server;
+use crate::broker::handle::{BrokerError, run_blocking};
 use crate::protocol::batch;
-use crate::server::Server;
-use crate::server::call::{CloseConnection, FramePart, PIECE_BYTES};
 
 /// The size of what another thread reads at once, in bytes. For less, waking it takes longer than it saves.
 const AHEAD_BYTES: usize = 1024 * 1024;
@@ -36,7 +36,7 @@ pub(crate) struct PartsLeft<'a> {
 impl<'a> PartsLeft<'a> {
     pub(crate) fn new(frame: Vec<FramePart>, server: &'a Server) -> Self {
         let is_long = total_bytes(frame.iter().filter_map(stored)) > 2 * AHEAD_BYTES;
-        let permit = || Arc::clone(&server.ahead_permits).try_acquire_owned().ok();
+        let permit = || Arc::clone(&server.limits.ahead_permits).try_acquire_owned().ok();
         Self {
             server,
             parts: frame.into_iter(),
@@ -73,7 +73,7 @@ impl<'a> PartsLeft<'a> {
         let size_bytes = total_bytes(&batches);
         let (mut is_read, mut spare) = (false, Vec::new());
         if let Some(ahead) = self.ahead.take() {
-            (is_read, spare) = ahead.await.map_err(|_| BrokerStopped)?;
+            (is_read, spare) = ahead.await.map_err(|_| BrokerError::ShuttingDown)?;
             mem::swap(&mut self.buffer, &mut spare);
         }
         self.read_ahead(spare);
@@ -118,7 +118,7 @@ impl<'a> PartsLeft<'a> {
         let mut read = read_all(&batches, false, &mut self.buffer);
         if let Ok(false) = read {
             let (later, mut buffer) = (self.not_prefetched(), mem::take(&mut self.buffer));
-            let permits = Arc::clone(&self.server.prefetch_permits);
+            let permits = Arc::clone(&self.server.limits.prefetch_permits);
             let wait = move || {
                 let all = batches.iter().cloned().chain(later).collect();
                 if let Some(read_ahead) = StoredRecord::prefetch(all)

@@ -18,7 +18,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use zeroize::Zeroizing;
 
-use crate::journal::tls::provider;
+use crate::crypto::provider;
 use crate::metrics::Metrics;
 use crate::net::certificates;
 

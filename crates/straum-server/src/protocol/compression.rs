@@ -9,6 +9,8 @@ use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
 use super::batch::with_records;
 
+use crate::convert::lossless;
+
 /// The start of snappy's stream in Java: a magic number, then its version and the lowest one that can read it.
 const SNAPPY_HEADER: &[u8] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 
@@ -89,7 +91,7 @@ fn snappy(records: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = snap::raw::Encoder::new();
     for block in records.chunks(SNAPPY_BLOCK_BYTES) {
         let block = encoder.compress_vec(block)?;
-        stream.extend(u32::try_from(block.len()).unwrap_or(u32::MAX).to_be_bytes());
+        stream.extend(lossless::<_, u32>(block.len()).to_be_bytes());
         stream.extend(block);
     }
     Ok(stream)

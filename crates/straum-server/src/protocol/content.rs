@@ -2,6 +2,8 @@
 
 use super::records::{put_varint, take_bytes, varint};
 
+use crate::convert::lossless;
+
 /// A header of a record. Its value may be null.
 pub type RecordHeader<'a> = (&'a [u8], Option<&'a [u8]>);
 
@@ -65,7 +67,7 @@ fn put_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
 }
 
 fn length(length: usize) -> i64 {
-    i64::try_from(length).unwrap_or(i64::MAX)
+    lossless(length)
 }
 
 #[cfg(test)]

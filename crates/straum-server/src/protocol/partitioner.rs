@@ -1,5 +1,7 @@
 //! The partition of a key, as Java's producer chooses it: by murmur2 of its bytes.
 
+use crate::convert::lossless;
+
 /// The partition of a key among so many.
 pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & 0x7FFF_FFFF) % partitions.max(1)
@@ -7,7 +9,7 @@ pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
 
 fn murmur2(bytes: &[u8]) -> u32 {
     const FACTOR: u32 = 0x5BD1_E995;
-    let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+    let length: u32 = lossless(bytes.len());
     let (words, rest) = bytes.as_chunks();
     let mut hash = 0x9747_B28C ^ length;
     for word in words {

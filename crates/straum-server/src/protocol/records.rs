@@ -11,6 +11,8 @@ use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
 use super::batch::{HEADER_BYTES, Header};
 
+use crate::convert::lossless;
+
 /// The largest size of a batch's records when decompressed, in bytes.
 const MAX_BYTES: u64 = 100 * 1024 * 1024;
 
@@ -217,7 +219,7 @@ pub(super) fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Br
 /// milliseconds and in offsets.
 pub fn put_record(time: i64, delta: u32, content: &[u8], body: &mut Vec<u8>) {
     let bytes = 1 + varint_bytes(time) + varint_bytes(delta.into()) + content.len();
-    put_varint(i64::try_from(bytes).unwrap_or(i64::MAX), body);
+    put_varint(lossless(bytes), body);
     body.push(0); // No attribute has a meaning yet.
     put_varint(time, body);
     put_varint(delta.into(), body);

@@ -1,4 +1,4 @@
-//! The object store that holds a shared journal, as the journal sees it. `store.rs` has the one for the program.
+//! The shared journal's interface to object storage. `storage.rs` implements it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,36 +8,37 @@ use futures_util::future::BoxFuture;
 use straum::Position;
 use straum::shared::{Objects, PutAnswer, StorePlace};
 
-/// The number of entries in the store. The oldest one gives way to the next.
+/// The number of entries in the ring. A new entry overwrites the oldest.
 pub const MAX_ENTRIES: u64 = 1 << 16;
 
-/// The answer of the store to a request for an entry.
+/// The result of looking up an entry.
 #[derive(Debug)]
 pub enum EntryLookup {
     /// The entry.
     Found(Bytes),
     /// There is no such entry yet.
     Absent,
-    /// A later entry has taken its place.
+    /// A later entry has overwritten it.
     Gone,
     /// The request has failed.
     Unknown,
 }
 
-/// An object store that many brokers share.
+/// The object storage that a cluster shares.
 pub trait Backend: Objects {
-    /// Creates an object if there is none.
+    /// Creates an object unless it exists.
     fn put(&self, place: StorePlace, bytes: Arc<[u8]>) -> BoxFuture<'_, PutAnswer>;
 
     /// The entry at a position.
     fn get(&self, position: Position) -> BoxFuture<'_, EntryLookup>;
 
-    /// All sorted segments, with their sizes in bytes, or the reason why the store cannot list them.
+    /// All sorted segments, with their sizes in bytes, or why listing failed.
     fn segments(&self) -> BoxFuture<'_, Result<Vec<(StorePlace, u64)>, String>>;
 
-    /// All data objects and segments that are older than `age` by the store's clock, or the reason why the store cannot list them.
+    /// All data objects and segments older than `age` by the storage's clock, or why listing
+    /// failed.
     fn older_than(&self, age: Duration) -> BoxFuture<'_, Result<Vec<StorePlace>, String>>;
 
-    /// Removes objects. An error is logged, since [`older_than`](Self::older_than) finds the object again.
+    /// Deletes objects. Errors are only logged: [`older_than`](Self::older_than) finds them again.
     fn remove(&self, places: Vec<StorePlace>) -> BoxFuture<'_, ()>;
 }

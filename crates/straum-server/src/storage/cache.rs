@@ -1,4 +1,4 @@
-//! The cache for blocks of objects, which never change. It has a limit in bytes.
+//! The in-memory cache for blocks of immutable objects, bounded in bytes.
 
 use std::io;
 use std::ops::Range;
@@ -13,21 +13,22 @@ use straum::shared::StorePlace;
 use tokio::sync::Semaphore;
 
 use super::disk::DiskCache;
+use crate::convert::lossless;
 use crate::metrics::{Metrics, StoreRequest};
 
-/// The size of a block, in bytes. A smaller one would take the store about as long.
+/// The block size, in bytes. A smaller read would take about as long.
 pub(super) const BLOCK_BYTES: u64 = 512 * 1024;
 
-/// The largest size of all blocks together, in bytes.
+/// The capacity, in bytes.
 const CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The part of the cache for blocks that were read more than once. The rest must be large enough for blocks that are read ahead.
+/// The share of the cache for blocks read more than once. The rest must fit prefetched blocks.
 const HOT_PART: f64 = 0.5;
 
-/// The largest number of requests to the store at a time.
+/// The maximum number of concurrent object storage requests.
 const MAX_REQUESTS: usize = 64;
 
-/// Parts that are smaller than this are copied, in bytes, since they would keep a whole block in memory.
+/// Ranges of fewer bytes are copied, since a slice would keep the whole block in memory.
 const SMALL_BYTES: usize = 64 * 1024;
 
 /// An object, and the number of a block in it.
@@ -44,7 +45,7 @@ impl Weighter<Block, Bytes> for BlockSize {
 
 pub(super) struct BlockCache {
     blocks: quick_cache::sync::Cache<Block, Bytes, BlockSize>,
-    /// The larger cache behind this one, if there is a folder for it.
+    /// The larger disk cache behind this one, if configured.
     pub(super) disk: Option<Arc<DiskCache>>,
     requests: Semaphore,
     metrics: Metrics,
@@ -53,7 +54,7 @@ pub(super) struct BlockCache {
 impl BlockCache {
     #[expect(clippy::expect_used, reason = "options lack nothing but a capacity")]
     pub(super) fn new(metrics: Metrics) -> Self {
-        let blocks = usize::try_from(2 * CACHE_BYTES / BLOCK_BYTES).unwrap_or(usize::MAX);
+        let blocks = lossless(2 * CACHE_BYTES / BLOCK_BYTES);
         let options = OptionsBuilder::new()
             .estimated_items_capacity(blocks)
             .weight_capacity(CACHE_BYTES)
@@ -68,9 +69,9 @@ impl BlockCache {
 
     /// Adds an object that was just created. Fetches that wait for it will read it.
     pub(super) fn insert(&self, place: StorePlace, object: &Bytes) {
-        let size = usize::try_from(BLOCK_BYTES).unwrap_or(usize::MAX);
+        let size: usize = lossless(BLOCK_BYTES);
         for (index, block) in (0..).zip(object.chunks(size)) {
-            // A copy, since a part would keep the whole object in memory.
+            // A copy, since a slice would keep the whole object in memory.
             self.blocks.insert((place, index), Bytes::copy_from_slice(block));
         }
     }
@@ -98,7 +99,7 @@ impl BlockCache {
         Ok(bytes)
     }
 
-    /// Reads a part of an object. Readers that want the same block at the same time share one request.
+    /// Reads a range of an object. Concurrent readers of a block share one request.
     pub(super) async fn read(
         &self,
         store: &Arc<dyn ObjectStore>,
@@ -111,7 +112,7 @@ impl BlockCache {
             let read = self.read_block(store, (place, index), path);
             let block = self.blocks.get_or_insert_async(&(place, index), read).await?;
             let start = index * BLOCK_BYTES;
-            let within = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX);
+            let within = |at: u64| lossless(at.saturating_sub(start));
             let (from, to) = (within(range.start), within(range.end.min(start + BLOCK_BYTES)));
             Ok(block.get(from..to).map(|part| match part.len() {
                 ..SMALL_BYTES => Bytes::copy_from_slice(part),

@@ -1,5 +1,5 @@
-//! Stores of cloud providers, and of servers that speak their protocols. The endpoint and the credentials are in the environment,
-//! in the variables that each provider's own tools read.
+//! Cloud object storage, and compatible servers. The endpoint and credentials come from each
+//! provider's standard environment variables.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::{Error, ObjectStore, ObjectStoreScheme, Result, RetryConfig};
 
-use crate::journal::tls::provider;
+use crate::crypto::provider;
 
-/// The time for which the library repeats a request by itself. After that the journal decides.
+/// How long the library retries a request. After that the journal decides.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The store of a URL.
+/// The object storage client for a URL.
 pub(super) fn open(scheme: &ObjectStoreScheme, url: &str) -> Result<Arc<dyn ObjectStore>> {
-    Arc::unwrap_or_clone(provider()).install_default().ok(); // An error says that one is there already.
+    Arc::unwrap_or_clone(provider()).install_default().ok(); // One may be installed.
     let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     match scheme {
         ObjectStoreScheme::AmazonS3 => AmazonS3Builder::from_env()

@@ -1,4 +1,5 @@
-//! The cache for blocks of objects on a local disk. Its file has no name, so it goes with the process, however that ends.
+//! The disk cache for blocks of objects. Its file is unnamed, so it disappears with the process,
+//! even in a crash.
 
 use std::fs::File;
 use std::io;
@@ -12,10 +13,12 @@ use tokio::task::spawn_blocking;
 
 use super::cache::{BLOCK_BYTES, Block};
 
-/// The largest number of blocks that are read and written at a time. More would make a disk no faster.
+use crate::convert::lossless;
+
+/// The maximum number of concurrent block reads and writes. More would not be faster.
 const MAX_REQUESTS: usize = 32;
 
-/// The number of slots for blocks that are being written, or still read after they have left the cache.
+/// Extra slots for blocks that are being written, or still being read after eviction.
 const SPARE_SLOTS: u64 = MAX_REQUESTS as u64;
 
 /// A cache in a file. Each block is in a slot.
@@ -28,7 +31,7 @@ pub(super) struct DiskCache {
 
 type FreeSlots = Arc<Mutex<Vec<u64>>>;
 
-/// The place of a block. It becomes free when the block has left the cache and nobody reads it.
+/// A block's slot. It is freed when the block is evicted and has no readers.
 struct CacheSlot {
     index: u64,
     length: usize,
@@ -43,21 +46,21 @@ impl Drop for CacheSlot {
 }
 
 impl DiskCache {
-    /// A cache of `bytes` bytes in a folder, which is created if there is none.
+    /// A cache of `bytes` bytes in a directory, which is created if necessary.
     ///
     /// # Errors
-    /// The errors of the file system.
+    /// File system errors.
     pub(super) fn new(folder: &Path, bytes: u64) -> io::Result<Self> {
         std::fs::create_dir_all(folder)?;
         let file = tempfile::tempfile_in(folder)?;
-        let blocks = usize::try_from((bytes / BLOCK_BYTES).max(1)).unwrap_or(usize::MAX);
+        let blocks = lossless((bytes / BLOCK_BYTES).max(1));
         let blocks = quick_cache::sync::Cache::new(blocks);
         let slots = blocks.capacity() + SPARE_SLOTS; // The capacity is rounded up.
         let free = Arc::new(Mutex::new((0..slots).rev().collect()));
         Ok(Self { file, blocks, free, permits: Arc::new(Semaphore::new(MAX_REQUESTS)) })
     }
 
-    /// Reads a block, if it is in the cache and undamaged.
+    /// Reads a block, if it is cached and not corrupt.
     pub(super) async fn read(self: &Arc<Self>, block: Block) -> Option<Bytes> {
         self.blocks.peek(&block)?; // Without the block, there is no need to wait for the disk.
         let _permit = self.permits.acquire().await.ok()?;

@@ -1,5 +1,5 @@
-//! Conditional puts in a local folder. No file system can replace a file only if it has not changed, so all processes on the
-//! machine share a lock.
+//! Conditional puts in a local directory. File systems have no compare-and-swap, so all processes
+//! on the machine share a lock.
 
 use std::fs::File;
 use std::path::{Path as FilePath, PathBuf};
@@ -10,7 +10,7 @@ use object_store::{Error, ObjectStore, ObjectStoreExt, PutPayload, PutResult, Up
 use rustix::fs::{FlockOperation, flock};
 use tokio::runtime::Handle;
 
-/// The lock of a folder.
+/// The lock of a directory.
 #[derive(Clone, Debug)]
 pub struct ConditionalPutLock(PathBuf);
 

@@ -2,13 +2,13 @@
 
 use straum::{AbortedSearch, AbortedTransaction, LocatedRecords, Offset, Read, ReadError, Records};
 
-/// A plan to read records, and to find the aborted transactions among them. Both are made in one turn of the broker's thread: retention
-/// may remove either later.
+/// A plan to read records and find the aborted transactions among them. Both are planned in one job
+/// on the broker's thread, since retention may delete either later.
 #[derive(Debug)]
 pub struct MarkedRead {
     /// The plan to read the records.
     pub records: Read,
-    /// The plan to find the transactions; `None` if there can be none, or nobody wants to know.
+    /// The plan to find the transactions; `None` if there can be none, or they are not needed.
     pub aborted: Option<AbortedSearch>,
 }
 
@@ -18,20 +18,27 @@ impl MarkedRead {
         self.records.is_on_disk() || self.aborted.as_ref().is_some_and(AbortedSearch::is_on_disk)
     }
 
+    /// Whether [`fetch`](Self::fetch) may have to read from object storage, which takes longer
+    /// still.
+    pub fn is_remote(&self) -> bool {
+        self.records.is_remote() || self.aborted.as_ref().is_some_and(AbortedSearch::is_remote)
+    }
+
     /// The records, and the aborted transactions among them.
     ///
     /// # Errors
-    /// [`ReadError`]; another try may succeed.
+    /// [`ReadError`]; a retry may succeed.
     pub fn fetch(self) -> Result<(Records, Vec<AbortedTransaction>), ReadError> {
         let records = self.records.fetch()?;
         let aborted = aborted_before(records.next_offset(), self.aborted)?;
         Ok((records, aborted))
     }
 
-    /// Like [`fetch`](Self::fetch), but leaves large records in their files, to be read one by one. They may be removed before.
+    /// Like [`fetch`](Self::fetch), but leaves large payloads in their files, to be read one by
+    /// one. They may be deleted before then.
     ///
     /// # Errors
-    /// [`ReadError`]; another try may succeed.
+    /// [`ReadError`]; a retry may succeed.
     pub fn locate(self) -> Result<(LocatedRecords, Vec<AbortedTransaction>), ReadError> {
         let records = self.records.locate()?;
         let aborted = aborted_before(records.next_offset(), self.aborted)?;

@@ -1,5 +1,6 @@
-//! The check that a store keeps the promises on which a shared journal rests: one of many creators of an object wins, a put does
-//! not ignore its condition, and a read finds the newest object. On any other store, records would be lost.
+//! Checks that object storage gives the guarantees a shared journal needs: one of many concurrent
+//! creates wins, conditional puts are enforced, and reads see the latest write. Without them,
+//! records would be lost.
 
 use std::fmt;
 
@@ -11,19 +12,19 @@ use straum::shared::{FormatError, StorePlace, check_version};
 use super::{Store, version_of};
 use crate::metrics::StoreRequest;
 
-/// The number of requests that compete.
+/// The number of competing requests.
 const RIVALS: u8 = 32;
 
-/// The reason why a store cannot be used.
+/// Why the object storage cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeError {
-    /// The number of competing requests that were told they had won, if it is not 1.
+    /// The number of competing puts that succeeded, if it is not 1.
     Winners(usize),
-    /// A read did not find the object of the winner.
+    /// A read did not return the winner's object.
     Stale,
     /// A put ignored its condition.
     Overwritten,
-    /// The store holds a journal that this build cannot read.
+    /// The bucket holds a journal that this build cannot read.
     Format(FormatError),
     /// A request failed, for this reason.
     Failed(String),
@@ -59,13 +60,14 @@ impl From<Error> for ProbeError {
 }
 
 impl Store {
-    /// Checks that the store is empty or holds a journal of this build's format version. It only reads, so call it
-    /// before anything that writes.
+    /// Checks that the bucket is empty or holds a journal of this build's format version. It only
+    /// reads, so call it before anything that writes.
     ///
     /// # Errors
     /// [`ProbeError::Format`], or [`ProbeError::Failed`] if the request fails.
     pub async fn check_format(&self) -> Result<(), ProbeError> {
-        // The first slot of the ring is never deleted. It holds a position of 8 bytes, and then the entry.
+        // The first slot of the ring is never deleted. It holds a position of 8 bytes, and then the
+        // entry.
         self.metrics.store_request(StoreRequest::Get, 0);
         match self.inner.get_range(&self.path(StorePlace::Entry(0)), 0..9).await {
             Ok(bytes) => {
@@ -76,7 +78,7 @@ impl Store {
         }
     }
 
-    /// Checks the store with an object of its own, which is removed at the end.
+    /// Checks the guarantees with a temporary object.
     ///
     /// # Errors
     /// [`ProbeError`].
@@ -93,7 +95,7 @@ impl Store {
     async fn check_puts(&self, path: &Path) -> Result<(), ProbeError> {
         let first = self.compete(path, &PutMode::Create).await?;
         self.compete(path, &PutMode::Update(first.clone())).await?;
-        // Neither condition holds any more, so the store must refuse both puts.
+        // Neither condition holds any more, so both puts must be rejected.
         for mode in [PutMode::Create, PutMode::Update(first)] {
             match self.create(path, PutPayload::from_static(b"late"), mode).await {
                 Ok(_) => return Err(ProbeError::Overwritten),
@@ -104,9 +106,9 @@ impl Store {
         Ok(())
     }
 
-    /// Puts many objects at once. One must win, and must be read.
+    /// Races many puts. Exactly one must win, and a read must return it.
     async fn compete(&self, path: &Path, mode: &PutMode) -> Result<UpdateVersion, ProbeError> {
-        // All objects differ, since a store may derive versions from the bytes.
+        // All values differ, since versions may be derived from the content.
         let value = |rival: u8| [rival, u8::from(*mode == PutMode::Create)];
         let put = |rival| self.create(path, PutPayload::from(value(rival).to_vec()), mode.clone());
         let answers = join_all((0..RIVALS).map(put)).await;
@@ -123,7 +125,7 @@ impl Store {
         let bytes = found.bytes().await?;
         match winners[..] {
             [winner] if bytes[..] == value(winner) => Ok(version),
-            // The response to the winner may have been lost. Then the library has repeated its request.
+            // The winner's response may have been lost, and its request retried by the library.
             [] if (0..RIVALS).any(|rival| bytes[..] == value(rival)) => Ok(version),
             [_] => Err(ProbeError::Stale),
             _ => Err(ProbeError::Winners(winners.len())),

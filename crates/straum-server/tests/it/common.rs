@@ -28,30 +28,47 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use straum::{Engine, OpenError, system};
-use straum_server::broker::Broker;
-use straum_server::broker::thread::{BrokerHandle, Ended};
+use straum_server::api::server::Server;
+use straum_server::api::session::Session;
+use straum_server::broker::handle::{BrokerHandle, Ended};
+use straum_server::broker::{Broker, BrokerOptions};
 use straum_server::metadata::clients;
-use straum_server::metadata::configs::Given;
+use straum_server::metadata::registers::{ACLS, set};
 use straum_server::metrics::Metrics;
 use straum_server::net::connection;
 use straum_server::net::listener::{Listener, client};
 use straum_server::protocol::batch::read_header;
 use straum_server::protocol::compression::Codec;
 use straum_server::protocol::records::{Records, decompress, put_record};
-use straum_server::server::Server;
-use straum_server::server::session::Session;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 
-fn server_of(engine: Engine, data_dir: PathBuf) -> (Arc<Server>, Ended) {
-    let broker = Broker::new(engine, data_dir, Given::new(), system::now()).unwrap();
+fn server_of(engine: Engine, options: BrokerOptions) -> (Arc<Server>, Ended) {
+    let broker = Broker::standalone(engine, options, system::now()).unwrap();
     let metrics = Metrics::default();
     let (broker, ended) = BrokerHandle::start(broker, metrics.clone()).unwrap();
     (Arc::new(Server::new(broker, metrics, 100)), ended)
 }
 
 pub(crate) fn server() -> Arc<Server> {
-    server_of(Engine::in_memory(), PathBuf::new()).0
+    server_of(Engine::in_memory(), BrokerOptions::default()).0
+}
+
+/// A broker with one super user, as with `--super-user`, and `--acls` if `enforce_acls`.
+pub(crate) fn server_with_super_user(principal: &str, enforce_acls: bool) -> Arc<Server> {
+    let super_users = [principal.to_owned()].into();
+    let options = BrokerOptions { super_users, enforce_acls, ..BrokerOptions::default() };
+    server_of(Engine::in_memory(), options).0
+}
+
+/// Enforces ACLs cluster-wide from now on.
+pub(crate) async fn enforce_acls(server: &Server) {
+    server.broker.propose(set(ACLS, b"").into()).await.unwrap();
+}
+
+/// The name of the log of a topic's partition 0.
+pub(crate) fn log_of(server: &Server, topic: &str) -> String {
+    server.broker.image().topic(topic).unwrap().log(0).unwrap().to_owned()
 }
 
 /// The size of the journal's segments, in bytes. It is small, so that most records are in sorted segments.
@@ -118,7 +135,10 @@ pub(crate) fn open(folder: &std::path::Path, segment_bytes: u32) -> (Arc<Server>
             Err(OpenError::Io { error, .. }) if error.kind() == ErrorKind::WouldBlock => {
                 std::thread::sleep(Duration::from_millis(1));
             }
-            opened => return server_of(opened.unwrap().0, folder.into()),
+            opened => {
+                let options = BrokerOptions { data_dir: folder.into(), ..BrokerOptions::default() };
+                return server_of(opened.unwrap().0, options);
+            }
         }
     }
 }
@@ -162,13 +182,16 @@ impl Client {
 
     /// A client that must log in first.
     pub(crate) fn stranger(server: &Arc<Server>) -> Self {
-        Self::with(server, Session::stranger)
+        Self::with(server, Session::unauthenticated)
     }
 
     /// A client that must log in first, when there is a place for it.
     pub(crate) async fn stranger_with_place(server: &Arc<Server>) -> Self {
-        let place = server.strangers.enter().await;
-        Self::with(server, |client| Session { place: Some(place), ..Session::stranger(client) })
+        let slot = server.auth.unauthenticated.acquire().await;
+        Self::with(server, |client| Session {
+            slot: Some(slot),
+            ..Session::unauthenticated(client)
+        })
     }
 
     fn with(server: &Arc<Server>, session: impl FnOnce(clients::Client) -> Session) -> Self {
@@ -195,7 +218,7 @@ impl Client {
     /// A client that must log in within so many milliseconds.
     pub(crate) fn hasty_stranger(server: &Arc<Server>, limit_ms: u64) -> Self {
         Self::with(server, |client| {
-            let mut session = Session::stranger(client);
+            let mut session = Session::unauthenticated(client);
             let login = session.login.as_mut().unwrap();
             login.deadline = tokio::time::Instant::now() + Duration::from_millis(limit_ms);
             session

@@ -5,14 +5,16 @@ use std::env;
 use std::sync::Arc;
 
 use kafka_protocol::messages::FetchRequest;
-use straum::{Budget, COPIES, Now};
+use straum::{Budget, COPIES};
+use straum_server::api::server::Server;
 use straum_server::broker::Broker;
-use straum_server::broker::compaction::Compaction;
-use straum_server::broker::retention::Retention;
+use straum_server::cleaner::compaction::Compaction;
+use straum_server::cleaner::retention::Retention;
 use straum_server::protocol::batch::read_header;
-use straum_server::server::Server;
 
-use crate::common::{ANYONE, Client, Found, OnDisk, batch, batches, compressed, fetch, records_of};
+use crate::common::{
+    ANYONE, Client, Found, OnDisk, batch, batches, compressed, fetch, log_of, records_of,
+};
 use crate::configs::{TOPIC, alter};
 use crate::stories::list;
 
@@ -28,11 +30,7 @@ pub(crate) fn compaction(server: &Arc<Server>) -> Compaction {
 
 /// Lets time pass on a broker's clock.
 pub(crate) async fn pass_time(server: &Arc<Server>, passed_ms: u64) {
-    let pass = move |broker: &mut Broker| {
-        let Now { time_ms, elapsed_ms } = broker.now;
-        broker.set_time(Now { time_ms, elapsed_ms: elapsed_ms + passed_ms });
-    };
-    server.broker.read(pass).await.unwrap();
+    server.broker.advance_time(passed_ms).await.unwrap();
 }
 
 /// Lets time pass, and then compacts all that is due.
@@ -82,8 +80,8 @@ pub(crate) fn found(offset: u64, key: &str, value: Option<&str>) -> (u64, String
 
 /// The copies in the journal, and how many of them a log has.
 pub(crate) async fn copies(server: &Arc<Server>) -> (usize, usize) {
-    let count = |broker: &mut Broker| {
-        let journal = &broker.journal;
+    let count = |broker: &Broker| {
+        let journal = broker.engine();
         let all: Vec<_> =
             journal.keys().filter_map(|key| Some(key.split_once(COPIES)?.0)).collect();
         (all.len(), all.iter().filter(|log| journal.copies(log).is_some()).count())
@@ -235,8 +233,9 @@ async fn whoever_reads_copies_that_are_replaced_reads_on() {
         write(&mut broker.client, "t", &[(&format!("{}", n % 20), Some(&value))]).await;
     }
     compact_after(&broker, 1).await;
-    let plan = |broker: &mut Broker| {
-        broker.journal.read("t/0", 0, 1 << 20, &mut Budget::new(1 << 20, 0)).unwrap()
+    let log = log_of(broker.server(), "t");
+    let plan = move |broker: &Broker| {
+        broker.engine().read(&log, 0, 1 << 20, &mut Budget::new(1 << 20, 0)).unwrap()
     };
     let begun = broker.server().broker.read(plan).await.unwrap();
     for n in 0..5 {

@@ -6,8 +6,8 @@ use std::io::{self, ErrorKind};
 
 use straum::files::simulated::{Failure, SimulatedFiles};
 use straum::{Append, Budget, COPIES, Command, Engine, Identity, Now, Options, Refused};
-use straum_server::compaction::copying::BatchCopy;
-use straum_server::compaction::pass::{Log, Part, Plan, run};
+use straum_server::cleaner::compaction::copying::BatchCopy;
+use straum_server::cleaner::compaction::pass::{Log, Part, Plan, run};
 use straum_server::protocol::batch::{base_offset, put_prefix};
 
 use crate::common::{ANYONE, batch, records_of};

@@ -6,9 +6,9 @@ use std::{env, io};
 use bytes::Bytes;
 use proptest::prelude::*;
 use straum::{Append, Budget, COPIES, Command, Engine, Now, Outcome, Records};
-use straum_server::compaction::copying::BatchCopy;
-use straum_server::compaction::note::Note;
-use straum_server::compaction::pass::{Log, Part, Plan, run};
+use straum_server::cleaner::compaction::copying::BatchCopy;
+use straum_server::cleaner::compaction::note::Note;
+use straum_server::cleaner::compaction::pass::{Log, Part, Plan, run};
 use straum_server::protocol::batch::{base_offset, put_prefix, with_append_time};
 
 use crate::common::{Found, compressed, records_of};

@@ -5,11 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kafka_protocol::messages::DeleteTopicsRequest;
 use straum::{Append, COPIES, Command};
-use straum_server::broker::Broker;
-use straum_server::server::Server;
-use tokio::sync::oneshot::channel;
+use straum_server::api::server::Server;
 
-use crate::common::{ANYONE, OnDisk, batch, batches, name, packed, records_of};
+use crate::common::{ANYONE, OnDisk, batch, batches, log_of, name, packed, records_of};
 use crate::compaction::{
     COMPACTED, DAY_MS, compact_after, compaction, copies, found, pass_time, read, read_bytes,
     read_from, write,
@@ -20,7 +18,12 @@ use crate::stories::{delete_records, list};
 
 /// The time on the broker's clock, in milliseconds since 1970, as records have it.
 async fn now_ms(server: &Arc<Server>) -> i64 {
-    server.broker.read(|broker| broker.now.time_ms).await.unwrap().cast_signed()
+    server.broker.read(|broker| broker.now().time_ms).await.unwrap().cast_signed()
+}
+
+/// Appends a record to a log without a Produce request's validation.
+async fn append(server: &Server, record: Append<'_>) {
+    server.broker.propose(Command::Append(record).into()).await.unwrap();
 }
 
 /// A broker with twenty records of ten keys, and a client in the midst of a slow pass over them: it reads less than they have each
@@ -126,14 +129,9 @@ async fn copies_of_a_broker_that_was_killed_go_and_those_that_count_stay() {
     broker.client.create("t", 1, &COMPACTED).await;
     write(&mut broker.client, "t", &[("k", Some("1")), ("k", Some("2"))]).await;
     compact_after(&broker, 1).await;
-    let leave = |broker: &mut Broker| {
-        for log in ["t/0", "gone/3"] {
-            let key = format!("{log}{COPIES}0123456789abcdef");
-            broker.journal.append(Append::record(&key, b"half a pass"), |_, _| {}).unwrap();
-        }
-    };
-    broker.server().broker.change(leave).await.unwrap();
-    assert_eq!(copies(broker.server()).await.0, 3);
+    let key = format!("{}{COPIES}0123456789abcdef", log_of(broker.server(), "t"));
+    append(broker.server(), Append::record(&key, b"half a pass")).await;
+    assert_eq!(copies(broker.server()).await.0, 2);
     broker.restart().await;
     compact_after(&broker, 1).await;
     assert_eq!(copies(broker.server()).await, (1, 1));
@@ -257,14 +255,10 @@ async fn a_gap_of_billions_of_offsets_is_compacted_and_read_over() {
     let mut broker = OnDisk::new();
     broker.client.create("t", 1, &COMPACTED).await;
     write(&mut broker.client, "t", &[("a", Some("1")), ("b", Some("1"))]).await;
-    let leap = |broker: &mut Broker| {
-        let record = batch(ANYONE, &[(1, Some("a"), "2")]);
-        for _ in 0..3 {
-            let record = Append { count: u32::MAX, ..Append::record("t/0", &record) };
-            broker.journal.append(record, |_, _| {}).unwrap();
-        }
-    };
-    broker.server().broker.change(leap).await.unwrap();
+    let (log, record) = (log_of(broker.server(), "t"), batch(ANYONE, &[(1, Some("a"), "2")]));
+    for _ in 0..3 {
+        append(broker.server(), Append { count: u32::MAX, ..Append::record(&log, &record) }).await;
+    }
     let last = 3 * u64::from(u32::MAX) + 1;
     for _ in 0..2 {
         compact_after(&broker, 1).await;
@@ -281,13 +275,9 @@ async fn a_batch_in_an_unknown_codec_stays_and_so_do_keys_that_were_deleted_behi
     let configs = [COMPACTED[0], COMPACTED[1], ("delete.retention.ms", "0")];
     broker.client.create("t", 1, &configs).await;
     let unknown = packed(ANYONE, 2, (1, 2), 7, b"perhaps k has a value here");
-    let stored = unknown.clone();
-    let append = move |broker: &mut Broker| {
-        let record = Append { count: 2, ..Append::record("t/0", &stored) };
-        broker.journal.append(record, |_, _| {}).unwrap();
-    };
+    let log = log_of(broker.server(), "t");
     write(&mut broker.client, "t", &[("k", Some("1"))]).await;
-    broker.server().broker.change(append).await.unwrap();
+    append(broker.server(), Append { count: 2, ..Append::record(&log, &unknown) }).await;
     write(&mut broker.client, "t", &[("k", None)]).await;
     for _ in 0..3 {
         write(&mut broker.client, "t", &[("other", Some("v"))]).await;
@@ -349,39 +339,13 @@ async fn of_brokers_that_share_a_store_one_compacts_a_partition_and_all_read_the
     .await;
 }
 
-/// It would end when it finds the copies.
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_compacted_while_a_broker_lives_that_does_not_know_of_it() {
-    story(async {
-        let [mut one] = Running::start_all([None], true).await;
-        one.client.create("t", 1, &COMPACTED).await;
-        write(&mut one.client, "t", &[("k", Some("1")), ("k", Some("2"))]).await;
-        let older = |address: Option<&'static [u8]>| {
-            let set = Command::Set { name: "broker/5", value: address, if_version: None };
-            let set = move |broker: &mut Broker| broker.journal.apply(&set).unwrap();
-            one.server.broker.change(set)
-        };
-        older(Some(br#"{"host":"there","port":2}"#)).await.unwrap();
-        compaction(&one.server).compact().await.unwrap();
-        assert!(read_bytes(&one.server).ends_with(" 0"));
-        older(None).await.unwrap();
-        compaction(&one.server).compact().await.unwrap();
-        assert_eq!(read(&mut one.client, "t").await, [found(1, "k", Some("2"))]);
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_that_a_killed_broker_has_left_in_a_store_go_after_an_hour() {
     story(async {
-        let [one, killed] = coordinator_first(Running::start_all([None; 2], true).await).await;
-        let leave = |broker: &mut Broker| {
-            let (key, (decided, outcome)) = (format!("t/0{COPIES}0123456789abcdef"), channel());
-            let decide = move |_: &_, outcome| _ = decided.send(outcome);
-            broker.journal.append(Append::record(&key, b"half a pass"), decide).unwrap();
-            outcome
-        };
-        killed.server.broker.read(leave).await.unwrap().await.unwrap();
+        let [mut one, killed] = coordinator_first(Running::start_all([None; 2], true).await).await;
+        one.client.create("t", 1, &[]).await;
+        let key = format!("{}{COPIES}0123456789abcdef", log_of(&one.server, "t"));
+        append(&killed.server, Append::record(&key, b"half a pass")).await;
         killed.cut(true);
         while copies(&one.server).await.0 == 0 {}
         let mut compaction = compaction(&one.server);

@@ -6,22 +6,24 @@ use std::time::Duration;
 
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
 use serde_json::{Value, json};
+use straum_server::api::server::Server;
 use straum_server::console::doors::Door;
 use straum_server::console::http;
-use straum_server::metadata::rules::Operation;
+use straum_server::metadata::acl_binding::Operation;
 use straum_server::metadata::security_protocol::SecurityProtocol::{
     self, Plaintext, SaslPlaintext,
 };
 use straum_server::net::listener::Listener;
 use straum_server::protocol::content::content_bytes;
 use straum_server::protocol::records::put_record;
-use straum_server::server::Server;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::common::{ANYONE, Client, batch, commit, group, packed, server, text};
-use crate::logins::{change_user, server_with_alice};
+use crate::common::{
+    ANYONE, Client, batch, commit, group, packed, server, server_with_super_user, text,
+};
+use crate::logins::{change_user, make_alice};
 use crate::rights::{ADMIN, ALICE, allow, topic};
 use crate::transactions::Writer;
 
@@ -254,9 +256,8 @@ async fn a_large_or_binary_value_is_shown_in_part_and_a_text_is_never_cut_within
 
 #[tokio::test]
 async fn a_broker_with_logins_asks_for_one_and_then_shows_what_its_user_may_see() {
-    let server = server_with_alice().await;
-    let admins = [ADMIN.to_owned()].into();
-    server.broker.change(|broker| broker.set_acls(admins, true).unwrap()).await.unwrap();
+    let server = server_with_super_user(ADMIN, true);
+    assert!(make_alice(&server).await);
     let mut admin = Client::of(&server, ADMIN);
     for name in ["hers", "secret"] {
         admin.create(name, 1, &[]).await;

@@ -343,15 +343,23 @@ async fn a_member_stays_when_the_last_one_of_the_new_protocol_has_left() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_kept_of_one_group_does_not_matter_to_others() {
-    let mut broker = OnDisk::new();
+async fn the_longest_ids_survive_a_restart_and_a_longer_member_id_is_rejected() {
+    let mut broker = OnDisk::with_segments(1 << 20);
     broker.client.create("t", 1, &[]).await;
     let long = "x".repeat(32_767);
-    consume(&mut broker.client, &long, &long, 0).await;
+    let long_epoch = consume(&mut broker.client, &long, &long[..32_000], 0).await;
+    let too_long = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group(&long))
+        .with_member_id(text(&long))
+        .with_rebalance_timeout_ms(10_000)
+        .with_subscribed_topic_names(Some(vec![name("t")]))
+        .with_topic_partitions(Some(Vec::new()));
+    assert_eq!(broker.client.ask(&too_long, 1).await.error_code, InvalidRequest.code());
     let epoch = consume(&mut broker.client, "g", "m", 0).await;
     broker.restart().await;
     assert_eq!(delete_offset(&mut broker.client).await, code(GroupSubscribedToTopic));
     consume(&mut broker.client, "g", "m", epoch).await;
+    consume(&mut broker.client, &long, &long[..32_000], long_epoch).await;
 }
 
 /// Kafka 4.4 answers so, too.

@@ -6,15 +6,17 @@ mod classic;
 mod consumer;
 mod mixed;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::StrBytes;
-use straum::Now;
+use straum::{Engine, Now};
 use straum_server::groups::{ClientInfo, Groups};
+use straum_server::metadata::configs::Given;
+use straum_server::metadata::image::MetadataImage;
 use straum_server::metadata::registers::MEMBER_PREFIX;
-use straum_server::metadata::topics::Topics;
 use uuid::Uuid;
 
 use crate::common::text;
@@ -23,6 +25,10 @@ use crate::common::text;
 fn seeds() -> Range<u64> {
     let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     0..seeds.unwrap_or(100)
+}
+
+fn empty_image() -> Arc<MetadataImage> {
+    MetadataImage::load(&Engine::in_memory(), Given::new(), HashSet::new()).unwrap()
 }
 
 fn client() -> ClientInfo {
@@ -70,7 +76,7 @@ impl Durable {
     }
 
     /// Goes on to the next step of a member, or of the groups if that comes first. Returns its time.
-    fn tick(&mut self, topics: &Topics, now_ms: u64, next_ms: u64) -> u64 {
+    fn tick(&mut self, topics: &MetadataImage, now_ms: u64, next_ms: u64) -> u64 {
         let alarm_ms = self.groups.alarm_ms().unwrap_or(next_ms);
         let now_ms = next_ms.min(alarm_ms).max(now_ms);
         self.groups.tick(topics, at(now_ms));

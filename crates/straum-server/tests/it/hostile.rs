@@ -184,9 +184,9 @@ async fn a_topic_that_may_have_large_batches_takes_the_memory_of_those_that_it_h
     let mut disk = OnDisk::with_segments(1 << 21);
     disk.client.create("t", 1, &[("max.message.bytes", "104857600")]).await;
     let batch = batch(ANYONE, &[(1, None, &"x".repeat(BATCH_BYTES))]);
-    let is_on_disk = |broker: &mut Broker| {
-        let log = broker.topics.get("t")?.log(0)?;
-        Some(broker.journal.read(log, 0, 1, &mut Budget::new(1, 0))?.is_on_disk())
+    let is_on_disk = |broker: &Broker| {
+        let log = broker.image().topic("t")?.log(0)?;
+        Some(broker.engine().read(log, 0, 1, &mut Budget::new(1, 0))?.is_on_disk())
     };
     while disk.server().broker.read(is_on_disk).await.unwrap() != Some(true) {
         disk.client.produce("t", batch.clone()).await;
@@ -266,7 +266,7 @@ async fn large_requests_that_wait_for_a_slow_disk_are_carried_out_in_the_end() {
     let server = server();
     Client::new(&server).create("t", 1, &[]).await;
     let (goes_on, slow) = std::sync::mpsc::channel::<()>();
-    let disk = server.broker.change(move |_| slow.recv().is_ok());
+    let disk = server.broker.read(move |_| slow.recv().is_ok());
     let large = batch(ANYONE, &[(1, None, &"x".repeat(900_000))]);
     let producers = (0..100).map(|_| {
         let (mut client, large) = (Client::new(&server), large.clone());

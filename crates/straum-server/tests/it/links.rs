@@ -10,15 +10,14 @@ use crate::tls::Authority;
 use bytes::{BufMut, BytesMut};
 use kafka_protocol::messages::MetadataRequest;
 use object_store::memory::InMemory;
-use straum_server::broker::Broker;
-use straum_server::journal::handshake::{self, Binding, Secret};
-use straum_server::journal::links::{PEER_MESSAGE, VERSION};
-use straum_server::metadata::nodes::TRANSACTIONS;
+use straum_server::broker::{Broker, BrokerOptions};
+use straum_server::cluster::handshake::{self, Binding, Secret};
+use straum_server::cluster::links::{PEER_MESSAGE, VERSION};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 async fn secret(broker: &Running) -> Option<Secret> {
-    broker.server.broker.read(|broker| handshake::secret(&broker.journal)).await.unwrap()
+    broker.server.broker.read(|broker| handshake::secret(broker.engine())).await.unwrap()
 }
 
 /// Returns when a record has reached a broker whose way to the store was cut before: another one has told it.
@@ -32,7 +31,7 @@ async fn is_told(told: &mut Running, teller: &mut Running) {
             return;
         }
         told.client = Client::new(&told.server); // The link may not have been there yet.
-        told.server.catch_up().await.unwrap();
+        told.server.broker.barrier().await.unwrap();
     }
 }
 
@@ -85,7 +84,7 @@ async fn brokers_tell_each_other_what_is_new_by_tls_where_clients_need_a_certifi
         let inner = Arc::new(InMemory::new());
         let start = || {
             let store = FaultyStore { inner: Arc::clone(&inner), ..FaultyStore::default() };
-            Running::start_with(store, None, true, TRANSACTIONS, Some(Arc::clone(&tls)))
+            Running::start_with(store, None, true, Some(Arc::clone(&tls)), BrokerOptions::default())
         };
         let (mut a, mut b) = (start().await, start().await);
         is_told(&mut a, &mut b).await;
@@ -155,14 +154,14 @@ async fn a_client_that_plays_a_broker_learns_nothing_and_changes_nothing() {
             assert_eq!(client.receive().await, None);
         }
 
-        let own_id = a.server.broker.read(|broker| broker.id()).await.unwrap();
+        let own_id = a.server.broker.read(|broker| broker.instance_id()).await.unwrap();
         let mut client = Client::new(&a.server);
         client.send(&frame(VERSION, &handshake::hello(7, own_id))).await;
         assert_eq!(client.receive().await.unwrap().len(), 4 + 64); // A random value and a code.
         client.send(&frame(VERSION, &[&[0; 32], &address[..]].concat())).await;
         assert_eq!(client.receive().await, None);
 
-        let peers = |broker: &mut Broker| broker.cluster.as_ref().unwrap().peers(broker.now).len();
+        let peers = |broker: &Broker| broker.membership().unwrap().peers(broker.now()).len();
         assert_eq!(a.server.broker.read(peers).await.unwrap(), 0); // It connects to these only.
     })
     .await;
@@ -179,7 +178,7 @@ async fn a_broker_needs_no_login_and_its_connection_has_only_messages_between_br
                 None => sleep(Duration::from_millis(20)).await,
             }
         };
-        let own_id = a.server.broker.read(|broker| broker.id()).await.unwrap();
+        let own_id = a.server.broker.read(|broker| broker.instance_id()).await.unwrap();
         let mut client = Client::stranger(&a.server);
         let hello = handshake::hello(7, own_id);
         client.send(&frame(VERSION, &hello)).await;
@@ -190,7 +189,7 @@ async fn a_broker_needs_no_login_and_its_connection_has_only_messages_between_br
         for message in [&br#"{"host":"127.0.0.1","port":9}"#[..], &news] {
             client.send(&frame(VERSION, &[&link.sign(message)[..], message].concat())).await;
         }
-        let peers = |broker: &mut Broker| broker.cluster.as_ref().unwrap().peers(broker.now).len();
+        let peers = |broker: &Broker| broker.membership().unwrap().peers(broker.now()).len();
         while a.server.broker.read(peers).await.unwrap() == 0 {
             sleep(Duration::from_millis(5)).await;
         }

@@ -21,33 +21,38 @@ use kafka_protocol::messages::{
     DescribeUserScramCredentialsRequest, FetchRequest, MetadataRequest, SaslAuthenticateRequest,
     SaslAuthenticateResponse, SaslHandshakeRequest,
 };
-use straum_server::broker::Broker;
-use straum_server::metadata::credentials::{Credential, Scram};
-use straum_server::server::Server;
-use tokio::sync::oneshot;
+use straum::WriteBatch;
+use straum_server::api::server::Server;
+use straum_server::broker::WriteError;
+use straum_server::metadata::credentials::{self, Credential, Scram};
+use straum_server::metadata::registers::{USERS, set};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::common::{ANYONE, Client, batch, frame, name, produce, server, text};
+use crate::common::{
+    ANYONE, Client, batch, frame, name, produce, server, server_with_super_user, text,
+};
 use crate::shared::{Running, story};
 
 /// A broker with the user `alice`, whose password is `secret `.
-pub(crate) async fn server_with_alice() -> Arc<Server> {
+async fn server_with_alice() -> Arc<Server> {
     let server = server();
     assert!(make_alice(&server).await);
     server
 }
 
 /// Makes the first user of a journal, unless it had others.
-async fn make_alice(server: &Server) -> bool {
-    let credential = |scram| Credential::of_password(scram, b"secret ").unwrap();
-    let users = Scram::ALL.map(|scram| ("alice".to_owned(), credential(scram)));
-    let (tell, made) = oneshot::channel();
-    let job = move |broker: &mut Broker| {
-        broker.make_first_users(&users, |is_made| _ = tell.send(is_made)).unwrap();
-    };
-    server.broker.change(job).await.unwrap();
-    made.await.unwrap()
+pub(crate) async fn make_alice(server: &Server) -> bool {
+    let mut batch = WriteBatch::from(set(USERS, b""));
+    batch.require(USERS, 0);
+    for scram in Scram::ALL {
+        let credential = Credential::of_password(scram, b"secret ").unwrap();
+        batch.push(&set(&credentials::register(scram, "alice"), &credential.stored()));
+    }
+    match server.broker.propose(batch).await {
+        Err(WriteError::Conflict) => false,
+        result => !result.unwrap().is_empty(),
+    }
 }
 
 pub(crate) fn handshake(mechanism: &str) -> SaslHandshakeRequest {
@@ -297,8 +302,7 @@ async fn only_super_users_change_users_and_without_one_who_needs_no_login() {
     let mut bob = Client::of(&server, "User:bob");
     assert_eq!(errors(&mut bob, &alice).await, [ClusterAuthorizationFailed.code()]);
     assert_eq!(errors(&mut Client::new(&server), &alice).await, [0]);
-    let admins = ["User:admin".to_owned()].into();
-    server.broker.change(|broker| broker.set_acls(admins, false).unwrap()).await.unwrap();
+    let server = server_with_super_user("User:admin", false);
     let change = change_user(&[], &[("admin", 1, 4_096)]);
     let refused = ClusterAuthorizationFailed.code();
     assert_eq!(errors(&mut Client::new(&server), &change).await, [refused]);
@@ -389,7 +393,7 @@ async fn requests_of_a_removed_user_that_wait_for_their_turn_are_not_carried_out
     assert_eq!(errors(&mut admin, &removed).await, [0]);
     assert_eq!(errors(&mut admin, &change_user(&[("alice", 2)], &[])).await, [0]);
     assert!(client.receive().await.is_none());
-    let topics = server.broker.read(|broker| broker.topics.from("").count());
+    let topics = server.broker.read(|broker| broker.image().topics_from("").count());
     assert_eq!(topics.await.unwrap(), 0);
 }
 

@@ -40,7 +40,7 @@ async fn each_batch_comes_as_it_was_written_whether_another_thread_is_free_or_no
     let mut broker = with_old_batches().await;
     for (from, is_free) in [(0, true), (3, true), (3, false)] {
         if !is_free {
-            broker.server().ahead_permits.close();
+            broker.server().limits.ahead_permits.close();
         }
         let response = all_from(&mut broker.client, from).await.unwrap();
         for partition in &response.responses[0].partitions {

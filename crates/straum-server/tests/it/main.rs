@@ -43,3 +43,4 @@ mod topics_on_disk;
 mod transactions;
 mod transcripts;
 mod versions;
+mod write_path;

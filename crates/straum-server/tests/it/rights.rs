@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::{
-    ANYONE, Client, batch, commit, fetch, group, list_offsets, name, produce, server, text,
+    ANYONE, Client, batch, commit, enforce_acls, fetch, group, list_offsets, log_of, name, produce,
+    server, server_with_super_user, text,
 };
 use crate::versions::every_answer;
 use kafka_protocol::error::ResponseError;
@@ -19,19 +20,16 @@ use kafka_protocol::messages::{
     TransactionalId,
 };
 use straum_server::api::APIS;
-use straum_server::metadata::rules::{Operation, PatternType, Permission, ResourceType};
-use straum_server::server::Server;
+use straum_server::api::server::Server;
+use straum_server::metadata::acl_binding::{Operation, PatternType, Permission, ResourceType};
 
 pub(crate) const ADMIN: &str = "User:admin";
 pub(crate) const ALICE: &str = "User:alice";
 pub(crate) const EVE: &str = "User:eve";
 
 /// A broker at which rules count, and where the admin may do everything.
-async fn guarded() -> Arc<Server> {
-    let server = server();
-    let admins = [ADMIN.to_owned()].into();
-    server.broker.change(|broker| broker.set_acls(admins, true).unwrap()).await.unwrap();
-    server
+fn guarded() -> Arc<Server> {
+    server_with_super_user(ADMIN, true)
 }
 
 /// A rule for all addresses.
@@ -133,7 +131,7 @@ fn errors(answer: &str) -> Vec<i16> {
 
 #[tokio::test]
 async fn who_may_do_nothing_changes_nothing_and_is_not_told_what_there_is() {
-    let (full, empty) = (guarded().await, guarded().await);
+    let (full, empty) = (guarded(), guarded());
     let mut admin = Client::of(&full, ADMIN);
     admin.create("t", 2, &[]).await;
     assert_eq!(admin.produce("t", batch(ANYONE, &[(5, None, "secret")])).await.error_code, 0);
@@ -143,18 +141,18 @@ async fn who_may_do_nothing_changes_nothing_and_is_not_told_what_there_is() {
     assert_eq!(admin.ask(&producer, 4).await.error_code, 0);
 
     let state = |server: &Arc<Server>| {
-        server.broker.read(|broker| {
-            let registers = broker.journal.registers("");
+        let log = log_of(server, "t");
+        server.broker.read(move |broker| {
+            let registers = broker.engine().registers("");
             let registers = registers.map(|(name, version, _)| (name.to_owned(), version));
             let registers: BTreeMap<_, _> = registers.collect();
-            let commits = broker.journal.groups().map(str::to_owned).collect::<Vec<_>>();
-            let transactions = broker.journal.transactions().count();
-            (registers, commits, transactions, format!("{:?}", broker.journal.bounds("t/0")))
+            let commits = broker.engine().groups().map(str::to_owned).collect::<Vec<_>>();
+            let transactions = broker.engine().transactions().count();
+            (registers, commits, transactions, format!("{:?}", broker.engine().bounds(&log)))
         })
     };
     let before = state(&full).await.unwrap();
-    let cluster = |server: &Arc<Server>| server.broker.read(|broker| broker.cluster_id.clone());
-    let clusters = [cluster(&full).await.unwrap(), cluster(&empty).await.unwrap()];
+    let clusters = [&full, &empty].map(|it| it.broker.image().cluster_id().unwrap().to_owned());
     let told = every_answer(&mut Client::of(&full, EVE)).await;
     assert_eq!(state(&full).await.unwrap(), before);
 
@@ -176,7 +174,7 @@ async fn who_may_do_nothing_changes_nothing_and_is_not_told_what_there_is() {
 #[tokio::test]
 async fn each_does_what_the_rules_allow_and_a_denial_counts_more_than_any_permission() {
     use Operation::{Describe, Read, Write};
-    let server = guarded().await;
+    let server = guarded();
     let (mut admin, mut alice) = (Client::of(&server, ADMIN), Client::of(&server, ALICE));
     for topic in ["orders", "orders-secret", "other"] {
         admin.create(topic, 1, &[]).await;
@@ -219,7 +217,7 @@ async fn each_does_what_the_rules_allow_and_a_denial_counts_more_than_any_permis
 
 #[tokio::test]
 async fn lists_leave_out_what_a_user_may_not_see_and_an_id_does_not_tell_a_name() {
-    let server = guarded().await;
+    let server = guarded();
     let (mut admin, mut alice) = (Client::of(&server, ADMIN), Client::of(&server, ALICE));
     admin.create("t", 1, &[]).await;
     admin.ask(&commit("billing", 1), 8).await;
@@ -263,7 +261,7 @@ async fn partitions(client: &mut Client, epoch: i32) -> (i32, usize) {
 
 #[tokio::test]
 async fn a_pattern_for_all_topics_matches_those_that_its_user_may_see() {
-    let server = guarded().await;
+    let server = guarded();
     let (mut admin, mut alice) = (Client::of(&server, ADMIN), Client::of(&server, ALICE));
     for topic in ["a", "b", "c"] {
         admin.create(topic, 1, &[]).await;
@@ -283,16 +281,15 @@ async fn before_rules_count_only_a_super_user_writes_them_and_all_else_is_open()
     let mut eve = Client::of(&server, EVE);
     let refused = eve.ask(&DescribeAclsRequest::default(), 3).await;
     assert_eq!(refused.error_code, ResponseError::SecurityDisabled.code());
-    let admins = [ADMIN.to_owned()].into();
-    server.broker.change(|broker| broker.set_acls(admins, false).unwrap()).await.unwrap();
+    let server = server_with_super_user(ADMIN, false);
+    let mut eve = Client::of(&server, EVE);
     let mut admin = Client::of(&server, ADMIN);
     allow(&mut admin, ALICE, Operation::Read, topic("t")).await;
     let refused = eve.ask(&DescribeAclsRequest::default(), 3).await;
     assert_eq!(refused.error_code, ResponseError::SecurityDisabled.code());
     eve.create("t", 1, &[]).await;
 
-    let admins = [ADMIN.to_owned()].into();
-    server.broker.change(|broker| broker.set_acls(admins, true).unwrap()).await.unwrap();
+    enforce_acls(&server).await;
     assert_eq!(eve.fetch("t", 0).await.0, ResponseError::TopicAuthorizationFailed.code());
     assert_eq!(Client::of(&server, ALICE).fetch("t", 0).await.0, 0);
     let fetched = eve.ask(&fetch("t", &[0], 0), 11).await;

@@ -2,13 +2,12 @@
 //! connections to the store fail.
 
 use std::future::pending;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::common::{
-    ANYONE, Client, batch, batches, commit, committed_offset, fetch, name, produce, text,
+    ANYONE, Client, batch, batches, commit, committed_offset, fetch, log_of, name, produce, text,
 };
 use crate::configs::{BROKER, altered};
 use crate::faulty_store::FaultyStore;
@@ -24,19 +23,16 @@ use kafka_protocol::protocol::Request;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use straum::system;
-use straum_server::broker::Broker;
-use straum_server::broker::cluster::Cluster;
-use straum_server::broker::retention::Retention;
-use straum_server::broker::thread::BrokerHandle;
-use straum_server::journal::Journal;
-use straum_server::journal::shared::SharedJournal;
-use straum_server::metadata::configs::Given;
-use straum_server::metadata::nodes::{Address, TRANSACTIONS};
+use straum_server::api::server::Server;
+use straum_server::broker::handle::BrokerHandle;
+use straum_server::broker::{Broker, BrokerOptions};
+use straum_server::cleaner::retention::Retention;
+use straum_server::cluster::journal::SharedJournal;
+use straum_server::metadata::nodes::Address;
 use straum_server::metadata::security_protocol::SecurityProtocol;
 use straum_server::metrics::Metrics;
 use straum_server::net::listener::{Listener, accept};
 use straum_server::net::tls::Tls;
-use straum_server::server::Server;
 use straum_server::storage::Store;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -62,17 +58,7 @@ impl Running {
     }
 
     pub(crate) async fn start_on(store: FaultyStore, rack: Option<&str>, hears: bool) -> Self {
-        Self::start_as(store, rack, hears, TRANSACTIONS).await
-    }
-
-    /// Starts a broker that says of itself what it knows, as older ones do.
-    pub(crate) async fn start_as(
-        store: FaultyStore,
-        rack: Option<&str>,
-        hears: bool,
-        knows: u32,
-    ) -> Self {
-        Self::start_with(store, rack, hears, knows, None).await
+        Self::start_with(store, rack, hears, None, BrokerOptions::default()).await
     }
 
     /// Starts a broker that has nothing but TLS, if it has any.
@@ -80,8 +66,8 @@ impl Running {
         store: FaultyStore,
         rack: Option<&str>,
         hears: bool,
-        knows: u32,
         tls: Option<Arc<Tls>>,
+        options: BrokerOptions,
     ) -> Self {
         let store = Arc::new(store);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -91,24 +77,19 @@ impl Running {
             if tls.is_some() { SecurityProtocol::Ssl } else { SecurityProtocol::Plaintext };
         let (faulty, runtime) = (Arc::clone(&store) as _, Handle::current());
         let backend = Store::new(faulty, Path::default(), None, runtime.clone(), metrics.clone());
-        let begin = || SharedJournal::begin(Arc::new(backend), 5, runtime);
-        let (journal, answered) = block_in_place(begin).unwrap();
-        let configs = Given::new();
-        let (journal, now) = (Journal::Shared(Box::new(journal)), system::now());
-        let mut broker = Broker::new(journal, PathBuf::new(), configs, now).unwrap();
+        let open = || SharedJournal::open(Arc::new(backend), 5, runtime);
+        let journal = block_in_place(open).unwrap();
         let address = Address {
             host: host.clone(),
             port,
             rack: rack.map(str::to_owned),
             further: Vec::new(),
             protocols: vec![protocol],
-            knows,
         };
-        broker.cluster = Some(Cluster::new(address, &broker.journal, now));
-        let (broker, _) = BrokerHandle::start_shared(broker, answered).unwrap();
-        let mut server = Server::new(broker, metrics, 100);
-        server.is_shared = true;
-        let server = Arc::new(server);
+        let broker = Broker::clustered(journal, address, options, system::now()).unwrap();
+        let (broker, _) = BrokerHandle::start(broker, metrics.clone()).unwrap();
+        broker.barrier().await.unwrap(); // It has caught up, and the cluster is bootstrapped.
+        let server = Arc::new(Server::new(broker, metrics, 100));
         let advertised = Some((host, port));
         let told = Listener { number: 0, protocol, tls, advertised };
         let accepting = accept(Arc::clone(&server), listener, told);
@@ -129,7 +110,7 @@ impl Running {
         let mut all: [Self; N] = all.try_into().ok().unwrap();
         for running in &mut all {
             while running.nodes().await < N {
-                running.server.catch_up().await.unwrap(); // Else it looks for entries now and then.
+                running.server.broker.barrier().await.unwrap(); // Else it looks for entries now and then.
             }
         }
         all
@@ -141,9 +122,8 @@ impl Running {
 
     /// The number of brokers that this one knows.
     pub(crate) async fn nodes(&self) -> usize {
-        let count =
-            |broker: &mut Broker| broker.cluster.as_ref().unwrap().live(broker.now, 0).len();
-        self.server.broker.read(count).await.unwrap()
+        let count = |broker: &Broker| broker.membership().unwrap().live(broker.now(), 0).len();
+        self.server.broker.read_local(count).await.unwrap()
     }
 
     /// Appends a batch with one record. A topic that is not there is created as clients do it. Returns the offset.
@@ -323,7 +303,7 @@ async fn who_goes_says_so_to_the_others() {
     story(async {
         let [a, b] = Running::start_all([None; 2], true).await;
         a.server.stop().await;
-        b.server.catch_up().await.unwrap();
+        b.server.broker.barrier().await.unwrap();
         assert_eq!(b.nodes().await, 1);
     })
     .await;
@@ -429,8 +409,8 @@ async fn any_number_of_members_is_heard_while_the_store_is_slow() {
             tokio::spawn(async move { client.try_ask(&request, 1).await })
         };
         let members: Vec<_> = (0..200).map(member).collect();
-        let heard = |broker: &mut Broker| broker.groups.all().count();
-        while broker.server.broker.read(heard).await.unwrap() < members.len() {
+        let heard = |broker: &Broker| broker.coordinator().groups().all().count();
+        while broker.server.broker.read_local(heard).await.unwrap() < members.len() {
             sleep(Duration::from_millis(5)).await;
         }
         broker.cut(false);
@@ -455,7 +435,8 @@ async fn one_of_the_brokers_removes_old_records() {
             for _ in 0..2 {
                 retention.enforce(&broker.server.broker).await.unwrap();
             }
-            let bounds = |broker: &mut Broker| broker.journal.bounds("t/0").unwrap();
+            let log = log_of(&coordinator.server, "t");
+            let bounds = move |broker: &Broker| broker.engine().bounds(&log).unwrap();
             let bounds = coordinator.server.broker.read(bounds).await.unwrap();
             assert_eq!(bounds.start_offset, start_offset);
         }

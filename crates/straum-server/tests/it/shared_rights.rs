@@ -1,31 +1,32 @@
 //! Rules for who may do what, in a store that brokers share.
 
-use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{ANYONE, Client, batch, text};
+use crate::common::{ANYONE, Client, batch, enforce_acls, text};
+use crate::faulty_store::FaultyStore;
 use crate::rights::{ADMIN, ALICE, EVE, allow, topic};
 use crate::shared::{Running, story};
 use kafka_protocol::messages::AlterUserScramCredentialsRequest;
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
-use straum_server::metadata::rules::Operation;
+use object_store::memory::InMemory;
+use straum_server::broker::BrokerOptions;
+use straum_server::metadata::acl_binding::Operation;
 use tokio::time::sleep;
 
-/// Starts a broker's rules, as a restart with `--super-user` does, and with `--acls` if they are to count.
-async fn set_acls(running: &Running, are_on: bool) {
-    let admins = HashSet::from([ADMIN.to_owned()]);
-    let set = running.server.broker.change(move |broker| broker.set_acls(admins, are_on).is_ok());
-    assert!(set.await.unwrap());
+/// Starts a broker as with `--super-user`.
+async fn start(inner: &Arc<InMemory>) -> Running {
+    let store = FaultyStore { inner: Arc::clone(inner), ..FaultyStore::default() };
+    let options =
+        BrokerOptions { super_users: [ADMIN.to_owned()].into(), ..BrokerOptions::default() };
+    Running::start_with(store, None, true, None, options).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_begin_to_count_at_all_brokers_and_refuse_nobody_who_has_them_on_the_way() {
     story(async {
-        let all = Running::start_all([None; 3], true).await;
-        for running in &all {
-            set_acls(running, false).await;
-        }
-        let [a, b, c] = &all;
+        let store = Arc::new(InMemory::new());
+        let [a, b, c] = &[start(&store).await, start(&store).await, start(&store).await];
         let mut admin = Client::of(&a.server, ADMIN);
         admin.create("t", 1, &[]).await;
         allow(&mut admin, ALICE, Operation::Write, topic("t")).await;
@@ -37,7 +38,7 @@ async fn rules_begin_to_count_at_all_brokers_and_refuse_nobody_who_has_them_on_t
         let refused = Client::of(&b.server, EVE).ask(&take_over, 0).await;
         assert_eq!(refused.results[0].error_code, 31, "{refused:?}");
 
-        set_acls(b, true).await;
+        enforce_acls(&b.server).await;
         let record = || batch(ANYONE, &[(5, None, "v")]);
         for running in [b, a, c] {
             let mut eve = Client::of(&running.server, EVE);

@@ -1,43 +1,29 @@
 //! Stories of transactions at brokers that share a store.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError::{
-    ConcurrentTransactions, CoordinatorLoadInProgress, CoordinatorNotAvailable,
-    InvalidProducerEpoch, KafkaStorageError, NotCoordinator, NotEnoughReplicas, ProducerFenced,
+    ConcurrentTransactions, CoordinatorLoadInProgress, InvalidProducerEpoch, NotCoordinator,
+    NotEnoughReplicas, ProducerFenced,
 };
-use kafka_protocol::messages::ApiVersionsRequest;
-use object_store::memory::InMemory;
-use straum::{Append, Command, Now, Outcome, ProducerEpoch, TransactionalProducer};
-use straum_server::broker::Broker;
-use straum_server::broker::offsets::OffsetCommit;
-use straum_server::metadata::nodes::{COMPACTION, TRANSACTIONS};
-use straum_server::metadata::registers::{CommandSink, TOPICS};
-use tokio::sync::oneshot;
+use straum::{Append, Command, Outcome, ProducerEpoch, TransactionalProducer, WriteBatch};
+use straum_server::broker::WriteError;
+use straum_server::groups::offsets::OffsetCommit;
+use straum_server::metadata::registers::{CLUSTER_ID, set};
 use tokio::time::sleep;
 
-use crate::common::{Client, commit, committed_offset};
-use crate::faulty_store::FaultyStore;
+use crate::common::{Client, commit, committed_offset, log_of};
+use crate::compaction::{DAY_MS, pass_time};
 use crate::shared::{Running, coordinator_first, story};
-use crate::transactions::{Writer, committed, is};
+use crate::transactions::{Writer, abort_after, committed, is};
 
 /// Two brokers with the topics `t` and `u`. The first one coordinates, and hears of the other one's changes only from the store.
 async fn two_brokers() -> [Running; 2] {
     let [mut first, second] = coordinator_first(Running::start_all([None; 2], false).await).await;
     first.client.create("t", 1, &[]).await;
     first.client.create("u", 1, &[]).await;
-    for broker in [&first, &second] {
-        while !offers_transactions(broker).await {
-            sleep(Duration::from_millis(5)).await;
-        }
-    }
+    second.server.broker.barrier().await.unwrap();
     [first, second]
-}
-
-async fn offers_transactions(broker: &Running) -> bool {
-    broker.server.catch_up().await.unwrap();
-    broker.server.broker.read(|broker| broker.offers_transactions()).await.unwrap()
 }
 
 /// Whether a request is done. If the broker lagged, the client asks again.
@@ -61,53 +47,11 @@ async fn finish(writer: &mut Writer, client: &mut Client) {
 async fn committed_at_all<const N: usize>(brokers: [&mut Running; N], topic: &str) -> Vec<String> {
     let mut all = Vec::new();
     for broker in brokers {
-        broker.server.catch_up().await.unwrap();
+        broker.server.broker.barrier().await.unwrap();
         all.push(committed(&mut broker.client, topic).await);
     }
     assert!(all.windows(2).all(|two| two[0] == two[1]), "{all:?}");
     all.remove(0)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn there_are_transactions_as_soon_as_no_broker_is_left_that_does_not_know_them() {
-    story(async {
-        let inner = Arc::new(InMemory::new());
-        let start = |knows| {
-            let store = FaultyStore { inner: Arc::clone(&inner), ..FaultyStore::default() };
-            Running::start_as(store, None, true, knows)
-        };
-        let mut old = start(COMPACTION).await;
-        while !old.is_coordinator().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-        let mut new = start(TRANSACTIONS).await;
-        while old.nodes().await < 2 || new.nodes().await < 2 {
-            sleep(Duration::from_millis(20)).await;
-        }
-        let features = async |client: &mut Client| {
-            let answer = client.ask(&ApiVersionsRequest::default(), 4).await;
-            let finalized = answer.finalized_features.first();
-            (finalized.map(|it| it.max_version_level), answer.finalized_features_epoch)
-        };
-        new.client.create("t", 1, &[]).await;
-        let mut writer = Writer { id: "a", version: 1, producer: (-1, -1), sent: 0 };
-        assert_eq!(features(&mut new.client).await, (None, -1));
-        assert!(is(writer.initialize(&mut new.client).await, CoordinatorNotAvailable));
-        let mut other = Writer { id: "a", version: 1, producer: (7, 0), sent: 0 };
-        let refused = other.send_alone(&mut new.client, "t", "x").await;
-        assert!(is(refused, KafkaStorageError), "the old broker could not read it");
-
-        old.server.stop().await;
-        while !offers_transactions(&new).await {
-            sleep(Duration::from_millis(20)).await;
-        }
-        let (level, epoch) = features(&mut new.client).await;
-        assert!(level == Some(2) && epoch >= 0, "clients take a higher epoch for news");
-        assert_eq!(writer.initialize(&mut new.client).await, 0);
-        let late = start(TRANSACTIONS).await;
-        assert!(offers_transactions(&late).await);
-    })
-    .await;
 }
 
 /// Changes of topics and groups go into the journal beside them.
@@ -116,21 +60,18 @@ async fn commands_that_go_together_have_their_own_outcomes_or_none_takes_effect(
     story(async {
         let [mut broker] = Running::start_all([None], true).await;
         broker.append("t", "first").await;
-        let submit = |is_known: bool| {
-            broker.server.broker.read(move |broker: &mut Broker| {
-                let set = Command::Set { name: "r", value: Some(b"v"), if_version: None };
-                broker.journal.change(&[set]).unwrap();
-                let (version, _) = broker.journal.register(TOPICS).unwrap();
-                let append = Command::Append(Append::record("log", b"m"));
-                let (decided, outcomes) = oneshot::channel();
-                let conditions = [(TOPICS, version + u64::from(!is_known))];
-                let decide = |_: &_, outcomes: &[_]| _ = decided.send(outcomes.to_vec());
-                broker.journal.submit(&conditions, &[append, append], decide).unwrap();
-                outcomes
-            })
+        let handle = &broker.server.broker;
+        let version =
+            handle.read(|broker| broker.engine().register(CLUSTER_ID).unwrap().0).await.unwrap();
+        let propose = |version| {
+            drop(handle.propose(set("r", b"v").into()));
+            let append = Command::Append(Append::record("log", b"m"));
+            let mut batch: WriteBatch = [append, append].into_iter().collect();
+            batch.require(CLUSTER_ID, version);
+            handle.propose(batch)
         };
-        let [late, known] = [submit(false).await.unwrap(), submit(true).await.unwrap()];
-        assert!(matches!(late.await.unwrap()[..], [Outcome::Conflict(_), Outcome::Conflict(_)]));
+        let [late, known] = [propose(version + 1), propose(version)];
+        assert_eq!(late.await, Err(WriteError::Conflict));
         assert_eq!(known.await.unwrap(), [Outcome::Appended(0), Outcome::Appended(1)]);
     })
     .await;
@@ -210,19 +151,15 @@ async fn a_broker_that_was_halted_with_a_timeout_aborts_nothing_that_is_newer() 
             let [mut halted, mut other] = two_brokers().await;
             let mut writer = Writer::new(&mut other.client, "a", version).await;
             send(&mut writer, &mut other.client, "t", "1").await;
-            halted.server.catch_up().await.unwrap();
+            halted.server.broker.barrier().await.unwrap();
             halted.cut(true);
-            let abort = halted.server.broker.read(|broker| {
-                let since = Now { time_ms: 0, ..broker.now };
-                broker.now.time_ms += 60_000;
-                broker.abort_late(|_, _| Some(since));
-            });
-            abort.await.unwrap();
+            let abort = abort_after(&halted.server, 60_000);
+            halted.server.broker.read_local(|_| ()).await.unwrap(); // It has been proposed.
             finish(&mut writer, &mut other.client).await;
             send(&mut writer, &mut other.client, "t", "2").await;
             halted.cut(false);
-            halted.append("u", "it has written all that waited").await;
-            other.server.catch_up().await.unwrap();
+            assert_eq!(abort.await.len(), 1);
+            other.server.broker.barrier().await.unwrap();
             finish(&mut writer, &mut other.client).await;
             assert_eq!(committed_at_all([&mut halted, &mut other], "t").await, ["1", "2"]);
         }
@@ -235,7 +172,7 @@ async fn a_broker_that_was_halted_with_a_new_producer_fences_nobody_who_has_begu
     story(async {
         let [mut halted, mut other] = two_brokers().await;
         let mut writer = Writer::new(&mut other.client, "a", 2).await;
-        halted.server.catch_up().await.unwrap();
+        halted.server.broker.barrier().await.unwrap();
         halted.cut(true);
         let mut client = Client::new(&halted.server);
         let late = tokio::spawn(async move {
@@ -306,18 +243,19 @@ async fn an_old_offset_that_expires_takes_none_with_it_that_was_just_staged() {
     story(async {
         let [mut coordinator, _other] = two_brokers().await;
         coordinator.client.ask(&commit("g", 3), 9).await;
+        pass_time(&coordinator.server, 8 * DAY_MS).await; // Offsets are retained for seven days.
         let mut writer = Writer::new(&mut coordinator.client, "a", 2).await;
         let (id, epoch) = writer.producer;
-        let staged = coordinator.server.broker.read(move |broker| {
+        let log = log_of(&coordinator.server, "t");
+        let staged = coordinator.server.broker.coordinate(move |coordination| {
             let producer = ProducerEpoch { id: id.cast_unsigned(), epoch: epoch.cast_unsigned() };
             let by = TransactionalProducer { transactional_id: "a", producer, transaction: 0 };
-            let offset = OffsetCommit::new("t/0", 7, -1, None).unwrap();
-            let staged = broker.submit(&broker.as_coordinator("g"), &[offset.stage("g", by)]);
-            broker.expire_offsets(0);
+            let offset = OffsetCommit::new(&log, 7, -1, None).unwrap();
+            let staged = coordination.group("g").unwrap().propose(offset.stage("g", by).into());
+            straum_server::broker::coordination::expire_offsets(coordination);
             staged
         });
-        assert_eq!(staged.await.unwrap().await.unwrap(), Ok(vec![Outcome::Done]));
-        coordinator.server.broker.change(|_| ()).await.unwrap();
+        assert_eq!(staged.await.unwrap().await, Ok(vec![Outcome::Done]));
         finish(&mut writer, &mut coordinator.client).await;
         let found = coordinator.client.ask(&committed_offset(), 7).await;
         assert_eq!(found.topics[0].partitions[0].committed_offset, 7);

@@ -1,40 +1,39 @@
-//! Brokers that share a store, with members of consumer groups, on a clock of the test's own: minutes pass in moments. Brokers come, go,
-//! halt, and lose the store. They hear of each other by the store alone.
+//! A cluster on a simulated clock, with members of consumer groups: minutes pass in moments. Brokers
+//! start, stop, pause and lose object storage. They hear of each other through the journal alone.
 
-mod member;
+mod admin;
+pub(crate) mod member;
 mod random;
+pub(crate) mod requests;
 mod stories;
+pub(crate) mod zombie;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
-use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::{CreateTopicsRequest, FindCoordinatorRequest};
 use kafka_protocol::protocol::{Request, StrBytes};
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use straum::Now;
-use straum_server::broker::Broker;
-use straum_server::broker::cluster::Cluster;
-use straum_server::broker::shared_thread::SharedLoop;
-use straum_server::broker::thread::BrokerHandle;
-use straum_server::journal::Journal;
-use straum_server::journal::shared::SharedJournal;
-use straum_server::metadata::configs::Given;
-use straum_server::metadata::nodes::{Address, TRANSACTIONS};
+use straum::{Now, WriteBatch};
+use straum_server::api::server::Server;
+use straum_server::broker::cluster_loop::ClusterLoop;
+use straum_server::broker::handle::BrokerHandle;
+use straum_server::broker::{Broker, BrokerOptions};
+use straum_server::cluster::journal::SharedJournal;
+use straum_server::metadata::nodes::Address;
+use straum_server::metadata::registers;
 use straum_server::metadata::security_protocol::SecurityProtocol;
 use straum_server::metadata::shards::Shard;
 use straum_server::metrics::Metrics;
-use straum_server::server::Server;
 use straum_server::storage::Store;
 use tokio::runtime::{self, Runtime};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Client, name, text};
+use crate::common::{Client, text};
 use crate::faulty_store::FaultyStore;
 use member::{GroupHistory, Protocol};
 
@@ -42,13 +41,13 @@ use member::{GroupHistory, Protocol};
 const STEP: Duration = Duration::from_millis(40);
 
 /// The brokers that clients reach, by their ports.
-type Network = Arc<Mutex<BTreeMap<u16, Arc<Server>>>>;
+pub(crate) type Network = Arc<Mutex<BTreeMap<u16, Arc<Server>>>>;
 
 /// The history of each group, as its members saw it.
 type History = Arc<Mutex<BTreeMap<String, GroupHistory>>>;
 
 /// A group of each shard.
-static GROUPS: LazyLock<Vec<String>> = LazyLock::new(|| {
+pub(crate) static GROUPS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let group_of = |shard| {
         let mut names = (0..).map(|number| format!("group-{number}"));
         names.find(|name| Shard::of(name) == shard).unwrap()
@@ -58,24 +57,34 @@ static GROUPS: LazyLock<Vec<String>> = LazyLock::new(|| {
 
 /// A request for a topic of this number.
 fn create(number: u32) -> CreateTopicsRequest {
-    let topic = CreatableTopic::default().with_name(name(&format!("topic-{number}")));
-    let topic = topic.with_num_partitions(1).with_replication_factor(1);
-    CreateTopicsRequest::default().with_topics(vec![topic])
+    requests::create_topic(&format!("topic-{number}"), 1)
+}
+
+/// The super user.
+pub(crate) const ADMIN: &str = "User:admin";
+
+/// The options of every broker. Offsets expire after a minute, but only when a test asks for that.
+pub(crate) fn options() -> BrokerOptions {
+    BrokerOptions {
+        configs: [("offsets.retention.minutes".into(), "1".into())].into_iter().collect(),
+        super_users: [ADMIN.into()].into(),
+        ..BrokerOptions::default()
+    }
 }
 
 struct Simulated {
-    turns: SharedLoop,
+    turns: ClusterLoop,
     store: Arc<FaultyStore>,
     /// It does nothing until then.
-    halted_until: Instant,
+    paused_until: Instant,
 }
 
-struct World {
-    runtime: Runtime,
+pub(crate) struct World {
+    pub(crate) runtime: Runtime,
     began: Instant,
     store: Arc<InMemory>,
     brokers: BTreeMap<u16, Simulated>,
-    network: Network,
+    pub(crate) network: Network,
     history: History,
     last_port: u16,
 }
@@ -101,7 +110,23 @@ impl World {
         world
     }
 
-    fn now(&self) -> Now {
+    /// Starts brokers, and gives each the shards that it would have after a minute, so that none moves.
+    pub(crate) fn settled(brokers: usize) -> Self {
+        let mut world = Self::new(brokers);
+        world.eventually(Self::agree);
+        let ports: Vec<_> = world.brokers.keys().copied().collect();
+        let ids = ports.iter().map(|port| world.read(*port, |it| (it.instance_id(), it.node_id())));
+        let mut batch = WriteBatch::default();
+        for (shard, owner) in Shard::share_out(&ids.collect::<Vec<_>>()) {
+            batch.push(&registers::set(shard.register(), owner.to_string().as_bytes()));
+        }
+        let assigned = world.server(1).broker.propose(batch);
+        world.wait_for(assigned).unwrap();
+        world.eventually(Self::agree);
+        world
+    }
+
+    pub(crate) fn now(&self) -> Now {
         let _entered = self.runtime.enter();
         let elapsed_ms = self.began.elapsed().as_millis().try_into().unwrap();
         Now { time_ms: 1_700_000_000_000 + elapsed_ms, elapsed_ms }
@@ -122,23 +147,19 @@ impl World {
         let (faulty, runtime) = (Arc::clone(&store) as _, self.runtime.handle().clone());
         let metrics = Metrics::default();
         let backend = Store::new(faulty, Path::default(), None, runtime.clone(), metrics.clone());
-        let (journal, answered) = SharedJournal::begin(Arc::new(backend), 5, runtime).unwrap();
-        let journal = Journal::Shared(Box::new(journal));
-        let mut broker = Broker::new(journal, PathBuf::new(), Given::new(), now).unwrap();
+        let journal = SharedJournal::open(Arc::new(backend), 5, runtime).unwrap();
         let address = Address {
             host: "127.0.0.1".into(),
             port,
             rack: None,
             further: Vec::new(),
             protocols: vec![SecurityProtocol::Plaintext],
-            knows: TRANSACTIONS,
         };
-        broker.cluster = Some(Cluster::new(address, &broker.journal, now));
-        let (handle, turns) = BrokerHandle::without_thread(broker, answered);
-        let mut server = Server::new(handle, metrics, 1_000);
-        server.is_shared = true;
+        let broker = Broker::clustered(journal, address, options(), now).unwrap();
+        let (handle, turns) = BrokerHandle::without_thread(broker);
+        let server = Server::new(handle, metrics, 1_000);
         self.network.lock().unwrap().insert(port, Arc::new(server));
-        self.brokers.insert(port, Simulated { turns, store, halted_until: Instant::now() });
+        self.brokers.insert(port, Simulated { turns, store, paused_until: Instant::now() });
     }
 
     /// Ends a broker without a word. Its connections are closed.
@@ -155,18 +176,18 @@ impl World {
         self.kill(port);
     }
 
-    fn halt(&mut self, port: u16, time: Duration) {
+    pub(crate) fn pause(&mut self, port: u16, time: Duration) {
         let _entered = self.runtime.enter();
-        self.brokers.get_mut(&port).unwrap().halted_until = Instant::now() + time;
+        self.brokers.get_mut(&port).unwrap().paused_until = Instant::now() + time;
     }
 
     /// Cuts a broker off from the store, or connects it again.
-    fn cut(&self, port: u16, is_cut: bool) {
+    pub(crate) fn cut(&self, port: u16, is_cut: bool) {
         self.brokers[&port].store.is_cut.store(is_cut, Ordering::Relaxed);
     }
 
     /// Lets the store refuse what a broker writes there, or take it again.
-    fn forbid_writes(&self, port: u16, are_forbidden: bool) {
+    pub(crate) fn forbid_writes(&self, port: u16, are_forbidden: bool) {
         self.brokers[&port].store.is_read_only.store(are_forbidden, Ordering::Relaxed);
     }
 
@@ -176,7 +197,7 @@ impl World {
         {
             let _entered = self.runtime.enter();
             for broker in self.brokers.values_mut() {
-                if broker.halted_until <= Instant::now() {
+                if broker.paused_until <= Instant::now() {
                     assert!(broker.turns.turn(now).unwrap());
                 }
             }
@@ -185,7 +206,7 @@ impl World {
         drop(self.history()); // Panics if a member has.
     }
 
-    fn pass(&mut self, time: Duration) {
+    pub(crate) fn pass(&mut self, time: Duration) {
         let end = self.now().elapsed_ms + u64::try_from(time.as_millis()).unwrap();
         while self.now().elapsed_ms < end {
             self.step();
@@ -193,7 +214,10 @@ impl World {
     }
 
     /// Lets time pass until the work is done.
-    fn wait_for<T: Send + 'static>(&mut self, work: impl Future<Output = T> + Send + 'static) -> T {
+    pub(crate) fn wait_for<T: Send + 'static>(
+        &mut self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> T {
         let work = self.runtime.spawn(work);
         while !work.is_finished() {
             self.step();
@@ -202,7 +226,7 @@ impl World {
     }
 
     /// Lets time pass until something is so. Returns the time that took.
-    fn eventually(&mut self, mut is_so: impl FnMut(&mut Self) -> bool) -> Duration {
+    pub(crate) fn eventually(&mut self, mut is_so: impl FnMut(&mut Self) -> bool) -> Duration {
         let began_ms = self.now().elapsed_ms;
         while !is_so(self) {
             assert!(self.now().elapsed_ms < began_ms + 300_000, "it never comes");
@@ -211,13 +235,17 @@ impl World {
         Duration::from_millis(self.now().elapsed_ms - began_ms)
     }
 
-    fn client(&self, port: u16) -> Client {
+    pub(crate) fn server(&self, port: u16) -> Arc<Server> {
+        Arc::clone(&self.network.lock().unwrap()[&port])
+    }
+
+    pub(crate) fn client(&self, port: u16) -> Client {
         let _entered = self.runtime.enter();
         Client::new(&self.network.lock().unwrap()[&port])
     }
 
     /// The answer of a broker; `None` if it closes the connection.
-    fn ask<Q: Request<Response: Send> + Send + Sync + 'static>(
+    pub(crate) fn ask<Q: Request<Response: Send> + Send + Sync + 'static>(
         &mut self,
         port: u16,
         request: Q,
@@ -228,17 +256,17 @@ impl World {
     }
 
     /// Asks a broker itself.
-    fn read<T: Send + 'static>(
+    pub(crate) fn read<T: Send + 'static>(
         &mut self,
         port: u16,
-        fact: impl FnOnce(&mut Broker) -> T + Send + 'static,
+        fact: impl FnOnce(&Broker) -> T + Send + 'static,
     ) -> T {
         let answer = self.network.lock().unwrap()[&port].broker.read(fact);
         self.wait_for(answer).unwrap()
     }
 
     /// The port of each shard's coordinator, as a broker tells it; 0 where there is none.
-    fn coordinators(&mut self, port: u16) -> Vec<u16> {
+    pub(crate) fn coordinators(&mut self, port: u16) -> Vec<u16> {
         let keys: Vec<StrBytes> = GROUPS.iter().map(|group| text(group)).collect();
         let found =
             self.ask(port, FindCoordinatorRequest::default().with_coordinator_keys(keys), 4);
@@ -261,7 +289,7 @@ impl World {
     }
 
     /// Adds a member to a group. It works until it is aborted.
-    fn join(&self, group: &str, protocol: Protocol) -> AbortHandle {
+    pub(crate) fn join(&self, group: &str, protocol: Protocol) -> AbortHandle {
         let (network, history) = (Arc::clone(&self.network), Arc::clone(&self.history));
         let member = member::work(network, history, group.to_owned(), protocol);
         self.runtime.spawn(member).abort_handle()
@@ -272,7 +300,7 @@ impl World {
         self.history().iter().map(|(group, history)| (group.clone(), fact(history))).collect()
     }
 
-    fn generations(&self) -> BTreeMap<String, i32> {
+    pub(crate) fn generations(&self) -> BTreeMap<String, i32> {
         self.each(|history| history.generation)
     }
 

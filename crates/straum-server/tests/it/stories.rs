@@ -20,7 +20,7 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest,
     IncrementalAlterConfigsRequest, MetadataRequest,
 };
-use straum_server::broker::retention::Retention;
+use straum_server::cleaner::retention::Retention;
 use straum_server::protocol::batch::check;
 
 /// The time and the offset that `ListOffsets` finds in partition 0.

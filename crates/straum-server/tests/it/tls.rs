@@ -1,6 +1,5 @@
 //! TLS: certificates of both sides, files that change, and ports that are the wrong ones.
 
-use std::collections::HashSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,12 +18,11 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use straum_server::journal::tls::provider;
+use straum_server::api::server::Server;
 use straum_server::metadata::security_protocol::SecurityProtocol;
 use straum_server::metrics::Metrics;
 use straum_server::net::listener::{Listener, accept};
 use straum_server::net::tls::{Files, Tls};
-use straum_server::server::Server;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -33,7 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::common::{Client, batch, server};
+use crate::common::{Client, batch, server, server_with_super_user};
 use crate::process::{Program, free_port};
 
 /// Somebody who signs certificates, and is trusted by all.
@@ -79,7 +77,9 @@ impl Authority {
     ) -> TlsStream<TcpStream> {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
-        let config = ClientConfig::builder_with_provider(provider());
+        #[expect(deprecated, reason = "the broker uses the same provider")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = ClientConfig::builder_with_provider(provider);
         let config =
             config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
         let config = match own {
@@ -193,9 +193,7 @@ async fn tls_begins_soon_though_silent_and_slow_clients_take_all_places() {
 #[tokio::test]
 async fn a_client_is_the_user_of_its_certificate_and_without_one_gets_no_answer() {
     let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
-    let server = server();
-    let users = HashSet::from(["User:CN=alice,O=acme".to_owned()]);
-    server.broker.change(|broker| broker.set_acls(users, true)).await.unwrap().unwrap();
+    let server = server_with_super_user("User:CN=alice,O=acme", true);
     let address = listen(server, &authority.serve(folder.path(), true)).await;
     for (user, error) in [("alice", 0), ("bob", TopicAuthorizationFailed.code())] {
         let mut client = Client::on(authority.connect(address, Some(authority.sign(user))).await);

@@ -12,8 +12,8 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
-use straum_server::server::Server;
-use straum_server::server::session::oauth::Oauth;
+use straum_server::api::server::Server;
+use straum_server::auth::oauth::Oauth;
 use tokio::time::sleep;
 
 use crate::common::{Client, frame, name, server};
@@ -58,7 +58,7 @@ impl Issuer {
         assert_eq!(oauth.set_keys(self.keys().as_bytes()), Ok(false));
         assert!(oauth.set_keys(br#"{"keys": []}"#).is_err());
         let mut server = server();
-        Arc::get_mut(&mut server).unwrap().oauth = Some(oauth);
+        Arc::get_mut(&mut server).unwrap().auth.oauth = Some(oauth);
         server
     }
 
@@ -170,7 +170,7 @@ async fn what_waits_for_its_turn_when_the_token_ends_is_not_carried_out() {
     tokio::time::advance(Duration::from_secs(301)).await;
     tokio::time::resume();
     while client.receive().await.is_some() {}
-    let topics = server.broker.read(|broker| broker.topics.from("").count());
+    let topics = server.broker.read(|broker| broker.image().topics_from("").count());
     assert_eq!(topics.await.unwrap(), 0);
 }
 

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use straum::files::simulated::{Failure, SimulatedFiles};
 use straum::files::{File, Files, Folder, ReadFile};
-use straum::{Budget, Engine, Identity, Now, OpenError, OpenReport, Options, ReadError};
+use straum::{
+    Budget, Command, Engine, Identity, Now, OpenError, OpenReport, Options, ReadError,
+    TOPIC_PREFIX, WriteBatch, partition_log,
+};
 use straum_server::metadata::configs::Configs;
-use straum_server::metadata::topics::{Topic, Topics};
+use straum_server::metadata::topics;
 use uuid::Uuid;
 
 const NOW: Now = Now { time_ms: 1_000, elapsed_ms: 0 };
@@ -21,40 +24,40 @@ fn open(files: &SimulatedFiles) -> Result<(Disk, OpenReport), OpenError> {
 }
 
 /// Changes a topic, as clients do; `None` if the disk failed.
-fn step(n: u32, engine: &mut Disk, topics: &mut Topics) -> Option<()> {
+fn step(n: u32, engine: &mut Disk) -> Option<()> {
     let name = format!("topic-{}", n / 4 % 3);
     let configs = |value: u32| {
         let mut configs = Configs::default();
         configs.set("retention.ms", Some(&value.to_string())).ok()?;
         Some(configs)
     };
+    let register = topics::register(&name);
+    let id = engine.topic(&register).map_or(u128::from(n) + 1, |topic| topic.id);
+    let mut batch = WriteBatch::default();
     match n % 4 {
-        0 => {
-            topics.put(engine, &name, Topic::new(&name, Uuid::from_u128(n.into()), 2, configs(n)?))
-        }
-        1 => engine.append(&format!("{name}/1"), &[n.to_le_bytes()[0]; 50]).map(|_| ()),
-        2 => {
-            let topic = topics.get(&name)?.clone();
-            topics.put(engine, &name, Topic { configs: configs(n)?, ..topic })
-        }
-        _ if n % 8 == 7 => topics.remove(engine, &name).map(|_| ()),
-        _ => Ok(()),
+        0 | 2 => topics::put(&mut batch, &name, Uuid::from_u128(id), 2, &configs(n)?),
+        1 => _ = engine.append(&partition_log(id, 1), &[n.to_le_bytes()[0]; 50]).ok()?,
+        _ if n % 8 == 7 => batch.push(&Command::DeleteTopic { register: &register }),
+        _ => {}
     }
-    .ok()?;
+    if !batch.is_empty() {
+        engine.write(&batch).ok()?;
+    }
     engine.sync(NOW).ok().map(|_| ())
 }
 
-/// A topic's name, id and configuration, and the records of its second partition.
-type Shown = (String, Uuid, Option<u64>, Result<Vec<Vec<u8>>, String>);
+/// A topic's register, id and encoded configs, and the records of its second partition.
+type Shown = (String, u128, Vec<u8>, Result<Vec<Vec<u8>>, String>);
 
 fn shown(engine: &Disk) -> Vec<Shown> {
-    let topics = Topics::of(engine).unwrap();
-    let all = topics.from("").map(|(name, topic)| {
-        let records = records(engine, topic.log(1).unwrap()).map_err(|error| error.to_string());
-        (name.to_owned(), topic.id, topic.configs.retention_ms(), records)
+    let all = engine.registers(TOPIC_PREFIX).map(|(register, ..)| {
+        let topic = engine.topic(register).unwrap();
+        let records =
+            records(engine, &partition_log(topic.id, 1)).map_err(|error| error.to_string());
+        (register.to_owned(), topic.id, topic.metadata.to_vec(), records)
     });
     let all: Vec<_> = all.collect();
-    let is_log = |key: &str| all.iter().any(|topic| key == format!("{}/1", topic.0));
+    let is_log = |key: &str| all.iter().any(|topic| key == partition_log(topic.1, 1));
     assert!(engine.keys().all(is_log), "a log is left of a topic that is gone");
     all
 }
@@ -75,10 +78,9 @@ fn records(engine: &Disk, log: &str) -> Result<Vec<Vec<u8>>, ReadError> {
 /// The topics after each step on a disk that does not fail.
 fn states(files: &SimulatedFiles) -> Vec<Vec<Shown>> {
     let (mut engine, _) = open(files).unwrap();
-    let mut topics = Topics::default();
     let mut states = vec![shown(&engine)];
     for n in 0..STEPS {
-        step(n, &mut engine, &mut topics).unwrap();
+        step(n, &mut engine).unwrap();
         states.push(shown(&engine));
     }
     states
@@ -93,8 +95,7 @@ fn a_topic_is_there_as_a_whole_or_not_at_all_wherever_a_crash_comes() {
         files.fail_at(at, Failure::Crash);
         let mut done = 0;
         if let Ok((mut engine, _)) = open(&files) {
-            let mut topics = Topics::default();
-            while done < STEPS && step(done, &mut engine, &mut topics).is_some() {
+            while done < STEPS && step(done, &mut engine).is_some() {
                 done += 1;
             }
         }
@@ -158,7 +159,7 @@ fn outcome(
     };
     assert!(error.contains(damaged), "{error}");
     let whole = |(there, was): (&Shown, &Shown)| {
-        (&there.0, there.1, there.2) == (&was.0, was.1, was.2)
+        (&there.0, there.1, &there.2) == (&was.0, was.1, &was.2)
             && (there.3.is_err() || there.3 == was.3)
     };
     assert!(there.len() == last.len() && there.iter().zip(last).all(whole), "{there:?}");

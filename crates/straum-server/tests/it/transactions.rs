@@ -16,7 +16,9 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, EndTxnRequest, InitProducerIdRequest, ProducerId,
     TransactionalId, TxnOffsetCommitRequest,
 };
-use straum::Now;
+use straum::{Now, Outcome};
+use straum_server::api::server::Server;
+use straum_server::transactions::abort_timed_out;
 
 use crate::common::{
     ANYONE, Client, OnDisk, batch, batches, commit, committed_offset, fetch, group, list_offsets,
@@ -312,6 +314,20 @@ async fn a_record_that_comes_after_the_end_of_its_transaction_is_refused() {
     assert_eq!(ends(&mut client, "t").await, (4, 4));
 }
 
+/// Proposes at once the aborts of the transactions that will have timed out after `passed_ms`.
+pub(crate) fn abort_after(
+    server: &Server,
+    passed_ms: u64,
+) -> impl Future<Output = Vec<Outcome>> + use<> {
+    let proposed = server.broker.propose_with(move |broker| {
+        let now = broker.now();
+        let (since, later) =
+            (Now { time_ms: 0, ..now }, Now { time_ms: now.time_ms + passed_ms, ..now });
+        (abort_timed_out(broker.engine(), later, |_| Some(since)), ())
+    });
+    async { proposed.await.unwrap().1.unwrap() }
+}
+
 #[tokio::test]
 async fn a_transaction_that_takes_too_long_is_aborted_and_its_producer_is_told() {
     for version in [1, 2] {
@@ -320,20 +336,13 @@ async fn a_transaction_that_takes_too_long_is_aborted_and_its_producer_is_told()
         client.create("t", 1, &[]).await;
         let mut writer = Writer::new(&mut client, "a", version).await;
         writer.send(&mut client, "t", "1").await;
-        let look_after = |passed_ms| {
-            server.broker.change(move |broker| {
-                let since = Now { time_ms: 0, ..broker.now };
-                broker.now.time_ms += passed_ms;
-                broker.abort_late(|_, _| Some(since));
-            })
-        };
         assert_eq!(writer.stage(&mut client, 5, -1).await, 0);
         let stable_offset = committed_offset().with_require_stable(true);
         let found = client.ask(&stable_offset, 7).await.topics[0].partitions[0].error_code;
         assert!(is(found, UnstableOffsetCommit));
-        look_after(59_000).await.unwrap();
+        abort_after(&server, 59_000).await;
         assert_eq!(ends(&mut client, "t").await, (0, 1));
-        look_after(1_000).await.unwrap();
+        abort_after(&server, 60_000).await;
         assert_eq!(ends(&mut client, "t").await, (2, 2));
         let found = client.ask(&stable_offset, 7).await.topics[0].partitions[0].error_code;
         assert_eq!(found, 0, "the group goes on, though the program comes back under another id");
@@ -391,7 +400,7 @@ async fn a_fetch_that_waits_behind_an_open_transaction_is_woken_by_its_end() {
         let request = request.with_min_bytes(10_000).with_max_wait_ms(60_000);
         consumer.ask(&request, 11).await.responses[0].partitions[0].last_stable_offset
     });
-    while server.broker.read(|broker| broker.delayed_fetches.is_empty()).await.unwrap() {
+    while server.broker.read(|broker| broker.delayed_fetches().is_empty()).await.unwrap() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(writer.end(&mut client, true).await, 0);

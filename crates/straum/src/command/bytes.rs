@@ -3,17 +3,18 @@
 //! ```text
 //! command  = 1 log record                                     append one, at the time of its entry
 //!          | 2 log flags count time? producer? transaction? record
-//!                                                             append, flags: 1 a time, 2 a producer, 4 a transaction
+//!                                                             append, flags: 1 a time, 2 a producer, 4 a transaction, 8 follows
 //!          | 3 group log how offset metadata                  commit, how: 0 raise, 1 set
 //!          | 4 group log                                      uncommit
-//!          | 5 name version+1 (0: any) length+1 (0: remove) value   set
+//!          | 5 name length+1 (0: remove) value                  set
 //!          | 6 log                                            drop
 //!          | 7 log before                                     cut
 //!          | 8 size log flags count time? producer? transaction? place
 //!                                                             append what has so many bytes at a place in an object
-//!          | 9 name version commands                          carry so many out only if the register has this version
 //!          | 10 log id copies end note                        put copies in the place of all before an offset
 //!          | 11 to 15                                         see transaction_bytes.rs
+//!          | 16 register id (16) partitions max-total metadata   put a topic
+//!          | 17 register                                      delete a topic
 //! producer = id epoch first-sequence
 //! ```
 //!
@@ -33,12 +34,16 @@ const SET: u8 = 5;
 const DROP: u8 = 6;
 const CUT: u8 = 7;
 const APPEND_REFERENCE: u8 = 8;
-const IF: u8 = 9;
+/// No command: the conditions of a write batch begin with it.
+pub(super) const CONDITIONS: u8 = 9;
 const COMPACT: u8 = 10;
+const PUT_TOPIC: u8 = 16;
+const DELETE_TOPIC: u8 = 17;
 
 const HAS_TIME: u8 = 1;
 const HAS_PRODUCER: u8 = 2;
 const HAS_TRANSACTION: u8 = 4;
+const FOLLOWS: u8 = 8;
 
 /// Sequence numbers of producers are below this.
 pub(crate) const SEQUENCES: u32 = 1 << 31;
@@ -53,27 +58,12 @@ pub(crate) fn command_bytes(command: &Command<'_>) -> usize {
         Command::AppendReference(RecordReference { append, size_bytes }) => {
             varint_bytes((*size_bytes).into()) + append_bytes(append)
         }
-        Command::If { name, version, commands } => {
-            text(name) + varint_bytes(*version) + varint_bytes((*commands).into())
-        }
         Command::Commit { group, log, offset, metadata, .. } => {
             text(group) + text(log) + 1 + varint_bytes(*offset) + bytes_with_length(metadata.len())
         }
-        Command::Uncommit { group, log } => text(group) + text(log),
-        Command::Set { name, value, if_version } => {
-            let value_bytes =
-                value.map_or(1, |value| varint_bytes(value.len() as u64 + 1) + value.len());
-            text(name) + varint_bytes(if_version.map_or(0, |version| version + 1)) + value_bytes
-        }
-        Command::Drop { log } => text(log),
-        Command::Cut { log, before } => text(log) + varint_bytes(*before),
-        Command::Compact { log, id, copies, end, note } => {
-            let numbers = varint_bytes(*id) + varint_bytes(*end);
-            text(log) + text(copies) + numbers + bytes_with_length(note.len())
-        }
         rare => {
             let mut bytes = Vec::new();
-            transaction_bytes::put(rare, &mut bytes);
+            put_command(rare, &mut bytes);
             return bytes.len();
         }
     }
@@ -87,7 +77,7 @@ fn is_short(append: &Append<'_>) -> bool {
 
 /// The size of an append in the long form, without its kind, in bytes.
 fn append_bytes(append: &Append<'_>) -> usize {
-    let Append { log, record, count, time_ms, producer, transaction } = append;
+    let Append { log, record, count, time_ms, producer, transaction, .. } = append;
     let producer_bytes = producer.as_ref().map_or(0, |producer| {
         let Producer { id, epoch, first_sequence } = *producer;
         varint_bytes(id) + varint_bytes(epoch.into()) + varint_bytes(first_sequence.into())
@@ -126,12 +116,6 @@ pub(crate) fn put_command_head<'a>(command: &Command<'a>, out: &mut Vec<u8>) -> 
             put_varint((*size_bytes).into(), out);
             return put_append_head(append, out);
         }
-        Command::If { name, version, commands } => {
-            out.push(IF);
-            put_bytes(name.as_bytes(), out);
-            put_varint(*version, out);
-            put_varint((*commands).into(), out);
-        }
         Command::Commit { group, log, offset, metadata, mode } => {
             out.push(COMMIT);
             put_bytes(group.as_bytes(), out);
@@ -145,12 +129,23 @@ pub(crate) fn put_command_head<'a>(command: &Command<'a>, out: &mut Vec<u8>) -> 
             put_bytes(group.as_bytes(), out);
             put_bytes(log.as_bytes(), out);
         }
-        Command::Set { name, value, if_version } => {
+        Command::Set { name, value } => {
             out.push(SET);
             put_bytes(name.as_bytes(), out);
-            put_varint(if_version.map_or(0, |version| version + 1), out);
             put_varint(value.map_or(0, |value| value.len() as u64 + 1), out);
             out.extend_from_slice(value.unwrap_or_default());
+        }
+        Command::PutTopic { register, id, partitions, max_total_partitions, metadata } => {
+            out.push(PUT_TOPIC);
+            put_bytes(register.as_bytes(), out);
+            out.extend_from_slice(&id.to_le_bytes());
+            put_varint((*partitions).into(), out);
+            put_varint((*max_total_partitions).into(), out);
+            put_bytes(metadata, out);
+        }
+        Command::DeleteTopic { register } => {
+            out.push(DELETE_TOPIC);
+            put_bytes(register.as_bytes(), out);
         }
         Command::Drop { log } => {
             out.push(DROP);
@@ -175,12 +170,12 @@ pub(crate) fn put_command_head<'a>(command: &Command<'a>, out: &mut Vec<u8>) -> 
 }
 
 fn put_append_head<'a>(append: &Append<'a>, out: &mut Vec<u8>) -> &'a [u8] {
-    let Append { log, record, count, time_ms, producer, transaction } = *append;
+    let Append { log, record, count, time_ms, producer, follows, transaction } = *append;
     put_bytes(log.as_bytes(), out);
     let has_time = if time_ms.is_some() { HAS_TIME } else { 0 };
     let has_producer = if producer.is_some() { HAS_PRODUCER } else { 0 };
     let has_transaction = if transaction.is_some() { HAS_TRANSACTION } else { 0 };
-    out.push(has_time | has_producer | has_transaction);
+    out.push(has_time | has_producer | has_transaction | if follows { FOLLOWS } else { 0 });
     put_varint(count.into(), out);
     if let Some(time_ms) = time_ms {
         put_varint(time_ms, out);
@@ -218,12 +213,12 @@ pub(crate) fn take_command<'a>(reader: &mut ByteReader<'a>) -> Option<Command<'a
         }
         UNCOMMIT => Command::Uncommit { group: name(reader)?, log: name(reader)? },
         SET => {
-            let (name, version) = (name(reader)?, reader.varint()?);
+            let name = name(reader)?;
             let value = match reader.size()?.checked_sub(1) {
                 Some(length) => Some(reader.take(length)?),
                 None => None,
             };
-            Command::Set { name, value, if_version: version.checked_sub(1) }
+            Command::Set { name, value }
         }
         DROP => Command::Drop { log: name(reader)? },
         CUT => Command::Cut { log: name(reader)?, before: reader.varint()? },
@@ -231,10 +226,14 @@ pub(crate) fn take_command<'a>(reader: &mut ByteReader<'a>) -> Option<Command<'a
             let size_bytes = reader.varint32()?;
             Command::AppendReference(RecordReference { size_bytes, append: take_append(reader)? })
         }
-        IF => {
-            let (name, version) = (name(reader)?, reader.varint()?);
-            Command::If { name, version, commands: reader.varint32()? }
-        }
+        PUT_TOPIC => Command::PutTopic {
+            register: name(reader)?,
+            id: u128::from_le_bytes(reader.array()?),
+            partitions: reader.varint32()?,
+            max_total_partitions: reader.varint32()?,
+            metadata: reader.bytes()?,
+        },
+        DELETE_TOPIC => Command::DeleteTopic { register: name(reader)? },
         COMPACT => Command::Compact {
             log: name(reader)?,
             id: reader.varint()?,
@@ -248,13 +247,14 @@ pub(crate) fn take_command<'a>(reader: &mut ByteReader<'a>) -> Option<Command<'a
 
 fn take_append<'a>(reader: &mut ByteReader<'a>) -> Option<Append<'a>> {
     let (log, flags, count) = (name(reader)?, reader.byte()?, reader.varint32()?);
-    if flags & !(HAS_TIME | HAS_PRODUCER | HAS_TRANSACTION) != 0 || count == 0 {
+    if flags & !(HAS_TIME | HAS_PRODUCER | HAS_TRANSACTION | FOLLOWS) != 0 || count == 0 {
         return None;
     }
     let time_ms = if flags & HAS_TIME != 0 { Some(reader.varint()?) } else { None };
     let producer = if flags & HAS_PRODUCER != 0 { Some(take_producer(reader)?) } else { None };
     let transaction = if flags & HAS_TRANSACTION != 0 { Some(reader.varint()?) } else { None };
-    Some(Append { log, record: record(reader)?, count, time_ms, producer, transaction })
+    let follows = flags & FOLLOWS != 0;
+    Some(Append { log, record: record(reader)?, count, time_ms, producer, follows, transaction })
 }
 
 fn take_producer(reader: &mut ByteReader<'_>) -> Option<Producer> {
@@ -312,14 +312,21 @@ mod tests {
                 mode: OffsetCommitMode::Set,
             },
             Command::Uncommit { group: "g", log: "k" },
-            Command::Set { name: "r", value: Some(b"v"), if_version: Some(0) },
-            Command::Set { name: "r", value: Some(b""), if_version: None },
-            Command::Set { name: "r", value: None, if_version: Some(9) },
+            Command::Set { name: "r", value: Some(b"v") },
+            Command::Set { name: "r", value: Some(b"") },
+            Command::Set { name: "r", value: None },
             Command::Drop { log: "k" },
             Command::Cut { log: "k", before: 1 << 50 },
             Command::AppendReference(RecordReference { append, size_bytes: 1_000 }),
-            Command::If { name: "r", version: 300, commands: 2 },
-            Command::Append(Append { producer, transaction: Some(300), ..append }),
+            Command::PutTopic {
+                register: "topic/t",
+                id: u128::MAX - 1,
+                partitions: 300,
+                max_total_partitions: 200_000,
+                metadata: b"m",
+            },
+            Command::DeleteTopic { register: "topic/t" },
+            Command::Append(Append { producer, follows: true, transaction: Some(300), ..append }),
             Command::Initialize {
                 transactional_id: "t",
                 timeout_ms: 60_000,
@@ -372,9 +379,9 @@ mod tests {
 
     #[test]
     fn what_no_program_writes_is_no_command() {
-        let unknown = [0, 16, 255].map(|kind| vec![kind, 1, b'k', 1, b'm']);
+        let unknown = [0, CONDITIONS, 18, 255].map(|kind| vec![kind, 1, b'k', 1, b'm']);
         let no_offsets = vec![APPEND, 1, b'k', 0, 0, 1, b'm'];
-        let unknown_flag = vec![APPEND, 1, b'k', 8, 1, 1, b'm'];
+        let unknown_flag = vec![APPEND, 1, b'k', 16, 1, 1, b'm'];
         let unknown_how = vec![COMMIT, 1, b'g', 1, b'k', 2, 7, 0];
         for bytes in unknown.into_iter().chain([no_offsets, unknown_flag, unknown_how]) {
             assert_eq!(take_command(&mut ByteReader(&bytes)), None, "{bytes:?}");

@@ -3,23 +3,9 @@
 use super::bytes::SEQUENCES;
 use super::{
     ABORTED, Append, COPIES, Command, MAX_NAME_BYTES, MAX_NOTE_BYTES, MAX_RECORD_BYTES,
-    MAX_VALUE_BYTES, Producer,
+    MAX_VALUE_BYTES, Producer, TOPIC_PREFIX,
 };
 use crate::errors::Refused;
-
-/// Refuses a request if any of its commands is too large or invalid.
-#[inline]
-pub(crate) fn check_all(commands: &[Command<'_>]) -> Result<(), Refused> {
-    for (index, command) in commands.iter().enumerate() {
-        check(command)?;
-        if let Command::If { commands: wanted, .. } = command
-            && *wanted as usize >= commands.len() - index
-        {
-            return Err(Refused::Malformed("a condition is for commands that follow it"));
-        }
-    }
-    Ok(())
-}
 
 /// Refuses a command that is too large or invalid.
 #[inline]
@@ -31,6 +17,13 @@ pub(crate) fn check(command: &Command<'_>) -> Result<(), Refused> {
         name("key", key)?;
         if key.ends_with(ABORTED) {
             return Err(Refused::Malformed("this key is that of a transaction index"));
+        }
+        Ok(())
+    };
+    let topic = |register: &str| {
+        name("name", register)?;
+        if !register.starts_with(TOPIC_PREFIX) {
+            return Err(Refused::Malformed("the register of a topic must have the topic prefix"));
         }
         Ok(())
     };
@@ -52,11 +45,17 @@ pub(crate) fn check(command: &Command<'_>) -> Result<(), Refused> {
             value("metadata", metadata)
         }
         Command::Uncommit { group, log } => name("group", group).and_then(|()| name("key", log)),
-        Command::Set { name: register, value: new, .. } => {
+        Command::Set { name: register, value: new } => {
             name("name", register)?;
+            if register.starts_with(TOPIC_PREFIX) {
+                return Err(Refused::Malformed("the register of a topic cannot be set directly"));
+            }
             value("value", new.unwrap_or_default())
         }
-        Command::If { name: register, .. } => name("name", register),
+        Command::PutTopic { register, metadata, .. } => {
+            topic(register).and_then(|()| value("metadata", metadata))
+        }
+        Command::DeleteTopic { register } => topic(register),
         Command::Drop { log } => key(log),
         Command::Cut { log, .. } => name("key", log),
         Command::Compact { log, copies, note, .. } => {

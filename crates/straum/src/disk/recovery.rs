@@ -380,7 +380,6 @@ impl<T: File> Replay<T> {
             let end = (end - reader.0.len()) as u64;
             self.state.apply(&command, self.settings.location(&command, end, &self.identity));
         }
-        self.state.end_conditions();
         Some(())
     }
 }

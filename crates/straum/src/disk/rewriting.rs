@@ -88,6 +88,13 @@ impl<T: File> Rewriter<T> {
             Command::Cut { log, before } => (log, before),
             Command::Drop { log } => (log, u64::MAX),
             Command::Compact { log, end, .. } => (log, end),
+            Command::DeleteTopic { register } => {
+                let logs = state
+                    .topic(register)
+                    .into_iter()
+                    .flat_map(|topic| state.logs.of_topic(topic.id));
+                return self.note_dead(logs.map(|(_, log)| log.size_bytes()).sum());
+            }
             _ => return,
         };
         let Some(log) = state.logs.get(key) else { return };

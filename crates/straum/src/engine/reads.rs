@@ -16,6 +16,7 @@ use crate::state::commits::{CommittedOffset, commit_key, split_commit_key};
 use crate::state::copies::Copies;
 use crate::state::log::Log;
 use crate::state::producers::LogProducer;
+use crate::state::topics::StoredTopic;
 use crate::state::transactions::Transaction;
 
 /// The offsets and the size of a log.
@@ -239,6 +240,21 @@ impl<F: Files> Engine<F> {
         let (Copies { key, note }, _, copies) = self.state.copies(log.id)?;
         let size_bytes = copies.size_bytes();
         Some(LogCopies { key, end: copies.next_offset(), size_bytes, note })
+    }
+
+    /// The keys of the copies that no log uses: those of compactions that are in progress or were abandoned.
+    pub fn unattached_copies(&self) -> impl Iterator<Item = &str> {
+        self.state.unattached_copies()
+    }
+
+    /// The topic in a register. To list all, pass [`TOPIC_PREFIX`](crate::TOPIC_PREFIX) to [`registers`](Self::registers).
+    pub fn topic(&self, register: &str) -> Option<StoredTopic<'_>> {
+        self.state.topic(register)
+    }
+
+    /// Whether this is the name of an existing partition's log, or of one of its hidden logs. The log need not exist yet.
+    pub fn has_partition(&self, log: &str) -> bool {
+        self.state.has_partition(log)
     }
 
     /// The keys of all logs, in no order, and those of copies.

@@ -57,6 +57,11 @@ impl AbortedSearch {
         self.cold.is_some()
     }
 
+    /// Whether [`find`](Self::find) may have to read from object storage. Then [`is_on_disk`](Self::is_on_disk) is true, too.
+    pub fn is_remote(&self) -> bool {
+        self.cold.as_ref().is_some_and(|(storage, _)| storage.is_remote())
+    }
+
     /// Lists the transactions that were aborted and have records before `to`. Any thread can do this, at any time.
     ///
     /// # Errors

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::format::Batch;
 use super::segments::{FreezeLimits, Segments};
+use crate::command::write_batch::DecodedBatch;
 use crate::command::{Command, Outcome, RecordReference};
 use crate::engine::Engine;
 use crate::errors::Refused;
@@ -30,7 +31,7 @@ pub(super) struct AppliedEntries {
 pub struct AppliedChanges {
     /// The keys of the logs that grew. One may be there more than once.
     pub logs: Vec<Box<str>>,
-    /// The names of the registers that were set or removed. One may be there more than once.
+    /// The names of the registers that were set or removed, those of topics included. One may be there more than once.
     pub registers: Vec<Box<str>>,
 }
 
@@ -116,25 +117,25 @@ impl AppliedEntries {
 
     fn carry_out(&mut self, batch: &Batch<'_>) -> Result<Vec<Outcome>, Refused> {
         let (mut results, mut data) = (Vec::new(), None);
-        for command in batch.commands() {
-            let result = self.engine.apply_from_entry(&command)?;
-            match command {
-                Command::AppendReference(RecordReference { append, .. }) => {
-                    if let Some(RecordPlace { number, .. }) = RecordPlace::read(append.record) {
-                        let (first, last) = data.unwrap_or((number, number));
-                        data = Some((number.min(first), number.max(last)));
-                    }
+        for DecodedBatch { conditions, commands } in batch.write_batches() {
+            let runs = self.state().satisfies(&conditions);
+            for command in &commands {
+                let result =
+                    if runs { self.engine.apply_from_entry(command)? } else { Outcome::Conflict };
+                // Also after a conflict: an object is garbage collected only once its instance has referred to it.
+                if let Command::AppendReference(RecordReference { append, .. }) = command
+                    && let Some(RecordPlace { number, .. }) = RecordPlace::read(append.record)
+                {
+                    let (first, last) = data.unwrap_or((number, number));
+                    data = Some((number.min(first), number.max(last)));
                 }
-                Command::Set { name, .. } if matches!(result, Outcome::Set(_)) => {
-                    self.changes.registers.extend(self.segments.is_some().then(|| name.into()));
+                if matches!(result, Outcome::Set(_) | Outcome::Done) && self.segments.is_some() {
+                    self.changes.registers.extend(command.register().map(Box::from));
                 }
-                _ => {}
+                results.push(result);
             }
-            results.push(result);
         }
-        let state = self.engine.state_mut();
-        state.end_conditions();
-        state.instances.note(batch.instance, batch.number, data);
+        self.engine.state_mut().instances.note(batch.instance, batch.number, data);
         Ok(results)
     }
 }

@@ -8,7 +8,7 @@
 //!           | position entry             kind 4, a tell; the entry, a value, to the end
 //!           | batch                      kind 5, a forward
 //!           |                            kind 6, alive
-//! batch     = instance (8) number command*, behind their length
+//! batch     = instance (8) number write-batch+, behind their length
 //! ```
 //!
 //! Numbers are varints but for the instance. The crc is of the identity, the kind, the place (the position of an entry
@@ -17,8 +17,7 @@
 use std::fmt;
 
 use crate::bytes::{ByteReader, put_bytes, put_varint};
-use crate::command::Command;
-use crate::command::bytes::take_command;
+use crate::command::write_batch::DecodedBatch;
 use crate::files::header::{UnsupportedVersion, VERSION};
 use crate::identity::{IDENTITY_BYTES, Identity};
 use crate::offset::Position;
@@ -107,9 +106,8 @@ pub(crate) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    pub(crate) fn commands(&self) -> impl Iterator<Item = Command<'a>> + use<'a> {
-        let mut reader = ByteReader(self.payload);
-        std::iter::from_fn(move || take_command(&mut reader))
+    pub(crate) fn write_batches(&self) -> impl Iterator<Item = DecodedBatch<'a>> + use<'a> {
+        DecodedBatch::all(self.payload)
     }
 
     pub(crate) fn to_bytes(self) -> Vec<u8> {
@@ -123,9 +121,9 @@ impl<'a> Batch<'a> {
     pub(super) fn take(reader: &mut ByteReader<'a>) -> Option<Self> {
         let (instance, number) = (reader.u64()?, reader.varint()?);
         let payload = reader.bytes()?;
-        let mut commands = ByteReader(payload);
-        while !commands.is_empty() {
-            take_command(&mut commands)?;
+        let mut writes = ByteReader(payload);
+        while !writes.is_empty() {
+            DecodedBatch::take(&mut writes)?;
         }
         (!payload.is_empty() && number > 0).then_some(Self { instance, number, payload })
     }
@@ -263,8 +261,8 @@ pub fn kind_of(bytes: &[u8]) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Append;
     use crate::command::bytes::put_command;
+    use crate::command::{Append, Command};
 
     const IDENTITY: [u8; 16] = *b"identity of test";
 

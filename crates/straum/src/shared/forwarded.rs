@@ -69,9 +69,10 @@ impl ForwardedBatches {
         {
             size_bytes -= self.batches.remove(oldest).bytes.len();
         }
-        let mut commands = batch.commands();
-        let is_list = matches!(commands.next(), Some(Command::Set { name: SEGMENTS, .. }))
-            && commands.next().is_none();
+        let mut writes = batch.write_batches();
+        let is_list = writes.next().is_some_and(|first| {
+            matches!(first.commands[..], [Command::Set { name: SEGMENTS, .. }])
+        }) && writes.next().is_none();
         let is_own = is_list || number == LAST_BATCH;
         self.batches.push(ForwardedBatch { instance, number, bytes, is_list, is_own });
     }

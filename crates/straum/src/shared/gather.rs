@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::Token;
 use super::own_batch::OwnCommands;
-use crate::bytes::ByteReader;
-use crate::command::bytes::{put_command, take_command};
+use crate::command::bytes::put_command;
+use crate::command::write_batch::{DecodedBatch, WriteBatch, put_conditions};
 use crate::command::{Append, Command, RecordReference};
 use crate::errors::Refused;
 use crate::objects::RecordPlace;
@@ -84,8 +84,7 @@ impl RequestBuffer {
         &mut self,
         now_ns: u64,
         token: Token,
-        payload: &[u8],
-        commands: usize,
+        batch: &WriteBatch,
     ) -> Result<(), Refused> {
         if self.held_bytes >= HELD_BYTES {
             return Err(Refused::Full("too many requests wait for the store".into()));
@@ -93,9 +92,10 @@ impl RequestBuffer {
         if self.open.tokens.is_empty() {
             self.open.since_ns = now_ns;
         }
-        self.open.payload.extend_from_slice(payload);
-        self.held_bytes += payload.len();
-        self.open.tokens.push((token, commands));
+        let before_bytes = self.open.payload.len();
+        batch.encode(&mut self.open.payload);
+        self.held_bytes += self.open.payload.len() - before_bytes;
+        self.open.tokens.push((token, batch.len()));
         Ok(())
     }
 
@@ -185,8 +185,8 @@ impl RequestBuffer {
         put: &mut impl FnMut(StorePlace, Arc<[u8]>),
     ) {
         let payload = std::mem::take(&mut group.payload);
-        let mut reader = ByteReader(&payload);
-        let commands: Vec<_> = std::iter::from_fn(|| take_command(&mut reader)).collect();
+        let batches: Vec<_> = DecodedBatch::all(&payload).collect();
+        let commands: Vec<_> = batches.iter().flat_map(|batch| &batch.commands).collect();
         let mut aside: Vec<_> = (0..commands.len())
             .filter_map(|index| match commands[index] {
                 Command::Append(append) if append.record.len() >= LEAST_REFERRED_BYTES => {
@@ -208,10 +208,16 @@ impl RequestBuffer {
             places[*index] = Some(place);
             object.extend_from_slice(append.record);
         }
-        for (command, place) in commands.iter().zip(places) {
-            match (command, place) {
-                (Command::Append(append), Some(place)) => refer(append, &place, &mut group.payload),
-                _ => put_command(command, &mut group.payload),
+        let mut places = places.into_iter();
+        for DecodedBatch { conditions, commands } in &batches {
+            put_conditions(conditions, commands.len(), &mut group.payload);
+            for command in commands {
+                match (command, places.next().flatten()) {
+                    (Command::Append(append), Some(place)) => {
+                        refer(append, &place, &mut group.payload);
+                    }
+                    _ => put_command(command, &mut group.payload),
+                }
             }
         }
         self.objects = number;

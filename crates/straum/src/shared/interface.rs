@@ -57,7 +57,7 @@ pub struct ReplicaSettings {
 pub struct Ready {
     /// The I/O to start, in order.
     pub effects: Vec<Effect>,
-    /// The outcomes of submitted commands that are durable and applied, in order. Those of one request are adjacent.
+    /// The outcomes of proposed commands that are durable and applied, in order. Those of one write batch are adjacent.
     pub outcomes: Vec<(Token, Outcome)>,
     /// The tokens of completed [read barriers](super::Replica::read_barrier).
     pub read_barriers: Vec<Token>,

@@ -8,7 +8,7 @@ use super::rewriting::place_of;
 use super::segments::{SEGMENTS, SegmentList, Segments};
 use super::store_latency::StoreLatency;
 use super::{PutAnswer, Replica, SECOND_NS};
-use crate::command::bytes::put_command;
+use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::objects::place::StorePlace;
 use crate::offset::Position;
@@ -127,15 +127,14 @@ impl Replica {
     /// must not wait for the commands of clients. False if the list is too long: then nothing more is sorted, and no
     /// command is taken, until there are fewer segments.
     pub(super) fn put_list(&mut self, list: &SegmentList, (instance, number): (u64, u64)) -> bool {
-        let (value, if_version) = (list.write(), Some(self.list_version()));
+        let value = list.write();
         if value.len() > MAX_VALUE_BYTES {
             return false;
         }
+        let mut batch = WriteBatch::from(Command::Set { name: SEGMENTS, value: Some(&value) });
+        batch.require(SEGMENTS, self.list_version());
         let mut payload = Vec::new();
-        put_command(
-            &Command::Set { name: SEGMENTS, value: Some(&value), if_version },
-            &mut payload,
-        );
+        batch.encode(&mut payload);
         self.pool.add(&Batch { instance, number, payload: &payload }, &self.applied);
         true
     }

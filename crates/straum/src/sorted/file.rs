@@ -448,6 +448,7 @@ impl<T: ReadFile> SegmentReader<T> {
         state.set_time(trailer.newest_time_ms);
         self.restore_items(state)?;
         state.transactions_restored();
+        state.topics_restored();
         Ok(())
     }
 

@@ -90,6 +90,10 @@ impl State {
         self.drop_log(&copies.key);
     }
 
+    pub(crate) fn unattached_copies(&self) -> impl Iterator<Item = &str> {
+        self.logs.copies().filter(|key| !self.are_needed(key))
+    }
+
     /// Whether a key is that of copies that a log has.
     pub(super) fn are_needed(&self, key: &str) -> bool {
         let log = key.split_once(COPIES).and_then(|(log, _)| self.logs.get(log));

@@ -3,7 +3,7 @@
 //! A log has a **slot**, a number that another log may have after it, and an **id**, which no other log ever has.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::hash::BuildHasher;
 use std::mem;
 use std::ops::Range;
@@ -12,9 +12,10 @@ use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 
 use super::log::{Log, LogId, LogSummary};
+use super::topics::ByTopic;
 use super::transactions::UnstablePlaces;
 use crate::chunk::RecordLocation;
-use crate::command::MAX_NAME_BYTES;
+use crate::command::{COPIES, MAX_NAME_BYTES};
 use crate::offset::Offset;
 
 #[derive(Debug, Default)]
@@ -24,6 +25,10 @@ pub(crate) struct Logs {
     /// shared journal have the same, also after a restart.
     free: BinaryHeap<Reverse<u32>>,
     by_key: HashTable<KeyEntry>,
+    /// The slots of the logs of partitions, hidden ones included.
+    by_topic: ByTopic<u32>,
+    /// The slots of the logs that hold copies, whether a log uses them or not.
+    copies: BTreeSet<u32>,
     /// All keys, one behind the other, so that a short one needs no allocation. Keys of dropped logs may be among
     /// them.
     keys: String,
@@ -131,6 +136,17 @@ impl Logs {
         location: RecordLocation,
     ) -> Option<Offset> {
         let slot = self.slot(key).unwrap_or_else(|| self.create(key));
+        self.append_at(slot, record, count, time_ms, location)
+    }
+
+    pub(super) fn append_at(
+        &mut self,
+        slot: u32,
+        record: &[u8],
+        count: u32,
+        time_ms: u64,
+        location: RecordLocation,
+    ) -> Option<Offset> {
         let epoch = self.epoch;
         let log = &mut self.slots.get_mut(slot as usize)?.as_mut()?.log;
         let is_noted = log.high_watermark != log.next_offset() && log.sync == self.sync;
@@ -145,7 +161,7 @@ impl Logs {
         Some(offset)
     }
 
-    fn slot(&self, key: &str) -> Option<u32> {
+    pub(super) fn slot(&self, key: &str) -> Option<u32> {
         let hash = self.hash(key);
         let is_it = |entry: &KeyEntry| entry.hash == hash && self.has_key(entry.slot, key);
         self.by_key.find(KeyEntry::spread(hash), is_it).map(|entry| entry.slot)
@@ -165,7 +181,7 @@ impl Logs {
     }
 
     #[cold]
-    fn create(&mut self, key: &str) -> u32 {
+    pub(super) fn create(&mut self, key: &str) -> u32 {
         let summary = LogSummary {
             id: self.next_id,
             start_offset: 0,
@@ -193,6 +209,10 @@ impl Logs {
         let spread = |entry: &KeyEntry| KeyEntry::spread(entry.hash);
         self.by_key.insert_unique(KeyEntry::spread(hash), KeyEntry { hash, slot }, spread);
         self.key_bytes += key.len() as u64;
+        self.by_topic.insert(key, || slot);
+        if key.contains(COPIES) {
+            self.copies.insert(slot);
+        }
     }
 
     /// Restores a log from a file. False if its key or its slot is taken.
@@ -243,6 +263,16 @@ impl Logs {
         self.slots.iter().flatten().map(|slot| (&self.keys[slot.key.range()], &slot.log))
     }
 
+    /// The logs of a topic's partitions, hidden ones included.
+    pub(crate) fn of_topic(&self, id: u128) -> impl Iterator<Item = (&str, &Log)> {
+        self.by_topic.of(id).filter_map(|slot| self.at(*slot))
+    }
+
+    /// The keys of all logs that hold copies.
+    pub(super) fn copies(&self) -> impl Iterator<Item = &str> {
+        self.copies.iter().filter_map(|slot| Some(self.at(*slot)?.0))
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.by_key.len()
     }
@@ -274,6 +304,8 @@ impl Logs {
             self.dropped.insert(slot, (key.into(), dropped.log.summary(epoch)));
         }
         self.free.push(Reverse(slot));
+        self.by_topic.remove(key, || slot);
+        self.copies.remove(&slot);
         self.key_bytes -= key.len() as u64;
         self.forget_dropped_keys();
         Some(dropped.log.id)

@@ -3,7 +3,7 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 /// A map, and its changes since the snapshot.
 #[derive(Debug)]
@@ -82,8 +82,16 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
 
     /// All entries from a key on, in order.
     pub(crate) fn from(&self, first: K) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
-        let mut base = self.base.range(first.clone()..).peekable();
-        let mut changes = self.changes.range(first..).peekable();
+        self.range(first..)
+    }
+
+    /// The entries in a range, in order. Keys that were removed since the snapshot cost time only inside the range.
+    pub(crate) fn range<R: RangeBounds<K> + Clone>(
+        &self,
+        range: R,
+    ) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V, R> {
+        let mut base = self.base.range(range.clone()).peekable();
+        let mut changes = self.changes.range(range).peekable();
         std::iter::from_fn(move || {
             loop {
                 let (key, value) = match (base.peek(), changes.peek()) {

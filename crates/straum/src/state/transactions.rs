@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use super::State;
-use super::commits::{Commit, commit_key, split_commit_key};
+use super::commits::{Commit, commit_key};
 use super::log::LogId;
 use crate::bytes::put_varint;
 use crate::chunk::RecordLocation;
@@ -244,6 +244,9 @@ impl State {
         }
         if let Some(open) = self.open(by.transactional_id) {
             open.joined.insert(joined(part));
+            if let TransactionPart::Log(log) = part {
+                self.topics.joined.insert(log, || (by.transactional_id.into(), log.into()));
+            }
         }
         Outcome::Done
     }
@@ -320,6 +323,7 @@ impl State {
         let commit = Commit { offset, metadata: metadata.into(), time_ms: now_ms };
         if let Some(open) = self.open(by.transactional_id) {
             open.staged.insert(key.clone(), (version, commit));
+            self.topics.staged.insert_key(&key);
             self.staged.entry(key).or_default().insert(by.transactional_id.into());
         }
         Outcome::Done
@@ -342,7 +346,9 @@ impl State {
                 left.insert(id);
             }
         }
-        if !left.is_empty() {
+        if left.is_empty() {
+            self.topics.staged.remove_key(key);
+        } else {
             self.staged.insert(key.into(), left);
         }
     }
@@ -369,7 +375,9 @@ impl State {
             self.open_transactions.remove(id);
             ended.number += 1;
             ended.was_committed = Some(end.commits);
-            ended.joined.clear();
+            for (_, log) in mem::take(&mut ended.joined).iter().filter(|(is_group, _)| !is_group) {
+                self.topics.joined.remove(log, || (id.into(), log.clone()));
+            }
             for (slot, (log, first)) in mem::take(&mut ended.logs) {
                 self.end_in_log(slot, log, first, end);
             }
@@ -420,12 +428,13 @@ impl State {
     ) {
         if commits {
             self.unstage(key, version);
-            self.commits.insert(key.into(), Commit { time_ms: self.time_ms, ..commit });
+            self.put_commit(key.into(), Commit { time_ms: self.time_ms, ..commit });
         }
         if let Some(ids) = self.staged.get_mut(key) {
             ids.remove(id);
             if ids.is_empty() {
                 self.staged.remove(key);
+                self.topics.staged.remove_key(key);
             }
         }
     }
@@ -438,20 +447,12 @@ impl State {
         }
     }
 
-    /// Removes a log from the open transactions that have records in it or have staged offsets of it.
-    pub(super) fn leave_transactions(&mut self, slot: u32, key: &str) {
+    /// Removes a log from the open transactions that have records in it.
+    pub(super) fn leave_transactions(&mut self, slot: u32) {
         for id in self.logs.unstable.forget(slot) {
             if let Some(open) = self.transactions.get_mut(&*id) {
                 open.logs.remove(&slot);
             }
-        }
-        let keys = self.staged.keys();
-        let staged: Vec<_> = keys
-            .filter(|staged| split_commit_key(staged).is_some_and(|(_, log)| log == key))
-            .cloned()
-            .collect();
-        for key in staged {
-            self.unstage(&key, RegisterVersion::MAX);
         }
     }
 
@@ -467,6 +468,10 @@ impl State {
             }
             for key in known.staged.keys() {
                 self.staged.entry(key.clone()).or_default().insert(id.clone());
+                self.topics.staged.insert_key(key);
+            }
+            for (_, log) in known.joined.iter().filter(|(is_group, _)| !is_group) {
+                self.topics.joined.insert(log, || (id.clone(), log.clone()));
             }
         }
     }

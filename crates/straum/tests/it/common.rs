@@ -14,6 +14,23 @@ pub(crate) type Disk = Engine<SimulatedFiles>;
 /// The identity of every journal in these tests.
 pub(crate) const IDENTITY: [u8; 16] = *b"identity of test";
 
+/// The register of the topic of [`PUT_TOPIC`].
+pub(crate) const TOPIC: &str = "topic/t";
+
+pub(crate) const PUT_TOPIC: Command<'_> = Command::PutTopic {
+    register: TOPIC,
+    id: 1,
+    partitions: 2,
+    max_total_partitions: 2,
+    metadata: b"",
+};
+
+pub(crate) const DELETE_TOPIC: Command<'_> = Command::DeleteTopic { register: TOPIC };
+
+/// The logs of that topic.
+pub(crate) const PARTITIONS: [&str; 2] =
+    ["\x0000000000000000000000010", "\x0000000000000000000000011"];
+
 /// A record as it is read.
 pub(crate) type Read = (Offset, u32, Vec<u8>);
 
@@ -146,6 +163,8 @@ pub(crate) enum Owned {
         log: String,
         before: Offset,
     },
+    PutTopic,
+    DeleteTopic,
     Initialize,
     /// A record of the producer's transaction.
     Transact {
@@ -189,11 +208,11 @@ impl Owned {
                 let (group, offset, mode) = ("", *offset, OffsetCommitMode::Raise);
                 Command::Commit { group, log, offset, metadata: b"", mode }
             }
-            Self::Set { name, value } => {
-                Command::Set { name, value: Some(value), if_version: None }
-            }
+            Self::Set { name, value } => Command::Set { name, value: Some(value) },
             Self::Drop { log } => Command::Drop { log },
             Self::Cut { log, before } => Command::Cut { log, before: *before },
+            Self::PutTopic => PUT_TOPIC,
+            Self::DeleteTopic => DELETE_TOPIC,
             Self::Initialize => Command::Initialize {
                 transactional_id: "t",
                 timeout_ms: 60_000,

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::common::{IDENTITY, Read, now, options, read_from};
 use straum::files::real::RealFiles;
-use straum::{Append, Command, Engine, Identity, OpenError, OpenReport, Options, ReadError};
+use straum::{Engine, Identity, OpenError, OpenReport, Options, ReadError};
 use tempfile::TempDir;
 
 const SEGMENT_BYTES: u32 = 512;
@@ -387,33 +387,6 @@ fn another_format_version_is_rejected_and_no_file_changes() {
         assert!(message.starts_with(&cause) && message.contains(advice), "{message}");
         assert!(files(folder.path()) == all, "version {version}");
     }
-}
-
-/// No journal writes such a condition; but what is appended behind one must not be lost at the next start.
-#[test]
-fn a_condition_for_more_commands_than_its_entry_has_ends_with_it() {
-    let folder = TempDir::new().unwrap();
-    let (mut engine, _) = open(folder.path()).unwrap();
-    let condition = Command::If { name: "r", version: 7, commands: 1 };
-    let append = Command::Append(Append::record("k", b"not appended"));
-    engine.apply_all(&[condition, append], |_| ()).unwrap();
-    engine.sync(now(1_000)).unwrap();
-    drop(engine);
-    let path = folder.path().join(FIRST);
-    let mut bytes = fs::read(&path).unwrap();
-    let entry = &mut bytes[64..];
-    assert_eq!(entry[24..29], [9, 1, b'r', 7, 1]);
-    entry[28] = 100;
-    let end = 24 + usize::from(entry[0]);
-    let crc = crc32fast::hash(&[&IDENTITY, &entry[..4], &entry[8..end]].concat());
-    entry[4..8].copy_from_slice(&crc.to_le_bytes());
-    fs::write(&path, bytes).unwrap();
-    let (mut engine, _) = open(folder.path()).unwrap();
-    engine.append("k", b"acknowledged").unwrap();
-    engine.sync(now(1_000)).unwrap();
-    drop(engine);
-    let (engine, _) = open(folder.path()).unwrap();
-    assert_eq!(log(&engine).unwrap().len(), 1);
 }
 
 #[test]

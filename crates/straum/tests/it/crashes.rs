@@ -272,12 +272,22 @@ fn a_full_disk_refuses_until_there_is_room_and_can_be_read_all_the_time() {
 
 #[test]
 fn a_full_disk_is_emptied_by_dropping_logs_also_after_a_restart() {
+    empty_a_full_disk(&Command::Drop { log: common::PARTITIONS[0] });
+}
+
+#[test]
+fn a_full_disk_is_emptied_by_deleting_a_topic_also_after_a_restart() {
+    empty_a_full_disk(&common::DELETE_TOPIC);
+}
+
+fn empty_a_full_disk(command: &Command<'_>) {
     let files = SimulatedFiles::new(1);
     let options = || small().segment_bytes(64 * 1024);
     let mut engine = open(&files, options());
     files.set_capacity(300_000);
-    for record_bytes in [1_000, 1] {
-        while engine.append("log", &vec![7; record_bytes]).is_ok() {
+    engine.apply(&common::PUT_TOPIC).unwrap();
+    for (log, record_bytes) in [(common::PARTITIONS[0], 1_000), ("log", 1)] {
+        while engine.append(log, &vec![7; record_bytes]).is_ok() {
             engine.sync(now(2_000)).unwrap();
         }
     }
@@ -285,7 +295,7 @@ fn a_full_disk_is_emptied_by_dropping_logs_also_after_a_restart() {
     files.kill();
     let mut engine = open(&files, options());
     assert!(matches!(engine.append("log", b""), Err(Refused::Full(_))));
-    engine.apply(&Command::Drop { log: "log" }).unwrap();
+    engine.apply(command).unwrap();
     for _ in 0..100 {
         engine.sync(now(3_000)).unwrap();
     }
@@ -411,7 +421,7 @@ fn a_crash_after_work_on_segments_undoes_no_part_of_what_is_not_synced() {
             engine.finish_sync(now(2_000)).unwrap();
         }
         let before = try_shown(&engine, &GROUPS, u64::MAX).unwrap();
-        engine.apply(&Command::Set { name: "r", value: Some(b"first"), if_version: None }).unwrap();
+        engine.apply(&Command::Set { name: "r", value: Some(b"first") }).unwrap();
         engine.apply(&Command::Drop { log: "a" }).unwrap();
         engine.work().unwrap();
         files.crash();

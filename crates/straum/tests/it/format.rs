@@ -10,7 +10,7 @@ use straum::files::simulated::SimulatedFiles;
 use straum::files::{File, Files, Folder, ReadFile};
 use straum::{
     AbortedTransaction, Append, Command, Identity, OffsetCommitMode, Options, Producer,
-    ProducerEpoch, TransactionEnd, TransactionPart, TransactionalProducer,
+    ProducerEpoch, TransactionEnd, TransactionPart, TransactionalProducer, partition_log,
 };
 
 const WAL: &str = "00000000000000000000.wal";
@@ -34,7 +34,7 @@ fn write_entries(engine: &mut Disk) {
     };
     let commit =
         |offset, mode, metadata| Command::Commit { group: "g", log: "k", offset, metadata, mode };
-    let set = |name, value, if_version| Command::Set { name, value, if_version };
+    let set = |name, value| Command::Set { name, value };
     for command in [
         Command::Append(Append::record("k", b"1")),
         Command::Append(Append::record("k", b"")),
@@ -55,10 +55,10 @@ fn write_entries(engine: &mut Disk) {
             mode: OffsetCommitMode::Raise,
         },
         Command::Uncommit { group: "g", log: "nothing" },
-        set("r", Some(b"v1"), Some(0)),
-        set("r", Some(b"v2"), None),
-        set("s", Some(b""), None),
-        set("s", None, Some(3)),
+        set("r", Some(b"v1")),
+        set("r", Some(b"v2")),
+        set("s", Some(b"")),
+        set("s", None),
         Command::Cut { log: "k", before: 1 },
         Command::Drop { log: "gone" },
     ] {
@@ -71,6 +71,7 @@ fn write_entries(engine: &mut Disk) {
 fn write_today() -> Vec<(String, Vec<u8>)> {
     let named = |scenario| move |(name, bytes)| (format!("{scenario}/{name}"), bytes);
     let all = write_sorted().into_iter().map(named("basic"));
+    let all = all.chain(write_topics().into_iter().map(named("topics")));
     let all = all.chain(write_kept().into_iter().map(named("kept")));
     let all = all.chain(write_compacted().into_iter().map(named("compacted")));
     all.chain(write_transactions().into_iter().map(named("transactions"))).collect()
@@ -88,6 +89,36 @@ fn write_sorted() -> Vec<(&'static str, Vec<u8>)> {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
     vec![(WAL, wal), (SORTED, content(&files, SORTED)), (SECOND_WAL, content(&files, SECOND_WAL))]
+}
+
+/// A topic that stays and one that is deleted: a segment with all of that, and the sorted segment that is made of it.
+fn write_topics() -> Vec<(&'static str, Vec<u8>)> {
+    let files = SimulatedFiles::new(1);
+    let (mut engine, _) =
+        small().open_files(files.clone(), Identity::new(IDENTITY), now(TIME_MS)).unwrap();
+    for (register, id) in
+        [("topic/gone", 1), ("topic/t", u128::from_le_bytes(*b"the id of topic\xff"))]
+    {
+        let put = Command::PutTopic {
+            register,
+            id,
+            partitions: 12,
+            max_total_partitions: 300,
+            metadata: b"meta",
+        };
+        engine.apply(&put).unwrap();
+        engine.append(&partition_log(id, 11), b"1").unwrap();
+        engine.commit("g", &partition_log(id, 10), 7).unwrap();
+        assert!(engine.append(&partition_log(id, 12), b"rejected").is_err());
+    }
+    engine.apply(&Command::DeleteTopic { register: "topic/gone" }).unwrap();
+    engine.sync(now(TIME_MS + 9)).unwrap();
+    let wal = content(&files, WAL);
+    engine.append("k", &[b'x'; 400]).unwrap(); // This fits into the next segment only.
+    for _ in 0..200 {
+        engine.sync(now(TIME_MS + 30)).unwrap();
+    }
+    vec![(WAL, wal), (SORTED, content(&files, SORTED))]
 }
 
 /// A segment of large records, which is kept.
@@ -250,6 +281,14 @@ fn a_decoder_made_from_the_document_finds_copies_in_the_place_of_records() {
 }
 
 #[test]
+fn a_decoder_made_from_the_document_finds_topics() {
+    let wal = decode_wal(&fixture(&format!("topics/{WAL}")));
+    assert_eq!([wal.logs.len(), wal.commits.len(), wal.registers.len()], [1; 3]);
+    assert_eq!(wal, shown(&open_fixtures("topics", &[WAL]), &GROUPS));
+    assert_eq!(wal, decode_sorted(&fixture(&format!("topics/{SORTED}")), &[]));
+}
+
+#[test]
 fn transactions_are_as_they_were_written_before_and_after_they_were_sorted() {
     for names in [&[WAL][..], &[SORTED, WAL_AT_1]] {
         let engine = open_fixtures("transactions", names);
@@ -380,8 +419,21 @@ fn decode_wal(file: &[u8]) -> Shown {
     shown
 }
 
+/// The names of the logs of a topic's partitions, from the value of its register.
+fn partition_logs(value: &[u8]) -> Vec<String> {
+    let mut value = Cursor(value);
+    let id = u128::from_le_bytes(value.take(16).try_into().unwrap());
+    let digit = |place| char::from(0x30 + u8::try_from(id / 64_u128.pow(place) % 64).unwrap());
+    let id: String = (0..22).rev().map(digit).collect();
+    (0..value.fixed(4)).map(|partition| format!("\0{id}{partition}")).collect()
+}
+
 fn decode_command(command: &mut Cursor<'_>, shown: &mut Shown) {
     let append = |log: String, count: u64, record: &[u8], shown: &mut Shown| {
+        let mut topics = shown.registers.iter().filter(|(name, _)| name.starts_with("topic/"));
+        if log.starts_with('\0') && !topics.any(|(_, value)| partition_logs(value).contains(&log)) {
+            return;
+        }
         let (_, end, records) = shown.logs.entry(log).or_default();
         records.push((*end, u32::try_from(count).unwrap(), record.to_vec()));
         *end += count;
@@ -412,22 +464,28 @@ fn decode_command(command: &mut Cursor<'_>, shown: &mut Shown) {
         }
         4 => _ = shown.commits.remove(&(command.text(), command.text())),
         5 => {
-            let (name, _, length) = (command.text(), command.varint(), command.varint());
+            let (name, length) = (command.text(), command.varint());
             match length {
                 0 => _ = shown.registers.remove(&name),
                 more => _ = shown.registers.insert(name, command.take(size(more - 1)).to_vec()),
             }
         }
-        6 => {
-            let log = command.text();
-            shown.logs.remove(&log);
-            shown.commits.retain(|key, _| key.1 != log);
-        }
+        6 => _ = shown.logs.remove(&command.text()),
         7 => {
             let (log, before) = (command.text(), command.varint());
             let (start, end, records) = shown.logs.get_mut(&log).unwrap();
             *start = before.clamp(*start, *end);
             records.retain(|record| record.0 + u64::from(record.1) > *start);
+        }
+        16 => {
+            let (name, id) = (command.text(), command.take(16));
+            let (partitions, _limit) = (u32::try_from(command.varint()).unwrap(), command.varint());
+            shown.registers.insert(name, [id, &partitions.to_le_bytes(), command.bytes()].concat());
+        }
+        17 => {
+            let logs = partition_logs(&shown.registers.remove(&command.text()).unwrap());
+            shown.logs.retain(|log, _| !logs.contains(log));
+            shown.commits.retain(|(_, log), _| !logs.contains(log));
         }
         kind => panic!("kind {kind}"),
     }

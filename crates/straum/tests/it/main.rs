@@ -14,4 +14,5 @@ mod random_crashes;
 mod room;
 mod search;
 mod threads;
+mod topics;
 mod transactions;

@@ -1,9 +1,9 @@
 //! Holds the engine against the simplest possible one, under random sequences of all that it can do: in memory, and
 //! on a disk whose segments are so small that all of it is sorted, rewritten and read back. Never looks inside.
 
-mod specification;
+pub(crate) mod specification;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::common::{self, Disk, Shown, now, open, options, read_from, try_shown};
 use proptest::collection::vec;
@@ -12,9 +12,11 @@ use specification::Model;
 use straum::files::simulated::SimulatedFiles;
 use straum::{
     Append, COPIES, Command, Flush, Offset, OffsetCommitMode, Outcome, Producer, Refused,
+    WriteBatch, partition_log,
 };
 
 const GROUPS: [&str; 2] = ["", "g"];
+const TOPICS: [&str; 2] = ["topic/x", "topic/y"];
 
 #[derive(Clone, Debug)]
 enum Operation {
@@ -44,7 +46,15 @@ enum Operation {
     Set {
         name: String,
         value: Option<Vec<u8>>,
-        if_version: Option<usize>,
+    },
+    PutTopic {
+        topic: usize,
+        id: u128,
+        partitions: u32,
+        limit: u32,
+    },
+    DeleteTopic {
+        topic: usize,
     },
     Drop {
         log: String,
@@ -53,10 +63,10 @@ enum Operation {
         log: String,
         before: Offset,
     },
-    If {
-        register: String,
-        version: usize,
-        then: Box<Operation>,
+    /// A write batch of those operations that are commands.
+    Write {
+        conditions: Vec<(String, usize)>,
+        operations: Vec<Operation>,
     },
     /// Copies every so-many-th record of a log to another one.
     Copy {
@@ -91,7 +101,8 @@ impl Operation {
 }
 
 fn log() -> impl Strategy<Value = String> {
-    prop_oneof![8 => "[a-c]", 1 => any::<String>()]
+    let partition = (0..2_u128, 0..2_u32).prop_map(|(id, partition)| partition_log(id, partition));
+    prop_oneof![6 => "[ab\0]", 6 => partition, 1 => any::<String>()]
 }
 
 fn offset() -> impl Strategy<Value = Offset> {
@@ -99,13 +110,10 @@ fn offset() -> impl Strategy<Value = Offset> {
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
-    let then = plain().prop_map(Box::new);
-    let guarded = ("[r-s]", 0..4_usize, then).prop_map(|(register, version, then)| Operation::If {
-        register,
-        version,
-        then,
-    });
-    prop_oneof![12 => plain(), 1 => guarded]
+    let conditions = vec(("[r-s]|topic/[xy]", 0..5_usize), 0..3);
+    let write = (conditions, vec(plain(), 1..4))
+        .prop_map(|(conditions, operations)| Operation::Write { conditions, operations });
+    prop_oneof![6 => plain(), 1 => write]
 }
 
 fn plain() -> impl Strategy<Value = Operation> {
@@ -128,8 +136,12 @@ fn plain() -> impl Strategy<Value = Operation> {
             }
         ),
         1 => (0..2_usize, log()).prop_map(|(group, log)| Operation::Uncommit { group, log }),
-        2 => ("[r-s]", proptest::option::of(vec(any::<u8>(), 0..5)), proptest::option::of(0..4_usize))
-            .prop_map(|(name, value, if_version)| Operation::Set { name, value, if_version }),
+        2 => ("[r-s]", proptest::option::of(vec(any::<u8>(), 0..5)))
+            .prop_map(|(name, value)| Operation::Set { name, value }),
+        4 => (0..2_usize, 0..2_u128, 0..4_u32, 1..7_u32).prop_map(|(topic, id, partitions, limit)| {
+            Operation::PutTopic { topic, id, partitions, limit }
+        }),
+        1 => (0..2_usize).prop_map(|topic| Operation::DeleteTopic { topic }),
         1 => log().prop_map(|log| Operation::Drop { log }),
         2 => (log(), offset()).prop_map(|(log, before)| Operation::Cut { log, before }),
         3 => (log(), offset(), prop_oneof![0..200_u64, Just(u64::MAX)])
@@ -154,7 +166,7 @@ fn version(one: usize, register: &str, model: &Model) -> u64 {
 }
 
 /// The command that an operation is; none if it is none.
-fn command<'a>(operation: &'a Operation, model: &Model) -> Option<Command<'a>> {
+fn command(operation: &Operation) -> Option<Command<'_>> {
     Some(match operation {
         Operation::Append { log, record, count } => {
             Command::Append(Append { count: *count, ..Append::record(log, record) })
@@ -169,10 +181,15 @@ fn command<'a>(operation: &'a Operation, model: &Model) -> Option<Command<'a>> {
             Command::Commit { group, log, offset, metadata, mode }
         }
         Operation::Uncommit { group, log } => Command::Uncommit { group: GROUPS[*group], log },
-        Operation::Set { name, value, if_version } => {
-            let if_version = if_version.map(|one| version(one, name, model));
-            Command::Set { name, value: value.as_deref(), if_version }
-        }
+        Operation::Set { name, value } => Command::Set { name, value: value.as_deref() },
+        &Operation::PutTopic { topic, id, partitions, limit } => Command::PutTopic {
+            register: TOPICS[topic],
+            id,
+            partitions,
+            max_total_partitions: limit,
+            metadata: b"m",
+        },
+        Operation::DeleteTopic { topic } => Command::DeleteTopic { register: TOPICS[*topic] },
         Operation::Drop { log } => Command::Drop { log },
         Operation::Cut { log, before } => Command::Cut { log, before: *before },
         _ => return None,
@@ -197,10 +214,6 @@ impl Stable {
     fn note(&mut self, operation: &Operation, model: &Model) {
         let ends = || model.logs.iter().map(|(key, log)| (key.clone(), log.next));
         match operation {
-            Operation::Drop { log } => {
-                self.ends.remove(log);
-                self.next_ends.iter_mut().for_each(|ends| _ = ends.remove(log));
-            }
             Operation::BeginSync { .. } => self.next_ends.push_back(ends().collect()),
             Operation::FinishSync => {
                 self.ends.extend(self.next_ends.pop_front().unwrap_or_default());
@@ -210,6 +223,12 @@ impl Stable {
                 self.next_ends.clear();
             }
             _ => {}
+        }
+    }
+
+    fn forget_dropped(&mut self, model: &Model) {
+        for ends in self.next_ends.iter_mut().chain([&mut self.ends]) {
+            ends.retain(|log, _| model.logs.contains_key(log));
         }
     }
 
@@ -286,32 +305,52 @@ impl Copies {
     }
 }
 
+/// Carries out an operation if it is a command or a write batch.
+fn write(operation: &Operation, engine: &mut Disk, model: &mut Model, stable: &mut Stable) {
+    let mut holds = true;
+    let (commands, outcomes): (Vec<_>, Vec<_>) = match operation {
+        Operation::Write { conditions, operations } => {
+            let mut batch = WriteBatch::default();
+            for (register, one) in conditions {
+                let version = version(*one, register, model);
+                holds &= version == model.version(register);
+                batch.require(register, version);
+            }
+            let commands: Vec<_> = operations.iter().filter_map(command).collect();
+            for command in &commands {
+                match *command {
+                    Command::Append(append) if append.record.len().is_multiple_of(2) => {
+                        batch.push_append(
+                            &Append { record: b"", ..append },
+                            append.record.to_vec().into(),
+                        );
+                    }
+                    _ => batch.push(command),
+                }
+            }
+            (commands, engine.write(&batch).unwrap())
+        }
+        _ => command(operation).map(|it| (it, engine.apply(&it).unwrap())).into_iter().unzip(),
+    };
+    assert_eq!(outcomes.len(), commands.len());
+    for (command, outcome) in commands.iter().zip(outcomes) {
+        let expected = if holds { model.apply(command) } else { Outcome::Conflict };
+        let is_commit = matches!(command, Command::Commit { .. });
+        assert!(
+            outcome == expected || is_commit && same(outcome, expected),
+            "{outcome:?} {expected:?} {command:?}"
+        );
+        stable.forget_dropped(model);
+    }
+}
+
 fn carry_out(operations: &[Operation], segment_bytes: u32) {
     let mut copies: BTreeMap<&str, Copies> = BTreeMap::new();
     let mut model = Model::default();
     let mut disk = OnDisk::new(segment_bytes);
     let mut stable = Stable::default();
-    for (number, mut operation) in operations.iter().enumerate() {
-        if let Operation::If { register, version: one, then } = operation
-            && let Some(command) = command(then, &model)
-        {
-            let version = version(*one, register, &model);
-            let condition = Command::If { name: register, version, commands: 1 };
-            let mut outcomes = Vec::new();
-            disk.engine.apply_all(&[condition, command], |one| outcomes.push(one)).unwrap();
-            let found = model.version(register);
-            if found == version {
-                let expected = model.apply(&command);
-                assert!(outcomes[0] == Outcome::Done && same(outcomes[1], expected));
-                operation = then;
-            } else {
-                assert_eq!(outcomes, [Outcome::Conflict(found); 2]);
-            }
-        } else if let Some(command) = command(operation, &model) {
-            let outcome = disk.engine.apply(&command).unwrap();
-            let expected = model.apply(&command);
-            assert!(same(outcome, expected), "{outcome:?} {expected:?} {operation:?}");
-        }
+    for (number, operation) in operations.iter().enumerate() {
+        write(operation, &mut disk.engine, &mut model, &mut stable);
         match operation {
             Operation::Copy { log, every } => {
                 let made = Copies::make(log, *every, number, &mut disk.engine, &mut model);
@@ -349,6 +388,8 @@ fn carry_out(operations: &[Operation], segment_bytes: u32) {
         }
         stable.note(operation, &model);
         stable.check(&disk.engine);
+        let unattached: BTreeSet<_> = disk.engine.unattached_copies().collect();
+        assert!(unattached.into_iter().eq(model.unattached_copies()));
         if !operation.syncs() {
             continue;
         }
@@ -368,6 +409,7 @@ fn fits(operation: &Operation) -> bool {
         | Operation::Drop { log }
         | Operation::Copy { log, .. }
         | Operation::Cut { log, .. } => log.len() < 60,
+        Operation::Write { operations, .. } => operations.iter().all(fits),
         _ => true,
     }
 }
@@ -407,10 +449,6 @@ proptest! {
         operations in vec(operation(), 1..400),
         segment_bytes in 300..1_500_u32,
     ) {
-        let fits = |operation: &Operation| match operation {
-            Operation::If { then, .. } => fits(then),
-            other => fits(other),
-        };
         let operations: Vec<_> = operations.into_iter().filter(fits).collect();
         carry_out(&operations, segment_bytes);
     }

@@ -4,7 +4,7 @@
 //!
 //! A seed that fails is printed; `STRAUM_SEED=n` runs it alone, `STRAUM_SEEDS=n` so many.
 
-mod store;
+pub(crate) mod store;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,6 +12,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use store::Mistake;
 use straum::shared::ReplicaFailure;
 use world::{Faults, World};
+
+use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC};
 
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
@@ -32,6 +34,7 @@ fn run(seed: u64, mistake: Option<Mistake>) -> World {
 fn whatever_goes_wrong_what_was_acknowledged_is_there_once_and_all_replicas_agree() {
     let (mut segments, mut laps, mut removed, mut packed) = (0, 0, 0, 0);
     let (mut passes, mut vain_passes, mut ended) = (0, 0, [0; 2]);
+    let mut rejections = [0; 3];
     for seed in seeds(10) {
         println!("seed {seed}");
         let world = run(seed, None);
@@ -43,12 +46,15 @@ fn whatever_goes_wrong_what_was_acknowledged_is_there_once_and_all_replicas_agre
         passes += world.passes;
         vain_passes += world.vain_passes;
         ended.iter_mut().zip(world.transactions()).for_each(|(all, its)| *all += its);
+        rejections.iter_mut().zip(world.topic_rejections()).for_each(|(all, its)| *all += its);
     }
     println!("{segments} segments, {laps} laps, {removed} objects removed, {packed} of many");
     println!("{passes} passes of compaction, {vain_passes} in vain");
     let [committed, aborted] = ended;
     println!("{committed} transactions were committed, {aborted} aborted");
+    println!("{rejections:?} conflicts, unknown partitions, and topics over the limit");
     let counts = [segments, removed, packed, passes, vain_passes, committed, aborted];
+    let counts = [&counts[..], &rejections].concat();
     assert!(laps > 0 && !counts.contains(&0), "not everything happened that can go wrong");
 }
 
@@ -247,6 +253,22 @@ fn after_many_cuts_beside_a_log_that_keeps_everything_at_most_three_times_what_i
         assert_little_is_dead(&mut world);
         assert_eq!(world.messages(1, "a").len() as u64, kept * ROUNDS);
     }
+}
+
+#[test]
+fn the_objects_of_a_deleted_topic_are_garbage_collected() {
+    let mut world = World::new(1, Faults::none());
+    world.live_ms(1_000);
+    world.propose(0, PUT_TOPIC);
+    for _ in 0..20 {
+        world.append(0, "a", 100_000);
+        world.append(0, PARTITIONS[0], 1_000_000);
+        world.live_ms(100);
+    }
+    assert!(world.stored_bytes() > 10 * world.left_bytes());
+    world.propose(0, DELETE_TOPIC);
+    assert_little_is_dead(&mut world);
+    assert_eq!(world.messages(1, "a").len(), 20);
 }
 
 /// After enough upkeep, at most three times the bytes are stored that are left.

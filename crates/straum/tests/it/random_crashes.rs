@@ -7,13 +7,13 @@
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 
-use crate::common::{Disk, GROUPS, Owned, Shown, now, options, shown, try_open};
+use crate::common::{Disk, GROUPS, Owned, PARTITIONS, Shown, now, options, shown, try_open};
 use fastrand::Rng;
 use straum::files::Files;
 use straum::files::simulated::{Failure, SimulatedFiles};
 use straum::{COPIES, Engine, OpenError, Refused, RegisterVersion};
 
-const LOGS: [&str; 4] = ["a", "b", "c", "d"];
+const LOGS: [&str; 4] = ["a", PARTITIONS[0], "c", PARTITIONS[1]];
 
 /// All that an engine shows, and the versions of its registers: whatever a command changes is in it.
 type Seen = (Shown, Vec<RegisterVersion>);
@@ -201,7 +201,12 @@ impl Story {
         let log = LOGS[rng.usize(..LOGS.len()).min(rng.usize(..LOGS.len()))].to_owned();
         let offset = rng.u64(..60);
         let record = vec![rng.u8(..); rng.usize(..self.most_record_bytes)];
-        match rng.u32(..28) {
+        // A topic that came and went before a crash would leave nothing to see but a gap in the versions.
+        let may_delete =
+            !self.history[self.acknowledged..].iter().any(|it| matches!(it, Owned::PutTopic));
+        match rng.u32(..31) {
+            28 if may_delete => Owned::DeleteTopic,
+            29..=30 => Owned::PutTopic,
             20..=27 => self.compaction(log),
             0..=1 => Owned::Commit { log, offset },
             2 => Owned::Raise { log, offset },

@@ -30,19 +30,22 @@ fn truncate_and_rewrite(engine: &mut Disk, log: &str, before: Offset) {
 #[test]
 fn what_is_cut_or_dropped_gives_its_room_back() {
     const SEGMENT_BYTES: u32 = 2_048;
-    for drop in [false, true] {
+    let log = common::PARTITIONS[1];
+    for command in [Command::Cut { log, before: 990 }, Command::Drop { log }, common::DELETE_TOPIC]
+    {
         let files = SimulatedFiles::new(1);
         let mut engine = open(&files, options(SEGMENT_BYTES));
+        engine.apply(&common::PUT_TOPIC).unwrap();
         for _ in 0..10 {
             append(&mut engine, "stays", 4, 1_000);
-            append(&mut engine, "goes", 100, 1_000);
+            append(&mut engine, log, 100, 1_000);
+        }
+        // Until nothing else is left to start a rewrite.
+        for _ in 0..3_000 {
+            engine.sync(common::now(2_000)).unwrap();
         }
         let before_bytes = size_bytes(&files);
-        if drop {
-            engine.apply(&Command::Drop { log: "goes" }).unwrap();
-        } else {
-            engine.apply(&Command::Cut { log: "goes", before: 990 }).unwrap();
-        }
+        engine.apply(&command).unwrap();
         for _ in 0..3_000 {
             engine.sync(common::now(2_000)).unwrap();
         }
@@ -57,7 +60,7 @@ fn what_is_cut_or_dropped_gives_its_room_back() {
         files.crash();
         let engine = open(&files, options(SEGMENT_BYTES));
         assert_eq!(read_from(&engine, "stays", 0, u64::MAX).unwrap().len(), 40);
-        assert_eq!(engine.bounds("goes").map_or(990, |bounds| bounds.start_offset), 990);
+        assert_eq!(engine.bounds(log).map_or(990, |bounds| bounds.start_offset), 990);
     }
 }
 

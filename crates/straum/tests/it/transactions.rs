@@ -1,5 +1,5 @@
 //! Transactions under all that a journal on a disk does: tiny segments that are sorted and rewritten again and again, restarts, logs
-//! that are cut and dropped. The engine in memory does the same, and a reader of committed records finds what was committed, whole
+//! that are cut and dropped, topics that are deleted. The engine in memory does the same, and a reader of committed records finds what was committed, whole
 //! and in order.
 //!
 //! `STRAUM_SEEDS=20000 cargo test --release -p straum --test it transactions` tries more of them.
@@ -14,10 +14,10 @@ use straum::{
     ReadError, TransactionEnd, TransactionPart, TransactionalProducer,
 };
 
-use crate::common::{Disk, Owned, now, open, options};
+use crate::common::{DELETE_TOPIC, Disk, Owned, PARTITIONS, PUT_TOPIC, now, open, options};
 
 const IDS: [&str; 3] = ["t", "u", "v"];
-const LOGS: [&str; 4] = ["a", "b", "c", "d"];
+const LOGS: [&str; 4] = ["a", "b", PARTITIONS[0], PARTITIONS[1]];
 const GROUP: &str = "g";
 
 /// A record of a producer: in these tests its bytes say whose it is.
@@ -198,9 +198,7 @@ impl Story {
     fn drop_or_cut(&mut self, log: &'static str) {
         if self.rng.u32(..3) == 0 {
             self.apply(&Command::Drop { log });
-            self.committed.remove(log);
-            self.open.values_mut().for_each(|records| records.retain(|(its, ..)| *its != log));
-            self.sequences.retain(|(its, ..), _| *its != log);
+            self.forget(log);
         } else {
             let before = self.rng.u64(..40);
             if let Outcome::Cut(start) = self.apply(&Command::Cut { log, before }) {
@@ -211,6 +209,27 @@ impl Story {
                 });
             }
         }
+    }
+
+    fn forget(&mut self, log: &'static str) {
+        self.committed.remove(log);
+        self.open.values_mut().for_each(|records| records.retain(|(its, ..)| *its != log));
+        self.sequences.retain(|(its, ..), _| *its != log);
+    }
+
+    fn recreate_topic(&mut self) {
+        assert_eq!(self.apply(&DELETE_TOPIC), Outcome::Done);
+        if self.rng.bool() {
+            self.reopen();
+        }
+        for log in PARTITIONS {
+            self.forget(log);
+            let disk = &self.disk;
+            assert!(!disk.keys().any(|key| key.starts_with(log)));
+            assert!(disk.committed(GROUP, log).is_none() && !disk.is_staged(GROUP, log));
+            assert!(IDS.iter().all(|id| !disk.transaction_logs(id).contains(log)));
+        }
+        self.apply(&PUT_TOPIC);
     }
 
     fn step(&mut self) {
@@ -234,6 +253,7 @@ impl Story {
                 let offset = self.apply(&append).offset().unwrap();
                 self.committed.entry(log).or_default().insert(offset, bytes);
             }
+            16 if self.rng.u32(..4) == 0 => self.recreate_topic(),
             16 => self.drop_or_cut(log),
             17 => self.reopen(),
             18 => self.work(),
@@ -297,6 +317,7 @@ fn whoever_reads_committed_records_finds_each_transaction_whole_or_not_at_all() 
     let mut ends = 0;
     for seed in 0..seeds.unwrap_or(200) {
         let mut story = Story::new(seed);
+        story.apply(&PUT_TOPIC);
         for _ in 0..story.rng.u32(50..400) {
             story.step();
         }

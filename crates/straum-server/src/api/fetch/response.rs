@@ -1,6 +1,5 @@
-//! The bytes of a response to `Fetch`. They are written here and not by `kafka-protocol`, so that large record batches
-//! are not copied: the response shares the memory in which they are. A test compares it with `kafka-protocol`'s
-//! decoder, in every version.
+//! Encodes `Fetch` responses by hand instead of with `kafka-protocol`, so that large record batches
+//! are shared rather than copied. A test checks every version against `kafka-protocol`'s decoder.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -8,21 +7,20 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{FIRST_WITH_IDS, Partition, Topic};
+use crate::api::call::{FramePart, ResponseFrame, ResponseResult};
 use crate::protocol::batch;
-use crate::server::call::{FramePart, ResponseFrame, ResponseResult};
 use straum::{Located, LocatedRecords, Record, RecordsIter, SharedBytes};
 
 /// The first version with varints for lengths, and with tagged fields.
 const FLEXIBLE: i16 = 12;
 
-/// The largest size of a partition without its records, in bytes.
+/// The maximum size of a partition without its records, in bytes.
 const PARTITION_BYTES: usize = 64;
 
 /// The size of an aborted transaction, in bytes.
 const ABORTED_BYTES: usize = 17;
 
-/// A batch of fewer bytes is copied. It may share its memory with others, which would then stay as long as the
-/// response.
+/// A smaller batch is copied: sharing it could keep a much larger buffer alive.
 const SHARED_BYTES: usize = 8 * 1024;
 
 /// Writes a response, in one piece or around the batches that are shared.
@@ -30,7 +28,7 @@ struct Writer {
     version: i16,
     /// The bytes since the last shared batch.
     out: BytesMut,
-    /// The first piece of the response, when it is complete, and the pieces behind it.
+    /// The first piece of the response, once it is complete, and the pieces after it.
     parts: Option<(BytesMut, Vec<FramePart>)>,
 }
 
@@ -55,7 +53,7 @@ impl Writer {
         }
     }
 
-    /// Writes a length or a count, in so many bytes if the version is not flexible.
+    /// Writes a length or a count, with this width if the version is not flexible.
     fn length(&mut self, length: usize, bytes: usize) {
         if self.version < FLEXIBLE {
             self.out.put_uint(length as u64, bytes);
@@ -141,7 +139,7 @@ fn part_bytes(part: &Located) -> usize {
     }
 }
 
-/// The largest number of bytes of a partition that are not shared.
+/// An upper bound on the bytes that are copied for a partition.
 fn copied_bytes(partition: &Partition<LocatedRecords>) -> usize {
     let copied = |record: Record<'_>| match record.bytes.len() {
         SHARED_BYTES.. => batch::PREFIX_BYTES,

@@ -1,12 +1,13 @@
-//! `Produce` before version 3, whose records have formats 0 and 1. It is refused, with an error for each partition.
-//! These versions are advertised all the same, as in Kafka, since librdkafka looks for them before it compresses.
+//! `Produce` before version 3, with message formats 0 and 1. It fails with an error for each
+//! partition. As in Kafka, these versions are still advertised, since librdkafka requires them to
+//! enable compression.
 
 use bytes::BufMut;
 use kafka_protocol::error::ResponseError;
 
+use crate::api::call::{Call, CloseConnection, PendingResponse, ResponseFrame, ready};
 use crate::protocol::shape;
 use crate::protocol::shapes::PRODUCE;
-use crate::server::call::{Call, CloseConnection, PendingResponse, ResponseFrame, ready};
 
 /// Reads big-endian fields whose shape has been checked.
 struct Fields<'a>(&'a [u8]);
@@ -32,7 +33,7 @@ pub(crate) fn begin(call: &Call) -> Result<PendingResponse, CloseConnection> {
     })?;
     let mut fields = Fields(&call.body);
     let acks = fields.number(2);
-    fields.take(4); // The time-out.
+    fields.take(4); // The timeout.
     let mut out = call.frame().begin(false, 256);
     let topics = fields.number(4);
     out.put_u32(u32::try_from(topics).unwrap_or(0));
@@ -49,7 +50,7 @@ pub(crate) fn begin(call: &Call) -> Result<PendingResponse, CloseConnection> {
             out.put_i16(ResponseError::UnsupportedForMessageFormat.code());
             out.put_i64(-1); // The base offset.
             if version >= 2 {
-                out.put_i64(-1); // The time at which it was appended.
+                out.put_i64(-1); // The log append time.
             }
         }
     }

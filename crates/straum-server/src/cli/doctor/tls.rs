@@ -11,7 +11,7 @@ use rustls::{CertificateError, ClientConfig, ClientConnection, Error, RootCertSt
 
 use super::client_settings::ClientSettings;
 use crate::cli::trust::{certificates, systems_file};
-use crate::journal::tls::provider;
+use crate::crypto::provider;
 
 /// The settings of a client for TLS.
 #[derive(Debug)]

@@ -1,12 +1,15 @@
 // Brokers, listeners, open transactions, users, rules, and what the log warned of.
 import { ask, bytes, count, duration, element, fill, sentence, table, time } from './parts.js'
 
+export const STALE = 'This broker cannot reach its object storage, and serves no clients.'
+
 export async function showCluster(place) {
   const parts = element('div')
   place.append(element('h1', {}, 'Cluster'), parts)
   const listeners = await ask('listeners')
   async function draw() {
     const cluster = await ask('cluster')
+    if (cluster.isStale) return fill(parts, words(STALE), ...part('Warnings in the log', warnings(cluster)))
     fill(parts, ...[
       part('Brokers', brokers(cluster)), part('Where clients connect', listenerTable(listeners)),
       part('Open transactions', transactions(cluster)), part('Users', users(cluster)), part('Rights', rules(cluster)),

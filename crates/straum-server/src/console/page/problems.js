@@ -1,5 +1,6 @@
 // What is wrong, in plain words, each with what to do about it.
 import { address, ask, bytes, counted, duration, element, growth, sentence } from './parts.js'
+import { STALE } from './cluster.js'
 import { reason } from './groups.js'
 
 /** So many problems of one kind are named. */
@@ -14,12 +15,16 @@ let listeners = null
 export async function problems() {
   listeners ??= await ask('listeners')
   const cluster = await ask('cluster')
+  if (cluster.isStale) return list([[STALE, 'Check the bucket, its credentials and the network.', 'cluster'], ...warnings(cluster.warnings)])
   const { groups } = await ask('groups')
   const all = [
     ...disk(cluster.disk), ...listeners.flatMap(unreachable), ...few(behind(groups), 'group', 'groups'),
     ...few(cluster.transactions.filter(it => Date.now() - it.since > LONG_MS).map(open), 'transaction', 'cluster'), ...warnings(cluster.warnings),
   ]
-  if (!all.length) return element('p', { class: 'fine' }, 'Nothing is wrong.')
+  return all.length ? list(all) : element('p', { class: 'fine' }, 'Nothing is wrong.')
+}
+
+function list(all) {
   return element('ul', {}, all.map(([what, advice, ...path]) =>
     element('li', {}, element('details', {}, element('summary', {}, what), advice, ' ', element('a', { href: address(...path) }, 'Look')))))
 }

@@ -9,7 +9,7 @@ use kafka_protocol::protocol::StrBytes;
 use tokio::sync::oneshot;
 
 use crate::groups::member::MemberInfo;
-use crate::groups::stored::{StoredMember, from_hex, text, to_hex};
+use crate::groups::stored::{StoredMember, from_base64, text, to_base64};
 use crate::groups::{ClientInfo, metadata, own};
 
 /// A member. Times are in milliseconds of the monotonic clock.
@@ -38,7 +38,7 @@ impl Member {
     pub(super) fn restore(stored: &StoredMember, now_ms: u64) -> (StrBytes, Self) {
         let member = Self {
             info: MemberInfo::restore(stored),
-            assignment: from_hex(&stored.assignment),
+            assignment: from_base64(&stored.assignment),
             last_seen_ms: now_ms,
             had_generation: true,
             ..Self::default()
@@ -49,7 +49,7 @@ impl Member {
     /// The member as its register holds it, if it has changed since the last call.
     pub(super) fn take_unsaved(&mut self, id: &StrBytes) -> Option<(StrBytes, StoredMember)> {
         std::mem::take(&mut self.is_unsaved).then(|| {
-            let assignment = to_hex(&self.assignment);
+            let assignment = to_base64(&self.assignment);
             (id.clone(), StoredMember { assignment, ..self.info.stored(id) })
         })
     }

@@ -18,19 +18,19 @@ use crate::groups::classic::migration::MigratingMember;
 use crate::groups::classic::{CONSUMER, ClassicGroup};
 use crate::groups::stored::text;
 use crate::groups::{ClientInfo, Group, metadata, own};
-use crate::metadata::topics::Topics;
+use crate::metadata::image::MetadataImage;
 use crate::protocol::batch::Refusal;
 
 impl ConsumerGroup {
     /// The group that takes the place of a classic one, with all its members.
     pub(in crate::groups) fn upgraded(
         group: &ClassicGroup,
-        topics: &Topics,
+        image: &MetadataImage,
         now_ms: u64,
     ) -> Result<Self, Refusal> {
         let epoch = group.generation();
         let member = |MigratingMember { id, info, topic_names, owned }| {
-            let assigned = partitions(owned, topics);
+            let assigned = partitions(owned, image);
             let member = Member {
                 info,
                 topic_names,
@@ -66,7 +66,7 @@ impl ConsumerGroup {
         request: &JoinGroupRequest,
         client: ClientInfo,
         new_id: Option<StrBytes>,
-        topics: &Topics,
+        image: &MetadataImage,
         now_ms: u64,
     ) -> Result<JoinGroupResponse, ResponseError> {
         let consumer = request.protocols.first().filter(|_| *request.protocol_type == *CONSUMER);
@@ -86,9 +86,9 @@ impl ConsumerGroup {
         member.info.update(request, client);
         member.is_unsaved = true;
         member.last_seen_ms = now_ms;
-        self.update_targets(topics, is_new || has_changed);
+        self.update_targets(image, is_new || has_changed);
         let owned = subscription.owned_partitions.into_iter().map(|it| (it.topic, it.partitions));
-        self.reconcile(&id, Some(&partitions(owned, topics)), now_ms);
+        self.reconcile(&id, Some(&partitions(owned, image)), now_ms);
         let epoch = self.members.get(&id).map_or(0, |member| member.epoch);
         Ok(JoinGroupResponse::default()
             .with_generation_id(epoch)
@@ -101,7 +101,7 @@ impl ConsumerGroup {
     pub(in crate::groups) fn sync_classic(
         &mut self,
         request: &SyncGroupRequest,
-        topics: &Topics,
+        image: &MetadataImage,
         now_ms: u64,
     ) -> Result<SyncGroupResponse, ResponseError> {
         let member = self.classic_member(&request.member_id, request.group_instance_id.as_ref())?;
@@ -110,7 +110,7 @@ impl ConsumerGroup {
         }
         member.last_seen_ms = now_ms;
         let assigned = by_topic(&member.assigned, |topic, partitions| {
-            let name = topics.by_id(topic).map_or("", |(name, _)| name);
+            let name = image.topic_by_id(topic).map_or("", |topic| &topic.name);
             let topic = TopicPartition::default().with_topic(TopicName(text(name)));
             topic.with_partitions(partitions)
         });
@@ -124,7 +124,7 @@ impl ConsumerGroup {
     pub(in crate::groups) fn heartbeat_classic(
         &mut self,
         request: &HeartbeatRequest,
-        topics: &Topics,
+        image: &MetadataImage,
         now_ms: u64,
     ) -> Result<(), ResponseError> {
         let id = &request.member_id;
@@ -133,7 +133,7 @@ impl ConsumerGroup {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen_ms = now_ms;
-        self.update_targets(topics, false);
+        self.update_targets(image, false);
         if self.must_rejoin(id) { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
@@ -142,13 +142,13 @@ impl ConsumerGroup {
         &mut self,
         id: &StrBytes,
         instance: Option<&StrBytes>,
-        topics: &Topics,
+        image: &MetadataImage,
     ) -> Result<(), ResponseError> {
         let named = instance.filter(|_| id.is_empty()).and_then(|it| self.static_member(it));
         let id = named.map_or_else(|| id.clone(), |(id, _)| id.clone());
         self.classic_member(&id, instance)?;
         self.members.remove(&id);
-        self.update_targets(topics, true);
+        self.update_targets(image, true);
         Ok(())
     }
 
@@ -184,10 +184,10 @@ impl ConsumerGroup {
 /// The partitions of topics that exist.
 fn partitions(
     topics: impl IntoIterator<Item = (TopicName, Vec<i32>)>,
-    known: &Topics,
+    image: &MetadataImage,
 ) -> BTreeSet<Partition> {
     let of_topic = |(name, partitions): (TopicName, Vec<i32>)| {
-        let id = known.get(&name).map(|topic| topic.id);
+        let id = image.topic(&name).map(|topic| topic.id);
         partitions.into_iter().filter_map(move |partition| Some((id?, partition)))
     };
     topics.into_iter().flat_map(of_topic).collect()

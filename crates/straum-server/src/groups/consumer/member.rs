@@ -12,10 +12,10 @@ use crate::groups::assignor::{Assignor, Partition, PartitionCounts};
 use crate::groups::member::MemberInfo;
 use crate::groups::own;
 use crate::groups::stored::{StoredMember, StoredSubscription, text};
+use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
+use crate::metadata::image::MetadataImage;
 use crate::metadata::patterns;
-use crate::metadata::rules::Operation;
-use crate::metadata::topics::{Topic, Topics};
 use crate::protocol::batch::Refusal;
 
 /// A member. Times are in milliseconds of the monotonic clock.
@@ -135,20 +135,19 @@ impl Member {
         !self.info.protocols.is_empty()
     }
 
-    pub(super) fn subscribed_topics(&self, topics: &Topics) -> PartitionCounts {
+    pub(super) fn subscribed_topics(&self, image: &MetadataImage) -> PartitionCounts {
         let user = self.info.client.user();
         let may_see =
-            |name: &str| topics.acls().may(user, Operation::Describe, Resource::Topic(name));
+            |name: &str| image.acls().may(user, Operation::Describe, Resource::Topic(name));
         let names = self.topic_names.iter().filter(|name| may_see(name));
-        let by_name = names.filter_map(|name| topics.get(name));
+        let by_name = names.filter_map(|name| image.topic(name));
         // Only a member with a pattern looks at every topic.
         let by_pattern = self.pattern.iter().flat_map(|pattern| {
             let matching =
-                topics.from("").filter(|(name, _)| pattern.regex.is_match(name.as_bytes()));
-            matching.filter(|(name, _)| may_see(name)).map(|(_, topic)| topic)
+                image.topics_from("").filter(|topic| pattern.regex.is_match(topic.name.as_bytes()));
+            matching.filter(|topic| may_see(&topic.name))
         });
-        let count = |topic: &Topic| u32::try_from(topic.logs.len()).unwrap_or(0);
-        by_name.chain(by_pattern).map(|topic| (topic.id, count(topic))).collect()
+        by_name.chain(by_pattern).map(|topic| (topic.id, topic.partition_count())).collect()
     }
 
     /// Copies the subscription in a request. Returns whether it has changed.

@@ -1,6 +1,7 @@
 //! Members that share out the partitions themselves, eagerly (they give up all before they join) or cooperatively (KIP-429).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use fastrand::Rng;
@@ -15,11 +16,11 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
 use straum_server::groups::{Committer, Pending};
-use straum_server::metadata::topics::Topics;
+use straum_server::metadata::image::MetadataImage;
 use tokio::sync::oneshot::error::TryRecvError;
 use uuid::Uuid;
 
-use super::{Durable, at, client, free_instance, seeds, text};
+use super::{Durable, at, client, empty_image, free_instance, seeds, text};
 
 const PARTITIONS: i32 = 7;
 const SESSION_MS: u64 = 10_000;
@@ -89,7 +90,7 @@ fn take<T>(waiting: &mut Pending<T>) -> Option<T> {
 pub(crate) struct World {
     random: Rng,
     pub(crate) broker: Durable,
-    pub(crate) topics: Topics,
+    pub(crate) topics: Arc<MetadataImage>,
     members: Vec<Member>,
     is_cooperative: bool,
     version: i16,
@@ -106,7 +107,7 @@ impl World {
         Self {
             random: random.fork(),
             broker: Durable::new(seed),
-            topics: Topics::default(),
+            topics: empty_image(),
             members: Vec::new(),
             is_cooperative: random.bool(),
             version: if random.bool() { 9 } else { 3 },

@@ -2,6 +2,7 @@
 //! give up a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use fastrand::Rng;
 use kafka_protocol::error::ResponseError;
@@ -10,14 +11,15 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicName,
 };
 use kafka_protocol::protocol::StrBytes;
-use straum::Engine;
+use straum::{Engine, WriteBatch};
 use straum_server::groups::Committer;
 use straum_server::metadata::configs::Configs;
-use straum_server::metadata::topics::{Topic, Topics};
+use straum_server::metadata::image::MetadataImage;
+use straum_server::metadata::topics;
 use straum_server::protocol::batch::Refusal;
 use uuid::Uuid;
 
-use super::{Durable, at, client, free_instance, seeds, text};
+use super::{Durable, at, client, empty_image, free_instance, seeds, text};
 
 const SESSION_MS: u64 = 45_000;
 const REBALANCE_MS: i32 = 20_000;
@@ -42,7 +44,7 @@ struct Member {
 pub(crate) struct World {
     pub(crate) broker: Durable,
     engine: Engine,
-    pub(crate) topics: Topics,
+    pub(crate) topics: Arc<MetadataImage>,
     members: Vec<Member>,
     last_id: u32,
     now_ms: u64,
@@ -57,7 +59,7 @@ impl World {
         Self {
             broker: Durable::new(seed),
             engine: Engine::in_memory(),
-            topics: Topics::default(),
+            topics: empty_image(),
             members: Vec::new(),
             last_id: 0,
             now_ms: 0,
@@ -83,8 +85,10 @@ impl World {
 
     pub(crate) fn put_topic(&mut self, name: &str, partitions: u32) {
         let id = name.bytes().fold(0, |id, byte| id << 8 | u128::from(byte));
-        let topic = Topic::new(name, Uuid::from_u128(id), partitions, Configs::default());
-        self.topics.put(&mut self.engine, name, topic).unwrap();
+        let mut batch = WriteBatch::default();
+        topics::put(&mut batch, name, Uuid::from_u128(id), partitions, &Configs::default());
+        self.engine.write(&batch).unwrap();
+        MetadataImage::update(&mut self.topics, &self.engine, &topics::register(name)).unwrap();
     }
 
     fn heartbeat(&mut self, member: usize) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
@@ -252,7 +256,7 @@ impl World {
     }
 
     fn check_quiet(&mut self) {
-        let count: usize = self.topics.from("").map(|(_, topic)| topic.logs.len()).sum();
+        let count: usize = self.topics.topics_from("").map(|topic| topic.logs.len()).sum();
         let wanted = if self.members.is_empty() { 0 } else { count };
         assert_eq!(self.owned().len(), wanted, "every partition has an owner");
     }

@@ -35,7 +35,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy)]
-pub(super) enum Protocol {
+pub(crate) enum Protocol {
     /// The members share out the partitions.
     Classic,
     /// The coordinator does (KIP-848).
@@ -44,7 +44,7 @@ pub(super) enum Protocol {
 
 impl Protocol {
     /// The protocol of a group: half of them have each.
-    pub(super) fn of(group: usize) -> Self {
+    pub(crate) fn of(group: usize) -> Self {
         if group.is_multiple_of(2) { Self::Classic } else { Self::Consumer }
     }
 }
@@ -88,15 +88,22 @@ impl GroupHistory {
 }
 
 /// A client that asks the coordinator of a group, wherever that is.
-struct Coordinator {
+pub(super) struct Coordinator {
     network: Network,
     group: String,
     client: Option<Client>,
+    /// The port of the client's broker.
+    pub(super) port: u16,
 }
 
 impl Coordinator {
+    /// The coordinator of a group or a transactional id.
+    pub(super) fn new(network: Network, group: &str) -> Self {
+        Self { network, group: group.into(), client: None, port: 0 }
+    }
+
     /// The answer of the coordinator. This asks until there is one.
-    async fn ask<Q: Request>(
+    pub(super) async fn ask<Q: Request>(
         &mut self,
         request: &Q,
         version: i16,
@@ -120,8 +127,8 @@ impl Coordinator {
         let request = FindCoordinatorRequest::default().with_key(text(&self.group));
         let mut client = Client::new(broker);
         let found = timeout(PATIENCE, client.try_ask(&request, 3)).await.ok()??;
-        let port = u16::try_from(found.port).ok()?;
-        let found = self.network.lock().unwrap().get(&port).cloned();
+        self.port = u16::try_from(found.port).ok()?;
+        let found = self.network.lock().unwrap().get(&self.port).cloned();
         found.map(|broker| Client::new(&broker))
     }
 }
@@ -143,7 +150,7 @@ struct Member {
 
 /// Takes part in a group for ever.
 pub(super) async fn work(network: Network, history: History, group: String, protocol: Protocol) {
-    let coordinator = Coordinator { network, group: group.clone(), client: None };
+    let coordinator = Coordinator::new(network, &group);
     let (id, owned) = (StrBytes::default(), BTreeMap::new());
     let mut member = Member { coordinator, history, group, id, generation: 0, owned };
     match protocol {

@@ -1,12 +1,16 @@
 //! Any mishaps in any order, from a seed. `STRAUM_SEEDS=200 cargo test --release -p straum-server --test it simulated::random` runs more of
 //! them. A seed repeats the mishaps, and not each thread's or hash table's order.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::{Instant, timeout};
 
+use super::admin::Admins;
 use super::member::{PARTITIONS, Protocol};
+use super::zombie::{Zombie, stable_offset};
 use super::{GROUPS, World, create};
 
 /// The number of groups, half of each protocol.
@@ -20,25 +24,49 @@ const TROUBLE_MS: u64 = 180_000;
 /// The time after which all is to be as if nothing had happened: sessions end, a group rebalances, and each broker has its part.
 const QUIET: Duration = Duration::from_mins(3);
 
+/// The number of admin clients that race on one topic.
+const ADMINS: usize = 5;
+
+/// How long a zombie commits. It outlasts every pause.
+const ZOMBIE_LIFETIME: Duration = Duration::from_secs(45);
+
 struct Trouble {
     world: World,
     random: Rng,
     members: Vec<(usize, AbortHandle)>,
     cut: Option<u16>,
     topics: u32,
+    admins: Admins,
+    /// The topics on which admin clients have raced.
+    contested: Vec<String>,
+    /// The group of each zombie, and the offset at which its successor resumed.
+    zombies: Vec<(String, JoinHandle<i64>)>,
+    /// The admin clients and the zombies.
+    tasks: Vec<JoinHandle<()>>,
 }
 
 impl Trouble {
     fn begin(seed: u64) -> Self {
-        let mut random = Rng::with_seed(seed);
-        let mut world = World::new(random.usize(1..=3));
+        let mut world = World::new(3 - usize::try_from(seed % 3).unwrap());
         world.eventually(World::agree);
         let mut client = world.client(1);
         world.wait_for(async move { client.create("t", PARTITIONS, &[]).await });
-        let mut trouble = Self { world, random, members: Vec::new(), cut: None, topics: 0 };
+        let mut trouble = Self {
+            admins: Admins::new(Arc::clone(&world.network)),
+            world,
+            random: Rng::with_seed(seed),
+            members: Vec::new(),
+            cut: None,
+            topics: 0,
+            contested: Vec::new(),
+            zombies: Vec::new(),
+            tasks: Vec::new(),
+        };
         for group in 0..2 * GROUP_COUNT {
             trouble.add_member(group % GROUP_COUNT);
         }
+        trouble.add_zombie();
+        assert_eq!(trouble.zombies.len(), 1);
         trouble
     }
 
@@ -53,7 +81,7 @@ impl Trouble {
 
     fn happen(&mut self) {
         let (port, others) = (self.any_broker(), self.world.brokers.len() - 1);
-        match self.random.u8(0..9) {
+        match self.random.u8(0..11) {
             0 if others > 0 => self.world.kill(port),
             1 if others > 0 && self.cut.is_none() => self.world.stop(port),
             2 => {
@@ -61,7 +89,7 @@ impl Trouble {
                 self.world.start_at(port);
             }
             3 | 4 if others + 1 < MAX_BROKERS => _ = self.world.start(),
-            5 => self.world.halt(port, Duration::from_millis(self.random.u64(100..40_000))),
+            5 => self.world.pause(port, Duration::from_millis(self.random.u64(100..40_000))),
             6 => self.cut_or_join(port),
             7 => {
                 let at = self.random.usize(..self.members.len());
@@ -69,6 +97,7 @@ impl Trouble {
                 member.abort();
                 self.add_member(group);
             }
+            8 | 9 => self.add_zombie(),
             _ => self.create_topics(),
         }
     }
@@ -99,16 +128,60 @@ impl Trouble {
         }
     }
 
+    /// Lets admin clients race on a new topic, which keeps the search for a linearization small.
+    fn race_admins(&mut self) {
+        let topic = format!("contested-{}", self.contested.len());
+        for _ in 0..ADMINS {
+            let race = self.admins.clone().race(topic.clone(), self.random.fork());
+            self.tasks.push(self.world.runtime.spawn(race));
+        }
+        self.contested.push(topic);
+    }
+
+    /// Lets a member commit while its coordinator is paused and a successor takes its place.
+    fn add_zombie(&mut self) {
+        let group = format!("zombie-{}", self.world.now().elapsed_ms);
+        let joined = Zombie::join(Arc::clone(&self.world.network), group.clone());
+        let joined = self.world.wait_for(async {
+            let zombie = timeout(Duration::from_secs(10), joined).await.ok()?;
+            Some((zombie, Instant::now() + ZOMBIE_LIFETIME))
+        });
+        let Some((zombie, end)) = joined else { return };
+        self.tasks.push(self.world.runtime.spawn(zombie.clone().commit_until(end)));
+        self.tasks.push(self.world.runtime.spawn(zombie.clone().transact_until(end)));
+        self.world.pass(Duration::from_millis(self.random.u64(1_000..3_000)));
+        self.world.pause(zombie.port, Duration::from_millis(self.random.u64(5_000..40_000)));
+        self.zombies.push((group, self.world.runtime.spawn(zombie.replace())));
+    }
+
+    fn check_admins_and_zombies(&mut self) {
+        for task in self.tasks.drain(..) {
+            assert!(task.is_finished(), "a client is stuck");
+            self.world.wait_for(task).unwrap();
+        }
+        for topic in self.contested.drain(..) {
+            self.world.wait_for(self.admins.clone().read(topic, self.random.fork()));
+        }
+        self.admins.assert_linearizable();
+        for (group, successor) in self.zombies.drain(..) {
+            assert!(successor.is_finished(), "the successor in {group} is stuck");
+            let resumed_at = self.world.wait_for(successor).unwrap();
+            let offset = stable_offset(Arc::clone(&self.world.network), group.clone());
+            assert_eq!(self.world.wait_for(offset), resumed_at, "a zombie committed in {group}");
+        }
+    }
+
     fn end(mut self) {
         if self.cut.is_some() {
             self.cut_or_join(0);
         }
         let ports: Vec<_> = self.world.brokers.keys().copied().collect();
         for port in &ports {
-            self.world.halt(*port, Duration::ZERO);
+            self.world.pause(*port, Duration::ZERO);
         }
         self.world.pass(QUIET);
         assert!(self.world.agree());
+        self.check_admins_and_zombies();
         let shares: Vec<_> = ports.iter().map(|port| self.world.share(*port)).collect();
         assert_eq!(shares.iter().sum::<usize>(), GROUPS.len());
         assert!(!shares.contains(&0), "{shares:?}");
@@ -123,7 +196,7 @@ impl Trouble {
 }
 
 #[test]
-fn no_partition_has_two_owners_and_no_commit_is_lost_whatever_happens_to_brokers() {
+fn groups_stay_consistent_zombies_are_fenced_and_topics_are_linearizable_under_random_faults() {
     let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(1) {
         println!("seed {seed}");
@@ -131,6 +204,9 @@ fn no_partition_has_two_owners_and_no_commit_is_lost_whatever_happens_to_brokers
         while trouble.world.now().elapsed_ms < TROUBLE_MS {
             let pause_ms = trouble.random.u64(0..12_000);
             trouble.world.pass(Duration::from_millis(pause_ms));
+            trouble.race_admins();
+            let head_start_ms = trouble.random.u64(0..1_500);
+            trouble.world.pass(Duration::from_millis(head_start_ms));
             trouble.happen();
         }
         trouble.end();

@@ -12,6 +12,7 @@ use kafka_protocol::messages::{
     DescribeGroupsRequest, GroupId, JoinGroupRequest, ListGroupsRequest,
 };
 use object_store::ObjectStore;
+use straum_server::broker::Broker;
 
 use super::member::{PARTITIONS, Protocol};
 use super::{GROUPS, World, create};
@@ -94,12 +95,12 @@ fn when_a_broker_leaves_no_group_waits_for_longer_than_a_connection_takes() {
 
 /// It does not know yet that others have its groups.
 #[test]
-fn a_broker_that_was_halted_takes_no_commit_and_no_group_of_another() {
+fn a_broker_that_was_paused_takes_no_commit_and_no_group_of_another() {
     let mut world = with_groups(3, 12);
     let (before, generations) = (world.coordinators(1), world.generations());
-    let halted = before.iter().position(|port| *port == 3).unwrap();
-    let group = GROUPS[halted].clone();
-    world.halt(3, seconds(30));
+    let paused = before.iter().position(|port| *port == 3).unwrap();
+    let group = GROUPS[paused].clone();
+    world.pause(3, seconds(30));
     world.pass(seconds(30));
     let refused = world.ask(3, commit(&group, 1_000), 8).unwrap();
     let error = refused.topics[0].partitions[0].error_code;
@@ -216,7 +217,7 @@ fn one_broker_does_what_is_to_be_done_once_and_another_one_when_that_is_gone() {
     let mut world = with_groups(3, 0);
     let who = |world: &mut World| {
         let ports: Vec<_> = world.brokers.keys().copied().collect();
-        let does = |port: &u16| world.read(*port, |broker| broker.does_upkeep());
+        let does = |port: &u16| world.read(*port, Broker::runs_maintenance);
         ports.iter().copied().filter(does).collect::<Vec<_>>()
     };
     let first = who(&mut world);
@@ -234,13 +235,17 @@ fn offsets_expire_at_the_coordinator_of_their_group_if_that_has_no_members() {
     for shard in 6..12 {
         world.ask(coordinators[shard], commit(&GROUPS[shard], 1), 8);
     }
-    world.pass(seconds(3));
+    world.pass(seconds(63));
     for port in 1..=3 {
-        world.read(port, |broker| broker.expire_offsets(1_000));
+        let expired = world
+            .server(port)
+            .broker
+            .coordinate(straum_server::broker::coordination::expire_offsets);
+        world.wait_for(expired).unwrap();
         world.pass(seconds(3));
     }
     let left: BTreeSet<_> =
-        world.read(1, |broker| broker.journal.groups().map(str::to_owned).collect());
+        world.read(1, |broker| broker.engine().groups().map(str::to_owned).collect());
     assert_eq!(left, GROUPS[..6].iter().cloned().collect());
 }
 

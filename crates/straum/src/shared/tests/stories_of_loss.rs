@@ -206,11 +206,11 @@ fn garbage_is_refused_when_told_and_ends_the_replica_when_stored() {
 fn what_is_too_large_for_a_value_is_refused_and_the_largest_is_stored() {
     let mut world = World::new(2);
     let message = vec![b'x'; MAX_REQUEST_BYTES + 1];
-    let append = |record| [Command::Append(Append::record("k", record))];
+    let append = |record| crate::WriteBatch::from(Command::Append(Append::record("k", record)));
     let largest = &message[8..]; // The command has its kind, its key and its length, too.
-    assert!(world.replicas[0].submit(0, 1, &append(&message)).is_err());
-    world.replicas[0].submit(0, 2, &append(largest)).unwrap();
-    world.replicas[0].submit(0, 3, &append(b"small")).unwrap();
+    assert!(world.replicas[0].propose(0, 1, &append(&message)).is_err());
+    world.replicas[0].propose(0, 2, &append(largest)).unwrap();
+    world.replicas[0].propose(0, 3, &append(b"small")).unwrap();
     world.pass_ms(100);
     assert_eq!(world.log(1).iter().map(String::len).collect::<Vec<_>>(), [largest.len(), 5]);
     assert_eq!(world.store.len(), 2, "a large request is an entry of its own");
@@ -229,12 +229,12 @@ fn a_commit_is_in_the_journal_unless_it_changes_nothing() {
         metadata: b"",
         mode: OffsetCommitMode::Raise,
     };
-    world.replicas[1].submit(now_ns, 2, &[commit]).unwrap();
+    world.replicas[1].propose(now_ns, 2, &commit.into()).unwrap();
     world.pass_ms(1_000);
     assert_eq!(world.replicas[0].engine().committed("", "k").unwrap().offset, 0);
     assert_eq!(world.store.len(), 2);
     let now_ns = world.now_ns;
-    world.replicas[0].submit(now_ns, 3, &[commit]).unwrap();
+    world.replicas[0].propose(now_ns, 3, &commit.into()).unwrap();
     world.pass_ms(20);
     assert_eq!(world.store.len(), 2);
     let mut outcomes = world.outcomes.iter();

@@ -68,7 +68,7 @@ fn five_that_compete_forward_instead_and_none_starves() {
     busy_clients(&mut world, 1, 2_000);
     let puts = world.count(Flight::is_put);
     assert!(world.count(Flight::is_forward) > 3 * puts, "{puts} puts");
-    let by = |replica: usize| world.replicas[replica].position();
+    let by = |replica: usize| world.replicas[replica].applied.next();
     assert!((1..5).all(|replica| by(replica).abs_diff(by(0)) <= 1));
 }
 

@@ -139,7 +139,7 @@ impl World {
     pub(super) fn send(&mut self, replica: usize, token: Token, message: &str) {
         let now_ns = self.now_ns;
         let command = Command::Append(Append::record("k", message.as_bytes()));
-        self.replicas[replica].submit(now_ns, token, &[command]).unwrap();
+        self.replicas[replica].propose(now_ns, token, &command.into()).unwrap();
         self.collect();
     }
 

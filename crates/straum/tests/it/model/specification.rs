@@ -2,18 +2,31 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use straum::{Append, Command, Offset, OffsetCommitMode, Outcome};
+use straum::{Append, COPIES, Command, Offset, OffsetCommitMode, Outcome, split_partition_log};
 
 use crate::common::{self, Shown};
 
 /// All that commands have left.
 #[derive(Debug, Default)]
-pub(super) struct Model {
+pub(crate) struct Model {
+    pub(crate) topics: BTreeMap<String, ModelTopic>,
     pub(super) logs: BTreeMap<String, ModelLog>,
     commits: BTreeMap<(String, String), (Offset, Vec<u8>)>,
     registers: BTreeMap<String, (u64, Vec<u8>)>,
     pub(super) last_version: u64,
     next_id: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct ModelTopic {
+    id: u128,
+    partitions: u32,
+    pub(crate) metadata: Vec<u8>,
+}
+
+/// The topic id and the partition of a log or of its copies.
+fn partition(log: &str) -> Option<(u128, u32)> {
+    split_partition_log(log.split(COPIES).next()?)
 }
 
 #[derive(Debug, Default)]
@@ -106,8 +119,60 @@ impl Model {
         self.registers.get(register).map_or(0, |register| register.0)
     }
 
-    pub(super) fn apply(&mut self, command: &Command<'_>) -> Outcome {
+    fn set(&mut self, name: &str, value: Option<&[u8]>) -> Outcome {
+        self.last_version += 1;
+        match value {
+            Some(value) => {
+                _ = self.registers.insert(name.into(), (self.last_version, value.into()));
+            }
+            None => _ = self.registers.remove(name),
+        }
+        Outcome::Set(self.last_version)
+    }
+
+    fn is_unknown_partition(&self, log: &str) -> bool {
+        partition(log).is_some_and(|(id, partition)| {
+            !self.topics.values().any(|topic| topic.id == id && partition < topic.partitions)
+        })
+    }
+
+    fn put_topic(&mut self, register: &str, topic: ModelTopic, limit: u32) -> Outcome {
+        let before = self.topics.get(register).map_or(0, |old| old.partitions);
+        let clashes =
+            |(name, old): (&String, &ModelTopic)| (name == register) != (old.id == topic.id);
+        if self.topics.iter().any(clashes) || topic.partitions < before {
+            return Outcome::Absent;
+        }
+        let total: u32 = self.topics.values().map(|topic| topic.partitions).sum();
+        if topic.partitions > before && total - before + topic.partitions > limit {
+            return Outcome::TooManyPartitions;
+        }
+        let value = [&topic.id.to_le_bytes()[..], &topic.partitions.to_le_bytes(), &topic.metadata]
+            .concat();
+        self.topics.insert(register.into(), topic);
+        self.set(register, Some(&value))
+    }
+
+    fn delete_topic(&mut self, register: &str) -> Outcome {
+        let Some(topic) = self.topics.remove(register) else { return Outcome::Absent };
+        let stays = |log: &str| partition(log).is_none_or(|(id, _)| id != topic.id);
+        self.registers.remove(register);
+        self.logs.retain(|log, _| stays(log));
+        self.commits.retain(|(_, log), _| stays(log));
+        Outcome::Done
+    }
+
+    pub(super) fn unattached_copies(&self) -> impl Iterator<Item = &str> {
+        self.logs.keys().map(String::as_str).filter(|key| key.contains(COPIES) && !self.needs(key))
+    }
+
+    pub(crate) fn apply(&mut self, command: &Command<'_>) -> Outcome {
         match *command {
+            Command::Append(Append { log, .. }) | Command::Commit { log, .. }
+                if self.is_unknown_partition(log) =>
+            {
+                Outcome::UnknownPartition
+            }
             Command::Append(Append { log, record, count, producer, .. }) => {
                 let log = self.log(log);
                 match producer {
@@ -137,29 +202,17 @@ impl Model {
                 let gone = self.commits.remove(&(group.to_owned(), log.to_owned()));
                 gone.map_or(Outcome::Absent, |_| Outcome::Done)
             }
-            Command::Set { name, value, if_version } => {
-                let version = self.version(name);
-                if if_version.is_some_and(|wanted| wanted != version) {
-                    return Outcome::Conflict(version);
-                }
-                self.last_version += 1;
-                match value {
-                    Some(value) => {
-                        let register = (self.last_version, value.to_vec());
-                        self.registers.insert(name.into(), register);
-                    }
-                    None => _ = self.registers.remove(name),
-                }
-                Outcome::Set(self.last_version)
+            Command::Set { name, value } => self.set(name, value),
+            Command::PutTopic { register, id, partitions, max_total_partitions, metadata } => {
+                let topic = ModelTopic { id, partitions, metadata: metadata.into() };
+                self.put_topic(register, topic, max_total_partitions)
             }
+            Command::DeleteTopic { register } => self.delete_topic(register),
             Command::Drop { log } if self.needs(log) => Outcome::Absent,
             Command::Drop { log } => {
-                let before = self.commits.len();
-                self.commits.retain(|(_, its_log), _| its_log != log);
-                let dropped = self.logs.remove(log);
-                let is_gone = dropped.is_some() || self.commits.len() < before;
-                self.drop_copies(dropped.and_then(|log| log.copies));
-                if is_gone { Outcome::Done } else { Outcome::Absent }
+                let Some(dropped) = self.logs.remove(log) else { return Outcome::Absent };
+                self.drop_copies(dropped.copies);
+                Outcome::Done
             }
             Command::Cut { log, before } => match self.logs.get_mut(log) {
                 Some(log) => {
@@ -195,7 +248,7 @@ impl Model {
         log.records.iter().filter(left).cloned().collect()
     }
 
-    pub(super) fn shown(&self) -> Shown {
+    pub(crate) fn shown(&self) -> Shown {
         let shown = |(key, log): (&String, &ModelLog)| {
             (key.clone(), (log.start, log.next, self.read(key, 0)))
         };

@@ -3,6 +3,7 @@
 mod clients;
 mod compaction;
 mod judge;
+mod topics;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -16,6 +17,7 @@ use straum::shared::{
 use straum::{Engine, Identity, Offset, Outcome, RegisterVersion};
 
 use compaction::Pass;
+use topics::TopicWrite;
 use transactions::{Client, Transactions};
 
 use super::store::{Found, KEPT_ENTRIES, Mistake, Store};
@@ -156,6 +158,8 @@ pub(crate) struct World {
     pub(crate) vain_passes: usize,
     producers: Vec<Client>,
     transactions: Transactions,
+    /// By token.
+    topic_writes: BTreeMap<u64, TopicWrite>,
     next_trouble_ns: u64,
     next_client_ns: u64,
 }
@@ -202,6 +206,7 @@ impl World {
             vain_passes: 0,
             producers: Client::all(),
             transactions: Transactions::default(),
+            topic_writes: BTreeMap::new(),
             next_trouble_ns: 0,
             next_client_ns: 0,
         };
@@ -298,12 +303,15 @@ impl World {
         }
         for (token, outcome) in outcomes {
             if let Some(value) = self.seats[seat].raises.remove(&token) {
-                if !matches!(outcome, Outcome::Conflict(_)) && !self.counted.insert(value) {
+                if outcome != Outcome::Conflict && !self.counted.insert(value) {
                     self.contradiction = Some(format!("two have raised a counter to {value}"));
                 }
                 continue;
             }
-            if self.is_of_pass(seat, token, &outcome) || self.is_of_transaction(token, outcome) {
+            if self.is_of_pass(seat, token, &outcome)
+                || self.is_of_transaction(token, outcome)
+                || self.is_of_topic(token, outcome)
+            {
                 continue;
             }
             let Some((log, message)) = self.seats[seat].asked.remove(&token) else { continue };

@@ -1,7 +1,7 @@
 //! The actions of clients, and the work on segments and objects.
 
-use straum::shared::{Request, StorePlace};
-use straum::{Append, Budget, Command, Offset, ReadError};
+use straum::shared::StorePlace;
+use straum::{Append, Budget, Command, Offset, ReadError, WriteBatch};
 
 use super::{CLEANS_UP, COUNTER, LOGS, NOBODY, READER, REPLICAS, Seat, World, compaction, count};
 
@@ -28,6 +28,7 @@ impl World {
             20 => return self.drop_lost_copies(seat),
             21 => return self.abort_late(seat),
             22 => return self.read_committed(seat),
+            23..29 => return self.use_topic(seat),
             _ => {}
         }
         let size = if self.rng.u8(..4) == 0 { self.rng.usize(..100_000) } else { 10 };
@@ -40,7 +41,9 @@ impl World {
         let message = format!("{}:{}", self.messages, "x".repeat(size));
         let Seat { replica: Some(replica), asked, .. } = &mut self.seats[seat] else { return };
         let command = Command::Append(Append::record(log, message.as_bytes()));
-        if replica.is_ready() && replica.submit(self.now_ns, self.messages, &[command]).is_ok() {
+        if replica.is_ready()
+            && replica.propose(self.now_ns, self.messages, &command.into()).is_ok()
+        {
             asked.insert(self.messages, (log, message));
         }
         self.follow(seat);
@@ -52,12 +55,10 @@ impl World {
         let (now_ns, token) = (self.now_ns, self.messages);
         let Seat { replica: Some(replica), raises, .. } = &mut self.seats[seat] else { return };
         let (version, value) = count(replica.engine());
-        let (mut request, next) = (Request::default(), (value + 1).to_le_bytes());
-        let command = Command::Set { name: COUNTER, value: Some(&next), if_version: None };
-        request.push(&command).unwrap();
-        if replica.is_ready()
-            && replica.submit_if(now_ns, token, &[(COUNTER, version)], &request).is_ok()
-        {
+        let next = (value + 1).to_le_bytes();
+        let mut batch = WriteBatch::from(Command::Set { name: COUNTER, value: Some(&next) });
+        batch.require(COUNTER, version);
+        if replica.is_ready() && replica.propose(now_ns, token, &batch).is_ok() {
             raises.insert(token, value + 1);
         }
         self.follow(seat);
@@ -99,7 +100,7 @@ impl World {
         } else {
             Command::Drop { log: &name }
         };
-        replica.submit(now_ns, NOBODY, &[command]).ok();
+        replica.propose(now_ns, NOBODY, &command.into()).ok();
         self.follow(seat);
     }
 
@@ -109,7 +110,7 @@ impl World {
         let before = replica.engine().bounds(log).map_or(0, |log| rng.u64(..=log.high_watermark));
         let most = self.cut.entry(log).or_default();
         *most = before.max(*most);
-        replica.submit(now_ns, NOBODY, &[Command::Cut { log, before }]).ok();
+        replica.propose(now_ns, NOBODY, &Command::Cut { log, before }.into()).ok();
         self.follow(seat);
     }
 
@@ -126,8 +127,12 @@ impl World {
 
     /// Removes the records of a log before an offset.
     pub(crate) fn cut_before(&mut self, seat: usize, log: &'static str, before: Offset) {
+        self.propose(seat, Command::Cut { log, before });
+    }
+
+    pub(crate) fn propose(&mut self, seat: usize, command: Command<'_>) {
         let replica = self.seats[seat].replica.as_mut().unwrap();
-        replica.submit(self.now_ns, NOBODY, &[Command::Cut { log, before }]).unwrap();
+        replica.propose(self.now_ns, NOBODY, &command.into()).unwrap();
         self.follow(seat);
     }
 

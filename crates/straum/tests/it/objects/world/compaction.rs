@@ -100,7 +100,7 @@ impl World {
         if let Some((offset, message)) = left.front() {
             let count = u32::try_from(offset + 1 - pass.copied).unwrap();
             let append = Append { count, ..Append::record(&pass.copies, message.as_bytes()) };
-            if replica.submit(now_ns, token, &[Command::Append(append)]).is_ok() {
+            if replica.propose(now_ns, token, &Command::Append(append).into()).is_ok() {
                 pass.waits.insert(token);
                 pass.copied = offset + 1;
                 left.pop_front();
@@ -109,7 +109,7 @@ impl World {
         } else {
             let Pass { log, id, copies, copied: end, .. } = pass;
             let compact = Command::Compact { log, id, copies: &copies, end, note: b"" };
-            if replica.submit(now_ns, token, &[compact]).is_ok() {
+            if replica.propose(now_ns, token, &compact.into()).is_ok() {
                 self.compacting.insert(token);
             }
         }
@@ -132,10 +132,7 @@ impl World {
         let (now_ns, grace_ns) = (self.now_ns, self.grace_ns);
         let Seat { replica: Some(replica), lost, .. } = &mut self.seats[seat] else { return };
         let engine = replica.engine();
-        let counts = |key: &str| {
-            COMPACTED.iter().any(|log| engine.copies(log).is_some_and(|copies| copies.key == key))
-        };
-        let all = engine.keys().filter(|key| key.contains(COPIES) && !counts(key));
+        let all = engine.unattached_copies();
         let all =
             all.map(|key| ((key.to_owned(), engine.bounds(key).unwrap().next_offset), now_ns));
         let mut all: HashMap<_, _> = all.collect();
@@ -145,7 +142,7 @@ impl World {
         *lost = all;
         for ((copies, _), since_ns) in &*lost {
             if now_ns - since_ns >= grace_ns {
-                replica.submit(now_ns, NOBODY, &[Command::Drop { log: copies }]).ok();
+                replica.propose(now_ns, NOBODY, &Command::Drop { log: copies }.into()).ok();
             }
         }
         self.follow(seat);

@@ -36,6 +36,7 @@ impl World {
             return Err(contradiction.clone());
         }
         self.judge_transactions()?;
+        self.check_topics()?;
         let truth = self.all(0);
         self.judge_compaction(&truth)?;
         for seat in 1..REPLICAS {

@@ -273,7 +273,7 @@ impl World {
         let Some(step) = client.step.as_ref().filter(|_| replica.is_ready()) else { return };
         let known = replica.engine().transaction(client.id);
         let left = submit(client, step, known, token, |commands| {
-            replica.submit(now_ns, token, commands).is_ok()
+            replica.propose(now_ns, token, &commands.iter().copied().collect()).is_ok()
         });
         client.asked = left.map(|left| Asked { token, life: *life, since_ns: now_ns, left });
         self.follow(seat);
@@ -303,7 +303,9 @@ impl World {
         let Some(replica) = &mut self.seats[seat].replica else { return };
         let known = replica.engine().transaction(id);
         let Some(open) = known.filter(|known| known.begun_ms.is_some()) else { return };
-        replica.submit(now_ns, NOBODY, &[abort(id, &open, true, &control(open.producer))]).ok();
+        replica
+            .propose(now_ns, NOBODY, &abort(id, &open, true, &control(open.producer)).into())
+            .ok();
         self.follow(seat);
     }
 

@@ -1,0 +1,46 @@
+//! The disk space that a pass leaves to producers.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::statvfs;
+
+/// The space that a pass leaves free, in bytes: four segments of the journal.
+const MIN_FREE_BYTES: u64 = 256 * 1024 * 1024;
+
+/// The free disk space of a directory, in bytes.
+pub(super) fn free_bytes(folder: &Path) -> io::Result<u64> {
+    let disk = statvfs(folder)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// The disk space check of one pass.
+#[derive(Debug)]
+pub(super) struct Room {
+    /// The data directory; empty if there is none.
+    folder: PathBuf,
+    free_bytes: fn(&Path) -> io::Result<u64>,
+    /// The space to leave free, in bytes. The first check sets it.
+    min_bytes: Option<u64>,
+}
+
+impl Room {
+    pub(super) fn new(folder: PathBuf, free_bytes: fn(&Path) -> io::Result<u64>) -> Self {
+        Self { folder, free_bytes, min_bytes: None }
+    }
+
+    /// Checks that the prefix and temporary files leave producers enough space. On a nearly full
+    /// disk a pass may use half of what is left: a small write often frees much more.
+    pub(super) fn check(&mut self) -> io::Result<()> {
+        if self.folder.as_os_str().is_empty() {
+            return Ok(());
+        }
+        let free = (self.free_bytes)(&self.folder)?;
+        let min = *self.min_bytes.get_or_insert(MIN_FREE_BYTES.min(free / 2));
+        if free < min {
+            let reason = format!("only {} MiB are free on the disk", free >> 20);
+            return Err(io::Error::new(ErrorKind::StorageFull, reason));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,8 @@
+//! What only a cluster needs: the driver of the shared journal, broker liveness and shard
+//! assignment, and inter-broker connections.
+
+pub mod handshake;
+pub mod journal;
+pub mod links;
+pub mod membership;
+pub mod tls;

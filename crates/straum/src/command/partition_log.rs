@@ -1,0 +1,82 @@
+//! The reserved names of the logs of partitions.
+//!
+//! ```text
+//! name     = "\0" topic-id partition hidden?
+//! topic-id = 22 digits in base 64, the most significant first; the digits are the characters '0' to 'o'
+//! hidden   = "\0" any text
+//! ```
+//!
+//! The partition is decimal, without leading zeros. So each partition has exactly one name, with one `\0`.
+
+const ID_DIGITS: usize = 22;
+
+/// The name of the log of a topic's partition: 24 bytes, and one more for each further digit of the partition.
+pub fn partition_log(topic_id: u128, partition: u32) -> String {
+    let mut log = String::with_capacity(1 + ID_DIGITS + 6);
+    log.push('\0');
+    let digit = |index: usize| char::from(b'0' + ((topic_id >> (6 * index)) & 63) as u8);
+    log.extend((0..ID_DIGITS).rev().map(digit));
+    log + &partition.to_string()
+}
+
+/// The inverse of [`partition_log`]. None for any other name, including those of a partition's hidden logs.
+pub fn split_partition_log(log: &str) -> Option<(u128, u32)> {
+    let (partition, hidden) = parse(log)?;
+    hidden.is_empty().then_some(partition)
+}
+
+/// The topic id and the partition that own a log: the partition's own log, or one of its hidden logs.
+#[inline]
+pub(crate) fn owner(log: &str) -> Option<(u128, u32)> {
+    parse(log).map(|(partition, _)| partition)
+}
+
+#[inline]
+fn parse(log: &str) -> Option<((u128, u32), &[u8])> {
+    let (id, rest) = log.as_bytes().strip_prefix(b"\0")?.split_first_chunk::<ID_DIGITS>()?;
+    let (number, hidden) =
+        rest.split_at(rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len()));
+    let digit = |byte: &u8, base: u8| Some(byte.wrapping_sub(b'0')).filter(|digit| *digit < base);
+    digit(&id[0], 4)?; // 22 digits have four bits more than an id.
+    let id = id.iter().try_fold(0, |id, byte| Some(id << 6 | u128::from(digit(byte, 64)?)))?;
+    if matches!(number, [] | [b'0', _, ..]) {
+        return None;
+    }
+    let partition = number
+        .iter()
+        .try_fold(0_u32, |sum, byte| sum.checked_mul(10)?.checked_add(digit(byte, 10)?.into()))?;
+    Some(((id, partition), hidden))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{ABORTED, COPIES};
+
+    #[test]
+    fn names_round_trip_and_hidden_logs_have_the_same_owner() {
+        for id in [0, 1, 63, 64, 0x0123_4567_89ab_cdef << 61, u128::MAX] {
+            for partition in [0, 9, 10, 10_000, u32::MAX] {
+                let log = partition_log(id, partition);
+                assert_eq!(split_partition_log(&log), Some((id, partition)));
+                for hidden in [format!("{log}{ABORTED}"), format!("{log}{COPIES}1")] {
+                    assert_eq!(split_partition_log(&hidden), None);
+                    assert_eq!(owner(&hidden), Some((id, partition)));
+                }
+            }
+        }
+        assert_eq!(partition_log(64 + 63, 12), "\x00000000000000000000001o12");
+    }
+
+    #[test]
+    fn similar_names_are_not_reserved() {
+        let zeros = "0".repeat(ID_DIGITS - 1);
+        let partitions = ["", "01", "+1", "1x", "4294967296", "\0"];
+        let partitions = partitions.map(|partition| format!("\0{zeros}0{partition}"));
+        let ids = [format!("\x004{zeros}1"), format!("\0{zeros}p1"), format!("\0{zeros}é1")];
+        let others = [String::new(), "\0".into(), "\0k".into(), format!("0{zeros}01")];
+        for log in partitions.iter().chain(&ids).chain(&others) {
+            assert_eq!(owner(log), None, "{log:?}");
+        }
+    }
+}
