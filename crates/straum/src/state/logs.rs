@@ -139,6 +139,7 @@ impl Logs {
         self.append_at(slot, record, count, time_ms, location)
     }
 
+    #[inline]
     pub(super) fn append_at(
         &mut self,
         slot: u32,
@@ -161,6 +162,7 @@ impl Logs {
         Some(offset)
     }
 
+    #[inline]
     pub(super) fn slot(&self, key: &str) -> Option<u32> {
         let hash = self.hash(key);
         let is_it = |entry: &KeyEntry| entry.hash == hash && self.has_key(entry.slot, key);
