@@ -89,7 +89,7 @@ fn send(replies: Vec<Reply>) {
     }
 }
 
-/// Who gets the result of a proposal.
+/// The recipient of a proposal's result.
 enum Proposer {
     /// A request or a background task, once the result is durable.
     Task(Box<dyn FnOnce(WriteResult) + Send>),

@@ -1,4 +1,4 @@
-//! What only a cluster needs: the driver of the shared journal, broker liveness and shard
+//! The cluster layer: the driver of the shared journal, broker liveness and shard
 //! assignment, and inter-broker connections.
 
 pub mod handshake;

@@ -107,7 +107,7 @@ pub struct Committer<'a> {
     pub generation: i32,
 }
 
-/// What classic and consumer groups have in common.
+/// The common interface of classic and consumer groups.
 pub trait Group {
     /// The number of members.
     fn member_count(&self) -> usize;

@@ -1,4 +1,4 @@
-//! What admin requests share. Each is a compare-and-swap loop: it takes a read barrier, validates
+//! The common part of admin requests. Each is a compare-and-swap loop: it takes a read barrier, validates
 //! against the image, and proposes a batch that is conditional on what it validated.
 
 use std::sync::Arc;

@@ -29,7 +29,7 @@ use crate::metadata::image::MetadataImage;
 /// Waiting longer would delay the heartbeats behind it on the connection.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is known about a request beyond its body.
+/// The facts about a request that are not in its body.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
     /// The version of the request, and so of its response.
@@ -42,7 +42,7 @@ pub struct RequestContext {
     pub has_credential: bool,
     /// The permissions that this API requires.
     pub permissions: &'static Permissions,
-    /// What the connection remembers about its producers.
+    /// The connection's history of its producers.
     pub producers: Arc<ProducerHistory>,
 }
 
@@ -66,7 +66,7 @@ pub struct Call {
     pub key: i16,
     /// The correlation id, which the response echoes.
     pub correlation_id: i32,
-    /// What is known beyond the body.
+    /// The facts that are not in the body.
     pub context: RequestContext,
     /// The bytes after the header.
     pub body: Bytes,
@@ -437,7 +437,7 @@ async fn in_time<T>(
     timeout(COORDINATOR_TIMEOUT, step).await.unwrap_or(Err(ResponseError::CoordinatorNotAvailable))
 }
 
-/// What is needed to frame a response. A frame starts with its length, the correlation id, and
+/// The parameters of a response frame. A frame starts with its length, the correlation id, and
 /// tagged fields if the version has them.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseFrame {

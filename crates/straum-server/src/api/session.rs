@@ -16,7 +16,7 @@ use crate::cluster::links::PEER_MESSAGE;
 use crate::metadata::clients::Client;
 use crate::transactions::SeenTransactions;
 
-/// What a connection remembers about its producers, so that a delayed or rejected request cannot
+/// A connection's history of its producers, so that a delayed or rejected request cannot
 /// reorder them.
 #[derive(Debug, Default)]
 pub struct ProducerHistory {
@@ -28,7 +28,7 @@ pub struct ProducerHistory {
 pub struct Session {
     /// The client.
     pub client: Arc<Client>,
-    /// What the connection remembers about its producers.
+    /// The connection's history of its producers.
     pub producers: Arc<ProducerHistory>,
     /// The inter-broker connection, if this is one.
     pub link: Option<Link>,

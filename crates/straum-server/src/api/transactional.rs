@@ -1,4 +1,4 @@
-//! What the transaction APIs share.
+//! The common part of the transaction APIs.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ProducerId;

@@ -1,4 +1,4 @@
-//! What a request may do in the group coordinator: change the groups of loaded shards, and propose
+//! A request's access to the group coordinator: it can change the groups of loaded shards, and propose
 //! writes that are fenced by the coordinator epoch. Nothing else of the broker is mutable from here.
 
 use std::collections::BTreeSet;

@@ -47,7 +47,7 @@ impl fmt::Display for BrokerError {
 
 impl std::error::Error for BrokerError {}
 
-/// What the event loop publishes to connection tasks.
+/// The state that the event loop publishes to connection tasks.
 #[derive(Debug)]
 pub(super) struct Published {
     /// The newest durable image.

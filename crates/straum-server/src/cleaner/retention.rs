@@ -51,7 +51,7 @@ pub struct Retention {
     checked: HashMap<Partition, Checked>,
 }
 
-/// What a check found in a partition.
+/// The findings of a check in a partition.
 #[derive(Clone, Copy, Debug, Default)]
 struct Checked {
     /// The high watermark. Later records survive the next check however old they are, so that

@@ -59,10 +59,10 @@ pub enum StorageEvent {
     OldObjects(Vec<StorePlace>),
 }
 
-/// What has happened since the last [`SharedJournal::poll`].
+/// The progress since the last [`SharedJournal::poll`].
 #[derive(Debug)]
 pub struct Progress {
-    /// What the applied entries have changed.
+    /// The changes made by the applied entries.
     pub applied: AppliedChanges,
     /// This broker's applied proposals, in order, with the outcome of each command.
     pub decided: Vec<(Token, Vec<Outcome>)>,

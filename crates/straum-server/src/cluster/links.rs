@@ -106,7 +106,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// What is needed to connect to a peer.
+/// The parameters of a connection to a peer.
 struct Call {
     /// The ids of this broker and the other one.
     ids: [i32; 2],

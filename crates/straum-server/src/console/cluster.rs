@@ -51,7 +51,7 @@ pub(super) async fn cluster(guest: &Guest) -> Result<Value, Problem> {
     }))
 }
 
-/// What a stale broker can still show. It serves no requests, but its warnings may say why.
+/// The view of a stale broker. It serves no requests, but its warnings may say why.
 async fn stale_cluster(guest: &Guest) -> Value {
     let client = Arc::clone(&guest.session.lock().await.client);
     let permissions = Permissions::NONE.cluster(Operation::Describe);

@@ -8,7 +8,7 @@ use crate::metadata::security_protocol::SecurityProtocol;
 /// The principal of unauthenticated clients.
 pub const ANONYMOUS: StrBytes = StrBytes::from_static_str("User:ANONYMOUS");
 
-/// What ACLs match a client by.
+/// The identity by which ACLs match a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct User<'a> {
     /// The principal, such as `User:alice`.
@@ -35,7 +35,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// What ACLs match this client by.
+    /// The identity by which ACLs match this client.
     pub fn user(&self) -> User<'_> {
         User { principal: &self.principal, host: &self.host }
     }

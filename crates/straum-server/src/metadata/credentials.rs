@@ -102,7 +102,7 @@ fn salt(random: [u8; 17]) -> Vec<u8> {
     digits
 }
 
-/// What the server stores to verify a password.
+/// The data that the server stores to verify a password.
 #[derive(Clone, Debug)]
 pub struct Credential {
     /// The hash function.
