@@ -3,6 +3,7 @@
 //! Each round has a new group. In a failover round the coordinator is paused, and the member is replaced at the broker that
 //! takes the group over. The old coordinator resumes with the zombie's commits in its sockets, and gets more while it catches up.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -40,10 +41,10 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two failovers, which leaves room for the scheduled pauses.
 const MIN_FAILOVER_INTERVAL: Nanos = 5 * SECOND;
 
-/// The number of steps in a failover round, and the time between two. Each sends a transactional commit on a new connection,
-/// because a broker may hold back a connection's next request while a commit waits for its write.
-const STEPS: usize = 256;
-const STEP_INTERVAL: Duration = Duration::from_millis(3);
+/// The largest number of steps in a failover round, and the time between two. Each sends a transactional commit on a new
+/// connection, because a broker may hold back a connection's next request while a commit waits for its write.
+const MAX_STEPS: usize = 512;
+const STEP_INTERVAL: Duration = Duration::from_millis(4);
 
 /// One step in so many also sends a plain commit.
 const STEPS_PER_PLAIN: usize = 8;
@@ -52,9 +53,10 @@ const STEPS_PER_PLAIN: usize = 8;
 const QUEUED_STEPS: usize = 8;
 
 /// The number of clients that keep a resuming coordinator busy, of the fetches that each has in flight, and of partitions in each.
-const LOAD_CLIENTS: usize = 4;
-const LOAD_IN_FLIGHT: usize = 16;
-const LOAD_PARTITIONS: usize = 2_000;
+/// With less load its request queue runs empty. With more, it catches up so slowly that it steps down first.
+const LOAD_CLIENTS: usize = 8;
+const LOAD_IN_FLIGHT: usize = 2;
+const LOAD_PARTITIONS: usize = 1_000;
 
 /// Runs rounds until the workload is over. `failover_interval` is None if no coordinator may be paused.
 pub(super) fn work(run: &SharedRun, failover_interval: Option<Nanos>, seed: u64) {
@@ -62,7 +64,7 @@ pub(super) fn work(run: &SharedRun, failover_interval: Option<Nanos>, seed: u64)
     let has_consumer_protocol = Client::new(run).serves(&consumer_groups::NEEDED);
     let has_transactions = Client::new(run).serves(&transactions::NEEDED_FOR_OFFSETS);
     let next_failover = || Some(run.now() + failover_interval?.max(MIN_FAILOVER_INTERVAL));
-    let mut failover_at = next_failover();
+    let mut failover_at = failover_interval.map(|_| run.now());
     while !run.is_finishing() {
         let round = Round {
             run,
@@ -186,6 +188,9 @@ impl Round<'_> {
     fn replace_and_commit(&self, zombie: &Zombie) {
         let run = self.run;
         if self.is_failover {
+            // This makes the coordinator read its store, which postpones the time at which it would step down by itself.
+            let latest = requests::list_offsets(&[self.partition(0)], false);
+            let _ = Client::at(run, zombie.coordinator).call(&latest, PATIENCE);
             run.state().pauses = Pauses::Only(zombie.coordinator);
         }
         if !self.replace(zombie) {
@@ -213,10 +218,12 @@ impl Round<'_> {
         }
     }
 
-    /// Sends the commits. Returns the outcome of each kind: `Ok` if any was accepted, `Fail` if all were rejected.
+    /// Sends the commits, in a failover round until the coordinator responds, which shows that it has caught up.
+    /// Returns the outcome of each kind: `Ok` if any was accepted, `Fail` if all were rejected.
     fn commit(&self, zombie: &Zombie) -> Vec<Outcome> {
         let (broker, commits) = (self.run.listener_of(zombie.coordinator), &zombie.commits);
-        let (count, load_clients) = if self.is_failover { (STEPS, LOAD_CLIENTS) } else { (1, 0) };
+        let (count, load_clients) =
+            if self.is_failover { (MAX_STEPS, LOAD_CLIENTS) } else { (1, 0) };
         let outcomes = Mutex::new(vec![None; commits.len()]);
         let commit = |kind: usize| {
             let new = match Client::at(self.run, broker).call(&commits[kind], PATIENCE) {
@@ -228,12 +235,14 @@ impl Round<'_> {
                 *known = Some(new);
             }
         };
+        let has_response =
+            || outcomes.lock().unwrap_or_else(PoisonError::into_inner)[commits.len() - 1].is_some();
         let is_sent = AtomicBool::new(false);
         thread::scope(|scope| {
             for _ in 0..load_clients {
                 scope.spawn(|| self.keep_busy(broker, &is_sent));
             }
-            for step in 0..count {
+            for step in (0..count).take_while(|step| *step <= QUEUED_STEPS || !has_response()) {
                 for kind in
                     (0..commits.len()).filter(|kind| *kind == 1 || step % STEPS_PER_PLAIN == 0)
                 {
@@ -257,18 +266,18 @@ impl Round<'_> {
     /// Sends expensive fetches. A backlog lengthens the time in which a broker has learned only a part of what it missed.
     fn keep_busy(&self, broker: SocketAddr, is_over: &AtomicBool) {
         let from = (self.partition(0), 0);
-        let fetch = requests::fetch(&vec![from; LOAD_PARTITIONS], false, 0);
+        // A fetch that waits makes the broker look at each partition several times for one response.
+        let fetch = requests::fetch(&vec![from; LOAD_PARTITIONS], false, 1);
         let Ok(mut connection) = Connection::open(broker) else { return };
+        let mut in_flight = VecDeque::new();
         while !is_over.load(Ordering::Relaxed) {
-            let Ok(all) =
-                (0..LOAD_IN_FLIGHT).map(|_| connection.send(&fetch)).collect::<Result<Vec<_>, _>>()
-            else {
+            let Ok(correlation) = connection.send(&fetch) else { return };
+            in_flight.push_back(correlation);
+            if in_flight.len() == LOAD_IN_FLIGHT
+                && let Some(oldest) = in_flight.pop_front()
+                && !matches!(connection.receive(oldest, Instant::now() + PATIENCE), Ok(Some(_)))
+            {
                 return;
-            };
-            for correlation in all {
-                let Ok(Some(_)) = connection.receive(correlation, Instant::now() + PATIENCE) else {
-                    return;
-                };
             }
         }
     }
