@@ -154,7 +154,7 @@ async fn a_client_that_plays_a_broker_learns_nothing_and_changes_nothing() {
             assert_eq!(client.receive().await, None);
         }
 
-        let own_id = a.server.broker.read(|broker| broker.instance_id()).await.unwrap();
+        let own_id = a.server.broker.read(Broker::instance_id).await.unwrap();
         let mut client = Client::new(&a.server);
         client.send(&frame(VERSION, &handshake::hello(7, own_id))).await;
         assert_eq!(client.receive().await.unwrap().len(), 4 + 64); // A random value and a code.
@@ -178,7 +178,7 @@ async fn a_broker_needs_no_login_and_its_connection_has_only_messages_between_br
                 None => sleep(Duration::from_millis(20)).await,
             }
         };
-        let own_id = a.server.broker.read(|broker| broker.instance_id()).await.unwrap();
+        let own_id = a.server.broker.read(Broker::instance_id).await.unwrap();
         let mut client = Client::stranger(&a.server);
         let hello = handshake::hello(7, own_id);
         client.send(&frame(VERSION, &hello)).await;

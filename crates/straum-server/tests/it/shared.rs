@@ -464,7 +464,7 @@ async fn a_consumer_is_sent_to_the_broker_in_its_rack() {
         let [mut a, mut b] = Running::start_all([Some("east"), Some("west")], true).await;
         a.append("t", "x").await;
         b.read("t", 0, 1).await;
-        let own_id = b.server.broker.read(|broker| broker.node_id()).await.unwrap();
+        let own_id = b.server.broker.read(Broker::node_id).await.unwrap();
         let request = fetch("t", &[0], 0).with_rack_id(text("west"));
         let sent = a.client.ask(&request, 11).await.responses.remove(0).partitions.remove(0);
         assert_eq!((sent.error_code, sent.preferred_read_replica.0), (0, own_id));
