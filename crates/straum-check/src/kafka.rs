@@ -220,7 +220,9 @@ fn inject_faults(
     loop {
         let elapsed = run.worked().saturating_sub(reporter.began);
         if elapsed >= reporter.limit || !reporter.report("workload") {
-            return nemeses.into_iter().try_for_each(|nemesis| nemesis.heal(run));
+            // A broker may be unable to start while another is still paused.
+            nemeses.iter_mut().try_for_each(Nemesis::heal)?;
+            return nemeses.into_iter().try_for_each(|nemesis| nemesis.wait_for_recovery(run));
         }
         for nemesis in &mut nemeses {
             nemesis.step(run, elapsed)?;

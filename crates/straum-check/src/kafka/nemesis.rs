@@ -92,12 +92,19 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Ends all faults, and waits until the broker responds.
+    /// Ends all faults.
     ///
     /// # Errors
     /// As [`step`](Self::step).
-    pub(super) fn heal(mut self, run: &SharedRun) -> io::Result<()> {
-        self.machine.heal_all()?;
+    pub(super) fn heal(&mut self) -> io::Result<()> {
+        self.machine.heal_all()
+    }
+
+    /// Waits until the healed broker responds, and records the end of its faults.
+    ///
+    /// # Errors
+    /// As [`step`](Self::step).
+    pub(super) fn wait_for_recovery(mut self, run: &SharedRun) -> io::Result<()> {
         self.machine.wait_until_ready(|| false)?;
         self.ending.extend(self.active.drain(..).map(|(_, fault)| fault));
         self.ending.drain(..).for_each(|fault| run.end_fault(fault));
