@@ -277,6 +277,7 @@ impl BrokerHandle {
     pub async fn advance_time(&self, passed_ms: u64) -> Result<(), BrokerError> {
         let advanced = self.queue(move |broker, sender| {
             broker.now.time_ms += passed_ms;
+            broker.set_time(straum::system::now()); // The journal must see it before the next job.
             broker.replies.push(Box::new(move || _ = sender.send(())));
         });
         advanced.await

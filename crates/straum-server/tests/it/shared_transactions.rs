@@ -241,9 +241,11 @@ async fn a_coordinator_that_lags_by_a_transaction_takes_records_and_offsets_for_
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_offset_that_expires_takes_none_with_it_that_was_just_staged() {
     story(async {
-        let [mut coordinator, _other] = two_brokers().await;
+        let [mut coordinator, other] = two_brokers().await;
         coordinator.client.ask(&commit("g", 3), 9).await;
-        pass_time(&coordinator.server, 8 * DAY_MS).await; // Offsets are retained for seven days.
+        // Offsets are retained for seven days. Either broker may create, and so date, an entry.
+        pass_time(&other.server, 8 * DAY_MS).await;
+        pass_time(&coordinator.server, 8 * DAY_MS).await;
         let mut writer = Writer::new(&mut coordinator.client, "a", 2).await;
         let (id, epoch) = writer.producer;
         let log = log_of(&coordinator.server, "t");
