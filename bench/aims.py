@@ -1,4 +1,4 @@
-"""The aims of straum-server, and whether the results of bench/compare meet them. Ratios are to Kafka's figure of the same round."""
+"""The aims of straum, and whether the results of bench/compare meet them. Ratios are to Kafka's figure of the same round."""
 
 import statistics
 

@@ -84,8 +84,8 @@ def introduction(about):
 `{about["command"]}`, {about["date"]}, {about["machine"]}. {versions}.
 
 Clients and server share the machine. `kafka` is Apache Kafka as it comes: it acknowledges before anything is on the disk.
-`kafka-synced` syncs each batch before it acknowledges it, as straum-server does. `floor` receives, writes, syncs and answers, and
-does nothing else: it shows what the disk allows. Figures are medians of all rounds. That of straum-server is bold where it is better
+`kafka-synced` syncs each batch before it acknowledges it, as straum does. `floor` receives, writes, syncs and answers, and
+does nothing else: it shows what the disk allows. Figures are medians of all rounds. That of straum is bold where it is better
 than that of `kafka`.
 """
 

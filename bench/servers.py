@@ -29,7 +29,7 @@ KAFKA = (
 
 # How each is started, with DIR for its data folder, PORT where it is to listen, and TLS where it is to do so with TLS.
 COMMANDS = {
-    "straum": f"{ROOT}/target/dist/straum-server --data-dir DIR --listen 127.0.0.1:PORT --listen SSL://127.0.0.1:TLS "
+    "straum": f"{ROOT}/target/dist/straum --data-dir DIR --listen 127.0.0.1:PORT --listen SSL://127.0.0.1:TLS "
     f"--tls-certificate {CERTIFICATES}/server.pem --tls-key {CERTIFICATES}/server.key",
     "kafka": KAFKA,
     "kafka-synced": f"{KAFKA} log.flush.interval.messages=1",
@@ -41,7 +41,7 @@ COMMANDS = {
 
 def install(servers):
     """Builds ours as they are published, and gets what is missing of the others and of the clients' own tools."""
-    build("cargo build --profile dist -p straum-server -p straum-load --features straum-server/cloud")
+    build("cargo build --profile dist -p straum -p straum-load --features straum/cloud")
     if "redis" in servers and not shutil.which("redis-server"):
         build("apt-get update")
         build("apt-get install --yes redis-server")
@@ -78,7 +78,7 @@ def about(servers):
     cpu = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text(encoding="utf-8"))
     cpu = f", {cpu[1]}" if cpu else ""
     commands = {
-        "straum": f"{ROOT}/target/dist/straum-server --version",
+        "straum": f"{ROOT}/target/dist/straum --version",
         "redis": "redis-server --version",
         "nats": f"{TOOLS}/bin/nats-server --version",
         "kafka": "java --version",

@@ -2,7 +2,7 @@
 # It is sourced, never run.
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 build=$root/target/clients # Everything that a registry serves goes here, one folder for each client.
-broker=${BROKER:-$root/target/release/straum-server --data-dir DIR --listen 127.0.0.1:PORT}
+broker=${BROKER:-$root/target/release/straum --data-dir DIR --listen 127.0.0.1:PORT}
 
 java_login=()
 [ -z "${SECURITY:-}" ] || . "$root/clients/security/login.sh"
@@ -131,7 +131,7 @@ kill_broker() {
 
 # Builds the broker, unless BROKER names another one or BUILT is set, and chooses a free port and an empty data directory for it.
 prepare_broker() {
-  [ -n "${BROKER:-}${BUILT:-}" ] || cargo build --quiet --release --manifest-path "$root/Cargo.toml" -p straum-server
+  [ -n "${BROKER:-}${BUILT:-}" ] || cargo build --quiet --release --manifest-path "$root/Cargo.toml" -p straum
   mkdir -p "$build"
   data=$(mktemp -d "$build/data.XXXXXX")
   free_port

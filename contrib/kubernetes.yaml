@@ -37,9 +37,9 @@ spec:
         fsGroup: 1000
       containers:
         - name: broker
-          image: straum-server:0.1.0
+          image: straum:0.1.0
           command:
-            - straum-server
+            - straum
             - --data-dir=/data
             - --listen=PLAINTEXT://0.0.0.0:9092
             - --advertise=straum.$(NAMESPACE):9092

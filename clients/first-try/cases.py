@@ -179,7 +179,7 @@ def read(topic):
 
 @right((0, -2))
 def lag_after_reset():
-    """A tool commits -2, "the beginning". Tests of straum-server look at the lag."""
+    """A tool commits -2, "the beginning". Tests of straum look at the lag."""
     create("reset")
     code = wire.commit(f"reset-{run}", f"reset-{run}", -2)
     return code, consumer("reset").committed([partition("reset")], timeout=10)[0].offset

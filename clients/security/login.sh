@@ -57,7 +57,7 @@ else
   listener="SASL_SSL://127.0.0.1:PORT $tls --users $TLS_FILES/users --super-user admin"
   listener+=" --oauth-keys $TLS_FILES/keys.json --oauth-issuer authority --oauth-audience broker"
 fi
-broker=${BROKER:-$root/target/release/straum-server --data-dir DIR --listen $listener}
+broker=${BROKER:-$root/target/release/straum --data-dir DIR --listen $listener}
 
 # Makes the user with Apache Kafka's own tool: create_user MECHANISM
 create_user() {

@@ -4,8 +4,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use straum_server::protocol::batch::{HEADER_BYTES, check, put_prefix, with_append_time};
-use straum_server::protocol::records::{Records, decompress, verify};
+use straum::protocol::batch::{HEADER_BYTES, check, put_prefix, with_append_time};
+use straum::protocol::records::{Records, decompress, verify};
 
 fuzz_target!(|input: &[u8]| {
     check(input).ok();

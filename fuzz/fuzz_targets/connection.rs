@@ -7,15 +7,15 @@
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use straum::{Engine, system};
-use straum_server::api::APIS;
-use straum_server::api::server::Server;
-use straum_server::api::session::Session;
-use straum_server::broker::handle::BrokerHandle;
-use straum_server::broker::{Broker, BrokerOptions};
-use straum_server::metrics::Metrics;
-use straum_server::net::connection::serve;
-use straum_server::net::listener::{Listener, client};
+use straum::api::APIS;
+use straum::api::server::Server;
+use straum::api::session::Session;
+use straum::broker::handle::BrokerHandle;
+use straum::broker::{Broker, BrokerOptions};
+use straum::metrics::Metrics;
+use straum::net::connection::serve;
+use straum::net::listener::{Listener, client};
+use straum_engine::{Engine, system};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;

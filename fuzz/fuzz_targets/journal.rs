@@ -4,21 +4,21 @@
 //! The first byte says whether the rest is a segment of the write-ahead log (0) or a sorted segment (1) with an empty segment
 //! behind it, or one whose large records are in a segment that is kept (3). Bytes are taken as they are, and once more with every checksum made right, without which the fuzzer
 //! would hardly get past them. The fixtures are good seeds, each with a byte before it:
-//! `crates/straum/tests/fixtures`.
+//! `crates/straum-engine/tests/fixtures`.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use straum::files::simulated::SimulatedFiles;
-use straum::files::{File, Files};
-use straum::{Budget, Engine, Identity, Now, Options};
+use straum_engine::files::simulated::SimulatedFiles;
+use straum_engine::files::{File, Files};
+use straum_engine::{Budget, Engine, Identity, Now, Options};
 
 const IDENTITY: [u8; 16] = *b"identity of test";
 const VERSION: u32 = 7;
 const WAL: &str = "00000000000000000000.wal";
 const SORTED: &str = "00000000000000000000-0000000000.sorted";
 const KEPT: &[u8] =
-    include_bytes!("../../crates/straum/tests/fixtures/kept/00000000000000000000.wal");
+    include_bytes!("../../crates/straum-engine/tests/fixtures/kept/00000000000000000000.wal");
 
 fuzz_target!(|input: &[u8]| {
     let Some((kind, bytes)) = input.split_first() else { return };

@@ -6,10 +6,10 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use straum_server::auth::oauth::{self, Oauth};
-use straum_server::auth::plain;
-use straum_server::auth::scram::ClientFirst;
-use straum_server::metadata::credentials::{Credential, Scram};
+use straum::auth::oauth::{self, Oauth};
+use straum::auth::plain;
+use straum::auth::scram::ClientFirst;
+use straum::metadata::credentials::{Credential, Scram};
 
 /// The public key of RFC 8037.
 const KEYS: &[u8] = br#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}"#;

@@ -5,8 +5,8 @@ mod lin_kv;
 mod messages;
 pub(crate) mod pending;
 
-use straum::shared::{Effect, Pacing, Peer, Replica, ReplicaFailure, ReplicaSettings};
-use straum::{Append, Command, Identity, Offset, WriteBatch};
+use straum_engine::shared::{Effect, Pacing, Peer, Replica, ReplicaFailure, ReplicaSettings};
+use straum_engine::{Append, Command, Identity, Offset, WriteBatch};
 
 use crate::errors::RequestError;
 use crate::json::fields::Json;

@@ -3,7 +3,7 @@
 //!
 //! Source: Maelstrom's `doc/protocol.md`, "Errors".
 
-use straum::Refused;
+use straum_engine::Refused;
 
 /// The error codes of Maelstrom that this node uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use straum::{Budget, Command, Engine, MAX_NAME_BYTES, Offset, OffsetCommitMode, Records};
+use straum_engine::{Budget, Command, Engine, MAX_NAME_BYTES, Offset, OffsetCommitMode, Records};
 
 /// The consumer group of all commits: Maelstrom knows no groups.
 const GROUP: &str = "";
@@ -51,7 +51,7 @@ pub(crate) fn committed<'k, K: AsRef<str>>(
 
 #[cfg(test)]
 mod tests {
-    use straum::Now;
+    use straum_engine::Now;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use straum::shared::ReplicaFailure;
-use straum::{Engine, Now};
+use straum_engine::shared::ReplicaFailure;
+use straum_engine::{Engine, Now};
 
 use crate::cluster::ClusterNode;
 use crate::errors::{ErrorCode, RequestError};

@@ -2,7 +2,7 @@
 //!
 //! Source of the format: Maelstrom's `doc/protocol.md` and `doc/workloads.md`, "Workload: Kafka".
 
-use straum::{Offset, Records};
+use straum_engine::{Offset, Records};
 
 use crate::errors::RequestError;
 use crate::json::fields::Json;

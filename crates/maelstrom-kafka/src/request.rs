@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, Visitor};
-use straum::Offset;
+use straum_engine::Offset;
 
 use crate::errors::{ErrorCode, RequestError};
 use crate::json::fields::{Field, Fields, Json, JsonString};

@@ -10,7 +10,7 @@ use maelstrom_kafka::{Line, LineBuffer, MAX_LINE_BYTES, Node};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
-use straum::system;
+use straum_engine::system;
 
 /// Output is written when it has this many bytes, even if more lines wait.
 const FLUSH_BYTES: usize = 1024 * 1024;

@@ -1,4 +1,4 @@
-//! Counts the instructions that `maelstrom-kafka` and `straum-server` take for a request, and compares them with a stored
+//! Counts the instructions that `maelstrom-kafka` and `straum` take for a request, and compares them with a stored
 //! baseline. Never looks at a clock: the counts are the same on a busy machine.
 //!
 //! `cargo bench -p straum-load --bench instructions` fails if a count is more than 3 % above the baseline or has none;

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "nobody but a benchmark starts it")]
 
-#[path = "../../straum-server/tests/it/common.rs"]
+#[path = "../../straum/tests/it/common.rs"]
 mod common;
 
 use std::path::Path;

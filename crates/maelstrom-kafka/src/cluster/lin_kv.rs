@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use straum::shared::{GetAnswer, PutAnswer, Replica, StorePlace};
+use straum_engine::shared::{GetAnswer, PutAnswer, Replica, StorePlace};
 
 use super::messages::{LIN_KV, LinKvReply, encode};
 

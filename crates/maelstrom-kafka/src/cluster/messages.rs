@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use straum::shared::{Peer, kind_of};
+use straum_engine::shared::{Peer, kind_of};
 
 use crate::json::fields::{Json, JsonString};
 

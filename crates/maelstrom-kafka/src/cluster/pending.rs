@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use straum::{Offset, Token};
+use straum_engine::{Offset, Token};
 
 use crate::reply::Reply;
 

@@ -1,374 +1,549 @@
-//! Transactions under all that a journal on a disk does: tiny segments that are sorted and rewritten again and again, restarts, logs
-//! that are cut and dropped, topics that are deleted. The engine in memory does the same, and a reader of committed records finds what was committed, whole
-//! and in order.
-//!
-//! `STRAUM_SEEDS=20000 cargo test --release -p straum --test it transactions` tries more of them.
+//! Transactions as clients see them, in both versions of the protocol: with one epoch for all of them, and with a new epoch for each
+//! (KIP-890). Many of these stories went wrong in other brokers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use fastrand::Rng;
-use straum::files::Files;
-use straum::files::simulated::SimulatedFiles;
-use straum::{
-    Append, Budget, Command, Engine, Offset, OffsetCommitMode, Outcome, Producer, ProducerEpoch,
-    ReadError, TransactionEnd, TransactionPart, TransactionalProducer,
+use bytes::Bytes;
+use kafka_protocol::error::ResponseError::{self, *};
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::txn_offset_commit_request::{
+    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
+use kafka_protocol::messages::{
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ApiVersionsRequest,
+    ConsumerGroupHeartbeatRequest, EndTxnRequest, InitProducerIdRequest, ProducerId,
+    TransactionalId, TxnOffsetCommitRequest,
+};
+use straum::api::server::Server;
+use straum::transactions::abort_timed_out;
+use straum_engine::{Now, Outcome};
 
-use crate::common::{DELETE_TOPIC, Disk, Owned, PARTITIONS, PUT_TOPIC, now, open, options};
+use crate::common::{
+    ANYONE, Client, OnDisk, batch, batches, commit, committed_offset, fetch, group, list_offsets,
+    name, open, packed, produce, server, text, unpacked,
+};
+use crate::compaction::{COMPACTED, compact_after};
+use crate::process::SmallDisk;
 
-const IDS: [&str; 3] = ["t", "u", "v"];
-const LOGS: [&str; 4] = ["a", "b", PARTITIONS[0], PARTITIONS[1]];
-const GROUP: &str = "g";
+const TRANSACTIONAL: i16 = 0x10;
 
-/// A record of a producer: in these tests its bytes say whose it is.
-fn record(producer: u64, number: u32) -> Vec<u8> {
-    format!("{producer} {number}").into_bytes()
+/// A producer with a transactional id.
+pub(crate) struct Writer {
+    pub(crate) id: &'static str,
+    /// The version of the protocol: 1 or 2.
+    pub(crate) version: u8,
+    pub(crate) producer: (i64, i16),
+    /// The number of records that it has sent to the topic in this epoch.
+    pub(crate) sent: i32,
 }
 
-fn control(producer: u64) -> Vec<u8> {
-    format!("{producer} end").into_bytes()
+impl Writer {
+    pub(crate) async fn new(client: &mut Client, id: &'static str, version: u8) -> Self {
+        let mut writer = Self { id, version, producer: (-1, -1), sent: 0 };
+        assert_eq!(writer.initialize(client).await, 0);
+        writer
+    }
+
+    fn id(&self) -> TransactionalId {
+        TransactionalId(text(self.id))
+    }
+
+    /// Asks for the next epoch of this producer, or for one if it has none.
+    pub(crate) async fn initialize(&mut self, client: &mut Client) -> i16 {
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(self.id()))
+            .with_transaction_timeout_ms(60_000)
+            .with_producer_id(ProducerId(self.producer.0))
+            .with_producer_epoch(self.producer.1);
+        let answer = client.ask(&request, 5).await;
+        if answer.error_code == 0 {
+            (self.producer, self.sent) = ((*answer.producer_id, answer.producer_epoch), 0);
+        }
+        answer.error_code
+    }
+
+    pub(crate) async fn join(&self, client: &mut Client, topic: &str) -> i16 {
+        let topic = AddPartitionsToTxnTopic::default().with_name(name(topic));
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(self.id())
+            .with_v3_and_below_producer_id(ProducerId(self.producer.0))
+            .with_v3_and_below_producer_epoch(self.producer.1)
+            .with_v3_and_below_topics(vec![topic.with_partitions(vec![0])]);
+        let answer = client.ask(&request, 3).await;
+        answer.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
+    }
+
+    /// Sends a record, without announcing the partition. Its key is the part of its value before a colon.
+    pub(crate) async fn send_alone(
+        &mut self,
+        client: &mut Client,
+        topic: &str,
+        value: &str,
+    ) -> i16 {
+        let (times, body) = unpacked(&[(1, value.split(':').next(), value)]);
+        let sender = (self.producer.0, self.producer.1, self.sent);
+        let batch = packed(sender, 1, times, TRANSACTIONAL, &body);
+        let request = produce(topic, vec![(0, batch)]).with_transactional_id(Some(self.id()));
+        let version = if self.version == 1 { 10 } else { 12 };
+        let answer = client.ask(&request, version).await;
+        let code = answer.responses[0].partition_responses[0].error_code;
+        self.sent += i32::from(code == 0);
+        code
+    }
+
+    async fn send(&mut self, client: &mut Client, topic: &str, value: &str) {
+        if self.version == 1 {
+            assert_eq!(self.join(client, topic).await, 0);
+        }
+        assert_eq!(self.send_alone(client, topic, value).await, 0);
+    }
+
+    fn end_request(&self, commits: bool) -> EndTxnRequest {
+        EndTxnRequest::default()
+            .with_transactional_id(self.id())
+            .with_producer_id(ProducerId(self.producer.0))
+            .with_producer_epoch(self.producer.1)
+            .with_committed(commits)
+    }
+
+    pub(crate) async fn end(&mut self, client: &mut Client, commits: bool) -> i16 {
+        let version = if self.version == 1 { 4 } else { 5 };
+        let mut answer = client.ask(&self.end_request(commits), version).await;
+        while is(answer.error_code, ConcurrentTransactions) {
+            answer = client.ask(&self.end_request(commits), version).await;
+        }
+        if self.version == 2 && answer.error_code == 0 {
+            (self.producer, self.sent) = ((*answer.producer_id, answer.producer_epoch), 0);
+        }
+        answer.error_code
+    }
+
+    /// Stages an offset of the topic `t` for the group `g`.
+    pub(crate) async fn stage(&self, client: &mut Client, offset: i64, generation: i32) -> i16 {
+        self.stage_as(client, offset, "", generation).await
+    }
+
+    /// Does the same as a member of the group.
+    async fn stage_as(&self, client: &mut Client, offset: i64, member: &str, epoch: i32) -> i16 {
+        if self.version == 1 {
+            let request = AddOffsetsToTxnRequest::default()
+                .with_transactional_id(self.id())
+                .with_producer_id(ProducerId(self.producer.0))
+                .with_producer_epoch(self.producer.1)
+                .with_group_id(group("g"));
+            let joined = client.ask(&request, 4).await.error_code;
+            if joined != 0 {
+                return joined;
+            }
+        }
+        let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
+        let topic = TxnOffsetCommitRequestTopic::default().with_name(name("t"));
+        let request = TxnOffsetCommitRequest::default()
+            .with_transactional_id(self.id())
+            .with_group_id(group("g"))
+            .with_producer_id(ProducerId(self.producer.0))
+            .with_producer_epoch(self.producer.1)
+            .with_generation_id(epoch)
+            .with_member_id(text(member))
+            .with_topics(vec![topic.with_partitions(vec![partition])]);
+        let answer = client.ask(&request, if self.version == 1 { 4 } else { 5 }).await;
+        answer.topics[0].partitions[0].error_code
+    }
 }
 
-/// The committed records of a log from an offset on, as a consumer finds them.
-pub(crate) fn committed<F: Files>(
-    engine: &Engine<F>,
-    log: &str,
-    from: Offset,
-    most_bytes: u64,
-    rng: &mut Rng,
-) -> Result<Vec<(Offset, Vec<u8>)>, ReadError> {
-    let (mut found, mut next) = (Vec::new(), from);
+async fn read(client: &mut Client, topic: &str, isolation: i8, from: i64) -> PartitionData {
+    let request = fetch(topic, &[0], from).with_isolation_level(isolation);
+    client.ask(&request, 11).await.responses.remove(0).partitions.remove(0)
+}
+
+/// The values that a `read_committed` consumer shows, which leaves out aborted transactions as Kafka's does.
+pub(crate) async fn committed(client: &mut Client, topic: &str) -> Vec<String> {
+    let (mut values, mut next) = (Vec::new(), 0);
     loop {
-        let most_bytes = rng.u64(1..most_bytes);
-        let aborted = engine.aborted(log, next);
-        let mut budget = Budget::new(most_bytes, 7);
-        let Some(read) = engine.read_committed(log, next, most_bytes, &mut budget) else { break };
-        let records = read.fetch()?;
-        let Some(end) = records.next_offset() else { break };
-        let aborted = aborted.map(|aborted| aborted.find(end)).transpose()?;
-        let mut aborted = aborted.unwrap_or_default();
-        for record in &records {
-            let text = str::from_utf8(record.bytes).unwrap();
-            let (producer, what) = text.split_once(' ').unwrap();
-            let is_its = |it: &straum::AbortedTransaction| {
-                it.producer.to_string() == producer && it.first_offset <= record.offset
-            };
-            let is_aborted = aborted.iter().position(is_its);
-            match what {
-                "end" => _ = is_aborted.map(|index| aborted.remove(index)),
-                _ if is_aborted.is_none() && record.offset >= next => {
-                    found.push((record.offset, record.bytes.to_vec()));
-                }
-                _ => {}
-            }
+        let found = read(client, topic, 1, next).await;
+        if next == found.last_stable_offset {
+            return values;
         }
-        next = end;
+        let mut aborted = found.aborted_transactions.unwrap_or_default();
+        let mut left_out = Vec::new();
+        for batch in batches(&found.records.unwrap_or_default()) {
+            let long = |at: usize| i64::from_be_bytes(batch[at..at + 8].try_into().unwrap());
+            let (offset, producer) = (long(0), long(43));
+            let begun = aborted.extract_if(.., |it| it.first_offset <= offset);
+            left_out.extend(begun.map(|it| *it.producer_id));
+            let attributes = i16::from_be_bytes(batch[21..23].try_into().unwrap());
+            if attributes & 0x20 != 0 {
+                left_out.retain(|id| *id != producer);
+            } else if !left_out.contains(&producer) || attributes & TRANSACTIONAL == 0 {
+                let records = crate::common::records_of(batch).into_iter();
+                values.extend(records.map(|it| it.1.2.unwrap()));
+            }
+            next = offset + 1 + i64::from(i32::from_be_bytes(batch[23..27].try_into().unwrap()));
+        }
     }
-    Ok(found)
 }
 
-/// A record: its log, its offset and its bytes.
-type Sent = (&'static str, Offset, Vec<u8>);
-
-struct Story {
-    rng: Rng,
-    files: SimulatedFiles,
-    segment_bytes: u32,
-    disk: Disk,
-    memory: Engine,
-    /// The records of each open transaction.
-    open: BTreeMap<&'static str, Vec<Sent>>,
-    committed: BTreeMap<&'static str, BTreeMap<Offset, Vec<u8>>>,
-    /// The next sequence numbers, by log and producer.
-    sequences: BTreeMap<(&'static str, u64, u16), u32>,
-    next_producer: u64,
-    time_ms: u64,
-    ends: usize,
+/// The end of a topic for `read_committed` consumers, and for others.
+async fn ends(client: &mut Client, topic: &str) -> (i64, i64) {
+    let mut found = [0; 2];
+    for (isolation, found) in [1, 0].into_iter().zip(&mut found) {
+        let request = list_offsets(topic, &[0], -1).with_isolation_level(isolation);
+        *found = client.ask(&request, 7).await.topics[0].partitions[0].offset;
+    }
+    found.into()
 }
 
-impl Story {
-    fn new(seed: u64) -> Self {
-        let mut rng = Rng::with_seed(seed);
-        let (files, segment_bytes) = (SimulatedFiles::new(seed), rng.u32(300..1_500));
-        let mut memory = Engine::in_memory();
-        memory.set_time(now(1_000));
-        Self {
-            disk: open(&files, options(segment_bytes)),
-            rng,
-            files,
-            segment_bytes,
-            memory,
-            open: BTreeMap::new(),
-            committed: BTreeMap::new(),
-            sequences: BTreeMap::new(),
-            next_producer: 100,
-            time_ms: 1_000,
-            ends: 0,
+pub(crate) fn is(code: i16, error: ResponseError) -> bool {
+    code == error.code()
+}
+
+#[tokio::test]
+async fn consumers_get_what_was_committed_and_nothing_before_that() {
+    for version in [1, 2] {
+        let mut broker = OnDisk::new();
+        let client = &mut broker.client;
+        client.create("t", 1, &[]).await;
+        client.create("u", 1, &[]).await;
+        let mut writer = Writer::new(client, "a", version).await;
+        writer.send(client, "t", "aborted").await;
+        assert_eq!(ends(client, "t").await, (0, 1));
+        for time in [0, -3] {
+            let request = list_offsets("t", &[0], time).with_isolation_level(1);
+            let found = client.ask(&request, 7).await;
+            assert_eq!(found.topics[0].partitions[0].offset, -1, "it is not committed yet");
         }
-    }
-
-    fn apply(&mut self, command: &Command<'_>) -> Outcome {
-        let outcome = self.memory.apply(command).unwrap();
-        assert_eq!(self.disk.apply(command).unwrap(), outcome, "{command:?}");
-        outcome
-    }
-
-    fn new_producer(&mut self) -> u64 {
-        self.next_producer += 1;
-        self.next_producer
-    }
-
-    /// The producer of a transactional id. Its transaction has a number in the first version of the protocol.
-    fn by(&mut self, id: &'static str) -> Option<TransactionalProducer<'static>> {
-        let known = self.memory.transaction(id)?;
-        let transaction = if id == "t" { known.number } else { 0 };
-        Some(TransactionalProducer { transactional_id: id, producer: known.producer, transaction })
-    }
-
-    fn initialize(&mut self, id: &'static str) {
-        let known = self.memory.transaction(id);
-        if known.is_some_and(|known| known.begun_ms.is_some()) {
-            self.end(id, false);
+        assert_eq!(writer.end(client, false).await, 0);
+        writer.send(client, "t", "1").await;
+        if version == 1 {
+            writer.sent = 0; // Each partition has a sequence of its own.
         }
-        let known = self.memory.transaction(id);
-        let new_producer = self.new_producer();
-        let expected = known.map(|known| known.producer).filter(|_| self.rng.bool());
-        let seen = known.map(|known| (known.producer, known.number));
-        let initialize = Command::Initialize {
-            transactional_id: id,
-            timeout_ms: 60_000,
-            new_producer,
-            expected,
-            seen,
-        };
-        assert!(matches!(self.apply(&initialize), Outcome::Producer(_)));
-    }
-
-    fn send(&mut self, id: &'static str, log: &'static str) {
-        let Some(by) = self.by(id) else { return self.initialize(id) };
-        if by.transaction != 0 {
-            let join = Command::Join { by, part: TransactionPart::Log(log) };
-            assert_eq!(self.apply(&join), Outcome::Done);
-        }
-        let ProducerEpoch { id: producer, epoch } = by.producer;
-        let sequence = self.sequences.entry((log, producer, epoch)).or_default();
-        let first_sequence = *sequence;
-        *sequence += 1;
-        let bytes = record(producer, self.rng.u32(..1_000_000));
-        let append = Append {
-            producer: Some(Producer { id: producer, epoch, first_sequence }),
-            transaction: Some(by.transaction),
-            ..Append::record(log, &bytes)
-        };
-        let Outcome::Appended(offset) = self.apply(&Command::Append(append)) else {
-            panic!("{append:?}");
-        };
-        self.open.entry(id).or_default().push((log, offset, bytes));
-    }
-
-    fn end(&mut self, id: &'static str, commits: bool) {
-        let Some(by) = self.by(id) else { return };
-        let was_open = self.memory.transaction(id).unwrap().begun_ms.is_some();
-        let end = TransactionEnd {
-            by,
-            commits,
-            raises_epoch: by.transaction == 0,
-            new_producer: self.new_producer(),
-            control: &control(by.producer.id),
-        };
-        let outcome = self.apply(&Command::End(end));
-        assert!(matches!(outcome, Outcome::Producer(_)) || !was_open, "{outcome:?}");
-        let records = self.open.remove(id).unwrap_or_default();
-        for (log, offset, bytes) in records.into_iter().filter(|_| commits) {
-            self.committed.entry(log).or_default().insert(offset, bytes);
-        }
-        self.ends += usize::from(was_open);
-    }
-
-    fn stage(&mut self, id: &'static str, log: &'static str) {
-        let Some(by) = self.by(id) else { return };
-        if by.transaction != 0 {
-            self.apply(&Command::Join { by, part: TransactionPart::Group(GROUP) });
-        }
-        let offset = self.rng.u64(..50);
-        let stage = Command::Stage { by, group: GROUP, log, offset, metadata: b"" };
-        assert_eq!(self.apply(&stage), Outcome::Done);
-    }
-
-    fn drop_or_cut(&mut self, log: &'static str) {
-        if self.rng.u32(..3) == 0 {
-            self.apply(&Command::Drop { log });
-            self.forget(log);
-        } else {
-            let before = self.rng.u64(..40);
-            if let Outcome::Cut(start) = self.apply(&Command::Cut { log, before }) {
-                let committed = self.committed.entry(log).or_default();
-                *committed = committed.split_off(&start);
-                self.open.values_mut().for_each(|records| {
-                    records.retain(|(its, offset, _)| *its != log || *offset >= start);
-                });
-            }
-        }
-    }
-
-    fn forget(&mut self, log: &'static str) {
-        self.committed.remove(log);
-        self.open.values_mut().for_each(|records| records.retain(|(its, ..)| *its != log));
-        self.sequences.retain(|(its, ..), _| *its != log);
-    }
-
-    fn recreate_topic(&mut self) {
-        assert_eq!(self.apply(&DELETE_TOPIC), Outcome::Done);
-        if self.rng.bool() {
-            self.reopen();
-        }
-        for log in PARTITIONS {
-            self.forget(log);
-            let disk = &self.disk;
-            assert!(!disk.keys().any(|key| key.starts_with(log)));
-            assert!(disk.committed(GROUP, log).is_none() && !disk.is_staged(GROUP, log));
-            assert!(IDS.iter().all(|id| !disk.transaction_logs(id).contains(log)));
-        }
-        self.apply(&PUT_TOPIC);
-    }
-
-    fn step(&mut self) {
-        self.time_ms += 1;
-        let (id, log) = (*self.rng.choice(&IDS).unwrap(), *self.rng.choice(&LOGS).unwrap());
-        match self.rng.u32(..20) {
-            0..=8 => self.send(id, log),
-            9..=11 => {
-                let commits = self.rng.bool();
-                self.end(id, commits);
-            }
-            12 => self.initialize(id),
-            13 => self.stage(id, log),
-            14 => {
-                let (offset, mode) = (self.rng.u64(..50), OffsetCommitMode::Set);
-                self.apply(&Command::Commit { group: GROUP, log, offset, metadata: b"", mode });
-            }
-            15 => {
-                let bytes = record(0, self.rng.u32(..1_000_000));
-                let append = Command::Append(Append::record(log, &bytes));
-                let offset = self.apply(&append).offset().unwrap();
-                self.committed.entry(log).or_default().insert(offset, bytes);
-            }
-            16 if self.rng.u32(..4) == 0 => self.recreate_topic(),
-            16 => self.drop_or_cut(log),
-            17 => self.reopen(),
-            18 => self.work(),
-            _ => self.check(),
-        }
-    }
-
-    fn sync(&mut self) {
-        self.disk.sync(now(self.time_ms)).unwrap();
-        self.memory.sync(now(self.time_ms)).unwrap();
-    }
-
-    /// Has segments sorted, maybe before the next sync is finished.
-    fn work(&mut self) {
-        if self.rng.bool() {
-            self.disk.begin_sync().unwrap();
-        }
-        self.disk.work().unwrap();
-    }
-
-    fn reopen(&mut self) {
-        self.sync();
-        self.files.crash();
-        self.disk = open(&self.files, options(self.segment_bytes));
-        self.disk.set_time(now(self.time_ms));
-    }
-
-    fn check(&mut self) {
-        self.sync();
-        for log in LOGS {
-            assert_eq!(
-                self.disk.bounds(log).map(|it| it.last_stable),
-                self.memory.bounds(log).map(|it| it.last_stable)
-            );
-            let Some(bounds) = self.disk.bounds(log) else { continue };
-            let of_log = self.open.values().flatten().filter(|(its, ..)| *its == log);
-            let first_open = of_log.map(|(_, offset, _)| *offset).min();
-            assert!(first_open.is_none_or(|first| bounds.last_stable <= first), "{log}");
-            let found = committed(&self.disk, log, 0, 300, &mut self.rng).unwrap();
-            let committed = self.committed.get(log).into_iter().flatten();
-            let committed = committed.filter(|(offset, _)| **offset < bounds.last_stable);
-            let expected: Vec<_> =
-                committed.map(|(offset, bytes)| (*offset, bytes.clone())).collect();
-            assert_eq!(found, expected, "{log}");
-            assert_eq!(
-                self.disk.committed(GROUP, log).map(|it| it.offset),
-                self.memory.committed(GROUP, log).map(|it| it.offset)
-            );
-            assert_eq!(self.disk.is_staged(GROUP, log), self.memory.is_staged(GROUP, log));
-        }
+        writer.sent = 0;
+        writer.send(client, "u", "2").await;
+        client.produce("t", batch(ANYONE, &[(1, None, "of another producer")])).await;
+        assert_eq!(committed(client, "t").await, [""; 0]);
+        assert_eq!(ends(client, "t").await, (2, 4));
+        broker.restart().await;
+        let client = &mut broker.client;
+        assert_eq!(ends(client, "t").await, (2, 4), "it is still open");
+        assert_eq!(writer.end(client, true).await, 0);
+        assert_eq!(committed(client, "t").await, ["1", "of another producer"]);
+        assert_eq!(committed(client, "u").await, ["2"]);
+        assert_eq!(ends(client, "t").await, (5, 5), "the last one is a control record");
+        broker.restart().await;
+        assert_eq!(committed(&mut broker.client, "t").await, ["1", "of another producer"]);
+        let all = read(&mut broker.client, "t", 0, 0).await;
         assert_eq!(
-            self.disk.transactions().collect::<Vec<_>>(),
-            self.memory.transactions().collect::<Vec<_>>()
+            all.aborted_transactions.unwrap_or_default(),
+            [],
+            "some clients would drop these"
+        );
+        assert_eq!(batches(&all.records.unwrap()).count(), 5);
+    }
+}
+
+#[tokio::test]
+async fn an_end_whose_answer_was_lost_is_sent_again_and_has_the_same_result() {
+    for (version, commits) in [(1, true), (1, false), (2, true), (2, false)] {
+        let mut client = Client::new(&server());
+        client.create("t", 1, &[]).await;
+        let mut writer = Writer::new(&mut client, "a", version).await;
+        writer.send(&mut client, "t", "1").await;
+        let request = writer.end_request(commits);
+        let api_version = if version == 1 { 4 } else { 5 };
+        let first = client.ask(&request, api_version).await;
+        assert_eq!(first.error_code, 0);
+        assert_eq!(client.ask(&request, api_version).await, first);
+        let other = request.with_committed(!commits);
+        assert!(is(client.ask(&other, api_version).await.error_code, InvalidTxnState));
+    }
+}
+
+#[tokio::test]
+async fn whoever_comes_back_after_another_took_its_id_is_fenced_and_disturbs_nothing() {
+    for version in [1, 2] {
+        let mut client = Client::new(&server());
+        client.create("t", 1, &[]).await;
+        let mut old = Writer::new(&mut client, "a", version).await;
+        old.send(&mut client, "t", "old").await;
+        let mut new = Writer::new(&mut client, "a", version).await;
+        assert_eq!(ends(&mut client, "t").await, (2, 2), "the open transaction was aborted");
+        new.send(&mut client, "t", "new").await;
+        assert!(is(old.send_alone(&mut client, "t", "late").await, InvalidProducerEpoch));
+        assert!(is(old.end(&mut client, false).await, ProducerFenced));
+        assert!(is(old.initialize(&mut client).await, ProducerFenced));
+        assert_eq!(new.end(&mut client, true).await, 0);
+        assert_eq!(committed(&mut client, "t").await, ["new"]);
+    }
+}
+
+/// The client has given up waiting, and goes on with a new connection.
+#[tokio::test]
+async fn a_commit_that_was_held_up_on_an_old_connection_does_not_commit_the_next_transaction() {
+    let server = server();
+    let (mut old, mut new) = (Client::new(&server), Client::new(&server));
+    old.create("t", 1, &[]).await;
+    let mut writer = Writer::new(&mut old, "a", 1).await;
+    writer.send(&mut old, "t", "1").await;
+    assert_eq!(writer.end(&mut new, true).await, 0);
+    writer.send(&mut new, "t", "2").await;
+    let late = old.ask(&writer.end_request(true), 4).await;
+    assert!(is(late.error_code, ConcurrentTransactions));
+    assert_eq!(writer.end(&mut new, false).await, 0);
+    assert_eq!(committed(&mut new, "t").await, ["1"]);
+    writer.send(&mut new, "t", "3").await;
+    assert_eq!(writer.end(&mut new, true).await, 0, "and it goes on");
+}
+
+#[tokio::test]
+async fn a_record_that_comes_after_the_end_of_its_transaction_is_refused() {
+    let mut client = Client::new(&server());
+    client.create("t", 1, &[]).await;
+    let mut old = Writer::new(&mut client, "a", 1).await;
+    old.send(&mut client, "t", "1").await;
+    assert_eq!(old.end(&mut client, true).await, 0);
+    assert!(is(old.send_alone(&mut client, "t", "late").await, InvalidTxnState));
+    let mut new = Writer::new(&mut client, "b", 2).await;
+    new.send(&mut client, "t", "2").await;
+    let producer = new.producer;
+    assert_eq!(new.end(&mut client, true).await, 0);
+    let next = std::mem::replace(&mut new.producer, producer);
+    assert!(is(new.send_alone(&mut client, "t", "late").await, InvalidProducerEpoch));
+    assert_ne!(next, producer);
+    assert_eq!(ends(&mut client, "t").await, (4, 4));
+}
+
+/// Proposes at once the aborts of the transactions that will have timed out after `passed_ms`.
+pub(crate) fn abort_after(
+    server: &Server,
+    passed_ms: u64,
+) -> impl Future<Output = Vec<Outcome>> + use<> {
+    let proposed = server.broker.propose_with(move |broker| {
+        let now = broker.now();
+        let (since, later) =
+            (Now { time_ms: 0, ..now }, Now { time_ms: now.time_ms + passed_ms, ..now });
+        (abort_timed_out(broker.engine(), later, |_| Some(since)), ())
+    });
+    async { proposed.await.unwrap().1.unwrap() }
+}
+
+#[tokio::test]
+async fn a_transaction_that_takes_too_long_is_aborted_and_its_producer_is_told() {
+    for version in [1, 2] {
+        let server = server();
+        let mut client = Client::new(&server);
+        client.create("t", 1, &[]).await;
+        let mut writer = Writer::new(&mut client, "a", version).await;
+        writer.send(&mut client, "t", "1").await;
+        assert_eq!(writer.stage(&mut client, 5, -1).await, 0);
+        let stable_offset = committed_offset().with_require_stable(true);
+        let found = client.ask(&stable_offset, 7).await.topics[0].partitions[0].error_code;
+        assert!(is(found, UnstableOffsetCommit));
+        abort_after(&server, 59_000).await;
+        assert_eq!(ends(&mut client, "t").await, (0, 1));
+        abort_after(&server, 60_000).await;
+        assert_eq!(ends(&mut client, "t").await, (2, 2));
+        let found = client.ask(&stable_offset, 7).await.topics[0].partitions[0].error_code;
+        assert_eq!(found, 0, "the group goes on, though the program comes back under another id");
+        assert!(is(writer.send_alone(&mut client, "t", "2").await, InvalidProducerEpoch));
+        if version == 2 {
+            assert_eq!(writer.end(&mut client, false).await, 0, "it goes on");
+        } else {
+            assert!(is(writer.end(&mut client, false).await, ProducerFenced));
+            assert_eq!(writer.initialize(&mut client).await, 0, "it goes on");
+        }
+        writer.send(&mut client, "t", "3").await;
+        assert_eq!(writer.end(&mut client, true).await, 0);
+        assert_eq!(committed(&mut client, "t").await, ["3"]);
+    }
+}
+
+#[tokio::test]
+async fn offsets_are_committed_with_their_transaction_or_not_at_all() {
+    for version in [1, 2] {
+        let mut client = Client::new(&server());
+        client.create("t", 1, &[]).await;
+        client.ask(&commit("g", 3), 9).await;
+        let mut writer = Writer::new(&mut client, "a", version).await;
+        let offset = async |client: &mut Client, is_stable| {
+            let request = committed_offset().with_require_stable(is_stable);
+            let found = client.ask(&request, 7).await;
+            let partition = &found.topics[0].partitions[0];
+            (partition.error_code, partition.committed_offset)
+        };
+        assert_eq!(writer.stage(&mut client, 5, -1).await, 0);
+        assert_eq!(offset(&mut client, true).await, (UnstableOffsetCommit.code(), -1));
+        assert_eq!(offset(&mut client, false).await, (0, 3));
+        assert_eq!(writer.end(&mut client, false).await, 0);
+        assert_eq!(offset(&mut client, true).await, (0, 3));
+        assert_eq!(writer.stage(&mut client, 7, -1).await, 0);
+        assert_eq!(writer.end(&mut client, true).await, 0);
+        assert_eq!(offset(&mut client, true).await, (0, 7));
+        assert!(
+            is(writer.stage(&mut client, 8, 4).await, IllegalGeneration),
+            "a group has no members"
         );
     }
 }
 
-#[test]
-fn whoever_reads_committed_records_finds_each_transaction_whole_or_not_at_all() {
-    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    let mut ends = 0;
-    for seed in 0..seeds.unwrap_or(200) {
-        let mut story = Story::new(seed);
-        story.apply(&PUT_TOPIC);
-        for _ in 0..story.rng.u32(50..400) {
-            story.step();
-        }
-        for id in IDS {
-            story.end(id, true);
-        }
-        story.check();
-        for log in LOGS {
-            let bounds = story.disk.bounds(log);
-            assert!(
-                bounds.is_none_or(|it| it.last_stable == it.next_offset),
-                "seed {seed}: {bounds:?}"
-            );
-        }
-        ends += story.ends;
+#[tokio::test]
+async fn a_fetch_that_waits_behind_an_open_transaction_is_woken_by_its_end() {
+    let server = server();
+    let mut client = Client::new(&server);
+    client.create("t", 1, &[]).await;
+    let mut writer = Writer::new(&mut client, "a", 2).await;
+    writer.send(&mut client, "t", &"x".repeat(10_000)).await;
+    let mut consumer = Client::new(&server);
+    let waiting = tokio::spawn(async move {
+        let request = fetch("t", &[0], 0).with_isolation_level(1);
+        let request = request.with_min_bytes(10_000).with_max_wait_ms(60_000);
+        consumer.ask(&request, 11).await.responses[0].partitions[0].last_stable_offset
+    });
+    while server.broker.read(|broker| broker.delayed_fetches().is_empty()).await.unwrap() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert!(ends > 1_000, "{ends}");
+    assert_eq!(writer.end(&mut client, true).await, 0);
+    assert_eq!(waiting.await.unwrap(), 2);
 }
 
-/// A sorted segment says where a log begins when the log is written, and a start repeats all commands since the segment was begun.
-/// The index of aborted transactions is a log, too. Here it has a free slot before that of its own log, and is written earlier.
-#[test]
-fn logs_keep_their_ids_though_others_were_cut_while_a_segment_was_sorted() {
-    let append = |log: &str| Owned::Append { log: log.into(), record: vec![1; 10], count: 1 };
-    let cut = |before| Owned::Cut { log: "k".into(), before };
-    let abort = |epoch| {
-        let transact = Owned::Transact { log: "k".into(), epoch, first_sequence: 0 };
-        [transact, Owned::End { epoch, commits: false }]
-    };
-    let apply = |engine: &mut Disk, commands: &[Owned]| {
-        for command in commands {
-            engine.apply(&command.command()).unwrap();
-        }
-    };
-    for (others, syncs) in (0..50).flat_map(|others| (0..5).map(move |syncs| (others, syncs))) {
-        let files = SimulatedFiles::new(1);
-        let mut engine = open(&files, options(600));
-        apply(&mut engine, &["dropped", "1", "2", "3", "4", "k"].map(append));
-        apply(&mut engine, &[Owned::Drop { log: "dropped".into() }, Owned::Initialize]);
-        apply(&mut engine, &abort(0));
-        apply(&mut engine, &["k"; 4].map(append));
-        engine.sync(now(1_000)).unwrap();
-        apply(&mut engine, &vec![append("1"); others]);
-        apply(&mut engine, &[cut(1)]);
-        (0..syncs).for_each(|_| _ = engine.sync(now(1_000)).unwrap());
-        apply(&mut engine, &abort(1));
-        apply(&mut engine, &[cut(5), append("new")]);
-        (0..300).for_each(|_| _ = engine.sync(now(1_000)).unwrap());
-        let id = engine.bounds("new").unwrap().id;
-        files.crash();
-        let engine = open(&files, options(600));
-        assert_eq!(engine.bounds("new").unwrap().id, id, "{others} others, {syncs} syncs");
+#[tokio::test]
+async fn bad_requests_of_transactions_are_refused_as_kafka_does() {
+    let mut client = Client::new(&server());
+    client.create("t", 1, &[]).await;
+    let initialize = InitProducerIdRequest::default().with_transaction_timeout_ms(60_000);
+    let with_id = initialize.clone().with_transactional_id(Some(TransactionalId(text("a"))));
+    let empty = initialize.with_transactional_id(Some(TransactionalId(text(""))));
+    for (request, error) in [
+        (empty, InvalidRequest),
+        (with_id.clone().with_producer_id(ProducerId(5)), InvalidRequest),
+        (with_id.clone().with_transaction_timeout_ms(0), InvalidTransactionTimeout),
+        (with_id.with_transaction_timeout_ms(900_001), InvalidTransactionTimeout),
+    ] {
+        assert!(is(client.ask(&request, 5).await.error_code, error), "{request:?}");
     }
+    let mut nobody = Writer { id: "a", version: 1, producer: (7, 0), sent: 0 };
+    assert!(is(nobody.join(&mut client, "t").await, InvalidProducerIdMapping));
+    assert!(is(nobody.end(&mut client, true).await, InvalidProducerIdMapping));
+    assert!(is(nobody.send_alone(&mut client, "t", "1").await, InvalidProducerIdMapping));
+    let mut writer = Writer::new(&mut client, "a", 1).await;
+    assert!(is(writer.join(&mut client, "unknown").await, UnknownTopicOrPartition));
+    assert!(is(writer.end(&mut client, true).await, InvalidTxnState));
+    assert!(is(writer.send_alone(&mut client, "t", "1").await, InvalidTxnState));
+    let (times, body) = unpacked(&[(1, None, "1")]);
+    let plain = packed((writer.producer.0, 0, 0), 1, times, 0, &body);
+    assert!(is(client.produce("t", plain).await.error_code, InvalidTxnState));
+    let batch = packed((writer.producer.0, 0, 0), 1, times, TRANSACTIONAL, &body);
+    let refused = client.produce("t", batch).await.error_code;
+    assert!(is(refused, TransactionalIdAuthorizationFailed));
+    let control: Bytes = packed((writer.producer.0, 0, 0), 1, times, 0x30, &body);
+    assert!(is(client.produce("t", control).await.error_code, InvalidRecord));
+}
+
+/// The last value of each key that consumers get.
+async fn last_values(client: &mut Client) -> BTreeMap<String, String> {
+    let values = committed(client, "t").await.into_iter();
+    values.map(|value| (value.split(':').next().unwrap().to_owned(), value)).collect()
+}
+
+#[tokio::test]
+async fn compaction_keeps_the_last_committed_value_of_each_key_and_brings_back_no_aborted_one() {
+    for seed in 0..3 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut broker = OnDisk::with_segments(4 * 1024);
+        broker.client.create("t", 1, &COMPACTED).await;
+        let mut writers = Vec::new();
+        for (id, version) in [("a", 2), ("b", 2), ("c", 1)] {
+            writers.push(Writer::new(&mut broker.client, id, version).await);
+        }
+        let mut aborted = Vec::new();
+        let mut written = vec![Vec::new(); 3];
+        for number in 0..100 {
+            let index = random.usize(..3);
+            let (writer, written) = (&mut writers[index], &mut written[index]);
+            match random.u8(..10) {
+                0..6 => {
+                    let value = format!("{}:{number}", random.u8(..4));
+                    writer.send(&mut broker.client, "t", &value).await;
+                    written.push(value);
+                }
+                6..9 if !written.is_empty() => {
+                    let commits = random.bool();
+                    assert_eq!(writer.end(&mut broker.client, commits).await, 0);
+                    let ended = std::mem::take(written);
+                    aborted.extend(ended.into_iter().filter(|_| !commits));
+                }
+                _ => {
+                    let before = last_values(&mut broker.client).await;
+                    compact_after(&broker, 10).await;
+                    assert_eq!(last_values(&mut broker.client).await, before, "seed {seed}");
+                }
+            }
+            let values = committed(&mut broker.client, "t").await;
+            assert!(!values.iter().any(|value| aborted.contains(value)), "seed {seed}: {values:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_member_that_leaves_its_group_amid_a_transaction_still_commits_and_stages_no_more() {
+    let mut client = Client::new(&server());
+    client.create("t", 1, &[]).await;
+    let member = |epoch| {
+        ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group("g"))
+            .with_member_id(text("m"))
+            .with_member_epoch(epoch)
+            .with_rebalance_timeout_ms(10_000)
+            .with_topic_partitions(Some(Vec::new()))
+            .with_subscribed_topic_names(Some(vec![name("t")]))
+    };
+    let epoch = client.ask(&member(0), 1).await.member_epoch;
+    let mut writer = Writer::new(&mut client, "a", 2).await;
+    assert_eq!(writer.stage_as(&mut client, 5, "m", epoch).await, 0);
+    assert_eq!(client.ask(&member(-1), 1).await.error_code, 0);
+    assert!(is(writer.stage_as(&mut client, 6, "m", epoch).await, UnknownMemberId));
+    assert_eq!(writer.end(&mut client, true).await, 0);
+    let found = client.ask(&committed_offset().with_require_stable(true), 7).await;
+    assert_eq!(found.topics[0].partitions[0].committed_offset, 5);
+}
+
+#[tokio::test]
+async fn clients_are_told_of_transactions_in_a_way_that_all_of_them_understand() {
+    let mut client = Client::new(&server());
+    let request = ApiVersionsRequest::default().with_client_software_name(text("test"));
+    for version in [3, 4] {
+        let answer = client.ask(&request, version).await;
+        let finalized = &answer.finalized_features[0];
+        assert_eq!((&*finalized.name, finalized.max_version_level), ("transaction.version", 2));
+        assert!(answer.finalized_features_epoch >= 0, "else Java thinks that nothing is known");
+        let supported = answer.supported_features.len();
+        assert_eq!(supported, usize::from(version > 3), "Java 3.3 to 3.7 would not connect");
+    }
+}
+
+#[tokio::test]
+async fn on_a_full_disk_a_client_asks_for_the_end_of_its_transaction_until_there_is_room() {
+    let Some(disk) = SmallDisk::mount(150) else {
+        println!("skipped: nothing may be mounted here");
+        return;
+    };
+    let (server, ended) = open(disk.0.path(), 32 * 1024 * 1024);
+    let mut client = Client::new(&server);
+    client.create("t", 1, &[]).await;
+    let mut writer = Writer::new(&mut client, "a", 2).await;
+    writer.send(&mut client, "t", "1").await;
+    for size in [1_000_000, 30_000, 1_000, 1] {
+        let record = batch(ANYONE, &[(1, None, &"x".repeat(size))]);
+        while client.produce("full", record.clone()).await.error_code == 0 {}
+    }
+    assert!(is(writer.end(&mut client, true).await, CoordinatorNotAvailable));
+    assert_eq!(committed(&mut client, "t").await, [""; 0]);
+    disk.grow(400);
+    assert_eq!(writer.end(&mut client, true).await, 0);
+    assert_eq!(committed(&mut client, "t").await, ["1"]);
+    drop(client);
+    server.stop().await;
+    drop(server);
+    ended.await.unwrap().unwrap(); // Nothing is open any more where the disk is mounted.
 }

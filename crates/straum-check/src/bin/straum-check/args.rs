@@ -63,9 +63,9 @@ processes make of it still depends on their timing.";
 
 const BROKER_EXAMPLES: &str = "\
 Examples:
-  straum-check kafka --bin target/release/straum-server --nemesis kill,pause \\
+  straum-check kafka --bin target/release/straum --nemesis kill,pause \\
     --time-limit 30 -- --data-dir {dir}
-  straum-check kafka --bin target/release/straum-server --nemesis power \\
+  straum-check kafka --bin target/release/straum --nemesis power \\
     --nemesis-interval 1 -- --data-dir {dir} --listen 127.0.0.1:{port}
   straum-check kafka --bootstrap 127.0.0.1:9092 --time-limit 30";
 
