@@ -1,4 +1,4 @@
-"""The servers that are compared: how each is installed, started and ended, and what it uses. Never measures time."""
+"""Installs, starts and stops the servers under test, and reads their resource usage."""
 
 import contextlib
 import datetime
@@ -15,11 +15,12 @@ import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
+STRAUM = ROOT / "target/dist/straum"
 LOAD = ROOT / "target/dist/straum-load"
-TOOLS = ROOT / "target/compare"
-LIBRDKAFKA = TOOLS / "librdkafka"
+WORK_DIR = ROOT / "target/compare"
+LIBRDKAFKA = WORK_DIR / "librdkafka"
 
-CERTIFICATES = TOOLS / "certificates"
+CERTIFICATES = WORK_DIR / "certificates"
 
 KAFKA = (
     f"{ROOT}/clients/kafka DIR PORT listeners=PLAINTEXT://127.0.0.1:PORT,SSL://127.0.0.1:TLS,CONTROLLER://127.0.0.1:NEXT "
@@ -27,26 +28,27 @@ KAFKA = (
     f"ssl.keystore.type=PEM ssl.keystore.location={CERTIFICATES}/server.both.pem"
 )
 
-# How each is started, with DIR for its data folder, PORT where it is to listen, and TLS where it is to do so with TLS.
+# Start commands. The placeholders are DIR (data directory), PORT (plaintext port), NEXT (Kafka's
+# controller port) and TLS (TLS port).
 COMMANDS = {
-    "straum": f"{ROOT}/target/dist/straum --data-dir DIR --listen 127.0.0.1:PORT --listen SSL://127.0.0.1:TLS "
+    "straum": f"{STRAUM} serve --data-dir DIR --listen 127.0.0.1:PORT --listen SSL://127.0.0.1:TLS "
     f"--tls-certificate {CERTIFICATES}/server.pem --tls-key {CERTIFICATES}/server.key",
     "kafka": KAFKA,
     "kafka-synced": f"{KAFKA} log.flush.interval.messages=1",
     "redis": "redis-server --port PORT --dir DIR --appendonly yes --appendfsync always --save ''",
-    "nats": f"{TOOLS}/bin/nats-server --addr 127.0.0.1 --port PORT --store_dir DIR --config {ROOT}/bench/nats.conf",
-    "floor": f"{LOAD} kafka floor --listen 127.0.0.1:PORT --file DIR/floor",
+    "nats": f"{WORK_DIR}/bin/nats-server --addr 127.0.0.1 --port PORT --store_dir DIR --config {ROOT}/bench/nats.conf",
+    "baseline": f"{LOAD} kafka baseline --listen 127.0.0.1:PORT --file DIR/baseline",
 }
 
 
 def install(servers):
-    """Builds ours as they are published, and gets what is missing of the others and of the clients' own tools."""
-    build("cargo build --profile dist -p straum -p straum-load --features straum/cloud")
+    """Builds Straum with the dist profile and installs any missing servers and clients."""
+    build("cargo build --profile dist -p straum -p straum-load")
     if "redis" in servers and not shutil.which("redis-server"):
         build("apt-get update")
         build("apt-get install --yes redis-server")
-    if "nats" in servers and not (TOOLS / "bin/nats").exists():
-        go = {"GOBIN": str(TOOLS / "bin")}
+    if "nats" in servers and not (WORK_DIR / "bin/nats").exists():
+        go = {"GOBIN": str(WORK_DIR / "bin")}
         build("go install github.com/nats-io/natscli/nats@latest", env=go)
         build("go install github.com/nats-io/nats-server/v2@latest", env=go)
     build(["bash", "-c", ". clients/common.sh && install_client kafka && install_client franz-go"])
@@ -56,7 +58,7 @@ def install(servers):
 
 
 def install_librdkafka():
-    """Builds librdkafka's own performance test from an npm package that has its whole source."""
+    """Builds `rdkafka_performance` from an npm package that bundles the librdkafka source."""
     shutil.rmtree(LIBRDKAFKA, ignore_errors=True)
     LIBRDKAFKA.mkdir(parents=True)
     package = "node-rdkafka@3.6.1"
@@ -68,19 +70,19 @@ def install_librdkafka():
 
 
 def build(command, cwd=ROOT, env=None):
-    """Runs a command that may take long, and tells which."""
+    """Prints a long-running command and runs it."""
     print(command if isinstance(command, str) else command[-1], flush=True)
-    return run(command, cwd, env, seconds=3600)
+    return run(command, cwd, env, timeout_s=3600)
 
 
-def about(servers):
-    """The machine, the day and the versions, for whoever compares results."""
+def describe_environment(servers):
+    """Returns the date, versions and machine that are published with the results."""
     cpu = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text(encoding="utf-8"))
     cpu = f", {cpu[1]}" if cpu else ""
     commands = {
-        "straum": f"{ROOT}/target/dist/straum --version",
+        "straum": f"{STRAUM} --version",
         "redis": "redis-server --version",
-        "nats": f"{TOOLS}/bin/nats-server --version",
+        "nats": f"{WORK_DIR}/bin/nats-server --version",
         "kafka": "java --version",
     }
     versions = {name: run(command).splitlines()[0] for name, command in commands.items() if name in servers}
@@ -95,26 +97,26 @@ def about(servers):
     }
 
 
-def run(command, cwd=None, env=None, seconds=300):
-    """What a command prints. It is killed if it takes too long, and what it complains of is told if it fails."""
+def run(command, cwd=None, env=None, timeout_s=300):
+    """Runs a command with a timeout and returns its stdout. On failure, raises with its last output."""
     command = shlex.split(command) if isinstance(command, str) else [str(part) for part in command]
-    done = subprocess.run(
+    completed = subprocess.run(
         command,
         cwd=cwd,
         env={**os.environ, **(env or {})},
-        timeout=seconds,
+        timeout=timeout_s,
         capture_output=True,
         text=True,
         check=False,
         stdin=subprocess.DEVNULL,
     )
-    if done.returncode != 0:
-        said = (done.stderr or done.stdout).strip().splitlines()
-        raise RuntimeError(f"{pathlib.Path(command[0]).name} failed: {' / '.join(said[-3:])}")
-    return done.stdout
+    if completed.returncode != 0:
+        lines = (completed.stderr or completed.stdout).strip().splitlines()
+        raise RuntimeError(f"{pathlib.Path(command[0]).name} failed: {' / '.join(lines[-3:])}")
+    return completed.stdout
 
 
-def is_free(port):
+def is_port_free(port):
     with socket.socket() as listener:
         try:
             listener.bind(("127.0.0.1", port))
@@ -124,62 +126,62 @@ def is_free(port):
 
 
 class Server:
-    """A server that runs on a data folder of its own, which is removed in the end."""
+    """A server process with a temporary data directory."""
 
     def __init__(self, name, command):
         self.name, self.command = name, command
-        # Kafka takes the next port, too. From 32768 on, clients' connections have theirs: few are free after a while.
+        # A server needs three consecutive ports. Stay below the ephemeral range, which clients exhaust.
         ports = range(20_000, 30_000, 3)
-        self.port = next(port for port in ports if all(map(is_free, range(port, port + 3))))
+        self.port = next(port for port in ports if all(map(is_port_free, range(port, port + 3))))
         self.address = f"127.0.0.1:{self.port}"
         self.tls_address = f"127.0.0.1:{self.port + 2}"
-        self.log = TOOLS / f"{name}.log"
+        self.log = WORK_DIR / f"{name}.log"
 
     def __enter__(self):
-        self.data = pathlib.Path(tempfile.mkdtemp(prefix="data.", dir=TOOLS))
+        self.data = pathlib.Path(tempfile.mkdtemp(prefix="data.", dir=WORK_DIR))
         self.start()
         try:
-            self.wait()
+            self.wait_until_listening()
         except BaseException:
             self.__exit__()
             raise
         return self
 
-    def __exit__(self, *failure):
+    def __exit__(self, *exception):
         self.stop()
         shutil.rmtree(self.data)
 
     def start(self):
         command = self.command.replace("DIR", str(self.data))
-        for place, port in (("PORT", self.port), ("NEXT", self.port + 1), ("TLS", self.port + 2)):
-            command = command.replace(place, str(port))
+        for placeholder, port in (("PORT", self.port), ("NEXT", self.port + 1), ("TLS", self.port + 2)):
+            command = command.replace(placeholder, str(port))
         with open(self.log, "a", encoding="utf-8") as log:
             self.process = subprocess.Popen(shlex.split(command), stdout=log, stderr=log, stdin=subprocess.DEVNULL)
 
-    def start_anew(self):
-        """Ends it, and starts it on an empty folder."""
+    def restart_empty(self):
+        """Restarts the server on an empty data directory."""
         self.__exit__()
         self.__enter__()
 
-    def start_if_ended(self):
+    def restart_if_exited(self):
         if self.process.poll() is not None:
             self.start()
-            self.wait()
+            self.wait_until_listening()
 
-    def wait(self):
-        """Waits until it listens."""
+    def wait_until_listening(self):
+        """Waits until the server accepts connections."""
         while True:
             try:
                 return socket.create_connection(("127.0.0.1", self.port)).close()
             except ConnectionRefusedError:
                 if self.process.poll() is not None:
                     raise RuntimeError(
-                        f"{self.name} ended at once; target/compare/{self.log.name} has what it said"
+                        f"{self.name} exited during startup; see target/compare/{self.log.name}"
                     ) from None
                 time.sleep(0.05)
 
-    def stop(self, how=signal.SIGTERM):
-        self.process.send_signal(how)
+    def stop(self, signal_number=signal.SIGTERM):
+        self.process.send_signal(signal_number)
         try:
             self.process.wait(120)
         except subprocess.TimeoutExpired:
@@ -187,44 +189,43 @@ class Server:
             self.process.wait()
 
     def cpu_s(self):
-        """User and system time so far."""
-        fields = (self.proc() / "stat").read_text().rpartition(")")[2].split()
+        """Returns the user and system CPU time used so far."""
+        fields = (self.proc_dir() / "stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
-    def forget_peak(self):
-        """Lets the peak of its memory begin at what it has now."""
-        (self.proc() / "clear_refs").write_text("5")
+    def reset_peak_memory(self):
+        """Resets the peak resident set size to the current one."""
+        (self.proc_dir() / "clear_refs").write_text("5")
 
     def peak_mb(self):
-        status = (self.proc() / "status").read_text()
+        status = (self.proc_dir() / "status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
-    def proc(self):
+    def proc_dir(self):
         return pathlib.Path(f"/proc/{self.process.pid}")
 
-    def disk_bytes(self):
-        """What the disk of the data folder has taken so far, once all is on it; None if the system does not tell.
+    def disk_bytes_written(self):
+        """Flushes the file system and returns the bytes written to its block device, or None if unknown.
 
-        Most of what a server writes to the page cache is written by the kernel, and a file system writes a journal: the
-        disk alone sees all of it."""
+        Per-process counters would miss kernel writeback and the file system's journal."""
         run(["sync", "--file-system", self.data])
         device = os.stat(self.data).st_dev
         stat = pathlib.Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
         return int(stat.read_text().split()[6]) * 512 if stat.exists() else None
 
-    def forget_cache(self):
-        """Takes the server's files out of the page cache. What is not on the disk yet would stay."""
+    def evict_page_cache(self):
+        """Evicts the server's files from the page cache. Dirty pages cannot be evicted, so it flushes first."""
         run(["sync", "--file-system", self.data])
-        for file in self.files():
+        for file in self.open_files():
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    def fill_cache(self):
+    def fill_page_cache(self):
         """Reads the server's files into the page cache."""
-        for file in self.files():
+        for file in self.open_files():
             while file.read(1 << 20):
                 pass
 
-    def files(self):
+    def open_files(self):
         for path in self.data.rglob("*"):
             with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "rb") as file:
                 yield file

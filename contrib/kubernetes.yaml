@@ -1,13 +1,14 @@
-# One broker with a disk of its own, for all clients in the cluster, who find it at straum.NAMESPACE:9092. The image is made by
-# contrib/release: put it into a registry of yours, and name it below. Then:
+# A standalone broker with a persistent volume. Clients connect to straum.NAMESPACE:9092.
+# Build the image with contrib/release, push it to your registry, and set `image` below. Then run:
 #   kubectl apply --filename contrib/kubernetes.yaml
-# Whoever reaches it in the cluster may read and write everything. docs/install.md has the lines for TLS and logins.
+# The listener is unencrypted and unauthenticated: any pod that reaches it has full access.
+# To add TLS and authentication, see docs/getting-started/install.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: straum
 spec:
-  clusterIP: None # The name leads to the broker itself.
+  clusterIP: None # Headless: the name resolves to the broker's pod.
   selector:
     app: straum
   ports:
@@ -22,7 +23,7 @@ metadata:
   name: straum
 spec:
   serviceName: straum
-  replicas: 1 # More would be brokers that know nothing of each other. Many brokers need --store.
+  replicas: 1 # More replicas would be independent brokers. A cluster requires --store.
   selector:
     matchLabels:
       app: straum
@@ -38,8 +39,8 @@ spec:
       containers:
         - name: broker
           image: straum:0.1.0
-          command:
-            - straum
+          args:
+            - serve
             - --data-dir=/data
             - --listen=PLAINTEXT://0.0.0.0:9092
             - --advertise=straum.$(NAMESPACE):9092
@@ -54,7 +55,7 @@ spec:
               containerPort: 9092
             - name: monitor
               containerPort: 9093
-          readinessProbe: # There is no other probe: a broker that cannot go on ends by itself.
+          readinessProbe: # No liveness probe is needed: the broker exits on a fatal error.
             httpGet:
               path: /readyz
               port: monitor

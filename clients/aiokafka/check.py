@@ -1,4 +1,4 @@
-"""aiokafka, for asyncio. Arguments: BOOTSTRAP TOPIC COUNT."""
+"""Tests aiokafka, the asyncio client. Arguments: BOOTSTRAP TOPIC COUNT."""
 
 import asyncio
 import sys
@@ -6,17 +6,17 @@ import sys
 import aiokafka
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
-from login import login
+from auth import security_settings
 from records import PARTITIONS, Record, Records, expect, fail
 
 
 async def main(bootstrap, topic, records):
-    server = {"bootstrap_servers": bootstrap, **login()}
+    server = {"bootstrap_servers": bootstrap, **security_settings()}
     admin = AIOKafkaAdminClient(**server)
     await admin.start()
     created = await admin.create_topics([NewTopic(topic, PARTITIONS, 1)])
-    expect("error of the creation", created.topic_errors[0][1], 0)
-    await listed(admin, topic, True)
+    expect("CreateTopics error code", created.topic_errors[0][1], 0)
+    await wait_until_listed(admin, topic, True)
     described = await admin.describe_topics([topic])
     expect("partitions", len(described[0]["partitions"]), PARTITIONS)
 
@@ -27,11 +27,11 @@ async def main(bootstrap, topic, records):
         await producer.start()
         sent = [
             (r[:2], await producer.send(topic, r.value, r.key, r.partition, r.timestamp, r.headers))
-            for r in records.of(codec)
+            for r in records.for_codec(codec)
         ]
-        for place, future in sent:
+        for position, future in sent:
             metadata = await future
-            expect("delivery", (metadata.partition, metadata.offset), place)
+            expect("delivery", (metadata.partition, metadata.offset), position)
         await producer.stop()
 
     consumer = AIOKafkaConsumer(**server)
@@ -46,7 +46,7 @@ async def main(bootstrap, topic, records):
         r = records[records.count // 2 + p.partition]
         p = partitions[r.partition]
         found = await consumer.offsets_for_times({p: r.timestamp})
-        expect("offset by time", found[p].offset, r.offset)
+        expect("offset for timestamp", found[p].offset, r.offset)
     await consumer.stop()
 
     consumer = AIOKafkaConsumer(
@@ -54,18 +54,18 @@ async def main(bootstrap, topic, records):
     )
     await consumer.start()
     await read(consumer, records)
-    await consumer.stop()  # It commits.
+    await consumer.stop()  # Commits the offsets.
     offsets = await admin.list_consumer_group_offsets(topic)
     committed = {p.partition: o.offset for p, o in offsets.items()}
     expect("committed", committed, {p: records.end(p) for p in range(PARTITIONS)})
 
     await admin.delete_topics([topic])
-    await listed(admin, topic, False)
+    await wait_until_listed(admin, topic, False)
     await admin.close()
 
 
 async def read(consumer, records):
-    records.read_again()
+    records.rewind()
     while not records.all_read():
         polled = await consumer.getmany(timeout_ms=30_000)
         for messages in polled.values() or fail(f"no more records after {records.seen}"):
@@ -74,13 +74,13 @@ async def read(consumer, records):
                 records.check(Record(m.partition, m.offset, m.timestamp, m.key, m.value, headers))
 
 
-async def listed(admin, topic, wanted):
-    """Waits until the topic is listed, or until it no longer is."""
+async def wait_until_listed(admin, topic, expected):
+    """Waits until the topic appears in, or disappears from, the topic list."""
     for _ in range(100):
-        if (topic in await admin.list_topics()) == wanted:
+        if (topic in await admin.list_topics()) == expected:
             return
         await asyncio.sleep(0.1)
-    fail(f"the topic is listed: not {wanted} within 10 s")
+    fail(f"timed out after 10 s waiting for topic listed = {expected}")
 
 
 print(aiokafka.__version__, flush=True)

@@ -1,16 +1,16 @@
-"""confluent-kafka: librdkafka under Python. Arguments: BOOTSTRAP TOPIC COUNT."""
+"""Tests confluent-kafka, the Python binding of librdkafka. Arguments: BOOTSTRAP TOPIC COUNT."""
 
 import sys
 
 import confluent_kafka
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from login import login
+from auth import security_settings
 from records import PARTITIONS, Record, Records, eventually, expect, fail
 
 print(f"{confluent_kafka.__version__} on librdkafka {confluent_kafka.libversion()[0]}", flush=True)
 bootstrap, topic, count = sys.argv[1], sys.argv[2], int(sys.argv[3])
-server = {"bootstrap.servers": bootstrap, **login()}
+server = {"bootstrap.servers": bootstrap, **security_settings()}
 records = Records(count, ["none", "gzip", "snappy", "lz4", "zstd"])
 
 admin = AdminClient(server)
@@ -28,7 +28,7 @@ def delivered(record):
 
 for codec in records.codecs:
     producer = Producer({**server, "compression.type": codec})
-    for r in records.of(codec):
+    for r in records.for_codec(codec):
         producer.produce(
             topic,
             r.value,
@@ -43,7 +43,7 @@ for codec in records.codecs:
 
 
 def read(consumer):
-    records.read_again()
+    records.rewind()
     while not records.all_read():
         message = consumer.poll(30)
         if message is None:
@@ -62,7 +62,7 @@ def read(consumer):
         )
 
 
-# It wants a group's name, and would commit to that group; with assign() it never joins it.
+# A group id is required, and auto-commit would use it. With assign(), the consumer never joins.
 consumer = Consumer({**server, "group.id": "none", "enable.auto.commit": False})
 consumer.assign([TopicPartition(topic, p, 0) for p in range(PARTITIONS)])
 read(consumer)
@@ -71,7 +71,7 @@ for p in range(PARTITIONS):
     expect("earliest and latest offset", ends, (0, records.end(p)))
     r = records[records.count // 2 + p]
     found = consumer.offsets_for_times([TopicPartition(topic, r.partition, r.timestamp)])
-    expect("offset by time", found[0].offset, r.offset)
+    expect("offset for timestamp", found[0].offset, r.offset)
 consumer.close()
 
 for protocol in ["classic", "consumer"]:
@@ -80,10 +80,10 @@ for protocol in ["classic", "consumer"]:
     consumer = Consumer({**config, "auto.offset.reset": "earliest"})
     consumer.subscribe([topic])
     read(consumer)
-    consumer.close()  # It commits.
+    consumer.close()  # Commits the offsets.
     listed = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)])[group].result()
     committed = {p.partition: p.offset for p in listed.topic_partitions}
     expect("committed", committed, {p: records.end(p) for p in range(PARTITIONS)})
 
 admin.delete_topics([topic])[topic].result()
-eventually("the topic is gone", lambda: topic not in admin.list_topics().topics)
+eventually("the topic is deleted", lambda: topic not in admin.list_topics().topics)

@@ -1,5 +1,8 @@
-"""Commits higher and higher offsets in a group of its own until FILE exists: what was acknowledged must stay, also when
-the broker is killed. In the end all of TOPIC must be committed in GROUP. Arguments: BOOTSTRAP TOPIC GROUP FILE."""
+"""Checks that acknowledged offset commits survive broker kills.
+
+Commits increasing offsets in a separate group until FILE exists. Then checks that GROUP has
+committed the end of every partition of TOPIC. Arguments: BOOTSTRAP TOPIC GROUP FILE.
+"""
 
 import os
 import sys
@@ -9,18 +12,19 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 from records import expect, fail
 
 bootstrap, topic, group, path = sys.argv[1:]
-# What the members commit may go back: after a lost connection librdkafka may repeat an old commit behind a newer one.
-consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": f"{group}-alone"})
-tried = acknowledged = 0
+# GROUP's own offsets may move backward: after a disconnect, librdkafka can retry an old commit
+# after a newer one.
+consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": f"{group}-standalone"})
+attempted = acknowledged = 0
 while not os.path.exists(path):
     time.sleep(0.1)
     try:
         (found,) = consumer.committed([TopicPartition(topic, 0)], timeout=10)
-        if not acknowledged <= max(found.offset, 0) <= tried:
-            fail(f"{acknowledged} was committed, {tried} was tried, and now it is {found.offset}")
-        tried += 1
-        consumer.commit(offsets=[TopicPartition(topic, 0, tried)], asynchronous=False)
-        acknowledged = tried
+        if not acknowledged <= max(found.offset, 0) <= attempted:
+            fail(f"committed offset is {found.offset}; last acknowledged {acknowledged}, last attempted {attempted}")
+        attempted += 1
+        consumer.commit(offsets=[TopicPartition(topic, 0, attempted)], asynchronous=False)
+        acknowledged = attempted
     except KafkaException as error:
         print(error, flush=True)  # The broker is down.
 consumer.close()

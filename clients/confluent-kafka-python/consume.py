@@ -1,5 +1,8 @@
-"""librdkafka is a member of a group until SIGTERM. It writes PARTITION OFFSET of each record to FILE, and then lets it
-be committed. Arguments: BOOTSTRAP TOPIC GROUP PROTOCOL FILE [SESSION_MS]."""
+"""Consumes in a group until SIGTERM. Writes PARTITION OFFSET to FILE for each record before storing
+its offset for commit.
+
+Arguments: BOOTSTRAP TOPIC GROUP PROTOCOL FILE [SESSION_MS].
+"""
 
 import signal
 import sys
@@ -10,13 +13,13 @@ bootstrap, topic, group, protocol, path, *session = sys.argv[1:]
 config = {"bootstrap.servers": bootstrap, "group.id": group, "group.protocol": protocol}
 config |= {"auto.offset.reset": "earliest", "enable.auto.offset.store": False}
 config |= {"session.timeout.ms": ms for ms in session}
-ended = []
-signal.signal(signal.SIGTERM, lambda *_: ended.append(True))
+stopping = []
+signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))
 
 consumer = Consumer(config)
-consumer.subscribe([topic], on_assign=lambda _, partitions: print("got", partitions, flush=True))
+consumer.subscribe([topic], on_assign=lambda _, partitions: print("assigned", partitions, flush=True))
 with open(path, "w", buffering=1) as file:
-    while not ended:
+    while not stopping:
         message = consumer.poll(0.5)
         if message is None:
             continue
@@ -25,4 +28,4 @@ with open(path, "w", buffering=1) as file:
             continue
         file.write(f"{message.partition()} {message.offset()}\n")
         consumer.store_offsets(message)
-consumer.close()  # It commits.
+consumer.close()  # Commits the offsets.

@@ -1,5 +1,7 @@
-"""librdkafka produces numbered records until ACKS.end exists. Arguments: BOOTSTRAP TOPIC ACKS [PARTITIONS PAUSE].
-It pauses for PAUSE seconds after each tenth record."""
+"""Produces numbered records until ACKS.end exists, and logs each acknowledgement to ACKS.
+
+Arguments: BOOTSTRAP TOPIC ACKS [PARTITIONS PAUSE]. Sleeps PAUSE seconds after every ten records.
+"""
 
 import os
 import sys

@@ -1,5 +1,6 @@
-"""Reads what produce wrote under kills: every acknowledged record exactly once, in the order sent, at the offset
-that was acknowledged. Arguments: BOOTSTRAP TOPIC ACKS."""
+"""Verifies a producer's output: every acknowledged record is stored exactly once, in order, at its
+acknowledged offset. Arguments: BOOTSTRAP TOPIC ACKS.
+"""
 
 import sys
 

@@ -1,4 +1,4 @@
-// The pictures of the README, with a shop's messages.
+// Takes the README's screenshots, using sample orders from a shop.
 
 const CUSTOMERS = ['Ada', 'Grace', 'Edsger', 'Barbara', 'Leslie', 'Tony']
 const ITEMS = ['apple', 'pear', 'quince', 'plum', 'medlar']
@@ -9,19 +9,19 @@ const orders = Array.from({ length: 400 }, (_, number) => {
   return `${customer.toLowerCase()}:${JSON.stringify(order)}\n`
 }).join('')
 
-export async function takePictures({ open, console_, write, readAs, folder }) {
-  for (const topic of ['orders', 'payments', 'deliveries']) await write(topic, orders, '-K:', '-H', 'source=shop')
-  await readAs('billing', 'orders', '-c', '250')
-  await readAs('warehouse', 'deliveries', '-e')
-  await readAs('kitchen', 'fruit', '-e')
-  const light = await open(console_, { viewport: { width: 1000, height: 560 } })
-  await light.getByText('The group billing').waitFor()
-  await light.waitForTimeout(6_000) // The second look tells rates.
-  await light.screenshot({ path: `${folder}/console-topics.png` })
-  const dark = await open(console_ + '#/topic/orders', { viewport: { width: 1000, height: 640 }, colorScheme: 'dark' })
+export async function takeScreenshots({ openPage, consoleUrl, produce, consume, dir }) {
+  for (const topic of ['orders', 'payments', 'deliveries']) await produce(topic, orders, '-K:', '-H', 'source=shop')
+  await consume('billing', 'orders', '-c', '250')
+  await consume('warehouse', 'deliveries', '-e')
+  await consume('kitchen', 'fruit', '-e')
+  const light = await openPage(consoleUrl, { viewport: { width: 1000, height: 560 } })
+  await light.getByText('Consumer group billing').waitFor()
+  await light.waitForTimeout(6_000) // Rates appear after the second poll.
+  await light.screenshot({ path: `${dir}/console-topics.png` })
+  const dark = await openPage(consoleUrl + '#/topic/orders', { viewport: { width: 1000, height: 640 }, colorScheme: 'dark' })
   await dark.getByLabel('Text in key').fill('quince')
-  await dark.getByRole('button', { name: 'Find', exact: true }).click()
+  await dark.getByRole('button', { name: 'Search', exact: true }).click()
   await dark.locator('summary', { hasText: 'quince' }).nth(1).click()
-  await dark.getByText('The group billing').waitFor()
-  await dark.screenshot({ path: `${folder}/console-messages.png` })
+  await dark.getByText('Consumer group billing').waitFor()
+  await dark.screenshot({ path: `${dir}/console-messages.png` })
 }

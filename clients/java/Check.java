@@ -18,11 +18,11 @@ import org.apache.kafka.common.header.internals.RecordHeader;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Apache Kafka's own client for Java. Arguments: BOOTSTRAP TOPIC COUNT. */
+/** Tests Apache Kafka's Java client. Arguments: BOOTSTRAP TOPIC COUNT. */
 final class Check {
   public static void main(String[] args) throws Exception {
     System.out.println(version());
-    Map<String, Object> config = Login.config(args[0]);
+    Map<String, Object> config = Auth.config(args[0]);
     String topic = args[1];
     List<String> codecs = List.of("none", "gzip", "snappy", "lz4", "zstd");
     Records records = new Records(Integer.parseInt(args[2]), codecs);
@@ -40,7 +40,7 @@ final class Check {
         consumeInGroup(args[0], protocol, admin, topic, records);
       }
       admin.deleteTopics(List.of(topic)).all().get();
-      Records.eventually("the topic is gone", () -> !listed(admin, topic));
+      Records.eventually("the topic is deleted", () -> !listed(admin, topic));
     }
   }
 
@@ -60,7 +60,7 @@ final class Check {
 
   private static void produce(
       String bootstrap, String topic, String codec, Records records, int first) throws Exception {
-    var config = Login.config(bootstrap, "compression.type", codec);
+    var config = Auth.config(bootstrap, "compression.type", codec);
     var strings = new StringSerializer();
     try (var producer = new KafkaProducer<>(config, strings, strings)) {
       List<Future<RecordMetadata>> sent = new ArrayList<>();
@@ -102,7 +102,7 @@ final class Check {
         var r = records.get(records.count / 2 + p);
         var partition = partitions.get(r.partition());
         var found = consumer.offsetsForTimes(Map.of(partition, r.timestamp())).get(partition);
-        Records.expect("offset by time", found.offset(), r.offset());
+        Records.expect("offset for timestamp", found.offset(), r.offset());
       }
     }
   }
@@ -112,13 +112,13 @@ final class Check {
       throws Exception {
     String group = topic + "-" + protocol;
     var config =
-        Login.config(
+        Auth.config(
             bootstrap, "group.id", group, "group.protocol", protocol, "auto.offset.reset", "earliest");
     var strings = new StringDeserializer();
     try (var consumer = new KafkaConsumer<>(config, strings, strings)) {
       consumer.subscribe(List.of(topic));
       read(consumer, records);
-    } // It commits.
+    } // Commits the offsets.
     var committed = admin.listConsumerGroupOffsets(group).partitionsToOffsetAndMetadata().get();
     for (int p = 0; p < Records.PARTITIONS; p++) {
       long offset = committed.get(new TopicPartition(topic, p)).offset();
@@ -127,10 +127,10 @@ final class Check {
   }
 
   private static void read(KafkaConsumer<String, String> consumer, Records records) {
-    records.readAgain();
+    records.rewind();
     while (!records.allRead()) {
       var polled = consumer.poll(Duration.ofSeconds(30));
-      Records.expect("no more records", polled.isEmpty(), false);
+      Records.expect("poll timed out", polled.isEmpty(), false);
       polled.forEach(r -> records.check(record(r)));
     }
   }

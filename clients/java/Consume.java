@@ -13,8 +13,8 @@ import org.apache.kafka.common.errors.WakeupException;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
 /**
- * Java is a member of a group until SIGTERM. It writes PARTITION OFFSET of each record to FILE; the
- * next poll may commit it. Arguments: BOOTSTRAP TOPIC GROUP PROTOCOL FILE [SESSION_MS].
+ * Consumes in a group until SIGTERM. Writes PARTITION OFFSET to FILE for each record before the
+ * next poll can commit it. Arguments: BOOTSTRAP TOPIC GROUP PROTOCOL FILE [SESSION_MS].
  */
 final class Consume {
   public static void main(String[] args) throws Exception {
@@ -30,7 +30,7 @@ final class Consume {
     var main = Thread.currentThread();
     try (var file = new PrintWriter(Files.newOutputStream(Path.of(args[4])), true);
         var consumer = new KafkaConsumer<>(config, strings, strings)) {
-      Runtime.getRuntime().addShutdownHook(new Thread(() -> end(consumer, main)));
+      Runtime.getRuntime().addShutdownHook(new Thread(() -> stop(consumer, main)));
       consumer.subscribe(List.of(args[1]), new Listener());
       while (true) {
         for (var r : consumer.poll(Duration.ofSeconds(1))) {
@@ -42,7 +42,7 @@ final class Consume {
     }
   }
 
-  private static void end(KafkaConsumer<?, ?> consumer, Thread main) {
+  private static void stop(KafkaConsumer<?, ?> consumer, Thread main) {
     consumer.wakeup();
     try {
       main.join();
@@ -54,7 +54,7 @@ final class Consume {
   private static final class Listener implements ConsumerRebalanceListener {
     @Override
     public void onPartitionsAssigned(Collection<TopicPartition> partitions) {
-      System.out.println("got " + partitions);
+      System.out.println("assigned " + partitions);
     }
 
     @Override

@@ -20,17 +20,17 @@ import org.apache.kafka.common.requests.RequestHeader;
 import org.apache.kafka.common.requests.ResponseHeader;
 
 /**
- * Reads the answers in captured connections as Kafka's client does, and reports each that is not read
- * to its last byte, has a damaged batch, or was not asked for.
+ * Parses captured responses with Kafka's own parser. Reports responses that have trailing bytes,
+ * contain a corrupt batch, or match no request.
  *
- * <p>On stdin is what tshark prints for "follow,tcp,raw" of each connection. Argument: a file for
- * the shortest exchange of each key and version, in hexadecimal.
+ * <p>Reads tshark's "follow,tcp,raw" output for each connection from stdin. Argument: the file that
+ * receives the shortest exchange of each API key and version, in hexadecimal.
  */
 final class Frames {
-  private static final short UNKNOWN_VERSION = 35; // An error of the protocol.
+  private static final short UNSUPPORTED_VERSION = 35; // Kafka error code.
 
   private final Map<String, Exchange> shortest = new TreeMap<>();
-  private int wrong;
+  private int failures;
 
   private record Exchange(byte[] request, byte[] response) {
     int size() {
@@ -43,7 +43,7 @@ final class Frames {
     var client = new ByteArrayOutputStream();
     var broker = new ByteArrayOutputStream();
     for (String line : new BufferedReader(new InputStreamReader(System.in)).lines().toList()) {
-      if (line.startsWith("=")) { // One stands before each connection, one after it.
+      if (line.startsWith("=")) { // A separator precedes and follows each connection.
         frames.connection(split(client), split(broker));
         client.reset();
         broker.reset();
@@ -59,10 +59,10 @@ final class Frames {
           transcript.add("< " + HexFormat.of().formatHex(exchange.response));
         });
     Files.write(Path.of(args[0]), transcript);
-    System.exit(frames.wrong == 0 ? 0 : 1);
+    System.exit(frames.failures == 0 ? 0 : 1);
   }
 
-  /** Cuts a stream into frames. The last one may be cut off by the end of the capture. */
+  /** Splits a stream into frames. Ignores a last frame that the capture truncated. */
   private static List<byte[]> split(ByteArrayOutputStream stream) {
     List<byte[]> frames = new ArrayList<>();
     var bytes = ByteBuffer.wrap(stream.toByteArray());
@@ -75,14 +75,14 @@ final class Frames {
   }
 
   private void connection(List<byte[]> requests, List<byte[]> responses) {
-    Map<Integer, byte[]> waiting = new HashMap<>();
+    Map<Integer, byte[]> pending = new HashMap<>();
     for (byte[] request : requests) {
-      waiting.put(ByteBuffer.wrap(request).getInt(4), request);
+      pending.put(ByteBuffer.wrap(request).getInt(4), request);
     }
     for (byte[] response : responses) {
-      byte[] request = waiting.remove(ByteBuffer.wrap(response).getInt());
+      byte[] request = pending.remove(ByteBuffer.wrap(response).getInt());
       if (request == null) {
-        report("an answer that nobody asked for", response);
+        report("response without a matching request", response);
       } else {
         exchange(request, response);
       }
@@ -93,16 +93,16 @@ final class Frames {
     RequestHeader header = RequestHeader.parse(ByteBuffer.wrap(request));
     ApiKeys key = header.apiKey();
     String name = key.name + " " + header.apiVersion();
-    ByteBuffer answered = ByteBuffer.wrap(response);
-    // Who asks for an unknown version of ApiVersions is told so in version 0.
-    boolean refused = key == ApiKeys.API_VERSIONS && answered.getShort(4) == UNKNOWN_VERSION;
-    short version = refused ? 0 : header.apiVersion();
+    ByteBuffer buffer = ByteBuffer.wrap(response);
+    // An unsupported ApiVersions version is rejected with a version 0 response.
+    boolean rejected = key == ApiKeys.API_VERSIONS && buffer.getShort(4) == UNSUPPORTED_VERSION;
+    short version = rejected ? 0 : header.apiVersion();
     try {
-      ResponseHeader.parse(answered, key.responseHeaderVersion(version));
+      ResponseHeader.parse(buffer, key.responseHeaderVersion(version));
       AbstractResponse parsed =
-          AbstractResponse.parseResponse(key, new ByteBufferAccessor(answered), version);
-      if (answered.hasRemaining()) {
-        report(name + ": " + answered.remaining() + " bytes too many", response);
+          AbstractResponse.parseResponse(key, new ByteBufferAccessor(buffer), version);
+      if (buffer.hasRemaining()) {
+        report(name + ": " + buffer.remaining() + " trailing bytes", response);
       }
       if (parsed instanceof FetchResponse fetched) {
         checkBatches(fetched);
@@ -124,8 +124,8 @@ final class Frames {
     }
   }
 
-  private void report(String what, byte[] frame) {
-    wrong++;
-    System.out.printf("%s%n  %.400s%n", what, HexFormat.of().formatHex(frame));
+  private void report(String problem, byte[] frame) {
+    failures++;
+    System.out.printf("%s%n  %.400s%n", problem, HexFormat.of().formatHex(frame));
   }
 }

@@ -10,7 +10,10 @@ import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Java produces numbered records until ACKS.end exists. Arguments: BOOTSTRAP TOPIC ACKS. */
+/**
+ * Produces numbered records until ACKS.end exists, and logs each acknowledgement to ACKS.
+ * Arguments: BOOTSTRAP TOPIC ACKS.
+ */
 final class Produce {
   public static void main(String[] args) throws Exception {
     Map<String, Object> config = Map.of("bootstrap.servers", args[0]);

@@ -7,7 +7,7 @@ import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
-/** Java prints a topic's first partition from each OFFSET on. Arguments: BOOTSTRAP TOPIC OFFSET ... */
+/** Prints partition 0 of a topic from each OFFSET onward. Arguments: BOOTSTRAP TOPIC OFFSET ... */
 final class Read {
   public static void main(String[] args) {
     var strings = new StringDeserializer();

@@ -1,4 +1,6 @@
-"""kafka-python produces numbered records until ACKS.end exists. Arguments: BOOTSTRAP TOPIC ACKS."""
+"""Produces numbered records until ACKS.end exists, and logs each acknowledgement to ACKS.
+Arguments: BOOTSTRAP TOPIC ACKS.
+"""
 
 import os
 import sys

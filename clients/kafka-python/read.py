@@ -1,4 +1,4 @@
-"""kafka-python prints a topic's first partition from each OFFSET on. Arguments: BOOTSTRAP TOPIC OFFSET ..."""
+"""Prints partition 0 of a topic from each OFFSET onward. Arguments: BOOTSTRAP TOPIC OFFSET ..."""
 
 import sys
 

@@ -1,14 +1,13 @@
-// kafkajs. Arguments: BOOTSTRAP TOPIC COUNT.
-// It reads in groups only.
+// Tests kafkajs, which can consume only in a group. Arguments: BOOTSTRAP TOPIC COUNT.
 import kafkajs from 'kafkajs'
-import { login } from './login.mjs'
+import { securitySettings } from './auth.mjs'
 import { PARTITIONS, Records, eventually, expect, version } from './records.mjs'
 
 console.log(version('kafkajs'))
 const [bootstrap, topic, count] = process.argv.slice(2)
-const kafka = new kafkajs.Kafka({ brokers: [bootstrap], ...login(), logLevel: kafkajs.logLevel.ERROR })
+const kafka = new kafkajs.Kafka({ brokers: [bootstrap], ...securitySettings(), logLevel: kafkajs.logLevel.ERROR })
 const compression = { none: kafkajs.CompressionTypes.None, gzip: kafkajs.CompressionTypes.GZIP }
-const records = new Records(Number(count), Object.keys(compression)) // The others need plugins.
+const records = new Records(Number(count), Object.keys(compression)) // Other codecs need plugins.
 
 const admin = kafka.admin()
 await admin.connect()
@@ -21,7 +20,7 @@ expect('partitions', described.topics[0].partitions.length, PARTITIONS)
 const producer = kafka.producer()
 await producer.connect()
 for (const codec of records.codecs) {
-  for (const messages of records.of(codec)) {
+  for (const messages of records.forCodec(codec)) {
     const sent = await producer.send({ topic, compression: compression[codec], messages })
     for (const { partition, baseOffset } of sent) {
       expect('delivery: offset', Number(baseOffset), messages.find(m => m.partition === partition).offset)
@@ -35,7 +34,7 @@ await consumer.connect()
 await consumer.subscribe({ topic, fromBeginning: true })
 await consumer.run({ eachMessage: async ({ partition, message }) => records.check(read(partition, message)) })
 await eventually('all records are read', () => records.allRead(), 120)
-await consumer.disconnect() // It commits.
+await consumer.disconnect() // Commits the offsets.
 const [committed] = await admin.fetchOffsets({ groupId: topic, topics: [topic] })
 for (const { partition, offset } of committed.partitions) {
   expect('committed', Number(offset), records.end(partition))
@@ -46,11 +45,11 @@ for (const { partition, low, high } of await admin.fetchTopicOffsets(topic)) {
   expect('latest offset', Number(high), records.end(partition))
   const r = records.get(records.count / 2 + partition)
   const found = await admin.fetchTopicOffsetsByTimestamp(topic, r.timestamp)
-  expect('offset by time', Number(found.find(f => f.partition === r.partition).offset), r.offset)
+  expect('offset for timestamp', Number(found.find(f => f.partition === r.partition).offset), r.offset)
 }
 
 await admin.deleteTopics({ topics: [topic] })
-await eventually('the topic is gone', async () => !(await listed()))
+await eventually('the topic is deleted', async () => !(await listed()))
 await admin.disconnect()
 
 function read(partition, { offset, timestamp, key, value, headers }) {

@@ -1,12 +1,12 @@
-// @platformatic/kafka. Arguments: BOOTSTRAP TOPIC COUNT.
-// Its streams read in groups only; its fetch() needs none.
+// Tests @platformatic/kafka. Arguments: BOOTSTRAP TOPIC COUNT.
+// Its streams require a group, so the test uses fetch() to read without one.
 import { Admin, Consumer, Producer, compressionsAlgorithms, stringSerializers } from '@platformatic/kafka'
-import { login } from './login.mjs'
+import { securitySettings } from './auth.mjs'
 import { PARTITIONS, Records, eventually, expect, fail, version } from './records.mjs'
 
 console.log(version('@platformatic/kafka'))
 const [bootstrap, topic, count] = process.argv.slice(2)
-const config = { clientId: 'check', bootstrapBrokers: [bootstrap], ...login() }
+const config = { clientId: 'check', bootstrapBrokers: [bootstrap], ...securitySettings() }
 const codecs = Object.keys(compressionsAlgorithms).filter(codec => compressionsAlgorithms[codec].available)
 const records = new Records(Number(count), codecs) // zstd needs Node.js 22.
 
@@ -19,7 +19,7 @@ expect('partitions', described.partitions.length, PARTITIONS)
 
 const producer = new Producer({ ...config, serializers: stringSerializers })
 for (const compression of codecs) {
-  for (const part of records.of(compression)) {
+  for (const part of records.forCodec(compression)) {
     const messages = part.map(r => ({ ...r, topic, timestamp: BigInt(r.timestamp) }))
     const { offsets } = await producer.send({ messages, compression })
     for (const { partition, offset } of offsets) {
@@ -49,7 +49,7 @@ for (let p = 0; p < PARTITIONS; p++) {
   expect('earliest offset', Number((await offsets(-2n))[p]), 0)
   expect('latest offset', Number((await offsets(-1n))[p]), records.end(p))
   const r = records.get(records.count / 2 + p)
-  expect('offset by time', Number((await offsets(BigInt(r.timestamp)))[r.partition]), r.offset)
+  expect('offset for timestamp', Number((await offsets(BigInt(r.timestamp)))[r.partition]), r.offset)
 }
 await consumer.close()
 
@@ -57,10 +57,10 @@ for (const groupProtocol of ['classic', 'consumer']) {
   const groupId = `${topic}-${groupProtocol}`
   const consumer = new Consumer({ ...config, groupId, groupProtocol })
   const stream = await consumer.consume({ topics: [topic], mode: 'committed', fallbackMode: 'earliest' })
-  records.readAgain()
+  records.rewind()
   stream.on('data', m => records.check(read(m.partition, m.offset, m.timestamp, m)))
   await eventually('all records are read', () => records.allRead(), 120)
-  await stream.close() // It commits.
+  await stream.close() // Commits the offsets.
   await consumer.close()
   const [committed] = await admin.listConsumerGroupOffsets({ groups: [groupId] })
   expect('committed partitions', committed.topics[0].partitions.length, PARTITIONS)
@@ -70,10 +70,10 @@ for (const groupProtocol of ['classic', 'consumer']) {
 }
 
 await admin.deleteTopics({ topics: [topic] })
-await eventually('the topic is gone', async () => !(await listed()))
+await eventually('the topic is deleted', async () => !(await listed()))
 await admin.close()
 
-// A fetch returns whole batches, so the first one may begin before the offset that was asked for.
+// A fetch returns whole batches, so the first one may start before the requested offset.
 function readBatches({ partitionIndex, records: batches }) {
   for (const batch of batches ?? []) {
     for (const r of batch.records) {

@@ -3,7 +3,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.function.BooleanSupplier;
 
-/** The records that every client sends and expects, by number. README.md has the rules. */
+/** The numbered records that every client produces and verifies. README.md specifies them. */
 final class Records {
   static final int PARTITIONS = 3;
 
@@ -16,7 +16,7 @@ final class Records {
   private final long start;
   private final int[] seen = new int[PARTITIONS];
 
-  /** Records in equal shares, one share for each codec. */
+  /** Divides the records equally among the codecs. */
   Records(int count, List<String> codecs) {
     this.codecs = codecs;
     this.share = count / codecs.size();
@@ -35,21 +35,21 @@ final class Records {
         codec.equals("none") ? List.of() : List.of("codec", codec));
   }
 
-  /** The offset after the partition's last record. */
+  /** Returns the partition's end offset. */
   long end(int partition) {
     return (count - partition + PARTITIONS - 1) / PARTITIONS;
   }
 
-  /** From now on nothing has been read. */
-  void readAgain() {
+  /** Resets the read position of every partition. */
+  void rewind() {
     Arrays.fill(seen, 0);
   }
 
-  /** Takes what was read, which must be the partition's next record. */
-  void check(Record got) {
-    Record wanted = get(seen[got.partition]++ * PARTITIONS + got.partition);
-    if (!got.equals(wanted)) {
-      throw new AssertionError("read %.300s\nnot  %.300s".formatted(got, wanted));
+  /** Checks that a consumed record is the next one expected in its partition. */
+  void check(Record actual) {
+    Record expected = get(seen[actual.partition]++ * PARTITIONS + actual.partition);
+    if (!actual.equals(expected)) {
+      throw new AssertionError("got      %.300s\nexpected %.300s".formatted(actual, expected));
     }
   }
 
@@ -73,20 +73,20 @@ final class Records {
     return text == null ? null : text.getBytes(StandardCharsets.UTF_8);
   }
 
-  static void expect(String what, Object got, Object wanted) {
-    if (!got.equals(wanted)) {
-      throw new AssertionError(what + ": " + got + ", not " + wanted);
+  static void expect(String label, Object actual, Object expected) {
+    if (!actual.equals(expected)) {
+      throw new AssertionError(label + ": expected " + expected + ", got " + actual);
     }
   }
 
-  /** Waits for what a broker may do a moment after it has answered. */
-  static void eventually(String what, BooleanSupplier condition) throws InterruptedException {
+  /** Waits up to 10 s for a change that the broker may apply after it has responded. */
+  static void eventually(String label, BooleanSupplier condition) throws InterruptedException {
     for (int i = 0; i < 100; i++) {
       if (condition.getAsBoolean()) {
         return;
       }
       Thread.sleep(100);
     }
-    throw new AssertionError(what + ": not within 10 s");
+    throw new AssertionError("timed out after 10 s waiting until " + label);
   }
 }

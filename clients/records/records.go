@@ -1,4 +1,5 @@
-// Package records has the records that every client sends and expects, by number. README.md has the rules.
+// Package records defines the numbered records that every client produces and verifies. README.md
+// specifies them.
 package records
 
 import (
@@ -14,10 +15,10 @@ import (
 	"time"
 )
 
-// Partitions is how many each topic has.
+// Partitions is the partition count of each topic.
 const Partitions = 3
 
-// Record is what a client sends, and what it must read.
+// Record is a record that a client produces and must read back.
 type Record struct {
 	Partition         int32
 	Offset, Timestamp int64
@@ -25,7 +26,7 @@ type Record struct {
 	Codec             string // The value of its only header, or empty if it has none.
 }
 
-// Records come in equal shares, one share for each codec.
+// Records is the full set of records, divided equally among the codecs.
 type Records struct {
 	Count, Share int
 	codecs       []string
@@ -33,7 +34,7 @@ type Records struct {
 	seen         [Partitions]int
 }
 
-// Arguments reads BOOTSTRAP TOPIC COUNT, and prints the version of a client's module.
+// Arguments parses BOOTSTRAP TOPIC COUNT, and prints the version of the client's module.
 func Arguments(module string, codecs []string) (bootstrap, topic string, records *Records) {
 	log.SetFlags(0)
 	info, _ := debug.ReadBuildInfo()
@@ -72,21 +73,21 @@ func (r *Records) End(partition int) int64 {
 	return int64((r.Count - partition + Partitions - 1) / Partitions)
 }
 
-// ReadAgain says that nothing has been read from now on.
-func (r *Records) ReadAgain() {
+// Rewind resets the read position of every partition.
+func (r *Records) Rewind() {
 	r.seen = [Partitions]int{}
 }
 
-// Check takes what was read, which must be the partition's next record.
-func (r *Records) Check(got Record) {
-	wanted := r.Get(r.seen[got.Partition]*Partitions + int(got.Partition))
-	if !reflect.DeepEqual(got, wanted) {
-		log.Fatalf("wrong: read %.300q\nnot  %.300q", fmt.Sprint(got), fmt.Sprint(wanted))
+// Check verifies that a consumed record is the next one expected in its partition.
+func (r *Records) Check(actual Record) {
+	expected := r.Get(r.seen[actual.Partition]*Partitions + int(actual.Partition))
+	if !reflect.DeepEqual(actual, expected) {
+		log.Fatalf("FAILED:\ngot      %.300q\nexpected %.300q", fmt.Sprint(actual), fmt.Sprint(expected))
 	}
-	r.seen[got.Partition]++
+	r.seen[actual.Partition]++
 }
 
-// AllRead says whether every record was checked.
+// AllRead reports whether every record has been checked.
 func (r *Records) AllRead() bool {
 	return r.seen[0]+r.seen[1]+r.seen[2] == r.Count
 }
@@ -109,44 +110,45 @@ func value(n int) []byte {
 	return bytes.Repeat(text, size/len(text)+1)[:size]
 }
 
-// Show prints a record as each client's read does, and says whether more must come.
+// Show prints a record in the format of the read drivers, and reports whether more follow.
 func Show(offset int64, time time.Time, key, value []byte, header string) bool {
-	text := func(it []byte) string {
-		if it == nil {
+	text := func(field []byte) string {
+		if field == nil {
 			return "NULL"
 		}
-		return string(it)
+		return string(field)
 	}
 	fmt.Printf("%d|%d|%s|%s|%s\n", offset, time.UnixMilli(), text(key), text(value), header)
 	return string(key) != "end"
 }
 
-// Must ends the program if there is an error.
+// Must exits if err is not nil.
 func Must(err error) {
 	if err != nil {
-		log.Fatal("wrong: ", err)
+		log.Fatal("FAILED: ", err)
 	}
 }
 
-// Expect ends the program unless both are the same.
-func Expect[T comparable](what string, got, wanted T) {
-	if got != wanted {
-		log.Fatalf("wrong: %s: %v, not %v", what, got, wanted)
+// Expect exits unless actual equals expected.
+func Expect[T comparable](label string, actual, expected T) {
+	if actual != expected {
+		log.Fatalf("FAILED: %s: expected %v, got %v", label, expected, actual)
 	}
 }
 
-// Eventually waits for what a broker may do a moment after it has answered.
-func Eventually(what string, condition func() bool) {
+// Eventually waits up to 10 s for a change that the broker may apply after it has responded.
+func Eventually(label string, condition func() bool) {
 	for range 100 {
 		if condition() {
 			return
 		}
 		time.Sleep(100 * time.Millisecond)
 	}
-	log.Fatalf("wrong: %s: not within 10 s", what)
+	log.Fatalf("FAILED: timed out after 10 s waiting until %s", label)
 }
 
-// TLS trusts the authority of clients/security/certificates, and has the client's certificate for a broker that asks for one.
+// TLS returns a configuration with the CA and the client certificate from
+// clients/security/certificates.
 func TLS(files string) *tls.Config {
 	authority, err := os.ReadFile(files + "/ca.pem")
 	Must(err)

@@ -1,22 +1,22 @@
-// The records that every client sends and expects, by number. README.md has the rules.
+// The numbered records that every client produces and verifies. README.md specifies them.
 
 import { readFileSync } from 'node:fs'
 
 export const PARTITIONS = 3
 
-// The version of an installed package.
+// Returns the version of an installed package.
 export function version(name) {
   return JSON.parse(readFileSync(new URL(`node_modules/${name}/package.json`, import.meta.url))).version
 }
 
 export class Records {
-  // Records in equal shares, one share for each codec.
+  // Divides the records equally among the codecs.
   constructor(count, codecs) {
     this.codecs = codecs
     this.share = Math.floor(count / codecs.length)
     this.count = this.share * codecs.length
     this.start = Date.now() - this.count
-    this.readAgain()
+    this.rewind()
   }
 
   get(n) {
@@ -31,8 +31,9 @@ export class Records {
     }
   }
 
-  // A codec's records in parts that fit into one request: these clients send what they are given as one batch.
-  *of(codec) {
+  // Yields a codec's records in chunks that fit in one request, because these clients send each
+  // call as one batch.
+  *forCodec(codec) {
     const first = this.codecs.indexOf(codec) * this.share
     for (let n = first; n < first + this.share; n += 1000) {
       const length = Math.min(1000, first + this.share - n)
@@ -40,21 +41,21 @@ export class Records {
     }
   }
 
-  // The offset after the partition's last record.
+  // Returns the partition's end offset.
   end(partition) {
     return Math.floor((this.count - partition + PARTITIONS - 1) / PARTITIONS)
   }
 
-  // From now on nothing has been read.
-  readAgain() {
+  // Resets the read position of every partition.
+  rewind() {
     this.seen = Array(PARTITIONS).fill(0)
   }
 
-  // Takes what was read, which must be the partition's next record.
-  check(got) {
-    const wanted = this.get(this.seen[got.partition]++ * PARTITIONS + got.partition)
-    const [read, sent] = [JSON.stringify(got), JSON.stringify(wanted)]
-    if (read !== sent) fail(`read ${read.slice(0, 300)}\nnot  ${sent.slice(0, 300)}`)
+  // Checks that a consumed record is the next one expected in its partition.
+  check(actual) {
+    const expected = this.get(this.seen[actual.partition]++ * PARTITIONS + actual.partition)
+    const [read, sent] = [JSON.stringify(actual), JSON.stringify(expected)]
+    if (read !== sent) fail(`\ngot      ${read.slice(0, 300)}\nexpected ${sent.slice(0, 300)}`)
   }
 
   allRead() {
@@ -69,7 +70,7 @@ function value(n) {
   return `${n} `.repeat(size).slice(0, size)
 }
 
-// Prints a record as each client's `read` does, and says whether more must come.
+// Prints a record in the format of the `read` drivers. Returns whether more follow.
 export function show({ offset, timestamp, key, value, headers }) {
   const entries = headers instanceof Map ? [...headers] : Object.entries(headers)
   const text = entries.map(([name, value]) => `${name}=${value}`)
@@ -77,20 +78,20 @@ export function show({ offset, timestamp, key, value, headers }) {
   return `${key}` !== 'end'
 }
 
-export function expect(what, got, wanted) {
-  if (got !== wanted) fail(`${what}: ${got}, not ${wanted}`)
+export function expect(label, actual, expected) {
+  if (actual !== expected) fail(`${label}: expected ${expected}, got ${actual}`)
 }
 
-// Waits for what a broker may do a moment after it has answered.
-export async function eventually(what, condition, seconds = 10) {
+// Waits for a change that the broker may apply after it has responded.
+export async function eventually(label, condition, seconds = 10) {
   for (let i = 0; i < seconds * 10; i++) {
     if (await condition()) return
     await new Promise(resolve => setTimeout(resolve, 100))
   }
-  fail(`${what}: not within ${seconds} s`)
+  fail(`timed out after ${seconds} s waiting until ${label}`)
 }
 
-export function fail(why) {
-  console.error(`wrong: ${why}`)
+export function fail(message) {
+  console.error(`FAILED: ${message}`)
   process.exit(1)
 }

@@ -1,4 +1,4 @@
-"""The records that every client sends and expects, by number. README.md has the rules."""
+"""The numbered records that every client produces and verifies. README.md specifies them."""
 
 import sys
 import time
@@ -17,16 +17,16 @@ class Record(NamedTuple):
 
 
 class Records:
-    """Records in equal shares, one share for each codec."""
+    """The full set of records, divided equally among the codecs."""
 
     def __init__(self, count, codecs):
         self.codecs = codecs
         self.share = count // len(codecs)
         self.count = self.share * len(codecs)
         self.start = int(time.time() * 1000) - self.count
-        self.read_again()
+        self.rewind()
 
-    def of(self, codec):
+    def for_codec(self, codec):
         first = self.codecs.index(codec) * self.share
         return (self[n] for n in range(first, first + self.share))
 
@@ -42,19 +42,19 @@ class Records:
         )
 
     def end(self, partition):
-        """The offset after the partition's last record."""
+        """Returns the partition's end offset."""
         return (self.count - partition + PARTITIONS - 1) // PARTITIONS
 
-    def read_again(self):
-        """From now on nothing has been read."""
+    def rewind(self):
+        """Resets the read position of every partition."""
         self.seen = [0] * PARTITIONS
 
-    def check(self, got):
-        """Takes what was read, which must be the partition's next record."""
-        wanted = self[self.seen[got.partition] * PARTITIONS + got.partition]
-        if got != wanted:
-            fail(f"read {str(got):.300}\nnot  {str(wanted):.300}")
-        self.seen[got.partition] += 1
+    def check(self, actual):
+        """Checks that a consumed record is the next one expected in its partition."""
+        expected = self[self.seen[actual.partition] * PARTITIONS + actual.partition]
+        if actual != expected:
+            fail(f"\ngot      {str(actual):.300}\nexpected {str(expected):.300}")
+        self.seen[actual.partition] += 1
 
     def all_read(self):
         return sum(self.seen) == self.count
@@ -78,25 +78,25 @@ def value(n):
 
 
 def show(offset, timestamp, key, value, headers):
-    """Prints a record as each client's `read` does, and says whether more must come."""
-    key, value = ("NULL" if it is None else it.decode() for it in (key, value))
-    print(offset, timestamp, key, value, *(f"{name}={it.decode()}" for name, it in headers), sep="|")
+    """Prints a record in the format of the `read` drivers. Returns whether more follow."""
+    key, value = ("NULL" if field is None else field.decode() for field in (key, value))
+    print(offset, timestamp, key, value, *(f"{name}={field.decode()}" for name, field in headers), sep="|")
     return key != "end"
 
 
-def expect(what, got, wanted):
-    if got != wanted:
-        fail(f"{what}: {got}, not {wanted}")
+def expect(label, actual, expected):
+    if actual != expected:
+        fail(f"{label}: expected {expected}, got {actual}")
 
 
-def eventually(what, condition):
-    """Waits for what a broker may do a moment after it has answered."""
+def eventually(label, condition):
+    """Waits up to 10 s for a change that the broker may apply after it has responded."""
     for _ in range(100):
         if condition():
             return
         time.sleep(0.1)
-    fail(f"{what}: not within 10 s")
+    fail(f"timed out after 10 s waiting until {label}")
 
 
-def fail(why):
-    sys.exit(f"wrong: {why}")
+def fail(message):
+    sys.exit(f"FAILED: {message}")

@@ -1,8 +1,8 @@
-//! rskafka, a client in Rust alone. Arguments: BOOTSTRAP TOPIC COUNT.
+//! Tests rskafka, a pure Rust client. Arguments: BOOTSTRAP TOPIC COUNT.
 //!
-//! It has a client for each partition and sends what it is given as one batch.
+//! rskafka has one client per partition and sends each call as one batch.
 
-mod login;
+mod auth;
 
 use std::error::Error;
 use std::time::Duration;
@@ -31,7 +31,7 @@ async fn main() -> Result<()> {
         return Err("usage: BOOTSTRAP TOPIC COUNT".into());
     };
     let records = Records::new(count.parse()?);
-    let client = login::login(ClientBuilder::new(vec![bootstrap.clone()]))?.build().await?;
+    let client = auth::configure(ClientBuilder::new(vec![bootstrap.clone()]))?.build().await?;
     let controller = client.controller_client()?;
 
     controller.create_topic(topic, PARTITIONS as i32, 1, 5_000).await?;
@@ -50,10 +50,10 @@ async fn main() -> Result<()> {
         consume(partition, p, &records).await?;
         expect("earliest offset", partition.get_offset(OffsetAt::Earliest).await?, 0)?;
         let latest = partition.get_offset(OffsetAt::Latest).await?;
-        expect("latest offset", latest, records.of(p).count() as i64)?;
-        let wanted = records.get(records.of(p).nth(latest as usize / 2).unwrap_or(p));
-        let found = partition.get_offset(OffsetAt::Timestamp(wanted.record.timestamp)).await?;
-        expect("offset by time", found, wanted.offset)?;
+        expect("latest offset", latest, records.in_partition(p).count() as i64)?;
+        let expected = records.get(records.in_partition(p).nth(latest as usize / 2).unwrap_or(p));
+        let found = partition.get_offset(OffsetAt::Timestamp(expected.record.timestamp)).await?;
+        expect("offset for timestamp", found, expected.offset)?;
     }
 
     controller.delete_topic(topic, 5_000).await?;
@@ -62,42 +62,42 @@ async fn main() -> Result<()> {
 
 async fn produce(partition: &PartitionClient, p: usize, records: &Records) -> Result<()> {
     for (codec, (_, compression)) in CODECS.iter().enumerate() {
-        let share = records.of(p).filter(|n| n / records.share == codec);
+        let share = records.in_partition(p).filter(|n| n / records.share == codec);
         let share: Vec<_> = share.map(|n| records.get(n)).collect();
         for part in share.chunks(300) {
             let batch = part.iter().map(|r| r.record.clone()).collect();
             let offsets = partition.produce(batch, *compression).await?;
-            let wanted = part.iter().map(|r| r.offset).collect();
-            expect("delivery: offsets", offsets, wanted)?;
+            let expected = part.iter().map(|r| r.offset).collect();
+            expect("delivery: offsets", offsets, expected)?;
         }
     }
     Ok(())
 }
 
 async fn consume(partition: &PartitionClient, p: usize, records: &Records) -> Result<()> {
-    let mut wanted = records.of(p).map(|n| records.get(n)).peekable();
-    while let Some(next) = wanted.peek() {
+    let mut expected = records.in_partition(p).map(|n| records.get(n)).peekable();
+    while let Some(next) = expected.peek() {
         let (read, _) = partition.fetch_records(next.offset, 1..1 << 20, 30_000).await?;
-        expect("no more records", read.is_empty(), false)?;
+        expect("poll timed out", read.is_empty(), false)?;
         for record in read {
-            expect("read", Some(record), wanted.next())?;
+            expect("read", Some(record), expected.next())?;
         }
     }
     Ok(())
 }
 
-/// Waits until the topic is listed, or until it no longer is: a broker may need a moment.
-async fn wait_until_listed(client: &Client, topic: &str, wanted: bool) -> Result<()> {
+/// Waits until the topic appears in, or disappears from, the topic list.
+async fn wait_until_listed(client: &Client, topic: &str, expected: bool) -> Result<()> {
     for _ in 0..100 {
-        if client.list_topics().await?.iter().any(|t| t.name == topic) == wanted {
+        if client.list_topics().await?.iter().any(|t| t.name == topic) == expected {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Err(format!("wrong: the topic is listed: not {wanted} within 10 s").into())
+    Err(format!("FAILED: timed out after 10 s waiting for topic listed = {expected}").into())
 }
 
-/// The records that every client sends and expects, by number. README.md has the rules.
+/// The numbered records that every client produces and verifies. README.md specifies them.
 struct Records {
     count: usize,
     share: usize,
@@ -112,8 +112,8 @@ impl Records {
         Self { count, share, start: DateTime::from_timestamp_millis(start).unwrap_or_default() }
     }
 
-    /// The numbers of a partition's records.
-    fn of(&self, partition: usize) -> impl Iterator<Item = usize> {
+    /// Returns the numbers of a partition's records.
+    fn in_partition(&self, partition: usize) -> impl Iterator<Item = usize> {
         (partition..self.count).step_by(PARTITIONS)
     }
 
@@ -142,15 +142,15 @@ fn value(n: usize) -> Option<Vec<u8>> {
     Some(format!("{n} ").bytes().cycle().take(size).collect())
 }
 
-fn expect<T: PartialEq + std::fmt::Debug>(what: &str, got: T, wanted: T) -> Result<()> {
-    if got == wanted {
+fn expect<T: PartialEq + std::fmt::Debug>(label: &str, actual: T, expected: T) -> Result<()> {
+    if actual == expected {
         return Ok(());
     }
-    let (got, wanted) = (format!("{got:?}"), format!("{wanted:?}"));
-    Err(format!("wrong: {what}: {got:.300}\nnot {wanted:.300}").into())
+    let (actual, expected) = (format!("{actual:?}"), format!("{expected:?}"));
+    Err(format!("FAILED: {label}: got {actual:.300}\nexpected {expected:.300}").into())
 }
 
-/// The version of rskafka that Cargo chose.
+/// Returns the version of rskafka in Cargo.lock.
 fn version() -> &'static str {
     let lock = include_str!("Cargo.lock");
     let (_, package) = lock.split_once("name = \"rskafka\"\nversion = \"").unwrap_or_default();

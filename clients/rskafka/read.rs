@@ -1,4 +1,4 @@
-//! rskafka prints a topic's first partition from each OFFSET on. Arguments: BOOTSTRAP TOPIC OFFSET ...
+//! Prints partition 0 of a topic from each OFFSET onward. Arguments: BOOTSTRAP TOPIC OFFSET ...
 
 use std::error::Error;
 
@@ -19,14 +19,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
             let (records, high_watermark) =
                 partition.fetch_records(next, 1..1 << 20, 30_000).await?;
             end = high_watermark;
-            for it in records {
-                next = it.offset + 1;
-                let text = |it: Option<Vec<u8>>| {
-                    it.map_or("NULL".into(), |it| String::from_utf8_lossy(&it).into_owned())
+            for entry in records {
+                next = entry.offset + 1;
+                let text = |bytes: Option<Vec<u8>>| {
+                    bytes.map_or("NULL".into(), |raw| String::from_utf8_lossy(&raw).into_owned())
                 };
-                print!("{}|{}", it.offset, it.record.timestamp.timestamp_millis());
-                print!("|{}|{}", text(it.record.key), text(it.record.value));
-                for (name, value) in it.record.headers {
+                print!("{}|{}", entry.offset, entry.record.timestamp.timestamp_millis());
+                print!("|{}|{}", text(entry.record.key), text(entry.record.value));
+                for (name, value) in entry.record.headers {
                     print!("|{name}={}", String::from_utf8_lossy(&value));
                 }
                 println!();

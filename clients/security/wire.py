@@ -1,4 +1,6 @@
-"""Any request as a user, in any version, with the messages of kafka-python and the two that it lacks."""
+"""Sends any version of any request as a given user. Uses kafka-python's message classes, and
+defines the two that it lacks.
+"""
 
 import socket
 import struct
@@ -13,13 +15,15 @@ from kafka.protocol.api_message import ApiMessage
 
 
 def fields(text):
-    """Fields from `name:type name?:type names:[]type parts:[](…)`; `?` may be null, `@1` is there from version 1 on."""
-    found, depth, start = [], 0, 0
-    for at, char in enumerate(text + " "):
+    """Parses field specs such as `name:type name?:type names:[]type parts:[](...)`. `?` marks a
+    nullable field, and `@1` a field added in version 1.
+    """
+    parsed, depth, start = [], 0, 0
+    for index, char in enumerate(text + " "):
         depth += (char == "(") - (char == ")")
         if char != " " or depth:
             continue
-        name, _, kind = text[start:at].partition(":")
+        name, _, kind = text[start:index].partition(":")
         name, _, since = name.partition("@")
         field = {"name": name.rstrip("?"), "versions": f"{since or 0}+", "type": kind}
         if name.endswith("?"):
@@ -27,13 +31,13 @@ def fields(text):
         if kind.endswith(")"):
             kind, _, inner = kind[:-1].partition("(")
             field |= {"type": f"{kind}{field['name']}Part", "fields": fields(inner)}
-        found.append(field)
-        start = at + 1
-    return found
+        parsed.append(field)
+        start = index + 1
+    return parsed
 
 
 def message(name, key, request, response):
-    """The classes of a request and its response that kafka-python does not have."""
+    """Yields the request and response classes for an API that kafka-python lacks."""
     for kind, text in ("request", request), ("response", response):
         json = {"apiKey": key, "type": kind, "name": name + kind.title(), "validVersions": "0-1", "flexibleVersions": "0+"}
         with mock.patch("kafka.protocol.api_data.load_json", return_value=json | {"fields": fields(text)}):
@@ -66,39 +70,39 @@ MESSAGES = [
 ]
 MODULES = kafka.protocol.admin, kafka.protocol.consumer, kafka.protocol.metadata, kafka.protocol.producer, kafka.protocol.sasl
 REQUESTS = {name: getattr(module, name) for module in MODULES for name in dir(module) if name.endswith("Request")}
-REQUESTS |= {it.__name__: it for it in MESSAGES if it.__name__.endswith("Request")}
+REQUESTS |= {item.__name__: item for item in MESSAGES if item.__name__.endswith("Request")}
 
 
-def filled(struct_class, values, version):
-    """A structure of a message from a dictionary, with defaults for what it does not name."""
+def build_struct(struct_class, values, version):
+    """Builds a message structure from a dictionary. Omitted fields take their defaults."""
     fields = struct_class._struct.fields
-    made = {}
+    arguments = {}
     for name, value in values.items():
         field = fields[name]
         if field.is_struct_array() and value is not None:
-            value = [filled(field.data_class, it, version) for it in value]
+            value = [build_struct(field.data_class, item, version) for item in value]
         elif field.is_struct() and value is not None:
-            value = filled(field.data_class, value, version)
-        made[name] = value
-    return struct_class(version=version, **made)
+            value = build_struct(field.data_class, value, version)
+        arguments[name] = value
+    return struct_class(version=version, **arguments)
 
 
-class Wire:
-    """A connection, which is logged in if a user is named."""
+class Connection:
+    """A connection, authenticated with SASL/PLAIN if a user is given."""
 
     def __init__(self, address, user=None, password=None):
         host, port = address.rsplit(":", 1)
         self.stream = socket.create_connection((host, int(port)), timeout=60).makefile("rwb")
         if user:
-            self.ask("SaslHandshake", 1, mechanism="PLAIN")
+            self.send("SaslHandshake", 1, mechanism="PLAIN")
             token = f"\0{user}\0{password or user + '-secret'}".encode()
-            answer = self.ask("SaslAuthenticate", 1, auth_bytes=token)
-            if answer["error_code"]:
-                raise PermissionError(answer["error_message"])
+            response = self.send("SaslAuthenticate", 1, auth_bytes=token)
+            if response["error_code"]:
+                raise PermissionError(response["error_message"])
 
-    def ask(self, name, version, **values):
-        """The response to a request as a dictionary, or None if it has none."""
-        request = filled(REQUESTS[f"{name}Request"], values, version)
+    def send(self, name, version, **values):
+        """Sends a request. Returns the response as a dictionary, or None if none is expected."""
+        request = build_struct(REQUESTS[f"{name}Request"], values, version)
         request.with_header(correlation_id=1, client_id="wire")
         self.stream.write(request.encode(version=version, header=True, framed=True))
         self.stream.flush()

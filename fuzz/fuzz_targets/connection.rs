@@ -1,6 +1,9 @@
-//! Any bytes as what a Kafka client sends: the broker never panics, and serves another client afterwards. The input is a
-//! row of requests, each a byte that says which kind it is, one for its version, one for its length, and its body; so that
-//! the fuzzer gets behind the header at once. If its first byte is 0, the rest is sent as it is.
+//! Fuzzes a Kafka client connection. The broker must never panic and must still serve another
+//! client afterwards.
+//!
+//! The input is a sequence of requests, each with one byte for the API, one for the version and one
+//! for the body length, followed by the body. This gets the fuzzer past the request header
+//! immediately. If the first byte is 0, the rest is sent verbatim.
 
 #![no_main]
 
@@ -8,59 +11,62 @@ use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
 use straum::api::APIS;
-use straum::api::server::Server;
+use straum::api::server::ServerState;
 use straum::api::session::Session;
 use straum::broker::handle::BrokerHandle;
 use straum::broker::{Broker, BrokerOptions};
 use straum::metrics::Metrics;
 use straum::net::connection::serve;
-use straum::net::listener::{Listener, client};
+use straum::net::listener::{ListenerConfig, anonymous_client};
 use straum_engine::{Engine, system};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_current_thread().enable_all().build().expect("there is room for a runtime")
+    Builder::new_current_thread().enable_all().build().expect("failed to build the runtime")
 });
 
-/// `ApiVersions` in version 0, without a client id.
-const VERSIONS: &[u8] = b"\0\0\0\x0a\0\x12\0\0\0\0\0\x01\xff\xff";
+/// An `ApiVersions` v0 request without a client ID.
+const API_VERSIONS_REQUEST: &[u8] = b"\0\0\0\x0a\0\x12\0\0\0\0\0\x01\xff\xff";
 
 fuzz_target!(|input: &[u8]| {
     let Some((first, rest)) = input.split_first() else { return };
-    let sent = if *first == 0 { rest.to_vec() } else { requests(rest) };
+    let sent = if *first == 0 { rest.to_vec() } else { encode_requests(rest) };
     let broker = Broker::standalone(Engine::in_memory(), BrokerOptions::default(), system::now());
     let metrics = Metrics::default();
-    let (shard, ended) =
-        BrokerHandle::start(broker.expect("an empty engine is fine"), metrics.clone())
-            .expect("there is room for a thread");
-    let server = Arc::new(Server::new(shard, metrics, 10));
+    let (broker, broker_exit) =
+        BrokerHandle::start(broker.expect("failed to create the broker"), metrics.clone())
+            .expect("failed to spawn the broker thread");
+    let server = Arc::new(ServerState::new(broker, metrics, 10));
     RUNTIME.block_on(async {
         exchange(&server, &sent).await;
-        let answer = exchange(&server, VERSIONS).await;
-        assert!(answer.len() > 20, "the next client is served");
+        let response = exchange(&server, API_VERSIONS_REQUEST).await;
+        assert!(response.len() > 20, "the next client was not served");
         drop(server);
-        ended.await.expect("the broker's thread did not panic").expect("memory does not fail");
+        broker_exit
+            .await
+            .expect("the broker thread panicked")
+            .expect("the in-memory engine failed");
     });
 });
 
-/// Sends bytes and returns everything that comes back until the connection ends.
-async fn exchange(server: &Arc<Server>, sent: &[u8]) -> Vec<u8> {
-    let (mut ours, theirs) = duplex(1 << 22);
+/// Sends bytes and returns everything received until the connection closes.
+async fn exchange(server: &Arc<ServerState>, sent: &[u8]) -> Vec<u8> {
+    let (mut client_end, server_end) = duplex(1 << 22);
     let address = ([127, 0, 0, 1], 9092).into();
-    let session = Session::new(client(&Listener::default(), address, address));
-    ours.write_all(sent).await.expect("there is room for all of it");
-    ours.shutdown().await.expect("a pipe can be ended");
-    let served = async { serve(server, split(theirs), session).await.ok() };
-    let mut answer = Vec::new();
-    let read = async { ours.read_to_end(&mut answer).await.ok() };
-    // A fetch may want to wait for a minute, and has nobody to wait for.
+    let session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
+    client_end.write_all(sent).await.expect("failed to write the requests");
+    client_end.shutdown().await.expect("failed to shut down the stream");
+    let served = async { serve(server, split(server_end), session).await.ok() };
+    let mut response = Vec::new();
+    let read = async { client_end.read_to_end(&mut response).await.ok() };
+    // A fetch may wait up to a minute for records that never arrive.
     timeout(std::time::Duration::from_millis(20), async { tokio::join!(served, read) }).await.ok();
-    answer
+    response
 }
 
-fn requests(mut input: &[u8]) -> Vec<u8> {
+fn encode_requests(mut input: &[u8]) -> Vec<u8> {
     let mut sent = Vec::new();
     while let [kind, version, length, rest @ ..] = input {
         let api = &APIS[usize::from(*kind) % APIS.len()];
@@ -71,9 +77,11 @@ fn requests(mut input: &[u8]) -> Vec<u8> {
         request.extend((api.key as i16).to_be_bytes());
         request.extend(version.to_be_bytes());
         request.extend(b"\0\0\0\x01\xff\xff");
-        request.extend((version >= api.flexible).then_some(0)); // No tagged fields.
+        request.extend((version >= api.first_flexible_version).then_some(0)); // No tagged fields.
         request.extend(body);
-        sent.extend(u32::try_from(request.len()).expect("it is short").to_be_bytes());
+        sent.extend(
+            u32::try_from(request.len()).expect("request length fits in u32").to_be_bytes(),
+        );
         sent.extend(request);
         input = rest;
     }

@@ -1,4 +1,4 @@
-// franz-go. Arguments: BOOTSTRAP TOPIC COUNT.
+// Tests franz-go. Arguments: BOOTSTRAP TOPIC COUNT.
 package main
 
 import (
@@ -8,7 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"straum/clients/franz-go/login"
+	"straum/clients/franz-go/auth"
 	. "straum/clients/records"
 )
 
@@ -18,7 +18,7 @@ var compression = []kgo.CompressionCodec{
 	kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(), kgo.Lz4Compression(), kgo.ZstdCompression(),
 }
 
-// It asks for the newer protocol only with an option and a balancer that the broker has, too.
+// franz-go uses the KIP-848 protocol only with this option and a balancer that the broker supports.
 var groups = map[string][]kgo.Opt{
 	"classic":  nil,
 	"consumer": {kgo.ServerSideBalancer(), kgo.Balancers(kgo.StickyBalancer())},
@@ -66,16 +66,16 @@ func main() {
 		found, err := admin.ListOffsetsAfterMilli(ctx, r.Timestamp, topic)
 		Must(err)
 		offset, _ := found.Lookup(topic, r.Partition)
-		Expect("offset by time", offset.Offset, r.Offset)
+		Expect("offset for timestamp", offset.Offset, r.Offset)
 	}
 
 	_, err = admin.DeleteTopic(ctx, topic)
 	Must(err)
-	Eventually("the topic is gone", func() bool { return !listed() })
+	Eventually("the topic is deleted", func() bool { return !listed() })
 }
 
 func connect(bootstrap string, options ...kgo.Opt) *kgo.Client {
-	client, err := kgo.NewClient(append(append(options, login.Options()...), kgo.SeedBrokers(bootstrap))...)
+	client, err := kgo.NewClient(append(append(options, auth.Options()...), kgo.SeedBrokers(bootstrap))...)
 	Must(err)
 	return client
 }
@@ -112,7 +112,7 @@ func consumeInGroup(
 ) {
 	consumer := connect(bootstrap, append(options, kgo.ConsumerGroup(group), kgo.ConsumeTopics(topic))...)
 	read(consumer, records)
-	Must(consumer.CommitUncommittedOffsets(ctx)) // It does not commit by itself what was polled last.
+	Must(consumer.CommitUncommittedOffsets(ctx)) // Auto-commit does not cover the last poll.
 	consumer.Close()
 	committed, err := admin.FetchOffsets(ctx, group)
 	Must(err)
@@ -123,7 +123,7 @@ func consumeInGroup(
 }
 
 func read(consumer *kgo.Client, records *Records) {
-	records.ReadAgain()
+	records.Rewind()
 	for !records.AllRead() {
 		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 		fetches := consumer.PollFetches(ctx)

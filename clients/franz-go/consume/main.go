@@ -1,5 +1,5 @@
-// franz-go is a member of a group until SIGTERM. It writes PARTITION OFFSET of each record to FILE, and then lets it be
-// committed. Arguments: BOOTSTRAP TOPIC GROUP PROTOCOL FILE [SESSION_MS].
+// Consumes in a group until SIGTERM. Writes PARTITION OFFSET to FILE for each record before marking
+// it for commit. Arguments: BOOTSTRAP TOPIC GROUP PROTOCOL FILE [SESSION_MS].
 package main
 
 import (
@@ -23,7 +23,7 @@ func main() {
 		kgo.SeedBrokers(bootstrap), kgo.ConsumerGroup(group), kgo.ConsumeTopics(topic),
 		kgo.AutoCommitMarks(), kgo.BlockRebalanceOnPoll(),
 		kgo.OnPartitionsAssigned(func(_ context.Context, _ *kgo.Client, partitions map[string][]int32) {
-			log.Print("got ", partitions[topic])
+			log.Print("assigned ", partitions[topic])
 		}),
 	}
 	if protocol == "consumer" {
@@ -48,5 +48,5 @@ func main() {
 		client.MarkCommitRecords(fetches.Records()...)
 		client.AllowRebalance()
 	}
-	client.Close() // It commits.
+	client.Close() // Commits the offsets.
 }

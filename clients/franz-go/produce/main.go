@@ -1,4 +1,5 @@
-// franz-go produces numbered records until ACKS.end exists. Arguments: BOOTSTRAP TOPIC ACKS.
+// Produces numbered records until ACKS.end exists, and logs each acknowledgement to ACKS.
+// Arguments: BOOTSTRAP TOPIC ACKS.
 package main
 
 import (

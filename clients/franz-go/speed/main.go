@@ -1,8 +1,9 @@
-// franz-go, with its defaults but without compression, for bench/compare: it prints figures as JSON. Arguments:
+// Benchmarks franz-go for bench/compare, with default settings but no compression, and prints the
+// results as JSON. Arguments:
 //
-//	BOOTSTRAP TOPIC produce BYTES SECONDS  records of BYTES, as many as the client sends
-//	BOOTSTRAP TOPIC consume RECORDS        so many records from the beginning
-//	BOOTSTRAP TOPIC group MEMBERS          a new group, until each member has a record
+//	BOOTSTRAP TOPIC produce BYTES SECONDS  produce BYTES-byte records at full speed
+//	BOOTSTRAP TOPIC consume RECORDS        consume RECORDS records from the earliest offset
+//	BOOTSTRAP TOPIC group MEMBERS          start a group; wait until each member has a record
 package main
 
 import (
@@ -19,7 +20,7 @@ import (
 )
 
 func main() {
-	bootstrap, topic, work := os.Args[1], os.Args[2], os.Args[3]
+	bootstrap, topic, workload := os.Args[1], os.Args[2], os.Args[3]
 	var numbers []int
 	for _, argument := range os.Args[4:] {
 		number, err := strconv.Atoi(argument)
@@ -31,9 +32,9 @@ func main() {
 		Must(err)
 		return client
 	}
-	began := time.Now()
+	started := time.Now()
 	records := 0
-	switch work {
+	switch workload {
 	case "produce":
 		client := connect(kgo.DefaultProduceTopic(topic), kgo.ProducerBatchCompression(kgo.NoCompression()))
 		records = produce(client, numbers[0], time.Duration(numbers[1])*time.Second)
@@ -43,7 +44,7 @@ func main() {
 			records += client.PollFetches(context.Background()).NumRecords()
 		}
 	case "group":
-		name := "speed-" + strconv.FormatInt(began.UnixNano(), 10)
+		name := "speed-" + strconv.FormatInt(started.UnixNano(), 10)
 		var members sync.WaitGroup
 		for range numbers[0] {
 			client := connect(kgo.ConsumeTopics(topic), kgo.ConsumerGroup(name))
@@ -54,13 +55,13 @@ func main() {
 		}
 		members.Wait()
 	}
-	seconds := time.Since(began).Seconds()
-	figures := map[string]float64{"seconds": seconds}
+	seconds := time.Since(started).Seconds()
+	results := map[string]float64{"seconds": seconds}
 	if records > 0 {
-		figures["records"] = float64(records)
-		figures["records_per_s"] = float64(records) / seconds
+		results["records"] = float64(records)
+		results["records_per_s"] = float64(records) / seconds
 	}
-	Must(json.NewEncoder(os.Stdout).Encode(figures))
+	Must(json.NewEncoder(os.Stdout).Encode(results))
 }
 
 func produce(client *kgo.Client, bytes int, duration time.Duration) int {

@@ -1,4 +1,4 @@
-// sarama. Arguments: BOOTSTRAP TOPIC COUNT.
+// Tests sarama. Arguments: BOOTSTRAP TOPIC COUNT.
 package main
 
 import (
@@ -9,18 +9,18 @@ import (
 	"github.com/IBM/sarama"
 
 	. "straum/clients/records"
-	"straum/clients/sarama/login"
+	"straum/clients/sarama/auth"
 )
 
-// Its own codecs are numbered in this order.
+// In the order of sarama's CompressionCodec values.
 var codecs = []string{"none", "gzip", "snappy", "lz4", "zstd"}
 
 func main() {
 	bootstrap, topic, records := Arguments("github.com/IBM/sarama", codecs)
 	brokers := []string{bootstrap}
-	client, err := sarama.NewClient(brokers, login.Config())
+	client, err := sarama.NewClient(brokers, auth.Config())
 	Must(err)
-	admin, err := sarama.NewClusterAdmin(brokers, login.Config())
+	admin, err := sarama.NewClusterAdmin(brokers, auth.Config())
 	Must(err)
 	listed := func() bool {
 		topics, err := admin.ListTopics()
@@ -50,18 +50,18 @@ func main() {
 		Expect("earliest offset", offset(int32(p), sarama.OffsetOldest), 0)
 		Expect("latest offset", offset(int32(p), sarama.OffsetNewest), records.End(p))
 		r := records.Get(records.Count/2 + p)
-		Expect("offset by time", offset(r.Partition, r.Timestamp), r.Offset)
+		Expect("offset for timestamp", offset(r.Partition, r.Timestamp), r.Offset)
 	}
 
 	Must(admin.DeleteTopic(topic))
-	Eventually("the topic is gone", func() bool { return !listed() })
+	Eventually("the topic is deleted", func() bool { return !listed() })
 }
 
 func produce(brokers []string, topic string, codec sarama.CompressionCodec, records *Records, first int) {
-	config := login.Config()
+	config := auth.Config()
 	config.Producer.Compression = codec
 	config.Producer.Partitioner = sarama.NewManualPartitioner
-	config.Producer.Return.Successes = true // A SyncProducer asks for it.
+	config.Producer.Return.Successes = true // Required by SyncProducer.
 	producer, err := sarama.NewSyncProducer(brokers, config)
 	Must(err)
 	var messages []*sarama.ProducerMessage
@@ -103,7 +103,7 @@ func consume(client sarama.Client, topic string, records *Records) {
 	read(messages, records)
 }
 
-// It passes on what the group's session gives it.
+// handler forwards the messages of a group session to a channel.
 type handler chan *sarama.ConsumerMessage
 
 func (handler) Setup(sarama.ConsumerGroupSession) error   { return nil }
@@ -117,14 +117,14 @@ func (messages handler) ConsumeClaim(session sarama.ConsumerGroupSession, claim 
 }
 
 func consumeInGroup(brokers []string, admin sarama.ClusterAdmin, topic string, records *Records) {
-	config := login.Config()
+	config := auth.Config()
 	config.Consumer.Offsets.Initial = sarama.OffsetOldest
 	group, err := sarama.NewConsumerGroup(brokers, topic, config)
 	Must(err)
 	messages := make(handler)
 	go func() { Must(group.Consume(context.Background(), []string{topic}, messages)) }()
 	read(messages, records)
-	Must(group.Close()) // It commits.
+	Must(group.Close()) // Commits the offsets.
 	committed, err := admin.ListConsumerGroupOffsets(topic, map[string][]int32{topic: {0, 1, 2}})
 	Must(err)
 	for p := range Partitions {
@@ -133,7 +133,7 @@ func consumeInGroup(brokers []string, admin sarama.ClusterAdmin, topic string, r
 }
 
 func read(messages chan *sarama.ConsumerMessage, records *Records) {
-	records.ReadAgain()
+	records.Rewind()
 	for !records.AllRead() {
 		select {
 		case m := <-messages:
@@ -143,7 +143,7 @@ func read(messages chan *sarama.ConsumerMessage, records *Records) {
 			}
 			records.Check(Record{m.Partition, m.Offset, m.Timestamp.UnixMilli(), m.Key, m.Value, codec})
 		case <-time.After(30 * time.Second):
-			log.Fatal("wrong: no more records")
+			log.Fatal("FAILED: poll timed out")
 		}
 	}
 }

@@ -1,4 +1,6 @@
-"""Stands for the module of kafka-python's tests that starts brokers, which its source package lacks: ours runs already."""
+"""Stub for the test module that starts brokers, which kafka-python's source package omits. The
+broker under test is already running.
+"""
 
 
 class ExternalService:
@@ -8,4 +10,4 @@ class ExternalService:
 
 class SpawnedService:
     def __init__(self, args, env):
-        raise NotImplementedError("this test starts a broker of its own")
+        raise NotImplementedError("this test starts its own broker")

@@ -1,4 +1,4 @@
-"""Doubles each number of a topic into another topic until it gets SIGTERM. Arguments: BOOTSTRAP FROM TO."""
+"""Doubles each number in a topic into another topic until SIGTERM. Arguments: BOOTSTRAP FROM TO."""
 import signal
 import sys
 

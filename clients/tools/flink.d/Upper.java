@@ -9,8 +9,11 @@ import org.apache.flink.connector.kafka.source.enumerator.initializer.OffsetsIni
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 import org.apache.kafka.clients.consumer.OffsetResetStrategy;
 
-/** Writes the lines of one topic into another in capitals, each once: Upper BOOTSTRAP LINES CAPITALS CHECKPOINTS [CHECKPOINT] */
-@SuppressWarnings("deprecation") // Flink asks for a class that Kafka's client has given up.
+/**
+ * Copies lines from one topic to another in uppercase, exactly once. Arguments: BOOTSTRAP INPUT
+ * OUTPUT CHECKPOINT_DIR [CHECKPOINT].
+ */
+@SuppressWarnings("deprecation") // Flink's API takes a deprecated Kafka class.
 public class Upper {
   public static void main(String[] args) throws Exception {
     var settings = new Configuration();
@@ -32,7 +35,7 @@ public class Upper {
         .setBootstrapServers(args[0])
         .setDeliveryGuarantee(DeliveryGuarantee.EXACTLY_ONCE)
         .setTransactionalIdPrefix(args[2])
-        .setProperty("transaction.timeout.ms", "600000") // Flink's hour is more than brokers allow.
+        .setProperty("transaction.timeout.ms", "600000") // Flink's default of one hour exceeds the broker's limit.
         .setRecordSerializer(KafkaRecordSerializationSchema.builder()
             .setTopic(args[2])
             .setValueSerializationSchema(new SimpleStringSchema())

@@ -9,8 +9,8 @@ import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.kstream.TimeWindows;
 
 /**
- * Counts the words of a topic's lines into another topic, as WORD, and for each ten seconds as
- * WORD@TIME: WordCount BOOTSTRAP LINES COUNTS STATE_FOLDER
+ * Counts the words in a topic. Writes totals under the key WORD, and counts per ten-second window
+ * under WORD@TIME. Arguments: BOOTSTRAP LINES COUNTS STATE_DIR.
  */
 public class WordCount {
   public static void main(String[] args) {
@@ -20,7 +20,7 @@ public class WordCount {
     settings.put("state.dir", args[3]);
     settings.put("default.key.serde", Serdes.StringSerde.class);
     settings.put("default.value.serde", Serdes.StringSerde.class);
-    settings.put("statestore.cache.max.bytes", 0); // So each change of a count is in its changelog.
+    settings.put("statestore.cache.max.bytes", 0); // Write every update to the changelog.
 
     var builder = new StreamsBuilder();
     var words =

@@ -1,5 +1,5 @@
 // Sends the requests that kafka_exporter sends for its metrics. Arguments: BOOTSTRAP TOPIC GROUP.
-// Prints the topic's records and the group's lag.
+// Prints the topic's record count and the group's lag.
 package main
 
 import (

@@ -1,5 +1,5 @@
 // Sends the requests that kminion sends for its metrics. Arguments: BOOTSTRAP TOPIC GROUP.
-// Prints the topic's records, the group's lag, and the topic's cleanup.policy.
+// Prints the topic's record count, the group's lag, and the topic's cleanup.policy.
 package main
 
 import (
@@ -45,7 +45,7 @@ func main() {
 		position, _ := committed.Lookup(topic, partition)
 		lag += end.Offset - position.At
 	}
-	directories.Each(func(it kadm.DescribedLogDir) { size += it.Size() })
+	directories.Each(func(dir kadm.DescribedLogDir) { size += dir.Size() })
 	Expect("the size is known", size > 0, true)
 	for _, config := range configs[0].Configs {
 		if config.Key == "cleanup.policy" {

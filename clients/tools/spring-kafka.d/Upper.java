@@ -15,7 +15,10 @@ import org.springframework.kafka.core.KafkaAdmin;
 import org.springframework.kafka.core.KafkaTemplate;
 import org.springframework.messaging.handler.annotation.SendTo;
 
-/** Writes the lines of one topic into another in capitals. Properties: bootstrap, lines, capitals, partitions, retention. */
+/**
+ * Copies lines from one topic to another in uppercase. System properties: bootstrap, lines,
+ * uppercase, partitions, retention.
+ */
 @Configuration(proxyBeanMethods = false)
 @EnableKafka
 public class Upper {
@@ -26,7 +29,7 @@ public class Upper {
   }
 
   @KafkaListener(id = "upper-${lines}", topics = "${lines}", concurrency = "2", properties = "auto.offset.reset=earliest")
-  @SendTo("${capitals}")
+  @SendTo("${uppercase}")
   public String upper(String line) {
     return line.toUpperCase();
   }

@@ -1,7 +1,7 @@
 import org.testcontainers.kafka.KafkaContainer;
 import org.testcontainers.utility.DockerImageName;
 
-/** Starts an image as `apache/kafka`, says where it is, and ends it when stdin is closed. */
+/** Starts an image as `apache/kafka`, prints its address, and stops it when stdin closes. */
 class Start {
     public static void main(String[] arguments) throws Exception {
         var image = DockerImageName.parse(arguments[1]).asCompatibleSubstituteFor("apache/kafka");

@@ -1,4 +1,4 @@
-// Starts an image as `confluentinc/confluent-local`, says where it is, and ends it when stdin is closed.
+// Starts an image as `confluentinc/confluent-local`, prints its address, and stops it when stdin closes.
 package main
 
 import (

@@ -1,4 +1,4 @@
-"""Starts an image as `confluentinc/cp-kafka`, says where it is, and ends it when stdin is closed."""
+"""Starts an image as `confluentinc/cp-kafka`, prints its address, and stops it when stdin closes."""
 
 import sys
 from importlib.metadata import version

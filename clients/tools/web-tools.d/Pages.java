@@ -10,8 +10,8 @@ import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
 /**
- * Makes the calls with which Kafka UI and AKHQ fill their pages. Arguments: BOOTSTRAP TOPIC GROUP. Prints the topic's
- * records, those that were read, and the group's lag.
+ * Makes the calls that Kafka UI and AKHQ use to render their pages. Prints the topic's record
+ * count, the number of records consumed, and the group's lag. Arguments: BOOTSTRAP TOPIC GROUP.
  */
 final class Pages {
   public static void main(String[] args) throws Exception {
@@ -32,13 +32,13 @@ final class Pages {
       var directories = admin.describeLogDirs(brokers).allDescriptions().get();
       check(
           directories.values().stream()
-              .flatMap(those -> those.values().stream())
-              .anyMatch(it -> it.replicaInfos().containsKey(partitions.get(0))));
+              .flatMap(dirs -> dirs.values().stream())
+              .anyMatch(dir -> dir.replicaInfos().containsKey(partitions.get(0))));
       var ends =
-          admin.listOffsets(partitions.stream().collect(Collectors.toMap(it -> it, it -> OffsetSpec.latest()))).all().get();
+          admin.listOffsets(partitions.stream().collect(Collectors.toMap(p -> p, p -> OffsetSpec.latest()))).all().get();
       long records = ends.values().stream().mapToLong(end -> end.offset()).sum();
 
-      check(admin.listConsumerGroups().all().get().stream().anyMatch(it -> it.groupId().equals(group)));
+      check(admin.listConsumerGroups().all().get().stream().anyMatch(listing -> listing.groupId().equals(group)));
       check(admin.describeConsumerGroups(List.of(group)).all().get().get(group).members().isEmpty());
       var positions = admin.listConsumerGroupOffsets(group).partitionsToOffsetAndMetadata().get();
       long lag = records - positions.values().stream().mapToLong(position -> position.offset()).sum();
@@ -57,7 +57,7 @@ final class Pages {
     return read;
   }
 
-  private static void check(boolean isRight) {
-    if (!isRight) throw new IllegalStateException("an answer is wrong");
+  private static void check(boolean condition) {
+    if (!condition) throw new IllegalStateException("unexpected response");
   }
 }

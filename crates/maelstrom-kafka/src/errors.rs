@@ -1,30 +1,30 @@
-//! Errors for clients, in the words of Maelstrom's protocol. Every code here but [`Crash`](ErrorCode::Crash) is definite:
-//! nothing happened.
+//! Client errors in Maelstrom's protocol. Every code except [`Crash`](ErrorCode::Crash) is
+//! definite: the request had no effect.
 //!
 //! Source: Maelstrom's `doc/protocol.md`, "Errors".
 
-use straum_engine::Refused;
+use straum_engine::Rejection;
 
-/// The error codes of Maelstrom that this node uses.
+/// The Maelstrom error codes that this node uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorCode {
     /// The node does not support this request.
     NotSupported = 10,
-    /// The node cannot do it now; a later try may succeed.
+    /// The node cannot serve the request now. A retry may succeed.
     TemporarilyUnavailable = 11,
-    /// The request does not have the form that its type demands.
+    /// The request does not match the schema of its type.
     MalformedRequest = 12,
     /// The outcome is unknown.
     Crash = 13,
-    /// The request contradicts what the node already is.
+    /// The request conflicts with the node's state.
     PreconditionFailed = 22,
 }
 
-/// An error for the client: the request was not carried out.
+/// An error reply to a client request.
 #[derive(Debug)]
 pub(crate) struct RequestError {
     pub(crate) code: ErrorCode,
-    /// For a person: what is wrong, and what was expected.
+    /// A human-readable description of what is wrong and what was expected.
     pub(crate) text: String,
 }
 
@@ -37,19 +37,19 @@ impl RequestError {
         Self::new(ErrorCode::MalformedRequest, text)
     }
 
-    /// The error for a `send` or a `poll` that the engine refuses.
-    pub(crate) fn refused(why: &Refused) -> Self {
-        let code = match why {
-            Refused::TooLarge { .. } | Refused::Malformed(_) => ErrorCode::MalformedRequest,
-            Refused::Full(_) => ErrorCode::TemporarilyUnavailable,
+    /// Converts the engine's rejection of a `send` or a `poll`.
+    pub(crate) fn from_rejection(rejection: &Rejection) -> Self {
+        let code = match rejection {
+            Rejection::TooLarge { .. } | Rejection::Invalid(_) => ErrorCode::MalformedRequest,
+            Rejection::NoCapacity(_) => ErrorCode::TemporarilyUnavailable,
             _ => ErrorCode::Crash,
         };
-        Self::new(code, why.to_string())
+        Self::new(code, rejection.to_string())
     }
 
-    /// The error for a `commit_offsets` that the engine refuses. It is never a definite one: Maelstrom's checker takes that
-    /// for a message that was skipped.
-    pub(crate) fn refused_commit(why: &Refused) -> Self {
-        Self::new(ErrorCode::Crash, why.to_string())
+    /// Converts the engine's rejection of a `commit_offsets`. The error is always indefinite,
+    /// because Maelstrom's checker would treat a definite one as a skipped message.
+    pub(crate) fn from_commit_rejection(rejection: &Rejection) -> Self {
+        Self::new(ErrorCode::Crash, rejection.to_string())
     }
 }

@@ -1,11 +1,11 @@
-//! Reading and writing JSON. Most lines are written plainly (`plain`) and like a line before them (`templates`); the JSON
-//! parser reads all others (`fields`).
+//! JSON parsing and encoding. Most lines use a plain subset of JSON (`plain`) and have the same
+//! shape as an earlier line (`templates`). All others fall back to `serde_json` (`fields`).
 
 pub(crate) mod fields;
 pub(crate) mod plain;
 pub(crate) mod templates;
 
-/// A text as a JSON string.
-pub(crate) fn to_json(text: &str) -> String {
+/// Encodes `text` as a JSON string.
+pub(crate) fn to_json_string(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }

@@ -1,7 +1,8 @@
-//! A node for Maelstrom's `kafka` workload, without its I/O.
+//! A node for Maelstrom's `kafka` workload, without I/O.
 //!
-//! [`Node`] is a state machine: lines and the time in, lines out. So a simulator can drive many nodes in one thread.
-//! [`LineBuffer`] cuts the input into lines. The program around them (`main.rs`, `serve.rs`) reads, writes and waits.
+//! [`Node`] is a state machine that takes lines and the current time and produces lines, so a
+//! simulator can drive many nodes on one thread. [`LineBuffer`] splits input into lines. The binary
+//! (`main.rs`, `serve.rs`) does all reading, writing and waiting.
 
 mod cluster;
 mod errors;

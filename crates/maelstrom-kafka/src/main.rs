@@ -1,4 +1,4 @@
-//! The program `maelstrom-kafka`: options, diagnostics and exit codes.
+//! The `maelstrom-kafka` binary: options, logging and exit codes.
 
 mod serve;
 
@@ -9,25 +9,27 @@ use clap::Parser;
 use clap::builder::TypedValueParser;
 use log::LevelFilter;
 
-use crate::serve::Failure;
+use crate::serve::ServeError;
 
-/// A Kafka-style log that speaks Maelstrom's `kafka` workload.
+/// A Kafka-style log for Maelstrom's `kafka` workload.
 ///
-/// Reads requests from stdin, one JSON object a line, and writes one reply a line to stdout. A single node keeps
-/// everything in memory until it ends. Several nodes keep everything in lin-kv, and all serve the same logs.
+/// Reads requests from stdin and writes replies to stdout, one JSON object per line. A single node
+/// keeps all data in memory until it exits. A cluster stores all data in lin-kv, and every node
+/// serves the same logs.
 #[derive(Debug, Parser)]
-#[command(version, after_long_help = MANUAL)]
+#[command(version, after_long_help = LONG_HELP)]
 struct Options {
-    /// The largest size of the messages in a poll's reply, shared fairly among its keys.
+    /// Maximum total size of the messages in a poll reply, shared fairly among its keys.
     ///
-    /// Each message counts as its size plus 24 bytes. If there is any message, the reply holds at least one,
-    /// however large.
+    /// Each message counts as its size plus 24 bytes. The first available message is always
+    /// returned, even if it exceeds the limit.
     #[arg(long, value_name = "BYTES", default_value_t = 4 * 1024 * 1024)]
     max_poll_bytes: u64,
 
-    /// How much to log to stderr.
+    /// Log level for stderr.
     ///
-    /// error: why the node had to end. warn: also lines that are not answered. info: also start and end.
+    /// `error` logs fatal errors, `warn` adds ignored input lines, and `info` adds startup and
+    /// shutdown.
     #[arg(
         long,
         value_name = "LEVEL",
@@ -38,9 +40,9 @@ struct Options {
     log_level: LevelFilter,
 }
 
-const MANUAL: &str = r#"Requests: init, send, poll, commit_offsets, list_committed_offsets.
+const LONG_HELP: &str = r#"Requests: init, send, poll, commit_offsets, list_committed_offsets.
 
-Try it:
+Example:
 maelstrom-kafka <<END
 {"src":"c1","dest":"n0","body":{"type":"init","node_id":"n0","node_ids":["n0"],"msg_id":1}}
 {"src":"c1","dest":"n0","body":{"type":"send","key":"k1","msg":"hello","msg_id":2}}
@@ -51,14 +53,14 @@ Under Maelstrom:
   ./maelstrom test -w kafka --bin target/release/maelstrom-kafka \
     --node-count 1 --concurrency 2n --time-limit 20 --rate 1000
 
-  With --node-count 2 or more, a cluster on lin-kv.
+  With --node-count 2 or more, the nodes form a cluster backed by lin-kv.
 
 Exit codes:
-  0  the input ended, and what could be answered was
+  0  end of input
   1  stdin could not be read, or stdout could not be written
-  2  unknown option or bad value
-  5  in a cluster: lin-kv holds an entry that this program cannot read, and no
-     start will: see stderr"#;
+  2  unknown option or invalid value
+  5  cluster only: lin-kv holds an entry that this build cannot decode;
+     restarting will not help (see stderr)"#;
 
 fn main() -> ExitCode {
     let options = Options::parse();
@@ -66,18 +68,20 @@ fn main() -> ExitCode {
         .filter_level(options.log_level)
         .format(|out, record| {
             let level = record.level().as_str().to_ascii_lowercase();
-            writeln!(out, "maelstrom-kafka: {level}: {}", record.args())
+            write!(out, "maelstrom-kafka: {level}: {}", record.args())?;
+            env_logger::fmt::default_kv_format(out, record.key_values())?;
+            writeln!(out)
         })
         .init();
-    log::info!("version {}", env!("CARGO_PKG_VERSION"));
+    log::info!(version = env!("CARGO_PKG_VERSION"); "started");
     let (code, reason) = match serve::serve(options.max_poll_bytes) {
         Ok(()) => {
-            log::info!("stopped: the input ended");
+            log::info!("stopped: end of input");
             return ExitCode::SUCCESS;
         }
-        Err(Failure::Io(reason)) => (1, reason),
-        Err(Failure::Unreadable(reason)) => (5, reason),
+        Err(ServeError::Io(reason)) => (1, reason),
+        Err(ServeError::Unreadable(reason)) => (5, reason),
     };
-    log::error!("{reason}");
+    log::error!(error:% = reason; "node failed");
     ExitCode::from(code)
 }

@@ -1,5 +1,5 @@
-//! A node as a state machine: lines and the time in, lines out. It never does I/O, never waits and never asks for the
-//! time.
+//! The node state machine, which takes lines and the current time and produces lines. It performs
+//! no I/O, never blocks and has no clock.
 
 use std::fmt;
 
@@ -8,178 +8,190 @@ use straum_engine::{Engine, Now};
 
 use crate::cluster::ClusterNode;
 use crate::errors::{ErrorCode, RequestError};
-use crate::json::fields::{Field, Fields};
+use crate::json::fields::{Field, FieldValues};
 use crate::json::templates::LineParser;
-use crate::json::to_json;
-use crate::logs::{commit_commands, committed, poll};
-use crate::reply::Reply;
-use crate::request::{Body, InvalidLine, NodeIds, Request};
+use crate::json::to_json_string;
+use crate::logs::{commit_commands, committed_offsets, poll_logs};
+use crate::reply::ReplyWriter;
+use crate::request::{InvalidLine, NodeIds, Request, RequestBody};
 
-/// A node of Maelstrom's `kafka` workload.
+/// A node for Maelstrom's `kafka` workload.
 pub struct Node {
     max_poll_bytes: u64,
     instance: u64,
     parser: LineParser,
-    /// None until the node has had its `init`.
-    running: Option<Running>,
+    /// `None` until the node receives `init`.
+    initialized: Option<InitializedNode>,
 }
 
-/// A node that knows its id.
-struct Running {
+/// The state of a node after `init`.
+struct InitializedNode {
     ids: NodeIds,
-    /// The node's id as a JSON string: the `src` of all its messages.
+    /// The node's id as a JSON string, used as the `src` of all its messages.
     src: String,
-    storage: Storage,
+    storage: StorageBackend,
 }
 
-/// Where the logs are.
-enum Storage {
-    /// In the memory of a single node.
+/// The storage backend for the logs.
+enum StorageBackend {
+    /// The memory of a single node.
     Memory(Box<Engine>),
-    /// In `lin-kv`, shared by several nodes.
+    /// `lin-kv`, shared by several nodes.
     LinKv(Box<ClusterNode>),
 }
 
-/// Times are in nanoseconds since 1970, and never go back. What is appended to `out` are whole lines.
+/// Times are in nanoseconds since the Unix epoch and never decrease. Only whole lines are appended
+/// to `out`.
 impl Node {
-    /// A node that waits for its `init`.
+    /// Creates a node that waits for `init`.
     ///
-    /// The messages in a poll's reply have at most `max_poll_bytes`, but there is at least one if the logs have any.
-    /// `instance` is a number that no other process of any node has.
+    /// The messages in a poll reply total at most `max_poll_bytes`, but a reply includes at least
+    /// one if any is available. `instance` must be unique across all processes of all nodes.
     pub fn new(max_poll_bytes: u64, instance: u64) -> Self {
-        Self { max_poll_bytes, instance, parser: LineParser::default(), running: None }
+        Self { max_poll_bytes, instance, parser: LineParser::default(), initialized: None }
     }
 
-    /// Handles a line, given without its end.
+    /// Handles one input line, without its newline.
     ///
     /// # Errors
-    /// [`InvalidLine`]; the line has changed nothing.
-    pub fn handle(
+    /// [`InvalidLine`]. The line has no effect.
+    pub fn handle_line(
         &mut self,
         now_ns: u64,
         line: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), InvalidLine> {
-        let mut fields = Fields::default();
+        let mut fields = FieldValues::default();
         let parsed = self.parser.parse(line, &mut fields);
         parsed.map_err(|reason| InvalidLine::new(reason, line))?;
         let src = fields.get(Field::Src);
-        if !self.cluster().is_some_and(|cluster| cluster.receive(now_ns, src, line)) {
-            let request = Request::of(&fields).map_err(|reason| InvalidLine::new(reason, line))?;
-            if let Err(error) = self.answer(now_ns, &request, out) {
-                let src = self.running.as_ref().map(|running| running.src.as_bytes());
-                Reply::to(&request, src).error(out, &error);
+        if !self
+            .cluster_mut()
+            .is_some_and(|cluster| cluster.handle_server_message(now_ns, src, line))
+        {
+            let request =
+                Request::from_fields(&fields).map_err(|reason| InvalidLine::new(reason, line))?;
+            if let Err(error) = self.handle_request(now_ns, &request, out) {
+                let src = self.initialized.as_ref().map(|node| node.src.as_bytes());
+                ReplyWriter::for_request(&request, src).write_error(out, &error);
             }
         }
-        if let Some(cluster) = self.cluster() {
-            cluster.follow(now_ns, out);
+        if let Some(cluster) = self.cluster_mut() {
+            cluster.drain_output(now_ns, out);
         }
         Ok(())
     }
 
-    /// Does what has become due.
-    pub fn wake(&mut self, now_ns: u64, out: &mut Vec<u8>) {
-        if let Some(cluster) = self.cluster() {
-            cluster.wake(now_ns, out);
+    /// Handles expired timers.
+    pub fn handle_timeout(&mut self, now_ns: u64, out: &mut Vec<u8>) {
+        if let Some(cluster) = self.cluster_mut() {
+            cluster.handle_timeout(now_ns, out);
         }
     }
 
-    /// The time at which [`wake`](Self::wake) is to be called, if no line comes before.
-    pub fn wake_at_ns(&self) -> Option<u64> {
-        match &self.running.as_ref()?.storage {
-            Storage::Memory(_) => None,
-            Storage::LinKv(cluster) => cluster.wake_at_ns(),
+    /// Returns when to call [`handle_timeout`](Self::handle_timeout) if no line arrives first.
+    pub fn next_timeout_ns(&self) -> Option<u64> {
+        match &self.initialized.as_ref()?.storage {
+            StorageBackend::Memory(_) => None,
+            StorageBackend::LinKv(cluster) => cluster.next_timeout_ns(),
         }
     }
 
-    /// Why the node can serve no longer, if it cannot.
+    /// Returns the fatal error that stopped the node, if any.
     pub fn failure(&self) -> Option<&ReplicaFailure> {
-        match &self.running.as_ref()?.storage {
-            Storage::Memory(_) => None,
-            Storage::LinKv(cluster) => cluster.failure(),
+        match &self.initialized.as_ref()?.storage {
+            StorageBackend::Memory(_) => None,
+            StorageBackend::LinKv(cluster) => cluster.failure(),
         }
     }
 
-    fn cluster(&mut self) -> Option<&mut ClusterNode> {
-        match &mut self.running.as_mut()?.storage {
-            Storage::Memory(_) => None,
-            Storage::LinKv(cluster) => Some(cluster),
+    fn cluster_mut(&mut self) -> Option<&mut ClusterNode> {
+        match &mut self.initialized.as_mut()?.storage {
+            StorageBackend::Memory(_) => None,
+            StorageBackend::LinKv(cluster) => Some(cluster),
         }
     }
 
-    /// Carries out a request and appends the reply; in a cluster, the reply may come later.
-    fn answer(
+    /// Executes a request and appends the reply. In a cluster, the reply may be deferred.
+    fn handle_request(
         &mut self,
         now_ns: u64,
         request: &Request<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
-        let body = request.body()?;
-        if let Body::Init(ids) = &body {
+        let body = request.parse_body()?;
+        if let RequestBody::Init(ids) = &body {
             self.init(now_ns, ids)?;
         }
-        let Some(Running { src, storage, .. }) = &mut self.running else {
-            let text = "this node has no name yet: send it an init request first";
+        let Some(InitializedNode { src, storage, .. }) = &mut self.initialized else {
+            let text = "node is not initialized: send an init request first";
             return Err(RequestError::new(ErrorCode::TemporarilyUnavailable, text));
         };
-        let reply = Reply::to(request, Some(src.as_bytes()));
+        let reply = ReplyWriter::for_request(request, Some(src.as_bytes()));
         match storage {
-            Storage::Memory(engine) => answer(engine, &body, self.max_poll_bytes, reply, out),
-            Storage::LinKv(cluster) => cluster.answer(now_ns, &body, reply, out),
+            StorageBackend::Memory(engine) => {
+                handle_single_node_request(engine, &body, self.max_poll_bytes, reply, out)
+            }
+            StorageBackend::LinKv(cluster) => cluster.handle_request(now_ns, &body, reply, out),
         }
     }
 
-    /// Takes on these ids. The same ones again are welcome, others are an error.
+    /// Initializes the node. Repeating `init` with the same ids succeeds, and different ids are an
+    /// error.
     fn init(&mut self, now_ns: u64, ids: &NodeIds) -> Result<(), RequestError> {
-        if let Some(Running { ids: known, .. }) = &self.running {
-            if known == ids {
+        if let Some(InitializedNode { ids: current, .. }) = &self.initialized {
+            if current == ids {
                 return Ok(());
             }
-            let all: Vec<_> = known.all.iter().map(String::as_str).collect();
+            let node_ids: Vec<_> = current.node_ids.iter().map(String::as_str).collect();
             let text = format!(
-                "this node is already {} of [{}]; start another process for another node",
-                known.own,
-                all.join(", ")
+                "node is already initialized as {} of [{}]; start a new process for another node",
+                current.node_id,
+                node_ids.join(", ")
             );
             return Err(RequestError::new(ErrorCode::PreconditionFailed, text));
         }
-        let storage = if ids.all.len() == 1 {
-            Storage::Memory(Box::new(Engine::in_memory()))
+        let storage = if ids.node_ids.len() == 1 {
+            StorageBackend::Memory(Box::new(Engine::in_memory()))
         } else {
             let cluster = ClusterNode::new(ids, self.instance, self.max_poll_bytes, now_ns);
-            Storage::LinKv(Box::new(cluster))
+            StorageBackend::LinKv(Box::new(cluster))
         };
-        self.running = Some(Running { ids: ids.clone(), src: to_json(&ids.own), storage });
+        self.initialized =
+            Some(InitializedNode { ids: ids.clone(), src: to_json_string(&ids.node_id), storage });
         Ok(())
     }
 }
 
-/// Carries out a request to a single node and appends the reply.
-fn answer(
+/// Executes a request on a single node and appends the reply.
+fn handle_single_node_request(
     engine: &mut Engine,
-    body: &Body<'_>,
+    body: &RequestBody<'_>,
     max_poll_bytes: u64,
-    reply: Reply<'_>,
+    reply: ReplyWriter<'_>,
     out: &mut Vec<u8>,
 ) -> Result<(), RequestError> {
     match body {
-        Body::Init(_) => reply.init_ok(out),
-        Body::Send { key, msg } => {
-            let offset = engine.append(key, msg).map_err(|why| RequestError::refused(&why))?;
-            reply.send_ok(out, offset);
+        RequestBody::Init(_) => reply.write_init_ok(out),
+        RequestBody::Send { key, msg } => {
+            let offset =
+                engine.append(key, msg).map_err(|error| RequestError::from_rejection(&error))?;
+            reply.write_send_ok(out, offset);
         }
-        Body::Poll(offsets) => {
-            // Only what was synced can be read. That is free in memory, and cannot fail.
-            engine.sync(Now::default()).map_err(|why| RequestError::refused(&why.into()))?;
-            reply.poll_ok(out, poll(engine, offsets, max_poll_bytes));
+        RequestBody::Poll(offsets) => {
+            // Only synced data is readable. In memory, a sync is free and cannot fail.
+            engine
+                .sync(Now::default())
+                .map_err(|error| RequestError::from_rejection(&error.into()))?;
+            reply.write_poll_ok(out, poll_logs(engine, offsets, max_poll_bytes));
         }
-        Body::CommitOffsets(offsets) => {
-            let done = engine.apply_all(&commit_commands(offsets), |_| {});
-            done.map_err(|why| RequestError::refused_commit(&why))?;
-            reply.commit_offsets_ok(out);
+        RequestBody::CommitOffsets(offsets) => {
+            let result = engine.apply_all(&commit_commands(offsets), |_| {});
+            result.map_err(|error| RequestError::from_commit_rejection(&error))?;
+            reply.write_commit_offsets_ok(out);
         }
-        Body::ListCommittedOffsets(keys) => {
-            reply.list_committed_offsets_ok(out, committed(engine, keys));
+        RequestBody::ListCommittedOffsets(keys) => {
+            reply.write_list_committed_offsets_ok(out, committed_offsets(engine, keys));
         }
     }
     Ok(())
@@ -187,7 +199,7 @@ fn answer(
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ids = self.running.as_ref().map(|running| &running.ids);
+        let ids = self.initialized.as_ref().map(|node| &node.ids);
         f.debug_struct("Node").field("ids", &ids).finish_non_exhaustive()
     }
 }
@@ -198,53 +210,53 @@ mod tests {
 
     const INIT: &str = r#"{"src":"c0","dest":"n0","body":{"type":"init","node_id":"n0","node_ids":["n0"],"msg_id":1}}"#;
 
-    fn ask(node: &mut Node, line: &str) -> String {
+    fn send_line(node: &mut Node, line: &str) -> String {
         let mut out = Vec::new();
-        node.handle(0, line.as_bytes(), &mut out).unwrap();
+        node.handle_line(0, line.as_bytes(), &mut out).unwrap();
         String::from_utf8(out).unwrap()
     }
 
-    fn ask_body(node: &mut Node, body: &str) -> String {
-        ask(node, &format!(r#"{{"src":"c1","dest":"n0","body":{body}}}"#))
+    fn send_request(node: &mut Node, body: &str) -> String {
+        send_line(node, &format!(r#"{{"src":"c1","dest":"n0","body":{body}}}"#))
     }
 
     #[test]
-    fn a_request_with_an_error_changes_nothing() {
+    fn failed_request_has_no_effect() {
         let mut node = Node::new(1_000, 0);
-        ask(&mut node, INIT);
+        send_line(&mut node, INIT);
         for msg in [r#""key":5,"msg":1"#, r#""key":"k""#] {
-            let reply = ask_body(&mut node, &format!(r#"{{"type":"send","msg_id":1,{msg}}}"#));
+            let reply = send_request(&mut node, &format!(r#"{{"type":"send","msg_id":1,{msg}}}"#));
             assert!(reply.contains(r#""code":12"#), "{reply}");
         }
-        let reply = ask_body(&mut node, r#"{"type":"poll","msg_id":2,"offsets":{"k":0}}"#);
+        let reply = send_request(&mut node, r#"{"type":"poll","msg_id":2,"offsets":{"k":0}}"#);
         assert!(reply.contains(r#""msgs":{}"#), "{reply}");
     }
 
     #[test]
-    fn a_poll_stays_within_its_bound_and_is_fair() {
+    fn poll_is_bounded_and_fair() {
         let mut node = Node::new(1_000, 0);
-        ask(&mut node, INIT);
+        send_line(&mut node, INIT);
         for n in 0..100 {
             for key in ["a", "b"] {
                 let msg = "x".repeat(n);
-                ask_body(
+                send_request(
                     &mut node,
                     &format!(r#"{{"type":"send","key":"{key}","msg":"{msg}","msg_id":1}}"#),
                 );
             }
         }
         let reply =
-            ask_body(&mut node, r#"{"type":"poll","msg_id":2,"offsets":{"a":0,"b":98,"c":0}}"#);
+            send_request(&mut node, r#"{"type":"poll","msg_id":2,"offsets":{"a":0,"b":98,"c":0}}"#);
         assert!(reply.len() < 1_100, "{}", reply.len());
         assert!(reply.contains(r#""b":[[98,"#) && reply.contains("],[99,"), "{reply}");
         assert!(reply.contains(r#""a":[[0,""],[1,"x"],[2,"xx"]"#), "{reply}");
     }
 
     #[test]
-    fn an_id_that_needs_escapes_comes_back_escaped() {
+    fn node_ids_are_escaped_in_replies() {
         let mut node = Node::new(1_000, 0);
         let init = INIT.replace("\"n0\"", r#""n\"\u0030""#).replace("\"c0\"", r#""c\u0030\n""#);
-        let reply = ask(&mut node, &init);
+        let reply = send_line(&mut node, &init);
         assert!(reply.starts_with(r#"{"src":"n\"0","dest":"c\u0030\n","#), "{reply}");
     }
 }

@@ -1,67 +1,69 @@
-//! Writing replies: whole lines of the exact form that Maelstrom's schemas demand, for which one field too many is an error.
+//! Encodes replies as whole lines that match Maelstrom's schemas exactly. The schemas reject extra
+//! fields.
 //!
 //! Source of the format: Maelstrom's `doc/protocol.md` and `doc/workloads.md`, "Workload: Kafka".
 
-use straum_engine::{Offset, Records};
+use straum_engine::{Offset, Payloads};
 
 use crate::errors::RequestError;
-use crate::json::fields::Json;
+use crate::json::fields::RawJson;
 use crate::request::Request;
 
-/// The envelope of a reply, to which each method appends a body. Every part is JSON already.
+/// The envelope of a reply. Each method appends one reply line to `out`. All fields are raw JSON.
 #[derive(Clone, Copy)]
-pub(crate) struct Reply<'a> {
-    pub(crate) src: Json<'a>,
-    pub(crate) dest: Json<'a>,
-    pub(crate) in_reply_to: Json<'a>,
+pub(crate) struct ReplyWriter<'a> {
+    pub(crate) src: RawJson<'a>,
+    pub(crate) dest: RawJson<'a>,
+    pub(crate) in_reply_to: RawJson<'a>,
 }
 
-impl<'a> Reply<'a> {
-    /// The reply to a request, from our id. Before the `init` we have none, and the reply comes from the request's `dest`.
-    pub(crate) fn to(request: &Request<'a>, our_src: Option<Json<'a>>) -> Self {
+impl<'a> ReplyWriter<'a> {
+    /// Creates the envelope for a reply to `request`. Before `init` the node has no id, so the
+    /// request's `dest` is used as `src`.
+    pub(crate) fn for_request(request: &Request<'a>, our_src: Option<RawJson<'a>>) -> Self {
         let src = our_src.or(request.dest).unwrap_or(b"\"\"");
         Self { src, dest: request.src, in_reply_to: request.msg_id }
     }
 }
 
-impl Reply<'_> {
-    pub(crate) fn init_ok(self, out: &mut Vec<u8>) {
-        self.line(out, "init_ok", |_| {});
+impl ReplyWriter<'_> {
+    pub(crate) fn write_init_ok(self, out: &mut Vec<u8>) {
+        self.write_line(out, "init_ok", |_| {});
     }
 
-    pub(crate) fn send_ok(self, out: &mut Vec<u8>, offset: Offset) {
-        self.line(out, "send_ok", |out| {
+    pub(crate) fn write_send_ok(self, out: &mut Vec<u8>, offset: Offset) {
+        self.write_line(out, "send_ok", |out| {
             out.extend_from_slice(b",\"offset\":");
             write_integer(out, offset);
         });
     }
 
-    pub(crate) fn poll_ok<'k>(
+    pub(crate) fn write_poll_ok<'k>(
         self,
         out: &mut Vec<u8>,
-        logs: impl Iterator<Item = (&'k str, Records)>,
+        logs: impl Iterator<Item = (&'k str, Payloads)>,
     ) {
-        self.line(out, "poll_ok", |out| {
+        self.write_line(out, "poll_ok", |out| {
             out.extend_from_slice(b",\"msgs\":{");
-            write_list(out, logs, |out, (key, records)| {
+            write_list(out, logs, |out, (key, payloads)| {
                 write_string(out, key);
                 out.push(b':');
-                write_messages(out, &records);
+                write_messages(out, &payloads);
             });
             out.push(b'}');
         });
     }
 
-    pub(crate) fn commit_offsets_ok(self, out: &mut Vec<u8>) {
-        self.line(out, "commit_offsets_ok", |_| {});
+    pub(crate) fn write_commit_offsets_ok(self, out: &mut Vec<u8>) {
+        self.write_line(out, "commit_offsets_ok", |_| {});
     }
 
-    pub(crate) fn list_committed_offsets_ok<'k>(
+    pub(crate) fn write_list_committed_offsets_ok<'k>(
         self,
         out: &mut Vec<u8>,
         offsets: impl Iterator<Item = (&'k str, Offset)>,
     ) {
-        self.line(out, "list_committed_offsets_ok", |out| {
+        self.write_line(out, "list_committed_offsets_ok", |out| {
             out.extend_from_slice(b",\"offsets\":{");
             write_list(out, offsets, |out, (key, offset)| {
                 write_string(out, key);
@@ -72,8 +74,8 @@ impl Reply<'_> {
         });
     }
 
-    pub(crate) fn error(self, out: &mut Vec<u8>, error: &RequestError) {
-        self.line(out, "error", |out| {
+    pub(crate) fn write_error(self, out: &mut Vec<u8>, error: &RequestError) {
+        self.write_line(out, "error", |out| {
             out.extend_from_slice(b",\"code\":");
             write_integer(out, error.code as u64);
             out.extend_from_slice(b",\"text\":");
@@ -81,7 +83,7 @@ impl Reply<'_> {
         });
     }
 
-    fn line(self, out: &mut Vec<u8>, kind: &str, fields: impl FnOnce(&mut Vec<u8>)) {
+    fn write_line(self, out: &mut Vec<u8>, kind: &str, fields: impl FnOnce(&mut Vec<u8>)) {
         out.extend_from_slice(b"{\"src\":");
         out.extend_from_slice(self.src);
         out.extend_from_slice(b",\"dest\":");
@@ -95,15 +97,15 @@ impl Reply<'_> {
     }
 }
 
-/// The messages of a log with their offsets. In a large reply nearly all time goes into this loop, which takes a fifth more
-/// instructions if it is inlined.
+/// Writes the messages of a log with their offsets. This loop dominates large replies, and inlining
+/// it costs 20% more instructions.
 #[inline(never)]
-fn write_messages(out: &mut Vec<u8>, records: &Records) {
+fn write_messages(out: &mut Vec<u8>, payloads: &Payloads) {
     out.push(b'[');
-    let mut prefix = OffsetPrefix::default();
-    write_list(out, records.iter(), |out, record| {
-        prefix.write(out, record.offset);
-        out.extend_from_slice(record.bytes);
+    let mut prefix = OffsetPrefixCache::default();
+    write_list(out, payloads.iter(), |out, payload| {
+        prefix.write(out, payload.offset);
+        out.extend_from_slice(payload.bytes);
         out.push(b']');
     });
     out.push(b']');
@@ -127,27 +129,27 @@ fn write_integer(out: &mut Vec<u8>, value: u64) {
 }
 
 fn write_string(out: &mut Vec<u8>, text: &str) {
-    // Nothing can fail here: every `str` is a JSON string, and a `Vec` takes every byte.
+    // This cannot fail: every `str` is valid as a JSON string, and the writer is a `Vec`.
     serde_json::to_writer(out, text).ok();
 }
 
-/// The text before a message in a poll's reply, `[offset,`. Nine times of ten it differs from the one before in its last
-/// digit only, and is copied from there.
+/// A cache for the `[offset,` text before each message in a poll reply. Nine times out of ten, only
+/// the last digit differs from the previous one.
 #[derive(Default)]
-struct OffsetPrefix {
+struct OffsetPrefixCache {
     text: [u8; 24],
     length: usize,
     /// The offset in `text`, without its last digit.
     tens: Option<Offset>,
 }
 
-impl OffsetPrefix {
+impl OffsetPrefixCache {
     fn write(&mut self, out: &mut Vec<u8>, offset: Offset) {
         if self.tens != Some(offset / 10) {
             self.format(offset);
         }
         let end = out.len() + self.length;
-        out.extend_from_slice(&self.text); // All of it: copying a fixed size is no call.
+        out.extend_from_slice(&self.text); // A fixed-size copy compiles without a call to `memcpy`.
         out.truncate(end);
         out[end - 2] = b"0123456789"[(offset % 10) as usize];
     }
@@ -168,10 +170,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_before_a_message_is_its_offset_whatever_was_written_before() {
+    fn offset_prefix_is_correct_for_any_sequence() {
         let max = u64::MAX;
         let jumps = [0, 9, 10, 8, 10, 99, 100, 1_000_000, 9, max, max - 1, max - 6, 0, 5, 15];
-        let mut prefix = OffsetPrefix::default();
+        let mut prefix = OffsetPrefixCache::default();
         for offset in (0..1_200).chain(jumps) {
             let mut out = b"x".to_vec();
             prefix.write(&mut out, offset);

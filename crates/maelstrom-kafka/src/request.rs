@@ -1,4 +1,5 @@
-//! Requests: the fields of a line as Rust values. A message is never passed through anything that could change it.
+//! Validates the fields of a line and converts them to a typed request. Messages are passed through
+//! byte for byte.
 //!
 //! Source of the format: Maelstrom's `doc/protocol.md` and `doc/workloads.md`, "Workload: Kafka".
 
@@ -11,120 +12,127 @@ use serde::de::{Deserializer, MapAccess, Visitor};
 use straum_engine::Offset;
 
 use crate::errors::{ErrorCode, RequestError};
-use crate::json::fields::{Field, Fields, Json, JsonString};
-use crate::json::plain::PlainJson;
+use crate::json::fields::{Field, FieldValues, JsonString, RawJson};
+use crate::json::plain::PlainJsonScanner;
 
-/// The deepest nesting of a message. A poll's reply puts it 5 levels deeper, and the sum stays below 128, the depth at which
-/// common JSON parsers give up: what was sent can always be polled.
+/// The maximum nesting depth of a message. A poll reply adds 5 levels, and the total stays below
+/// 128, where common JSON parsers give up. Every accepted message can therefore be polled.
 const MAX_NESTING: usize = 120;
 
-/// The largest part of a wrong value that an error shows, in bytes.
-const VALUE_BYTES: usize = 60;
+/// The maximum length of an invalid value quoted in an error, in bytes.
+const MAX_EXCERPT_BYTES: usize = 60;
 
-/// The largest part of the reason that [`InvalidLine`] shows, in bytes.
-const REASON_BYTES: usize = 200;
+/// The maximum length of the reason that [`InvalidLine`] displays, in bytes.
+const MAX_REASON_BYTES: usize = 200;
 
-/// A line to which there is a reply.
+/// A line that can be replied to.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
-    /// The sender, as the JSON string it came as.
-    pub(crate) src: Json<'a>,
-    /// The addressee, as the JSON string it came as, if there is one.
-    pub(crate) dest: Option<Json<'a>>,
-    /// The sender's number for this request: a JSON integer that fits into 64 bits.
-    pub(crate) msg_id: Json<'a>,
-    fields: &'a Fields<'a>,
+    /// The sender, as a raw JSON string.
+    pub(crate) src: RawJson<'a>,
+    /// The recipient, if present, as a raw JSON string.
+    pub(crate) dest: Option<RawJson<'a>>,
+    /// The sender's id for this request, a JSON integer that fits in 64 bits.
+    pub(crate) msg_id: RawJson<'a>,
+    fields: &'a FieldValues<'a>,
 }
 
-/// The body of a request, by its `type`. Keys come in order, and each once.
+/// The body of a request, by `type`. Keys are sorted and unique.
 #[derive(Debug)]
-pub(crate) enum Body<'a> {
+pub(crate) enum RequestBody<'a> {
     Init(NodeIds),
     Send {
         key: Cow<'a, str>,
-        /// The message, byte for byte as it came.
-        msg: Json<'a>,
+        /// The message, exactly as received.
+        msg: RawJson<'a>,
     },
-    /// Each key with the offset from which on it is read.
+    /// Each key with the offset to read from.
     Poll(Vec<(Cow<'a, str>, Offset)>),
-    /// Each key with the offset of the last message that was processed.
+    /// Each key with the offset of the last processed message.
     CommitOffsets(Vec<(Cow<'a, str>, Offset)>),
     ListCommittedOffsets(Vec<Cow<'a, str>>),
 }
 
-/// The ids in an `init`.
+/// The ids in an `init` request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeIds {
-    /// The id of the node that gets the `init`.
-    pub(crate) own: String,
-    /// The ids of all nodes, this one included.
-    pub(crate) all: BTreeSet<String>,
+    /// The id of the node that receives the `init`.
+    pub(crate) node_id: String,
+    /// The ids of all nodes, including this one.
+    pub(crate) node_ids: BTreeSet<String>,
 }
 
-/// Why there is no reply to a line, and how the line begins: one short line for a person.
+/// The error for a line that cannot be replied to. It displays as one short line with the reason
+/// and the start of the input.
 #[derive(Debug)]
 pub struct InvalidLine {
     reason: String,
-    line_begins: String,
+    line_prefix: String,
 }
 
 impl InvalidLine {
     pub(crate) fn new(reason: impl Into<String>, line: &[u8]) -> Self {
-        let begin = &line[..line.len().min(VALUE_BYTES)];
-        Self { reason: reason.into(), line_begins: String::from_utf8_lossy(begin).into() }
+        let prefix = &line[..line.len().min(MAX_EXCERPT_BYTES)];
+        Self { reason: reason.into(), line_prefix: String::from_utf8_lossy(prefix).into() }
     }
 }
 
 impl fmt::Display for InvalidLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // An error of serde may hold all of a value.
-        let reason = excerpt(&self.reason, REASON_BYTES);
-        write!(f, "{reason}; it begins {:?}", self.line_begins)
+        // A serde error may quote an entire value.
+        let reason = excerpt(&self.reason, MAX_REASON_BYTES);
+        write!(f, "{reason}; line starts with {:?}", self.line_prefix)
     }
 }
 
 impl std::error::Error for InvalidLine {}
 
 impl<'a> Request<'a> {
-    /// The request in the fields of a line, or why there is none: nobody knows whom to reply to, or under which number.
-    pub(crate) fn of(fields: &'a Fields<'a>) -> Result<Self, &'static str> {
-        let is_string = |json: &Json<'_>| json.starts_with(b"\"");
+    /// Builds a request from the fields of a line. Fails if the line is itself a reply, or lacks a
+    /// valid sender or `msg_id`.
+    pub(crate) fn from_fields(fields: &'a FieldValues<'a>) -> Result<Self, &'static str> {
+        let is_string = |json: &RawJson<'_>| json.starts_with(b"\"");
         let src = fields.get(Field::Src).filter(is_string).ok_or("src is not a string")?;
         let dest = fields.get(Field::Dest).filter(is_string);
         if fields.get(Field::InReplyTo).is_some_and(|json| json != b"null") {
-            return Err("it is a reply, and nothing was asked");
+            return Err("unexpected reply");
         }
         let msg_id = fields
             .get(Field::MsgId)
-            .filter(|msg_id| is_short_number(msg_id) || integer(msg_id).is_some())
-            .ok_or("msg_id is not an integer of 64 bits")?;
+            .filter(|msg_id| is_short_number(msg_id) || parse_integer(msg_id).is_some())
+            .ok_or("msg_id is not a 64-bit integer")?;
         Ok(Self { src, dest, msg_id, fields })
     }
 
-    /// Reads the body. An error names the field and says what was expected.
-    pub(crate) fn body(&self) -> Result<Body<'a>, RequestError> {
+    /// Parses the body. An error names the field and what was expected.
+    pub(crate) fn parse_body(&self) -> Result<RequestBody<'a>, RequestError> {
         if let Some(field) = self.fields.duplicate {
-            return Err(RequestError::malformed(format!("field {:?} stands twice", field.name())));
+            return Err(RequestError::malformed(format!("field {:?} is duplicated", field.name())));
         }
-        let kind = match self.fields.get(Field::Type).and_then(plain_bytes) {
+        let kind = match self.fields.get(Field::Type).and_then(plain_string_contents) {
             Some(plain) => plain.into(),
-            None => Cow::Owned(self.text(Field::Type)?.into_owned().into_bytes()),
+            None => Cow::Owned(self.string_field(Field::Type)?.into_owned().into_bytes()),
         };
         match &*kind {
-            b"send" => Ok(Body::Send { key: self.text(Field::Key)?, msg: self.msg()? }),
-            b"poll" => Ok(Body::Poll(self.offsets()?.into_iter().map(at_least_0).collect())),
-            b"commit_offsets" => {
-                // With a negative offset nothing has been processed, and there is nothing to commit.
-                let processed = self.offsets()?.into_iter().filter(|(_, offset)| *offset >= 0);
-                Ok(Body::CommitOffsets(processed.map(at_least_0).collect()))
+            b"send" => {
+                Ok(RequestBody::Send { key: self.string_field(Field::Key)?, msg: self.msg()? })
             }
-            b"list_committed_offsets" => Ok(Body::ListCommittedOffsets(self.keys()?)),
-            b"init" => Ok(Body::Init(self.node_ids()?)),
+            b"poll" => Ok(RequestBody::Poll(
+                self.offsets()?.into_iter().map(clamp_negative_offset).collect(),
+            )),
+            b"commit_offsets" => {
+                // A negative offset means that nothing was processed, so there is nothing to
+                // commit.
+                let processed = self.offsets()?.into_iter().filter(|(_, offset)| *offset >= 0);
+                Ok(RequestBody::CommitOffsets(processed.map(clamp_negative_offset).collect()))
+            }
+            b"list_committed_offsets" => Ok(RequestBody::ListCommittedOffsets(self.keys()?)),
+            b"init" => Ok(RequestBody::Init(self.node_ids()?)),
             other => {
                 let text = format!(
                     "type {:?} is not supported; this node serves init, send, poll, commit_offsets and \
                      list_committed_offsets",
-                    excerpt(&String::from_utf8_lossy(other), VALUE_BYTES)
+                    excerpt(&String::from_utf8_lossy(other), MAX_EXCERPT_BYTES)
                 );
                 Err(RequestError::new(ErrorCode::NotSupported, text))
             }
@@ -132,16 +140,16 @@ impl<'a> Request<'a> {
     }
 
     fn node_ids(&self) -> Result<NodeIds, RequestError> {
-        let own: String = self.field(Field::NodeId, "a string")?;
-        let all: BTreeSet<String> = self.field(Field::NodeIds, "an array of strings")?;
-        if !all.contains(&own) {
-            return Err(RequestError::malformed("field \"node_ids\" does not name the node_id"));
+        let node_id: String = self.parse_field(Field::NodeId, "a string")?;
+        let node_ids: BTreeSet<String> = self.parse_field(Field::NodeIds, "an array of strings")?;
+        if !node_ids.contains(&node_id) {
+            return Err(RequestError::malformed("field \"node_ids\" must include this node's id"));
         }
-        Ok(NodeIds { own, all })
+        Ok(NodeIds { node_id, node_ids })
     }
 
-    fn msg(&self) -> Result<Json<'a>, RequestError> {
-        let msg = self.present(Field::Msg, "any JSON value")?;
+    fn msg(&self) -> Result<RawJson<'a>, RequestError> {
+        let msg = self.required_field(Field::Msg, "any JSON value")?;
         if nests_deeper_than(MAX_NESTING, msg) {
             return Err(RequestError::malformed(format!(
                 "field \"msg\" is nested deeper than {MAX_NESTING} levels"
@@ -151,48 +159,52 @@ impl<'a> Request<'a> {
     }
 
     fn offsets(&self) -> Result<Vec<(Cow<'a, str>, i64)>, RequestError> {
-        let expected = "an object of integers of 64 bits, such as {\"k1\": 0}";
+        let expected = "an object of 64-bit integers, such as {\"k1\": 0}";
         let mut offsets = match self.fields.get(Field::Offsets).and_then(scan_offsets) {
             Some(offsets) => offsets,
-            None => self.field::<Offsets>(Field::Offsets, expected)?.0,
+            None => self.parse_field::<OffsetPairs>(Field::Offsets, expected)?.0,
         };
         offsets.sort_unstable();
         match offsets.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             Some(pair) => Err(RequestError::malformed(format!(
-                "field \"offsets\" names key {:?} twice",
-                excerpt(&pair[0].0, VALUE_BYTES)
+                "field \"offsets\" contains key {:?} twice",
+                excerpt(&pair[0].0, MAX_EXCERPT_BYTES)
             ))),
             None => Ok(offsets),
         }
     }
 
     fn keys(&self) -> Result<Vec<Cow<'a, str>>, RequestError> {
-        let keys: Vec<JsonString> = self.field(Field::Keys, "an array of strings")?;
+        let keys: Vec<JsonString> = self.parse_field(Field::Keys, "an array of strings")?;
         let mut keys: Vec<_> = keys.into_iter().map(|JsonString(key)| key).collect();
         keys.sort_unstable();
         keys.dedup();
         Ok(keys)
     }
 
-    /// A field that is a string.
-    fn text(&self, field: Field) -> Result<Cow<'a, str>, RequestError> {
-        let plain = self.fields.get(field).and_then(plain_bytes);
+    /// Returns the value of a string field.
+    fn string_field(&self, field: Field) -> Result<Cow<'a, str>, RequestError> {
+        let plain = self.fields.get(field).and_then(plain_string_contents);
         match plain.and_then(|text| str::from_utf8(text).ok()) {
             Some(plain) => Ok(plain.into()),
-            None => self.field(field, "a string").map(|JsonString(text)| text),
+            None => self.parse_field(field, "a string").map(|JsonString(text)| text),
         }
     }
 
-    fn field<T: Deserialize<'a>>(&self, field: Field, expected: &str) -> Result<T, RequestError> {
-        let json = self.present(field, expected)?;
+    fn parse_field<T: Deserialize<'a>>(
+        &self,
+        field: Field,
+        expected: &str,
+    ) -> Result<T, RequestError> {
+        let json = self.required_field(field, expected)?;
         serde_json::from_slice(json).map_err(|_| {
             let got = String::from_utf8_lossy(json);
-            let (name, got) = (field.name(), excerpt(&got, VALUE_BYTES));
+            let (name, got) = (field.name(), excerpt(&got, MAX_EXCERPT_BYTES));
             RequestError::malformed(format!("field {name:?}: expected {expected}, got {got}"))
         })
     }
 
-    fn present(&self, field: Field, expected: &str) -> Result<Json<'a>, RequestError> {
+    fn required_field(&self, field: Field, expected: &str) -> Result<RawJson<'a>, RequestError> {
         self.fields.get(field).ok_or_else(|| {
             let name = field.name();
             RequestError::malformed(format!("field {name:?} is missing: expected {expected}"))
@@ -200,30 +212,30 @@ impl<'a> Request<'a> {
     }
 }
 
-fn at_least_0((key, offset): (Cow<'_, str>, i64)) -> (Cow<'_, str>, Offset) {
+fn clamp_negative_offset((key, offset): (Cow<'_, str>, i64)) -> (Cow<'_, str>, Offset) {
     (key, offset.max(0).cast_unsigned())
 }
 
-fn is_short_number(json: Json<'_>) -> bool {
+fn is_short_number(json: RawJson<'_>) -> bool {
     json.len() < 18 && json.iter().all(u8::is_ascii_digit)
 }
 
-/// An integer of 64 bits.
-fn integer(json: Json<'_>) -> Option<i64> {
+/// Parses a 64-bit integer.
+fn parse_integer(json: RawJson<'_>) -> Option<i64> {
     if is_short_number(json) {
         return Some(json.iter().fold(0, |number, digit| 10 * number + i64::from(digit - b'0')));
     }
     std::str::from_utf8(json).ok()?.parse().ok()
 }
 
-/// The pairs of an object `{key: offset, …}`, as they came.
-struct Offsets<'a>(Vec<(Cow<'a, str>, i64)>);
+/// The pairs of an object `{key: offset, …}`, in input order.
+struct OffsetPairs<'a>(Vec<(Cow<'a, str>, i64)>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Offsets<'a> {
+impl<'de: 'a, 'a> Deserialize<'de> for OffsetPairs<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Pairs;
-        impl<'de> Visitor<'de> for Pairs {
-            type Value = Offsets<'de>;
+        struct OffsetPairsVisitor;
+        impl<'de> Visitor<'de> for OffsetPairsVisitor {
+            type Value = OffsetPairs<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object of integers")
@@ -234,32 +246,32 @@ impl<'de: 'a, 'a> Deserialize<'de> for Offsets<'a> {
                 while let Some((JsonString(key), offset)) = map.next_entry()? {
                     pairs.push((key, offset));
                 }
-                Ok(Offsets(pairs))
+                Ok(OffsetPairs(pairs))
             }
         }
-        deserializer.deserialize_map(Pairs)
+        deserializer.deserialize_map(OffsetPairsVisitor)
     }
 }
 
-/// The same pairs, if the object is written plainly.
-fn scan_offsets(json: Json<'_>) -> Option<Vec<(Cow<'_, str>, i64)>> {
-    let mut pairs = Vec::with_capacity(4); // Most requests name no more.
-    let rest = PlainJson::new(json)?.object(|key, rest| {
-        let (offset, rest) = rest.integer()?;
-        pairs.push((std::str::from_utf8(key).ok()?.into(), integer(offset)?));
+/// Scans the pairs of an offsets object. Returns `None` if it is not plain JSON.
+fn scan_offsets(json: RawJson<'_>) -> Option<Vec<(Cow<'_, str>, i64)>> {
+    let mut pairs = Vec::with_capacity(4); // Enough for most requests.
+    let rest = PlainJsonScanner::new(json)?.scan_object(|key, rest| {
+        let (offset, rest) = rest.scan_integer()?;
+        pairs.push((std::str::from_utf8(key).ok()?.into(), parse_integer(offset)?));
         Some(rest)
     })?;
-    rest.end()?;
+    rest.expect_end()?;
     Some(pairs)
 }
 
-/// The text of a JSON string without escapes.
-fn plain_bytes(json: Json<'_>) -> Option<&[u8]> {
+/// Returns the contents of a JSON string, or `None` if it has escapes or is not a string.
+fn plain_string_contents(json: RawJson<'_>) -> Option<&[u8]> {
     let text = json.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
     (!text.contains(&b'\\')).then_some(text)
 }
 
-/// The beginning of a text that may be long.
+/// Truncates `text` to `max_bytes`, adding an ellipsis if it was longer.
 fn excerpt(text: &str, max_bytes: usize) -> Cow<'_, str> {
     if text.len() <= max_bytes {
         return text.into();
@@ -267,8 +279,8 @@ fn excerpt(text: &str, max_bytes: usize) -> Cow<'_, str> {
     format!("{}…", &text[..text.floor_char_boundary(max_bytes)]).into()
 }
 
-/// Whether the arrays and objects in valid JSON are nested deeper than `limit` levels.
-fn nests_deeper_than(limit: usize, json: Json<'_>) -> bool {
+/// Returns whether the arrays and objects in valid JSON are nested deeper than `limit` levels.
+fn nests_deeper_than(limit: usize, json: RawJson<'_>) -> bool {
     if json.len() <= limit || json.starts_with(b"\"") {
         return false;
     }
@@ -295,13 +307,16 @@ mod tests {
     use super::*;
     use crate::json::templates::LineParser;
 
-    fn read<'a>(line: &'a str, fields: &'a mut Fields<'a>) -> Result<Request<'a>, String> {
+    fn parse_request<'a>(
+        line: &'a str,
+        fields: &'a mut FieldValues<'a>,
+    ) -> Result<Request<'a>, String> {
         LineParser::default().parse(line.as_bytes(), fields)?;
-        Ok(Request::of(fields)?)
+        Ok(Request::from_fields(fields)?)
     }
 
     #[test]
-    fn a_message_is_kept_byte_for_byte() {
+    fn message_is_preserved_byte_for_byte() {
         for sent in [
             "1e400",
             "1.10",
@@ -314,55 +329,59 @@ mod tests {
             let line = format!(
                 r#"{{"src":"c1","body":{{"type":"send","key":"k","msg": {sent} ,"msg_id":1}}}}"#
             );
-            let mut fields = Fields::default();
-            let Ok(Body::Send { msg, .. }) = read(&line, &mut fields).unwrap().body() else {
-                panic!("{line} is no send");
+            let mut fields = FieldValues::default();
+            let Ok(RequestBody::Send { msg, .. }) =
+                parse_request(&line, &mut fields).unwrap().parse_body()
+            else {
+                panic!("{line} is not a send");
             };
             assert_eq!(msg, sent.as_bytes());
         }
     }
 
     #[test]
-    fn the_same_key_written_differently_is_the_same_key() {
+    fn escaped_and_unescaped_keys_are_equal() {
         let line = r#"{"src":"c1","body":{"type":"send","key":"\u006b1","msg":0,"msg_id":1}}"#;
-        let mut fields = Fields::default();
-        let body = read(line, &mut fields).unwrap().body();
-        assert!(matches!(body, Ok(Body::Send { key, .. }) if key == "k1"));
+        let mut fields = FieldValues::default();
+        let body = parse_request(line, &mut fields).unwrap().parse_body();
+        assert!(matches!(body, Ok(RequestBody::Send { key, .. }) if key == "k1"));
         let line =
             r#"{"src":"c1","body":{"type":"poll","offsets":{"k1":3,"\u006b1":4},"msg_id":1}}"#;
-        let mut fields = Fields::default();
-        let error = read(line, &mut fields).unwrap().body().unwrap_err();
+        let mut fields = FieldValues::default();
+        let error = parse_request(line, &mut fields).unwrap().parse_body().unwrap_err();
         assert!(error.text.contains("\"k1\" twice"), "{error:?}");
     }
 
     #[test]
-    fn a_body_with_a_field_twice_is_answered_as_malformed() {
+    fn duplicate_field_is_malformed() {
         let line = r#"{"src":"c1","body":{"type":"send","key":"a","key":"b","msg":0,"msg_id":1}}"#;
-        let mut fields = Fields::default();
-        let request = read(line, &mut fields).unwrap();
+        let mut fields = FieldValues::default();
+        let request = parse_request(line, &mut fields).unwrap();
         assert_eq!((request.src, request.msg_id), (&b"\"c1\""[..], &b"1"[..]));
-        assert_eq!(request.body().unwrap_err().text, "field \"key\" stands twice");
+        assert_eq!(request.parse_body().unwrap_err().text, "field \"key\" is duplicated");
     }
 
     #[test]
-    fn an_array_is_not_taken_for_an_object() {
+    fn array_is_not_accepted_as_object() {
         for line in [r#"["c1","n0",{"msg_id":1}]"#, r#"{"src":"c1","body":["poll",1]}"#] {
-            assert!(read(line, &mut Fields::default()).is_err());
+            assert!(parse_request(line, &mut FieldValues::default()).is_err());
         }
     }
 
-    /// Changes each byte of an object: the scanner reads what the JSON parser reads, or nothing.
+    /// Mutates each byte of an object. The scanner must either decline or agree with `serde_json`.
     #[test]
-    fn offsets_are_scanned_as_they_are_parsed() {
+    fn offset_scanner_matches_serde() {
         let offsets = r#"{"k1":0,"é":12,"":-3}"#;
         let mut scanned = 0;
-        for at in 0..=offsets.len() {
-            for other in ["", "\"", "\\", "{", "}", ":", ",", "-", ".", "0", "e", " ", "\n", "1e"] {
-                let mut changed = offsets.as_bytes().to_vec();
-                changed.splice(at..offsets.len().min(at + 1), other.bytes());
-                let Some(pairs) = scan_offsets(&changed) else { continue };
+        for index in 0..=offsets.len() {
+            for replacement in
+                ["", "\"", "\\", "{", "}", ":", ",", "-", ".", "0", "e", " ", "\n", "1e"]
+            {
+                let mut mutated = offsets.as_bytes().to_vec();
+                mutated.splice(index..offsets.len().min(index + 1), replacement.bytes());
+                let Some(pairs) = scan_offsets(&mutated) else { continue };
                 scanned += 1;
-                assert_eq!(pairs, serde_json::from_slice::<Offsets>(&changed).unwrap().0);
+                assert_eq!(pairs, serde_json::from_slice::<OffsetPairs>(&mutated).unwrap().0);
             }
         }
         assert!(scanned > 30, "{scanned}");
@@ -378,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excerpt_never_cuts_a_character() {
+    fn excerpt_respects_char_boundaries() {
         assert_eq!(excerpt("aaaéé", 4), "aaa…");
         assert_eq!(excerpt("aaaé", 5), "aaaé");
     }

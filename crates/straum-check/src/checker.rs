@@ -1,20 +1,20 @@
-//! Checks a history: which anomalies it proves. `docs/anomalies.md` defines them.
+//! Checks a history for the anomalies defined in `docs/checker/anomalies.md`.
 
 mod availability;
 mod commits;
 mod compaction;
 mod deletions;
-mod ends;
+mod end_offsets;
 mod findings;
 mod generations;
 mod groups;
+mod kinds;
 mod labels;
 mod log;
 mod messages;
-mod names;
 mod order;
-mod replaced;
 mod sequences;
+mod superseded;
 mod topics;
 mod transactions;
 mod views;
@@ -24,12 +24,12 @@ use serde::Serialize;
 use crate::history::{Action, History, KeyId, Outcome};
 use crate::time::Nanos;
 
-/// The result of a check.
+/// The result of checking a history.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Verdict {
     /// Whether the history is valid.
     pub validity: Validity,
-    /// The anomalies, worst first.
+    /// The anomalies found, grouped by kind, most severe first.
     pub findings: Vec<Finding>,
 }
 
@@ -37,75 +37,77 @@ pub struct Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Validity {
-    /// No anomaly.
+    /// No anomaly was found.
     Valid,
-    /// At least one anomaly.
+    /// At least one anomaly was found.
     Invalid,
-    /// No anomaly, but too little was seen to say that there is none.
+    /// No anomaly was found, but the history is inconclusive.
     Unknown,
 }
 
-/// All anomalies of one name.
+/// All anomalies of one kind.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Finding {
-    /// The name, as in `docs/anomalies.md`: Maelstrom's where it has one.
+    /// The anomaly name from `docs/checker/anomalies.md`. Maelstrom's name is used where one
+    /// exists.
     pub name: &'static str,
-    /// The meaning of the name, in one sentence.
+    /// A one-sentence explanation of the anomaly.
     pub meaning: &'static str,
-    /// The number of such anomalies.
+    /// The number of occurrences.
     pub count: u64,
-    /// The earliest of them, at most [`EXAMPLES`]: later ones often follow from them.
+    /// The earliest occurrences, at most [`MAX_EXAMPLES`]. Later ones are often consequences of
+    /// these.
     pub examples: Vec<Anomaly>,
 }
 
-/// The largest number of anomalies of one name that are kept.
-pub const EXAMPLES: usize = 8;
+/// Maximum number of examples retained per kind of anomaly.
+pub const MAX_EXAMPLES: usize = 8;
 
-/// Something that a correct log never does, with its proof.
+/// One violation of the expected behavior, with its evidence.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Anomaly {
-    /// A description with names and numbers: enough to debug from.
+    /// A description that names the keys, offsets and operations involved.
     pub text: String,
-    /// The log.
+    /// The affected log, if any.
     pub key: Option<KeyId>,
-    /// The time at which it showed.
+    /// The time at which the anomaly was observed.
     pub at_ns: Nanos,
-    /// The operations that prove it: indexes into [`History::operations`].
+    /// The operations that demonstrate the anomaly, as indexes into [`History::operations`].
     pub evidence: Vec<usize>,
 }
 
-/// Checks a history. `availability` is the share of operations that must succeed, 0 to 1, of those whose client waited for
-/// the reply.
+/// Checks a history. `availability` is the minimum fraction (0 to 1) of operations that must
+/// succeed, not counting abandoned ones.
 ///
-/// The time it takes grows with the number of operations and messages, times the logarithm of the latter at most.
+/// Runs in O(n log m) time for n operations and messages, of which m are messages.
 ///
 /// # Panics
-/// When a [`KeyId`] of the history is no index into its keys.
+/// Panics if the history contains a [`KeyId`] that is not an index into its keys.
 pub fn check(history: &History, availability: Option<f64>) -> Verdict {
-    let views = views::of(history);
+    let views = views::isolation_views(history);
     let mut findings = findings::AnomalyCollector::new(history);
     for view in &views {
-        let logs = log::logs(view);
+        let logs = log::build_logs(view);
         messages::check(view, &logs, &mut findings);
         compaction::check(view, &logs, &mut findings);
         sequences::check(view, &logs, &mut findings);
         order::check(view, &logs, &mut findings);
-        ends::check(view, &mut findings);
+        end_offsets::check(view, &mut findings);
         groups::check(view, &logs, &mut findings);
         commits::check(view, &mut findings);
     }
     if let [_, committed] = &views[..] {
-        transactions::check(history, &log::logs(committed), &mut findings);
+        transactions::check(history, &log::build_logs(committed), &mut findings);
     }
     deletions::check(history, &mut findings);
     generations::check(history, &mut findings);
     let is_complete = topics::check(history, &mut findings);
     availability::check(history, availability, &mut findings);
     let findings = findings.into_findings();
-    Verdict { validity: validity(history, &findings, is_complete), findings }
+    Verdict { validity: determine_validity(history, &findings, is_complete), findings }
 }
 
-fn validity(history: &History, findings: &[Finding], is_complete: bool) -> Validity {
+fn determine_validity(history: &History, findings: &[Finding], is_complete: bool) -> Validity {
     let succeeded = |kind: fn(&Action) -> bool| {
         let mut operations = history.operations.iter();
         operations.any(|operation| operation.outcome == Outcome::Ok && kind(&operation.action))

@@ -1,4 +1,5 @@
-//! The nodes of a run: processes on the real clock, or objects on a virtual one.
+//! The nodes under test: child processes on the real clock, or in-memory objects on a virtual
+//! clock.
 
 pub mod process;
 pub mod simulated;
@@ -7,56 +8,57 @@ use std::io;
 
 use crate::time::Nanos;
 
-/// Nodes `n0`, `n1`, … that read and write lines. A node is named by its index.
+/// A set of nodes `n0`, `n1`, … that read and write lines. Nodes are identified by index.
 ///
-/// Only [`wait`](Self::wait) blocks. A node is down until it is started, and after it was killed or has exited. Lines
-/// that it is given then are lost.
+/// Only [`wait`](Self::wait) blocks. A node is down before it is started and after it is killed or
+/// exits. Lines delivered to a node that is down are lost.
 pub trait Cluster {
-    /// The time since the start of the run.
+    /// Returns the time since the start of the run.
     fn now(&mut self) -> Nanos;
 
-    /// Starts a node that is down, with empty memory.
+    /// Starts a node that is down. It has no state from earlier starts.
     ///
     /// # Errors
-    /// When the node cannot be started. It stays down.
+    /// Fails if the node cannot be started, in which case it stays down.
     fn start(&mut self, node: usize) -> io::Result<()>;
 
-    /// Gives a node a line that ends in a line feed. A paused node gets it when it is resumed.
+    /// Delivers a newline-terminated line to a node. A paused node receives it when it resumes.
     fn deliver(&mut self, node: usize, line: &[u8]);
 
-    /// Kills a node (SIGKILL). Lines that it wrote and that [`wait`](Self::wait) has not returned are lost. No
-    /// [`NodeEvent`] of it follows until it is started again.
+    /// Kills a node (SIGKILL). Output that [`wait`](Self::wait) has not returned yet is lost, and
+    /// the node produces no further [`NodeEvent`] until it is restarted.
     fn kill(&mut self, node: usize);
 
-    /// Halts a node (SIGSTOP).
+    /// Pauses a node (SIGSTOP).
     fn pause(&mut self, node: usize);
 
-    /// Resumes a halted node (SIGCONT).
+    /// Resumes a paused node (SIGCONT).
     fn resume(&mut self, node: usize);
 
-    /// Waits until nodes have written something or exited, or until `deadline`, and appends the events. The lines of a
-    /// node keep their order. If `deadline` has passed, it returns the events that are there.
+    /// Blocks until a node writes a line or exits, or until `deadline`, and appends the events to
+    /// `events`. Each node's lines stay in order. If `deadline` has passed, appends the pending
+    /// events without blocking.
     ///
     /// # Errors
-    /// When the system fails. The end of a node is an event, not an error.
+    /// Fails if a system call fails. A node exiting is an event, not an error.
     fn wait(&mut self, deadline: Nanos, events: &mut Vec<NodeEvent>) -> io::Result<()>;
 }
 
-/// An event of a node.
+/// A line of output from a node, or its exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeEvent {
     /// The node wrote a line to its stdout.
     Line {
-        /// The node.
+        /// The node's index.
         node: usize,
-        /// The line, without its line feed.
+        /// The line, without its trailing newline.
         line: Vec<u8>,
     },
-    /// The node ended by itself, or closed its stdout.
+    /// The node exited unexpectedly or closed its stdout.
     Exited {
-        /// The node.
+        /// The node's index.
         node: usize,
-        /// Its exit status in words: `exit status: 1`.
+        /// The exit status as text, such as `exit status: 1`.
         status: String,
     },
 }

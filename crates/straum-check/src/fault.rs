@@ -1,4 +1,4 @@
-//! The faults of a run of nodes: a schedule that is a function of its seed.
+//! The nemesis schedule for Maelstrom runs. It is fully determined by its seed.
 
 pub(crate) mod timetable;
 
@@ -7,36 +7,36 @@ use std::str::FromStr;
 
 use fastrand::Rng;
 
-use crate::fault::timetable::Timetable;
+use crate::fault::timetable::FaultTimetable;
 use crate::time::Nanos;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// Links between nodes are cut. Clients and services stay reachable.
+pub enum FaultKind {
+    /// Partitions the network between nodes. Clients and services remain reachable.
     Partition,
-    /// Nodes are killed (SIGKILL) and started again.
+    /// Kills nodes (SIGKILL) and restarts them.
     Kill,
-    /// Nodes are halted (SIGSTOP) and resumed (SIGCONT).
+    /// Pauses nodes (SIGSTOP) and resumes them (SIGCONT).
     Pause,
-    /// All services have the same [`ServiceFault`] for a while.
+    /// Temporarily applies the same [`ServiceFault`] to all services.
     Service,
 }
 
-/// The behaviour of services that do not serve.
+/// The way in which services fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceFault {
-    /// They lose their requests.
+    /// Requests are dropped.
     Silent,
-    /// They carry out their requests when the fault is over.
+    /// Requests are queued and executed when the fault is healed.
     Stalled,
-    /// They refuse all requests with error 11: nothing happened.
-    Refusing,
-    /// They carry out their requests, but respond with error 13: nobody knows what happened.
-    Unsure,
+    /// Requests are rejected with error 11, a definite failure.
+    Unavailable,
+    /// Requests are executed, but the reply is error 13, which leaves the outcome unknown.
+    Indefinite,
 }
 
-impl FromStr for Kind {
+impl FromStr for FaultKind {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
@@ -44,13 +44,13 @@ impl FromStr for Kind {
             .into_iter()
             .find(|kind| kind.name() == name)
             .ok_or_else(|| {
-                format!("no fault {name:?}; there are partition, kill, pause and service")
+                format!("unknown fault {name:?}; the supported faults are partition, kill, pause and service")
             })
     }
 }
 
-impl Kind {
-    /// The name on the command line and in the history.
+impl FaultKind {
+    /// Returns the name used on the command line and in the history.
     pub fn name(self) -> &'static str {
         match self {
             Self::Partition => "partition",
@@ -61,52 +61,52 @@ impl Kind {
     }
 }
 
-/// The beginning or the end of a fault.
+/// A nemesis action that starts or heals a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Cut all links between nodes of different groups.
-    Cut(Vec<Vec<u32>>),
-    /// Restore all links between nodes.
+pub enum NemesisAction {
+    /// Partitions the nodes into these groups.
+    Partition(Vec<Vec<u32>>),
+    /// Heals the partition.
     Heal,
-    /// Kill these nodes.
+    /// Kills these nodes.
     Kill(Vec<usize>),
-    /// Start the killed nodes again.
+    /// Restarts the killed nodes.
     Restart,
-    /// Halt these nodes.
+    /// Pauses these nodes.
     Pause(Vec<usize>),
-    /// Resume the halted nodes.
+    /// Resumes the paused nodes.
     Resume,
-    /// Make the services behave like this.
+    /// Makes all services fail in this way.
     BreakServices(ServiceFault),
-    /// Let the services serve again.
+    /// Restores the services.
     RestoreServices,
 }
 
-impl Step {
-    /// The kind of fault that begins or ends.
-    pub fn kind(&self) -> Kind {
+impl NemesisAction {
+    /// Returns the kind of fault that this action starts or heals.
+    pub fn kind(&self) -> FaultKind {
         match self {
-            Self::Cut(_) | Self::Heal => Kind::Partition,
-            Self::Kill(_) | Self::Restart => Kind::Kill,
-            Self::Pause(_) | Self::Resume => Kind::Pause,
-            Self::BreakServices(_) | Self::RestoreServices => Kind::Service,
+            Self::Partition(_) | Self::Heal => FaultKind::Partition,
+            Self::Kill(_) | Self::Restart => FaultKind::Kill,
+            Self::Pause(_) | Self::Resume => FaultKind::Pause,
+            Self::BreakServices(_) | Self::RestoreServices => FaultKind::Service,
         }
     }
 
-    /// Whether a fault ends.
-    pub fn heals(&self) -> bool {
+    /// Returns whether this action heals a fault.
+    pub fn is_heal(&self) -> bool {
         matches!(self, Self::Heal | Self::Restart | Self::Resume | Self::RestoreServices)
     }
 }
 
-/// The target of the fault: `n0 n1 | n2`; for services, what they do: `silent`.
-impl fmt::Display for Step {
+/// Formats the fault's target (`n0 n1 | n2`) or, for services, the failure mode (`silent`).
+impl fmt::Display for NemesisAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = |nodes: &[u32]| -> String {
             nodes.iter().map(|node| format!("n{node}")).collect::<Vec<_>>().join(" ")
         };
-        let befallen = match self {
-            Self::Cut(groups) => {
+        let target = match self {
+            Self::Partition(groups) => {
                 groups.iter().map(|group| names(group)).collect::<Vec<_>>().join(" | ")
             }
             Self::Kill(nodes) | Self::Pause(nodes) => {
@@ -115,75 +115,78 @@ impl fmt::Display for Step {
             Self::BreakServices(fault) => format!("{fault:?}").to_lowercase(),
             Self::Heal | Self::Restart | Self::Resume | Self::RestoreServices => String::new(),
         };
-        f.write_str(&befallen)
+        f.write_str(&target)
     }
 }
 
-/// The faults of a run. Each kind begins and ends in turn: the time from one step to the next is uniform between 0 and
-/// twice the interval.
+/// The fault schedule of a run. Each kind alternates between starting and healing, after a delay
+/// that is uniform between 0 and twice the interval.
 #[derive(Debug)]
-pub struct Schedule {
-    timetable: Timetable<Kind>,
+pub struct FaultSchedule {
+    timetable: FaultTimetable<FaultKind>,
     interval: Nanos,
     node_count: usize,
 }
 
-impl Schedule {
-    /// A schedule of these kinds of faults. A partition needs two nodes; with one there is none.
-    pub fn new(kinds: &[Kind], interval: Nanos, node_count: usize, seed: u64) -> Self {
-        let kinds = kinds.iter().filter(|kind| node_count > 1 || **kind != Kind::Partition);
+impl FaultSchedule {
+    /// Creates a schedule for these kinds of faults. Partitions are skipped if there is only one
+    /// node.
+    pub fn new(kinds: &[FaultKind], interval: Nanos, node_count: usize, seed: u64) -> Self {
+        let kinds = kinds.iter().filter(|kind| node_count > 1 || **kind != FaultKind::Partition);
         let kinds = kinds.map(|kind| (*kind as u64, *kind)).collect();
-        Self { timetable: Timetable::new(kinds, interval, seed), interval, node_count }
+        Self { timetable: FaultTimetable::new(kinds, interval, seed), interval, node_count }
     }
 
-    /// The time of the next step.
+    /// Returns the time of the next action.
     pub fn next_due(&self) -> Option<Nanos> {
         self.timetable.next_due()
     }
 
-    /// The next step that is due.
-    pub fn take_due(&mut self, now: Nanos) -> Option<Step> {
-        let entry = self.timetable.take_due(now)?;
-        entry.plan_next(self.interval);
+    /// Returns the next action if one is due.
+    pub fn take_due(&mut self, now: Nanos) -> Option<NemesisAction> {
+        let entry = self.timetable.toggle_next_due(now)?;
+        entry.schedule_next(self.interval);
         let (rng, count) = (&mut entry.rng, self.node_count);
         Some(match (entry.kind, entry.is_active) {
-            (Kind::Partition, true) => Step::Cut(groups(rng, count)),
-            (Kind::Partition, false) => Step::Heal,
-            (Kind::Kill, true) => Step::Kill(victims(rng, count)),
-            (Kind::Kill, false) => Step::Restart,
-            (Kind::Pause, true) => Step::Pause(victims(rng, count)),
-            (Kind::Pause, false) => Step::Resume,
-            (Kind::Service, true) => Step::BreakServices(service_fault(rng)),
-            (Kind::Service, false) => Step::RestoreServices,
+            (FaultKind::Partition, true) => {
+                NemesisAction::Partition(choose_network_partition(rng, count))
+            }
+            (FaultKind::Partition, false) => NemesisAction::Heal,
+            (FaultKind::Kill, true) => NemesisAction::Kill(choose_targets(rng, count)),
+            (FaultKind::Kill, false) => NemesisAction::Restart,
+            (FaultKind::Pause, true) => NemesisAction::Pause(choose_targets(rng, count)),
+            (FaultKind::Pause, false) => NemesisAction::Resume,
+            (FaultKind::Service, true) => NemesisAction::BreakServices(choose_service_fault(rng)),
+            (FaultKind::Service, false) => NemesisAction::RestoreServices,
         })
     }
 }
 
-/// Chooses one node, some, or all.
-fn victims(rng: &mut Rng, count: usize) -> Vec<usize> {
+/// Chooses one node, a random subset, or all nodes.
+fn choose_targets(rng: &mut Rng, count: usize) -> Vec<usize> {
     let mut nodes: Vec<usize> = (0..count).collect();
     rng.shuffle(&mut nodes);
-    let how_many = match rng.u32(..4) {
+    let target_count = match rng.u32(..4) {
         0 => count,
         1 => rng.usize(1..=count),
         _ => 1,
     };
-    nodes.truncate(how_many);
+    nodes.truncate(target_count);
     nodes.sort_unstable();
     nodes
 }
 
-fn service_fault(rng: &mut Rng) -> ServiceFault {
+fn choose_service_fault(rng: &mut Rng) -> ServiceFault {
     match rng.u32(..4) {
         0 => ServiceFault::Silent,
         1 => ServiceFault::Stalled,
-        2 => ServiceFault::Refusing,
-        _ => ServiceFault::Unsure,
+        2 => ServiceFault::Unavailable,
+        _ => ServiceFault::Indefinite,
     }
 }
 
-/// Separates one node from the rest, two halves, or all nodes from each other.
-fn groups(rng: &mut Rng, count: usize) -> Vec<Vec<u32>> {
+/// Chooses a partition: one node isolated, two halves, or every node isolated.
+fn choose_network_partition(rng: &mut Rng, count: usize) -> Vec<Vec<u32>> {
     let mut nodes: Vec<u32> = (0..).take(count).collect();
     rng.shuffle(&mut nodes);
     let mut groups: Vec<Vec<u32>> = match rng.u32(..4) {
@@ -203,43 +206,48 @@ mod tests {
     use super::*;
     use crate::time::SECOND;
 
-    fn steps(kinds: &[Kind], node_count: usize, seed: u64) -> Vec<(Nanos, Step)> {
-        let mut schedule = Schedule::new(kinds, SECOND, node_count, seed);
-        let mut steps = Vec::new();
+    fn scheduled_actions(
+        kinds: &[FaultKind],
+        node_count: usize,
+        seed: u64,
+    ) -> Vec<(Nanos, NemesisAction)> {
+        let mut schedule = FaultSchedule::new(kinds, SECOND, node_count, seed);
+        let mut actions = Vec::new();
         while let Some(at) = schedule.next_due().filter(|&at| at < 500 * SECOND) {
-            steps.push((at, schedule.take_due(at).unwrap()));
+            actions.push((at, schedule.take_due(at).unwrap()));
         }
-        steps
+        actions
     }
 
     #[test]
-    fn a_seed_is_a_schedule() {
-        let kinds = [Kind::Kill, Kind::Pause, Kind::Partition];
-        assert_eq!(steps(&kinds, 5, 1), steps(&kinds, 5, 1));
-        assert_ne!(steps(&kinds, 5, 1), steps(&kinds, 5, 2));
+    fn seed_determines_schedule() {
+        let kinds = [FaultKind::Kill, FaultKind::Pause, FaultKind::Partition];
+        assert_eq!(scheduled_actions(&kinds, 5, 1), scheduled_actions(&kinds, 5, 1));
+        assert_ne!(scheduled_actions(&kinds, 5, 1), scheduled_actions(&kinds, 5, 2));
     }
 
     #[test]
-    fn each_fault_begins_and_ends_in_turn_about_once_an_interval() {
-        let steps = steps(&[Kind::Kill, Kind::Partition], 3, 3);
-        for kind in [Kind::Kill, Kind::Partition] {
-            let of_kind: Vec<_> = steps.iter().filter(|(_, step)| step.kind() == kind).collect();
+    fn faults_alternate_start_and_heal_at_mean_interval() {
+        let actions = scheduled_actions(&[FaultKind::Kill, FaultKind::Partition], 3, 3);
+        for kind in [FaultKind::Kill, FaultKind::Partition] {
+            let of_kind: Vec<_> =
+                actions.iter().filter(|(_, action)| action.kind() == kind).collect();
             assert!((400..600).contains(&of_kind.len()), "{}", of_kind.len());
-            for (index, (_, step)) in of_kind.iter().enumerate() {
-                assert_eq!(step.heals(), index % 2 == 1);
+            for (index, (_, action)) in of_kind.iter().enumerate() {
+                assert_eq!(action.is_heal(), index % 2 == 1);
             }
         }
     }
 
     #[test]
-    fn a_node_alone_cannot_be_partitioned() {
-        assert_eq!(Schedule::new(&[Kind::Partition], SECOND, 1, 1).next_due(), None);
+    fn single_node_is_never_partitioned() {
+        assert_eq!(FaultSchedule::new(&[FaultKind::Partition], SECOND, 1, 1).next_due(), None);
     }
 
     #[test]
-    fn a_partition_names_every_node_once() {
-        for (_, step) in steps(&[Kind::Partition], 5, 4) {
-            if let Step::Cut(groups) = step {
+    fn partition_contains_every_node_once() {
+        for (_, action) in scheduled_actions(&[FaultKind::Partition], 5, 4) {
+            if let NemesisAction::Partition(groups) = action {
                 assert!(groups.len() > 1);
                 let mut nodes: Vec<u32> = groups.concat();
                 nodes.sort_unstable();

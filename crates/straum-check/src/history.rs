@@ -1,9 +1,9 @@
-//! The history of a run: the operations of its clients, and the faults. The checker sees nothing else.
+//! The history of a run: client operations and injected faults. It is the checker's only input.
 //!
-//! In memory a history is compact: keys are numbers, messages are integers. On disk it is `history.jsonl`, which
-//! `docs/history.md` documents.
+//! In memory, keys and messages are integers to keep the history compact. On disk it is
+//! `history.jsonl`, documented in `docs/checker/history.md`.
 
-pub(crate) mod ends;
+pub(crate) mod end_offsets;
 pub mod file;
 
 use std::collections::BTreeMap;
@@ -12,79 +12,81 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::{Nanos, SECOND};
 
-/// The number of a key: an index into [`History::keys`].
+/// A key's index in [`History::keys`]. Each key identifies one log.
 pub type KeyId = u32;
 
-/// The place of a message in its log, as a node reports it. Nodes may be wrong, so it may be negative.
+/// A message's offset as reported by a node. It is signed because a faulty node may report a
+/// negative one.
 pub type Offset = i64;
 
 /// The history of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
-    /// The names of the keys. Where a name comes again, the log was deleted and created again: the keys stand for its lives,
-    /// one after the other.
+    /// The key names. A name repeats if its log was deleted and recreated: each incarnation has its
+    /// own key.
     pub keys: Vec<String>,
-    /// The time at which the run began, in milliseconds since 1970.
-    pub began_ms: Option<u64>,
-    /// The operations, in the order of their invocation. An operation's number is its index here.
+    /// The start of the run, as Unix time in milliseconds.
+    pub started_ms: Option<u64>,
+    /// The operations, in invocation order. An operation's number is its index here.
     pub operations: Vec<Operation>,
-    /// The faults, in the order in which they began.
+    /// The injected faults, in start order.
     pub faults: Vec<Fault>,
-    /// The violations of the protocol, in the order in which they were seen.
-    pub violations: Vec<Violation>,
-    /// Whether the run came to its end. The final polls need not have caught up in their time.
+    /// The protocol violations, in the order they were observed.
+    pub violations: Vec<ProtocolViolation>,
+    /// Whether the run completed, even if the final polls timed out before catching up.
     pub finished: bool,
-    /// The node that ended the run before that, if one did.
-    pub crash: Option<Crash>,
+    /// The node crash that aborted the run, if any.
+    pub crash: Option<NodeCrash>,
 }
 
-/// A node that ended by itself or could not be started, which ended the run.
+/// A node that exited unexpectedly or failed to start, which aborts the run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Crash {
-    /// The node.
+pub struct NodeCrash {
+    /// The node's index.
     pub node: u32,
-    /// A description that follows the node's name.
+    /// A description, phrased to follow the node's name.
     pub text: String,
 }
 
-/// A request of a client with its response, or the end of a client.
+/// A client request with its response, or a client crash.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Operation {
-    /// The client. One that crashed or got no response is replaced by another, with a number of its own.
+    /// The client's process number. A client that crashes or times out is replaced by one with a
+    /// new number.
     pub process: u32,
     /// The node that the client is bound to.
     pub node: u32,
     /// The consumer group of the client, if it resumes from committed offsets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<u32>,
-    /// The generation of the group, if the group has members.
+    /// The group generation, if the client is a member of a broker-managed group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<i32>,
-    /// Whether `generation` is the member's own epoch. Then the broker moves partitions one by one, and members of different
-    /// epochs work at the same time (KIP-848).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub own_epoch: bool,
-    /// The sequence number of a send by an idempotent producer: the number of its message to this log, from 0. Such a
-    /// producer sends again when it gets no response, and the log must have the message once.
+    /// Whether `generation` is a member epoch (KIP-848). Partitions are then reassigned
+    /// incrementally, and members in different epochs run concurrently.
+    #[serde(rename = "own_epoch", default, skip_serializing_if = "std::ops::Not::not")]
+    pub uses_member_epoch: bool,
+    /// For a send by an idempotent producer, its sequence number in this log, starting at 0. The
+    /// producer retries when it gets no response, and the log must contain the message only once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<i32>,
     /// The transaction to which the operation belongs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transaction: Option<u32>,
-    /// For a send: the message of which it writes a copy. Copies are written in the transaction that commits the message's
-    /// offset, so each message has one.
+    /// For a send, the input message that it copies. The copy is written in the transaction that
+    /// commits the input's offset, so each input has exactly one committed copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<u64>,
-    /// Whether the client reads only what was committed (`read_committed`).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub committed: bool,
-    /// Whether the operation belongs to the final polls.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub last: bool,
-    /// The time of the request.
+    /// Whether the client uses the `read_committed` isolation level.
+    #[serde(rename = "committed", default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_committed: bool,
+    /// Whether the operation is part of the final polls.
+    #[serde(rename = "last", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_final: bool,
+    /// The invocation time.
     pub invoked_ns: Nanos,
-    /// The time of the response, or when the client gave up.
+    /// The time at which the response arrived or the client gave up.
     pub completed_ns: Nanos,
     /// Whether the operation took effect.
     pub outcome: Outcome,
@@ -92,135 +94,141 @@ pub struct Operation {
     pub action: Action,
 }
 
-/// The effect of an operation, as far as it is known. Source: Jepsen's types of operations.
+/// The completion type of an operation, as in Jepsen: `ok`, `fail` or `info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It did not take effect and never will: the response was a definite error.
-    Fail(Error),
-    /// Nobody knows: there was no response in time, or an indefinite error, or one that makes no sense.
-    Info(Error),
+    /// The operation returned a definite error: it did not take effect and never will.
+    Fail(OperationError),
+    /// The outcome is indeterminate: a timeout, an indefinite error, or a malformed response.
+    Info(OperationError),
 }
 
 impl Operation {
-    /// Whether the client did not wait for the response: it crashed, or its node was killed, or the run ended.
+    /// Returns whether the client stopped waiting because it crashed, its node was killed, or the
+    /// run ended.
     pub fn is_abandoned(&self) -> bool {
         matches!(&self.outcome, Outcome::Info(error) if error.code == ABANDONED)
     }
 
-    /// The end of each log of which the operation shows messages: the offset after the last of them.
-    pub fn ends_of_messages(&self) -> Vec<(KeyId, Offset)> {
+    /// Returns, for each log this operation wrote or read, the offset after its last message.
+    pub fn message_end_offsets(&self) -> Vec<(KeyId, Offset)> {
         match &self.action {
             Action::Send { key, offset: Some(offset), .. } => {
                 vec![(*key, offset.saturating_add(1))]
             }
             Action::Poll { messages, .. } => {
-                let end = |got: &[(Offset, Message)]| {
-                    got.iter().map(|(offset, _)| offset.saturating_add(1)).max()
+                let end = |polled: &[(Offset, Message)]| {
+                    polled.iter().map(|(offset, _)| offset.saturating_add(1)).max()
                 };
-                messages.iter().filter_map(|(key, got)| Some((*key, end(got)?))).collect()
+                messages.iter().filter_map(|(key, polled)| Some((*key, end(polled)?))).collect()
             }
             _ => Vec::new(),
         }
     }
 }
 
-/// The error code if the client did not wait for the response.
+/// Error code for an operation whose client did not wait for the response.
 pub const ABANDONED: i64 = -1;
 
-/// The error code if a poll was refused because the log has no such offset.
+/// Error code for a poll that was rejected because its offset is out of range.
 pub const OUT_OF_RANGE: i64 = -2;
 
-/// An error response, or a description of why there is no response.
+/// An error response, or the reason why there was no response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Error {
-    /// Maelstrom's or Kafka's code, [`ABANDONED`], [`OUT_OF_RANGE`], or 0 for anything else, such as a time-out.
+pub struct OperationError {
+    /// A Maelstrom or Kafka error code, [`ABANDONED`], [`OUT_OF_RANGE`], or 0 for anything else,
+    /// such as a timeout.
     pub code: i64,
-    /// The text of the response, or a description.
+    /// The error message.
     pub text: String,
 }
 
-/// A request and its response. The fields from the response are empty if there was no good one.
+/// A request and its response. Response fields are empty unless the operation succeeded.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// `send`.
+    /// Appends a message to a log (`send`).
     Send {
-        /// The log.
+        /// The target log.
         key: KeyId,
         /// The message, unique within the run.
         value: u64,
-        /// From the response.
+        /// The acknowledged offset, from the response.
         offset: Option<Offset>,
-        /// The key of its own that a record of a compacted topic has.
+        /// The record key, if the topic is compacted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        record: Option<Keyed>,
+        record: Option<KeyedRecord>,
     },
-    /// `poll`.
+    /// Reads messages from one or more logs (`poll`).
     Poll {
-        /// The client's position in each log: the next offset that it wants.
+        /// The next offset to read in each log.
         from: Vec<(KeyId, Offset)>,
-        /// From the response.
+        /// The returned messages, from the response.
         messages: Vec<(KeyId, Vec<(Offset, Message)>)>,
     },
-    /// `commit_offsets`, for the messages of the client's previous poll.
+    /// Commits the offsets of the client's previous poll (`commit_offsets`).
     Commit {
         /// The last processed offset of each key.
         offsets: Vec<(KeyId, Offset)>,
     },
-    /// A new set of keys to read. The client asks by `list_committed_offsets` where to start, unless it starts from the
-    /// beginning.
+    /// Assigns a new set of keys to the client. It fetches its start positions with
+    /// `list_committed_offsets`, unless it starts from the beginning.
     Assign {
         /// The keys that the client reads from now on.
         keys: Vec<KeyId>,
-        /// Whether the client starts from offset 0 of each log, without a request.
+        /// Whether the client starts at offset 0 of each log, without sending a request.
         from_beginning: bool,
-        /// From the response.
+        /// The committed offsets, from the response.
         committed: Vec<(KeyId, Offset)>,
-        /// The positions at which the client continues: its own, else the one after the committed offset, else 0.
-        /// (Maelstrom's client continues at the committed offset itself.)
+        /// The positions at which the client resumes: its current position if it has one, otherwise
+        /// one past the committed offset, otherwise 0. (Maelstrom's client resumes at the committed
+        /// offset itself.)
         positions: Vec<(KeyId, Offset)>,
     },
-    /// `ListOffsets` for the latest offsets. Only brokers get this request.
-    Latest {
-        /// The logs.
+    /// Fetches log end offsets (`ListOffsets`). Used only with brokers.
+    #[serde(rename = "latest")]
+    ListEndOffsets {
+        /// The logs to query.
         keys: Vec<KeyId>,
-        /// From the response: the offset of the next message of each log.
+        /// The end offset of each log, from the response.
         ends: Vec<(KeyId, Offset)>,
     },
-    /// `DeleteTopics`. It takes effect when no broker serves these logs any more.
+    /// Deletes a topic (`DeleteTopics`). Completes once no broker serves its logs.
     Delete {
-        /// The logs.
+        /// The logs of the topic.
         keys: Vec<KeyId>,
     },
-    /// `EndTxn`: the end of a transaction.
-    End {
-        /// Whether it commits. Else it aborts.
+    /// Ends a transaction (`EndTxn`).
+    #[serde(rename = "end")]
+    EndTransaction {
+        /// `true` to commit, `false` to abort.
         commits: bool,
     },
-    /// A request about a topic that several clients change at the same time. No client produces to such a topic.
+    /// An admin request for a topic that several clients modify concurrently. No client produces to
+    /// such a topic.
     Admin {
         /// The name of the topic.
         topic: String,
-        /// The request, and the result of a read.
+        /// The request and, for a read, its result.
         request: AdminRequest,
     },
-    /// Offset commits that a member sent after it had been removed from its group and its successor had joined. The outcome is
-    /// `Ok` if any of them was accepted.
+    /// Offset commits sent by a member after it was removed from its group and its successor
+    /// joined. The outcome is `Ok` if any of them was accepted.
     ZombieCommit {
-        /// Whether they were `TxnOffsetCommit` requests, followed by a commit of the transaction.
+        /// Whether they were `TxnOffsetCommit` requests, followed by a transaction commit.
         transactional: bool,
-        /// Whether `OffsetFetch` returned their offset afterwards.
+        /// Whether a later `OffsetFetch` returned their offset.
         took_effect: bool,
     },
-    /// The client crashed on purpose. The outcome is always `Ok`.
+    /// An intentional client crash. The outcome is always `Ok`.
     Crash,
 }
 
-/// An admin request for one topic. It ends as `Fail` only with [`UNKNOWN_TOPIC_OR_PARTITION`], [`TOPIC_ALREADY_EXISTS`] or
-/// [`INVALID_PARTITIONS`].
+/// An admin request for one topic. Only [`UNKNOWN_TOPIC_OR_PARTITION`], [`TOPIC_ALREADY_EXISTS`]
+/// and [`INVALID_PARTITIONS`] count as definite failures.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdminRequest {
@@ -231,7 +239,7 @@ pub enum AdminRequest {
     },
     /// `CreatePartitions`.
     CreatePartitions {
-        /// The new total.
+        /// The new total number of partitions.
         count: i32,
     },
     /// `IncrementalAlterConfigs` that sets one config.
@@ -245,18 +253,19 @@ pub enum AdminRequest {
     DeleteTopic,
     /// `Metadata`.
     Metadata {
-        /// From the response: the number of partitions.
+        /// The number of partitions, from the response.
         partitions: i32,
     },
     /// `DescribeConfigs`.
     DescribeConfigs {
-        /// From the response: the configs that are set on the topic, of those that clients change.
+        /// The topic's config overrides, from the response. Limited to the configs that clients
+        /// modify.
         configs: BTreeMap<String, String>,
     },
 }
 
 impl AdminRequest {
-    /// Whether the request is `Metadata` or `DescribeConfigs`.
+    /// Returns whether the request is `Metadata` or `DescribeConfigs`.
     pub fn is_read(&self) -> bool {
         matches!(self, Self::Metadata { .. } | Self::DescribeConfigs { .. })
     }
@@ -265,91 +274,92 @@ impl AdminRequest {
 /// Kafka's error code for a topic that does not exist.
 pub const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 
-/// Kafka's error code for `CreateTopics` of a topic that exists.
+/// Kafka's error code for creating a topic that already exists.
 pub const TOPIC_ALREADY_EXISTS: i16 = 36;
 
 /// Kafka's error code for `CreatePartitions` that would not increase the number of partitions.
 pub const INVALID_PARTITIONS: i16 = 37;
 
-/// The time by which `Metadata` and `DescribeConfigs` may lag behind acknowledged changes while there is no fault.
+/// Maximum staleness of `Metadata` and `DescribeConfigs` responses while no fault is active.
 pub const METADATA_LAG: Nanos = 5 * SECOND;
 
-/// The key of a record of a compacted topic.
+/// The key and tombstone flag of a record in a compacted topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keyed {
-    /// The record's own key. A log has many of them.
+pub struct KeyedRecord {
+    /// The record key. Unlike a [`KeyId`], it does not identify a log.
     pub key: u32,
-    /// Whether the record says that its key is gone.
+    /// Whether the record is a tombstone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tombstone: bool,
 }
 
-/// `delete.retention.ms` of compacted topics: the time for which a tombstone stays after it was first compacted.
+/// The `delete.retention.ms` of compacted topics: how long a tombstone is retained after its first
+/// compaction.
 pub const DELETE_RETENTION: Nanos = 10 * SECOND;
 
 /// The content of a message that a poll returned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Message {
-    /// An integer, as our clients send them.
+    /// An integer, which is what the workload's clients send.
     Value(u64),
-    /// JSON that none of our clients sent.
+    /// Any other JSON, which no client can have sent.
     Foreign(Box<str>),
 }
 
-/// A fault that was injected.
+/// An injected fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     /// The kind of fault, such as `partition`, `kill` or `pause`.
     pub kind: String,
-    /// Its target, such as `n0 n1 | n2` or `n1`; for services, what they do instead of serving, such as `silent`.
+    /// The target (`n0 n1 | n2`, `n1`) or, for services, the failure mode (`silent`).
     pub detail: String,
-    /// The time at which it began.
+    /// The time at which the fault started.
     pub from_ns: Nanos,
-    /// The time at which it ended.
+    /// The time at which the fault was healed, if it was.
     pub until_ns: Option<Nanos>,
-    /// The consumer group that it concerns, if no other client has to wait because of it.
+    /// The affected consumer group, if the fault cannot delay any other client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<u32>,
 }
 
-/// A line of a node that breaks the protocol.
+/// A line of node output that violates the Maelstrom protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Violation {
-    /// The time at which it came.
+pub struct ProtocolViolation {
+    /// The time at which the line was received.
     pub at_ns: Nanos,
     /// The node that wrote it.
     pub node: u32,
-    /// The number of the line on the node's stdout, from 1, since its last start.
+    /// The line number on the node's stdout, counted from 1 since its last start.
     pub line_number: u64,
-    /// The rule that it breaks: see `docs/anomalies.md`.
-    pub rule: Rule,
-    /// A description for the developer of the node.
+    /// The violated rule. See `docs/checker/anomalies.md`.
+    pub rule: ProtocolRule,
+    /// A description for the node's developer.
     pub text: String,
-    /// The line, or its beginning.
+    /// The line, possibly truncated.
     pub line: String,
 }
 
-/// The rules of the protocol that a line can break, worst first.
+/// A Maelstrom protocol rule that a line can violate. Variants are ordered most severe first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Rule {
-    /// The line is not a JSON object, but for example a log message or a blank line.
+pub enum ProtocolRule {
+    /// The line is not a JSON object, such as a log message or a blank line.
     NotJson,
-    /// The object is no message: `src`, `dest` or `body` is missing or wrong, there is another field, or `src` is not
-    /// the node itself.
+    /// The object is not a valid message: `src`, `dest` or `body` is missing or invalid, there is
+    /// an unknown field, or `src` is not the node itself.
     MalformedEnvelope,
-    /// `dest` is neither a node nor a service nor a client that ever was.
+    /// `dest` is not a known node, service or client.
     UnknownDestination,
-    /// The reply is for a client that gave up after 5 s.
+    /// The reply is addressed to a client that timed out after 5 s.
     LateReply,
-    /// The body of the reply does not have exactly the fields of its type.
+    /// The reply body does not have exactly the fields of its type.
     MalformedReply,
-    /// The reply answers no request of this client, or answers it twice.
+    /// The reply matches no request from this client, or is a duplicate.
     UnexpectedReply,
 }
 
-impl Rule {
-    /// The name in histories and in `docs/anomalies.md`.
+impl ProtocolRule {
+    /// Returns the name used in histories and in `docs/checker/anomalies.md`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NotJson => "not-json",

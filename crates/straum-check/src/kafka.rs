@@ -1,24 +1,26 @@
-//! Runs clients on brokers that speak Kafka's protocol, under faults. Each client has a thread of its own; all record
-//! one history.
+//! Runs a workload against Kafka-compatible brokers while injecting faults. Each client runs on its
+//! own thread, and all clients record into one history.
 //!
-//! - `bytes`, `batch`, `requests`, `errors`, `connection`: Kafka's protocol, as far as the clients need it.
-//! - `compacted`: the topics of which brokers keep the newest record of each key.
-//! - `leaders`: where not every broker serves all partitions.
-//! - `client`: requests that are retried. `producer`, `consumer` and `member` use it.
-//! - `renewed`: a topic that is deleted and created again.
-//! - `admin`: concurrent changes of topics.
-//! - `zombie`: members that were replaced and go on committing.
-//! - `groups`: the groups, and the number of their members.
-//! - `transaction`: a transactional producer. `writer` uses it, and `member` where it copies messages.
-//! - `run`: the state that all clients share.
-//! - [`machine`]: a broker with its `broker` process, `disk` and `proxy`.
-//! - [`fault`], `nemesis`: the faults of a machine, and their schedule.
+//! - `codec`, `batch`, `requests`, `errors`, `connection`: the subset of the Kafka protocol that
+//!   the clients need.
+//! - `compacted`: configs and records for compacted topics.
+//! - `leaders`: leader routing, for clusters in which only the leader serves a partition.
+//! - `client`: request retries, used by `producer`, `consumer` and `member`.
+//! - `recreated_topic`: a topic that is repeatedly deleted and recreated.
+//! - `admin`: concurrent topic administration.
+//! - `zombie`: group members that keep committing offsets after being replaced.
+//! - `groups`: the consumer groups and their sizes.
+//! - `transaction`: a transactional producer, used by `transaction_writer` and by members that copy
+//!   messages.
+//! - `run`: the state shared by all clients.
+//! - [`machine`]: a `broker` process with its `disk` and network `proxy`.
+//! - [`fault`], `nemesis`: the kinds of faults, their schedule and their injection.
 
 mod admin;
 mod batch;
 mod broker;
-mod bytes;
 mod client;
+mod codec;
 mod compacted;
 mod connection;
 mod consumer;
@@ -32,11 +34,11 @@ mod member;
 mod nemesis;
 mod producer;
 mod proxy;
-mod renewed;
+mod recreated_topic;
 mod requests;
 mod run;
 mod transaction;
-mod writer;
+mod transaction_writer;
 mod zombie;
 
 use std::io;
@@ -47,330 +49,351 @@ use std::time::{Duration, SystemTime};
 
 use fastrand::Rng;
 
-use crate::history::{Crash, TOPIC_ALREADY_EXISTS};
+use crate::history::{NodeCrash, TOPIC_ALREADY_EXISTS};
 use crate::network::MessageCounts;
-use crate::run::{Observer, Recording, RunProgress};
+use crate::run::{RunObserver, RunProgress, RunRecording};
 use crate::time::{MILLISECOND, Nanos, SECOND};
 
 use client::Client;
-use fault::{Kind, Schedule};
-use groups::Group;
-use leaders::Leaders;
-use machine::Machine;
-use member::Member;
+use fault::{BrokerFaultKind, BrokerFaultSchedule};
+use groups::ConsumerGroup;
+use leaders::LeaderCache;
+use machine::BrokerMachine;
+use member::GroupMember;
 use nemesis::Nemesis;
-use producer::Producer;
-use renewed::User;
-use requests::transactions::Protocol;
-use run::{SharedRun, Topics};
+use producer::IdempotentProducer;
+use recreated_topic::RecreatedTopicClient;
+use requests::transactions::TransactionProtocol;
+use run::{SharedRunState, TopicLayout};
 use transaction::TransactionalProducer;
 
-/// The number of topics that no group reads, unless there are transactions. Then each group copies to a topic of its own.
-const OTHER_TOPICS: u32 = 2;
+/// The number of topics that no group consumes. A transactional run instead has one output topic
+/// per group.
+const UNGROUPED_TOPICS: u32 = 2;
 
-/// The number of partitions of a topic.
+/// The number of partitions per topic.
 const PARTITIONS: i32 = 4;
 
-/// The time in which topics must be created.
-const CREATE: Nanos = 20 * SECOND;
+/// The timeout for creating topics.
+const CREATE_TOPICS_TIMEOUT: Nanos = 20 * SECOND;
 
-/// The time in which clients must complete their requests after all faults. It covers the time after which the checker
-/// calls one stuck, and that for which a group may have to wait for members that died.
-const FINISH: Nanos = 25 * SECOND;
+/// How long clients have to complete their requests after all faults are healed. It covers the
+/// checker's threshold for a stuck operation, plus the time a group may wait for crashed members.
+const RECOVERY_TIMEOUT: Nanos = 25 * SECOND;
 
-/// The interval at which the run checks whether something is due.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often the main thread steps the nemeses and reports progress.
+const TICK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The settings of a run.
+/// The settings of a Kafka workload run.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// The number of producers, of consumers without a group, and of members in each group. Many groups have fewer members.
+pub struct KafkaRunSettings {
+    /// The number of producers, of standalone consumers, and of members per group. Groups are
+    /// smaller if there are many of them.
     pub clients: usize,
-    /// The number of consumer groups. Each has a topic of its own.
+    /// The number of consumer groups. Each consumes its own topic.
     pub groups: u32,
-    /// Whether producers write in transactions, and groups copy what they read in transactions.
+    /// Whether producers write in transactions and groups run a transactional
+    /// consume-transform-produce loop.
     pub transactions: bool,
     /// The duration of the workload.
     pub time_limit_ns: Nanos,
-    /// Messages a second, of all producers together, on average.
+    /// The mean total produce rate, in messages per second.
     pub rate: f64,
-    /// The mean time between the beginning and the end of a fault, and until the next one.
+    /// The mean duration of a fault, and the mean time between faults.
     pub fault_interval_ns: Nanos,
-    /// The seed of the operations and faults.
+    /// The random seed for operations and faults.
     pub seed: u64,
 }
 
-/// The brokers that are judged, at least one.
+/// The brokers under test. There is at least one.
 #[derive(Debug)]
-pub enum Brokers {
-    /// Brokers that run already, by their addresses.
-    Running(Vec<SocketAddr>),
-    /// Brokers that are started for the run, and the faults of each.
-    Managed(Vec<Machine>, Vec<Kind>),
+pub enum BrokersUnderTest {
+    /// The addresses of brokers that are already running.
+    External(Vec<SocketAddr>),
+    /// Brokers started for this run, and the kinds of faults to inject into each.
+    Managed(Vec<BrokerMachine>, Vec<BrokerFaultKind>),
 }
 
-impl Brokers {
-    /// Finds brokers that run already.
+impl BrokersUnderTest {
+    /// Probes brokers that are already running at `addresses`.
     ///
     /// # Errors
-    /// When no broker responds at one of these addresses.
-    pub fn running(addresses: &[String]) -> io::Result<Self> {
-        let find = |address: &String| {
-            let wrong =
+    /// Fails if any address does not respond as a Kafka broker.
+    pub fn probe_external(addresses: &[String]) -> io::Result<Self> {
+        let probe = |address: &String| {
+            let with_address =
                 |error: io::Error| io::Error::new(error.kind(), format!("{address}: {error}"));
-            let found = TcpStream::connect(address).and_then(|stream| stream.peer_addr());
-            let found = found.map_err(wrong)?;
-            if !broker::responds(found) {
-                return Err(wrong(io::Error::other(
-                    "what listens there does not answer as a broker does",
+            let resolved = TcpStream::connect(address).and_then(|stream| stream.peer_addr());
+            let resolved = resolved.map_err(with_address)?;
+            if !broker::is_responsive(resolved) {
+                return Err(with_address(io::Error::other(
+                    "no valid ApiVersions response; is this a Kafka broker?",
                 )));
             }
-            Ok(found)
+            Ok(resolved)
         };
-        addresses.iter().map(find).collect::<io::Result<_>>().map(Self::Running)
+        addresses.iter().map(probe).collect::<io::Result<_>>().map(Self::External)
     }
 }
 
-/// Runs the workload on brokers. Their errors are in the recording.
+/// Runs the workload against `brokers`. Broker errors are recorded in the history, not returned.
 ///
 /// # Errors
-/// When the topics cannot be created.
+/// Fails if the topics cannot be created.
 pub fn run(
-    settings: &Settings,
-    brokers: &mut Brokers,
-    observer: &mut dyn Observer,
-) -> io::Result<Recording> {
+    settings: &KafkaRunSettings,
+    brokers: &mut BrokersUnderTest,
+    observer: &mut dyn RunObserver,
+) -> io::Result<RunRecording> {
     let seed = settings.seed;
-    // Each run has topics and groups of its own.
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let name = format!("check-{:x}", since_1970.as_millis());
-    let others = if settings.transactions { settings.groups } else { OTHER_TOPICS };
-    let topics = Topics {
-        names: (0..settings.groups + others).map(|topic| format!("{name}-{topic}")).collect(),
-        renewed: format!("{name}-renewed"),
+    // A timestamp prefix gives each run its own topics and groups.
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let name = format!("check-{:x}", since_epoch.as_millis());
+    let extra_topics = if settings.transactions { settings.groups } else { UNGROUPED_TOPICS };
+    let topics = TopicLayout {
+        names: (0..settings.groups + extra_topics).map(|topic| format!("{name}-{topic}")).collect(),
+        recreated: format!("{name}-renewed"),
         empty: format!("{name}-empty"),
         prefix: name,
         partitions: PARTITIONS,
         groups: settings.groups,
-        compacts: !settings.transactions,
-        have_transactions: settings.transactions,
+        has_compacted_topics: !settings.transactions,
+        is_transactional: settings.transactions,
     };
     let addresses = match brokers {
-        Brokers::Running(addresses) => addresses.iter().map(|it| (*it, *it)).collect(),
-        Brokers::Managed(machines, _) => machines.iter().map(Machine::addresses).collect(),
+        BrokersUnderTest::External(addresses) => {
+            addresses.iter().map(|address| (*address, *address)).collect()
+        }
+        BrokersUnderTest::Managed(machines, _) => {
+            machines.iter().map(BrokerMachine::addresses).collect()
+        }
     };
-    let mut run = SharedRun::new(addresses, topics);
+    let mut run = SharedRunState::new(addresses, topics);
     create_topics(&mut run)?;
-    run.leaders = leaders::are_needed(&run).then(Leaders::default);
+    run.leaders = leaders::requires_leader_routing(&run).then(LeaderCache::default);
     let run = run;
-    let groups = groups::groups(&run);
+    let groups = groups::plan_groups(&run);
     wait_for_coordinators(&run, &groups);
-    let can_fail_over = matches!(brokers, Brokers::Managed(machines, faults)
-        if machines.len() > 1 && faults.contains(&Kind::Pause));
+    let can_fail_over = matches!(brokers, BrokersUnderTest::Managed(machines, faults)
+        if machines.len() > 1 && faults.contains(&BrokerFaultKind::Pause));
     let nemeses = match brokers {
-        Brokers::Running(_) => Vec::new(),
-        Brokers::Managed(machines, faults) => {
-            let schedule = |seed| Schedule::new(faults, settings.fault_interval_ns, seed);
+        BrokersUnderTest::External(_) => Vec::new(),
+        BrokersUnderTest::Managed(machines, faults) => {
+            let schedule =
+                |seed| BrokerFaultSchedule::new(faults, settings.fault_interval_ns, seed);
             let machines = (seed..).zip(machines);
             machines.map(|(seed, machine)| Nemesis::new(machine, schedule(seed))).collect()
         }
     };
     let mut reporter = ProgressReporter {
         run: &run,
-        began: run.worked(),
-        limit: settings.time_limit_ns,
+        started_at_ns: run.active_time(),
+        time_limit_ns: settings.time_limit_ns,
         observer,
     };
-    let is_over = AtomicBool::new(false);
+    let done = AtomicBool::new(false);
     let mut elapsed_ns = 0;
     let crash = thread::scope(|scope| {
-        scope.spawn(|| run.note_halts(&is_over));
+        scope.spawn(|| run.monitor_self_pauses(&done));
         let clients = start_clients(scope, settings, &run, &groups, can_fail_over);
         let crash = inject_faults(nemeses, &run, &mut reporter).err();
-        elapsed_ns = run.worked();
-        run.finish();
-        run.give_up_in(if crash.is_none() { FINISH } else { 0 });
+        elapsed_ns = run.active_time();
+        run.end_workload();
+        run.set_deadline_in(if crash.is_none() { RECOVERY_TIMEOUT } else { 0 });
         while clients.iter().any(|client| !client.is_finished()) {
             if !reporter.report("recovery") {
-                run.give_up_in(0);
+                run.set_deadline_in(0);
             }
-            thread::sleep(LOOK);
+            thread::sleep(TICK_INTERVAL);
         }
-        is_over.store(true, Ordering::Relaxed);
+        done.store(true, Ordering::Relaxed);
         crash
     });
     let mut finished = reporter.report("final polls") && crash.is_none();
     if finished {
-        finished = consumer::read_all(&run);
-        run.give_up_in(FINISH);
-        member::list_committed(&run, &groups);
+        finished = consumer::run_final_polls(&run);
+        run.set_deadline_in(RECOVERY_TIMEOUT);
+        member::record_final_offsets(&run, &groups);
     }
     let mut history = std::mem::take(&mut run.state().history);
     history.finished = finished;
-    history.crash = crash.map(|error| Crash { node: 0, text: error.to_string() });
-    Ok(Recording { history, counts: MessageCounts::default(), trace: Vec::new(), elapsed_ns })
+    history.crash = crash.map(|error| NodeCrash { node: 0, text: error.to_string() });
+    Ok(RunRecording { history, counts: MessageCounts::default(), trace: Vec::new(), elapsed_ns })
 }
 
-/// Injects faults until the workload is over, and ends them.
+/// Injects faults until the workload ends, then heals them and waits for the brokers to recover.
 fn inject_faults(
     mut nemeses: Vec<Nemesis<'_>>,
-    run: &SharedRun,
+    run: &SharedRunState,
     reporter: &mut ProgressReporter<'_>,
 ) -> io::Result<()> {
     loop {
-        let elapsed = run.worked().saturating_sub(reporter.began);
-        if elapsed >= reporter.limit || !reporter.report("workload") {
-            // A broker may be unable to start while another is still paused.
+        let elapsed = run.active_time().saturating_sub(reporter.started_at_ns);
+        if elapsed >= reporter.time_limit_ns || !reporter.report("workload") {
+            // Heal all brokers before waiting: one may be unable to start while another is paused.
             nemeses.iter_mut().try_for_each(Nemesis::heal)?;
             return nemeses.into_iter().try_for_each(|nemesis| nemesis.wait_for_recovery(run));
         }
         for nemesis in &mut nemeses {
-            nemesis.step(run, elapsed)?;
+            nemesis.tick(run, elapsed)?;
         }
-        thread::sleep(LOOK);
+        thread::sleep(TICK_INTERVAL);
     }
 }
 
-/// Creates all topics. A broker that refuses to compact some gets ordinary ones.
-fn create_topics(run: &mut SharedRun) -> io::Result<()> {
+/// Creates all topics. Falls back to non-compacted topics if the broker rejects the compaction
+/// configs.
+fn create_topics(run: &mut SharedRunState) -> io::Result<()> {
     let even =
         run.topics.names.iter().step_by(2).chain([&run.topics.empty]).cloned().collect::<Vec<_>>();
     let odd = run.topics.names.iter().skip(1).step_by(2).cloned().collect::<Vec<_>>();
-    create(run, &even, &[])?;
-    run.topics.compacts = run.topics.compacts && create(run, &odd, &compacted::SETTINGS).is_ok();
-    if run.topics.compacts { Ok(()) } else { create(run, &odd, &[]) }
+    create_topics_with_configs(run, &even, &[])?;
+    run.topics.has_compacted_topics = run.topics.has_compacted_topics
+        && create_topics_with_configs(run, &odd, &compacted::TOPIC_CONFIGS).is_ok();
+    if run.topics.has_compacted_topics {
+        Ok(())
+    } else {
+        create_topics_with_configs(run, &odd, &[])
+    }
 }
 
-/// The time that a broker has to create or delete topics, in milliseconds.
-fn create_timeout_ms() -> i32 {
-    i32::try_from(CREATE / MILLISECOND).unwrap_or(i32::MAX)
+/// Returns the broker-side timeout for topic administration requests.
+fn admin_timeout_ms() -> i32 {
+    i32::try_from(CREATE_TOPICS_TIMEOUT / MILLISECOND).unwrap_or(i32::MAX)
 }
 
-fn create(run: &SharedRun, names: &[String], settings: &[(&str, &str)]) -> io::Result<()> {
-    let shape = (run.topics.partitions, run.replicas());
-    let request = requests::create_topics(names, shape, settings, create_timeout_ms());
-    run.give_up_in(CREATE);
-    let created = Client::new(run).retry(&request, |created| {
-        // A topic exists if an earlier try created it whose response was lost.
+fn create_topics_with_configs(
+    run: &SharedRunState,
+    names: &[String],
+    configs: &[(&str, &str)],
+) -> io::Result<()> {
+    let shape = (run.topics.partitions, run.replication_factor());
+    let request = requests::create_topics(names, shape, configs, admin_timeout_ms());
+    run.set_deadline_in(CREATE_TOPICS_TIMEOUT);
+    let created = Client::new(run).call_with_retry(&request, |created| {
+        // The topic already exists if an earlier attempt succeeded but its response was lost.
         created
             .iter()
             .map(|(_, code)| if *code == TOPIC_ALREADY_EXISTS { 0 } else { *code })
             .collect()
     });
-    run.give_up_in(Nanos::MAX);
+    run.set_deadline_in(Nanos::MAX);
     let created = created
         .map_err(|error| io::Error::other(format!("cannot create topics: {}", error.text)))?;
     match created.iter().find(|(_, code)| *code != 0 && *code != TOPIC_ALREADY_EXISTS) {
         Some((topic, code)) => Err(io::Error::other(format!(
-            "cannot create the topic {topic}: {}",
-            errors::name(*code)
+            "cannot create topic {topic}: {}",
+            errors::error_name(*code)
         ))),
         None => Ok(()),
     }
 }
 
-/// Waits until the brokers can say what groups have committed. The first such request may take long: Kafka creates a
-/// topic of 50 partitions for it. Errors show in the requests of the members.
-fn wait_for_coordinators(run: &SharedRun, groups: &[Group]) {
-    run.give_up_in(CREATE);
+/// Waits until the group coordinators serve `OffsetFetch`. The first request can be slow, because
+/// Kafka creates its 50-partition offsets topic on demand. Errors are ignored here; they surface in
+/// the members' requests.
+fn wait_for_coordinators(run: &SharedRunState, groups: &[ConsumerGroup]) {
+    run.set_deadline_in(CREATE_TOPICS_TIMEOUT);
     for group in groups {
-        let partitions = run.topics.partitions(&run.topics.of_group(group.number));
+        let partitions = run.topics.partitions(&run.topics.group_keys(group.number));
         let request = requests::offset_fetch(&group.name, &partitions);
-        let _ = Client::to_coordinator(run, &group.name).retry(&request, requests::codes);
+        let _ = Client::for_group_coordinator(run, &group.name)
+            .call_with_retry(&request, requests::error_codes);
     }
-    run.give_up_in(Nanos::MAX);
+    run.set_deadline_in(Nanos::MAX);
 }
 
 fn start_clients<'s, 'r: 's>(
     scope: &'s Scope<'s, 'r>,
-    settings: &Settings,
-    run: &'r SharedRun,
-    groups: &'r [Group],
+    settings: &KafkaRunSettings,
+    run: &'r SharedRunState,
+    groups: &'r [ConsumerGroup],
     can_fail_over: bool,
 ) -> Vec<ScopedJoinHandle<'s, ()>> {
     let mut seeds = Rng::with_seed(settings.seed);
     let mut clients = Vec::new();
-    let members = groups::members(settings.clients, settings.groups);
-    #[expect(clippy::cast_precision_loss, reason = "there are few")]
+    let members = groups::members_per_group(settings.clients, settings.groups);
+    #[expect(clippy::cast_precision_loss, reason = "the client count is small")]
     let rate = settings.rate / settings.clients as f64;
     for index in 0..settings.clients {
-        // Most clients speak version 2 of the transactions' protocol.
-        let protocol = if index % 3 == 2 { Protocol::V1 } else { Protocol::V2 };
+        // Most clients use transaction protocol version 2.
+        let protocol =
+            if index % 3 == 2 { TransactionProtocol::V1 } else { TransactionProtocol::V2 };
         let seed = seeds.u64(..);
         if settings.transactions {
             let id = format!("{}-writer-{index}", run.topics.names[0]);
-            run.producers.fetch_add(1, Ordering::SeqCst);
+            run.active_producers.fetch_add(1, Ordering::SeqCst);
             clients.push(scope.spawn(move || {
-                writer::write(run, &id, protocol, rate, seed);
-                run.producers.fetch_sub(1, Ordering::SeqCst);
+                transaction_writer::run_transactions(run, &id, protocol, rate, seed);
+                run.active_producers.fetch_sub(1, Ordering::SeqCst);
             }));
         } else {
-            let producer = Producer::new(run, rate, seed);
-            clients.push(scope.spawn(move || producer.work()));
+            let producer = IdempotentProducer::new(run, rate, seed);
+            clients.push(scope.spawn(move || producer.run()));
         }
         let seed = seeds.u64(..);
-        clients.push(scope.spawn(move || consumer::read(run, false, seed)));
+        clients.push(scope.spawn(move || consumer::consume(run, false, seed)));
         let seed = seeds.u64(..);
         clients.push(scope.spawn(move || {
-            if run.topics.have_transactions {
-                consumer::read(run, true, seed);
+            if run.topics.is_transactional {
+                consumer::consume(run, true, seed);
             } else {
-                consumer::read_compacted(run, seed);
+                consumer::consume_compacted(run, seed);
             }
         }));
         for group in groups.iter().filter(|_| index < members) {
-            let copier = settings.transactions.then(|| {
+            let transactional_producer = settings.transactions.then(|| {
                 let id = format!("{}-copier-{index}", group.name);
                 TransactionalProducer::new(run, id, protocol)
             });
-            let member = Member::new(run, group, copier, seeds.u64(..));
-            clients.push(scope.spawn(move || member.work()));
+            let member = GroupMember::new(run, group, transactional_producer, seeds.u64(..));
+            clients.push(scope.spawn(move || member.run()));
         }
     }
-    if Client::new(run).serves(&[requests::topics::DELETE]) {
+    if Client::new(run).supports_apis(&[requests::topics::DELETE_TOPICS]) {
         let seed = seeds.u64(..);
-        clients.push(scope.spawn(move || renewed::renew(run, seed)));
+        clients.push(scope.spawn(move || recreated_topic::run_recreate_loop(run, seed)));
         for index in 0..settings.clients {
-            let user = User::new(run, index % 2 == 1, seeds.u64(..));
-            clients.push(scope.spawn(move || user.work()));
+            let client = RecreatedTopicClient::new(run, index % 2 == 1, seeds.u64(..));
+            clients.push(scope.spawn(move || client.run()));
         }
     }
-    if Client::new(run).serves(&requests::topics::NEEDED_FOR_ADMIN) {
-        for _ in 0..admin::TOPICS {
+    if Client::new(run).supports_apis(&requests::topics::REQUIRED_ADMIN_APIS) {
+        for _ in 0..admin::CONCURRENT_TOPICS {
             let seed = seeds.u64(..);
-            clients.push(scope.spawn(move || admin::work(run, seed)));
+            clients.push(scope.spawn(move || admin::run_rounds(run, seed)));
         }
     }
     let (failover_interval, seed) =
         (can_fail_over.then_some(settings.fault_interval_ns), seeds.u64(..));
-    clients.push(scope.spawn(move || zombie::work(run, failover_interval, seed)));
+    clients.push(scope.spawn(move || zombie::run_rounds(run, failover_interval, seed)));
     clients
 }
 
-/// Reports the progress of a run to its observer.
+/// A reporter of run progress to the observer.
 struct ProgressReporter<'a> {
-    run: &'a SharedRun,
-    began: Nanos,
-    limit: Nanos,
-    observer: &'a mut dyn Observer,
+    run: &'a SharedRunState,
+    started_at_ns: Nanos,
+    time_limit_ns: Nanos,
+    observer: &'a mut dyn RunObserver,
 }
 
 impl ProgressReporter<'_> {
-    /// Reports the progress. False if the run is to end.
+    /// Reports progress. Returns `false` if the observer asks to stop the run.
     fn report(&mut self, phase: &'static str) -> bool {
-        let (now, worked) = (self.run.now(), self.run.worked());
+        let (now, active_time) = (self.run.now(), self.run.active_time());
         let state = self.run.state();
         let active = state.history.faults.iter().rev().take(100);
         let active = active.filter(|fault| fault.until_ns.is_none_or(|until| until > now));
         let snapshot = RunProgress {
-            elapsed_ns: worked.saturating_sub(self.began),
-            limit: self.limit,
+            elapsed_ns: active_time.saturating_sub(self.started_at_ns),
+            time_limit_ns: self.time_limit_ns,
             phase,
             outcomes: state.outcomes,
             faults: active.map(|fault| format!("{} {}", fault.kind, fault.detail)).collect(),
         };
         drop(state);
-        self.observer.progress(&snapshot);
-        !self.observer.stop()
+        self.observer.on_progress(&snapshot);
+        !self.observer.should_stop()
     }
 }

@@ -1,14 +1,16 @@
-//! The judge: runs the nodes or brokers of a Kafka-style log under faults, and checks what their clients saw.
+//! A Jepsen-style test harness and checker for Kafka-style logs. It runs nodes or brokers under
+//! faults, records what clients observe, and checks that history for anomalies.
 //!
-//! - [`run`]: runs nodes for Maelstrom. One event loop drives the nodes ([`cluster`]), the [`network`], the services,
-//!   the clients (`workload`) and the faults ([`fault`]).
-//! - [`kafka`]: runs clients on brokers that speak Kafka's protocol.
+//! - [`run`]: runs Maelstrom nodes. One event loop drives the nodes ([`cluster`]), the [`network`],
+//!   the services, the clients (`workload`) and the nemesis ([`fault`]).
+//! - [`kafka`]: runs clients against brokers that speak the Kafka protocol.
 //! - [`history`]: the operations that clients invoked, with their outcomes.
-//! - [`checker`]: finds the anomalies in a history.
-//! - [`measure`] and [`report`]: latencies, rates and lags, and the pages that show them.
+//! - [`checker`]: finds anomalies in a history.
+//! - [`measure`] and [`report`]: latency, throughput and lag, and the reports that present them.
 //!
-//! Only [`cluster::process`] and [`kafka`] read a clock or start a process: a run on simulated nodes is a function of
-//! its options and seed. Nothing here shares code with a node or a broker.
+//! Only [`cluster::process`] and [`kafka`] read a clock or spawn processes, so a run on simulated
+//! nodes is fully determined by its options and seed. This crate shares no code with the systems it
+//! tests.
 
 pub mod checker;
 pub mod cluster;

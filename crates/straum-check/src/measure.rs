@@ -1,4 +1,5 @@
-//! Measures a history: counts, latencies, rates and lags. They are reported, not judged.
+//! Computes counts, latencies, rates and lag from a history. They are reported but do not affect
+//! the verdict.
 
 mod compaction;
 mod lag;
@@ -10,37 +11,38 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-pub use compaction::Compaction;
-pub use lag::Lag;
-pub use latency::Latency;
-pub use loss::Loss;
-pub use series::{LatencySeries, Rates, Series};
+pub use compaction::CompactionStats;
+pub use lag::WorstLag;
+pub use latency::LatencyStats;
+pub use loss::MessageLoss;
+pub use series::{LatencySeries, RateSeries, TimeSeries};
 
 use crate::history::{Action, History, Operation, Outcome};
 use crate::time::{MILLISECOND, Nanos};
 
-/// The measurements of a history, as `results.json` has them: see `docs/results.md`.
+/// Statistics for a history, as written to `results.json`. See `docs/checker/results.md`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Measurements {
-    /// The outcomes of each kind of operation. Kinds without operations are there, too.
+    /// Outcome counts per operation kind, including kinds with no operations.
     pub operations: BTreeMap<OperationKind, OutcomeCounts>,
-    /// The outcomes of all requests: of all operations but crashes and assigns from the beginning.
+    /// Outcome counts for all requests. Excludes crashes and assigns from the beginning.
     pub all_operations: OutcomeCounts,
-    /// The number of [`all_operations`](Self::all_operations) in the workload, without the final polls. Rates count
-    /// these.
+    /// The number of [`all_operations`](Self::all_operations), excluding the final polls. Rates are
+    /// based on this count.
     pub workload_operations: u64,
-    /// The share of [`all_operations`](Self::all_operations) that succeeded, 0 to 1. None if there are no operations.
+    /// The fraction of [`all_operations`](Self::all_operations) that succeeded. `None` if there are
+    /// no operations.
     pub ok_fraction: Option<f64>,
-    /// The latencies of each kind of operation that ever succeeded.
-    pub latencies: BTreeMap<OperationKind, Latency>,
-    /// The poll that was the furthest behind. None if no poll was.
-    pub worst_lag: Option<Lag>,
-    /// The messages that are gone. None if the run did not finish, or has transactions.
-    pub loss: Option<Loss>,
-    /// The removals from compacted logs. None if there are no such logs, or the run did not finish.
-    pub compaction: Option<Compaction>,
-    /// The same figures over time.
-    pub series: Series,
+    /// Latencies for each operation kind that succeeded at least once.
+    pub latencies: BTreeMap<OperationKind, LatencyStats>,
+    /// The poll with the highest lag. `None` if no poll lagged.
+    pub worst_lag: Option<WorstLag>,
+    /// Message loss. `None` if the run did not finish or used transactions.
+    pub loss: Option<MessageLoss>,
+    /// Compaction statistics. `None` if there are no compacted logs or the run did not finish.
+    pub compaction: Option<CompactionStats>,
+    /// The same statistics over time.
+    pub series: TimeSeries,
 }
 
 /// A kind of operation.
@@ -53,84 +55,87 @@ pub enum OperationKind {
     Poll,
     /// A `commit_offsets`.
     Commit,
-    /// An assign of keys, mostly with a `list_committed_offsets`.
+    /// A key assignment, usually with a `list_committed_offsets`.
     Assign,
-    /// A `ListOffsets` of the latest offsets.
-    Latest,
+    /// A `ListOffsets` for the latest offsets.
+    #[serde(rename = "latest")]
+    ListEndOffsets,
     /// A `DeleteTopics`.
     Delete,
     /// An `EndTxn`.
-    End,
-    /// An admin request for a topic that several clients change.
+    #[serde(rename = "end")]
+    EndTransaction,
+    /// An admin request for a topic that several clients modify.
     Admin,
-    /// The offset commits of a member that was replaced.
-    Zombie,
-    /// The crash of a client.
+    /// Offset commits from a replaced group member.
+    #[serde(rename = "zombie")]
+    ZombieCommit,
+    /// A client crash.
     Crash,
 }
 
 impl OperationKind {
-    /// All kinds, in the order of the report.
+    /// All kinds, in report order.
     pub const ALL: [Self; 10] = [
         Self::Send,
         Self::Poll,
         Self::Commit,
         Self::Assign,
-        Self::Latest,
+        Self::ListEndOffsets,
         Self::Delete,
-        Self::End,
+        Self::EndTransaction,
         Self::Admin,
-        Self::Zombie,
+        Self::ZombieCommit,
         Self::Crash,
     ];
 
-    /// The kind of an operation.
-    pub fn of(operation: &Operation) -> Self {
+    /// Returns the kind of an operation.
+    pub fn from_operation(operation: &Operation) -> Self {
         match operation.action {
             Action::Send { .. } => Self::Send,
             Action::Poll { .. } => Self::Poll,
             Action::Commit { .. } => Self::Commit,
             Action::Assign { .. } => Self::Assign,
-            Action::Latest { .. } => Self::Latest,
+            Action::ListEndOffsets { .. } => Self::ListEndOffsets,
             Action::Delete { .. } => Self::Delete,
-            Action::End { .. } => Self::End,
+            Action::EndTransaction { .. } => Self::EndTransaction,
             Action::Admin { .. } => Self::Admin,
-            Action::ZombieCommit { .. } => Self::Zombie,
+            Action::ZombieCommit { .. } => Self::ZombieCommit,
             Action::Crash => Self::Crash,
         }
     }
 
-    /// The name in `results.json`.
+    /// Returns the name used in `results.json`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Send => "send",
             Self::Poll => "poll",
             Self::Commit => "commit",
             Self::Assign => "assign",
-            Self::Latest => "latest",
+            Self::ListEndOffsets => "latest",
             Self::Delete => "delete",
-            Self::End => "end",
+            Self::EndTransaction => "end",
             Self::Admin => "admin",
-            Self::Zombie => "zombie",
+            Self::ZombieCommit => "zombie",
             Self::Crash => "crash",
         }
     }
 }
 
-/// The numbers of operations by outcome.
+/// Operation counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutcomeCounts {
     /// Operations that took effect.
     pub ok: u64,
-    /// Operations that certainly did not take effect.
+    /// Operations that definitely did not take effect.
     pub fail: u64,
-    /// Operations of which nobody knows.
+    /// Operations with an indeterminate outcome.
     pub info: u64,
 }
 
 impl OutcomeCounts {
-    /// The number of all operations.
-    pub fn sum(self) -> u64 {
+    /// Returns the total number of operations.
+    pub fn total(self) -> u64 {
         self.ok + self.fail + self.info
     }
 
@@ -143,67 +148,67 @@ impl OutcomeCounts {
     }
 }
 
-/// Measures a history.
+/// Computes the statistics of a history.
 pub fn measure(history: &History) -> Measurements {
-    let lags = lag::of_polls(history);
+    let lags = lag::poll_lags(history);
     let all_operations = count_requests(history);
     Measurements {
-        ok_fraction: share(all_operations.ok, all_operations.sum()),
-        latencies: latency::by_kind(history),
-        worst_lag: lag::worst(history, &lags),
-        loss: loss::of(history),
-        compaction: compaction::of(history),
-        series: series::of(history, &lags),
-        operations: count(history),
-        workload_operations: requests_of_workload(history).count() as u64,
+        ok_fraction: ratio(all_operations.ok, all_operations.total()),
+        latencies: latency::stats_by_kind(history),
+        worst_lag: lag::worst_lag(history, &lags),
+        loss: loss::measure_loss(history),
+        compaction: compaction::measure_compaction(history),
+        series: series::build_time_series(history, &lags),
+        operations: count_by_kind(history),
+        workload_operations: workload_requests(history).count() as u64,
         all_operations,
     }
 }
 
-/// The requests of the workload, without those of the final polls.
-fn requests_of_workload(history: &History) -> impl Iterator<Item = &Operation> {
-    history.operations.iter().filter(|operation| is_request(operation) && !operation.last)
+/// Returns the workload's requests, excluding the final polls.
+fn workload_requests(history: &History) -> impl Iterator<Item = &Operation> {
+    history.operations.iter().filter(|operation| is_request(operation) && !operation.is_final)
 }
 
-fn count(history: &History) -> BTreeMap<OperationKind, OutcomeCounts> {
+fn count_by_kind(history: &History) -> BTreeMap<OperationKind, OutcomeCounts> {
     let mut counts: BTreeMap<OperationKind, OutcomeCounts> =
         OperationKind::ALL.into_iter().map(|kind| (kind, OutcomeCounts::default())).collect();
     for operation in &history.operations {
-        counts.entry(OperationKind::of(operation)).or_default().add(&operation.outcome);
+        counts.entry(OperationKind::from_operation(operation)).or_default().add(&operation.outcome);
     }
     counts
 }
 
 fn count_requests(history: &History) -> OutcomeCounts {
-    let mut all = OutcomeCounts::default();
+    let mut counts = OutcomeCounts::default();
     for operation in history.operations.iter().filter(|operation| is_request(operation)) {
-        all.add(&operation.outcome);
+        counts.add(&operation.outcome);
     }
-    all
+    counts
 }
 
-/// Whether the operation is a request to a node. Others always succeed and take no time.
+/// Returns whether the operation sends a request. Other operations always succeed instantly.
 pub(crate) fn is_request(operation: &Operation) -> bool {
     !matches!(operation.action, Action::Crash | Action::Assign { from_beginning: true, .. })
 }
 
-/// `part` of `whole`. None if `whole` is 0.
-pub fn share(part: u64, whole: u64) -> Option<f64> {
-    (whole > 0).then(|| float(part) / float(whole))
+/// Returns `part / whole`, or `None` if `whole` is 0.
+pub fn ratio(part: u64, whole: u64) -> Option<f64> {
+    (whole > 0).then(|| to_f64(part) / to_f64(whole))
 }
 
-/// Converts a span to milliseconds, for figures and plots.
-pub fn milliseconds(span: Nanos) -> f64 {
-    float(span) / float(MILLISECOND)
+/// Converts a duration to milliseconds for display.
+pub fn to_millis(duration: Nanos) -> f64 {
+    to_f64(duration) / to_f64(MILLISECOND)
 }
 
-/// Converts a count, for figures and plots.
-#[expect(clippy::cast_precision_loss, reason = "figures need no more than 53 bits")]
-pub fn float(count: u64) -> f64 {
+/// Converts a count to `f64` for display.
+#[expect(clippy::cast_precision_loss, reason = "53 bits are enough for statistics")]
+pub fn to_f64(count: u64) -> f64 {
     count as f64
 }
 
-/// The time at which the last operation ended.
-fn end(history: &History) -> Nanos {
+/// Returns the completion time of the last operation.
+fn last_completion_time(history: &History) -> Nanos {
     history.operations.iter().map(|operation| operation.completed_ns).max().unwrap_or(0)
 }

@@ -1,14 +1,14 @@
 //! The simulated network between clients, nodes and services.
 
 mod counts;
-mod delay;
+mod latency;
 mod line;
-mod transit;
+mod transport;
 
-pub use delay::Distribution;
+pub use latency::LatencyDistribution;
 pub(crate) use line::is_integer;
-pub use line::{body_kind, read_line, write_line};
-pub use transit::{Network, NetworkSettings};
+pub use line::{body_type, parse_line, write_line};
+pub use transport::{Network, NetworkSettings};
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,25 +17,25 @@ use serde::Serialize;
 
 use crate::time::Nanos;
 
-/// The address of a sender or receiver.
+/// The address of a node, client or service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Address {
     /// A node: `n0`, `n1`, …
     Node(u32),
-    /// A client: `c0`, `c1`, … Its number is never used again.
+    /// A client: `c0`, `c1`, … Client numbers are never reused.
     Client(u32),
     /// A service.
     Service(Service),
 }
 
-/// A service that nodes may use.
+/// A Maelstrom service that nodes can call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Service {
     /// `lin-kv`: a linearizable key-value store.
     LinKv,
-    /// `seq-kv`: a sequentially consistent one.
+    /// `seq-kv`: a sequentially consistent key-value store.
     SeqKv,
-    /// `lww-kv`: an eventually consistent one, last write wins.
+    /// `lww-kv`: an eventually consistent, last-write-wins key-value store.
     LwwKv,
     /// `lin-tso`: a linearizable timestamp oracle.
     LinTso,
@@ -52,26 +52,26 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// Reads an address: `n` or `c` with a number without leading zeros, or the name of a service.
+    /// Parses an address: `n` or `c` followed by a number without leading zeros, or a service name.
     pub fn parse(name: &str) -> Option<Self> {
         match name.as_bytes().first()? {
-            b'n' => number(&name[1..]).map(Self::Node),
-            b'c' => number(&name[1..]).map(Self::Client),
+            b'n' => parse_canonical_number(&name[1..]).map(Self::Node),
+            b'c' => parse_canonical_number(&name[1..]).map(Self::Client),
             _ => Service::ALL.into_iter().find(|service| service.name() == name).map(Self::Service),
         }
     }
 }
 
-fn number(digits: &str) -> Option<u32> {
-    let plain = digits == "0" || !digits.starts_with(['0', '+']);
-    if plain { digits.parse().ok() } else { None }
+fn parse_canonical_number(digits: &str) -> Option<u32> {
+    let is_canonical = digits == "0" || !digits.starts_with(['0', '+']);
+    if is_canonical { digits.parse().ok() } else { None }
 }
 
 impl Service {
-    /// All services.
+    /// Every service.
     pub const ALL: [Self; 4] = [Self::LinKv, Self::SeqKv, Self::LwwKv, Self::LinTso];
 
-    /// The name to which nodes send.
+    /// Returns the name by which nodes address the service.
     pub fn name(self) -> &'static str {
         match self {
             Self::LinKv => "lin-kv",
@@ -82,39 +82,39 @@ impl Service {
     }
 }
 
-/// A message between nodes, clients and services.
+/// A message with its sender and receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The sender.
     pub src: Address,
     /// The receiver.
     pub dest: Address,
-    /// The body: a JSON object.
+    /// The body, which is a JSON object.
     pub body: Box<str>,
-    /// In requests to services and their responses, the number of the node's starts so far. A response to a request
-    /// from before the node was killed does not reach it: its connection is gone.
-    pub instance: u32,
+    /// In service requests and replies, the number of times the node has been started. A reply to a
+    /// request sent before the node was killed is dropped, as if the connection had closed.
+    pub incarnation: u32,
 }
 
-/// The numbers of messages that were sent, including lost ones.
+/// Counts of sent messages, including lost ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MessageCounts {
-    /// All messages.
+    /// The total number of messages.
     pub all: u64,
-    /// Messages from or to a client.
+    /// Messages to or from a client.
     pub clients: u64,
     /// Messages between nodes, and between nodes and services.
     pub servers: u64,
-    /// Messages by the `type` of their body: `send`, `send_ok`, `cas`, …
+    /// Messages by body `type`: `send`, `send_ok`, `cas`, …
     pub by_kind: BTreeMap<String, u64>,
 }
 
-/// A message with its times, for the report.
+/// A message with its send and receive times, for the report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TracedMessage {
-    /// The time at which it was sent.
+    /// The time at which the message was sent.
     pub sent_ns: Nanos,
-    /// The time at which it arrived. None if it has not, or was lost.
+    /// The time at which the message arrived, or `None` if it is in flight or was lost.
     pub received_ns: Option<Nanos>,
     /// The message.
     pub envelope: Envelope,
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_an_address_only_if_it_is_written_as_we_write_it() {
+    fn only_canonical_addresses_parse() {
         for name in ["n0", "n10", "c4294967295", "lin-kv", "seq-kv", "lww-kv", "lin-tso"] {
             assert_eq!(
                 Address::parse(name).map(|address| address.to_string()).as_deref(),

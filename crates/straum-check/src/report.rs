@@ -1,100 +1,102 @@
-//! Reports of a run: its progress, the summary on the terminal, `results.json` and `report.html`.
+//! Output of a run: live progress, the terminal summary, `results.json` and `report.html`.
 
 mod anomalies;
 mod charts;
-mod figures;
+mod formatting;
 mod html;
 mod messages;
 mod operations;
 mod page;
 mod progress;
 mod results;
-mod story;
 mod summary;
+mod timeline;
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use figures::plural;
+pub use formatting::pluralize;
 pub use progress::ProgressPrinter;
-pub use results::json;
-pub use summary::{summary, wants_colour};
+pub use results::to_json;
+pub use summary::{render_summary, should_use_color};
 
 use crate::checker::Verdict;
-use crate::history::{Crash, History};
-use crate::measure::{Measurements, float, share};
+use crate::history::{History, NodeCrash};
+use crate::measure::{Measurements, ratio, to_f64};
 use crate::network::{MessageCounts, TracedMessage};
-use crate::time::{Nanos, seconds};
+use crate::time::{Nanos, to_seconds};
 
-/// A finished run, as it is reported.
+/// The input to all reports of a finished run.
 #[derive(Clone, Copy, Debug)]
 pub struct FinishedRun<'a> {
-    /// The options of the workload by name, in the order of the report.
+    /// The workload options as name-value pairs, in display order.
     pub options: &'a [(&'a str, String)],
     /// The command line.
     pub command: &'a str,
-    /// The seed. None if it is unknown.
+    /// The seed, if known.
     pub seed: Option<u64>,
-    /// The time of the start, as text.
+    /// The formatted start time.
     pub started: &'a str,
-    /// The time from the start to the end of the workload, without the final polls.
+    /// The time from the start of the run to the end of the workload, excluding the final polls.
     pub elapsed_ns: Nanos,
     /// The number of nodes.
     pub node_count: usize,
-    /// The history.
+    /// The recorded history.
     pub history: &'a History,
-    /// The verdict of the checker.
+    /// The checker's verdict.
     pub verdict: &'a Verdict,
-    /// The measurements of the history.
+    /// The history's statistics.
     pub measurements: &'a Measurements,
-    /// The numbers of messages; all 0 if they were not counted.
+    /// Network message counts. All 0 if messages were not counted.
     pub counts: &'a MessageCounts,
-    /// The first messages, in the order of sending; may be empty.
+    /// The first network messages, in send order. May be empty.
     pub trace: &'a [TracedMessage],
-    /// The last lines that each node wrote to stderr; may be empty.
+    /// The last lines of each node's stderr. May be empty.
     pub stderr_tails: &'a [String],
-    /// An existing folder for `results.json` and `report.html`.
+    /// An existing directory for `results.json` and `report.html`.
     pub out: &'a Path,
 }
 
 impl FinishedRun<'_> {
-    /// The command that repeats the run with its seed. Arguments after `--` are for the node, so the seed goes before
-    /// it.
-    pub fn command_again(&self) -> String {
-        let (ours, nodes) = match self.command.split_once(" -- ") {
-            Some((ours, nodes)) => (ours, format!(" -- {nodes}")),
+    /// Returns the command that repeats the run with the same seed. The seed is inserted before
+    /// `--`, because later arguments go to the node.
+    pub fn rerun_command(&self) -> String {
+        let (checker_args, node_args) = match self.command.split_once(" -- ") {
+            Some((before, after)) => (before, format!(" -- {after}")),
             None => (self.command, String::new()),
         };
         match self.seed {
-            Some(seed) if !ours.contains(" --seed") => format!("{ours} --seed {seed}{nodes}"),
+            Some(seed) if !checker_args.contains(" --seed") => {
+                format!("{checker_args} --seed {seed}{node_args}")
+            }
             _ => self.command.to_owned(),
         }
     }
 
-    /// The number of messages for each operation. None if they were not counted.
-    fn per_operation(&self, count: u64) -> Option<f64> {
-        share(count, self.measurements.all_operations.sum()).filter(|_| self.counts.all > 0)
+    /// Returns messages per operation, or `None` if messages were not counted.
+    fn messages_per_operation(&self, count: u64) -> Option<f64> {
+        ratio(count, self.measurements.all_operations.total()).filter(|_| self.counts.all > 0)
     }
 
-    /// The number of operations a second in the workload.
+    /// Returns the workload's operations per second.
     fn rate_per_s(&self) -> f64 {
-        float(self.measurements.workload_operations) / seconds(self.elapsed_ns.max(1))
+        to_f64(self.measurements.workload_operations) / to_seconds(self.elapsed_ns.max(1))
     }
 
-    /// The last lines that a crashed node wrote to stderr, if there are any.
-    fn stderr_of(&self, crash: &Crash) -> Option<&str> {
+    /// Returns the last lines of a crashed node's stderr, if any.
+    fn crash_stderr(&self, crash: &NodeCrash) -> Option<&str> {
         let tail = self.stderr_tails.get(crash.node as usize)?.trim_end();
         (!tail.is_empty()).then_some(tail)
     }
 
-    /// The time of the last event.
-    fn end(&self) -> Nanos {
+    /// Returns the time of the last event.
+    fn end_time(&self) -> Nanos {
         let ends = self.history.operations.iter().map(|operation| operation.completed_ns);
         ends.max().unwrap_or(0).max(self.elapsed_ns)
     }
 
-    /// The number of anomalies.
+    /// Returns the total number of anomalies.
     fn anomaly_count(&self) -> u64 {
         self.verdict.findings.iter().map(|finding| finding.count).sum()
     }
@@ -103,11 +105,11 @@ impl FinishedRun<'_> {
 /// Writes `results.json` and `report.html`, and returns the path of the latter.
 ///
 /// # Errors
-/// When a file cannot be written.
-pub fn write_all(run: &FinishedRun<'_>) -> io::Result<PathBuf> {
-    fs::write(run.out.join("results.json"), json(run)?)?;
+/// Returns an error if a file cannot be written.
+pub fn write_reports(run: &FinishedRun<'_>) -> io::Result<PathBuf> {
+    fs::write(run.out.join("results.json"), to_json(run)?)?;
     let path = report_path(run);
-    fs::write(&path, page::html(run))?;
+    fs::write(&path, page::render_html(run))?;
     Ok(path)
 }
 

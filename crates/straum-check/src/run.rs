@@ -1,7 +1,7 @@
-//! Runs nodes for Maelstrom on one clock, from the first `init` to the final polls.
+//! Runs Maelstrom nodes against a single clock, from the first `init` to the final polls.
 //!
-//! - `event_loop`: carries messages, and injects the faults.
-//! - `scheduler`: decides what each client asks next, in each of the `phases`.
+//! - `event_loop`: delivers messages and injects faults.
+//! - `scheduler`: chooses each client's next request in each of the `phases`.
 //! - `nodes`, `workers`, `timers`, `offsets`, `nemesis`: the state of the run.
 
 mod event_loop;
@@ -20,95 +20,96 @@ use crate::measure::OutcomeCounts;
 use crate::network::{Envelope, MessageCounts, NetworkSettings, TracedMessage};
 use crate::time::{Nanos, SECOND};
 
-/// The time after which a client gives up waiting for a response. Source: Maelstrom's `client.clj`.
+/// Client request timeout, from Maelstrom's `client.clj`.
 pub const REQUEST_TIMEOUT: Nanos = 5 * SECOND;
 
-/// The time in which the final polls must catch up. Source: Maelstrom's `workload/kafka.clj`.
-pub const FINAL_POLLS: Nanos = 10 * SECOND;
+/// Time limit for the final polls to catch up, from Maelstrom's `workload/kafka.clj`.
+pub const FINAL_POLLS_TIMEOUT: Nanos = 10 * SECOND;
 
 /// The settings of a run.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The number of nodes, at least 1.
     pub node_count: usize,
-    /// The number of clients at a time, at least 1.
+    /// The number of concurrent clients, at least 1.
     pub concurrency: usize,
     /// The duration of the workload.
     pub time_limit_ns: Nanos,
-    /// Operations a second, of all clients together, on average.
+    /// Average operations per second, across all clients.
     pub rate: f64,
-    /// The latency and the losses of the network.
+    /// Network latency and loss.
     pub network: NetworkSettings,
-    /// The kinds of faults.
-    pub faults: Vec<fault::Kind>,
-    /// The mean time between the beginning and the end of a fault, and until the next one.
+    /// The kinds of faults to inject.
+    pub faults: Vec<fault::FaultKind>,
+    /// The mean duration of a fault, and the mean time until the next one.
     pub fault_interval_ns: Nanos,
-    /// The number of keys that are written to at a time.
+    /// The number of keys being written at any one time.
     pub key_count: usize,
-    /// The number of messages that a key gets before another takes its place.
+    /// The number of messages sent to a key before it is replaced by a new key.
     pub max_writes_per_key: u64,
-    /// The seed of the operations, faults and latencies.
+    /// The seed for operations, faults and latencies.
     pub seed: u64,
 }
 
-/// The recording of a run: all that is known of it at its end.
+/// Everything recorded during a run.
 #[derive(Debug)]
-pub struct Recording {
+pub struct RunRecording {
     /// The operations and faults.
     pub history: History,
-    /// The number of messages, without those that start the nodes.
+    /// Network message counts, excluding node initialization.
     pub counts: MessageCounts,
-    /// The first messages.
+    /// The first network messages.
     pub trace: Vec<TracedMessage>,
     /// The time from the start of the run to the end of the workload.
     pub elapsed_ns: Nanos,
 }
 
-/// An observer of a run. By default it does nothing.
-pub trait Observer {
+/// Callbacks for monitoring and stopping a run. The defaults do nothing.
+pub trait RunObserver {
     /// Called several times a second.
-    fn progress(&mut self, _snapshot: &RunProgress) {}
+    fn on_progress(&mut self, _snapshot: &RunProgress) {}
     /// Called when a message is sent.
-    fn sent(&mut self, _envelope: &Envelope) {}
-    /// Called when a message arrives.
-    fn received(&mut self, _envelope: &Envelope) {}
-    /// Whether to end the run early. It is recorded up to then.
-    fn stop(&mut self) -> bool {
+    fn on_send(&mut self, _envelope: &Envelope) {}
+    /// Called when a message is received.
+    fn on_receive(&mut self, _envelope: &Envelope) {}
+    /// Returns whether to stop the run early. The history up to that point is still recorded.
+    fn should_stop(&mut self) -> bool {
         false
     }
 }
 
-/// The observer that does nothing.
-impl Observer for () {}
+/// A no-op observer.
+impl RunObserver for () {}
 
-/// The progress of a run.
+/// A snapshot of a run's progress.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RunProgress {
-    /// The time since the workload began.
+    /// The time since the workload started.
     pub elapsed_ns: Nanos,
     /// The duration of the workload.
-    pub limit: Nanos,
-    /// The name of the phase.
+    pub time_limit_ns: Nanos,
+    /// The name of the current phase.
     pub phase: &'static str,
-    /// The outcomes of the operations.
+    /// Operation counts so far.
     pub outcomes: OutcomeCounts,
     /// The active faults.
     pub faults: Vec<String>,
 }
 
-/// Runs the workload on a cluster of nodes that are all down.
+/// Starts the cluster's nodes, which must all be down, and runs the workload.
 ///
 /// # Errors
-/// When the system fails. The errors of nodes are in the recording.
+/// Returns an error if the harness itself hits an I/O error. Node failures are part of the
+/// recording.
 pub fn run(
     settings: &Settings,
     cluster: &mut impl Cluster,
-    observer: &mut dyn Observer,
-) -> std::io::Result<Recording> {
+    observer: &mut dyn RunObserver,
+) -> std::io::Result<RunRecording> {
     event_loop::EventLoop::new(settings, cluster, observer).run()
 }
 
-/// The number in the name of a node or a client.
-fn number(index: usize) -> u32 {
+/// Converts an index to the numeric part of a node or client ID.
+fn index_to_id(index: usize) -> u32 {
     u32::try_from(index).unwrap_or(u32::MAX)
 }

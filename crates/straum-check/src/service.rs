@@ -1,4 +1,5 @@
-//! Maelstrom's services for nodes: three key-value stores and a timestamp oracle. Source: its `doc/services.md`.
+//! Maelstrom's services: three key-value stores and a timestamp oracle. Source: Maelstrom's
+//! `doc/services.md`.
 
 mod eventual;
 mod json;
@@ -11,109 +12,114 @@ use std::mem;
 use crate::fault::ServiceFault;
 use crate::network::{Address, Envelope, Service};
 
-use eventual::Eventual;
-use linearizable::Linearizable;
-use request::{Reply, Request, ServiceError};
-use sequential::Sequential;
+use eventual::LastWriteWinsStore;
+use linearizable::LinearizableStore;
+use request::{ServiceError, ServiceReply, ServiceRequest};
+use sequential::SequentialStore;
 
-/// The services of a run. The same requests with the same seed give the same replies.
+/// The services of a run. Replies are deterministic for a given seed and sequence of requests.
 #[derive(Debug)]
 pub(crate) struct Services {
-    lin_kv: Linearizable,
-    seq_kv: Sequential,
-    lww_kv: Eventual,
-    /// The next timestamp of `lin-tso`.
+    lin_kv: LinearizableStore,
+    seq_kv: SequentialStore,
+    lww_kv: LastWriteWinsStore,
+    /// The next timestamp that `lin-tso` returns.
     next_timestamp: u64,
     /// The active fault.
     fault: Option<ServiceFault>,
-    /// The requests that came while the services were stalled.
+    /// The requests received while the services were stalled.
     stalled: Vec<Envelope>,
 }
 
 impl Services {
-    /// Services without data. Timestamps begin at 0.
+    /// Creates empty services. Timestamps start at 0.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
-            lin_kv: Linearizable::default(),
-            seq_kv: Sequential::new(seed),
-            lww_kv: Eventual::new(seed.wrapping_add(1)),
+            lin_kv: LinearizableStore::default(),
+            seq_kv: SequentialStore::new(seed),
+            lww_kv: LastWriteWinsStore::new(seed.wrapping_add(1)),
             next_timestamp: 0,
             fault: None,
             stalled: Vec::new(),
         }
     }
 
-    /// Takes a message to a service and returns the reply, if there is one.
-    pub(crate) fn take(&mut self, service: Service, envelope: Envelope) -> Option<Envelope> {
-        let Envelope { src, dest, body, instance } = &envelope;
+    /// Handles a message to a service, subject to the active fault, and returns the reply, if any.
+    pub(crate) fn handle_message(
+        &mut self,
+        service: Service,
+        envelope: Envelope,
+    ) -> Option<Envelope> {
+        let Envelope { src, dest, body, incarnation } = &envelope;
         let reply = match self.fault {
-            None => self.handle(service, *src, body),
+            None => self.handle_request(service, *src, body),
             Some(ServiceFault::Silent) => None,
             Some(ServiceFault::Stalled) => {
                 self.stalled.push(envelope);
                 return None;
             }
-            Some(ServiceFault::Refusing) => refuse(body, 11, "temporarily unavailable"),
-            Some(ServiceFault::Unsure) => {
-                self.handle(service, *src, body);
-                refuse(body, 13, "crashed")
+            Some(ServiceFault::Unavailable) => error_reply(body, 11, "temporarily unavailable"),
+            Some(ServiceFault::Indefinite) => {
+                self.handle_request(service, *src, body);
+                error_reply(body, 13, "crashed")
             }
         };
-        Some(Envelope { src: *dest, dest: *src, body: reply?.into(), instance: *instance })
+        Some(Envelope { src: *dest, dest: *src, body: reply?.into(), incarnation: *incarnation })
     }
 
-    pub(crate) fn begin(&mut self, fault: ServiceFault) {
+    pub(crate) fn inject_fault(&mut self, fault: ServiceFault) {
         self.fault = Some(fault);
     }
 
-    /// Ends the fault, and returns the requests that were stalled.
-    pub(crate) fn recover(&mut self) -> Vec<Envelope> {
+    /// Heals the fault and returns the stalled requests.
+    pub(crate) fn heal_fault(&mut self) -> Vec<Envelope> {
         self.fault = None;
         mem::take(&mut self.stalled)
     }
 
-    /// Carries out a request and returns the body of the reply.
+    /// Executes a request and returns the body of the reply.
     ///
-    /// None if the request has no integer `msg_id` to refer to. It is carried out all the same.
-    fn handle(&mut self, service: Service, src: Address, body: &str) -> Option<String> {
-        let (msg_id, request) = request::read(body);
+    /// Returns `None` if the request has no integer `msg_id` to reply to. The request is still
+    /// executed.
+    fn handle_request(&mut self, service: Service, src: Address, body: &str) -> Option<String> {
+        let (msg_id, request) = request::parse(body);
         let reply = request
-            .and_then(|request| self.carry_out(service, src, request))
-            .unwrap_or_else(Reply::Error);
+            .and_then(|request| self.execute(service, src, request))
+            .unwrap_or_else(ServiceReply::Error);
         msg_id.map(|msg_id| reply.to_body(msg_id))
     }
 
-    fn carry_out(
+    fn execute(
         &mut self,
         service: Service,
         src: Address,
-        request: Request,
-    ) -> Result<Reply, ServiceError> {
+        request: ServiceRequest,
+    ) -> Result<ServiceReply, ServiceError> {
         match (service, request) {
-            (Service::LinKv, Request::KeyValue { key, operation }) => {
+            (Service::LinKv, ServiceRequest::KeyValue { key, operation }) => {
                 Ok(self.lin_kv.apply(key, &operation))
             }
-            (Service::SeqKv, Request::KeyValue { key, operation }) => {
+            (Service::SeqKv, ServiceRequest::KeyValue { key, operation }) => {
                 Ok(self.seq_kv.apply(src, key, &operation))
             }
-            (Service::LwwKv, Request::KeyValue { key, operation }) => {
+            (Service::LwwKv, ServiceRequest::KeyValue { key, operation }) => {
                 Ok(self.lww_kv.apply(key, &operation))
             }
-            (Service::LinTso, Request::Timestamp) => Ok(self.give_timestamp()),
+            (Service::LinTso, ServiceRequest::Timestamp) => Ok(self.issue_timestamp()),
             (service, _) => Err(ServiceError::not_supported(service)),
         }
     }
 
-    fn give_timestamp(&mut self) -> Reply {
+    fn issue_timestamp(&mut self) -> ServiceReply {
         self.next_timestamp += 1;
-        Reply::Timestamp(self.next_timestamp - 1)
+        ServiceReply::Timestamp(self.next_timestamp - 1)
     }
 }
 
-/// Replies with an error. Nothing is carried out.
-fn refuse(body: &str, code: u32, text: &str) -> Option<String> {
-    let (msg_id, _) = request::read(body);
-    msg_id.map(|msg_id| Reply::Error(ServiceError::new(code, text)).to_body(msg_id))
+/// Builds an error reply without executing the request.
+fn error_reply(body: &str, code: u32, text: &str) -> Option<String> {
+    let (msg_id, _) = request::parse(body);
+    msg_id.map(|msg_id| ServiceReply::Error(ServiceError::new(code, text)).to_body(msg_id))
 }
 
 #[cfg(test)]
@@ -121,16 +127,16 @@ mod tests {
     use super::*;
 
     const N0: Address = Address::Node(0);
-    const KEY_VALUE: [Service; 3] = [Service::LinKv, Service::SeqKv, Service::LwwKv];
+    const KEY_VALUE_SERVICES: [Service; 3] = [Service::LinKv, Service::SeqKv, Service::LwwKv];
 
     fn respond(services: &mut Services, service: Service, body: &str) -> String {
-        services.handle(service, N0, body).unwrap()
+        services.handle_request(service, N0, body).unwrap()
     }
 
-    /// Checks the replies of a key-value store to some requests.
-    fn check(service: Service, session: &[(&str, &str)]) {
+    /// Sends each request to a key-value store and asserts the expected reply.
+    fn assert_replies(service: Service, exchanges: &[(&str, &str)]) {
         let mut services = Services::new(1);
-        for (request, reply) in session {
+        for (request, reply) in exchanges {
             let request = format!("{{\"msg_id\":9,{request}}}");
             let reply = format!("{{{reply},\"in_reply_to\":9}}");
             assert_eq!(respond(&mut services, service, &request), reply, "{request}");
@@ -140,9 +146,9 @@ mod tests {
     const MISSING: &str = r#""type":"error","code":20,"text":"key does not exist""#;
 
     #[test]
-    fn what_one_client_writes_it_reads() {
+    fn client_reads_its_own_writes() {
         for service in [Service::LinKv, Service::SeqKv] {
-            check(
+            assert_replies(
                 service,
                 &[
                     (r#""type":"read","key":"x""#, MISSING),
@@ -156,8 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_exchanged_only_for_the_one_that_is_there() {
-        check(
+    fn cas_requires_matching_current_value() {
+        assert_replies(
             Service::LinKv,
             &[
                 (r#""type":"cas","key":"x","from":1,"to":2"#, MISSING),
@@ -182,7 +188,7 @@ mod tests {
     #[test]
     fn keys_are_compared_as_json_values() {
         let written = r#""type":"write_ok""#;
-        check(
+        assert_replies(
             Service::LinKv,
             &[
                 (r#""type":"write","key":1,"value":"number""#, written),
@@ -197,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_count_up_whoever_asks() {
+    fn timestamps_increase_monotonically() {
         let mut services = Services::new(1);
         for timestamp in 0..3 {
             let reply = respond(&mut services, Service::LinTso, r#"{"type":"ts","msg_id":-1}"#);
@@ -209,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_makes_no_sense_is_refused_with_the_code_for_it() {
+    fn invalid_request_is_rejected_with_matching_error_code() {
         let mut services = Services::new(1);
         for (service, request, code) in [
             (Service::LinKv, r#""type":"delete","key":1"#, 10),
@@ -233,28 +239,32 @@ mod tests {
     }
 
     #[test]
-    fn without_a_message_id_a_request_is_carried_out_and_not_answered() {
+    fn request_without_msg_id_is_executed_without_reply() {
         for id in ["", r#""msg_id":"a","#, r#""msg_id":1.5,"#] {
             let mut services = Services::new(1);
             let write = format!(r#"{{{id}"type":"write","key":"x","value":1}}"#);
-            assert_eq!(services.handle(Service::LinKv, N0, &write), None);
+            assert_eq!(services.handle_request(Service::LinKv, N0, &write), None);
             let read = r#"{"type":"read","key":"x","msg_id":1}"#;
             assert!(respond(&mut services, Service::LinKv, read).contains("\"value\":1"));
         }
     }
 
     #[test]
-    fn the_same_seed_gives_the_same_replies() {
+    fn replies_are_determined_by_seed() {
         let run = |seed| {
             let mut services = Services::new(seed);
             let mut replies = Vec::new();
             for round in 0..200 {
                 let src = Address::Node(round % 3);
                 let body = format!(r#"{{"type":"read","key":{},"msg_id":1}}"#, round % 2);
-                replies.extend(KEY_VALUE.map(|service| services.handle(service, src, &body)));
+                replies.extend(
+                    KEY_VALUE_SERVICES.map(|service| services.handle_request(service, src, &body)),
+                );
                 let body =
                     format!(r#"{{"type":"write","key":{},"value":{round},"msg_id":1}}"#, round % 2);
-                replies.extend(KEY_VALUE.map(|service| services.handle(service, N0, &body)));
+                replies.extend(
+                    KEY_VALUE_SERVICES.map(|service| services.handle_request(service, N0, &body)),
+                );
             }
             replies
         };

@@ -1,6 +1,6 @@
-//! Time in a run. The caller says what time it is.
+//! Time units for a run. This module never reads a clock.
 
-/// Nanoseconds since the start of a run, or a span of them.
+/// A duration, or a time since the start of a run, in nanoseconds.
 pub type Nanos = u64;
 
 /// One millisecond.
@@ -9,13 +9,13 @@ pub const MILLISECOND: Nanos = 1_000_000;
 /// One second.
 pub const SECOND: Nanos = 1_000 * MILLISECOND;
 
-/// Converts a span to seconds, for figures and plots.
-#[expect(clippy::cast_precision_loss, reason = "figures need no more than 53 bits")]
-pub fn seconds(span: Nanos) -> f64 {
-    span as f64 / SECOND as f64
+/// Converts a duration to seconds for display.
+#[expect(clippy::cast_precision_loss, reason = "53 bits are enough for statistics")]
+pub fn to_seconds(duration: Nanos) -> f64 {
+    duration as f64 / SECOND as f64
 }
 
-/// Converts seconds to a span: 0 if they are negative or not a number.
+/// Converts seconds to a duration. Returns 0 for negative values and NaN.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_precision_loss,

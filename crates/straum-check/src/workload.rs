@@ -1,9 +1,9 @@
-//! The operations of clients, and their requests.
+//! The workload for Maelstrom nodes: client operations, requests and replies.
 //!
-//! - [`generator`]: chooses the next operation, and its keys.
-//! - [`client`]: a client with its positions.
-//! - [`request`]: writes requests.
-//! - [`reply`]: reads replies, strictly.
+//! - [`generator`]: chooses the next operation and its keys.
+//! - [`client`]: tracks a client's positions.
+//! - [`request`]: serializes requests.
+//! - [`reply`]: parses replies strictly.
 
 pub(crate) mod client;
 pub(crate) mod generator;

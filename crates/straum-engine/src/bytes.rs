@@ -1,8 +1,9 @@
-//! Numbers and texts as bytes, for all that is stored or sent. Reading never panics, whatever the bytes are.
+//! Encoding of integers and strings for all storage and wire formats. Decoding never panics,
+//! whatever the input.
 //!
-//! A **varint** is an unsigned number of 64 bits, seven bits a byte, the lowest first; each byte but the
-//! last has its highest bit set (LEB128). A signed number is made unsigned first: 0, -1, 1, -2 become 0, 1,
-//! 2, 3 (zigzag).
+//! A **varint** is an unsigned 64-bit integer in LEB128: seven bits per byte, least significant
+//! first, with the high bit set on every byte but the last. Signed integers are zigzag-encoded
+//! first: 0, -1, 1, -2 become 0, 1, 2, 3.
 
 /// Appends a varint: 1 to 10 bytes.
 #[inline]
@@ -15,12 +16,12 @@ pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
     out.push(number as u8);
 }
 
-pub(crate) fn varint_bytes(number: u64) -> usize {
+pub(crate) fn varint_len(number: u64) -> usize {
     ((64 - (number | 1).leading_zeros()) as usize).div_ceil(7)
 }
 
-/// Appends the difference of two times as a signed varint.
-pub(crate) fn put_difference(from: u64, to: u64, out: &mut Vec<u8>) {
+/// Appends the difference between two timestamps as a signed varint.
+pub(crate) fn put_timestamp_delta(from: u64, to: u64, out: &mut Vec<u8>) {
     put_varint(zigzag(to.wrapping_sub(from)), out);
 }
 
@@ -28,18 +29,19 @@ fn zigzag(difference: u64) -> u64 {
     (difference << 1) ^ 0_u64.wrapping_sub(difference >> 63)
 }
 
-/// Appends the number of bytes, a varint, and then the bytes.
+/// Appends `bytes`, prefixed with their length as a varint.
 pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
 }
 
-/// The size of what [`put_bytes`] appends, in bytes.
-pub(crate) fn bytes_with_length(length: usize) -> usize {
-    varint_bytes(length as u64) + length
+/// Returns the number of bytes that [`put_bytes`] appends for a slice of `length` bytes.
+pub(crate) fn length_prefixed_len(length: usize) -> usize {
+    varint_len(length as u64) + length
 }
 
-/// A cursor over bytes. Each method takes what it returns from the beginning, or returns none if that is not there.
+/// A cursor over a byte slice. Each method consumes one value from the front, and returns `None` if
+/// the input is truncated or invalid.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ByteReader<'a>(pub(crate) &'a [u8]);
 
@@ -101,32 +103,32 @@ impl<'a> ByteReader<'a> {
         None
     }
 
-    /// A varint that is an index or a size in memory.
+    /// Reads a varint as a `usize`.
     #[inline]
-    pub(crate) fn size(&mut self) -> Option<usize> {
+    pub(crate) fn varint_usize(&mut self) -> Option<usize> {
         usize::try_from(self.varint()?).ok()
     }
 
-    /// A varint of at most 32 bits.
+    /// Reads a varint of at most 32 bits.
     pub(crate) fn varint32(&mut self) -> Option<u32> {
         u32::try_from(self.varint()?).ok()
     }
 
-    /// A time that stands as its difference from another.
-    pub(crate) fn difference(&mut self, from: u64) -> Option<u64> {
+    /// Reads a timestamp that is encoded as a delta from `from`.
+    pub(crate) fn timestamp_from_delta(&mut self, from: u64) -> Option<u64> {
         let number = self.varint()?;
         Some(from.wrapping_add((number >> 1) ^ 0_u64.wrapping_sub(number & 1)))
     }
 
-    /// Bytes that [`put_bytes`] appended.
-    pub(crate) fn bytes(&mut self) -> Option<&'a [u8]> {
-        let count = self.size()?;
+    /// Reads a length-prefixed byte string, as written by [`put_bytes`].
+    pub(crate) fn length_prefixed_bytes(&mut self) -> Option<&'a [u8]> {
+        let count = self.varint_usize()?;
         self.take(count)
     }
 
-    /// A text that [`put_bytes`] appended.
-    pub(crate) fn text(&mut self) -> Option<&'a str> {
-        str::from_utf8(self.bytes()?).ok()
+    /// Reads a length-prefixed UTF-8 string, as written by [`put_bytes`].
+    pub(crate) fn string(&mut self) -> Option<&'a str> {
+        str::from_utf8(self.length_prefixed_bytes()?).ok()
     }
 }
 
@@ -137,32 +139,32 @@ mod tests {
     const NUMBERS: [u64; 9] = [0, 1, 127, 128, 16_383, 16_384, 1 << 40, u64::MAX - 1, u64::MAX];
 
     #[test]
-    fn what_is_written_is_read_and_takes_as_much_as_was_said() {
+    fn varints_and_deltas_round_trip() {
         for number in NUMBERS {
             let mut bytes = Vec::new();
             put_varint(number, &mut bytes);
-            assert_eq!(bytes.len(), varint_bytes(number));
+            assert_eq!(bytes.len(), varint_len(number));
             let mut reader = ByteReader(&bytes);
             assert_eq!((reader.varint(), reader.is_empty()), (Some(number), true));
         }
         for (from, to) in NUMBERS.into_iter().flat_map(|from| NUMBERS.map(|to| (from, to))) {
             let mut bytes = Vec::new();
-            put_difference(from, to, &mut bytes);
-            assert_eq!(ByteReader(&bytes).difference(from), Some(to));
+            put_timestamp_delta(from, to, &mut bytes);
+            assert_eq!(ByteReader(&bytes).timestamp_from_delta(from), Some(to));
         }
     }
 
     #[test]
-    fn small_differences_are_short_whichever_way_they_go() {
+    fn small_deltas_of_either_sign_take_one_byte() {
         for to in [1_000_063, 999_936] {
             let mut bytes = Vec::new();
-            put_difference(1_000_000, to, &mut bytes);
+            put_timestamp_delta(1_000_000, to, &mut bytes);
             assert_eq!(bytes.len(), 1);
         }
     }
 
     #[test]
-    fn what_is_cut_short_or_too_large_is_nothing() {
+    fn truncated_or_overflowing_input_is_rejected() {
         let mut bytes = Vec::new();
         put_varint(u64::MAX, &mut bytes);
         for length in 0..bytes.len() {
@@ -173,7 +175,7 @@ mod tests {
             ByteReader(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2]).varint(),
             None
         );
-        assert_eq!(ByteReader(&[3, b'a', b'b']).bytes(), None);
-        assert_eq!(ByteReader(&[1, 0xff]).text(), None);
+        assert_eq!(ByteReader(&[3, b'a', b'b']).length_prefixed_bytes(), None);
+        assert_eq!(ByteReader(&[1, 0xff]).string(), None);
     }
 }

@@ -1,235 +1,256 @@
-//! A chunk: consecutive records of one log in one piece of bytes, the same in memory and in sorted segments. It does
-//! not know its log, and its records never change.
+//! Chunks: consecutive payloads of one log in a contiguous buffer. The encoding is the same in
+//! memory and in sorted segments. A chunk does not identify its log, and its payloads are
+//! immutable.
 //!
 //! ```text
 //! frames = frame+
-//! frame  = length*2          varint; the record takes one offset, at the time of the one before
-//!          record
+//! frame  = length*2          varint; one offset, same timestamp as the previous payload
+//!          payload
 //!        | length*2+1        varint
-//!          count             varint, at least 1: how many offsets it takes
-//!          time              signed varint: milliseconds after the record before
-//!          record
+//!          count             varint, at least 1: the number of offsets
+//!          time              signed varint: milliseconds since the previous payload
+//!          payload
 //!        | length*2+1
-//!          0                 the record lies in an object of a shared journal
-//!          size              varint: how many bytes it has there
+//!          0                 the payload is stored in a data object of a shared journal
+//!          size              varint: its size in that object
 //!          count time        as above
-//!          where it lies     `length` bytes, as `objects.rs` draws them
+//!          location          `length` bytes; see `objects.rs`
 //! ```
 //!
-//! The time before the first frame is the chunk's base time.
+//! The first frame's timestamp is relative to the chunk's base time.
 
 pub(crate) mod budget;
 pub(crate) mod frames;
-pub(crate) mod rare;
+pub(crate) mod thin_vec;
 pub(crate) mod threshold;
 
 use std::ops::Range;
 
 use self::budget::LogBudget;
-use self::frames::{ChunkRecords, FRAME_BYTES, Frame, Frames, Record, put_long_head, take_frame};
-use self::rare::RareVec;
-use self::threshold::{FoundRecord, Threshold};
+use self::frames::{
+    ChunkPayloadIter, Frame, MAX_FRAME_HEADER_BYTES, OwnedFrames, Payload, put_long_frame_header,
+    read_frame,
+};
+use self::thin_vec::ThinVec;
+use self::threshold::{PayloadMatch, SearchThreshold};
 use crate::bytes::{ByteReader, put_varint};
 use crate::offset::Offset;
 
-/// The largest size of a chunk's frames, in bytes, unless it has only one record, which is larger. Small enough that
-/// reading a chunk from a file for a single record is cheap.
-pub(crate) const CHUNK_BYTES: usize = 32 * 1024;
+/// The maximum size of a chunk's frames, unless the chunk is a single oversized payload. It is
+/// small enough that reading a whole chunk from disk for one payload is cheap.
+pub(crate) const MAX_CHUNK_BYTES: usize = 32 * 1024;
 
-/// The distance between entries of a chunk's index, in bytes: a record is found by its offset from the nearest entry
-/// before it.
+/// The spacing of a chunk's sparse index. An offset lookup scans forward from the nearest preceding
+/// index entry.
 const INDEX_INTERVAL_BYTES: u32 = 128;
 
-/// The largest size of most frames without their records, in bytes.
-const SHORT_HEAD_BYTES: usize = 5;
+/// An upper bound on the size of most frame headers.
+const SHORT_FRAME_HEADER_BYTES: usize = 5;
 
-/// A chunk of fewer bytes reserves room for one more record only: of a million logs, most stay small.
-const SMALL_BYTES: usize = 128;
+/// The size below which a chunk grows by only one payload at a time. With a million logs, most
+/// chunks stay small.
+const SMALL_CHUNK_BYTES: usize = 128;
 
-/// Consecutive records of one log; perhaps none.
+/// Zero or more consecutive payloads of one log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chunk {
     first_offset: Offset,
-    /// The size of all records of the log before this chunk, in bytes.
+    /// The total size of the log's payloads before this chunk.
     start_bytes: u64,
     base_time_ms: u64,
     /// The cursor at the end of `frames`.
-    end: Cursor,
+    end: ChunkCursor,
     frames: Vec<u8>,
-    /// Cursors to some of the frames, in order.
-    index: RareVec<Cursor>,
+    /// A sparse index: cursors to some of the frames, in order.
+    index: ThinVec<ChunkCursor>,
 }
 
-/// A place between two frames of a chunk, with the sums over the frames before it.
+/// A frame boundary in a chunk, with running totals over the preceding frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Cursor {
-    pub(crate) at: u32,
+pub(crate) struct ChunkCursor {
+    pub(crate) pos: u32,
     pub(crate) offsets: u32,
-    pub(crate) records: u32,
+    pub(crate) payloads: u32,
     pub(crate) bytes: u32,
-    /// The time of the last record, in milliseconds since 1970.
+    /// The timestamp of the preceding payload, in Unix milliseconds.
     pub(crate) time_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkCounts {
     pub(crate) offsets: u32,
-    pub(crate) records: u32,
+    pub(crate) payloads: u32,
     pub(crate) bytes: u32,
 }
 
-/// The place of a record's bytes when it is appended.
+/// The location of a payload's bytes at the time of the append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RecordLocation {
+pub(crate) enum PayloadLocation {
     /// Only in memory.
     Memory,
-    /// In memory, and in the active segment of the write-ahead log.
-    Segment(WalPlace),
-    /// In an object, with this size in bytes. The bytes in memory say where.
+    /// In memory and in the active WAL segment.
+    Wal(WalLocation),
+    /// In a data object, with this size in bytes. Memory holds only the encoded object location.
     Object(u32),
 }
 
-/// The place of a large record in a segment of the write-ahead log.
+/// The location of a large payload in a WAL segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WalPlace {
-    /// Its first byte.
-    pub(crate) at: u32,
-    /// The checksum of the place and the record. It is computed while the processor has the record in its cache.
+pub(crate) struct WalLocation {
+    /// The byte position in the segment.
+    pub(crate) pos: u32,
+    /// The checksum of the position and the payload, computed while the payload is still in the CPU
+    /// cache.
     pub(crate) crc: u32,
 }
 
 impl Chunk {
-    /// An empty chunk whose first record will have this offset. All records of the log before it have `start_bytes`.
+    /// Creates an empty chunk that starts at `first_offset`. `start_bytes` is the total size of the
+    /// log's earlier payloads.
     pub(crate) fn new(first_offset: Offset, start_bytes: u64) -> Self {
         Self { first_offset, start_bytes, ..Self::default() }
     }
 
-    /// A chunk of frames that were read from a file, with the numbers that the file says of them. None if the numbers
-    /// are impossible. They are not compared with the frames, whose checksum was right.
-    pub(crate) fn of_frames(
+    /// Creates a chunk from frames and counts that were read from a file, or returns `None` if the
+    /// counts are inconsistent. The counts are not verified against the frames, which have already
+    /// passed a checksum.
+    pub(crate) fn from_frames(
         first_offset: Offset,
         start_bytes: u64,
         base_time_ms: u64,
         counts: ChunkCounts,
         frames: &[u8],
     ) -> Option<Self> {
-        let ChunkCounts { offsets, records, bytes } = counts;
-        let at = u32::try_from(frames.len()).ok()?;
-        let is_possible = (1..=offsets).contains(&records);
-        let end = Cursor { at, offsets, records, bytes, time_ms: base_time_ms };
-        is_possible.then(|| Self {
+        let ChunkCounts { offsets, payloads, bytes } = counts;
+        let pos = u32::try_from(frames.len()).ok()?;
+        let is_valid = (1..=offsets).contains(&payloads);
+        let end = ChunkCursor { pos, offsets, payloads, bytes, time_ms: base_time_ms };
+        is_valid.then(|| Self {
             first_offset,
             start_bytes,
             base_time_ms,
             end,
             frames: frames.to_vec(),
-            index: RareVec::default(),
+            index: ThinVec::default(),
         })
     }
 
-    /// A chunk of one record of `record_bytes`, which `read` fills in.
+    /// Creates a chunk with a single payload of `payload_bytes`, which `read` fills in.
     #[expect(
         clippy::expect_used,
         reason = "larger sizes are rejected as corrupt when they are read"
     )]
-    pub(crate) fn of_one<E>(
+    pub(crate) fn from_single_payload<E>(
         first_offset: Offset,
         start_bytes: u64,
         (count, time_ms): (u32, u64),
-        record_bytes: u32,
+        payload_bytes: u32,
         read: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<Self, E> {
-        let mut frames = Vec::with_capacity(FRAME_BYTES + record_bytes as usize);
+        let mut frames = Vec::with_capacity(MAX_FRAME_HEADER_BYTES + payload_bytes as usize);
         if count == 1 {
-            put_varint(u64::from(record_bytes) << 1, &mut frames);
+            put_varint(u64::from(payload_bytes) << 1, &mut frames);
         } else {
-            put_long_head(record_bytes as usize, None, count, [time_ms; 2], &mut frames);
+            put_long_frame_header(payload_bytes as usize, None, count, [time_ms; 2], &mut frames);
         }
         let start = frames.len();
-        frames.resize(start + record_bytes as usize, 0);
+        frames.resize(start + payload_bytes as usize, 0);
         read(&mut frames[start..])?;
-        let end = Cursor {
-            at: u32::try_from(frames.len()).expect("a record has at most 1 GiB"),
+        let end = ChunkCursor {
+            pos: u32::try_from(frames.len()).expect("a payload is at most 1 GiB"),
             offsets: count,
-            records: 1,
-            bytes: record_bytes,
+            payloads: 1,
+            bytes: payload_bytes,
             time_ms,
         };
-        let index = RareVec::default();
+        let index = ThinVec::default();
         Ok(Self { first_offset, start_bytes, base_time_ms: time_ms, end, frames, index })
     }
 
-    /// The numbers that are written with the frames.
+    /// Returns the counts that are stored alongside the frames.
     pub(crate) fn counts(&self) -> ChunkCounts {
-        let Cursor { offsets, records, bytes, .. } = self.end;
-        ChunkCounts { offsets, records, bytes }
+        let ChunkCursor { offsets, payloads, bytes, .. } = self.end;
+        ChunkCounts { offsets, payloads, bytes }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.frames.is_empty()
     }
 
-    /// Whether there is room for a record. An empty chunk takes any.
-    pub(crate) fn has_room(&self, record_bytes: usize, count: u32) -> bool {
-        let fits = self.frames.len() + FRAME_BYTES + record_bytes <= CHUNK_BYTES;
+    /// Returns whether a payload fits. An empty chunk accepts any payload.
+    pub(crate) fn can_fit(&self, payload_bytes: usize, count: u32) -> bool {
+        let fits = self.frames.len() + MAX_FRAME_HEADER_BYTES + payload_bytes <= MAX_CHUNK_BYTES;
         self.is_empty() || (fits && self.end.offsets.checked_add(count).is_some())
     }
 
-    /// Whether there is room for a record of `size_bytes` that lies in an object.
-    pub(crate) fn has_room_for(&self, size_bytes: u32) -> bool {
+    /// Returns whether a reference to a payload of `size_bytes` in a data object fits.
+    pub(crate) fn can_fit_object_ref(&self, size_bytes: u32) -> bool {
         self.end.bytes.checked_add(size_bytes).is_some()
     }
 
-    /// Adds a record of at most [`crate::command::MAX_RECORD_BYTES`], for which there must be room. If the record lies
-    /// in an object, `in_object` is its size there, and `record` says where it is.
+    /// Appends a payload of at most [`crate::command::MAX_PAYLOAD_BYTES`], which must fit. For a
+    /// payload in a data object, `object_size` is its size and `payload` is its encoded location.
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "a chunk is one record, or `CHUNK_BYTES`")]
-    pub(crate) fn push(&mut self, record: &[u8], in_object: Option<u32>, count: u32, time_ms: u64) {
-        debug_assert!(self.has_room(record.len(), count));
-        debug_assert_eq!(self.end.at as usize, self.frames.len());
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "a chunk is one payload or at most `MAX_CHUNK_BYTES`"
+    )]
+    pub(crate) fn push(
+        &mut self,
+        payload: &[u8],
+        object_size: Option<u32>,
+        count: u32,
+        time_ms: u64,
+    ) {
+        debug_assert!(self.can_fit(payload.len(), count));
+        debug_assert_eq!(self.end.pos as usize, self.frames.len());
         if self.is_empty() {
             self.base_time_ms = time_ms;
             self.end.time_ms = time_ms;
         }
-        if self.end.at - self.index.last().map_or(0, |entry| entry.at) >= INDEX_INTERVAL_BYTES {
+        if self.end.pos - self.index.last().map_or(0, |entry| entry.pos) >= INDEX_INTERVAL_BYTES {
             self.index.push(self.end);
         }
-        if self.frames.capacity() - self.frames.len() < SHORT_HEAD_BYTES + record.len() {
-            self.grow(record.len());
+        if self.frames.capacity() - self.frames.len() < SHORT_FRAME_HEADER_BYTES + payload.len() {
+            self.reserve_for_payload(payload.len());
         }
-        if count == 1 && time_ms == self.end.time_ms && in_object.is_none() {
-            put_varint((record.len() as u64) << 1, &mut self.frames);
+        if count == 1 && time_ms == self.end.time_ms && object_size.is_none() {
+            put_varint((payload.len() as u64) << 1, &mut self.frames);
         } else {
             let times = [self.end.time_ms, time_ms];
-            put_long_head(record.len(), in_object, count, times, &mut self.frames);
+            put_long_frame_header(payload.len(), object_size, count, times, &mut self.frames);
         }
-        self.frames.extend_from_slice(record);
-        self.end = Cursor {
-            at: self.frames.len() as u32,
+        self.frames.extend_from_slice(payload);
+        self.end = ChunkCursor {
+            pos: self.frames.len() as u32,
             offsets: self.end.offsets + count,
-            records: self.end.records + 1,
-            bytes: self.end.bytes + in_object.unwrap_or(record.len() as u32),
+            payloads: self.end.payloads + 1,
+            bytes: self.end.bytes + object_size.unwrap_or(payload.len() as u32),
             time_ms,
         };
     }
 
-    /// Reserves memory for a record: in a small chunk for no more than that, and in a larger one for as much again.
+    /// Reserves memory for a payload. A small chunk grows just enough; a larger one doubles.
     #[cold]
-    fn grow(&mut self, record_bytes: usize) {
+    fn reserve_for_payload(&mut self, payload_bytes: usize) {
         let length = self.frames.len();
-        let head_bytes = if record_bytes < SMALL_BYTES { SHORT_HEAD_BYTES } else { FRAME_BYTES };
-        let wanted = length + head_bytes + record_bytes;
-        let room = if length == 0 || wanted < SMALL_BYTES {
-            (wanted + 7) / 16 * 16 + 8 // Allocations take a multiple of 16 bytes, and 8 are the allocator's.
+        let header_bytes = if payload_bytes < SMALL_CHUNK_BYTES {
+            SHORT_FRAME_HEADER_BYTES
         } else {
-            wanted.next_power_of_two()
+            MAX_FRAME_HEADER_BYTES
         };
-        self.frames.reserve_exact(room - length);
+        let required = length + header_bytes + payload_bytes;
+        let capacity = if length == 0 || required < SMALL_CHUNK_BYTES {
+            (required + 7) / 16 * 16 + 8 // Allocations are multiples of 16 bytes, 8 of them overhead.
+        } else {
+            required.next_power_of_two()
+        };
+        self.frames.reserve_exact(capacity - length);
     }
 
-    /// Gives back the memory that a full chunk has reserved and will not use.
-    pub(crate) fn close(&mut self) {
-        self.frames.shrink_to(self.frames.len() + 2 * FRAME_BYTES); // Less is of no use to the allocator.
+    /// Releases the unused capacity of a full chunk.
+    pub(crate) fn shrink(&mut self) {
+        self.frames.shrink_to(self.frames.len() + 2 * MAX_FRAME_HEADER_BYTES); // The allocator cannot reuse a smaller remainder.
         self.index.shrink_to_fit();
     }
 
@@ -237,13 +258,13 @@ impl Chunk {
         self.first_offset
     }
 
-    /// The offset after its last record.
+    /// Returns the offset after the last payload.
     pub(crate) fn next_offset(&self) -> Offset {
         self.first_offset + u64::from(self.end.offsets)
     }
 
-    /// The size of all records of the log before this chunk, and with it, in bytes.
-    pub(crate) fn log_bytes(&self) -> Range<u64> {
+    /// Returns the total size of the log's payloads at the start and at the end of this chunk.
+    pub(crate) fn log_byte_range(&self) -> Range<u64> {
         self.start_bytes..self.start_bytes + u64::from(self.end.bytes)
     }
 
@@ -255,188 +276,198 @@ impl Chunk {
         &self.frames
     }
 
-    pub(crate) fn offset_at(&self, cursor: &Cursor) -> Offset {
+    pub(crate) fn offset_at(&self, cursor: &ChunkCursor) -> Offset {
         self.first_offset + u64::from(cursor.offsets)
     }
 
-    /// A copy of the records between two cursors.
-    pub(crate) fn copy(&self, from: &Cursor, to: &Cursor) -> Frames {
-        Frames {
+    /// Copies the payloads between two cursors.
+    pub(crate) fn copy_frames(&self, from: &ChunkCursor, to: &ChunkCursor) -> OwnedFrames {
+        OwnedFrames {
             first_offset: self.offset_at(from),
             next_offset: self.offset_at(to),
             base_time_ms: from.time_ms,
             last_time_ms: to.time_ms,
             size_bytes: u64::from(to.bytes.saturating_sub(from.bytes)),
-            bytes: self.frames[from.at as usize..to.at as usize].to_vec(),
+            bytes: self.frames[from.pos as usize..to.pos as usize].to_vec(),
         }
     }
 
-    /// The records between two cursors.
-    pub(crate) fn records(&self, from: &Cursor, to: &Cursor) -> ChunkRecords<'_> {
-        ChunkRecords {
+    /// Returns an iterator over the payloads between two cursors.
+    pub(crate) fn payloads(&self, from: &ChunkCursor, to: &ChunkCursor) -> ChunkPayloadIter<'_> {
+        ChunkPayloadIter {
             frames: ByteReader(
-                self.frames.get(from.at as usize..to.at as usize).unwrap_or_default(),
+                self.frames.get(from.pos as usize..to.pos as usize).unwrap_or_default(),
             ),
             offset: self.first_offset + u64::from(from.offsets),
             time_ms: from.time_ms,
         }
     }
 
-    /// The latest time of a record; 0 if there is none.
+    /// Returns the maximum payload timestamp, or 0 if the chunk is empty.
     pub(crate) fn max_time_ms(&self) -> u64 {
-        let (mut cursor, mut max_time_ms) = (self.start(), 0);
-        while let Some(record) = self.step(&mut cursor) {
-            max_time_ms = max_time_ms.max(record.time_ms);
-            self.skip_plain(&mut cursor, u64::MAX); // They have the same time.
+        let (mut cursor, mut max_time_ms) = (self.start_cursor(), 0);
+        while let Some(payload) = self.next_payload(&mut cursor) {
+            max_time_ms = max_time_ms.max(payload.time_ms);
+            self.skip_short_frames(&mut cursor, u64::MAX); // These share the timestamp.
         }
         max_time_ms
     }
 
-    pub(crate) fn start(&self) -> Cursor {
-        Cursor { time_ms: self.base_time_ms, ..Cursor::default() }
+    pub(crate) fn start_cursor(&self) -> ChunkCursor {
+        ChunkCursor { time_ms: self.base_time_ms, ..ChunkCursor::default() }
     }
 
-    pub(crate) fn end(&self) -> Cursor {
+    pub(crate) fn end_cursor(&self) -> ChunkCursor {
         self.end
     }
 
-    /// The first record that reaches the threshold, from the record that holds an offset on.
-    pub(crate) fn search(&self, from: Offset, threshold: Threshold) -> Option<FoundRecord> {
-        let mut next = self.find(from);
+    /// Returns the first payload that reaches `threshold`, starting at the one that contains offset
+    /// `from`.
+    pub(crate) fn search(&self, from: Offset, threshold: SearchThreshold) -> Option<PayloadMatch> {
+        let mut next = self.seek(from);
         loop {
-            let record = self.step(&mut next)?;
-            if threshold.is_reached(self.log_bytes_before(&next), record.time_ms) {
-                return Some(FoundRecord { offset: record.offset, time_ms: record.time_ms });
+            let payload = self.next_payload(&mut next)?;
+            if threshold.is_reached(self.log_bytes_before(&next), payload.time_ms) {
+                return Some(PayloadMatch { offset: payload.offset, time_ms: payload.time_ms });
             }
         }
     }
 
-    /// A cursor to the record that holds an offset, or to the first one.
-    pub(crate) fn find(&self, offset: Offset) -> Cursor {
-        let wanted = offset.saturating_sub(self.first_offset);
-        let is_before = |entry: &Cursor| u64::from(entry.offsets) <= wanted;
+    /// Returns a cursor to the payload that contains `offset`, clamped to the chunk.
+    pub(crate) fn seek(&self, offset: Offset) -> ChunkCursor {
+        let target = offset.saturating_sub(self.first_offset);
+        let is_before = |entry: &ChunkCursor| u64::from(entry.offsets) <= target;
         let mut cursor = match self.index.last() {
-            None => self.start(),
-            Some(last) if is_before(last) => *last, // The tail, which most reads want.
+            None => self.start_cursor(),
+            Some(last) if is_before(last) => *last, // Most reads are at the tail.
             Some(_) => match self.index.partition_point(is_before) {
-                0 => self.start(),
+                0 => self.start_cursor(),
                 after => self.index[after - 1],
             },
         };
         loop {
-            self.skip_plain(&mut cursor, wanted);
+            self.skip_short_frames(&mut cursor, target);
             let mut next = cursor;
-            let is_there = u64::from(cursor.offsets) >= wanted || self.step(&mut next).is_none();
-            if is_there || u64::from(next.offsets) > wanted {
+            let is_at_target =
+                u64::from(cursor.offsets) >= target || self.next_payload(&mut next).is_none();
+            if is_at_target || u64::from(next.offsets) > target {
                 return cursor;
             }
             cursor = next;
         }
     }
 
-    /// Moves a cursor on, at most to an offset, while the records there are short, take one offset and have the time
-    /// of the record before. Most records are like that, and then one byte of each is enough.
-    #[expect(clippy::cast_possible_truncation, reason = "as much as the chunk holds, or less")]
-    fn skip_plain(&self, cursor: &mut Cursor, wanted: u64) {
-        let (mut at, mut left) = (cursor.at as usize, wanted.saturating_sub(cursor.offsets.into()));
-        let before = left;
-        while left > 0
-            && let Some(head) = self.frames.get(at)
-            && head & 0x81 == 0
+    /// Advances a cursor over frames with a one-byte header, up to the relative offset `target`.
+    /// These are short payloads with one offset and an unchanged timestamp, which is the common
+    /// case.
+    #[expect(clippy::cast_possible_truncation, reason = "bounded by the chunk size")]
+    fn skip_short_frames(&self, cursor: &mut ChunkCursor, target: u64) {
+        let (mut pos, mut remaining) =
+            (cursor.pos as usize, target.saturating_sub(cursor.offsets.into()));
+        let before = remaining;
+        while remaining > 0
+            && let Some(header) = self.frames.get(pos)
+            && header & 0x81 == 0
         {
-            at += 1 + usize::from(head >> 1);
-            left -= 1;
+            pos += 1 + usize::from(header >> 1);
+            remaining -= 1;
         }
-        let records = (before - left) as u32;
-        cursor.offsets += records;
-        cursor.records += records;
-        cursor.bytes += at as u32 - cursor.at - records;
-        cursor.at = at as u32;
+        let payloads = (before - remaining) as u32;
+        cursor.offsets += payloads;
+        cursor.payloads += payloads;
+        cursor.bytes += pos as u32 - cursor.pos - payloads;
+        cursor.pos = pos as u32;
     }
 
-    /// A cursor to the frame that begins at this byte.
-    pub(crate) fn cursor_at(&self, at: u32) -> Cursor {
-        let mut cursor = self.start();
-        while cursor.at < at && self.step(&mut cursor).is_some() {}
-        debug_assert_eq!(cursor.at, at);
+    /// Returns a cursor to the frame that starts at byte `pos`.
+    pub(crate) fn cursor_at_byte(&self, pos: u32) -> ChunkCursor {
+        let mut cursor = self.start_cursor();
+        while cursor.pos < pos && self.next_payload(&mut cursor).is_some() {}
+        debug_assert_eq!(cursor.pos, pos);
         cursor
     }
 
-    pub(crate) fn log_bytes_before(&self, cursor: &Cursor) -> u64 {
+    pub(crate) fn log_bytes_before(&self, cursor: &ChunkCursor) -> u64 {
         self.start_bytes + u64::from(cursor.bytes)
     }
 
-    /// The record at a cursor, which moves on behind it. None at the end.
+    /// Returns the payload at `cursor` and advances the cursor past it. Returns `None` at the end.
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "as much as the chunk holds, or less")]
-    pub(crate) fn step(&self, cursor: &mut Cursor) -> Option<Record<'_>> {
-        let mut reader = ByteReader(self.frames.get(cursor.at as usize..self.end.at as usize)?);
-        let frame = take_frame(&mut reader, cursor.time_ms)?;
-        let (size_bytes, Frame { count, time_ms, record, .. }) = (frame.size_bytes(), frame);
+    #[expect(clippy::cast_possible_truncation, reason = "bounded by the chunk size")]
+    pub(crate) fn next_payload(&self, cursor: &mut ChunkCursor) -> Option<Payload<'_>> {
+        let mut reader = ByteReader(self.frames.get(cursor.pos as usize..self.end.pos as usize)?);
+        let frame = read_frame(&mut reader, cursor.time_ms)?;
+        let (size_bytes, Frame { count, time_ms, payload, .. }) = (frame.size_bytes(), frame);
         let offset = self.first_offset + u64::from(cursor.offsets);
-        *cursor = Cursor {
-            at: self.end.at - reader.0.len() as u32,
+        *cursor = ChunkCursor {
+            pos: self.end.pos - reader.0.len() as u32,
             offsets: cursor.offsets.checked_add(count)?,
-            records: cursor.records + 1,
+            payloads: cursor.payloads + 1,
             bytes: cursor.bytes.saturating_add(size_bytes),
             time_ms,
         };
-        Some(Record { offset, count, time_ms, bytes: record })
+        Some(Payload { offset, count, time_ms, bytes: payload })
     }
 
-    /// The end of the records that the budget allows, from one cursor to another at most.
-    pub(crate) fn allowed(&self, from: Cursor, to: Cursor, budget: &mut LogBudget) -> Cursor {
-        if from.at >= to.at {
+    /// Advances from `from` toward `to` as far as the budget allows, and returns the resulting
+    /// cursor.
+    pub(crate) fn advance_within_budget(
+        &self,
+        from: ChunkCursor,
+        to: ChunkCursor,
+        budget: &mut LogBudget,
+    ) -> ChunkCursor {
+        if from.pos >= to.pos {
             return from;
         }
-        let records = to.records.saturating_sub(from.records);
+        let payloads = to.payloads.saturating_sub(from.payloads);
         let bytes = to.bytes.saturating_sub(from.bytes);
-        if budget.takes_all(records.into(), bytes.into()) {
+        if budget.try_charge_all(payloads.into(), bytes.into()) {
             return to;
         }
         let (mut end, mut next) = (from, from);
-        while end.at < to.at
-            && self.step(&mut next).is_some()
-            && budget.take((next.bytes - end.bytes).into())
+        while end.pos < to.pos
+            && self.next_payload(&mut next).is_some()
+            && budget.try_charge((next.bytes - end.bytes).into())
         {
             end = next;
         }
         end
     }
 
-    /// The records between two cursors, as a chunk of their own without an index.
-    pub(crate) fn cut_out(&self, from: Cursor, to: Cursor) -> Self {
+    /// Copies the payloads between two cursors into a new chunk without an index.
+    pub(crate) fn copy_to_chunk(&self, from: ChunkCursor, to: ChunkCursor) -> Self {
         Self {
             first_offset: self.first_offset + u64::from(from.offsets),
             start_bytes: self.start_bytes + u64::from(from.bytes),
             base_time_ms: from.time_ms,
-            end: to.since(&from),
-            frames: self.frames[from.at as usize..to.at as usize].to_vec(),
-            index: RareVec::default(),
+            end: to.relative_to(&from),
+            frames: self.frames[from.pos as usize..to.pos as usize].to_vec(),
+            index: ThinVec::default(),
         }
     }
 
-    pub(crate) fn drop_before(&mut self, cursor: Cursor) {
-        if cursor.at == 0 {
+    pub(crate) fn truncate_before(&mut self, cursor: ChunkCursor) {
+        if cursor.pos == 0 {
             return;
         }
-        self.index.remove_first(self.index.partition_point(|entry| entry.at <= cursor.at));
-        self.index.iter_mut().for_each(|entry| *entry = entry.since(&cursor));
-        self.frames.drain(..cursor.at as usize);
+        self.index.remove_first(self.index.partition_point(|entry| entry.pos <= cursor.pos));
+        self.index.iter_mut().for_each(|entry| *entry = entry.relative_to(&cursor));
+        self.frames.drain(..cursor.pos as usize);
         self.frames.shrink_to(2 * self.frames.len());
         self.first_offset += u64::from(cursor.offsets);
         self.start_bytes += u64::from(cursor.bytes);
         self.base_time_ms = cursor.time_ms;
-        self.end = self.end.since(&cursor);
+        self.end = self.end.relative_to(&cursor);
     }
 }
 
-impl Cursor {
-    fn since(&self, start: &Self) -> Self {
+impl ChunkCursor {
+    fn relative_to(&self, start: &Self) -> Self {
         Self {
-            at: self.at - start.at,
+            pos: self.pos - start.pos,
             offsets: self.offsets - start.offsets,
-            records: self.records - start.records,
+            payloads: self.payloads - start.payloads,
             bytes: self.bytes - start.bytes,
             time_ms: self.time_ms,
         }
@@ -447,65 +478,68 @@ impl Cursor {
 mod tests {
     use super::*;
 
-    /// Records of all sizes and counts, at times that go forth and back.
-    fn chunk(records: u32) -> Chunk {
+    /// Builds a chunk with varied payload sizes and offset counts, and non-monotonic timestamps.
+    fn sample_chunk(payloads: u32) -> Chunk {
         let mut chunk = Chunk::new(100, 7_000);
-        for n in 0..records {
-            let record = vec![n.to_le_bytes()[0]; (n * 37 % 130) as usize];
-            chunk.push(&record, None, 1 + n % 3, u64::from(1_000 + n * 13 % 50));
+        for n in 0..payloads {
+            let payload = vec![n.to_le_bytes()[0]; (n * 37 % 130) as usize];
+            chunk.push(&payload, None, 1 + n % 3, u64::from(1_000 + n * 13 % 50));
         }
         chunk
     }
 
-    fn records(chunk: &Chunk) -> Vec<Record<'_>> {
-        let mut cursor = chunk.start();
-        std::iter::from_fn(|| chunk.step(&mut cursor)).collect()
+    fn payloads(chunk: &Chunk) -> Vec<Payload<'_>> {
+        let mut cursor = chunk.start_cursor();
+        std::iter::from_fn(|| chunk.next_payload(&mut cursor)).collect()
     }
 
     #[test]
-    fn every_record_is_found_at_each_of_its_offsets() {
-        let chunk = chunk(300);
+    fn seek_finds_payload_at_each_of_its_offsets() {
+        let chunk = sample_chunk(300);
         assert!(chunk.index.len() > 10);
         let mut next = 100;
-        for record in records(&chunk) {
-            assert_eq!(record.offset, next);
-            next += u64::from(record.count);
-            for offset in record.offset..next {
-                assert_eq!(chunk.step(&mut chunk.find(offset)), Some(record));
+        for payload in payloads(&chunk) {
+            assert_eq!(payload.offset, next);
+            next += u64::from(payload.count);
+            for offset in payload.offset..next {
+                assert_eq!(chunk.next_payload(&mut chunk.seek(offset)), Some(payload));
             }
         }
         assert_eq!(next, chunk.next_offset());
-        assert_eq!(chunk.find(0), chunk.start());
+        assert_eq!(chunk.seek(0), chunk.start_cursor());
     }
 
     #[test]
-    fn a_part_is_the_same_records_and_so_is_what_is_left() {
-        let whole = chunk(301);
-        let all = records(&whole);
+    fn copy_range_and_truncate_preserve_payloads() {
+        let whole = sample_chunk(301);
+        let all = payloads(&whole);
         for first in [0, 1, 150, 300] {
-            let (from, to) = (whole.find(all[first].offset), whole.end());
-            let part = whole.cut_out(from, to);
-            assert_eq!(records(&part), all[first..]);
-            let times = all[first..].iter().map(|record| record.time_ms);
+            let (from, to) = (whole.seek(all[first].offset), whole.end_cursor());
+            let part = whole.copy_to_chunk(from, to);
+            assert_eq!(payloads(&part), all[first..]);
+            let times = all[first..].iter().map(|payload| payload.time_ms);
             assert_eq!(Some(part.max_time_ms()), times.max());
-            let mut left = whole.clone();
-            left.drop_before(from);
-            assert_eq!(records(&left), all[first..]);
-            assert_eq!(left.log_bytes(), part.log_bytes());
-            for record in &all[first..] {
-                assert_eq!(left.step(&mut left.find(record.offset)), Some(*record));
+            let mut truncated = whole.clone();
+            truncated.truncate_before(from);
+            assert_eq!(payloads(&truncated), all[first..]);
+            assert_eq!(truncated.log_byte_range(), part.log_byte_range());
+            for payload in &all[first..] {
+                assert_eq!(
+                    truncated.next_payload(&mut truncated.seek(payload.offset)),
+                    Some(*payload)
+                );
             }
             let (first_offset, counts) = (part.first_offset, part.counts());
             let (start_bytes, base_time_ms) = (part.start_bytes, part.base_time_ms);
-            let again =
-                Chunk::of_frames(first_offset, start_bytes, base_time_ms, counts, &part.frames);
-            let again = again.unwrap();
-            assert_eq!((records(&again), again.counts()), (all[first..].to_vec(), counts));
+            let decoded =
+                Chunk::from_frames(first_offset, start_bytes, base_time_ms, counts, &part.frames);
+            let decoded = decoded.unwrap();
+            assert_eq!((payloads(&decoded), decoded.counts()), (all[first..].to_vec(), counts));
         }
     }
 
     #[test]
-    fn a_small_record_costs_one_byte_more_and_no_mark() {
+    fn small_payload_adds_one_header_byte_and_no_index_entry() {
         let mut chunk = Chunk::new(0, 0);
         for _ in 0..10 {
             chunk.push(b"0123456789", None, 1, 5);
@@ -514,47 +548,60 @@ mod tests {
     }
 
     #[test]
-    fn a_small_chunk_has_room_for_one_record_more_and_a_large_one_never_for_more_than_a_chunk() {
+    fn capacity_is_tight_when_small_and_never_exceeds_max_chunk_size() {
         let mut chunk = Chunk::new(0, 0);
-        while chunk.has_room(10, 1) {
+        while chunk.can_fit(10, 1) {
             chunk.push(b"0123456789", None, 1, chunk.end.time_ms + 300);
-            let (length, room) = (chunk.frames.len(), chunk.frames.capacity());
-            assert!(room <= if length < 100 { length + 24 } else { CHUNK_BYTES }, "{length}");
+            let (length, capacity) = (chunk.frames.len(), chunk.frames.capacity());
+            assert!(
+                capacity <= if length < 100 { length + 24 } else { MAX_CHUNK_BYTES },
+                "{length}"
+            );
         }
     }
 
-    /// Damaged frames or numbers: reading ends, and stays within the frames.
+    /// With corrupt frames or counts, reading must terminate and stay in bounds.
     #[test]
-    fn frames_that_are_none_end_the_records() {
-        let chunk = chunk(9);
+    fn corrupt_frames_end_iteration() {
+        let chunk = sample_chunk(9);
         for length in 0..=chunk.frames.len() {
             let mut frames = chunk.frames[..length].to_vec();
             if let Some(last) = frames.last_mut() {
                 *last = 0xff;
             }
             let counts = ChunkCounts { bytes: 0, ..chunk.counts() };
-            let Some(read) = Chunk::of_frames(100, 0, 0, counts, &frames) else { continue };
-            assert!(records(&read).len() <= 9);
+            let Some(decoded) = Chunk::from_frames(100, 0, 0, counts, &frames) else { continue };
+            assert!(payloads(&decoded).len() <= 9);
             let mut budget = LogBudget::strict(50, 24);
-            let to = read.allowed(read.find(103), read.end(), &mut budget);
-            assert!(read.records(&read.start(), &to).count() <= 9);
+            let to =
+                decoded.advance_within_budget(decoded.seek(103), decoded.end_cursor(), &mut budget);
+            assert!(decoded.payloads(&decoded.start_cursor(), &to).count() <= 9);
         }
         assert!(
-            Chunk::of_frames(0, 0, 0, ChunkCounts { records: 0, ..chunk.counts() }, &[1]).is_none()
+            Chunk::from_frames(0, 0, 0, ChunkCounts { payloads: 0, ..chunk.counts() }, &[1])
+                .is_none()
         );
     }
 
     #[test]
-    fn what_is_allowed_is_counted_record_by_record_where_not_all_is() {
-        let chunk = chunk(20);
-        let all = records(&chunk);
-        let cost = |record: &Record<'_>| record.bytes.len() as u64 + 24;
-        for wanted in 0..=all.len() {
-            let cost: u64 = all[..wanted].iter().map(cost).sum();
-            let end = chunk.allowed(chunk.start(), chunk.end(), &mut LogBudget::strict(cost, 24));
-            assert_eq!(end.records as usize, wanted);
+    fn budget_is_charged_per_payload_when_range_does_not_fit() {
+        let chunk = sample_chunk(20);
+        let all = payloads(&chunk);
+        let cost = |payload: &Payload<'_>| payload.bytes.len() as u64 + 24;
+        for count in 0..=all.len() {
+            let cost: u64 = all[..count].iter().map(cost).sum();
+            let end = chunk.advance_within_budget(
+                chunk.start_cursor(),
+                chunk.end_cursor(),
+                &mut LogBudget::strict(cost, 24),
+            );
+            assert_eq!(end.payloads as usize, count);
         }
-        let end = chunk.allowed(chunk.start(), chunk.end(), &mut LogBudget::with_first(0, 24));
-        assert_eq!(end.records, 1);
+        let end = chunk.advance_within_budget(
+            chunk.start_cursor(),
+            chunk.end_cursor(),
+            &mut LogBudget::lenient(0, 24),
+        );
+        assert_eq!(end.payloads, 1);
     }
 }

@@ -1,175 +1,188 @@
-//! Commands, which change the state, and their outcomes. A command means the same to every program that reads it.
+//! Commands and their outcomes. Commands are deterministic: every process that applies one gets the
+//! same result.
 
-pub(crate) mod bytes;
-pub(crate) mod limits;
+pub(crate) mod encoding;
 pub(crate) mod partition_log;
-pub(crate) mod transaction_bytes;
+pub(crate) mod transaction_encoding;
+pub(crate) mod validation;
 pub(crate) mod write_batch;
 
 use crate::offset::Offset;
 
-/// The largest key, group or name, in bytes.
+/// The maximum length of a log, group or register name.
 pub const MAX_NAME_BYTES: usize = u16::MAX as usize;
 
-/// The largest record, in bytes (1 GiB).
-pub const MAX_RECORD_BYTES: usize = 1 << 30;
+/// The maximum size of a payload (1 GiB).
+pub const MAX_PAYLOAD_BYTES: usize = 1 << 30;
 
-/// The largest metadata of a committed offset, and the largest value of a register, in bytes (1 MiB).
+/// The maximum size of a register value or of a committed offset's metadata (1 MiB).
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The largest note of [`Command::Compact`], in bytes (1 KiB).
-pub const MAX_NOTE_BYTES: usize = 1 << 10;
+/// The maximum size of the cleaner checkpoint in [`Command::Compact`] (1 KiB).
+pub const MAX_CHECKPOINT_BYTES: usize = 1 << 10;
 
-/// The prefix of the names of the registers that hold topics. The topic's name follows it.
+/// The name prefix of the registers that hold topics. It is followed by the topic name.
 pub const TOPIC_PREFIX: &str = "topic/";
 
-/// The part of a copies' key between the key of its log and a name of its own.
-pub const COPIES: &str = "\0copies/";
+/// The separator in the name of a compacted prefix, between the owning log's name and a unique
+/// suffix.
+pub const COMPACTED_PREFIX: &str = "\0copies/";
 
-/// The part of the key of a log's transaction index behind the log's own key. The index has a record for each transaction that was
-/// aborted in the log: the producer, the first offset, and the last stable offset after its end. The record's time is the offset of
-/// the control record.
-pub(crate) const ABORTED: &str = "\0aborted";
+/// The suffix that turns a log's name into the name of its aborted-transaction index. The index has
+/// one payload per aborted transaction: the producer id, the first offset, and the last stable
+/// offset after the abort. The payload's timestamp field holds the offset of the control record.
+pub(crate) const ABORTED_INDEX_SUFFIX: &str = "\0aborted";
 
-/// One change, as a journal orders it and the state applies it.
+/// A single state change, as ordered by the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Command<'a> {
-    /// Append a record to a log, which begins to exist with its first record.
+    /// Appends a payload to a log. The first append creates the log.
     Append(Append<'a>),
-    /// Append a record that lies in an object of a shared journal. Only replicas of one make such commands.
-    AppendReference(RecordReference<'a>),
-    /// Commit a group's offset in a log.
-    Commit {
-        /// The group's name. A program with one consumer can use the empty name.
+    /// Appends a reference to a payload in a data object. Only replicas of a shared journal issue
+    /// this command.
+    AppendRef(PayloadRef<'a>),
+    /// Commits a group's offset for a log.
+    CommitOffset {
+        /// The group name. An application with a single consumer can use the empty string.
         group: &'a str,
-        /// The log's key.
+        /// The log name.
         log: &'a str,
-        /// The offset. Its meaning is up to the clients: Kafka commits the next offset to read, Maelstrom the last one
-        /// that was processed.
+        /// The offset. Clients define its meaning: Kafka commits the next offset to read, and
+        /// Maelstrom the last offset processed.
         offset: Offset,
-        /// Bytes that are stored with the offset, at most [`MAX_VALUE_BYTES`].
+        /// Opaque bytes stored with the offset, at most [`MAX_VALUE_BYTES`].
         metadata: &'a [u8],
-        /// Whether the committed offset may go back.
+        /// Whether the committed offset may move backward.
         mode: OffsetCommitMode,
     },
-    /// Remove a group's committed offset of a log.
-    Uncommit {
-        /// The group's name.
+    /// Deletes a group's committed offset for a log.
+    DeleteOffset {
+        /// The group name.
         group: &'a str,
-        /// The log's key.
+        /// The log name.
         log: &'a str,
     },
-    /// Give a register a value, or remove it.
-    Set {
-        /// The register's name, which must not begin with [`TOPIC_PREFIX`].
+    /// Sets or deletes a register.
+    SetRegister {
+        /// The register name, which must not start with [`TOPIC_PREFIX`].
         name: &'a str,
-        /// At most [`MAX_VALUE_BYTES`]; none to remove it.
+        /// The new value, at most [`MAX_VALUE_BYTES`], or `None` to delete the register.
         value: Option<&'a [u8]>,
     },
-    /// Create or update a topic. The outcome is [`Outcome::Set`], or else nothing has changed: [`Outcome::Absent`] if the
-    /// register has another id, the id belongs to another register, or the partition count would shrink;
-    /// [`Outcome::TooManyPartitions`] if it would raise the total of all topics above the limit.
+    /// Creates or updates a topic. On success, the outcome is [`Outcome::RegisterSet`].
+    ///
+    /// The outcome is [`Outcome::NotFound`] if the register holds a different id, the id belongs to
+    /// another register, or the partition count would shrink. It is [`Outcome::TooManyPartitions`]
+    /// if the total across all topics would exceed the limit. In both cases nothing changes.
     PutTopic {
-        /// [`TOPIC_PREFIX`], then the topic's name.
+        /// [`TOPIC_PREFIX`] followed by the topic name.
         register: &'a str,
-        /// The topic id, by which [`partition_log`](crate::partition_log) names its logs.
+        /// The topic id, from which [`partition_log`](crate::partition_log) derives the log names.
         id: u128,
         /// The number of partitions.
         partitions: u32,
-        /// The limit on the partitions of all topics together.
+        /// The limit on the total number of partitions across all topics.
         max_total_partitions: u32,
-        /// Bytes that are stored with the topic, at most [`MAX_VALUE_BYTES`].
+        /// Opaque bytes stored with the topic, at most [`MAX_VALUE_BYTES`].
         metadata: &'a [u8],
     },
-    /// Delete a topic with the logs, hidden logs, producer state, and committed and staged offsets of its partitions.
-    /// Open transactions go on without them. The outcome is [`Outcome::Done`] or [`Outcome::Absent`].
+    /// Deletes a topic, along with the logs, hidden logs, producer state, and committed and staged
+    /// offsets of its partitions. Open transactions continue without them. The outcome is
+    /// [`Outcome::Done`] or [`Outcome::NotFound`].
     DeleteTopic {
-        /// [`TOPIC_PREFIX`], then the topic's name.
+        /// [`TOPIC_PREFIX`] followed by the topic name.
         register: &'a str,
     },
-    /// Remove a log, but not the offsets that were committed for it. A log of the same key begins again at offset 0.
-    Drop {
-        /// The log's key.
+    /// Deletes a log but retains its committed offsets. A new log with the same name starts at
+    /// offset 0.
+    DeleteLog {
+        /// The log name.
         log: &'a str,
     },
-    /// Remove the records of a log before an offset.
-    Cut {
-        /// The log's key.
+    /// Deletes the payloads of a log before an offset.
+    Truncate {
+        /// The log name.
         log: &'a str,
-        /// The log's new start offset, unless that is higher already.
+        /// The new start offset. It has no effect if the start offset is already higher.
         before: Offset,
     },
-    /// Put copies of some of a log's records in the place of all its records before an offset.
+    /// Replaces all payloads of a log before offset `end` with a compacted prefix.
     ///
-    /// The copies are a log, made by appends. Each of them takes the offsets from the end of the one before to its own:
-    /// so a copy has the offset that the record had, and there is one for each offset. Copies that were there before
-    /// are removed. Nothing may be appended to those that a log has.
+    /// The compacted prefix is itself a log, built with ordinary appends. Each of its payloads also
+    /// occupies the offsets of the gap before it, so survivors keep their original offsets and
+    /// every offset is covered. Any previous compacted prefix is deleted. Once a prefix is attached
+    /// to a log, it must not be appended to.
     ///
-    /// The outcome is [`Outcome::Absent`], and nothing has changed, if there is no log with this id, if the copies do
-    /// not end at `end`, or if the log begins at `end` or behind it for another reason than that it has copies.
+    /// The outcome is [`Outcome::NotFound`], and nothing changes, if no log has this id, if the
+    /// prefix does not end at `end`, or if the log has been truncated to `end` or beyond.
     Compact {
-        /// The log's key.
+        /// The log name.
         log: &'a str,
-        /// The id of the log that was copied: another one may have taken its place.
+        /// The id of the log that was compacted. It guards against the log having been deleted and
+        /// recreated.
         id: u64,
-        /// The key of the copies: that of the log, then [`COPIES`] and a name of their own.
-        copies: &'a str,
-        /// The offset after the last record that is replaced.
+        /// The name of the compacted prefix: the log name, [`COMPACTED_PREFIX`], and a unique
+        /// suffix.
+        prefix: &'a str,
+        /// The offset after the last replaced payload.
         end: Offset,
-        /// Bytes for whoever makes the next copies, at most [`MAX_NOTE_BYTES`].
-        note: &'a [u8],
+        /// The cleaner checkpoint: opaque bytes for the next compaction, at most
+        /// [`MAX_CHECKPOINT_BYTES`].
+        checkpoint: &'a [u8],
     },
-    /// Give a transactional id a producer with an epoch that it never had. While a transaction is open, the outcome is
-    /// [`Outcome::Outdated`], or [`Outcome::Fenced`] if another producer than that of the transaction wants to go on.
-    Initialize {
+    /// Assigns a fresh producer epoch to a transactional id. While a transaction is open, the
+    /// outcome is [`Outcome::StaleTransaction`], or [`Outcome::Fenced`] if `expected` is not the
+    /// producer of that transaction.
+    InitProducer {
         /// The transactional id.
         transactional_id: &'a str,
-        /// The time after which a transaction is to be aborted, in milliseconds. The engine only keeps it.
+        /// The transaction timeout. The engine stores it but does not enforce it.
         timeout_ms: u32,
-        /// The id of a new producer, if one is needed.
-        new_producer: u64,
-        /// The producer that goes on. None if the program has begun anew.
+        /// The producer id to use if a new one is needed.
+        new_producer_id: u64,
+        /// The producer that wants to resume, or `None` if the client has restarted.
         expected: Option<ProducerEpoch>,
-        /// The producer of this transactional id and the number of its transaction, as the sender of the command knows
-        /// them. None if it knows of none.
-        seen: Option<(ProducerEpoch, u64)>,
+        /// The producer and transaction number that the sender last observed for this transactional
+        /// id, if any.
+        observed: Option<(ProducerEpoch, u64)>,
     },
-    /// Announce a log or a group for a transaction, which begins with that.
-    Join {
+    /// Adds a log or a group to a transaction, and starts the transaction if it is not open yet.
+    AddToTransaction {
         /// The producer.
-        by: TransactionalProducer<'a>,
-        /// The log or the group.
-        part: TransactionPart<'a>,
+        issuer: TransactionalProducer<'a>,
+        /// The log or group to add.
+        participant: TransactionParticipant<'a>,
     },
-    /// Commit a group's offset when a transaction is committed. The last one that was staged counts.
-    Stage {
+    /// Stages an offset, to be committed when the transaction commits. The last staged offset wins.
+    StageOffset {
         /// The producer.
-        by: TransactionalProducer<'a>,
-        /// The group's name.
+        issuer: TransactionalProducer<'a>,
+        /// The group name.
         group: &'a str,
-        /// The log's key.
+        /// The log name.
         log: &'a str,
-        /// As in [`Commit`](Self::Commit).
+        /// See [`CommitOffset`](Self::CommitOffset).
         offset: Offset,
-        /// As in [`Commit`](Self::Commit).
+        /// See [`CommitOffset`](Self::CommitOffset).
         metadata: &'a [u8],
     },
-    /// End a transaction: append a control record to each log of it, and commit the offsets or forget them.
-    End(TransactionEnd<'a>),
-    /// Remove a group's committed offset of a log, unless it was committed later than a time, or a transaction may
-    /// replace it.
-    Expire {
-        /// The group's name.
+    /// Ends a transaction: appends a control record to each of its logs, and commits or discards
+    /// its staged offsets.
+    EndTransaction(TransactionEnd<'a>),
+    /// Deletes a group's committed offset for a log, unless it was committed after `time_ms` or an
+    /// open transaction has staged a replacement.
+    ExpireOffset {
+        /// The group name.
         group: &'a str,
-        /// The log's key.
+        /// The log name.
         log: &'a str,
-        /// In milliseconds since 1970.
+        /// The cutoff time, in Unix milliseconds.
         time_ms: u64,
     },
 }
 
-/// A producer in one of its epochs.
+/// A producer id with an epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProducerEpoch {
     /// The producer's id.
@@ -178,29 +191,30 @@ pub struct ProducerEpoch {
     pub epoch: u16,
 }
 
-/// The producer of a command in a transaction.
+/// The producer that issued a transactional command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionalProducer<'a> {
-    /// The producer's name, which outlives its process.
+    /// The transactional id, which identifies the producer across restarts.
     pub transactional_id: &'a str,
-    /// The producer.
+    /// The producer id and epoch.
     pub producer: ProducerEpoch,
-    /// The number of the transaction. 0 if the producer has a new epoch for each transaction: that says which one it is.
+    /// The transaction number. It is 0 if the producer gets a new epoch for each transaction,
+    /// because the epoch then identifies the transaction.
     pub transaction: u64,
 }
 
-/// A part of a transaction.
+/// A log or a consumer group that takes part in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TransactionPart<'a> {
-    /// The log with this key.
+pub enum TransactionParticipant<'a> {
+    /// The log with this name.
     Log(&'a str),
     /// The consumer group with this name.
     Group(&'a str),
 }
 
-impl<'a> TransactionPart<'a> {
-    /// Whether it is a group, and its name.
-    pub(crate) fn name(self) -> (bool, &'a str) {
+impl<'a> TransactionParticipant<'a> {
+    /// Returns whether this is a group, and its name.
+    pub(crate) fn kind_and_name(self) -> (bool, &'a str) {
         match self {
             Self::Log(name) => (false, name),
             Self::Group(name) => (true, name),
@@ -208,47 +222,50 @@ impl<'a> TransactionPart<'a> {
     }
 }
 
-/// The end of a transaction.
+/// A request to commit or abort a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionEnd<'a> {
-    /// The producer. [`TransactionState::number_to_end`](crate::TransactionState::number_to_end) is the number.
-    pub by: TransactionalProducer<'a>,
-    /// Whether it is committed, and not aborted.
-    pub commits: bool,
+    /// The producer. Its transaction number comes from
+    /// [`TransactionState::number_for_end_request`](crate::TransactionState::number_for_end_request).
+    pub issuer: TransactionalProducer<'a>,
+    /// `true` to commit the transaction, `false` to abort it.
+    pub is_commit: bool,
     /// Whether the producer gets a new epoch.
-    pub raises_epoch: bool,
-    /// The id of a new producer, if there is no higher epoch.
-    pub new_producer: u64,
-    /// The record that tells readers of the end. It takes one offset, at most [`MAX_VALUE_BYTES`].
-    pub control: &'a [u8],
+    pub bumps_epoch: bool,
+    /// The producer id to use if the epoch is exhausted.
+    pub new_producer_id: u64,
+    /// The control record that marks the end for readers. It occupies one offset and is at most
+    /// [`MAX_VALUE_BYTES`].
+    pub control_record: &'a [u8],
 }
 
-/// A record to be appended.
+/// A request to append a payload to a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Append<'a> {
-    /// The log's key, at most [`MAX_NAME_BYTES`].
+    /// The log name, at most [`MAX_NAME_BYTES`].
     pub log: &'a str,
-    /// The record's bytes, at most [`MAX_RECORD_BYTES`]. The engine never looks into them.
-    pub record: &'a [u8],
-    /// The number of offsets that the record takes, at least 1. A Kafka record batch takes one for each of its
-    /// records.
+    /// The payload, at most [`MAX_PAYLOAD_BYTES`]. It is opaque to the engine.
+    pub payload: &'a [u8],
+    /// The number of offsets that the payload occupies, at least 1. A Kafka record batch occupies
+    /// one per record.
     pub count: u32,
-    /// The record's time, in milliseconds since 1970. None for the time at which it is appended.
+    /// The timestamp in Unix milliseconds, or `None` to use the append time.
     pub time_ms: Option<u64>,
-    /// The producer, if a retry is to be recognised.
-    pub producer: Option<Producer>,
-    /// Whether an earlier payload of the producer may still be retried. A producer that the log does not know may
-    /// otherwise start at any sequence number; with this flag the outcome is [`Outcome::OutOfOrder`].
-    pub follows: bool,
-    /// The transaction of the record, as in [`TransactionalProducer`]. None if it is in none.
+    /// The producer and sequence number, if retries should be deduplicated.
+    pub producer: Option<ProducerSequence>,
+    /// Whether an earlier payload of this producer may still be retried. If so, a producer that the
+    /// log does not know must start at sequence number 0, or the outcome is
+    /// [`Outcome::OutOfOrder`]. Otherwise it may start at any sequence number.
+    pub has_predecessor: bool,
+    /// The transaction number (see [`TransactionalProducer`]), or `None` outside a transaction.
     pub transaction: Option<u64>,
 }
 
 impl<'a> Command<'a> {
-    /// The register that it changes, if it succeeds.
-    pub(crate) fn register(&self) -> Option<&'a str> {
+    /// Returns the register that the command changes if it succeeds.
+    pub(crate) fn target_register(&self) -> Option<&'a str> {
         match *self {
-            Self::Set { name: register, .. }
+            Self::SetRegister { name: register, .. }
             | Self::PutTopic { register, .. }
             | Self::DeleteTopic { register } => Some(register),
             _ => None,
@@ -257,96 +274,101 @@ impl<'a> Command<'a> {
 }
 
 impl<'a> Append<'a> {
-    /// A record that takes one offset, of no producer, appended now.
-    pub const fn record(log: &'a str, record: &'a [u8]) -> Self {
+    /// Creates an append that occupies one offset, has no producer, and is timestamped with the
+    /// append time.
+    pub const fn new(log: &'a str, payload: &'a [u8]) -> Self {
         Self {
             log,
-            record,
+            payload,
             count: 1,
             time_ms: None,
             producer: None,
-            follows: false,
+            has_predecessor: false,
             transaction: None,
         }
     }
 }
 
-/// A record that lies in an object of a shared journal.
+/// A reference to a payload in a data object of a shared journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordReference<'a> {
-    /// The append. The bytes of its record say where the record lies.
+pub struct PayloadRef<'a> {
+    /// The append, with the encoded object location as its payload.
     pub(crate) append: Append<'a>,
     pub(crate) size_bytes: u32,
 }
 
-/// The producer of a record, with the record's sequence number.
+/// The producer of a payload, and the payload's sequence number.
 ///
-/// The rules are those of Kafka's idempotent producer (KIP-98). A producer numbers the offsets that it appends to a
-/// log from 0 to 2³¹ − 1, and then from 0 again.
+/// The semantics are those of Kafka's idempotent producer (KIP-98). A producer has one sequence per
+/// log, which advances by one for each offset and wraps to 0 after 2³¹ − 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Producer {
+pub struct ProducerSequence {
     /// The producer's id.
     pub id: u64,
-    /// The producer's epoch. A later epoch fences the earlier ones off.
+    /// The producer's epoch. A higher epoch fences all lower ones.
     pub epoch: u16,
-    /// The sequence number of the record's first offset, below 2³¹.
+    /// The sequence number of the payload's first offset, below 2³¹.
     pub first_sequence: u32,
 }
 
-/// Whether a committed offset may go back.
+/// The rule by which an offset commit updates the committed offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OffsetCommitMode {
-    /// The offset only rises, and never beyond the last offset of the log. Nothing is committed for a log that does
-    /// not exist.
-    Raise,
-    /// The offset becomes what is given, whether the log exists or not.
-    Set,
+    /// The offset only advances, and is capped at the log's last offset. Nothing is committed if
+    /// the log does not exist.
+    Advance,
+    /// The offset is overwritten unconditionally, even if the log does not exist.
+    Overwrite,
 }
 
-/// The version of a register's value: a number that only rises, and that no other value of any register has.
+/// The version of a register's value. Versions increase monotonically and are unique across all
+/// registers.
 pub type RegisterVersion = u64;
 
-/// The outcome of a command. It is decided when the command is applied, and may be shown when the command is durable.
+/// The result of a command. It is determined when the command is applied, and may be acknowledged
+/// once the command is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The record was appended, and this is its first offset.
+    /// The payload was appended at this offset.
     Appended(Offset),
-    /// The producer has appended this record before, and this is its first offset.
+    /// The producer already appended this payload, at this offset.
     Duplicate(Offset),
-    /// The record is too old, or there is a gap in the producer's sequence before it. Nothing was appended.
+    /// The sequence number is too old or leaves a gap. Nothing was appended.
     OutOfOrder,
-    /// The producer has a later epoch. Nothing was appended.
+    /// The producer was fenced by a higher epoch. Nothing was appended.
     Fenced,
-    /// The command was carried out, and there is nothing more to say.
+    /// The command succeeded and has no result value.
     Done,
-    /// The register has the value, under this version.
-    Set(RegisterVersion),
-    /// A condition of the write batch has failed. None of its commands ran.
+    /// The register was set and now has this version.
+    RegisterSet(RegisterVersion),
+    /// A condition of the write batch failed, so none of its commands were applied.
     Conflict,
-    /// The log name is that of a partition which does not exist. Nothing was changed.
+    /// The log name belongs to a partition that does not exist. Nothing was changed.
     UnknownPartition,
-    /// All topics together would have too many partitions. Nothing was changed.
+    /// The total number of partitions would exceed the limit. Nothing was changed.
     TooManyPartitions,
-    /// The log's start offset.
-    Cut(Offset),
-    /// There is no such log, committed offset or topic, or the log still needs these copies. Nothing was changed.
-    Absent,
-    /// The log has no more offsets. Nothing was appended.
-    Full,
-    /// The transactional id has this producer from now on.
-    Producer(ProducerEpoch),
-    /// No transactional id has this producer. Nothing was changed.
+    /// The log was truncated and now starts at this offset.
+    Truncated(Offset),
+    /// The log, committed offset or topic does not exist, or the log is a compacted prefix that is
+    /// still in use. Nothing was changed.
+    NotFound,
+    /// The log has run out of offsets. Nothing was appended.
+    OffsetsExhausted,
+    /// The transactional id now has this producer id and epoch.
+    ProducerAssigned(ProducerEpoch),
+    /// The producer does not belong to any transactional id. Nothing was changed.
     UnknownProducer,
-    /// No transaction is open that this may belong to. Nothing was changed.
+    /// There is no open transaction that the command can belong to. Nothing was changed.
     NotInTransaction,
-    /// The command is for another transaction than that of this number, which is the current one. Nothing was changed.
-    /// The sender did not know it yet, or was late.
-    Outdated(u64),
+    /// The command does not refer to the current transaction, which has this number. Either the
+    /// sender's view was stale or the command was delayed. Nothing was changed.
+    StaleTransaction(u64),
 }
 
 impl Outcome {
-    /// The first offset of the record, if it is in its log.
+    /// Returns the payload's first offset, if it was appended by this command or by an earlier
+    /// attempt.
     pub fn offset(self) -> Option<Offset> {
         match self {
             Self::Appended(offset) | Self::Duplicate(offset) => Some(offset),

@@ -1,462 +1,513 @@
-//! The storage on disk: synced commands survive `kill -9` and power loss. After a write or a sync has failed, nothing
-//! goes on.
+//! On-disk storage. Once fsynced, commands survive `kill -9` and power loss. A failed write or
+//! fsync is fatal.
 //!
-//! This file puts the work of the others in order. Commands go to the write-ahead log (`wal.rs`). A full segment of it
-//! is sorted while the next one fills (`sorting.rs`). Then a sorted segment replaces it, or stands beside it, if its
-//! records are large. So there are never more than two unsorted segments, and never more records in memory than
-//! theirs. Sorted segments are rewritten when many of their records are dead (`rewriting.rs`). A start
-//! is `recovery.rs`.
+//! This module coordinates its submodules. Commands are appended to the write-ahead log (`wal.rs`).
+//! A full WAL segment is sorted while the next one fills (`sorting.rs`). The sorted segment then
+//! replaces the WAL segment, or refers to it if most of its payloads are large. At most two
+//! segments are therefore unsorted, and only their payloads are in memory. Sorted segments with
+//! many dead payloads are rewritten (`rewriting.rs`). Startup is handled by `recovery.rs`.
 
-mod cache_use;
+mod cache_policy;
 mod entry_buffer;
 pub(crate) mod recovery;
 pub(crate) mod rewriting;
 pub(crate) mod sorting;
 pub(crate) mod wal;
 pub(crate) mod wal_format;
-mod zeros_ahead;
+mod zero_fill;
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use self::cache_use::CacheUse;
+use self::cache_policy::PageCachePolicy;
 use self::recovery::{RecoveredJournal, recover};
-use self::rewriting::{RewriteSizes, Rewriter};
-use self::sorting::Sorting;
-use self::wal::{ActiveSegment, Flush, Wal};
+use self::rewriting::{RewriteSizes, SegmentRewriter};
+use self::sorting::SortJob;
+use self::wal::{ActiveSegment, Wal, WalFlush};
 use self::wal_format::ENTRY_HEADER_BYTES;
-use crate::chunk::{RecordLocation, WalPlace};
-use crate::command::bytes::command_bytes;
+use crate::chunk::{PayloadLocation, WalLocation};
+use crate::command::encoding::encoded_len;
 use crate::command::{Append, Command, Outcome};
-use crate::errors::{JournalFailure, Refused};
-use crate::files::Files;
+use crate::errors::{JournalFailure, Rejection};
+use crate::files::FileSystem;
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::open_error::OpenError;
-use crate::identity::Identity;
+use crate::identity::JournalId;
 use crate::read::ColdStorage;
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
-use crate::sorted::format::Header;
+use crate::sorted::format::SortedHeader;
 use crate::state::State;
 
-/// The largest segment, in bytes (1 GiB).
-pub(crate) const MOST_SEGMENT_BYTES: u32 = 1 << 30;
+/// The maximum segment size (1 GiB).
+pub(crate) const MAX_SEGMENT_BYTES: u32 = 1 << 30;
 
-/// The bytes of sorting for each appended byte: a segment is sorted before the next one is full.
-const WORK_FACTOR: usize = 5;
+/// The bytes of maintenance work done per appended byte. It ensures that a segment is sorted before
+/// the next one is full.
+const MAINTENANCE_WORK_FACTOR: usize = 5;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskSettings {
-    /// The size of new segments, in bytes. A larger entry gets a segment of its own size.
+    /// The size of new segments. An entry that exceeds it gets a segment sized to fit.
     pub(crate) segment_bytes: u32,
-    /// The identity of a new journal. None if there must be one already.
-    pub(crate) create: Option<Identity>,
+    /// The id to give a new journal, or `None` if the journal must already exist.
+    pub(crate) create_with_id: Option<JournalId>,
 }
 
-/// The size of a large record, in bytes, in segments of the usual size. Reading such a record alone costs little more
-/// than reading it with others.
-const LARGE_BYTES: u32 = 8 * 1024;
+/// The minimum size of a large payload, at the default segment size. Reading such a payload on its
+/// own costs little more than reading it together with others.
+const LARGE_PAYLOAD_BYTES: u32 = 8 * 1024;
 
-/// Producers are many if there is one for so many bytes of a segment: 8,192 with segments of the usual size.
-const BYTES_FOR_A_PRODUCER: u32 = 4_096;
+/// Producer state is written incrementally once the producer count exceeds the segment size divided
+/// by this value: 8,192 producers at the default segment size.
+const SEGMENT_BYTES_PER_PRODUCER: u32 = 4_096;
 
 impl DiskSettings {
-    /// The location of the record of a command that ends at a byte of a segment. A large record stays in the segment
-    /// and need not be written a second time, if most of the segment is such records.
+    /// Returns the location of the payload of a command that ends at byte `end` of a segment. If a
+    /// segment consists mostly of large payloads, they stay there and are not written a second
+    /// time.
     #[expect(clippy::cast_possible_truncation, reason = "a segment has at most 1 GiB")]
-    fn location(&self, command: &Command<'_>, end: u64, identity: &Identity) -> RecordLocation {
-        let large_bytes = (self.segment_bytes / 512).clamp(32, LARGE_BYTES) as usize;
+    fn payload_location(
+        &self,
+        command: &Command<'_>,
+        end: u64,
+        journal_id: &JournalId,
+    ) -> PayloadLocation {
+        let large_bytes = (self.segment_bytes / 512).clamp(32, LARGE_PAYLOAD_BYTES) as usize;
         match command {
-            Command::Append(Append { record, .. }) if record.len() >= large_bytes => {
-                let at = end - record.len() as u64;
-                RecordLocation::Segment(WalPlace {
-                    at: at as u32,
-                    crc: identity.checksum(&[at], record),
+            Command::Append(Append { payload, .. }) if payload.len() >= large_bytes => {
+                let pos = end - payload.len() as u64;
+                PayloadLocation::Wal(WalLocation {
+                    pos: pos as u32,
+                    crc: journal_id.checksum(&[pos], payload),
                 })
             }
-            _ => RecordLocation::Memory,
+            _ => PayloadLocation::Memory,
         }
     }
 }
 
-/// The part of a segment that is reserved for commands that make room: one byte in this many.
-const SPARE_SHARE: usize = 1_024;
+/// The segment size divided by this value is reserved for commands that free disk space.
+const RESERVE_DIVISOR: usize = 1_024;
 
-/// A journal in a folder.
+/// A journal stored in a directory.
 #[derive(Debug)]
-pub(crate) struct DiskStorage<F: Files> {
+pub(crate) struct DiskStorage<F: FileSystem> {
     files: Arc<F>,
     settings: DiskSettings,
     wal: Wal<F>,
-    cache_use: CacheUse,
+    cache_policy: PageCachePolicy,
     sorted: Arc<SortedSegments<F>>,
-    /// The sorting of the segments before the active one, whose records are frozen in the state.
-    sorting: Option<Sorting<F::File>>,
-    /// The size of what ends of transactions have appended since the active segment was begun, in bytes. It is in memory,
-    /// though not in the segment.
-    added_bytes: u64,
-    /// The bytes of sorting that are due.
-    owed_bytes: usize,
-    rewriter: Rewriter<F::File>,
-    rewriting_owed_bytes: usize,
-    /// Sorted segments that were replaced, and that reads may still use.
+    /// The job that sorts the segments before the active one. Their payloads are frozen in the
+    /// state.
+    sort_job: Option<SortJob<F::File>>,
+    /// The size of the transaction markers appended since the active segment was created. They
+    /// occupy memory but are not in the segment.
+    marker_bytes: u64,
+    /// The sort work that is due.
+    sort_debt_bytes: usize,
+    rewriter: SegmentRewriter<F::File>,
+    rewrite_debt_bytes: usize,
+    /// Sorted segments that have been replaced but may still be in use by reads.
     retired: VecDeque<Arc<SortedSegment>>,
-    /// The reason why there was no room for another segment. It is tried again after the next sync.
-    full: Option<String>,
-    /// The failure after which nothing may be appended or synced.
+    /// The reason why the last attempt to allocate a segment ran out of space. It is retried after
+    /// the next sync.
+    disk_full_reason: Option<String>,
+    /// The fatal failure, if any. It blocks all further appends and syncs.
     failure: Option<JournalFailure>,
-    remarks: Vec<String>,
+    warnings: Vec<String>,
 }
 
 #[derive(Debug)]
-pub(crate) struct OpenedJournal<F: Files> {
+pub(crate) struct OpenedJournal<F: FileSystem> {
     /// The storage, with everything that was acknowledged.
     pub(crate) storage: DiskStorage<F>,
-    /// The state that comes of its commands.
+    /// The state that results from replaying the journal.
     pub(crate) state: State,
-    /// The file and the byte from which on a torn end was cut off, if there was one.
-    pub(crate) cut: Option<(String, u64)>,
-    /// Whether there was no journal.
+    /// The file and byte position at which a torn tail was truncated, if any.
+    pub(crate) torn_tail: Option<(String, u64)>,
+    /// Whether the journal was newly created.
     pub(crate) created: bool,
 }
 
-impl<F: Files> DiskStorage<F> {
-    /// Opens the journal in `files`, or begins one if there is none and that was asked for.
+impl<F: FileSystem> DiskStorage<F> {
+    /// Opens the journal in `files`, or creates one if it is missing and the settings allow it.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing was lost.
+    /// Returns [`OpenError`] if the journal cannot be opened. The attempt loses no data.
     pub(crate) fn open(
         files: Arc<F>,
         settings: DiskSettings,
     ) -> Result<OpenedJournal<F>, OpenError> {
         let RecoveredJournal {
             state,
-            identity,
+            journal_id,
             sorted,
-            sorting,
+            sort_job,
             active,
             next_position,
-            cut,
-            remarks,
+            torn_tail,
+            warnings,
         } = recover(&files, settings)?;
         let storage = Self {
-            wal: Wal::new(Arc::clone(&files), identity, active, next_position),
+            wal: Wal::new(Arc::clone(&files), journal_id, active, next_position),
             files,
             settings,
-            cache_use: CacheUse::default(),
+            cache_policy: PageCachePolicy::default(),
             sorted: Arc::new(sorted),
-            sorting,
-            added_bytes: 0,
-            owed_bytes: 0,
-            rewriter: Rewriter::default(),
-            rewriting_owed_bytes: 0,
+            sort_job,
+            marker_bytes: 0,
+            sort_debt_bytes: 0,
+            rewriter: SegmentRewriter::default(),
+            rewrite_debt_bytes: 0,
             retired: VecDeque::new(),
-            full: None,
+            disk_full_reason: None,
             failure: None,
-            remarks,
+            warnings,
         };
-        let created = storage.wal.active().is_none() && storage.wal.next_position() == 0;
-        Ok(OpenedJournal { storage, state, cut, created })
+        let created = storage.wal.active_segment().is_none() && storage.wal.next_position() == 0;
+        Ok(OpenedJournal { storage, state, torn_tail, created })
     }
 
-    pub(crate) fn has_open_batch(&self) -> bool {
-        self.wal.has_open_batch()
+    pub(crate) fn has_open_commit_group(&self) -> bool {
+        self.wal.has_open_commit_group()
     }
 
     pub(crate) fn unsynced_bytes(&self) -> usize {
-        self.wal.batch_bytes()
+        self.wal.commit_group_bytes()
     }
 
     pub(crate) fn cold_storage(&self) -> Arc<dyn ColdStorage> {
         Arc::clone(&self.sorted) as Arc<dyn ColdStorage>
     }
 
-    pub(crate) fn remarks(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.remarks)
+    pub(crate) fn take_warnings(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.warnings)
     }
 
-    /// Adds commands to the open batch and applies them, all of them or none. Gives each outcome to `outcome`, in
-    /// order.
+    /// Atomically adds commands to the open commit group and applies them. Passes each outcome to
+    /// `on_outcome`, in order.
     ///
     /// # Errors
-    /// [`Refused`]; nothing has changed.
+    /// Returns a [`Rejection`] if nothing was applied.
     pub(crate) fn apply(
         &mut self,
         state: &mut State,
         commands: &[Command<'_>],
-        mut outcome: impl FnMut(Outcome),
-    ) -> Result<(), Refused> {
-        self.make_room(state, commands)?;
+        mut on_outcome: impl FnMut(Outcome),
+    ) -> Result<(), Rejection> {
+        self.ensure_capacity(state, commands)?;
         for command in commands {
-            self.rewriter.note(command, state);
+            self.rewriter.track_command(command, state);
             let end = self.wal.push(command, state.time_ms);
-            outcome(state.apply(command, self.settings.location(command, end, &self.wal.identity)));
+            on_outcome(state.apply(
+                command,
+                self.settings.payload_location(command, end, &self.wal.journal_id),
+            ));
         }
-        self.added_bytes += std::mem::take(&mut state.added_bytes);
+        self.marker_bytes += std::mem::take(&mut state.marker_bytes);
         Ok(())
     }
 
-    /// Begins another segment if the active one has no room for the commands.
-    fn make_room(&mut self, state: &mut State, commands: &[Command<'_>]) -> Result<(), Refused> {
-        self.healthy()?;
-        self.allow_compaction(commands)?;
-        let size_bytes = commands.iter().map(command_bytes).sum();
-        if !self.has_room(size_bytes, commands) || self.is_outgrown() {
+    /// Rolls to a new segment if the commands do not fit into the active one.
+    fn ensure_capacity(
+        &mut self,
+        state: &mut State,
+        commands: &[Command<'_>],
+    ) -> Result<(), Rejection> {
+        self.check_healthy()?;
+        self.check_compaction_allowed(commands)?;
+        let size_bytes = commands.iter().map(encoded_len).sum();
+        if !self.can_fit(size_bytes, commands) || self.exceeds_memory_limit() {
             let headers_bytes = SEGMENT_HEADER_BYTES + ENTRY_HEADER_BYTES;
-            Refused::at_most("request", size_bytes, MOST_SEGMENT_BYTES as usize - headers_bytes)?;
-            if let Some(reason) = &self.full {
-                return Err(Refused::Full(reason.clone()));
+            Rejection::check_size(
+                "request",
+                size_bytes,
+                MAX_SEGMENT_BYTES as usize - headers_bytes,
+            )?;
+            if let Some(reason) = &self.disk_full_reason {
+                return Err(Rejection::NoCapacity(reason.clone()));
             }
-            self.end_batch();
+            self.seal_commit_group();
             #[expect(clippy::expect_used, reason = "the size was checked above")]
-            let least_bytes = u32::try_from(size_bytes + headers_bytes).expect("at most 1 GiB");
-            self.begin_segment(state, least_bytes)?;
-            self.allow_compaction(commands)?;
+            let min_bytes = u32::try_from(size_bytes + headers_bytes).expect("at most 1 GiB");
+            self.roll_segment(state, min_bytes)?;
+            self.check_compaction_allowed(commands)?;
         }
         Ok(())
     }
 
-    /// Refuses to put copies in the place of records while a segment is sorted. A sorted segment says where logs begin when
-    /// it is written, and a start repeats all commands since it was begun: no other command minds that some logs begin
-    /// later already.
-    fn allow_compaction(&self, commands: &[Command<'_>]) -> Result<(), Refused> {
-        let compacts = || commands.iter().any(|command| matches!(command, Command::Compact { .. }));
-        if self.sorting.is_some() && compacts() { Err(Refused::Busy) } else { Ok(()) }
+    /// Rejects compaction commands while a segment is being sorted.
+    ///
+    /// A sorted segment stores each log's start offset as of the time it is written, but recovery
+    /// replays all commands since the sort started. Compaction is the only command whose outcome
+    /// would change if a log's start offset had already advanced.
+    fn check_compaction_allowed(&self, commands: &[Command<'_>]) -> Result<(), Rejection> {
+        let has_compaction =
+            || commands.iter().any(|command| matches!(command, Command::Compact { .. }));
+        if self.sort_job.is_some() && has_compaction() { Err(Rejection::Busy) } else { Ok(()) }
     }
 
-    /// Whether as much was added in memory as a segment may have.
-    fn is_outgrown(&self) -> bool {
-        self.added_bytes >= u64::from(self.settings.segment_bytes)
+    /// Returns whether transaction markers have added a segment's worth of data to memory.
+    fn exceeds_memory_limit(&self) -> bool {
+        self.marker_bytes >= u64::from(self.settings.segment_bytes)
     }
 
-    /// Whether commands of this size fit into the active segment. Its last bytes are reserved for commands that make
-    /// room, so that a full disk can be emptied, also after a restart.
-    fn has_room(&self, size_bytes: usize, commands: &[Command<'_>]) -> bool {
-        let spare_bytes = self.settings.segment_bytes as usize / SPARE_SHARE;
-        let makes_room = || {
+    /// Returns whether commands of `size_bytes` fit into the active segment. The end of the segment
+    /// is reserved for commands that free space, so that data can be deleted from a full disk, even
+    /// after a restart.
+    fn can_fit(&self, size_bytes: usize, commands: &[Command<'_>]) -> bool {
+        let reserved_bytes = self.settings.segment_bytes as usize / RESERVE_DIVISOR;
+        let frees_space = || {
             matches!(
                 commands.first(),
-                Some(Command::DeleteTopic { .. } | Command::Drop { .. } | Command::Cut { .. })
+                Some(
+                    Command::DeleteTopic { .. }
+                        | Command::DeleteLog { .. }
+                        | Command::Truncate { .. }
+                )
             )
         };
-        self.wal.has_room(size_bytes + spare_bytes)
-            || self.wal.has_room(size_bytes) && (makes_room() || self.wal.is_empty())
+        self.wal.can_fit(size_bytes + reserved_bytes)
+            || self.wal.can_fit(size_bytes) && (frees_space() || self.wal.is_empty())
     }
 
-    /// Ends the open batch. When the returned [`Flush`] was run, everything so far is durable.
+    /// Seals the open commit group. Once the returned [`WalFlush`] has run, all commands so far are
+    /// durable.
     ///
     /// # Errors
-    /// [`JournalFailure`]: nobody may be told of any command of the batch.
-    pub(crate) fn begin_sync(&mut self) -> Result<Flush<F>, JournalFailure> {
-        self.full = None;
-        self.healthy()?;
-        self.end_batch();
-        Ok(self.wal.flush())
+    /// Returns [`JournalFailure`] if the journal has failed. No command in the commit group may be
+    /// acknowledged.
+    pub(crate) fn begin_sync(&mut self) -> Result<WalFlush<F>, JournalFailure> {
+        self.disk_full_reason = None;
+        self.check_healthy()?;
+        self.seal_commit_group();
+        Ok(self.wal.pending_flush())
     }
 
-    fn end_batch(&mut self) {
-        // The work goes on in an idle journal, too.
-        let due_bytes = match self.wal.batch_bytes() {
-            0 => self.slice_bytes(),
-            batch_bytes => WORK_FACTOR * batch_bytes,
+    fn seal_commit_group(&mut self) {
+        // Maintenance also makes progress while the journal is idle.
+        let due_bytes = match self.wal.commit_group_bytes() {
+            0 => self.work_slice_bytes(),
+            commit_group_bytes => MAINTENANCE_WORK_FACTOR * commit_group_bytes,
         };
-        self.owed_bytes = self.owed_bytes.saturating_add(due_bytes);
-        self.rewriting_owed_bytes = self.rewriting_owed_bytes.saturating_add(due_bytes);
-        self.wal.end_batch();
+        self.sort_debt_bytes = self.sort_debt_bytes.saturating_add(due_bytes);
+        self.rewrite_debt_bytes = self.rewrite_debt_bytes.saturating_add(due_bytes);
+        self.wal.seal_commit_group();
     }
 
-    /// Makes a sync durable that has so many steps ([`Flush::steps`]).
+    /// Waits until the first `ops` WAL operations are durable (see [`WalFlush::ops`]).
     ///
     /// # Errors
-    /// [`JournalFailure`]: nobody may be told of any command since the last sync that was finished.
-    pub(crate) fn finish_sync(&mut self, steps: u64) -> Result<(), JournalFailure> {
-        self.healthy()?;
-        self.wal.finish(steps).map_err(|error| self.fail("write the journal", &error))
+    /// Returns [`JournalFailure`] if the journal has failed. No command since the last finished
+    /// sync may be acknowledged.
+    pub(crate) fn finish_sync(&mut self, ops: u64) -> Result<(), JournalFailure> {
+        self.check_healthy()?;
+        self.wal
+            .wait_until_durable(ops)
+            .map_err(|error| self.mark_failed("write to the write-ahead log", &error))
     }
 
-    /// Does some of the work that is due. Segments are replaced and removed by the state in memory, so everything in there
-    /// is made durable before that.
+    /// Performs some of the maintenance that is due. Segments are replaced and deleted based on the
+    /// in-memory state, so that state is made durable first.
     ///
     /// # Errors
-    /// [`JournalFailure`]: nobody may be told of any command that is not durable.
-    pub(crate) fn work(&mut self, state: &mut State) -> Result<(), JournalFailure> {
-        match self.do_owed_work(state) {
-            Ok(()) | Err(Refused::Full(_)) => Ok(()), // Appends are refused when there is no room left.
+    /// Returns [`JournalFailure`] if the journal has failed. Commands that are not yet durable may
+    /// not be acknowledged.
+    pub(crate) fn run_maintenance(&mut self, state: &mut State) -> Result<(), JournalFailure> {
+        match self.run_due_maintenance(state) {
+            Ok(()) | Err(Rejection::NoCapacity(_)) => Ok(()), // A full disk is reported by rejecting appends.
             Err(_) => Err(self.failure.clone().unwrap_or_else(|| {
-                JournalFailure::new("go on", &io::Error::other("the journal has failed"))
+                JournalFailure::new("run maintenance", &io::Error::other("the storage has failed"))
             })),
         }
     }
 
     fn make_durable(&mut self) -> Result<(), JournalFailure> {
-        self.wal.end_batch();
-        self.finish_sync(self.wal.steps())
+        self.wal.seal_commit_group();
+        self.finish_sync(self.wal.queued_op_count())
     }
 
-    fn do_owed_work(&mut self, state: &mut State) -> Result<(), Refused> {
-        let sorted = self.sort_owed(state);
-        // This makes room, if there was none for sorting.
-        self.healthy()?;
-        let rewritten = self.rewrite_dead_segments(state);
-        self.healthy()?;
-        self.remove_retired()?;
-        sorted.and(rewritten)
+    fn run_due_maintenance(&mut self, state: &mut State) -> Result<(), Rejection> {
+        let sort_result = self.run_due_sort_work(state);
+        // Rewrite even if sorting ran out of space, because rewriting frees some.
+        self.check_healthy()?;
+        let rewrite_result = self.run_due_rewrite_work(state);
+        self.check_healthy()?;
+        self.delete_retired_segments()?;
+        sort_result.and(rewrite_result)
     }
 
-    /// Ends the active segment and begins another, of at least this size. The journal survives a full disk only here, where
-    /// nothing but the reservation of room has been tried.
-    fn begin_segment(&mut self, state: &mut State, least_bytes: u32) -> Result<(), Refused> {
-        let begun = self.sort_all(state).and_then(|()| {
-            let size_bytes = self.next_segment_bytes(state).max(least_bytes);
-            let is_direct = self.wal.active().is_some_and(|active| {
-                let was_read = self.sorted.take_was_read();
-                self.cache_use.bypasses(active.header.begun_at_ms, state.time_ms, was_read)
+    /// Closes the active segment and creates a new one of at least `min_bytes`. This is the only
+    /// point at which a full disk is recoverable, because nothing has been attempted except
+    /// reserving space.
+    fn roll_segment(&mut self, state: &mut State, min_bytes: u32) -> Result<(), Rejection> {
+        let result = self.finish_sort(state).and_then(|()| {
+            let size_bytes = self.next_segment_bytes(state).max(min_bytes);
+            let is_direct = self.wal.active_segment().is_some_and(|active| {
+                let was_read = self.sorted.take_read_flag();
+                self.cache_policy.should_bypass_cache(
+                    active.header.created_at_ms,
+                    state.time_ms,
+                    was_read,
+                )
             });
-            let begun = self.leaves_room(size_bytes).and_then(|()| {
-                self.wal.begin_segment(&*self.files, size_bytes, state.time_ms, is_direct)
+            let result = self.check_disk_headroom(size_bytes).and_then(|()| {
+                self.wal.roll_segment(&*self.files, size_bytes, state.time_ms, is_direct)
             });
-            begun.map_err(|error| self.refused("begin a segment", &error))
+            result.map_err(|error| self.classify_io_error("create a segment", &error))
         });
-        let ended = begun.inspect_err(|refused| {
-            if let Refused::Full(reason) = refused {
-                self.full = Some(reason.clone());
+        let previous = result.inspect_err(|rejection| {
+            if let Rejection::NoCapacity(reason) = rejection {
+                self.disk_full_reason = Some(reason.clone());
             }
         })?;
-        self.added_bytes = 0;
-        if let Some(ended) = ended.filter(|ended| !ended.is_empty()) {
-            self.begin_sorting(state, &ended);
+        self.marker_bytes = 0;
+        if let Some(previous) = previous.filter(|previous| !previous.is_empty()) {
+            self.start_sort(state, &previous);
         }
         Ok(())
     }
 
-    /// Refuses another segment of this size if that leaves no room to sort the active one, and to rewrite others without
-    /// their dead records. Else a full disk could not be emptied.
-    fn leaves_room(&self, size_bytes: u32) -> io::Result<()> {
-        let Some(active) = self.wal.active() else { return Ok(()) };
+    /// Fails if a new segment of `size_bytes` would leave too little space to sort the active
+    /// segment and to rewrite others. Without that headroom, a full disk could never be reclaimed.
+    fn check_disk_headroom(&self, size_bytes: u32) -> io::Result<()> {
+        let Some(active) = self.wal.active_segment() else { return Ok(()) };
         let sorted_bytes = active.size_bytes() + active.size_bytes() / 8;
         if self.files.free_bytes()? < u64::from(size_bytes) + sorted_bytes {
-            let reason = "the room that is left on the disk is needed to free more";
+            let reason = "the remaining disk space is reserved for reclaiming deleted data";
             return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }
         Ok(())
     }
 
-    fn begin_sorting(&mut self, state: &mut State, ended: &ActiveSegment) {
-        assert!(self.sorting.is_none(), "one segment is sorted at a time");
-        let header = Header {
-            identity: self.wal.identity,
-            kept_bytes: 0,
+    fn start_sort(&mut self, state: &mut State, previous: &ActiveSegment) {
+        assert!(self.sort_job.is_none(), "only one sort may run at a time");
+        let header = SortedHeader {
+            journal_id: self.wal.journal_id,
+            retained_wal_bytes: 0,
             base: None,
-            first_position: ended.header.first_position,
-            base_time_ms: ended.header.begun_at_ms,
+            first_position: previous.header.first_position,
+            base_time_ms: previous.header.created_at_ms,
         };
-        let segments = vec![(ended.header.first_position, ended.size_bytes())];
-        let (end, wants_base) = (self.wal.next_position(), self.wants_base(state));
-        self.sorting = Some(Sorting::begin(state, header, segments, end, wants_base));
-        self.owed_bytes = 0;
+        let segments = vec![(previous.header.first_position, previous.size_bytes())];
+        let (end, use_incremental_producers) =
+            (self.wal.next_position(), self.use_incremental_producers(state));
+        self.sort_job =
+            Some(SortJob::start(state, header, segments, end, use_incremental_producers));
+        self.sort_debt_bytes = 0;
     }
 
-    /// Whether sorted segments are to leave out producers that an older one has. That one stays until a later segment is sorted,
-    /// which never happens on a full disk.
-    fn wants_base(&self, state: &State) -> bool {
+    /// Returns whether sorted segments should omit the producers that a base segment already has.
+    /// The base is pinned until a later segment is sorted, which never happens on a full disk.
+    fn use_incremental_producers(&self, state: &State) -> bool {
         let segment_bytes = self.settings.segment_bytes;
-        state.producers.count() > u64::from(segment_bytes / BYTES_FOR_A_PRODUCER)
+        state.producers.approx_len() > u64::from(segment_bytes / SEGMENT_BYTES_PER_PRODUCER)
             && self.files.free_bytes().is_ok_and(|free| free > 16 * u64::from(segment_bytes))
     }
 
-    /// The size of the next segment. It is larger than the setting if there are so many logs that their metadata would
-    /// outweigh the records of a sorted segment.
+    /// Returns the size of the next segment. It exceeds the configured size if the metadata of all
+    /// logs would outweigh the payloads of a sorted segment.
     fn next_segment_bytes(&self, state: &State) -> u32 {
-        let stored_bytes = u32::try_from(state.stored_bytes()).unwrap_or(u32::MAX);
-        self.settings.segment_bytes.max(stored_bytes.min(MOST_SEGMENT_BYTES))
+        let metadata_bytes = u32::try_from(state.estimated_metadata_bytes()).unwrap_or(u32::MAX);
+        self.settings.segment_bytes.max(metadata_bytes.min(MAX_SEGMENT_BYTES))
     }
 
-    /// Sorts as much as is due. While other threads keep the disk busy, some is put off rather than letting them run out of entries.
-    fn sort_owed(&mut self, state: &mut State) -> Result<(), Refused> {
-        let done_before = self.wal.done();
-        while let Some(sorting) = &self.sorting
-            && self.owed_bytes >= self.slice_bytes()
+    /// Does the sort work that is due. Defers some of it while other threads are writing the WAL,
+    /// so that they do not run out of entries.
+    fn run_due_sort_work(&mut self, state: &mut State) -> Result<(), Rejection> {
+        let initial_ops = self.wal.completed_op_count();
+        while let Some(sort_job) = &self.sort_job
+            && self.sort_debt_bytes >= self.work_slice_bytes()
         {
-            let done = self.wal.done();
-            let would_wait = sorting.replaces_next() && sorting.needed_steps > Some(done);
-            let is_urgent = self.owed_bytes >= self.settings.segment_bytes as usize;
-            if (would_wait || done > done_before) && !is_urgent {
+            let completed_ops = self.wal.completed_op_count();
+            let would_wait =
+                sort_job.is_ready_to_install() && sort_job.required_ops > Some(completed_ops);
+            let is_urgent = self.sort_debt_bytes >= self.settings.segment_bytes as usize;
+            if (would_wait || completed_ops > initial_ops) && !is_urgent {
                 break;
             }
-            self.sort_slice(state)?;
+            self.run_sort_slice(state)?;
         }
         Ok(())
     }
 
-    fn sort_all(&mut self, state: &mut State) -> Result<(), Refused> {
-        while self.sorting.is_some() {
-            self.sort_slice(state)?;
+    fn finish_sort(&mut self, state: &mut State) -> Result<(), Rejection> {
+        while self.sort_job.is_some() {
+            self.run_sort_slice(state)?;
         }
         Ok(())
     }
 
-    /// The approximate size of one step of work, in bytes: so little that the next sync hardly waits for the disk.
-    fn slice_bytes(&self) -> usize {
+    /// Returns the approximate size of one slice of maintenance work. It is small enough that it
+    /// barely delays the next fsync.
+    fn work_slice_bytes(&self) -> usize {
         (self.settings.segment_bytes as usize / 256).clamp(1, 256 * 1024)
     }
 
-    /// Sorts another slice. If there is no room for it, nothing has changed.
-    fn sort_slice(&mut self, state: &mut State) -> Result<(), Refused> {
-        let slice_bytes = self.slice_bytes();
-        let replacing = self.sorting.as_ref().filter(|sorting| sorting.replaces_next());
-        if let Some(steps) = replacing.and_then(|sorting| sorting.needed_steps) {
-            self.finish_sync(steps)?;
+    /// Sorts one more slice. Changes nothing if the disk is full.
+    fn run_sort_slice(&mut self, state: &mut State) -> Result<(), Rejection> {
+        let slice_bytes = self.work_slice_bytes();
+        let installable_job =
+            self.sort_job.as_ref().filter(|sort_job| sort_job.is_ready_to_install());
+        if let Some(ops) = installable_job.and_then(|sort_job| sort_job.required_ops) {
+            self.finish_sync(ops)?;
         }
-        let Some(sorting) = &mut self.sorting else { return Ok(()) };
-        let slice = sorting.slice(&*self.files, state, slice_bytes);
-        if sorting.is_written() && sorting.needed_steps.is_none() {
-            self.wal.end_batch();
-            sorting.needed_steps = Some(self.wal.steps());
+        let Some(sort_job) = &mut self.sort_job else { return Ok(()) };
+        let slice = sort_job.run_slice(&*self.files, state, slice_bytes);
+        if sort_job.is_written() && sort_job.required_ops.is_none() {
+            self.wal.seal_commit_group();
+            sort_job.required_ops = Some(self.wal.queued_op_count());
         }
-        let is_done = sorting.is_done();
-        let slice = slice.map_err(|error| self.refused("sort a segment", &error))?;
-        self.owed_bytes = self.owed_bytes.saturating_sub(slice.worked_bytes);
-        if let Some(sorted) = slice.replaced {
-            if let Some(before) = self.sorted.all().last() {
-                self.rewriter.note_older(before, &sorted, self.settings.segment_bytes);
+        let is_done = sort_job.is_done();
+        let slice = slice.map_err(|error| self.classify_io_error("sort a segment", &error))?;
+        self.sort_debt_bytes = self.sort_debt_bytes.saturating_sub(slice.worked_bytes);
+        if let Some(sorted) = slice.installed {
+            if let Some(previous) = self.sorted.segments().last() {
+                self.rewriter.track_superseded_segment(
+                    previous,
+                    &sorted,
+                    self.settings.segment_bytes,
+                );
             }
             Arc::make_mut(&mut self.sorted).push(sorted);
         }
         if is_done {
-            self.sorting = None;
+            self.sort_job = None;
         }
         Ok(())
     }
 
-    /// Looks for sorted segments with many dead records, and rewrites them: one slice at a time, if enough is due.
-    fn rewrite_dead_segments(&mut self, state: &State) -> Result<(), Refused> {
-        let slice_bytes = self.slice_bytes();
+    /// Finds and rewrites sorted segments with many dead payloads. Does one slice of work, if that
+    /// much is due.
+    fn run_due_rewrite_work(&mut self, state: &State) -> Result<(), Rejection> {
+        let slice_bytes = self.work_slice_bytes();
         let has_work =
-            self.sorted.all().len() > 1 && self.rewriter.has_work(self.settings.segment_bytes);
-        if self.rewriting_owed_bytes < slice_bytes || !has_work {
+            self.sorted.segments().len() > 1 && self.rewriter.has_work(self.settings.segment_bytes);
+        if self.rewrite_debt_bytes < slice_bytes || !has_work {
             return Ok(());
         }
-        self.rewriting_owed_bytes = 0;
-        if self.rewriter.may_replace() {
+        self.rewrite_debt_bytes = 0;
+        if self.rewriter.may_install_segment() {
             self.make_durable()?;
         }
         let sizes = RewriteSizes { segment_bytes: self.settings.segment_bytes, slice_bytes };
         let rewritten = self
             .rewriter
-            .slice(&self.files, self.sorted.all(), state, sizes)
-            .map_err(|error| self.refused("rewrite a segment", &error))?;
-        self.remarks.extend(self.rewriter.remark());
+            .run_slice(&self.files, self.sorted.segments(), state, sizes)
+            .map_err(|error| self.classify_io_error("rewrite a segment", &error))?;
+        self.warnings.extend(self.rewriter.take_warning());
         if let Some((range, sorted)) = rewritten {
-            let gone = Arc::make_mut(&mut self.sorted).replace(range, Some(sorted));
-            self.retired.extend(gone);
+            let replaced = Arc::make_mut(&mut self.sorted).replace(range, Some(sorted));
+            self.retired.extend(replaced);
         }
         Ok(())
     }
 
-    /// Removes the files of retired segments that no read uses any more. They go in order, so that none is missing
-    /// between two others.
-    fn remove_retired(&mut self) -> Result<(), Refused> {
+    /// Deletes the files of retired segments that no read uses anymore. They are deleted in order,
+    /// so that there is never a gap.
+    fn delete_retired_segments(&mut self) -> Result<(), Rejection> {
         while let Some(oldest) = self.retired.pop_front() {
             let oldest = match Arc::try_unwrap(oldest) {
                 Ok(oldest) => oldest,
@@ -465,33 +516,34 @@ impl<F: Files> DiskStorage<F> {
                     break;
                 }
             };
-            let removed = oldest.names().try_for_each(|name| {
+            let removed = oldest.file_names().try_for_each(|name| {
                 self.files.remove(&name)?;
-                self.files.sync_names()
+                self.files.sync_dir()
             });
-            removed.map_err(|error| self.fail("remove a segment", &error))?;
+            removed.map_err(|error| self.mark_failed("delete a segment", &error))?;
         }
         Ok(())
     }
 
-    fn healthy(&self) -> Result<(), JournalFailure> {
+    fn check_healthy(&self) -> Result<(), JournalFailure> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Turns an error into a refusal. If only room is missing, later commands may be taken.
-    fn refused(&mut self, doing: &'static str, error: &io::Error) -> Refused {
+    /// Converts an I/O error into a rejection. Running out of space is recoverable; any other error
+    /// fails the journal.
+    fn classify_io_error(&mut self, operation: &'static str, error: &io::Error) -> Rejection {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                Refused::Full(error.to_string())
+                Rejection::NoCapacity(format!("out of disk space ({error})"))
             }
-            _ => self.fail(doing, error).into(),
+            _ => self.mark_failed(operation, error).into(),
         }
     }
 
-    fn fail(&mut self, doing: &'static str, error: &io::Error) -> JournalFailure {
-        let failed = JournalFailure::new(doing, error);
-        self.failure = Some(failed.clone());
+    fn mark_failed(&mut self, operation: &'static str, error: &io::Error) -> JournalFailure {
+        let failure = JournalFailure::new(operation, error);
+        self.failure = Some(failure.clone());
         self.wal.close();
-        failed
+        failure
     }
 }

@@ -1,119 +1,120 @@
-//! Errors that a program can match on. None says more than is certain.
+//! The engine's error types. An error claims only what is known for certain.
 
 use std::fmt;
 use std::io;
 
-/// A command was refused. Nothing has changed.
+/// The reason why a command was rejected. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Refused {
-    /// Something is larger than any journal takes.
+pub enum Rejection {
+    /// Part of the command exceeds a size limit.
     TooLarge {
-        /// The part that is too large: the key, the record, or all that must be in one entry.
-        what: &'static str,
-        /// The size of that part, in bytes.
+        /// The part that is too large, such as the log name, the payload or the whole request.
+        part: &'static str,
+        /// The size of that part.
         size_bytes: usize,
-        /// The largest size that is taken, in bytes.
+        /// The maximum allowed size.
         limit_bytes: usize,
     },
-    /// The command is invalid, as said here.
-    Malformed(&'static str),
-    /// A segment is being sorted, and the command cannot be taken meanwhile. It can after one of the next syncs.
+    /// The command is invalid for the given reason.
+    Invalid(&'static str),
+    /// The command cannot be accepted while a segment is being sorted. Retry after a later sync.
     Busy,
-    /// The disk is full. The command may be taken later, and records can be read meanwhile.
-    Full(String),
-    /// The journal has failed, as said here. The process must end, and recover when it starts again.
-    Failed(String),
+    /// The disk or a write queue is full, for the given reason. Reads still work, and a later retry
+    /// may succeed.
+    NoCapacity(String),
+    /// The journal has failed for the given reason. The process must exit and recover on restart.
+    JournalFailed(String),
 }
 
-impl Refused {
-    /// Refuses `what` if it is larger than the limit.
-    pub(crate) fn at_most(
-        what: &'static str,
+impl Rejection {
+    /// Rejects `part` if its size exceeds the limit.
+    pub(crate) fn check_size(
+        part: &'static str,
         size_bytes: usize,
         limit_bytes: usize,
     ) -> Result<(), Self> {
         if size_bytes > limit_bytes {
-            return Err(Self::TooLarge { what, size_bytes, limit_bytes });
+            return Err(Self::TooLarge { part, size_bytes, limit_bytes });
         }
         Ok(())
     }
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TooLarge { what, size_bytes, limit_bytes } => {
-                write!(f, "the {what} has {size_bytes} bytes, the limit is {limit_bytes}")
+            Self::TooLarge { part, size_bytes, limit_bytes } => {
+                write!(f, "the {part} is too large: {size_bytes} bytes, the limit is {limit_bytes}")
             }
-            Self::Malformed(reason) => f.write_str(reason),
-            Self::Busy => f.write_str("a segment is being sorted: this works again after that"),
-            Self::Full(reason) => {
-                write!(f, "there is no room ({reason}): this works again when there is")
+            Self::Invalid(reason) => f.write_str(reason),
+            Self::Busy => f.write_str("the storage is busy sorting a segment; retry later"),
+            Self::NoCapacity(reason) => {
+                write!(f, "cannot accept writes: {reason}")
             }
-            Self::Failed(reason) => f.write_str(reason),
+            Self::JournalFailed(reason) => f.write_str(reason),
         }
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for Rejection {}
 
-/// The journal could not be written or synced. What was acknowledged before is safe; whether commands since the last
-/// sync are durable is unknown. The process must end, and recover when it starts again.
+/// A fatal failure to write or fsync the journal. Acknowledged commands are safe, but commands
+/// since the last sync may or may not be durable. The process must exit and recover on restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JournalFailure {
-    /// The step that failed.
-    pub doing: &'static str,
-    /// The kind of the system's error.
+    /// The operation that failed.
+    pub operation: &'static str,
+    /// The kind of the underlying I/O error.
     pub kind: io::ErrorKind,
-    /// The system's message.
+    /// The message of the underlying I/O error.
     pub reason: String,
 }
 
 impl JournalFailure {
-    pub(crate) fn new(doing: &'static str, error: &io::Error) -> Self {
-        Self { doing, kind: error.kind(), reason: error.to_string() }
+    pub(crate) fn new(operation: &'static str, error: &io::Error) -> Self {
+        Self { operation, kind: error.kind(), reason: error.to_string() }
     }
 }
 
 impl fmt::Display for JournalFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.doing, self.reason)
+        write!(f, "cannot {}: {}", self.operation, self.reason)
     }
 }
 
 impl std::error::Error for JournalFailure {}
 
-impl From<JournalFailure> for Refused {
-    fn from(failed: JournalFailure) -> Self {
-        Self::Failed(failed.to_string())
+impl From<JournalFailure> for Rejection {
+    fn from(failure: JournalFailure) -> Self {
+        Self::JournalFailed(failure.to_string())
     }
 }
 
-/// Records could not be read. Nothing was changed by that, and other logs can be read.
+/// A failure to read payloads. It changes nothing and does not affect other logs.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The file system or the object store failed. Another try may succeed.
+    /// The file system or object storage returned an error. A retry may succeed.
     Io {
-        /// The file's name.
+        /// The file name.
         file: String,
-        /// The system's error.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The bytes are not those that were written.
-    Damaged {
-        /// The file's name.
+    /// The data read differs from the data written.
+    Corrupt {
+        /// The file name.
         file: String,
-        /// The first damaged place, in bytes from the beginning of the file.
+        /// The byte position in the file at which corruption was first detected.
         byte: u64,
     },
 }
 
 impl ReadError {
-    /// Whether the records were removed before they were read.
-    pub fn is_removal(&self) -> bool {
+    /// Returns whether the payloads were deleted before they could be read.
+    pub fn is_deleted(&self) -> bool {
         matches!(self, Self::Io { error, .. } if error.kind() == io::ErrorKind::NotFound)
     }
 }
@@ -122,7 +123,7 @@ impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io { file, error } => write!(f, "cannot read {file}: {error}"),
-            Self::Damaged { file, byte } => write!(f, "{file} is damaged at byte {byte}"),
+            Self::Corrupt { file, byte } => write!(f, "{file} is corrupt at byte {byte}"),
         }
     }
 }

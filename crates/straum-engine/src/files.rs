@@ -1,8 +1,9 @@
-//! The file system as the journal needs it: a folder of files that are written and synced.
+//! The file system abstraction that the journal uses: one flat directory of files.
 //!
-//! The contract says what a crash may do, and the simulated files do the worst of it. A write that was not followed by
-//! a [`File::sync`] may be there, or not, or in part, whatever the order of the writes. A name that was created,
-//! changed or removed may be so, or not, until [`Files::sync_names`]. What was synced stays.
+//! The contract defines what a crash may do, and the simulated file system exercises its worst
+//! cases. A write that has not been followed by [`File::sync`] may be applied, lost or torn,
+//! regardless of write order. A create, rename or delete may or may not survive until
+//! [`FileSystem::sync_dir`] is called. Anything that was fsynced survives.
 
 use std::fmt::Debug;
 use std::io;
@@ -14,125 +15,132 @@ pub(crate) mod open_error;
 pub mod real;
 pub mod simulated;
 
-/// A folder whose files can be read.
-pub trait Folder: Debug + Send + Sync + 'static {
-    /// A file in it that is open.
+/// A directory whose files can be read.
+pub trait Directory: Debug + Send + Sync + 'static {
+    /// An open file in this directory.
     type File: ReadFile;
 
     /// Opens a file.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`], and others of the file system.
+    /// Returns [`io::ErrorKind::NotFound`] or another file system error.
     fn open(&self, name: &str) -> io::Result<Self::File>;
 }
 
-/// A folder whose files can be read and written.
-pub trait Files: Folder<File: File> {
-    /// The names of all files in it, in no order.
+/// A directory whose files can be created, written, renamed and deleted.
+pub trait FileSystem: Directory<File: File> {
+    /// Lists the names of all files, in arbitrary order.
     ///
     /// # Errors
-    /// Errors of the file system.
-    fn names(&self) -> io::Result<Vec<String>>;
+    /// Returns any file system error.
+    fn list_files(&self) -> io::Result<Vec<String>>;
 
-    /// The room that is left on the disk, in bytes, as far as the file system knows.
+    /// Returns the free disk space, as reported by the file system.
     ///
     /// # Errors
-    /// Errors of the file system.
+    /// Returns any file system error.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Creates a file of `size_bytes` zeros, with room for all of them reserved on the disk.
+    /// Creates a zero-filled file of `size_bytes` and preallocates its disk space.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`] or [`io::ErrorKind::QuotaExceeded`] if there is no room: then no
-    /// file of that name is left. [`io::ErrorKind::AlreadyExists`], and others of the file system.
+    /// Returns [`io::ErrorKind::StorageFull`] or [`io::ErrorKind::QuotaExceeded`] if there is not
+    /// enough space, in which case no file is left behind. May also return
+    /// [`io::ErrorKind::AlreadyExists`] or another file system error.
     fn create(&self, name: &str, size_bytes: u64) -> io::Result<Self::File>;
 
-    /// Gives a file another name. A file that has it is replaced: there is one of that name all the time.
+    /// Renames a file, atomically replacing any existing file named `to`.
     ///
     /// # Errors
-    /// Errors of the file system.
+    /// Returns any file system error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file that nobody reads. Its room may come free a moment later.
+    /// Deletes a file that is no longer being read. Its disk space may be freed asynchronously.
     ///
     /// # Errors
-    /// Errors of the file system.
+    /// Returns any file system error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes the names of all files durable.
+    /// Fsyncs the directory, which makes all creates, renames and deletes durable.
     ///
     /// # Errors
-    /// Errors of the file system. No name may be taken for durable then.
-    fn sync_names(&self) -> io::Result<()>;
+    /// Returns any file system error. No directory change may then be assumed durable.
+    fn sync_dir(&self) -> io::Result<()>;
 }
 
-/// A file that is read, by any thread.
+/// A file that can be read from any thread.
 pub trait ReadFile: Debug + Send + Sync + 'static {
-    /// Fills `buffer` from `at` on.
+    /// Fills `buffer` with the bytes at `pos`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] if the file ends before, and others of the file system.
-    fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Returns [`io::ErrorKind::UnexpectedEof`] if the file is too short, or another file system
+    /// error.
+    fn read_at(&self, pos: u64, buffer: &mut [u8]) -> io::Result<()>;
 
-    /// Appends `size_bytes`, from `at` on, to `buffer`.
+    /// Reads `size_bytes` at `pos` and appends them to `buffer`.
     ///
     /// # Errors
-    /// The errors of [`read_at`](Self::read_at). Some bytes may have been appended.
-    fn append_at(&self, at: u64, size_bytes: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+    /// Same as [`read_at`](Self::read_at). Some bytes may already have been appended.
+    fn append_at(&self, pos: u64, size_bytes: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
         let start = buffer.len();
         buffer.resize(start + size_bytes, 0);
-        self.read_at(at, &mut buffer[start..])
+        self.read_at(pos, &mut buffer[start..])
     }
 
-    /// Like [`read_at`](Self::read_at), but returns false if that would have to wait for the disk.
+    /// Like [`read_at`](Self::read_at), but returns `false` instead of blocking on the disk.
     ///
     /// # Errors
-    /// Errors as of [`read_at`](Self::read_at).
-    fn read_cached_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<bool> {
-        self.read_at(at, buffer).map(|()| true)
+    /// Same as [`read_at`](Self::read_at).
+    fn read_cached_at(&self, pos: u64, buffer: &mut [u8]) -> io::Result<bool> {
+        self.read_at(pos, buffer).map(|()| true)
     }
 
-    /// Has a part of the file read into the system's cache, if there is one. It may wait for a long part.
-    fn prefetch(&self, _place: Range<u64>) {}
+    /// Reads a byte range into the page cache, if there is one. May block for a large range.
+    fn prefetch(&self, _range: Range<u64>) {}
 }
 
-/// A file that is read and written. Its size changes only by [`extend`](File::extend).
+/// A readable and writable file. Only [`extend`](File::extend) changes its size.
 pub trait File: ReadFile {
-    /// Its size, in bytes.
+    /// Returns the file size.
     ///
     /// # Errors
-    /// Errors of the file system.
+    /// Returns any file system error.
     fn size_bytes(&self) -> io::Result<u64>;
 
-    /// Writes all of `bytes` from `at` on.
+    /// Writes all of `bytes` at `pos`.
     ///
     /// # Errors
-    /// Errors of the file system. Any part may have been written.
-    fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Returns any file system error. Any part of the data may have been written.
+    fn write_at(&self, pos: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Has writes go past the system's cache from now on (direct I/O), and returns the size of a block, in bytes. Each write must then be
-    /// of whole blocks, from memory that begins at a page, and the file is read by another handle only. It needs a sync all the same.
-    /// None if the file system cannot do that, or the file does not end with a block: then nothing has changed.
-    fn bypass_cache(&mut self) -> Option<usize>;
+    /// Switches to direct I/O and returns the block size. From then on, every write must cover
+    /// whole blocks and come from page-aligned memory, and reads must use a different handle.
+    /// Writes still need an fsync.
+    ///
+    /// Returns `None`, and changes nothing, if the file system does not support direct I/O or the
+    /// file size is not a multiple of the block size.
+    fn enable_direct_io(&mut self) -> Option<usize>;
 
-    /// Makes the file `size_bytes` long, if it is shorter. The new part is zero, and its room is reserved on the disk.
+    /// Grows the file to `size_bytes` if it is shorter. The new part is zero-filled and
+    /// preallocated.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`] or [`io::ErrorKind::QuotaExceeded`] if there is no room: then the file has not
-    /// changed. Others of the file system.
+    /// Returns [`io::ErrorKind::StorageFull`] or [`io::ErrorKind::QuotaExceeded`] if there is not
+    /// enough space, in which case the file is unchanged. May also return another file system
+    /// error.
     fn extend(&mut self, size_bytes: u64) -> io::Result<()>;
 
-    /// Drops the file from the system's cache, if the system can do that: the next read comes from the disk. What is not
-    /// there yet is on its way from now on.
+    /// Evicts the file from the page cache, if supported, so that the next read comes from the
+    /// disk. Also starts writeback of dirty pages.
     ///
     /// # Errors
-    /// Errors of the file system.
-    fn forget_cached(&self) -> io::Result<()>;
+    /// Returns any file system error.
+    fn evict_from_cache(&self) -> io::Result<()>;
 
-    /// Makes everything written so far durable.
+    /// Makes all writes so far durable.
     ///
     /// # Errors
-    /// Errors of the file system. Writes since the last sync may be lost, now or later, even if a later sync succeeds:
-    /// the journal must not go on after that.
+    /// Returns any file system error. Writes since the last fsync may be lost, now or later, even
+    /// if a later fsync succeeds. The journal must therefore treat this as fatal.
     fn sync(&self) -> io::Result<()>;
 }

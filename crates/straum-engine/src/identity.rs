@@ -1,34 +1,34 @@
-//! The identity of a journal: mixed into each of its checksums, so that bytes of a client or of another journal never
-//! pass for its own.
+//! The journal id. It seeds every checksum, so that client data or bytes from another journal are
+//! never mistaken for this journal's own.
 
 use crc32fast::Hasher;
 
-pub(crate) const IDENTITY_BYTES: usize = 16;
+pub(crate) const JOURNAL_ID_BYTES: usize = 16;
 
-/// 16 random bytes that are chosen when a journal is begun.
+/// A random 16-byte id, chosen when a journal is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
-    bytes: [u8; IDENTITY_BYTES],
+pub struct JournalId {
+    bytes: [u8; JOURNAL_ID_BYTES],
     crc: u32,
 }
 
-impl Identity {
-    /// An identity of 16 given bytes.
-    pub fn new(bytes: [u8; IDENTITY_BYTES]) -> Self {
+impl JournalId {
+    /// Creates an id from its bytes.
+    pub fn new(bytes: [u8; JOURNAL_ID_BYTES]) -> Self {
         Self { bytes, crc: crc32fast::hash(&bytes) }
     }
 
-    /// The 16 bytes.
-    pub fn bytes(&self) -> &[u8; IDENTITY_BYTES] {
+    /// Returns the id's bytes.
+    pub fn bytes(&self) -> &[u8; JOURNAL_ID_BYTES] {
         &self.bytes
     }
 
-    /// A checksum that begins with the identity.
+    /// Returns a hasher that is seeded with the id.
     pub(crate) fn hasher(&self) -> Hasher {
         Hasher::new_with_initial(self.crc)
     }
 
-    /// The checksum of the identity, then the numbers in 8 bytes each, then the bytes.
+    /// Returns the checksum of the id, followed by `numbers` (8 bytes each) and `bytes`.
     pub(crate) fn checksum(&self, numbers: &[u64], bytes: &[u8]) -> u32 {
         let mut hasher = self.hasher();
         for number in numbers {
@@ -44,9 +44,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_that_of_the_identity_the_numbers_and_the_bytes_end_to_end() {
-        let identity = Identity::new([7; IDENTITY_BYTES]);
-        let all = [&[7; IDENTITY_BYTES][..], &1_u64.to_le_bytes(), &2_u64.to_le_bytes(), b"bytes"];
-        assert_eq!(identity.checksum(&[1, 2], b"bytes"), crc32fast::hash(&all.concat()));
+    fn checksum_covers_id_numbers_and_bytes() {
+        let journal_id = JournalId::new([7; JOURNAL_ID_BYTES]);
+        let parts =
+            [&[7; JOURNAL_ID_BYTES][..], &1_u64.to_le_bytes(), &2_u64.to_le_bytes(), b"bytes"];
+        assert_eq!(journal_id.checksum(&[1, 2], b"bytes"), crc32fast::hash(&parts.concat()));
     }
 }

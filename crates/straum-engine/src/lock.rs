@@ -1,4 +1,4 @@
-//! Locks without poisoning: nothing panics while one is held.
+//! Mutex locking that ignores poisoning. No code panics while it holds a lock.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,14 +1,15 @@
-//! Objects beside a shared journal, for records that are too large for its entries. The journal has the place of such
-//! a record, and it is read when somebody wants it.
+//! Data objects, which hold payloads that are too large for the entries of a shared journal. The
+//! journal stores a pointer to each such payload, and the payload is fetched on demand.
 //!
 //! ```text
-//! place = instance (8) number at: varints crc (4)
+//! pointer = instance (8) number byte-offset: varints crc (4)
 //! ```
 //!
-//! Data object *number* of the replica's *instance* holds records, end to end, and one begins at byte *at*. The crc is
-//! of the instance, the number and *at* in 8 bytes each, and the record.
+//! A data object is identified by the *instance* of its replica and a *number*. It holds payloads
+//! back to back, and this one starts at *byte-offset*. The CRC covers the instance, the number and
+//! the byte offset (8 bytes each), followed by the payload.
 
-pub(crate) mod place;
+pub(crate) mod location;
 
 use std::fmt::Debug;
 use std::io;
@@ -17,149 +18,162 @@ use std::sync::Arc;
 
 use crate::bytes::{ByteReader, put_varint};
 use crate::chunk::budget::LogBudget;
-use crate::chunk::frames::Frames;
-use crate::chunk::threshold::{FoundRecord, Threshold};
+use crate::chunk::frames::OwnedFrames;
+use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::ReadError;
 use crate::files::names::FileKind;
-use crate::files::{Folder, ReadFile};
-use crate::objects::place::StorePlace;
+use crate::files::{Directory, ReadFile};
+use crate::objects::location::ObjectLocation;
 use crate::offset::Offset;
-use crate::read::located::LocatedRecords;
-use crate::read::{ColdLogId, ColdStorage, Piece, Records};
+use crate::read::located::LocatedPayloads;
+use crate::read::{ChunkSlice, ColdLogId, ColdStorage, Payloads};
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
 
-/// A store of objects. Any thread may use it, and waits for it.
-pub trait Objects: Debug + Send + Sync {
-    /// Reads parts of objects, and gives the bytes of each to `take`, in their order.
+/// A blocking interface to object storage that any thread may use.
+pub trait BlockingObjectStore: Debug + Send + Sync {
+    /// Reads byte ranges of objects and passes the bytes of each range to `sink`, in order.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`] if an object is not there, [`io::ErrorKind::UnexpectedEof`] if one ends before, and errors
-    /// of the store. Some parts may have been given.
+    /// [`io::ErrorKind::NotFound`] if an object does not exist, [`io::ErrorKind::UnexpectedEof`] if
+    /// it is shorter than the range, or a storage error. Some ranges may already have been passed
+    /// to `sink`.
     fn read(
         &self,
-        parts: &[(StorePlace, Range<u64>)],
-        take: &mut dyn FnMut(&[u8]),
+        parts: &[(ObjectLocation, Range<u64>)],
+        sink: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()>;
 
-    /// The sizes of objects, in bytes.
+    /// Returns the sizes of objects, in bytes.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`] if one is not there, and errors of the store.
-    fn sizes(&self, places: &[StorePlace]) -> io::Result<Vec<u64>>;
+    /// [`io::ErrorKind::NotFound`] if an object does not exist, or a storage error.
+    fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>>;
 
-    /// Creates an object of the parts that `next` returns, until that returns none. No other object has its place.
+    /// Creates an object from the parts that `next_part` yields until it returns `None`. The
+    /// location must be unused.
     ///
     /// # Errors
-    /// The error of `next`, and errors of the store: the object may have been created.
+    /// The error of `next_part`, or a storage error. The object may still have been created.
     fn create(
         &self,
-        place: StorePlace,
-        next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
+        location: ObjectLocation,
+        next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError>;
 }
 
-/// The place of a record in an object.
+/// The location of a payload in a data object, with its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RecordPlace {
+pub(crate) struct PayloadPointer {
     pub(crate) instance: u64,
     pub(crate) number: u64,
-    pub(crate) at: u64,
+    pub(crate) byte_offset: u64,
     pub(crate) crc: u32,
 }
 
-impl RecordPlace {
-    /// The place of a record, with its checksum.
-    pub(crate) fn of(instance: u64, number: u64, at: u64, record: &[u8]) -> Self {
+impl PayloadPointer {
+    /// Creates a pointer to `payload` and computes its checksum.
+    pub(crate) fn new(instance: u64, number: u64, byte_offset: u64, payload: &[u8]) -> Self {
         let mut crc = crc32fast::Hasher::new();
-        for number in [instance, number, at] {
+        for number in [instance, number, byte_offset] {
             crc.update(&number.to_le_bytes());
         }
-        crc.update(record);
-        Self { instance, number, at, crc: crc.finalize() }
+        crc.update(payload);
+        Self { instance, number, byte_offset, crc: crc.finalize() }
     }
 
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.instance.to_le_bytes());
         put_varint(self.number, out);
-        put_varint(self.at, out);
+        put_varint(self.byte_offset, out);
         out.extend_from_slice(&self.crc.to_le_bytes());
     }
 
-    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(bytes);
         let (instance, number) = (reader.u64()?, reader.varint()?);
-        let place = Self { instance, number, at: reader.varint()?, crc: reader.u32()? };
-        reader.is_empty().then_some(place)
+        let pointer = Self { instance, number, byte_offset: reader.varint()?, crc: reader.u32()? };
+        reader.is_empty().then_some(pointer)
     }
 
-    fn object(&self) -> StorePlace {
-        StorePlace::Data { instance: self.instance, number: self.number }
+    fn object_location(&self) -> ObjectLocation {
+        ObjectLocation::Data { instance: self.instance, number: self.number }
     }
 }
 
-/// Reads records by their places and sizes in bytes, and gives them to `take`, in their order.
+/// Reads payloads, each given as a pointer and a size in bytes, and passes them to `sink` in order.
 ///
 /// # Errors
-/// Errors of the store. [`ReadError::Damaged`] if a record is not the one that was put there; it may have been given
-/// to `take`.
-pub(crate) fn read_records(
-    objects: &dyn Objects,
-    places: &[(RecordPlace, u32)],
-    take: &mut dyn FnMut(&[u8]),
+/// A storage error, or [`ReadError::Corrupt`] if a payload has the wrong size or checksum. The
+/// corrupt payload may already have been passed to `sink`.
+pub(crate) fn read_payloads(
+    object_store: &dyn BlockingObjectStore,
+    pointers: &[(PayloadPointer, u32)],
+    sink: &mut dyn FnMut(&[u8]),
 ) -> Result<(), ReadError> {
-    let part = |(place, size_bytes): &(RecordPlace, u32)| {
-        (place.object(), place.at..place.at.saturating_add((*size_bytes).into()))
+    let to_range = |(pointer, size_bytes): &(PayloadPointer, u32)| {
+        (
+            pointer.object_location(),
+            pointer.byte_offset..pointer.byte_offset.saturating_add((*size_bytes).into()),
+        )
     };
-    let parts: Vec<_> = places.iter().map(part).collect();
-    let (mut wanted, mut broken) = (places.iter(), None);
-    let read = objects.read(&parts, &mut |bytes| {
-        let Some((place, size_bytes)) = wanted.next() else { return };
-        let is_it = bytes.len() == *size_bytes as usize
-            && RecordPlace::of(place.instance, place.number, place.at, bytes) == *place;
-        if !is_it {
-            broken.get_or_insert(*place);
+    let parts: Vec<_> = pointers.iter().map(to_range).collect();
+    let (mut expected, mut corrupt) = (pointers.iter(), None);
+    let result = object_store.read(&parts, &mut |bytes| {
+        let Some((pointer, size_bytes)) = expected.next() else { return };
+        let is_valid = bytes.len() == *size_bytes as usize
+            && PayloadPointer::new(pointer.instance, pointer.number, pointer.byte_offset, bytes)
+                == *pointer;
+        if !is_valid {
+            corrupt.get_or_insert(*pointer);
         }
-        take(bytes);
+        sink(bytes);
     });
-    if let Some(place) = broken {
-        return Err(ReadError::Damaged { file: place.object().name(), byte: place.at });
+    if let Some(pointer) = corrupt {
+        return Err(ReadError::Corrupt {
+            file: pointer.object_location().object_key(),
+            byte: pointer.byte_offset,
+        });
     }
-    read.map_err(|error| {
-        let file = places.first().map_or_else(String::new, |(place, _)| place.object().name());
+    result.map_err(|error| {
+        let file = pointers
+            .first()
+            .map_or_else(String::new, |(pointer, _)| pointer.object_location().object_key());
         ReadError::Io { file, error }
     })
 }
 
-/// The older records of a shared journal: its sorted segments, and the objects that these and its entries refer to.
+/// The cold storage of a shared journal: its sorted segments, and the data objects that segments
+/// and entries refer to.
 #[derive(Debug)]
-pub(crate) struct ObjectStorage {
-    objects: Arc<dyn Objects>,
-    pub(crate) sorted: SortedSegments<ObjectFolder>,
+pub(crate) struct ObjectColdStorage {
+    object_store: Arc<dyn BlockingObjectStore>,
+    pub(crate) sorted: SortedSegments<SegmentObjectDirectory>,
 }
 
-impl ObjectStorage {
-    pub(crate) fn new(objects: Arc<dyn Objects>) -> Self {
-        let sorted = SortedSegments::new(Arc::new(ObjectFolder(Arc::clone(&objects))));
-        Self { objects, sorted }
+impl ObjectColdStorage {
+    pub(crate) fn new(object_store: Arc<dyn BlockingObjectStore>) -> Self {
+        let sorted =
+            SortedSegments::new(Arc::new(SegmentObjectDirectory(Arc::clone(&object_store))));
+        Self { object_store, sorted }
     }
 }
 
-impl ColdStorage for ObjectStorage {
+impl ColdStorage for ObjectColdStorage {
     fn locate(
         &self,
         log: &ColdLogId,
         from: Offset,
         budget: LogBudget,
-    ) -> Result<LocatedRecords, ReadError> {
-        Ok(self.resolve(self.sorted.locate(log, from, budget)?.read()?)?.into())
+    ) -> Result<LocatedPayloads, ReadError> {
+        Ok(self.resolve_object_refs(self.sorted.locate(log, from, budget)?.read_all()?)?.into())
     }
 
     fn search(
         &self,
         log: &ColdLogId,
-        threshold: Threshold,
-    ) -> Result<Option<FoundRecord>, ReadError> {
+        threshold: SearchThreshold,
+    ) -> Result<Option<PayloadMatch>, ReadError> {
         self.sorted.search(log, threshold)
     }
 
@@ -167,93 +181,101 @@ impl ColdStorage for ObjectStorage {
         true
     }
 
-    fn resolve(&self, records: Records) -> Result<Records, ReadError> {
-        let mut resolved = Records::default();
-        for piece in records.into_pieces() {
-            resolved.push(if piece.refers() {
-                Piece::Copied(fetch(&piece, &*self.objects)?)
+    fn resolve_object_refs(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
+        let mut resolved = Payloads::default();
+        for slice in payloads.into_chunk_slices() {
+            resolved.push(if slice.has_object_refs() {
+                ChunkSlice::Copied(fetch_payloads(&slice, &*self.object_store)?)
             } else {
-                piece
+                slice
             });
         }
         Ok(resolved)
     }
 }
 
-/// The records of a piece, with the bytes of those that lie in objects.
-fn fetch(piece: &Piece, objects: &dyn Objects) -> Result<Frames, ReadError> {
-    let mut places = Vec::new();
-    let mut records = piece.records();
-    while let Some((record, in_object)) = records.next_with_size() {
-        let Some(size_bytes) = in_object else { continue };
-        let place = RecordPlace::read(record.bytes).ok_or_else(|| ReadError::Damaged {
+/// Returns the payloads of `slice`, fetching those that are stored in data objects.
+fn fetch_payloads(
+    slice: &ChunkSlice,
+    object_store: &dyn BlockingObjectStore,
+) -> Result<OwnedFrames, ReadError> {
+    let mut pointers = Vec::new();
+    let mut payloads = slice.payloads();
+    while let Some((payload, object_size)) = payloads.next_with_object_size() {
+        let Some(size_bytes) = object_size else { continue };
+        let pointer = PayloadPointer::decode(payload.bytes).ok_or_else(|| ReadError::Corrupt {
             file: "the journal".into(),
-            byte: record.offset,
+            byte: payload.offset,
         })?;
-        places.push((place, size_bytes));
+        pointers.push((pointer, size_bytes));
     }
-    let mut frames = Frames::of(piece.first_offset(), piece.size_bytes());
-    let mut records = piece.records();
-    read_records(objects, &places, &mut |bytes| {
-        while let Some((record, in_object)) = records.next_with_size() {
-            if in_object.is_some() {
-                frames.push(record.count, record.time_ms, bytes);
+    let mut frames = OwnedFrames::with_capacity(slice.first_offset(), slice.size_bytes());
+    let mut payloads = slice.payloads();
+    read_payloads(object_store, &pointers, &mut |bytes| {
+        while let Some((payload, object_size)) = payloads.next_with_object_size() {
+            if object_size.is_some() {
+                frames.push(payload.count, payload.time_ms, bytes);
                 break;
             }
-            frames.push(record.count, record.time_ms, record.bytes);
+            frames.push(payload.count, payload.time_ms, payload.bytes);
         }
     })?;
-    for record in records {
-        frames.push(record.count, record.time_ms, record.bytes);
+    for payload in payloads {
+        frames.push(payload.count, payload.time_ms, payload.bytes);
     }
     Ok(frames)
 }
 
-/// A folder of sorted segments, each of which is an object.
+/// A directory of sorted segments that are stored as objects.
 #[derive(Debug)]
-pub(crate) struct ObjectFolder(pub(crate) Arc<dyn Objects>);
+pub(crate) struct SegmentObjectDirectory(pub(crate) Arc<dyn BlockingObjectStore>);
 
 #[derive(Debug)]
 pub(crate) struct SegmentObject {
-    objects: Arc<dyn Objects>,
-    place: StorePlace,
+    object_store: Arc<dyn BlockingObjectStore>,
+    location: ObjectLocation,
 }
 
-impl Folder for ObjectFolder {
+impl Directory for SegmentObjectDirectory {
     type File = SegmentObject;
 
     fn open(&self, name: &str) -> io::Result<SegmentObject> {
-        let FileKind::Sorted(first_position, generation) = FileKind::of(name) else {
+        let FileKind::Sorted(first_position, generation) = FileKind::from_name(name) else {
             return Err(io::ErrorKind::NotFound.into());
         };
-        let place = StorePlace::Segment { first_position, generation };
-        Ok(SegmentObject { objects: Arc::clone(&self.0), place })
+        let location = ObjectLocation::Segment { first_position, generation };
+        Ok(SegmentObject { object_store: Arc::clone(&self.0), location })
     }
 }
 
 impl ReadFile for SegmentObject {
-    fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let part = (self.place, at..at + buffer.len() as u64);
-        self.objects.read(&[part], &mut |bytes| {
+    fn read_at(&self, byte_offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let part = (self.location, byte_offset..byte_offset + buffer.len() as u64);
+        self.object_store.read(&[part], &mut |bytes| {
             let length = bytes.len().min(buffer.len());
             buffer[..length].copy_from_slice(&bytes[..length]);
         })
     }
 
-    fn append_at(&self, at: u64, size_bytes: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
-        let part = (self.place, at..at + size_bytes as u64);
-        self.objects.read(&[part], &mut |bytes| buffer.extend_from_slice(bytes))
+    fn append_at(
+        &self,
+        byte_offset: u64,
+        size_bytes: usize,
+        buffer: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let part = (self.location, byte_offset..byte_offset + size_bytes as u64);
+        self.object_store.read(&[part], &mut |bytes| buffer.extend_from_slice(bytes))
     }
 }
 
-/// A sorted segment in memory.
+/// A sorted segment held in memory.
 #[derive(Clone, Debug)]
-pub(crate) struct SegmentInMemory {
+pub(crate) struct InMemorySegment {
     pub(crate) sorted: SortedSegment,
     pub(crate) bytes: Arc<Vec<u8>>,
 }
 
-impl Folder for SegmentInMemory {
+impl Directory for InMemorySegment {
     type File = Self;
 
     fn open(&self, _: &str) -> io::Result<Self> {
@@ -261,52 +283,53 @@ impl Folder for SegmentInMemory {
     }
 }
 
-impl ReadFile for SegmentInMemory {
-    fn read_at(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let from = usize::try_from(at).ok().and_then(|at| self.bytes.get(at..));
-        let wanted = from.and_then(|bytes| bytes.get(..buffer.len()));
-        buffer.copy_from_slice(wanted.ok_or(io::ErrorKind::UnexpectedEof)?);
+impl ReadFile for InMemorySegment {
+    fn read_at(&self, byte_offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let tail =
+            usize::try_from(byte_offset).ok().and_then(|byte_offset| self.bytes.get(byte_offset..));
+        let requested = tail.and_then(|bytes| bytes.get(..buffer.len()));
+        buffer.copy_from_slice(requested.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 }
 
-/// Objects for tests.
+/// An in-memory object store for tests.
 #[cfg(test)]
 #[derive(Debug, Default)]
-pub(crate) struct ObjectsInMemory(
-    pub(crate) std::sync::Mutex<std::collections::HashMap<StorePlace, Vec<u8>>>,
+pub(crate) struct InMemoryObjectStore(
+    pub(crate) std::sync::Mutex<std::collections::HashMap<ObjectLocation, Vec<u8>>>,
 );
 
 #[cfg(test)]
-impl Objects for ObjectsInMemory {
+impl BlockingObjectStore for InMemoryObjectStore {
     fn read(
         &self,
-        parts: &[(StorePlace, Range<u64>)],
-        take: &mut dyn FnMut(&[u8]),
+        parts: &[(ObjectLocation, Range<u64>)],
+        sink: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
-        let all = self.0.lock().unwrap();
-        for (place, range) in parts {
+        let objects = self.0.lock().unwrap();
+        for (location, range) in parts {
             let range = usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap();
-            take(&all[place][range]);
+            sink(&objects[location][range]);
         }
         Ok(())
     }
 
-    fn sizes(&self, places: &[StorePlace]) -> io::Result<Vec<u64>> {
-        let all = self.0.lock().unwrap();
-        Ok(places.iter().map(|place| all[place].len() as u64).collect())
+    fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
+        let objects = self.0.lock().unwrap();
+        Ok(locations.iter().map(|location| objects[location].len() as u64).collect())
     }
 
     fn create(
         &self,
-        place: StorePlace,
-        next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
+        location: ObjectLocation,
+        next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
         let mut object = Vec::new();
-        while let Some(part) = next()? {
+        while let Some(part) = next_part()? {
             object.extend(part);
         }
-        assert!(self.0.lock().unwrap().insert(place, object).is_none());
+        assert!(self.0.lock().unwrap().insert(location, object).is_none());
         Ok(())
     }
 }

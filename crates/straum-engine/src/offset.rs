@@ -1,10 +1,11 @@
-//! Offsets of records, and positions of entries.
+//! Log offsets and journal positions.
 
-/// A record's place in its log, from 0. Offsets are at most 2⁵⁶.
+/// An offset in a log, from 0 to 2⁵⁶.
 pub type Offset = u64;
 
-/// An entry's place in the journal, from 0.
+/// The index of an entry in the journal, starting at 0.
 pub type Position = u64;
 
-/// Offsets, positions and sizes of logs are at most this, so that no sum or cost of them overflows.
+/// The upper bound on offsets, positions and log sizes. It is low enough that sums and costs
+/// computed from them cannot overflow.
 pub(crate) const MAX_OFFSET: u64 = 1 << 56;

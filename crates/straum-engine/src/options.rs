@@ -4,17 +4,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{DiskSettings, DiskStorage, MOST_SEGMENT_BYTES};
+use crate::disk::{DiskSettings, DiskStorage, MAX_SEGMENT_BYTES};
 use crate::engine::Engine;
-use crate::files::Files;
+use crate::files::FileSystem;
 use crate::files::open_error::OpenError;
-use crate::files::real::RealFiles;
-use crate::identity::Identity;
+use crate::files::real::RealFileSystem;
+use crate::identity::JournalId;
 use crate::system;
 use crate::time::Now;
 
-/// The smallest segment, in bytes: with room for its header, an entry's header, and some commands.
-const LEAST_SEGMENT_BYTES: u32 = 256;
+/// The minimum segment size: enough for the segment header, an entry header and a few commands.
+const MIN_SEGMENT_BYTES: u32 = 256;
 
 /// Options for opening a journal on disk.
 #[derive(Clone, Copy, Debug)]
@@ -24,88 +24,88 @@ pub struct Options {
     segment_bytes: u32,
 }
 
-/// A report on how a journal was opened.
+/// A summary of what happened while a journal was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OpenReport {
-    /// Whether the journal was begun now.
+    /// Whether the journal was newly created.
     pub created: bool,
-    /// The file and the byte from which on a torn end was cut off, if a crash left one. Nothing in it was
-    /// acknowledged, as far as can be told.
-    pub cut: Option<(String, u64)>,
+    /// The file and byte position at which recovery truncated a torn tail, if a crash left one. As
+    /// far as recovery can tell, nothing in that tail was acknowledged.
+    pub torn_tail: Option<(String, u64)>,
 }
 
 impl Default for Options {
-    /// An existing journal, and segments of 32 MiB.
+    /// Opens only an existing journal, and uses 32 MiB segments.
     fn default() -> Self {
         Self { create: false, segment_bytes: 32 * 1024 * 1024 }
     }
 }
 
 impl Options {
-    /// Whether to begin a journal if the folder is empty or does not exist. The default is no, so that the folder of a
-    /// disk that is not mounted is not taken for a new journal.
+    /// Sets whether to create a journal if the directory is empty or missing. Defaults to `false`,
+    /// so that the mount point of an unmounted disk is not mistaken for a new journal.
     pub fn create(self, create: bool) -> Self {
         Self { create, ..self }
     }
 
-    /// The size of a segment, in bytes, from 256 to 1 GiB; 32 MiB by default. The records of up to two segments are in
-    /// memory. Segments get larger where more is appended at once, and where there are so many logs that their metadata
-    /// would outweigh the records.
+    /// Sets the segment size, from 256 bytes to 1 GiB. Defaults to 32 MiB. The payloads of up to
+    /// two segments are held in memory. A segment exceeds this size if a single write requires it,
+    /// or if the metadata of all logs would outweigh the payloads.
     pub fn segment_bytes(self, segment_bytes: u32) -> Self {
         Self { segment_bytes, ..self }
     }
 
-    /// Opens the journal in a folder, and locks the folder. Everything that was acknowledged is there.
+    /// Locks a directory and opens the journal in it, recovering everything that was acknowledged.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing was lost.
-    pub fn open(&self, folder: impl AsRef<Path>) -> Result<(Engine, OpenReport), OpenError> {
-        self.check()?;
-        let folder = folder.as_ref();
-        let at_folder = |error: io::Error| {
-            let file = folder.display().to_string();
+    /// Returns [`OpenError`] if the journal cannot be opened. The attempt loses no data.
+    pub fn open(&self, dir: impl AsRef<Path>) -> Result<(Engine, OpenReport), OpenError> {
+        self.validate()?;
+        let dir = dir.as_ref();
+        let map_io_error = |error: io::Error| {
+            let file = dir.display().to_string();
             match error.kind() {
                 io::ErrorKind::NotFound if !self.create => OpenError::NoJournal,
                 _ => OpenError::Io { file, error },
             }
         };
         if !self.create {
-            std::fs::metadata(folder).map_err(at_folder)?;
+            std::fs::metadata(dir).map_err(map_io_error)?;
         }
-        let files = RealFiles::open(folder).map_err(at_folder)?;
-        let identity = system::random_identity().map_err(at_folder)?;
-        self.open_files(files, identity, system::now())
+        let files = RealFileSystem::open(dir).map_err(map_io_error)?;
+        let journal_id = system::random_journal_id().map_err(map_io_error)?;
+        self.open_with_file_system(files, journal_id, system::now())
     }
 
-    /// Opens the journal like [`open`](Self::open), but in any files, with the identity that a new journal gets, and
-    /// the time.
+    /// Like [`open`](Self::open), but the caller supplies the file system, the id for a new
+    /// journal, and the time.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing was lost.
+    /// Returns [`OpenError`] if the journal cannot be opened. The attempt loses no data.
     #[doc(hidden)]
-    pub fn open_files<F: Files>(
+    pub fn open_with_file_system<F: FileSystem>(
         &self,
         files: F,
-        identity: Identity,
+        journal_id: JournalId,
         now: Now,
     ) -> Result<(Engine<F>, OpenReport), OpenError> {
-        self.check()?;
+        self.validate()?;
         let settings = DiskSettings {
             segment_bytes: self.segment_bytes,
-            create: self.create.then_some(identity),
+            create_with_id: self.create.then_some(journal_id),
         };
         let opened = DiskStorage::open(Arc::new(files), settings)?;
-        let report = OpenReport { created: opened.created, cut: opened.cut };
+        let report = OpenReport { created: opened.created, torn_tail: opened.torn_tail };
         let mut engine = Engine::on_disk(opened.state, opened.storage);
         engine.set_time(now);
         Ok((engine, report))
     }
 
-    fn check(self) -> Result<(), OpenError> {
-        if !(LEAST_SEGMENT_BYTES..=MOST_SEGMENT_BYTES).contains(&self.segment_bytes) {
-            return Err(OpenError::Options(format!(
-                "a segment has {LEAST_SEGMENT_BYTES} to {MOST_SEGMENT_BYTES} bytes, not {}",
+    fn validate(self) -> Result<(), OpenError> {
+        if !(MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&self.segment_bytes) {
+            return Err(OpenError::InvalidOptions(format!(
+                "invalid segment size {}: must be {MIN_SEGMENT_BYTES} to {MAX_SEGMENT_BYTES} bytes",
                 self.segment_bytes
             )));
         }

@@ -1,10 +1,10 @@
-//! A pseudorandom generator, `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators",
-//! 2014): the seed decides all numbers. It is not fit for secrets.
+//! A deterministic pseudorandom number generator: `SplitMix64` (Steele, Lea and Flood, "Fast
+//! splittable pseudorandom number generators", 2014). It is not cryptographically secure.
 
 #[derive(Debug)]
-pub(crate) struct Random(u64);
+pub(crate) struct SplitMix64(u64);
 
-impl Random {
+impl SplitMix64 {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -16,23 +16,23 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `limit`, which is not 0; about evenly.
+    /// Returns a roughly uniform number in `0..limit`. `limit` must not be 0.
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
         self.next() % limit.max(1)
     }
 
-    /// A number from half of `span` to one and a half of it.
-    pub(crate) fn around(&mut self, span: u64) -> u64 {
+    /// Returns a number between 0.5 and 1.5 times `span`.
+    pub(crate) fn jitter(&mut self, span: u64) -> u64 {
         span / 2 + self.below(span)
     }
 
-    /// A number from 0 to `limit`, inclusive.
+    /// Returns a number in `0..=limit`.
     pub(crate) fn up_to(&mut self, limit: usize) -> usize {
         let choices = (limit as u64).saturating_add(1);
         usize::try_from(self.below(choices)).unwrap_or(limit)
     }
 
-    pub(crate) fn coin(&mut self) -> bool {
+    pub(crate) fn coin_flip(&mut self) -> bool {
         self.up_to(1) == 1
     }
 
@@ -48,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_are_those_of_the_published_generator() {
-        let mut random = Random::new(1_234_567);
-        let numbers = [random.next(), random.next(), random.next()];
+    fn output_matches_reference_implementation() {
+        let mut rng = SplitMix64::new(1_234_567);
+        let numbers = [rng.next(), rng.next(), rng.next()];
         let published =
             [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423];
         assert_eq!(numbers, published);

@@ -1,5 +1,5 @@
-//! The result of a read. It owns records from memory, or a plan to read others from files or objects. Making the plan
-//! never touches a disk, and carrying it out needs nothing of the engine.
+//! Read plans. A plan either owns in-memory payloads or describes how to read them from files or
+//! objects. Creating a plan does no I/O, and executing it does not need the engine.
 
 pub(crate) mod aborted;
 pub(crate) mod located;
@@ -9,44 +9,44 @@ use std::fmt;
 use std::iter;
 use std::sync::Arc;
 
-use self::located::LocatedRecords;
+use self::located::LocatedPayloads;
 use crate::chunk::budget::LogBudget;
-use crate::chunk::frames::{ChunkRecords, Frames, Record};
-use crate::chunk::threshold::{FoundRecord, Threshold};
-use crate::chunk::{Chunk, Cursor};
+use crate::chunk::frames::{ChunkPayloadIter, OwnedFrames, Payload};
+use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
+use crate::chunk::{Chunk, ChunkCursor};
 use crate::errors::ReadError;
 use crate::offset::Offset;
 
-/// Storage of the records that are not in memory any more.
+/// Storage for payloads that have been evicted from memory.
 pub(crate) trait ColdStorage: fmt::Debug + Send + Sync {
-    /// The records of a log from an offset on, as far as the budget allows: from the record that holds the offset, or
-    /// from the first one left after it.
+    /// Locates as many payloads of a log as the budget allows. Starts at the payload that contains
+    /// offset `from`, or at the first retained one after it.
     fn locate(
         &self,
         log: &ColdLogId,
         from: Offset,
         budget: LogBudget,
-    ) -> Result<LocatedRecords, ReadError>;
+    ) -> Result<LocatedPayloads, ReadError>;
 
-    /// The first record that reaches a threshold.
+    /// Returns the first payload that reaches `threshold`.
     fn search(
         &self,
         log: &ColdLogId,
-        threshold: Threshold,
-    ) -> Result<Option<FoundRecord>, ReadError>;
+        threshold: SearchThreshold,
+    ) -> Result<Option<PayloadMatch>, ReadError>;
 
-    /// Whether it is object storage.
+    /// Returns whether this is object storage.
     fn is_remote(&self) -> bool {
         false
     }
 
-    /// Fetches the bytes of those records that lie in objects.
-    fn resolve(&self, records: Records) -> Result<Records, ReadError> {
-        Ok(records)
+    /// Fetches the bytes of the payloads that are stored in data objects.
+    fn resolve_object_refs(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
+        Ok(payloads)
     }
 }
 
-/// The names under which cold storage knows a log.
+/// The identifiers by which cold storage looks up a log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ColdLogId {
     pub(crate) slot: u32,
@@ -54,25 +54,26 @@ pub(crate) struct ColdLogId {
     pub(crate) start_offset: Offset,
 }
 
-/// Adjacent records of one log, which do not change any more.
+/// An immutable sequence of adjacent payloads of one log.
 #[derive(Clone, Debug)]
-pub(crate) enum Piece {
-    /// Part of a chunk that others hold, too.
-    Shared { chunk: Arc<Chunk>, from: Cursor, to: Cursor },
-    /// A copy of a few records.
-    Copied(Frames),
+pub(crate) enum ChunkSlice {
+    /// A range of a reference-counted chunk.
+    Shared { chunk: Arc<Chunk>, from: ChunkCursor, to: ChunkCursor },
+    /// A copy of a few payloads.
+    Copied(OwnedFrames),
 }
 
-impl Piece {
-    pub(crate) fn whole(chunk: Chunk) -> Self {
-        let (from, to) = (chunk.start(), chunk.end());
+impl ChunkSlice {
+    pub(crate) fn from_chunk(chunk: Chunk) -> Self {
+        let (from, to) = (chunk.start_cursor(), chunk.end_cursor());
         Self::Shared { chunk: Arc::new(chunk), from, to }
     }
 
-    /// Whether any of its records lies in an object.
-    pub(crate) fn refers(&self) -> bool {
-        let mut records = self.records();
-        iter::from_fn(|| records.next_with_size()).any(|(_, in_object)| in_object.is_some())
+    /// Returns whether any of the payloads is stored in a data object.
+    pub(crate) fn has_object_refs(&self) -> bool {
+        let mut payloads = self.payloads();
+        iter::from_fn(|| payloads.next_with_object_size())
+            .any(|(_, object_size)| object_size.is_some())
     }
 
     pub(crate) fn first_offset(&self) -> Offset {
@@ -96,7 +97,7 @@ impl Piece {
         }
     }
 
-    /// The memory of its records, and perhaps of others.
+    /// Returns the backing buffer, which may also hold payloads outside this slice.
     fn bytes(&self) -> &[u8] {
         match self {
             Self::Shared { chunk, .. } => chunk.frames(),
@@ -104,57 +105,57 @@ impl Piece {
         }
     }
 
-    pub(crate) fn records(&self) -> ChunkRecords<'_> {
+    pub(crate) fn payloads(&self) -> ChunkPayloadIter<'_> {
         match self {
-            Self::Shared { chunk, from, to } => chunk.records(from, to),
-            Self::Copied(frames) => frames.records(),
+            Self::Shared { chunk, from, to } => chunk.payloads(from, to),
+            Self::Copied(frames) => frames.payloads(),
         }
     }
 
-    fn end_before(&mut self, end: Offset) {
+    fn truncate_from(&mut self, end: Offset) {
         match self {
-            Self::Shared { chunk, to, .. } => *to = chunk.find(end),
-            Self::Copied(frames) => frames.end_before(end),
+            Self::Shared { chunk, to, .. } => *to = chunk.seek(end),
+            Self::Copied(frames) => frames.truncate_from(end),
         }
     }
 }
 
-/// The result of a read of one log: at least one record, or a plan to read at least one.
+/// The result of reading one log: at least one payload, or a plan to read at least one.
 ///
-/// It stays valid, whatever becomes of the engine, the log and the files.
+/// It remains valid regardless of later changes to the engine, the log or the files.
 #[derive(Debug)]
-pub struct Read(ReadSource);
+pub struct ReadPlan(ReadSource);
 
 #[derive(Debug)]
 enum ReadSource {
-    Memory(Records),
-    /// The bytes of some of them lie in objects.
-    InObjects(Arc<dyn ColdStorage>, Records),
+    Memory(Payloads),
+    /// The bytes of some payloads are stored in data objects.
+    WithObjectRefs(Arc<dyn ColdStorage>, Payloads),
     Cold {
         storage: Arc<dyn ColdStorage>,
         log: ColdLogId,
         from: Offset,
-        /// No record at or behind this offset is wanted.
+        /// The exclusive upper bound on offsets.
         end: Offset,
         budget: LogBudget,
     },
 }
 
-impl Read {
-    pub(crate) fn memory(records: Records) -> Self {
-        Self(ReadSource::Memory(records))
+impl ReadPlan {
+    pub(crate) fn from_memory(payloads: Payloads) -> Self {
+        Self(ReadSource::Memory(payloads))
     }
 
-    /// Records from memory, of which some may lie in objects.
-    pub(crate) fn in_objects(storage: Arc<dyn ColdStorage>, records: Records) -> Self {
-        if records.pieces().any(Piece::refers) {
-            Self(ReadSource::InObjects(storage, records))
+    /// Creates a plan from in-memory payloads, some of which may be references to data objects.
+    pub(crate) fn with_object_refs(storage: Arc<dyn ColdStorage>, payloads: Payloads) -> Self {
+        if payloads.chunk_slices().any(ChunkSlice::has_object_refs) {
+            Self(ReadSource::WithObjectRefs(storage, payloads))
         } else {
-            Self::memory(records)
+            Self::from_memory(payloads)
         }
     }
 
-    pub(crate) fn cold(
+    pub(crate) fn from_cold_storage(
         storage: Arc<dyn ColdStorage>,
         log: ColdLogId,
         from: Offset,
@@ -164,184 +165,193 @@ impl Read {
         Self(ReadSource::Cold { storage, log, from, end, budget })
     }
 
-    /// Whether [`fetch`](Self::fetch) has to read from files, which takes time.
-    pub fn is_on_disk(&self) -> bool {
+    /// Returns whether [`fetch`](Self::fetch) has to do I/O, and may therefore block.
+    pub fn needs_io(&self) -> bool {
         !matches!(self.0, ReadSource::Memory(_))
     }
 
-    /// Whether [`fetch`](Self::fetch) has to read from object storage. Then [`is_on_disk`](Self::is_on_disk) is true, too.
+    /// Returns whether [`fetch`](Self::fetch) has to read from object storage. Implies
+    /// [`needs_io`](Self::needs_io).
     pub fn is_remote(&self) -> bool {
         match &self.0 {
             ReadSource::Memory(_) => false,
-            ReadSource::InObjects(storage, _) | ReadSource::Cold { storage, .. } => {
+            ReadSource::WithObjectRefs(storage, _) | ReadSource::Cold { storage, .. } => {
                 storage.is_remote()
             }
         }
     }
 
-    /// Whether [`size_bytes`](Self::size_bytes) is the size of the records, and not only what the budget allows.
+    /// Returns whether [`size_bytes`](Self::size_bytes) is the actual size rather than the budget's
+    /// limit.
     pub fn is_size_known(&self) -> bool {
         !matches!(self.0, ReadSource::Cold { .. })
     }
 
-    /// The size of the records, in bytes. If it is not known, it is the most that they may have, but the first record of a budget
-    /// may be larger.
+    /// Returns the size of the payloads if it is known, and otherwise the budget's limit. The first
+    /// payload charged to a budget may exceed that limit.
     pub fn size_bytes(&self) -> u64 {
         match &self.0 {
-            ReadSource::Memory(records) | ReadSource::InObjects(_, records) => {
-                records.pieces().map(Piece::size_bytes).sum()
+            ReadSource::Memory(payloads) | ReadSource::WithObjectRefs(_, payloads) => {
+                payloads.chunk_slices().map(ChunkSlice::size_bytes).sum()
             }
-            ReadSource::Cold { budget, .. } => budget.left_bytes(),
+            ReadSource::Cold { budget, .. } => budget.remaining_bytes(),
         }
     }
 
-    /// The records, read from files if need be. Any thread can do this, at any time.
+    /// Returns the payloads, reading them from storage if necessary. May be called on any thread at
+    /// any time.
     ///
-    /// Records from files and from memory are never returned together, so there may be fewer than were allowed. There
-    /// are none if all of them were removed meanwhile.
+    /// A result never mixes payloads from files and from memory, so it may be smaller than the
+    /// budget allows. It is empty if all the payloads have been deleted since the plan was created.
     ///
     /// # Errors
-    /// [`ReadError`]; another try may succeed.
-    pub fn fetch(self) -> Result<Records, ReadError> {
+    /// Returns [`ReadError`] if a read fails. A retry may succeed.
+    pub fn fetch(self) -> Result<Payloads, ReadError> {
         match self.0 {
-            ReadSource::Memory(records) => Ok(records),
-            ReadSource::InObjects(..) => self.locate()?.read(),
+            ReadSource::Memory(payloads) => Ok(payloads),
+            ReadSource::WithObjectRefs(..) => self.locate()?.read_all(),
             ReadSource::Cold { ref storage, .. } => {
-                let _files = Arc::clone(storage); // None is removed before all is read.
-                self.locate()?.read()
+                let _files = Arc::clone(storage); // Prevents file deletion during the read.
+                self.locate()?.read_all()
             }
         }
     }
 
-    /// Like [`fetch`](Self::fetch), but leaves large records in their files, to be read one by one. They may be removed before.
+    /// Like [`fetch`](Self::fetch), but leaves large payloads in their files, to be read one at a
+    /// time. They may be deleted before they are read.
     ///
     /// # Errors
-    /// [`ReadError`]; another try may succeed.
-    pub fn locate(self) -> Result<LocatedRecords, ReadError> {
+    /// Returns [`ReadError`] if a read fails. A retry may succeed.
+    pub fn locate(self) -> Result<LocatedPayloads, ReadError> {
         match self.0 {
-            ReadSource::Memory(records) => Ok(records.into()),
-            ReadSource::InObjects(storage, records) => Ok(storage.resolve(records)?.into()),
+            ReadSource::Memory(payloads) => Ok(payloads.into()),
+            ReadSource::WithObjectRefs(storage, payloads) => {
+                Ok(storage.resolve_object_refs(payloads)?.into())
+            }
             ReadSource::Cold { storage, log, from, end, budget } => {
-                let mut records = storage.locate(&log, from, budget)?;
-                records.end_before(end);
-                Ok(records)
+                let mut payloads = storage.locate(&log, from, budget)?;
+                payloads.truncate_from(end);
+                Ok(payloads)
             }
         }
     }
 }
 
-/// Consecutive records of one log, in the order of their offsets.
+/// Consecutive payloads of one log, in offset order.
 #[derive(Clone, Debug, Default)]
-pub struct Records {
-    /// Most reads find one piece, which needs no allocation.
-    first: Option<Piece>,
-    more: Vec<Piece>,
+pub struct Payloads {
+    /// Stored inline, because most reads return a single slice.
+    first: Option<ChunkSlice>,
+    rest: Vec<ChunkSlice>,
 }
 
-impl Records {
-    pub(crate) fn push(&mut self, piece: Piece) {
+impl Payloads {
+    pub(crate) fn push(&mut self, slice: ChunkSlice) {
         debug_assert!(
-            self.next_offset().is_none_or(|next| next == piece.first_offset()),
-            "pieces follow each other without a gap"
+            self.next_offset().is_none_or(|next| next == slice.first_offset()),
+            "slices must be contiguous"
         );
         match self.first {
-            None => self.first = Some(piece),
-            Some(_) => self.more.push(piece),
+            None => self.first = Some(slice),
+            Some(_) => self.rest.push(slice),
         }
     }
 
-    fn pieces(&self) -> impl Iterator<Item = &Piece> {
-        self.first.iter().chain(&self.more)
+    fn chunk_slices(&self) -> impl Iterator<Item = &ChunkSlice> {
+        self.first.iter().chain(&self.rest)
     }
 
-    pub(crate) fn into_pieces(self) -> impl Iterator<Item = Piece> {
-        self.first.into_iter().chain(self.more)
+    pub(crate) fn into_chunk_slices(self) -> impl Iterator<Item = ChunkSlice> {
+        self.first.into_iter().chain(self.rest)
     }
 
-    /// The records in groups, each with the memory that holds their bytes. The memory can be handed on without a copy.
-    pub fn shared(self: &Arc<Self>) -> impl Iterator<Item = (SharedBytes, RecordsIter<'_>)> {
-        self.pieces().enumerate().map(|(piece, records)| {
-            let memory = SharedBytes { records: Arc::clone(self), piece };
-            (memory, RecordsIter { piece: records.records(), more: [].iter() })
+    /// Returns the payloads in groups, each with a handle to its backing buffer for zero-copy use.
+    pub fn shared_buffers(
+        self: &Arc<Self>,
+    ) -> impl Iterator<Item = (SharedBytes, PayloadsIter<'_>)> {
+        self.chunk_slices().enumerate().map(|(slice_index, slice)| {
+            let buffer = SharedBytes { payloads: Arc::clone(self), slice_index };
+            (buffer, PayloadsIter { slice: slice.payloads(), rest: [].iter() })
         })
     }
 
-    /// Whether there is no record.
+    /// Returns whether there are no payloads.
     pub fn is_empty(&self) -> bool {
         self.first.is_none()
     }
 
-    /// The offset after the last record; none if there is no record.
+    /// Returns the offset after the last payload, or `None` if there are no payloads.
     pub fn next_offset(&self) -> Option<Offset> {
-        self.more.last().or(self.first.as_ref()).map(Piece::next_offset)
+        self.rest.last().or(self.first.as_ref()).map(ChunkSlice::next_offset)
     }
 
-    /// Removes all records at or after an offset.
-    pub fn end_before(&mut self, end: Offset) {
-        while self.more.pop_if(|piece| piece.first_offset() >= end).is_some() {}
-        self.first.take_if(|piece| piece.first_offset() >= end);
-        if let Some(last) = self.more.last_mut().or(self.first.as_mut())
+    /// Removes all payloads at or after offset `end`.
+    pub fn truncate_from(&mut self, end: Offset) {
+        while self.rest.pop_if(|slice| slice.first_offset() >= end).is_some() {}
+        self.first.take_if(|slice| slice.first_offset() >= end);
+        if let Some(last) = self.rest.last_mut().or(self.first.as_mut())
             && last.next_offset() > end
         {
-            last.end_before(end);
+            last.truncate_from(end);
         }
     }
 
-    /// Adds records of the same log, which must follow without a gap.
+    /// Appends payloads of the same log, which must follow without a gap.
     pub fn append(&mut self, next: Self) {
-        next.first.into_iter().chain(next.more).for_each(|piece| self.push(piece));
+        next.first.into_iter().chain(next.rest).for_each(|slice| self.push(slice));
     }
 
-    /// The records.
-    pub fn iter(&self) -> RecordsIter<'_> {
-        let piece = self.first.as_ref().map_or_else(ChunkRecords::default, Piece::records);
-        RecordsIter { piece, more: self.more.iter() }
+    /// Returns an iterator over the payloads.
+    pub fn iter(&self) -> PayloadsIter<'_> {
+        let slice =
+            self.first.as_ref().map_or_else(ChunkPayloadIter::default, ChunkSlice::payloads);
+        PayloadsIter { slice, rest: self.rest.iter() }
     }
 }
 
-/// Memory that holds records. It stays unchanged for as long as this lives.
+/// A reference-counted handle to an immutable buffer of payloads.
 #[derive(Clone, Debug)]
 pub struct SharedBytes {
-    records: Arc<Records>,
-    piece: usize,
+    payloads: Arc<Payloads>,
+    slice_index: usize,
 }
 
 impl AsRef<[u8]> for SharedBytes {
     fn as_ref(&self) -> &[u8] {
-        let piece = match self.piece {
-            0 => self.records.first.as_ref(),
-            piece => self.records.more.get(piece - 1),
+        let slice = match self.slice_index {
+            0 => self.payloads.first.as_ref(),
+            index => self.payloads.rest.get(index - 1),
         };
-        piece.map_or(&[], Piece::bytes)
+        slice.map_or(&[], ChunkSlice::bytes)
     }
 }
 
-impl<'a> IntoIterator for &'a Records {
-    type Item = Record<'a>;
-    type IntoIter = RecordsIter<'a>;
+impl<'a> IntoIterator for &'a Payloads {
+    type Item = Payload<'a>;
+    type IntoIter = PayloadsIter<'a>;
 
-    fn into_iter(self) -> RecordsIter<'a> {
+    fn into_iter(self) -> PayloadsIter<'a> {
         self.iter()
     }
 }
 
-/// Consecutive records of one log.
+/// An iterator over consecutive payloads of one log.
 #[derive(Clone, Debug)]
-pub struct RecordsIter<'a> {
-    piece: ChunkRecords<'a>,
-    more: std::slice::Iter<'a, Piece>,
+pub struct PayloadsIter<'a> {
+    slice: ChunkPayloadIter<'a>,
+    rest: std::slice::Iter<'a, ChunkSlice>,
 }
 
-impl<'a> Iterator for RecordsIter<'a> {
-    type Item = Record<'a>;
+impl<'a> Iterator for PayloadsIter<'a> {
+    type Item = Payload<'a>;
 
     #[inline]
-    fn next(&mut self) -> Option<Record<'a>> {
+    fn next(&mut self) -> Option<Payload<'a>> {
         loop {
-            if let Some(record) = self.piece.next() {
-                return Some(record);
+            if let Some(payload) = self.slice.next() {
+                return Some(payload);
             }
-            self.piece = self.more.next()?.records();
+            self.slice = self.rest.next()?.payloads();
         }
     }
 }

@@ -1,24 +1,28 @@
-//! The shared journal: many replicas, one journal, on a store that can create a value only if there is none. A
-//! [`Replica`] is one process's view of it, as a state machine: inputs go to its methods, and [`Replica::poll`] returns
-//! all outputs. It does no I/O and has no clock. The time comes with every input, a seed for randomness comes at the
-//! start, and all values and messages are bytes.
+//! The shared journal: one journal that many replicas write to, on any store that supports
+//! put-if-absent. A [`Replica`] is one process's view of it, written as a state machine: inputs are
+//! method calls, and [`Replica::poll`] returns all outputs. It performs no I/O and has no clock.
+//! Its caller, the **driver**, performs the I/O and passes the time with every input and a random
+//! seed at startup. All objects and messages are plain bytes.
 //!
 //! # How it works
 //!
-//! Entry *n* of the journal is created once, by put-if-absent, and a replica puts at *n* only when it has applied
-//! everything before *n*. It freezes the commands that wait into a **batch** under an identity of its own, has one
-//! batch under way at a time, and puts it, again and again if need be, until the batch is in an entry that it applies.
-//! An entry is a list of batches, and a batch that stands in the journal twice takes effect once. So any replica may
-//! put a batch, anywhere, any number of times: the identity decides, and no answer of the store has to be believed.
+//! Entry *n* of the journal is created exactly once, by put-if-absent, and a replica puts at *n*
+//! only after applying everything before *n*. A replica seals its queued commands into a **commit
+//! group** with a unique id and has one group in flight at a time. It retries until it applies an
+//! entry that contains the group. An entry is a list of commit groups, and a group that appears in
+//! the journal twice takes effect only once. Any replica may therefore put any group at any
+//! position, any number of times: duplicates are detected by id, and a replica never has to guess
+//! the result of a put.
 //!
-//! The rest makes it fast, and nothing depends on it. A replica that has created an entry sends it to all others. A
-//! replica that received one a moment ago does not put a competing entry: it **forwards** its batch to the sender,
-//! which will probably create the next entry, and so it does with batches that were forwarded to it. If nothing comes
-//! of that, each replica puts its own batch itself.
+//! Everything else is an optimization that safety does not depend on. A replica that creates an
+//! entry announces it to all peers. A replica that recently received such an announcement does not
+//! put a competing entry. Instead it **forwards** its commit group, and any groups forwarded to it,
+//! to the sender, which will probably create the next entry too (the **combiner**). If forwarding
+//! times out, each replica puts its own group.
 //!
-//! With [`ObjectSettings`], large records lie in objects beside the journal, and so do sorted segments of all older
-//! records. A replica then starts with the newest [`Snapshot`] of these. Without them, everything stays in the journal
-//! and in memory.
+//! With [`ObjectStorageSettings`], large payloads are stored in data objects outside the journal,
+//! and older payloads move to sorted segments. A replica then starts from the newest [`Snapshot`].
+//! Without them, everything stays in the journal and in memory.
 //!
 //! A replica never blocks, and hints drive only actions that are safe when the hint is wrong:
 //!
@@ -26,44 +30,44 @@
 //! |---|---|
 //! | apply an entry at *n* | it is in the store (read, received from a peer, or created here), and *n* is next |
 //! | put an entry at *n* | everything before *n* is applied |
-//! | report an outcome | the batch with its command was applied |
+//! | report an outcome | the commit group with its command was applied |
 //! | forward, wait, read again, pause | a guess at what the peers are doing |
 //!
-//! `docs/shared-journal.md` argues why this is safe.
+//! `docs/internals/journal-protocol.md` has the safety argument.
 
 mod applied;
+mod commit_group_pool;
 mod fetch;
 mod format;
-mod forwarded;
-mod gather;
+mod garbage_collection;
 mod interface;
-mod own_batch;
-mod pace;
+mod local_requests;
+mod pacing;
 mod packing;
 mod peers;
 mod proposal;
 mod read_barriers;
-mod removal;
+mod request_buffer;
 mod rewriting;
 mod runs;
+mod segment_upload;
 pub(crate) mod segments;
 mod snapshot;
-mod sorting;
 mod store_latency;
 #[cfg(test)]
 mod tests;
 mod uploads;
 
-pub use crate::objects::Objects;
-pub use crate::objects::place::StorePlace;
+pub use crate::objects::BlockingObjectStore;
+pub use crate::objects::location::ObjectLocation;
 pub use applied::AppliedChanges;
-pub use format::{FormatError, check_version, kind_of};
+pub use format::{FormatError, check_version, peer_message_type};
 pub use interface::{
-    Effect, GetAnswer, ObjectSettings, Peer, PutAnswer, Ready, ReplicaFailure, ReplicaSettings,
-    Token,
+    Effect, GetResponse, ObjectStorageSettings, Peer, PutResponse, ReplicaFailure, ReplicaOutput,
+    ReplicaSettings, RequestToken,
 };
-pub use pace::Pacing;
-pub use rewriting::{RewrittenSegments, SegmentRewrite};
+pub use pacing::PacingSettings;
+pub use rewriting::{RewrittenSegments, SegmentRewriteJob};
 pub use snapshot::Snapshot;
 
 use std::sync::Arc;
@@ -72,275 +76,303 @@ use crate::bytes::ByteReader;
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, OffsetCommitMode, Outcome};
 use crate::engine::Engine;
-use crate::errors::Refused;
-use crate::identity::Identity;
+use crate::errors::Rejection;
+use crate::identity::JournalId;
 use crate::offset::Position;
-use applied::AppliedEntries;
+use applied::AppliedState;
+use commit_group_pool::CommitGroupPool;
 use fetch::EntryFetcher;
-use format::{Batch, Entry, PeerMessage};
-use forwarded::ForwardedBatches;
-use gather::RequestBuffer;
-use own_batch::{Forwarding, OwnCommands};
-use pace::{Pacer, Role};
-use peers::Peers;
+use format::{CommitGroup, Entry, PeerMessage};
+use garbage_collection::ObsoleteSegments;
+use local_requests::{LocalRequestQueue, PendingForward};
+use pacing::{Pacer, ProposerRole};
+use peers::PeerTracker;
 use proposal::Proposal;
 use read_barriers::BarrierReason;
-use removal::ObsoleteSegments;
+use request_buffer::RequestBuffer;
 use rewriting::PendingRewrite;
-use runs::{EntryRuns, RUN_ENTRIES};
-use sorting::NewSegment;
+use runs::{EntryRunBuilder, RUN_ENTRIES};
+use segment_upload::SegmentUpload;
 use store_latency::StoreLatency;
-use uploads::Uploads;
+use uploads::UploadTracker;
 
 const MICROSECOND_NS: u64 = 1_000;
 const MILLISECOND_NS: u64 = 1_000 * MICROSECOND_NS;
 const SECOND_NS: u64 = 1_000 * MILLISECOND_NS;
 
-/// The largest request that the journal takes, in bytes (8 MiB): it is one value in the store, and one message to each
-/// peer.
+/// The maximum size of a request, in bytes (8 MiB). A request must fit in one object and in one
+/// message to each peer.
 pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 
-/// The age of the last confirmation of the journal's end at which a local read triggers a refresh.
-const STALE_NS: u64 = 200 * MILLISECOND_NS;
+/// A local read triggers a refresh if the end of the journal was last confirmed this long ago.
+const REFRESH_AFTER_NS: u64 = 200 * MILLISECOND_NS;
 
-/// The shortest and the longest time that a forwarded batch is waited for.
-const LEAST_PATIENCE_NS: u64 = 50 * MILLISECOND_NS;
-const MOST_PATIENCE_NS: u64 = 2 * SECOND_NS;
-const PATIENCE_ROUND_TRIPS: u64 = 3;
+/// The bounds of the timeout for a forwarded commit group.
+const MIN_FORWARD_TIMEOUT_NS: u64 = 50 * MILLISECOND_NS;
+const MAX_FORWARD_TIMEOUT_NS: u64 = 2 * SECOND_NS;
+const FORWARD_TIMEOUT_ROUND_TRIPS: u64 = 3;
 
-/// After a peer did not put a forwarded batch, none is forwarded to it for this many times the patience.
-const DISTRUST_FACTOR: u64 = 4;
+/// After a forward to a peer times out, nothing is forwarded to that peer for this many forward
+/// timeouts.
+const FORWARD_BACKOFF_FACTOR: u64 = 4;
 
-/// While a peer is silent, one entry in this many is followed by a pause in which others can put theirs. The pause
-/// takes at most this many round trips.
+/// While a peer is silent, the replica pauses after one in this many entries so that others can put
+/// theirs. The pause lasts at most `PAUSE_ROUND_TRIPS` round trips.
 const ENTRIES_PER_PAUSE: u64 = 2;
 const PAUSE_ROUND_TRIPS: u64 = 3;
 
-/// The next step with the commands that wait.
+/// The next action to take for the queued commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NextStep {
+enum NextAction {
     /// Do nothing until the next input.
     Idle,
     /// Put an entry at this time.
     Propose(u64),
-    /// Forward the batch at this time.
+    /// Forward the commit group to this peer at this time.
     Forward(u64, Peer),
 }
 
 /// One process's view of a shared journal.
 #[derive(Debug)]
 pub struct Replica {
-    /// The identity of the journal, which stands in its first entry.
-    identity: Option<Identity>,
-    /// The identity that the journal gets if this replica creates its first entry.
-    own_identity: Identity,
-    /// The time of the calendar at 0 ns, in milliseconds since 1970.
-    began_at_ms: u64,
-    applied: AppliedEntries,
-    own: OwnCommands,
-    pool: ForwardedBatches,
+    /// The identity of the journal, as stored in its first entry.
+    identity: Option<JournalId>,
+    /// The identity that the journal gets if this replica creates the first entry.
+    proposed_identity: JournalId,
+    /// The wall-clock time at 0 ns on the monotonic clock, in milliseconds since the Unix epoch.
+    clock_origin_ms: u64,
+    applied: AppliedState,
+    local_requests: LocalRequestQueue,
+    pool: CommitGroupPool,
     /// This replica's entry for the next position, while it is in flight.
     proposal: Option<Proposal>,
-    fetch: EntryFetcher,
-    runs: EntryRuns,
-    uploads: Uploads,
-    /// The requests whose records may go into objects. None without objects.
-    gather: Option<RequestBuffer>,
-    new_segment: NewSegment,
-    /// The instance for this replica's changes to the list of segments, and the number of these.
-    own_lists: (u64, u64),
-    /// Rewritten segments that are not on the list yet.
-    rewrite: Option<PendingRewrite>,
-    obsolete: ObsoleteSegments,
-    /// Whether this replica has created the last entry that was applied.
-    has_created_last: bool,
-    /// The number of entries that the store keeps.
-    kept_entries: u64,
-    peers: Peers,
-    pace: Pacer,
-    store: StoreLatency,
+    fetcher: EntryFetcher,
+    runs: EntryRunBuilder,
+    uploads: UploadTracker,
+    /// Buffers requests whose payloads may be moved to data objects. `None` without
+    /// [`ObjectStorageSettings`].
+    request_buffer: Option<RequestBuffer>,
+    segment_upload: SegmentUpload,
+    /// The commit group id (instance and sequence number) of this replica's latest segment list
+    /// update.
+    list_update_id: (u64, u64),
+    /// Rewritten segments that are not yet in the segment list.
+    pending_rewrite: Option<PendingRewrite>,
+    obsolete_segments: ObsoleteSegments,
+    /// Whether this replica created the most recently applied entry.
+    created_last_entry: bool,
+    /// The number of entries that the store retains.
+    retained_entries: u64,
+    peers: PeerTracker,
+    pacer: Pacer,
+    latency: StoreLatency,
     /// When an entry was last applied or a read barrier last completed.
-    heard_at_ns: u64,
+    refreshed_at_ns: u64,
     effects: Vec<Effect>,
-    outcomes: Vec<(Token, Outcome)>,
-    completed_barriers: Vec<Token>,
+    outcomes: Vec<(RequestToken, Outcome)>,
+    completed_barriers: Vec<RequestToken>,
     timeout_at_ns: Option<u64>,
     failure: Option<ReplicaFailure>,
 }
 
-/// Inputs. Times are in nanoseconds on a monotonic clock with any origin. Call [`poll`](Self::poll) after construction
-/// and after each input or group of inputs.
+/// Inputs. Times are in nanoseconds on a monotonic clock with any origin. Call [`poll`](Self::poll)
+/// after construction and after each input or group of inputs.
 impl Replica {
-    /// A replica that starts with nothing, and first reads the journal from the store.
+    /// Creates a replica with empty state, which first reads the journal from the store.
     pub fn new(settings: &ReplicaSettings, now_ns: u64) -> Self {
         let applied = match &settings.objects {
-            Some(with) => AppliedEntries::with_objects(Arc::clone(&with.objects), with.into()),
-            None => AppliedEntries::default(),
+            Some(object_settings) => AppliedState::new_with_object_store(
+                Arc::clone(&object_settings.object_store),
+                object_settings.into(),
+            ),
+            None => AppliedState::default(),
         };
-        Self::begin(settings, applied, None, now_ns)
+        Self::new_with_state(settings, applied, None, now_ns)
     }
 
-    /// A replica that starts with a snapshot, and first reads the entries after it.
-    pub fn restored(settings: &ReplicaSettings, snapshot: Snapshot, now_ns: u64) -> Self {
+    /// Creates a replica from a snapshot, which first reads the entries after the snapshot.
+    pub fn from_snapshot(settings: &ReplicaSettings, snapshot: Snapshot, now_ns: u64) -> Self {
         let Snapshot { identity, applied } = snapshot;
-        Self::begin(settings, applied, Some(identity), now_ns)
+        Self::new_with_state(settings, applied, Some(identity), now_ns)
     }
 
-    /// Sets the time that entries of this replica get, in milliseconds since 1970. It begins with 0.
+    /// Sets the wall-clock time used to timestamp this replica's entries, in milliseconds since the
+    /// Unix epoch. The clock starts at 0.
     pub fn set_time(&mut self, now_ns: u64, time_ms: u64) {
-        self.began_at_ms = time_ms.saturating_sub(now_ns / MILLISECOND_NS);
+        self.clock_origin_ms = time_ms.saturating_sub(now_ns / MILLISECOND_NS);
     }
 
-    fn begin(
+    fn new_with_state(
         settings: &ReplicaSettings,
-        applied: AppliedEntries,
-        identity: Option<Identity>,
+        applied: AppliedState,
+        identity: Option<JournalId>,
         now_ns: u64,
     ) -> Self {
         let objects = settings.objects.as_ref();
         let mut replica = Self {
             identity,
-            own_identity: settings.identity,
-            began_at_ms: 0,
+            proposed_identity: settings.identity,
+            clock_origin_ms: 0,
             applied,
-            own: OwnCommands::new(settings.instance),
-            pool: ForwardedBatches::default(),
+            local_requests: LocalRequestQueue::new(settings.instance),
+            pool: CommitGroupPool::default(),
             proposal: None,
-            fetch: EntryFetcher::new(objects.is_none()),
-            runs: EntryRuns::default(),
-            uploads: Uploads::default(),
-            gather: objects.map(|with| RequestBuffer::new(settings.instance, with.linger_ns)),
-            new_segment: NewSegment::default(),
-            own_lists: (!settings.instance, 0),
-            rewrite: None,
-            obsolete: ObsoleteSegments::default(),
-            has_created_last: false,
-            kept_entries: objects.map_or(u64::MAX, |with| with.kept_entries),
-            peers: Peers::new(now_ns, settings.peers),
-            pace: Pacer::new(settings.pacing),
-            store: StoreLatency::new(settings.seed),
-            heard_at_ns: now_ns,
+            fetcher: EntryFetcher::new(objects.is_none()),
+            runs: EntryRunBuilder::default(),
+            uploads: UploadTracker::default(),
+            request_buffer: objects.map(|object_settings| {
+                RequestBuffer::new(settings.instance, object_settings.linger_ns)
+            }),
+            segment_upload: SegmentUpload::default(),
+            list_update_id: (!settings.instance, 0),
+            pending_rewrite: None,
+            obsolete_segments: ObsoleteSegments::default(),
+            created_last_entry: false,
+            retained_entries: objects
+                .map_or(u64::MAX, |object_settings| object_settings.retained_entries),
+            peers: PeerTracker::new(now_ns, settings.peer_count),
+            pacer: Pacer::new(settings.pacing),
+            latency: StoreLatency::new(settings.seed),
+            refreshed_at_ns: now_ns,
             effects: Vec::new(),
             outcomes: Vec::new(),
             completed_barriers: Vec::new(),
             timeout_at_ns: None,
             failure: None,
         };
-        replica.fetch.barriers.start(BarrierReason::Start, now_ns);
+        replica.fetcher.barriers.start(BarrierReason::Startup, now_ns);
         replica.advance(now_ns);
         replica
     }
 
-    /// Proposes a write batch. Once it is in the store and applied, [`Ready::outcomes`] has one outcome for each command,
-    /// with this token. The proposals of one replica take effect in the order of these calls.
+    /// Proposes a write batch. Once it is durable and applied, [`ReplicaOutput::outcomes`] has one
+    /// outcome per command, tagged with `token`. A replica's proposals take effect in call order.
     ///
     /// # Errors
-    /// [`Refused`]; the batch is never journaled, and no outcome follows.
+    /// [`Rejection`]. The write batch is never journaled, and no outcome follows.
     ///
     /// # Panics
-    /// If the batch has no command.
+    /// If the write batch is empty.
     pub fn propose(
         &mut self,
         now_ns: u64,
-        token: Token,
-        batch: &WriteBatch,
-    ) -> Result<(), Refused> {
-        assert!(!batch.is_empty(), "a proposal needs a command");
-        batch.check()?;
-        if batch.conditions().is_empty()
-            && batch.commands().all(|command| self.is_done_already(&command))
+        token: RequestToken,
+        write_batch: &WriteBatch,
+    ) -> Result<(), Rejection> {
+        assert!(!write_batch.is_empty(), "a proposal needs a command");
+        write_batch.validate()?;
+        if write_batch.conditions().is_empty()
+            && write_batch.commands().all(|command| self.is_redundant(&command))
         {
-            self.outcomes.extend(std::iter::repeat_n((token, Outcome::Done), batch.len()));
+            self.outcomes.extend(std::iter::repeat_n((token, Outcome::Done), write_batch.len()));
             return Ok(());
         }
-        if self.waits_to_be_sorted() {
-            return Err(Refused::Full("the journal waits to be sorted".into()));
+        if self.has_sorting_backlog() {
+            return Err(Rejection::NoCapacity(
+                "too many journal entries are waiting to be written to a segment".into(),
+            ));
         }
-        if let Some(gather) = &mut self.gather {
-            gather.push(now_ns, token, batch)?;
+        if let Some(request_buffer) = &mut self.request_buffer {
+            request_buffer.push(now_ns, token, write_batch)?;
         } else {
-            let mut payload = Vec::new();
-            batch.encode(&mut payload);
-            Refused::at_most("request", payload.len(), MAX_REQUEST_BYTES)?;
-            self.own.push(token, payload, batch.len())?;
+            let mut body = Vec::new();
+            write_batch.encode(&mut body);
+            Rejection::check_size("request", body.len(), MAX_REQUEST_BYTES)?;
+            self.local_requests.push(token, body, write_batch.len())?;
         }
-        self.pace.came(now_ns);
+        self.pacer.record_command(now_ns);
         self.advance(now_ns);
         Ok(())
     }
 
-    /// Whether too many entries are in no sorted segment: then sorting comes first.
-    fn waits_to_be_sorted(&self) -> bool {
-        self.applied.unsorted_entries() >= self.kept_entries / 2
+    /// Returns whether the backlog of entries that are not yet in a sorted segment is large enough
+    /// that sorting takes priority.
+    fn has_sorting_backlog(&self) -> bool {
+        self.applied.unsorted_entry_count() >= self.retained_entries / 2
     }
 
-    /// Whether a command changes nothing, whatever is in the journal that is not applied here.
-    fn is_done_already(&self, command: &Command<'_>) -> bool {
-        let Command::Commit { group, log, offset, mode: OffsetCommitMode::Raise, .. } = *command
+    /// Returns whether a command is a no-op regardless of any entries that are not yet applied.
+    fn is_redundant(&self, command: &Command<'_>) -> bool {
+        let Command::CommitOffset { group, log, offset, mode: OffsetCommitMode::Advance, .. } =
+            *command
         else {
             return false;
         };
-        self.engine().committed(group, log).is_some_and(|committed| committed.offset >= offset)
+        self.engine()
+            .committed_offset(group, log)
+            .is_some_and(|committed| committed.offset >= offset)
     }
 
-    /// Cancels the read barrier with this token, or the request if it is in no batch yet.
-    pub fn forget(&mut self, token: Token) {
-        self.own.forget(token);
-        self.fetch.barriers.forget(BarrierReason::Read(token));
+    /// Cancels the read barrier with this token, or the request if it is not yet in a commit group.
+    pub fn cancel(&mut self, token: RequestToken) {
+        self.local_requests.cancel(token);
+        self.fetcher.barriers.cancel(BarrierReason::Read(token));
     }
 
-    /// Starts a read barrier. Its token appears in [`Ready::read_barriers`] once every entry that is in the journal now
-    /// has been applied. If a barrier with this token is pending, that one stays, with its earlier start.
-    pub fn read_barrier(&mut self, now_ns: u64, token: Token) {
-        self.fetch.barriers.start(BarrierReason::Read(token), now_ns);
+    /// Starts a read barrier. Its token appears in [`ReplicaOutput::read_barriers`] once every
+    /// entry that is in the journal now has been applied. If a barrier with this token is already
+    /// pending, it keeps its earlier start time.
+    pub fn read_barrier(&mut self, now_ns: u64, token: RequestToken) {
+        self.fetcher.barriers.start(BarrierReason::Read(token), now_ns);
         self.advance(now_ns);
     }
 
-    /// Handles a read from the engine without a barrier. If the journal's end was not confirmed within 200 ms, the
-    /// replica checks the store, so that a later read is fresh.
+    /// Handles a read from the engine without a barrier. If the journal's end was not confirmed
+    /// within 200 ms, the replica checks the store, so that a later read is fresh.
     pub fn handle_local_read(&mut self, now_ns: u64) {
-        if now_ns >= self.heard_at_ns + STALE_NS {
-            self.fetch.barriers.start(BarrierReason::Refresh, now_ns);
+        if now_ns >= self.refreshed_at_ns + REFRESH_AFTER_NS {
+            self.fetcher.barriers.start(BarrierReason::Refresh, now_ns);
             self.advance(now_ns);
         }
     }
 
-    /// The time up to which the engine has everything, as the store has said. Messages of peers do not count: they may
-    /// have been on their way for as long as this replica was halted.
-    pub fn known_at_ns(&self) -> u64 {
-        self.fetch.barriers.known_at_ns()
+    /// Returns the latest time at which the store confirmed that the engine was up to date. Peer
+    /// messages do not count, because they may have been delayed for as long as this replica was
+    /// paused.
+    pub fn caught_up_at_ns(&self) -> u64 {
+        self.fetcher.barriers.caught_up_at_ns()
     }
 
     /// Handles the response to an [`Effect::Put`].
-    pub fn handle_put(&mut self, now_ns: u64, place: StorePlace, answer: PutAnswer) {
-        match place {
-            StorePlace::Entry(position) => self.handle_proposal_put(now_ns, position, answer),
-            _ => self.handle_object_put(now_ns, place, answer),
+    pub fn handle_put(&mut self, now_ns: u64, location: ObjectLocation, response: PutResponse) {
+        match location {
+            ObjectLocation::Entry(position) => self.handle_proposal_put(now_ns, position, response),
+            _ => self.handle_object_put(now_ns, location, response),
         }
         self.advance(now_ns);
     }
 
     /// Handles the response to an [`Effect::Get`].
     ///
-    /// `asked_at_ns` is the time of the request that is answered.
+    /// `requested_at_ns` is the time at which the request was sent.
     pub fn handle_get(
         &mut self,
         now_ns: u64,
-        place: StorePlace,
-        asked_at_ns: u64,
-        answer: GetAnswer<'_>,
+        location: ObjectLocation,
+        requested_at_ns: u64,
+        response: GetResponse<'_>,
     ) {
-        match (place, answer) {
-            (StorePlace::Entry(position), GetAnswer::Found(entry)) => {
+        match (location, response) {
+            (ObjectLocation::Entry(position), GetResponse::Found(entry)) => {
                 self.handle_entry(now_ns, position, entry);
             }
-            (StorePlace::Run(run), GetAnswer::Found(bytes)) => self.handle_run(now_ns, run, bytes),
-            (StorePlace::Entry(position), GetAnswer::Gone) if position >= self.applied.next() => {
-                self.failure = Some(ReplicaFailure::CutOff { position: self.applied.next() });
+            (ObjectLocation::Run(run), GetResponse::Found(bytes)) => {
+                self.handle_entry_run(now_ns, run, bytes);
             }
-            (place, GetAnswer::Absent) => self.handle_absent(now_ns, place, asked_at_ns),
-            (_, GetAnswer::Gone | GetAnswer::Found(_)) => {} // Of an entry that is applied, or not asked for here.
-            (place, GetAnswer::Unknown) => self.fetch.failed(place, now_ns, &mut self.store),
+            (ObjectLocation::Entry(position), GetResponse::Overwritten)
+                if position >= self.applied.next_position() =>
+            {
+                self.failure = Some(ReplicaFailure::EntryOverwritten {
+                    position: self.applied.next_position(),
+                });
+            }
+            (location, GetResponse::NotFound) => {
+                self.handle_not_found(now_ns, location, requested_at_ns);
+            }
+            (_, GetResponse::Overwritten | GetResponse::Found(_)) => {} // The entry is already applied, or the object was not requested.
+            (location, GetResponse::Unknown) => {
+                self.fetcher.handle_failure(location, now_ns, &mut self.latency);
+            }
         }
         self.advance(now_ns);
     }
@@ -348,44 +380,44 @@ impl Replica {
     /// Handles a message from a peer.
     ///
     /// # Errors
-    /// [`FormatError`]; nothing came of it.
+    /// [`FormatError`]. The message is ignored.
     pub fn handle_message(
         &mut self,
         now_ns: u64,
         peer: Peer,
         bytes: &[u8],
     ) -> Result<(), FormatError> {
-        let (identity, message) = PeerMessage::read(bytes)?;
+        let (identity, message) = PeerMessage::decode(bytes)?;
         if self.identity.is_some() {
             self.check_identity(&identity)?;
         }
-        if !self.peers.heard(peer, now_ns) {
+        if !self.peers.record_received(peer, now_ns) {
             return Ok(());
         }
         match message {
-            PeerMessage::Tell { position, entry } => {
+            PeerMessage::Announce { position, entry } => {
                 self.handle_peer_entry(now_ns, peer, position, entry)?;
             }
-            PeerMessage::Forward(batch) if self.identity.is_some() => {
-                self.pool.add(&batch, &self.applied);
+            PeerMessage::Forward(group) if self.identity.is_some() => {
+                self.pool.add(&group, &self.applied);
             }
-            PeerMessage::Forward(_) | PeerMessage::Alive => {}
+            PeerMessage::Forward(_) | PeerMessage::Heartbeat => {}
         }
         self.advance(now_ns);
         Ok(())
     }
 
-    /// Adds a peer, or replaces the one of this number.
+    /// Adds a peer, replacing any peer with the same number.
     pub fn add_peer(&mut self, now_ns: u64, peer: Peer) {
-        self.peers.comes(peer, now_ns);
+        self.peers.add(peer, now_ns);
     }
 
     /// Removes a peer.
     pub fn remove_peer(&mut self, peer: Peer) {
-        self.peers.goes(peer);
+        self.peers.remove(peer);
     }
 
-    /// Handles the expiry of [`Ready::timeout_at_ns`]. Calling it earlier is harmless.
+    /// Handles the expiry of [`ReplicaOutput::timeout_at_ns`]. Calling it earlier is harmless.
     pub fn handle_timeout(&mut self, now_ns: u64) {
         self.advance(now_ns);
     }
@@ -393,9 +425,9 @@ impl Replica {
 
 /// Outputs and state.
 impl Replica {
-    /// Takes everything that the inputs since the last call have produced.
-    pub fn poll(&mut self) -> Ready {
-        Ready {
+    /// Takes all output produced since the last call.
+    pub fn poll(&mut self) -> ReplicaOutput {
+        ReplicaOutput {
             effects: std::mem::take(&mut self.effects),
             outcomes: std::mem::take(&mut self.outcomes),
             read_barriers: std::mem::take(&mut self.completed_barriers),
@@ -405,85 +437,92 @@ impl Replica {
         }
     }
 
-    /// The engine, with everything that was applied so far: a prefix of the journal.
+    /// Returns the engine, which reflects the applied prefix of the journal.
     pub fn engine(&self) -> &Engine {
         self.applied.engine()
     }
 
-    /// Whether everything was read that was in the store at the start. Before that, the engine may be older than what
-    /// this program has shown before it was restarted.
+    /// Returns whether the replica has applied every entry that existed when it started. Until
+    /// then, the engine may be older than the state that this process exposed before a restart.
     pub fn is_ready(&self) -> bool {
-        !self.fetch.barriers.is_pending(BarrierReason::Start)
+        !self.fetcher.barriers.is_pending(BarrierReason::Startup)
     }
 }
 
 /// Handlers of store responses and peer messages.
 impl Replica {
-    fn handle_object_put(&mut self, now_ns: u64, place: StorePlace, answer: PutAnswer) {
-        let is_there = self.uploads.answered(place, answer, now_ns, &mut self.store);
-        match (place, &mut self.gather) {
-            (StorePlace::Data { number, .. }, Some(gather)) if is_there => gather.is_there(number),
-            (StorePlace::Segment { .. }, _) => {
-                self.handle_segment_put(now_ns, place, answer);
+    fn handle_object_put(&mut self, now_ns: u64, location: ObjectLocation, response: PutResponse) {
+        let is_uploaded =
+            self.uploads.handle_response(location, response, now_ns, &mut self.latency);
+        match (location, &mut self.request_buffer) {
+            (ObjectLocation::Data { number, .. }, Some(request_buffer)) if is_uploaded => {
+                request_buffer.mark_uploaded(number);
+            }
+            (ObjectLocation::Segment { .. }, _) => {
+                self.handle_segment_put(now_ns, location, response);
             }
             _ => {}
         }
     }
 
-    /// The journal's identity, or the one that it gets if this replica begins it.
-    fn identity(&self) -> Identity {
-        self.identity.unwrap_or(self.own_identity)
+    /// Returns the journal's identity, or the identity it gets if this replica creates the journal.
+    fn identity(&self) -> JournalId {
+        self.identity.unwrap_or(self.proposed_identity)
     }
 
-    /// Checks that something comes from this journal, whose identity may become known by it.
-    fn check_identity(&mut self, identity: &Identity) -> Result<(), FormatError> {
+    /// Checks that `identity` matches this journal, or adopts it if the journal's identity is not
+    /// yet known.
+    fn check_identity(&mut self, identity: &JournalId) -> Result<(), FormatError> {
         if self.identity.get_or_insert(*identity) == identity {
             Ok(())
         } else {
-            Err(FormatError::OtherJournal)
+            Err(FormatError::IdentityMismatch)
         }
     }
 
-    fn handle_proposal_put(&mut self, now_ns: u64, position: Position, answer: PutAnswer) {
-        let Some(proposal) = self.proposal.as_mut().filter(|one| one.position == position) else {
-            return; // About a position that is applied.
+    fn handle_proposal_put(&mut self, now_ns: u64, position: Position, response: PutResponse) {
+        let Some(proposal) =
+            self.proposal.as_mut().filter(|proposal| proposal.position == position)
+        else {
+            return; // The position is already applied.
         };
-        match answer {
-            PutAnswer::Created => self.handle_entry_created(now_ns),
-            PutAnswer::Taken => {
-                proposal.taken(now_ns, &mut self.store);
-                self.fetch.exists(position, now_ns);
+        match response {
+            PutResponse::Created => self.handle_entry_created(now_ns),
+            PutResponse::AlreadyExists => {
+                proposal.handle_already_exists(now_ns, &mut self.latency);
+                self.fetcher.mark_exists(position, now_ns);
             }
-            PutAnswer::Unknown => proposal.failed(now_ns, &mut self.store),
+            PutResponse::Unknown => proposal.handle_failure(now_ns, &mut self.latency),
         }
     }
 
-    /// The own proposal has become the entry at its position.
+    /// Handles this replica's proposal becoming the entry at its position.
     fn handle_entry_created(&mut self, now_ns: u64) {
         let Some(proposal) = self.proposal.take() else { return };
-        proposal.created(now_ns, &mut self.store);
+        proposal.handle_created(now_ns, &mut self.latency);
         let Proposal { position, entry, .. } = proposal;
-        self.fetch.learn(position, self.applied.next(), &entry, now_ns);
-        self.apply_fetched(now_ns);
-        self.has_created_last = self.applied.next() == position + 1;
-        let message = PeerMessage::Tell { position, entry: &entry }.to_bytes(&self.identity());
+        self.fetcher.insert_entry(position, self.applied.next_position(), &entry, now_ns);
+        self.apply_fetched_entries(now_ns);
+        self.created_last_entry = self.applied.next_position() == position + 1;
+        let message = PeerMessage::Announce { position, entry: &entry }.to_bytes(&self.identity());
         let message: Arc<[u8]> = message.into();
-        for peer in self.peers.all() {
-            self.effects.push(Effect::Tell { peer, bytes: Arc::clone(&message) });
+        for peer in self.peers.active_peers() {
+            self.effects.push(Effect::SendMessage { peer, bytes: Arc::clone(&message) });
         }
-        self.peers.we_created(now_ns);
-        self.complete_run(now_ns, position);
-        self.leave_room(now_ns);
+        self.peers.record_local_entry(now_ns);
+        self.upload_run_if_complete(now_ns, position);
+        self.yield_to_peers(now_ns);
     }
 
-    /// Leaves a gap between own entries for replicas that cannot forward to this one, and have to put their batches
-    /// themselves: now and then if a peer is silent, always if others put entries that do not reach us as messages.
-    fn leave_room(&mut self, now_ns: u64) {
-        let random = &mut self.store.random;
-        let now_and_then = random.below(ENTRIES_PER_PAUSE) == 0;
-        if self.peers.untold || (now_and_then && self.peers.anybody_silent(now_ns)) {
-            let most_ns = PAUSE_ROUND_TRIPS * self.store.trip.mean_ns;
-            self.pace.pause(random.below(most_ns));
+    /// Pauses between entries so that replicas that cannot forward to this one can put their own
+    /// commit groups. It pauses occasionally if a peer is silent, and always if others create
+    /// entries whose announcements do not arrive.
+    fn yield_to_peers(&mut self, now_ns: u64) {
+        let rng = &mut self.latency.rng;
+        let is_pause_due = rng.below(ENTRIES_PER_PAUSE) == 0;
+        if self.peers.missed_announcements || (is_pause_due && self.peers.any_silent(now_ns)) {
+            let max_pause_ns = PAUSE_ROUND_TRIPS * self.latency.round_trip.mean_ns;
+            self.pacer.pause(rng.below(max_pause_ns));
         }
     }
 
@@ -494,84 +533,90 @@ impl Replica {
         position: Position,
         entry: &[u8],
     ) -> Result<(), FormatError> {
-        let (identity, _) = format::read_entry(entry, position)?;
+        let (identity, _) = format::decode_entry(entry, position)?;
         if self.identity.is_none() && position > 0 {
-            // The first entry tells whether it is of this journal.
-            self.fetch.exists(position, now_ns);
+            // Entry 0 is needed first, to check that this entry belongs to the same journal.
+            self.fetcher.mark_exists(position, now_ns);
             return Ok(());
         }
         self.check_identity(&identity)?;
-        let next = self.applied.next();
+        let next = self.applied.next_position();
         if position >= next {
-            self.peers.created(peer, now_ns);
-            self.fetch.learn(position, next, entry, now_ns);
+            self.peers.record_peer_entry(peer, now_ns);
+            self.fetcher.insert_entry(position, next, entry, now_ns);
         }
-        if let Some(peer) = self.peers.worried(now_ns) {
-            self.tell(now_ns, peer, PeerMessage::Alive);
+        if let Some(peer) = self.peers.peer_needing_heartbeat(now_ns) {
+            self.send_to_peer(now_ns, peer, PeerMessage::Heartbeat);
         }
         Ok(())
     }
 
-    fn tell(&mut self, now_ns: u64, peer: Peer, message: PeerMessage<'_>) {
+    fn send_to_peer(&mut self, now_ns: u64, peer: Peer, message: PeerMessage<'_>) {
         let bytes = message.to_bytes(&self.identity()).into();
-        self.effects.push(Effect::Tell { peer, bytes });
-        self.peers.sent(peer, now_ns);
+        self.effects.push(Effect::SendMessage { peer, bytes });
+        self.peers.record_sent(peer, now_ns);
     }
 
     fn handle_entry(&mut self, now_ns: u64, position: Position, entry: &[u8]) {
-        let next = self.applied.next();
-        self.fetch.found_entry(position, now_ns, &mut self.store);
+        let next = self.applied.next_position();
+        self.fetcher.handle_entry_found(position, now_ns, &mut self.latency);
         if position >= next {
-            self.fetch.learn(position, next, entry, now_ns);
-            if self.fetch.barriers.is_empty() {
-                // No message came with it: there may be more.
-                self.peers.untold = true;
-                self.fetch.barriers.start(BarrierReason::CatchUp, now_ns);
+            self.fetcher.insert_entry(position, next, entry, now_ns);
+            if self.fetcher.barriers.is_empty() {
+                // The entry was never announced, so more may have been missed.
+                self.peers.missed_announcements = true;
+                self.fetcher.barriers.start(BarrierReason::CatchUp, now_ns);
             }
         }
     }
 
-    fn handle_run(&mut self, now_ns: u64, run: u64, bytes: &[u8]) {
-        self.fetch.found_run(run, now_ns, &mut self.store);
-        match format::read_run(bytes, run) {
+    fn handle_entry_run(&mut self, now_ns: u64, run: u64, bytes: &[u8]) {
+        self.fetcher.handle_run_found(run, now_ns, &mut self.latency);
+        match format::decode_run(bytes, run) {
             Ok(entries) if entries.len() as u64 != RUN_ENTRIES => {
-                let what = format!("run {run} of the journal has {} entries", entries.len());
-                self.failure = Some(ReplicaFailure::Unreadable(what));
+                let message = format!("run {run} of the journal has {} entries", entries.len());
+                self.failure = Some(ReplicaFailure::Unreadable(message));
             }
             Ok(entries) => {
                 for (position, entry) in (run * RUN_ENTRIES..).zip(entries) {
-                    self.fetch.learn(position, self.applied.next(), entry, now_ns);
+                    self.fetcher.insert_entry(
+                        position,
+                        self.applied.next_position(),
+                        entry,
+                        now_ns,
+                    );
                 }
             }
-            Err(why) => {
-                let what = format!("run {run} of the journal: {why}");
-                self.failure = Some(ReplicaFailure::Unreadable(what));
+            Err(error) => {
+                let message = format!("run {run} of the journal: {error}");
+                self.failure = Some(ReplicaFailure::Unreadable(message));
             }
         }
     }
 
-    fn handle_absent(&mut self, now_ns: u64, place: StorePlace, asked_at_ns: u64) {
-        self.fetch.absent(place, asked_at_ns, now_ns, &mut self.store);
-        let at_place = |one: &&mut Proposal| StorePlace::Entry(one.position) == place;
-        if let Some(proposal) = self.proposal.as_mut().filter(at_place) {
-            proposal.absent(now_ns, &mut self.store, &mut self.effects);
+    fn handle_not_found(&mut self, now_ns: u64, location: ObjectLocation, requested_at_ns: u64) {
+        self.fetcher.handle_not_found(location, requested_at_ns, now_ns, &mut self.latency);
+        let is_at_location =
+            |proposal: &&mut Proposal| ObjectLocation::Entry(proposal.position) == location;
+        if let Some(proposal) = self.proposal.as_mut().filter(is_at_location) {
+            proposal.handle_not_found(now_ns, &mut self.latency, &mut self.effects);
         }
     }
 }
 
-/// The work that follows every input.
+/// Processing that follows every input.
 impl Replica {
     fn advance(&mut self, now_ns: u64) {
-        self.apply_fetched(now_ns);
+        self.apply_fetched_entries(now_ns);
         self.expire_requests(now_ns);
         self.fetch_missing_entries(now_ns);
-        self.advance_sorting(now_ns);
+        self.advance_segment_upload(now_ns);
         self.advance_rewrite();
         self.flush_buffered_requests(now_ns);
-        self.uploads.retry_due(now_ns, &mut self.store, &mut self.effects);
+        self.uploads.retry_overdue(now_ns, &mut self.latency, &mut self.effects);
         self.propose_or_forward(now_ns);
         self.timeout_at_ns = self.next_timeout_ns(now_ns);
-        let next = self.applied.next();
+        let next = self.applied.next_position();
         assert!(
             self.proposal.as_ref().is_none_or(|proposal| proposal.position == next),
             "a proposal is for the first position that is not applied"
@@ -579,27 +624,30 @@ impl Replica {
     }
 
     fn next_timeout_ns(&self, now_ns: u64) -> Option<u64> {
-        let step = match self.next_step(now_ns) {
-            NextStep::Idle => None,
-            NextStep::Propose(at_ns) | NextStep::Forward(at_ns, _) => Some(at_ns),
+        let action = match self.next_action(now_ns) {
+            NextAction::Idle => None,
+            NextAction::Propose(at_ns) | NextAction::Forward(at_ns, _) => Some(at_ns),
         };
-        let proposal = self.proposal.as_ref().and_then(Proposal::wake_at_ns);
-        let forwarded = self.own.forwarded().map(|forwarded| forwarded.until_ns);
-        let fetch = self.fetch.wake_at_ns(self.peers.courtesy_ns(&self.store.trip));
-        let gather = self.gather.as_ref().and_then(RequestBuffer::wake_at_ns);
-        let beside = [self.uploads.wake_at_ns(), gather, self.new_segment.wake_at_ns()];
-        let all = [step, proposal, forwarded, fetch].into_iter().chain(beside);
-        all.flatten().min().filter(|_| self.failure.is_none())
+        let proposal = self.proposal.as_ref().and_then(Proposal::next_timeout_ns);
+        let forward = self.local_requests.pending_forward().map(|pending| pending.deadline_ns);
+        let fetch = self
+            .fetcher
+            .next_timeout_ns(self.peers.announcement_grace_ns(&self.latency.round_trip));
+        let request_buffer = self.request_buffer.as_ref().and_then(RequestBuffer::next_timeout_ns);
+        let background =
+            [self.uploads.next_timeout_ns(), request_buffer, self.segment_upload.next_timeout_ns()];
+        let timeouts = [action, proposal, forward, fetch].into_iter().chain(background);
+        timeouts.flatten().min().filter(|_| self.failure.is_none())
     }
 
-    fn apply_fetched(&mut self, now_ns: u64) {
+    fn apply_fetched_entries(&mut self, now_ns: u64) {
         while self.failure.is_none() {
-            let position = self.applied.next();
-            let Some(entry) = self.fetch.take(position) else { break };
+            let position = self.applied.next_position();
+            let Some(entry) = self.fetcher.take_entry(position) else { break };
             self.apply(now_ns, position, entry);
         }
-        for reason in self.fetch.take_completed(self.applied.next()) {
-            self.heard_at_ns = now_ns;
+        for reason in self.fetcher.take_completed_barriers(self.applied.next_position()) {
+            self.refreshed_at_ns = now_ns;
             if let BarrierReason::Read(token) = reason {
                 self.completed_barriers.push(token);
             }
@@ -607,23 +655,23 @@ impl Replica {
     }
 
     fn apply(&mut self, now_ns: u64, position: Position, entry: Arc<[u8]>) {
-        assert_eq!(position, self.applied.next(), "entries are applied once, in order");
+        assert_eq!(position, self.applied.next_position(), "entries are applied once, in order");
         let commands = match self.apply_entry(now_ns, position, &entry) {
             Ok(commands) => commands,
             Err(failure) => return self.failure = Some(failure),
         };
-        self.pool.drop_applied(&self.applied);
+        self.pool.remove_applied(&self.applied);
         self.proposal.take_if(|proposal| proposal.position <= position);
-        self.pace.applied(now_ns, commands);
-        self.heard_at_ns = now_ns;
-        self.has_created_last = false;
-        if self.gather.is_some() {
-            return; // A start reads a segment, not runs.
+        self.pacer.record_entry(now_ns, commands);
+        self.refreshed_at_ns = now_ns;
+        self.created_last_entry = false;
+        if self.request_buffer.is_some() {
+            return; // Startup reads a segment, so runs are not needed.
         }
-        let seen_missing = self.fetch.is_missing_run(position / RUN_ENTRIES);
-        self.runs.applied(position, entry);
-        if seen_missing {
-            self.complete_run(now_ns, position);
+        let is_run_missing = self.fetcher.is_missing_run(position / RUN_ENTRIES);
+        self.runs.push(position, entry);
+        if is_run_missing {
+            self.upload_run_if_complete(now_ns, position);
         }
     }
 
@@ -634,175 +682,188 @@ impl Replica {
         position: Position,
         entry: &[u8],
     ) -> Result<u64, ReplicaFailure> {
-        let broken = |why: &dyn std::fmt::Display| {
-            ReplicaFailure::Unreadable(format!("entry {position} of the journal: {why}"))
+        let unreadable = |error: &dyn std::fmt::Display| {
+            ReplicaFailure::Unreadable(format!("entry {position} of the journal: {error}"))
         };
-        let (identity, found) = format::read_entry(entry, position).map_err(|why| broken(&why))?;
-        self.check_identity(&identity).map_err(|why| broken(&why))?;
-        let Entry { time_ms, batches } = found;
-        if batches.iter().any(|batch| self.own.is_ended_by(batch)) {
-            return Err(ReplicaFailure::TakenForDead);
+        let (identity, decoded) =
+            format::decode_entry(entry, position).map_err(|error| unreadable(&error))?;
+        self.check_identity(&identity).map_err(|error| unreadable(&error))?;
+        let Entry { time_ms, groups } = decoded;
+        if groups.iter().any(|group| self.local_requests.is_terminated_by(group)) {
+            return Err(ReplicaFailure::DeclaredDead);
         }
-        if let Some(gather) = &mut self.gather
-            && (self.own.forwarded().is_some()
-                || batches.iter().any(|batch| !self.own.is_of(batch.instance)))
+        if let Some(request_buffer) = &mut self.request_buffer
+            && (self.local_requests.pending_forward().is_some()
+                || groups
+                    .iter()
+                    .any(|group| !self.local_requests.is_local_instance(group.instance)))
         {
-            gather.shared(now_ns);
+            request_buffer.record_multi_replica_entry(now_ns);
         }
-        let Self { own, outcomes, .. } = self;
+        let Self { local_requests, outcomes, .. } = self;
         let mut commands = 0;
-        let applied = self.applied.apply(&identity, time_ms, &batches, |batch, results| {
+        let result = self.applied.apply(&identity, time_ms, &groups, |group, results| {
             commands += results.len() as u64;
-            own.applied(batch, results, outcomes);
+            local_requests.handle_applied(group, results, outcomes);
         });
-        applied.map_err(|why| broken(&why))?;
+        result.map_err(|error| unreadable(&error))?;
         Ok(commands)
     }
 
-    /// Writes a run, if this was its last entry.
-    fn complete_run(&mut self, now_ns: u64, position: Position) {
+    /// Uploads a run if `position` is its last entry.
+    fn upload_run_if_complete(&mut self, now_ns: u64, position: Position) {
         if (position + 1).is_multiple_of(RUN_ENTRIES)
             && let run = position / RUN_ENTRIES
-            && let Some(bytes) = self.runs.complete(run, &self.identity())
+            && let Some(bytes) = self.runs.encode_if_complete(run, &self.identity())
         {
-            self.put_object(now_ns, StorePlace::Run(run), bytes.into());
+            self.put_object(now_ns, ObjectLocation::Run(run), bytes.into());
         }
     }
 
-    fn put_object(&mut self, now_ns: u64, place: StorePlace, bytes: Arc<[u8]>) {
-        self.uploads.put(place, bytes, now_ns, &mut self.store, &mut self.effects);
+    fn put_object(&mut self, now_ns: u64, location: ObjectLocation, bytes: Arc<[u8]>) {
+        self.uploads.put(location, bytes, now_ns, &mut self.latency, &mut self.effects);
     }
 
     fn flush_buffered_requests(&mut self, now_ns: u64) {
-        let Self { gather, own, uploads, store, effects, applied, .. } = self;
-        let slot = |log: &str| applied.state().logs.find(log).map_or(u32::MAX, |(slot, _)| slot);
-        if let Some(gather) = gather {
-            gather.flush_due(now_ns, own, slot, |place, bytes| {
-                uploads.put(place, bytes, now_ns, store, effects);
+        let Self { request_buffer, local_requests, uploads, latency, effects, applied, .. } = self;
+        let slot_of = |log: &str| applied.state().logs.find(log).map_or(u32::MAX, |(slot, _)| slot);
+        if let Some(request_buffer) = request_buffer {
+            request_buffer.flush_if_due(now_ns, local_requests, slot_of, |location, bytes| {
+                uploads.put(location, bytes, now_ns, latency, effects);
             });
         }
     }
 
-    /// Gives up on answers and forwarded batches that are late.
+    /// Times out overdue puts and forwarded commit groups.
     fn expire_requests(&mut self, now_ns: u64) {
-        let unknown = self.proposal.as_mut().is_some_and(|one| one.becomes_unknown(now_ns));
-        self.fetch.look |= unknown;
-        if let Some(Forwarding { to, until_ns }) = self.own.forwarded()
-            && until_ns <= now_ns
+        let timed_out =
+            self.proposal.as_mut().is_some_and(|proposal| proposal.check_timeout(now_ns));
+        self.fetcher.probe_next |= timed_out;
+        if let Some(PendingForward { to, deadline_ns }) = self.local_requests.pending_forward()
+            && deadline_ns <= now_ns
         {
-            let distrust_ns = self.store.random.around(DISTRUST_FACTOR * self.patience_ns());
-            self.peers.distrust(to, now_ns + distrust_ns);
-            self.own.forward(None);
+            let backoff_ns =
+                self.latency.rng.jitter(FORWARD_BACKOFF_FACTOR * self.forward_timeout_ns());
+            self.peers.back_off(to, now_ns + backoff_ns);
+            self.local_requests.set_pending_forward(None);
         }
     }
 
     fn fetch_missing_entries(&mut self, now_ns: u64) {
-        let next = self.applied.next();
-        if self.fetch.behind_by(next) > RUN_ENTRIES {
-            self.fetch.barriers.start(BarrierReason::CatchUp, now_ns);
+        let next = self.applied.next_position();
+        if self.fetcher.lag(next) > RUN_ENTRIES {
+            self.fetcher.barriers.start(BarrierReason::CatchUp, now_ns);
         }
-        let courtesy_ns = self.peers.courtesy_ns(&self.store.trip);
-        self.fetch.request_missing(next, courtesy_ns, now_ns, &mut self.store, &mut self.effects);
+        let grace_ns = self.peers.announcement_grace_ns(&self.latency.round_trip);
+        self.fetcher.request_missing(next, grace_ns, now_ns, &mut self.latency, &mut self.effects);
     }
 
-    /// The time that a forwarded batch may take: the way there, the put that is under way there, the next one, and the
-    /// way back.
-    fn patience_ns(&self) -> u64 {
-        let round_trips_ns = PATIENCE_ROUND_TRIPS * self.store.trip.mostly_ns();
-        let waits_ns = 2 * self.pace.bound_ns(self.store.trip.mean_ns);
-        (round_trips_ns + waits_ns).clamp(LEAST_PATIENCE_NS, MOST_PATIENCE_NS)
+    /// Returns the timeout for a forwarded commit group. It covers the trip to the peer, the put in
+    /// flight there, the next put, and the trip back.
+    fn forward_timeout_ns(&self) -> u64 {
+        let round_trips_ns = FORWARD_TIMEOUT_ROUND_TRIPS * self.latency.round_trip.typical_ns();
+        let waits_ns = 2 * self.pacer.max_wait_ns(self.latency.round_trip.mean_ns);
+        (round_trips_ns + waits_ns).clamp(MIN_FORWARD_TIMEOUT_NS, MAX_FORWARD_TIMEOUT_NS)
     }
 
     fn propose_or_forward(&mut self, now_ns: u64) {
-        match self.next_step(now_ns) {
-            NextStep::Propose(at_ns) if at_ns <= now_ns => self.propose_entry(now_ns),
-            NextStep::Forward(at_ns, peer) if at_ns <= now_ns => self.forward(now_ns, peer),
+        match self.next_action(now_ns) {
+            NextAction::Propose(at_ns) if at_ns <= now_ns => self.propose_entry(now_ns),
+            NextAction::Forward(at_ns, peer) if at_ns <= now_ns => self.forward(now_ns, peer),
             _ => {}
         }
     }
 
-    fn next_step(&self, now_ns: u64) -> NextStep {
-        let own = self.own.has_something() && self.own.forwarded().is_none();
-        let idle = if self.has_room_for_lists_only() {
-            !self.pool.has_list()
+    fn next_action(&self, now_ns: u64) -> NextAction {
+        let has_local =
+            self.local_requests.has_pending() && self.local_requests.pending_forward().is_none();
+        let idle = if self.is_capacity_reserved() {
+            !self.pool.has_segment_list_update()
         } else {
-            self.pool.is_empty() && !own
+            self.pool.is_empty() && !has_local
         };
         if self.failure.is_some() || self.proposal.is_some() || !self.is_ready() || idle {
-            return NextStep::Idle;
+            return NextAction::Idle;
         }
-        let round_ns = self.gather.as_ref().map_or(0, RequestBuffer::round_ns);
-        // Who is alone waits for nobody.
-        let round_trip_ns = if self.peers.are_there() { self.store.trip.mean_ns } else { 0 };
-        let waits_ns = 2 * (self.pace.bound_ns(round_trip_ns) + round_ns);
-        let fresh_ns = self.store.trip.mostly_ns() + waits_ns;
-        let combiner = self.peers.combiner(now_ns, fresh_ns);
-        let at_ns = |role| self.pace.act_at_ns(role, round_trip_ns);
-        match combiner.filter(|_| !self.pool.has_own()) {
-            Some(peer) => NextStep::Forward(at_ns(Role::Forwarder), peer),
-            None if !self.may_propose() => NextStep::Idle,
-            None if self.was_beaten() => NextStep::Propose(now_ns),
+        let linger_ns = self.request_buffer.as_ref().map_or(0, RequestBuffer::linger_ns);
+        // A replica without peers has no forwarded commit groups to wait for.
+        let round_trip_ns =
+            if self.peers.any_active() { self.latency.round_trip.mean_ns } else { 0 };
+        let waits_ns = 2 * (self.pacer.max_wait_ns(round_trip_ns) + linger_ns);
+        let max_age_ns = self.latency.round_trip.typical_ns() + waits_ns;
+        let combiner = self.peers.combiner(now_ns, max_age_ns);
+        let at_ns = |role| self.pacer.next_action_at_ns(role, round_trip_ns);
+        match combiner.filter(|_| !self.pool.has_internal_commit_group()) {
+            Some(peer) => NextAction::Forward(at_ns(ProposerRole::Forwarder), peer),
+            None if !self.may_propose() => NextAction::Idle,
+            None if self.has_lost_position_race() => NextAction::Propose(now_ns),
             None => {
-                let all_ns = self.gather.as_ref().map_or(0, |gather| gather.entry_at_ns(now_ns));
-                NextStep::Propose(at_ns(Role::Combiner).max(all_ns))
+                let earliest_ns = self
+                    .request_buffer
+                    .as_ref()
+                    .map_or(0, |request_buffer| request_buffer.earliest_entry_at_ns(now_ns));
+                NextAction::Propose(at_ns(ProposerRole::Combiner).max(earliest_ns))
             }
         }
     }
 
-    /// Whether the own batch has waited while others put theirs without telling us: then it does not wait for more
-    /// commands.
-    fn was_beaten(&self) -> bool {
-        self.peers.untold && self.own.under_way().is_some()
+    /// Returns whether the local commit group lost its position to entries that were never
+    /// announced. If so, it is retried without waiting for more commands.
+    fn has_lost_position_race(&self) -> bool {
+        self.peers.missed_announcements && self.local_requests.in_flight().is_some()
     }
 
-    /// Whether the next position may be free.
+    /// Returns whether the next position may be free.
     fn may_propose(&self) -> bool {
-        self.has_room_for_entry()
-            && !self.fetch.is_behind(self.applied.next())
-            && !self.fetch.barriers.is_pending(BarrierReason::CatchUp)
+        self.has_entry_capacity()
+            && !self.fetcher.is_behind(self.applied.next_position())
+            && !self.fetcher.barriers.is_pending(BarrierReason::CatchUp)
     }
 
-    /// Whether the store has room for another entry: none may be lost that is in no segment yet.
-    fn has_room_for_entry(&self) -> bool {
-        self.applied.unsorted_entries() < self.kept_entries
+    /// Returns whether another entry can be put without overwriting one that is not yet in a
+    /// segment.
+    fn has_entry_capacity(&self) -> bool {
+        self.applied.unsorted_entry_count() < self.retained_entries
     }
 
-    /// Whether that room is so small that it is reserved for lists with another segment, which make more.
-    fn has_room_for_lists_only(&self) -> bool {
-        self.applied.unsorted_entries() >= self.kept_entries - self.kept_entries / 4
+    /// Returns whether the remaining capacity is reserved for segment list updates, which free
+    /// capacity.
+    fn is_capacity_reserved(&self) -> bool {
+        self.applied.unsorted_entry_count() >= self.retained_entries - self.retained_entries / 4
     }
 
     fn propose_entry(&mut self, now_ns: u64) {
-        let position = self.applied.next();
-        let batches = if self.has_room_for_lists_only() {
-            self.pool.lists()
+        let position = self.applied.next_position();
+        let groups = if self.is_capacity_reserved() {
+            self.pool.segment_list_updates()
         } else {
-            self.pool.batches_of_entry(position, self.own.freeze())
+            self.pool.select_for_entry(position, self.local_requests.seal())
         };
-        let time_ms = self.began_at_ms.saturating_add(now_ns / MILLISECOND_NS);
-        let batches = batches.iter().map(|batch| &**batch);
-        let entry = format::write_entry(&self.identity(), position, time_ms, batches);
-        let Self { store, effects, .. } = self;
-        self.proposal = Some(Proposal::new(position, entry, now_ns, store, effects));
-        if self.was_beaten() {
-            // If it is beaten again, the winner is known a round trip sooner.
-            self.fetch.look = true;
+        let time_ms = self.clock_origin_ms.saturating_add(now_ns / MILLISECOND_NS);
+        let groups = groups.iter().map(|group| &**group);
+        let entry = format::encode_entry(&self.identity(), position, time_ms, groups);
+        let Self { latency, effects, .. } = self;
+        self.proposal = Some(Proposal::new(position, entry, now_ns, latency, effects));
+        if self.has_lost_position_race() {
+            // If it loses again, this reveals the winning entry one round trip sooner.
+            self.fetcher.probe_next = true;
             self.fetch_missing_entries(now_ns);
         }
     }
 
-    /// Forwards the own batch, and passes on those of others that came here because this replica created entries before.
+    /// Forwards the local commit group, along with groups that peers sent here while this replica
+    /// was the combiner.
     fn forward(&mut self, now_ns: u64, peer: Peer) {
-        let mut batches = self.pool.take();
-        if self.own.forwarded().is_none()
-            && let Some(own) = self.own.freeze()
+        let mut groups = self.pool.take_all();
+        if self.local_requests.pending_forward().is_none()
+            && let Some(local) = self.local_requests.seal()
         {
-            let until_ns = now_ns + self.patience_ns();
-            self.own.forward(Some(Forwarding { to: peer, until_ns }));
-            batches.push(own);
+            let deadline_ns = now_ns + self.forward_timeout_ns();
+            self.local_requests.set_pending_forward(Some(PendingForward { to: peer, deadline_ns }));
+            groups.push(local);
         }
-        for batch in batches.iter().filter_map(|bytes| Batch::take(&mut ByteReader(bytes))) {
-            self.tell(now_ns, peer, PeerMessage::Forward(batch));
+        for group in groups.iter().filter_map(|bytes| CommitGroup::decode(&mut ByteReader(bytes))) {
+            self.send_to_peer(now_ns, peer, PeerMessage::Forward(group));
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Sorted segments: the records of the write-ahead log's full segments, sorted by log, and the state at their end.
-//! Records are read from them where they are.
+//! Sorted segments. Each holds the payloads of full WAL segments, sorted by log, and a snapshot of
+//! the state at their end. Payloads are read from them in place.
 
 mod bookmarks;
 pub(crate) mod file;
 pub(crate) mod format;
-mod kept;
 pub(crate) mod merging;
+mod retained_wal;
 pub(crate) mod state_items;
 pub(crate) mod state_writer;
 pub(crate) mod transaction_item;
@@ -14,42 +14,42 @@ pub(crate) mod writer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use self::bookmarks::Bookmarks;
+use self::bookmarks::ReadBookmarks;
 use self::file::{SegmentReader, SortedSegment};
-use self::format::{Header, StoredChunk};
-use self::kept::KeptFiles;
+use self::format::{SortedHeader, StoredChunk};
+use self::retained_wal::RetainedWalCache;
 use crate::chunk::Chunk;
 use crate::chunk::budget::LogBudget;
-use crate::chunk::threshold::{FoundRecord, Threshold};
+use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::ReadError;
-use crate::files::Folder;
+use crate::files::Directory;
 use crate::offset::{Offset, Position};
-use crate::read::located::{LocatedRecords, StoredRecord};
-use crate::read::{ColdLogId, ColdStorage, Piece};
+use crate::read::located::{LocatedPayloads, StoredPayload};
+use crate::read::{ChunkSlice, ColdLogId, ColdStorage};
 use crate::state::log::LogSummary;
 
-/// The largest read from a file, about, in bytes.
-const MOST_READ_BYTES: u64 = 4 * 1024 * 1024;
+/// The approximate maximum size of a single file read.
+const MAX_READ_BYTES: u64 = 4 * 1024 * 1024;
 
-/// The list of sorted segments at one time. A read holds those that it may need: their files stay as long as anybody
-/// does.
+/// A snapshot of the list of sorted segments. A read holds a snapshot, and no file is deleted while
+/// a snapshot refers to it.
 #[derive(Debug)]
-pub(crate) struct SortedSegments<F: Folder> {
+pub(crate) struct SortedSegments<F: Directory> {
     files: Arc<F>,
-    kept: Arc<KeptFiles<F::File>>,
-    bookmarks: Arc<Bookmarks>,
-    /// Whether records were read lately, from this list or an older one.
+    retained_wal: Arc<RetainedWalCache<F::File>>,
+    bookmarks: Arc<ReadBookmarks>,
+    /// Whether payloads were read recently, through this snapshot or an older one.
     was_read: Arc<AtomicBool>,
-    /// In the order of their positions.
+    /// Ordered by position.
     segments: Vec<Arc<SortedSegment>>,
 }
 
-impl<F: Folder> Clone for SortedSegments<F> {
+impl<F: Directory> Clone for SortedSegments<F> {
     fn clone(&self) -> Self {
-        let (files, kept) = (Arc::clone(&self.files), Arc::clone(&self.kept));
+        let (files, retained_wal) = (Arc::clone(&self.files), Arc::clone(&self.retained_wal));
         Self {
             files,
-            kept,
+            retained_wal,
             bookmarks: Arc::clone(&self.bookmarks),
             was_read: Arc::clone(&self.was_read),
             segments: self.segments.clone(),
@@ -57,78 +57,78 @@ impl<F: Folder> Clone for SortedSegments<F> {
     }
 }
 
-impl<F: Folder> SortedSegments<F> {
+impl<F: Directory> SortedSegments<F> {
     pub(crate) fn new(files: Arc<F>) -> Self {
         Self {
             files,
-            kept: Arc::default(),
+            retained_wal: Arc::default(),
             bookmarks: Arc::default(),
             was_read: Arc::default(),
             segments: Vec::new(),
         }
     }
 
-    pub(crate) fn all(&self) -> &[Arc<SortedSegment>] {
+    pub(crate) fn segments(&self) -> &[Arc<SortedSegment>] {
         &self.segments
     }
 
-    /// Whether records were read since the last call.
-    pub(crate) fn take_was_read(&self) -> bool {
+    /// Returns whether any payloads were read since the last call.
+    pub(crate) fn take_read_flag(&self) -> bool {
         self.was_read.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn push(&mut self, sorted: SortedSegment) {
         assert!(
             self.end_position().is_none_or(|end| end == sorted.header.first_position),
-            "a sorted segment begins where the one before ends"
+            "sorted segments must be contiguous"
         );
         self.segments.push(Arc::new(sorted));
     }
 
-    /// The position after the last sorted entry; none if there is no sorted segment.
+    /// Returns the position after the last sorted entry, or `None` if there are no sorted segments.
     pub(crate) fn end_position(&self) -> Option<Position> {
         self.segments.last().map(|sorted| sorted.trailer.end_position)
     }
 
-    /// The headers of the sorted segments that refer to a segment of the write-ahead log.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = Header> {
+    /// Returns the headers of the sorted segments that refer to a retained WAL segment.
+    pub(crate) fn headers_with_retained_wal(&self) -> impl Iterator<Item = SortedHeader> {
         let headers = self.segments.iter().map(|sorted| sorted.header);
-        headers.filter(|header| header.kept_bytes > 0)
+        headers.filter(|header| header.retained_wal_bytes > 0)
     }
 
-    /// Replaces some segments by one or none, and returns them.
+    /// Replaces a range of segments with at most one, and returns the replaced segments.
     pub(crate) fn replace(
         &mut self,
         range: std::ops::Range<usize>,
-        by: Option<SortedSegment>,
+        replacement: Option<SortedSegment>,
     ) -> Vec<Arc<SortedSegment>> {
-        let replaced = self.segments.splice(range, by.map(Arc::new)).collect();
+        let replaced = self.segments.splice(range, replacement.map(Arc::new)).collect();
         debug_assert!(
             self.segments.is_sorted_by(|a, b| a.trailer.end_position == b.header.first_position),
-            "a sorted segment begins where the one before ends"
+            "sorted segments must be contiguous"
         );
         replaced
     }
 
     fn open(&self, index: usize) -> Result<Option<SegmentReader<F::File>>, ReadError> {
         let Some(sorted) = self.segments.get(index) else { return Ok(None) };
-        let kept = self.kept.open(&*self.files, sorted)?;
-        sorted.open_with(&*self.files, kept).map(Some)
+        let retained_wal = self.retained_wal.open(&*self.files, sorted)?;
+        sorted.open_with_wal(&*self.files, retained_wal).map(Some)
     }
 
-    /// The index of the first segment at whose end `has_come` is true of a log. It must be true of all later ones,
-    /// too.
-    fn first_with(
+    /// Returns the index of the first segment in which the log's summary satisfies `predicate`. The
+    /// predicate must also hold for all later segments.
+    fn first_segment_matching(
         &self,
         log: &ColdLogId,
-        has_come: impl Fn(&LogSummary) -> bool,
+        predicate: impl Fn(&LogSummary) -> bool,
     ) -> Result<usize, ReadError> {
         let (mut low, mut high) = (0, self.segments.len());
         while low < high {
             let middle = low.midpoint(high);
             let Some(sorted) = self.segments.get(middle) else { break };
-            match sorted.open_rows(&*self.files)?.find(log.slot, log.id)? {
-                Some(located) if has_come(&located.summary) => high = middle,
+            match sorted.open_without_wal(&*self.files)?.find_log(log.slot, log.id)? {
+                Some(log_in_segment) if predicate(&log_in_segment.summary) => high = middle,
                 _ => low = middle + 1,
             }
         }
@@ -136,73 +136,77 @@ impl<F: Folder> SortedSegments<F> {
     }
 }
 
-impl<F: Folder> ColdStorage for SortedSegments<F> {
+impl<F: Directory> ColdStorage for SortedSegments<F> {
     fn locate(
         &self,
         log: &ColdLogId,
         from: Offset,
         mut budget: LogBudget,
-    ) -> Result<LocatedRecords, ReadError> {
+    ) -> Result<LocatedPayloads, ReadError> {
         self.was_read.store(true, Ordering::Relaxed);
         let mut from = from.max(log.start_offset);
-        let mut records = LocatedRecords::default();
+        let mut payloads = LocatedPayloads::default();
         let first = match self.bookmarks.take(log.id, from) {
             Some(position) => {
-                self.segments.partition_point(|it| it.trailer.end_position <= position)
+                self.segments.partition_point(|segment| segment.trailer.end_position <= position)
             }
-            None => self.first_with(log, |summary| summary.next_offset > from)?,
+            None => self.first_segment_matching(log, |summary| summary.next_offset > from)?,
         };
         for index in first..self.segments.len() {
-            let Some(open) = self.open(index)? else { break };
-            let Some(located) = open.find(log.slot, log.id)? else { continue };
-            let is_suspect = self.kept.is_suspect(&open.sorted);
-            while from < located.summary.next_offset && !budget.is_spent() {
-                let most_bytes = budget.left_bytes().min(MOST_READ_BYTES);
-                let before = from;
-                for chunk in open.stored_chunks(&located, from, most_bytes)? {
+            let Some(reader) = self.open(index)? else { break };
+            let Some(log_in_segment) = reader.find_log(log.slot, log.id)? else { continue };
+            let is_suspect = self.retained_wal.has_read_error(&reader.sorted);
+            while from < log_in_segment.summary.next_offset && !budget.is_exhausted() {
+                let max_bytes = budget.remaining_bytes().min(MAX_READ_BYTES);
+                let initial_from = from;
+                for chunk in reader.read_stored_chunks(&log_in_segment, from, max_bytes)? {
                     let chunk = if is_suspect {
-                        open.in_memory(chunk).map(StoredChunk::Here)
+                        reader.load_chunk(chunk).map(StoredChunk::Inline)
                     } else {
                         Ok(chunk)
                     };
                     from = match chunk {
-                        Ok(StoredChunk::Here(chunk)) => {
-                            push_chunk(chunk, from, &mut budget, &mut records)
+                        Ok(StoredChunk::Inline(chunk)) => {
+                            push_chunk(chunk, from, &mut budget, &mut payloads)
                         }
-                        Ok(StoredChunk::InWal(record)) => {
-                            push_record(open.stored(&record)?, from, &mut budget, &mut records)
-                        }
-                        Err(error) if records.next_offset().is_none() => return Err(error),
-                        Err(_) => return Ok(records), // The next read begins there.
+                        Ok(StoredChunk::InWal(payload)) => push_stored_payload(
+                            reader.stored_payload(&payload)?,
+                            from,
+                            &mut budget,
+                            &mut payloads,
+                        ),
+                        Err(error) if payloads.next_offset().is_none() => return Err(error),
+                        Err(_) => return Ok(payloads), // The next read hits the error.
                     };
                 }
-                if from == before {
+                if from == initial_from {
                     break;
                 }
             }
-            if budget.is_spent() {
-                if (located.first_offset..located.summary.next_offset).contains(&from) {
-                    self.bookmarks.put(log.id, from, open.sorted.header.first_position);
+            if budget.is_exhausted() {
+                if (log_in_segment.first_offset..log_in_segment.summary.next_offset).contains(&from)
+                {
+                    self.bookmarks.put(log.id, from, reader.sorted.header.first_position);
                 }
                 break;
             }
         }
-        Ok(records)
+        Ok(payloads)
     }
 
     fn search(
         &self,
         log: &ColdLogId,
-        threshold: Threshold,
-    ) -> Result<Option<FoundRecord>, ReadError> {
-        let first = self.first_with(log, |summary| match threshold {
-            Threshold::Time(time_ms) => summary.max_time_ms >= time_ms,
-            Threshold::BytesThrough(bytes) => summary.end_bytes > bytes,
+        threshold: SearchThreshold,
+    ) -> Result<Option<PayloadMatch>, ReadError> {
+        let first = self.first_segment_matching(log, |summary| match threshold {
+            SearchThreshold::Time(time_ms) => summary.max_time_ms >= time_ms,
+            SearchThreshold::CumulativeBytes(bytes) => summary.end_bytes > bytes,
         })?;
         for index in first..self.segments.len() {
-            let Some(open) = self.open(index)? else { break };
-            let Some(located) = open.find(log.slot, log.id)? else { continue };
-            if let Some(found) = open.search(&located, log.start_offset, threshold)? {
+            let Some(reader) = self.open(index)? else { break };
+            let Some(log_in_segment) = reader.find_log(log.slot, log.id)? else { continue };
+            if let Some(found) = reader.search(&log_in_segment, log.start_offset, threshold)? {
                 return Ok(Some(found));
             }
         }
@@ -210,40 +214,43 @@ impl<F: Folder> ColdStorage for SortedSegments<F> {
     }
 }
 
-/// Adds the records of a chunk from an offset on that the budget allows, if they follow those that are there. Returns
-/// the next offset.
+/// Adds the chunk's payloads from offset `from` on, as far as the budget allows, provided that they
+/// directly follow `payloads`. Returns the next offset to read.
 fn push_chunk(
     chunk: Chunk,
     from: Offset,
     budget: &mut LogBudget,
-    records: &mut LocatedRecords,
+    payloads: &mut LocatedPayloads,
 ) -> Offset {
-    let follows = records.next_offset().is_none_or(|next| next == chunk.first_offset());
-    if chunk.next_offset() <= from || !follows {
+    let is_contiguous = payloads.next_offset().is_none_or(|next| next == chunk.first_offset());
+    if chunk.next_offset() <= from || !is_contiguous {
         return from;
     }
-    let start = chunk.find(from);
-    let to = chunk.allowed(start, chunk.end(), budget);
-    if to.at == start.at {
+    let start = chunk.seek(from);
+    let to = chunk.advance_within_budget(start, chunk.end_cursor(), budget);
+    if to.pos == start.pos {
         return from;
     }
     let next = chunk.offset_at(&to);
-    records.push(Piece::Shared { chunk: Arc::new(chunk), from: start, to });
+    payloads.push(ChunkSlice::Shared { chunk: Arc::new(chunk), from: start, to });
     next
 }
 
-/// Like [`push_chunk`], for a record that is not read yet.
-fn push_record(
-    record: StoredRecord,
+/// Like [`push_chunk`], but for a payload that has not been read yet.
+fn push_stored_payload(
+    payload: StoredPayload,
     from: Offset,
     budget: &mut LogBudget,
-    records: &mut LocatedRecords,
+    payloads: &mut LocatedPayloads,
 ) -> Offset {
-    let follows = records.next_offset().is_none_or(|next| next == record.first_offset);
-    if record.next_offset() <= from || !follows || !budget.take(record.size_bytes.into()) {
+    let is_contiguous = payloads.next_offset().is_none_or(|next| next == payload.first_offset);
+    if payload.next_offset() <= from
+        || !is_contiguous
+        || !budget.try_charge(payload.size_bytes.into())
+    {
         return from;
     }
-    let next = record.next_offset();
-    records.push_stored(record);
+    let next = payload.next_offset();
+    payloads.push_stored(payload);
     next
 }

@@ -1,9 +1,9 @@
-//! The state that comes of applying commands in their order. It is the specification of every storage, which must be
-//! indistinguishable from it. It does no I/O, and is told the time.
+//! The state machine: the result of applying commands in order. It is the specification that every
+//! storage must match exactly. It does no I/O, and the caller supplies the time.
 
 pub(crate) mod changed_producers;
-pub(crate) mod commits;
-pub(crate) mod copies;
+pub(crate) mod committed_offsets;
+pub(crate) mod compacted_prefix;
 pub(crate) mod instances;
 pub(crate) mod log;
 pub(crate) mod logs;
@@ -14,60 +14,65 @@ pub(crate) mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::chunk::RecordLocation;
+use crate::chunk::PayloadLocation;
 use crate::command::write_batch::Condition;
 use crate::command::{
-    ABORTED, Append, Command, OffsetCommitMode, Outcome, Producer, ProducerEpoch, RecordReference,
-    RegisterVersion, TransactionPart,
+    ABORTED_INDEX_SUFFIX, Append, Command, OffsetCommitMode, Outcome, PayloadRef, ProducerEpoch,
+    ProducerSequence, RegisterVersion, TransactionParticipant,
 };
 use crate::offset::Offset;
 
 use changed_producers::ChangedProducers;
-use commits::{Commit, CommittedOffset, commit_key, split_commit_key};
-use copies::Copies;
-use instances::Instances;
+use committed_offsets::{CommittedOffset, StoredOffset, offset_key, split_offset_key};
+use compacted_prefix::CompactedPrefix;
+use instances::InstanceProgressTable;
 use log::LogId;
-use logs::Logs;
-use producers::{EXPIRES_MS, LogProducer, ProducerState};
+use logs::LogTable;
+use producers::{LogProducer, PRODUCER_EXPIRATION_MS, ProducerState};
 use snapshot_map::SnapshotMap;
 use topics::TopicIndexes;
 use transactions::Transaction;
 
-/// The approximate size of a log in a sorted segment without its key and its records, in bytes.
-const ROW_BYTES: u64 = 16;
+/// The approximate size of a log's row in a sorted segment, excluding the log name.
+const ESTIMATED_ROW_BYTES: u64 = 16;
 
-/// The approximate size of a committed offset, a register or a producer there, in bytes.
-const ITEM_BYTES: u64 = 64;
+/// The approximate size of a committed offset, register or producer in a sorted segment.
+const ESTIMATED_ITEM_BYTES: u64 = 64;
 
-/// Logs, committed offsets, registers and producers.
+/// The engine's state: logs, committed offsets, registers, producers and transactions.
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    pub(crate) logs: Logs,
-    /// Committed offsets, by the keys of [`commit_key`].
-    pub(crate) commits: SnapshotMap<Box<[u8]>, Commit>,
+    pub(crate) logs: LogTable,
+    /// Committed offsets, keyed by [`offset_key`].
+    pub(crate) committed_offsets: SnapshotMap<Box<[u8]>, StoredOffset>,
     pub(crate) registers: SnapshotMap<Box<str>, Register>,
     pub(crate) producers: SnapshotMap<(LogId, u64), ProducerState>,
-    /// None if the next sorted segment is to have all producers.
+    /// `None` if the next sorted segment must contain all producers.
     pub(crate) changed_producers: Option<ChangedProducers>,
-    /// Invariant: no producer's last record is older, in milliseconds since 1970.
+    /// Invariant: a lower bound on every producer's last append time, in Unix milliseconds.
     oldest_producer_ms: u64,
-    /// The copies that stand for the first part of a log. The log that holds them exists.
-    pub(crate) copies: SnapshotMap<LogId, Copies>,
+    /// The compacted prefix of each log that has one. Invariant: the log that holds the prefix
+    /// exists.
+    pub(crate) compacted_prefixes: SnapshotMap<LogId, CompactedPrefix>,
     /// Transactions, by transactional id.
     pub(crate) transactions: SnapshotMap<Box<str>, Transaction>,
-    /// The transactional ids of producers. It follows from `transactions`, as the next one does.
+    /// The transactional id of each producer. Like `open_transactions`, it is derived from
+    /// `transactions`.
     transactional_ids: HashMap<u64, Box<str>>,
     /// The transactional ids with an open transaction.
     pub(crate) open_transactions: BTreeSet<Box<str>>,
-    /// The transactional ids of open transactions that have staged an offset, by the keys of [`commit_key`].
+    /// The transactional ids that have staged an offset in an open transaction, keyed by
+    /// [`offset_key`].
     staged: BTreeMap<Box<[u8]>, BTreeSet<Box<str>>>,
-    /// The size of what ends of transactions have appended, in bytes. Whoever bounds the memory takes it.
-    pub(crate) added_bytes: u64,
-    /// Invariant: no version of a register is higher.
+    /// The size of the transaction markers appended: control records and aborted-transaction index
+    /// entries. The storage reads and resets this count to bound memory use.
+    pub(crate) marker_bytes: u64,
+    /// Invariant: an upper bound on all register versions.
     pub(crate) last_version: RegisterVersion,
-    pub(crate) instances: Instances,
+    pub(crate) instances: InstanceProgressTable,
     topics: TopicIndexes,
-    /// The time at which commands are applied, in milliseconds since 1970. It may go back, as clocks do.
+    /// The time at which commands are applied, in Unix milliseconds. Like any wall clock, it may go
+    /// backward.
     pub(crate) time_ms: u64,
 }
 
@@ -78,130 +83,153 @@ pub(crate) struct Register {
 }
 
 impl State {
-    /// Sets the time at which commands are applied from now on.
+    /// Sets the time for subsequent commands.
     pub(crate) fn set_time(&mut self, now_ms: u64) {
         self.time_ms = now_ms;
     }
 
-    /// Applies a command, whose sizes have been checked. `location` is that of the record, if the command appends one.
+    /// Applies a validated command. If it is an append, `location` is where its payload is stored.
     #[inline]
-    pub(crate) fn apply(&mut self, command: &Command<'_>, location: RecordLocation) -> Outcome {
+    pub(crate) fn apply(&mut self, command: &Command<'_>, location: PayloadLocation) -> Outcome {
         match *command {
             Command::Append(append) => self.append(&append, location),
-            Command::AppendReference(RecordReference { append, size_bytes }) => {
-                self.append(&append, RecordLocation::Object(size_bytes))
+            Command::AppendRef(PayloadRef { append, size_bytes }) => {
+                self.append(&append, PayloadLocation::Object(size_bytes))
             }
-            Command::Commit { log, .. }
-            | Command::Stage { log, .. }
-            | Command::Join { part: TransactionPart::Log(log), .. }
+            Command::CommitOffset { log, .. }
+            | Command::StageOffset { log, .. }
+            | Command::AddToTransaction { participant: TransactionParticipant::Log(log), .. }
                 if self.is_unknown_partition(log) =>
             {
                 Outcome::UnknownPartition
             }
-            Command::Commit { group, log, offset, metadata, mode } => {
-                self.commit(group, log, offset, metadata, mode)
+            Command::CommitOffset { group, log, offset, metadata, mode } => {
+                self.commit_offset(group, log, offset, metadata, mode)
             }
-            Command::Uncommit { group, log } => {
-                let key = commit_key(group, log);
-                self.unstage(&key, RegisterVersion::MAX);
-                if self.remove_commit(&key) { Outcome::Done } else { Outcome::Absent }
+            Command::DeleteOffset { group, log } => {
+                let key = offset_key(group, log);
+                self.discard_staged_offsets(&key, RegisterVersion::MAX);
+                if self.remove_committed_offset(&key) { Outcome::Done } else { Outcome::NotFound }
             }
-            Command::Set { name, value } => self.set(name, value),
+            Command::SetRegister { name, value } => self.set_register(name, value),
             Command::PutTopic { register, id, partitions, max_total_partitions, metadata } => {
                 self.put_topic(register, id, partitions, max_total_partitions, metadata)
             }
             Command::DeleteTopic { register } => self.delete_topic(register),
-            Command::Drop { log } => self.drop_log(log),
-            Command::Cut { log, before } => self.cut(log, before),
-            Command::Compact { log, id, copies, end, note } => {
-                self.compact(log, id, copies, end, note)
+            Command::DeleteLog { log } => self.delete_log(log),
+            Command::Truncate { log, before } => self.truncate(log, before),
+            Command::Compact { log, id, prefix, end, checkpoint } => {
+                self.attach_compacted_prefix(log, id, prefix, end, checkpoint)
             }
-            Command::Initialize { transactional_id, timeout_ms, new_producer, expected, seen } => {
-                self.initialize(transactional_id, timeout_ms, new_producer, expected, seen)
+            Command::InitProducer {
+                transactional_id,
+                timeout_ms,
+                new_producer_id,
+                expected,
+                observed,
+            } => self.init_producer(
+                transactional_id,
+                timeout_ms,
+                new_producer_id,
+                expected,
+                observed,
+            ),
+            Command::AddToTransaction { issuer, participant } => {
+                self.add_to_transaction(issuer, participant)
             }
-            Command::Join { by, part } => self.join(by, part),
-            Command::Stage { by, group, log, offset, metadata } => {
-                self.stage(by, group, log, offset, metadata)
+            Command::StageOffset { issuer, group, log, offset, metadata } => {
+                self.stage_offset(issuer, group, log, offset, metadata)
             }
-            Command::End(end) => self.end(&end),
-            Command::Expire { group, log, time_ms } => self.expire(group, log, time_ms),
+            Command::EndTransaction(end) => self.end_transaction(&end),
+            Command::ExpireOffset { group, log, time_ms } => {
+                self.expire_offset(group, log, time_ms)
+            }
         }
     }
 
-    /// Whether all conditions of a write batch hold.
-    pub(crate) fn satisfies(&self, conditions: &[Condition]) -> bool {
+    /// Returns whether all conditions of a write batch hold.
+    pub(crate) fn satisfies_conditions(&self, conditions: &[Condition]) -> bool {
         conditions.iter().all(|Condition { register, version }| {
             self.registers.get(register).map_or(0, |register| register.version) == *version
         })
     }
 
-    pub(crate) fn committed(&self, group: &str, log: &str) -> Option<CommittedOffset<'_>> {
-        self.commits.get(&*commit_key(group, log)).map(Commit::shown)
+    pub(crate) fn committed_offset(&self, group: &str, log: &str) -> Option<CommittedOffset<'_>> {
+        self.committed_offsets.get(&*offset_key(group, log)).map(StoredOffset::as_committed_offset)
     }
 
-    /// Whether a command changes nothing, whatever is applied before it later. Then it need not be in a journal.
-    pub(crate) fn is_done_already(&self, command: &Command<'_>) -> bool {
-        let Command::Commit { group, log, offset, mode: OffsetCommitMode::Raise, .. } = *command
+    /// Returns whether a command is a no-op, regardless of what is later ordered before it. Such a
+    /// command need not be journaled.
+    pub(crate) fn is_no_op(&self, command: &Command<'_>) -> bool {
+        let Command::CommitOffset { group, log, offset, mode: OffsetCommitMode::Advance, .. } =
+            *command
         else {
             return false;
         };
-        let reached = |commit: &Commit| commit.offset >= offset;
+        let has_reached_offset = |stored_offset: &StoredOffset| stored_offset.offset >= offset;
         self.logs.get(log).is_none()
-            || self.commits.get(&*commit_key(group, log)).is_some_and(reached)
+            || self.committed_offsets.get(&*offset_key(group, log)).is_some_and(has_reached_offset)
     }
 
     #[inline]
-    fn append(&mut self, append: &Append<'_>, location: RecordLocation) -> Outcome {
-        let Append { log, record, count, time_ms, producer, follows, transaction } = *append;
+    fn append(&mut self, append: &Append<'_>, location: PayloadLocation) -> Outcome {
+        let Append { log, payload, count, time_ms, producer, has_predecessor, transaction } =
+            *append;
         let time_ms = time_ms.unwrap_or(self.time_ms);
-        let slot = self.logs.slot(log);
-        // The partition of an existing log exists: deleting a topic drops its logs.
+        let slot = self.logs.find_slot(log);
+        // If the log exists, so does its partition, because deleting a topic deletes its logs.
         if slot.is_none() && self.is_unknown_partition(log) {
             return Outcome::UnknownPartition;
         }
         let Some(producer) = producer else {
             let slot = slot.unwrap_or_else(|| self.logs.create(log));
-            let appended = self.logs.append_at(slot, record, count, time_ms, location);
-            return appended.map_or(Outcome::Full, Outcome::Appended);
+            let appended = self.logs.append_at(slot, payload, count, time_ms, location);
+            return appended.map_or(Outcome::OffsetsExhausted, Outcome::Appended);
         };
-        let existing = slot.and_then(|slot| self.logs.at(slot));
-        let known = existing.and_then(|(_, log)| self.known_producer(log.id, producer));
-        let refused = known.and_then(|known| known.refuses(producer, count));
+        let existing = slot.and_then(|slot| self.logs.get_by_slot(slot));
+        let producer_state = existing.and_then(|(_, log)| self.active_producer(log.id, producer));
+        let rejection = producer_state
+            .and_then(|producer_state| producer_state.check_sequence(producer, count));
         let is_transactional = transaction.is_some() || !self.transactional_ids.is_empty();
-        if is_transactional && let Some(refused) = self.refuses_in_transaction(append, refused) {
-            return refused;
+        if is_transactional
+            && let Some(rejection) = self.check_transactional_append(append, rejection)
+        {
+            return rejection;
         }
-        if let Some(refused) = refused {
-            return refused;
+        if let Some(rejection) = rejection {
+            return rejection;
         }
-        if (follows || transaction == Some(0)) && known.is_none() && producer.first_sequence != 0 {
+        if (has_predecessor || transaction == Some(0))
+            && producer_state.is_none()
+            && producer.first_sequence != 0
+        {
             return Outcome::OutOfOrder; // An earlier payload of this producer has yet to arrive.
         }
-        let mut known = known.cloned().unwrap_or_default();
+        let mut producer_state = producer_state.cloned().unwrap_or_default();
         let slot = slot.unwrap_or_else(|| self.logs.create(log));
-        let Some(offset) = self.logs.append_at(slot, record, count, time_ms, location) else {
-            return Outcome::Full;
+        let Some(offset) = self.logs.append_at(slot, payload, count, time_ms, location) else {
+            return Outcome::OffsetsExhausted;
         };
-        known.note(producer, count, offset, self.time_ms);
+        producer_state.track_append(producer, count, offset, self.time_ms);
         self.oldest_producer_ms = self.oldest_producer_ms.min(self.time_ms);
-        if let Some((_, log)) = self.logs.at(slot) {
-            self.producers.insert((log.id, producer.id), known);
+        if let Some((_, log)) = self.logs.get_by_slot(slot) {
+            self.producers.insert((log.id, producer.id), producer_state);
             if let Some(changed) = &mut self.changed_producers {
                 changed.keys.insert((log.id, producer.id));
             }
         }
         if transaction.is_some() {
-            self.note_record(log, producer.id, offset);
+            self.track_transactional_append(log, producer.id, offset);
         }
         Outcome::Appended(offset)
     }
 
-    fn known_producer(&self, log: LogId, producer: Producer) -> Option<&ProducerState> {
-        let known = self.producers.get(&(log, producer.id))?;
-        (!known.is_expired(self.time_ms)).then_some(known)
+    fn active_producer(&self, log_id: LogId, producer: ProducerSequence) -> Option<&ProducerState> {
+        let producer_state = self.producers.get(&(log_id, producer.id))?;
+        (!producer_state.is_expired(self.time_ms)).then_some(producer_state)
     }
 
-    fn commit(
+    fn commit_offset(
         &mut self,
         group: &str,
         log: &str,
@@ -209,45 +237,54 @@ impl State {
         metadata: &[u8],
         mode: OffsetCommitMode,
     ) -> Outcome {
-        let key = commit_key(group, log);
+        let key = offset_key(group, log);
         let mut offset = offset;
-        if mode == OffsetCommitMode::Raise {
+        if mode == OffsetCommitMode::Advance {
             let last = self.logs.get(log).and_then(|log| log.next_offset().checked_sub(1));
-            let Some(last) = last else { return Outcome::Absent };
+            let Some(last) = last else { return Outcome::NotFound };
             offset = offset.min(last);
-            if self.commits.get(&*key).is_some_and(|commit| commit.offset >= offset) {
+            if self
+                .committed_offsets
+                .get(&*key)
+                .is_some_and(|stored_offset| stored_offset.offset >= offset)
+            {
                 return Outcome::Done;
             }
         }
-        self.unstage(&key, RegisterVersion::MAX);
-        let commit = Commit { offset, metadata: metadata.into(), time_ms: self.time_ms };
-        self.put_commit(key.into(), commit);
+        self.discard_staged_offsets(&key, RegisterVersion::MAX);
+        let stored_offset =
+            StoredOffset { offset, metadata: metadata.into(), time_ms: self.time_ms };
+        self.put_committed_offset(key.into(), stored_offset);
         Outcome::Done
     }
 
-    fn put_commit(&mut self, key: Box<[u8]>, commit: Commit) {
-        if let Some(existing) = self.commits.get_mut(&key) {
-            *existing = commit;
+    fn put_committed_offset(&mut self, key: Box<[u8]>, stored_offset: StoredOffset) {
+        if let Some(existing) = self.committed_offsets.get_mut(&key) {
+            *existing = stored_offset;
         } else {
-            self.topics.commits.insert_key(&key);
-            self.commits.insert(key, commit);
+            self.topics.committed_offsets.insert_key(&key);
+            self.committed_offsets.insert(key, stored_offset);
         }
     }
 
-    /// Returns whether there was such a committed offset.
-    fn remove_commit(&mut self, key: &[u8]) -> bool {
-        self.topics.commits.remove_key(key);
-        self.commits.remove(&key.into())
+    /// Deletes a committed offset, and returns whether it existed.
+    fn remove_committed_offset(&mut self, key: &[u8]) -> bool {
+        self.topics.committed_offsets.remove_key(key);
+        self.committed_offsets.remove(&key.into())
     }
 
-    fn expire(&mut self, group: &str, log: &str, time_ms: u64) -> Outcome {
-        let key: Box<[u8]> = commit_key(group, log).into();
-        let is_old = self.commits.get(&key).is_some_and(|commit| commit.time_ms <= time_ms);
-        let removed = is_old && !self.is_staged(group, log) && self.remove_commit(&key);
-        if removed { Outcome::Done } else { Outcome::Absent }
+    fn expire_offset(&mut self, group: &str, log: &str, time_ms: u64) -> Outcome {
+        let key: Box<[u8]> = offset_key(group, log).into();
+        let is_old = self
+            .committed_offsets
+            .get(&key)
+            .is_some_and(|stored_offset| stored_offset.time_ms <= time_ms);
+        let removed =
+            is_old && !self.has_staged_offset(group, log) && self.remove_committed_offset(&key);
+        if removed { Outcome::Done } else { Outcome::NotFound }
     }
 
-    fn set(&mut self, name: &str, value: Option<&[u8]>) -> Outcome {
+    fn set_register(&mut self, name: &str, value: Option<&[u8]>) -> Outcome {
         self.last_version += 1;
         let version = self.last_version;
         match value {
@@ -256,119 +293,134 @@ impl State {
             }
             None => _ = self.registers.remove(&name.into()),
         }
-        Outcome::Set(version)
+        Outcome::RegisterSet(version)
     }
 
-    /// The epoch of the logs, if their frozen records are being written.
-    pub(crate) fn written_epoch(&self) -> Option<u32> {
-        self.commits.has_snapshot().then_some(self.logs.epoch())
+    /// Returns the current epoch if its frozen payloads are being written to a sorted segment.
+    pub(crate) fn flushing_epoch(&self) -> Option<u32> {
+        self.committed_offsets.has_snapshot().then_some(self.logs.epoch())
     }
 
-    /// All groups that have committed offsets, in no order. This takes a search for each group, however much it has
-    /// committed.
+    /// Returns all groups that have committed offsets, in arbitrary order. Costs one lookup per
+    /// group, however many offsets the group has.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &str> {
         let mut next: Box<[u8]> = Box::default();
         std::iter::from_fn(move || {
-            let (key, _) = self.commits.from(std::mem::take(&mut next)).next()?;
-            let (group, _) = split_commit_key(key)?;
-            let mut behind = commit_key(group, "");
-            behind.push(0xFF); // No log's key has this byte.
-            next = behind.into();
+            let (key, _) = self.committed_offsets.iter_from(std::mem::take(&mut next)).next()?;
+            let (group, _) = split_offset_key(key)?;
+            let mut upper_bound = offset_key(group, "");
+            upper_bound.push(0xFF); // This byte never occurs in UTF-8.
+            next = upper_bound.into();
             Some(group)
         })
     }
 
-    /// Removes a log with its transaction index, its copies and its producers, unless it holds copies that a log uses.
-    fn drop_log(&mut self, key: &str) -> Outcome {
-        let found = self.logs.find(key).filter(|_| !self.are_needed(key));
+    /// Deletes a log with its aborted-transaction index, compacted prefix and producers. Does
+    /// nothing if the log is itself an attached compacted prefix.
+    fn delete_log(&mut self, name: &str) -> Outcome {
+        let found = self.logs.find(name).filter(|_| !self.is_attached_prefix(name));
         let Some((slot, id)) = found.map(|(slot, log)| (slot, log.id)) else {
-            return Outcome::Absent;
+            return Outcome::NotFound;
         };
-        self.leave_transactions(slot);
-        self.logs.drop_log(&format!("{key}{ABORTED}"), self.written_epoch());
-        self.logs.drop_log(key, self.written_epoch());
-        let gone = self.producers.range((id, 0)..=(id, u64::MAX)).map(|(producer, _)| *producer);
-        for producer in gone.collect::<Vec<_>>() {
-            self.producers.remove(&producer);
+        self.remove_log_from_transactions(slot);
+        self.logs.delete_log(&format!("{name}{ABORTED_INDEX_SUFFIX}"), self.flushing_epoch());
+        self.logs.delete_log(name, self.flushing_epoch());
+        let producer_keys = self.producers.range((id, 0)..=(id, u64::MAX)).map(|(key, _)| *key);
+        for key in producer_keys.collect::<Vec<_>>() {
+            self.producers.remove(&key);
             self.changed_producers = None;
         }
-        self.drop_copies(id);
+        self.delete_compacted_prefix(id);
         Outcome::Done
     }
 
-    /// Freezes everything, to be written out a piece at a time. Returns the size of the frozen records that lie in a
-    /// segment of the write-ahead log, too, in bytes.
+    /// Freezes the state so that it can be written out incrementally. Returns the size of the
+    /// frozen large payloads, which are also in a WAL segment.
     pub(crate) fn freeze(&mut self) -> u64 {
-        self.forget_old_producers();
-        self.commits.take_snapshot();
+        self.expire_producers();
+        self.committed_offsets.take_snapshot();
         self.registers.take_snapshot();
         self.producers.take_snapshot();
-        self.copies.take_snapshot();
+        self.compacted_prefixes.take_snapshot();
         self.transactions.take_snapshot();
         self.instances.freeze();
         self.logs.freeze()
     }
 
-    /// The approximate size of a sorted segment without its records, in bytes.
-    pub(crate) fn stored_bytes(&self) -> u64 {
-        self.logs.count() as u64 * ROW_BYTES
-            + self.logs.key_bytes()
-            + (self.commits.count() + self.registers.count()) * ITEM_BYTES
-            + (self.producers.count() + self.copies.count() + self.transactions.count())
-                * ITEM_BYTES
+    /// Estimates the size of a sorted segment, excluding payloads.
+    pub(crate) fn estimated_metadata_bytes(&self) -> u64 {
+        self.logs.count() as u64 * ESTIMATED_ROW_BYTES
+            + self.logs.name_bytes()
+            + (self.committed_offsets.approx_len() + self.registers.approx_len())
+                * ESTIMATED_ITEM_BYTES
+            + (self.producers.approx_len()
+                + self.compacted_prefixes.approx_len()
+                + self.transactions.approx_len())
+                * ESTIMATED_ITEM_BYTES
     }
 
-    /// The producers of the log in a slot.
-    pub(crate) fn producers_of(&self, slot: u32, log: LogId) -> impl Iterator<Item = LogProducer> {
-        let all = self.producers.range((log, 0)..=(log, u64::MAX));
-        all.map(move |((_, id), known)| {
+    /// Returns the producers of the log in `slot`.
+    pub(crate) fn log_producers(
+        &self,
+        slot: u32,
+        log_id: LogId,
+    ) -> impl Iterator<Item = LogProducer> {
+        let entries = self.producers.range((log_id, 0)..=(log_id, u64::MAX));
+        entries.map(move |((_, id), producer_state)| {
             let open = self.transactional_id(*id).and_then(|id| self.transaction(id));
-            let open_from = open.and_then(|open| Some(open.logs.get(&slot)?.1));
-            let producer = ProducerEpoch { id: *id, epoch: known.epoch };
-            let last_sequence = known.last_sequence();
-            LogProducer { producer, last_sequence, time_ms: known.time_ms, open_from }
+            let transaction_start_offset = open.and_then(|open| Some(open.logs.get(&slot)?.1));
+            let producer = ProducerEpoch { id: *id, epoch: producer_state.epoch };
+            let last_sequence = producer_state.last_sequence();
+            LogProducer {
+                producer,
+                last_sequence,
+                time_ms: producer_state.time_ms,
+                transaction_start_offset,
+            }
         })
     }
 
-    /// Forgets the producers that have expired. In a shared journal all replicas do so at the same positions.
-    fn forget_old_producers(&mut self) {
-        if self.time_ms.saturating_sub(self.oldest_producer_ms) >= EXPIRES_MS {
+    /// Removes expired producers and transactional ids. In a shared journal, all replicas do this
+    /// at the same positions.
+    fn expire_producers(&mut self) {
+        if self.time_ms.saturating_sub(self.oldest_producer_ms) >= PRODUCER_EXPIRATION_MS {
             self.oldest_producer_ms = self.time_ms;
             self.producers.retain(|producer| {
-                let stays = !producer.is_expired(self.time_ms);
-                if stays {
+                let is_retained = !producer.is_expired(self.time_ms);
+                if is_retained {
                     self.oldest_producer_ms = self.oldest_producer_ms.min(producer.time_ms);
                 } else {
                     self.changed_producers = None;
                 }
-                stays
+                is_retained
             });
         }
-        let all = self.transactions.from(Box::default());
-        let old = all.filter(|(_, known)| known.is_expired(self.time_ms));
-        for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            self.forget_transaction(&id);
+        let entries = self.transactions.iter_from(Box::default());
+        let expired = entries.filter(|(_, transaction)| transaction.is_expired(self.time_ms));
+        for id in expired.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.remove_transaction(&id);
         }
     }
 
-    /// Removes everything that is frozen from memory: it can be read elsewhere.
-    pub(crate) fn release_all(&mut self) {
+    /// Evicts all frozen data from memory, once it can be read from storage.
+    pub(crate) fn release_frozen(&mut self) {
         let epoch = self.logs.epoch();
-        for slot in 0..u32::try_from(self.logs.slots()).unwrap_or(u32::MAX) {
-            if let Some(log) = self.logs.at_mut(slot) {
+        for slot in 0..u32::try_from(self.logs.slot_count()).unwrap_or(u32::MAX) {
+            if let Some(log) = self.logs.get_by_slot_mut(slot) {
                 log.release_frozen(epoch);
             }
         }
         while !self.release_snapshots(usize::MAX) {}
     }
 
-    /// Releases the snapshots, about `most_changes` at a time. Returns whether they are gone.
-    pub(crate) fn release_snapshots(&mut self, most_changes: usize) -> bool {
-        self.logs.forget_dropped();
-        self.commits.release_snapshot(most_changes)
-            && self.registers.release_snapshot(most_changes)
-            && self.producers.release_snapshot(most_changes)
-            && self.copies.release_snapshot(most_changes)
-            && self.transactions.release_snapshot(most_changes)
+    /// Releases the snapshots, merging about `max_changes` changes per call. Returns `true` once
+    /// all are released.
+    pub(crate) fn release_snapshots(&mut self, max_changes: usize) -> bool {
+        self.logs.clear_deleted();
+        self.committed_offsets.release_snapshot(max_changes)
+            && self.registers.release_snapshot(max_changes)
+            && self.producers.release_snapshot(max_changes)
+            && self.compacted_prefixes.release_snapshot(max_changes)
+            && self.transactions.release_snapshot(max_changes)
     }
 }

@@ -1,10 +1,11 @@
-//! The time, which is passed in: the engine has no clock.
+//! The engine's notion of time. It has no clock, so the caller passes the time in.
 
-/// A moment on two clocks.
+/// A reading of the wall clock and the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// Milliseconds since 1970. This clock may be set, forth and back.
+    /// The wall-clock time, in Unix milliseconds. It may jump forward or backward.
     pub time_ms: u64,
-    /// Milliseconds since some moment in the past. This clock only goes forward, at the same rate.
+    /// The monotonic time, in milliseconds since an arbitrary origin. It never goes backward and
+    /// advances at a steady rate.
     pub elapsed_ms: u64,
 }

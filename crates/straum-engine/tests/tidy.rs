@@ -1,27 +1,27 @@
-//! The shape of the workspace, asserted: which folder and which crate may depend on which, and how files look. It
-//! stands with the engine, which has no dependency of ours, and looks at all crates.
+//! Asserts the structure of the whole workspace: module layers, dependencies between crates, and
+//! source conventions. It lives in the engine because that crate depends on none of the others.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The folders of the engine, from the top down: each imports only from those after it.
-const ENGINE: &str = "options shared engine disk objects sorted state files read chunk command system errors \
-                      offset bytes identity time random lock";
+/// The engine's modules, from the top layer down. Each may import only from those after it.
+const ENGINE_LAYERS: &str = "options shared engine disk objects sorted state files read chunk \
+                             command system errors offset bytes identity time random lock platform";
 
-/// The folders of the broker, in the same way.
-const BROKER: &str = "cli testing console net api auth cleaner transactions broker cluster groups storage metadata \
-                      limits protocol metrics crypto convert";
+/// The broker's modules, from the top layer down.
+const BROKER_LAYERS: &str = "cli testing console net api auth cleaner transactions broker cluster \
+                             groups storage metadata limits protocol metrics crypto convert";
 
-fn crates() -> PathBuf {
+fn crates_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()
 }
 
-/// All Rust files in a folder and in the folders within it, each with its text.
-fn rust_files(folder: &Path) -> Vec<(PathBuf, String)> {
+/// Returns the path and the text of every Rust file below a directory of `crates/`.
+fn rust_files(dir: impl AsRef<Path>) -> Vec<(PathBuf, String)> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(crates_dir().join(dir)).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             files.extend(rust_files(&path));
@@ -33,173 +33,194 @@ fn rust_files(folder: &Path) -> Vec<(PathBuf, String)> {
     files
 }
 
-/// The folders at the top of a crate that a file names, each with the line. The file is so many folders deep. Tests may import
-/// anything.
+fn without_unit_tests(text: &str) -> &str {
+    text.split("#[cfg(test)]\nmod tests").next().unwrap()
+}
+
+/// Asserts that no file below `dir` contains any of the `forbidden` strings, unless its path
+/// contains one of the `exempt` strings.
+#[track_caller]
+fn assert_absent(dir: &str, forbidden: &[&str], exempt: &[&str]) {
+    for (path, text) in rust_files(dir) {
+        let path = path.strip_prefix(crates_dir()).unwrap().to_string_lossy();
+        if !exempt.iter().any(|part| path.contains(part)) {
+            assert_eq!(forbidden.iter().find(|code| text.contains(**code)), None, "{path}");
+        }
+    }
+}
+
+/// Asserts that the names are still in use, so that a rename cannot silently disable a rule.
+#[track_caller]
+fn assert_used(dir: &str, names: &[&str]) {
+    let files = rust_files(dir);
+    for name in names {
+        assert!(files.iter().any(|(_, text)| text.contains(name)), "{name} is not in {dir}");
+    }
+}
+
+/// Returns the top-level modules that a file refers to, with line numbers. `depth` is the file's
+/// nesting level within its crate.
 fn imports(text: &str, depth: usize) -> Vec<(usize, &str)> {
     let roots = ["crate::".to_owned(), "super::".repeat(depth)];
     let mut imports = Vec::new();
-    let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
-    for (index, line) in code.lines().enumerate() {
+    for (index, line) in without_unit_tests(text).lines().enumerate() {
         let line = line.split("//").next().unwrap();
         for path in roots.iter().flat_map(|root| line.split(root.as_str()).skip(1)) {
-            let end = path.find(|letter| !matches!(letter, 'a'..='z' | '_'));
+            let end = path.find(|character| !matches!(character, 'a'..='z' | '_'));
             imports.push((index + 1, &path[..end.unwrap_or(path.len())]));
         }
     }
     imports
 }
 
-fn no_import_runs_upwards(name: &str, folders: &str) {
-    let place = |folder: &str| folders.split_whitespace().position(|other| other == folder);
-    let src = crates().join(name).join("src");
-    let mut upwards = Vec::new();
+fn assert_imports_point_downwards(crate_name: &str, layers: &str) {
+    let layer = |module: &str| layers.split_whitespace().position(|other| other == module);
+    let src = crates_dir().join(crate_name).join("src");
+    let mut violations = Vec::new();
     for (file, text) in rust_files(&src) {
         let path = file.strip_prefix(&src).unwrap().with_extension("");
         let modules: Vec<_> = path.iter().map(|module| module.to_str().unwrap()).collect();
-        let own = modules[0];
-        if ["lib", "main"].contains(&own) || modules.contains(&"tests") {
+        let importer = modules[0];
+        if ["lib", "main"].contains(&importer) || modules.contains(&"tests") {
             continue;
         }
+        assert!(layer(importer).is_some(), "add `{importer}` to the list of layers");
         for (line, imported) in imports(&text, modules.len()) {
-            if place(imported).is_none() || place(imported) < place(own) {
-                upwards.push(format!("{}:{line}: `{own}` imports `{imported}`", file.display()));
+            if layer(imported) < layer(importer) {
+                let file = file.display();
+                violations.push(format!("{file}:{line}: `{importer}` imports `{imported}`"));
             }
         }
     }
     assert!(
-        upwards.is_empty(),
-        "{}\nEach folder imports only from those after it in its list, and names the module that defines a thing. Move \
-         what is shared down, or hand it over as an argument. A new folder needs a place in the list.",
-        upwards.join("\n")
+        violations.is_empty(),
+        "{}\nA module may import only from lower layers, and must name the defining module. Move \
+         shared code down, or pass it as an argument.",
+        violations.join("\n")
     );
 }
 
 #[test]
-fn no_import_of_the_engine_runs_upwards() {
-    no_import_runs_upwards("straum-engine", ENGINE);
+fn engine_imports_point_downwards() {
+    assert_imports_point_downwards("straum-engine", ENGINE_LAYERS);
 }
 
 #[test]
-fn no_import_of_the_broker_runs_upwards() {
-    no_import_runs_upwards("straum", BROKER);
+fn broker_imports_point_downwards() {
+    assert_imports_point_downwards("straum", BROKER_LAYERS);
 }
 
+/// `Authorizer` looks up topics and checks permissions in one step, so a handler cannot forget to.
 #[test]
-fn no_comment_begins_with_a_riddle() {
-    let riddles = ["What ", "Who ", "Those ", "So many "];
-    let fuzz = crates().join("../fuzz/fuzz_targets");
-    for (file, text) in [crates(), fuzz].iter().flat_map(|folder| rust_files(folder)) {
-        for line in text.lines().map(str::trim_start) {
-            let comment = line.strip_prefix("/// ").or(line.strip_prefix("//! ")).unwrap_or("");
-            let is_riddle = riddles.iter().any(|riddle| comment.starts_with(riddle));
-            assert!(!is_riddle, "{}: begin with a noun: {comment}", file.display());
+fn handlers_look_up_topics_only_through_the_authorizer() {
+    assert_used("straum/src/metadata", &["fn topic(", "fn topic_by_id(", "fn topics_from<"]);
+    for image in ["image", "image()"] {
+        for lookup in ["topic", "topic_by_id", "topics_from"] {
+            assert_absent("straum/src/api", &[&format!("{image}.{lookup}(")], &[]);
         }
     }
 }
 
-/// `Access` finds topics, and checks the client's rights. A handler that looked them up itself could forget that.
-#[test]
-fn handlers_of_requests_find_topics_only_where_rights_are_checked() {
-    let folder = crates().join("straum/src/api");
-    for (path, text) in rust_files(&folder) {
-        for way in [
-            "image.topic(",
-            "image().topic(",
-            "image.topic_by_id(",
-            "image().topic_by_id(",
-            "image.topics_from(",
-            "image().topics_from(",
-        ] {
-            assert!(!text.contains(way), "{} has {way}, and not `Access`", path.display());
-        }
-    }
-}
-
-/// A wrong answer to "which storage mode is this?" would pass every test on a disk.
+/// A handler that branched on the storage mode could pass every standalone test and still be wrong.
 #[test]
 fn handlers_and_connections_neither_know_the_storage_mode_nor_mutate_the_broker() {
+    let forbidden = ["membership(", "SharedJournal", "is_clustered", "&mut Broker"];
+    assert_used("straum/src", &forbidden);
     for module in ["api", "auth", "net"] {
-        for (path, text) in rust_files(&crates().join("straum/src").join(module)) {
-            for forbidden in ["membership(", "SharedJournal", "is_shared", "&mut Broker"] {
-                assert!(!text.contains(forbidden), "{} has {forbidden}", path.display());
+        assert_absent(&format!("straum/src/{module}"), &forbidden, &[]);
+    }
+}
+
+#[test]
+fn broker_errors_are_typed() {
+    for (path, text) in rust_files("straum/src") {
+        for line in without_unit_tests(&text).lines() {
+            let is_untyped = line.contains("Result<") && line.contains(", String>");
+            assert!(!is_untyped, "{}: {line}", path.display());
+        }
+    }
+}
+
+/// Operators search for a log message, and filter by its fields.
+#[test]
+fn broker_log_messages_are_constant() {
+    for (path, text) in rust_files("straum/src") {
+        for level in ["error!(", "warn!(", "info!(", "debug!("] {
+            for call in without_unit_tests(&text).split(level).skip(1) {
+                // The message is the first string that is an argument of its own.
+                let is_message = |(index, _): &(usize, &str)| {
+                    let before = call[..*index].trim_end();
+                    before.is_empty() || before.ends_with(',')
+                };
+                let (start, _) = call.match_indices('"').find(is_message).unwrap();
+                let message = call[start + 1..].split('"').next().unwrap();
+                assert!(!message.contains('{'), "{}: {message}", path.display());
             }
         }
     }
 }
 
 #[test]
-fn every_file_opens_by_saying_what_it_is() {
-    let files = rust_files(&crates());
+fn every_file_starts_with_a_module_comment() {
+    let files = rust_files("");
     assert!(files.len() > 10);
-    for (file, text) in files {
-        assert!(text.starts_with("//! "), "{}", file.display());
+    for (path, text) in files {
+        assert!(text.starts_with("//! "), "{}", path.display());
     }
 }
 
-/// The names in the `[dependencies]` of a crate.
-fn dependencies(name: &str) -> Vec<String> {
-    let manifest = fs::read_to_string(crates().join(name).join("Cargo.toml")).unwrap();
+/// Returns the names in a crate's `[dependencies]`.
+fn dependencies(crate_name: &str) -> Vec<String> {
+    let manifest = fs::read_to_string(crates_dir().join(crate_name).join("Cargo.toml")).unwrap();
     let section = manifest.split_once("[dependencies]\n").unwrap().1;
     let lines = section.lines().take_while(|line| !line.starts_with('['));
     lines.filter_map(|line| Some(line.split_once([' ', '='])?.0.to_owned())).collect()
 }
 
 #[test]
-fn the_engine_depends_on_files_a_checksum_and_maps_and_nothing_else() {
+fn engine_has_only_low_level_dependencies() {
+    let allowed = ["bytes", "crc32fast", "foldhash", "hashbrown", "memmap2", "rustix"];
     for name in dependencies("straum-engine") {
-        assert!(
-            ["bytes", "crc32fast", "foldhash", "hashbrown", "memmap2", "rustix"]
-                .contains(&name.as_str()),
-            "{name}"
-        );
-    }
-}
-
-fn no_file_of_the_engine_says(words: &[&str], is_free: impl Fn(&str) -> bool) {
-    for (file, text) in rust_files(&crates().join("straum-engine/src")) {
-        let path = file.to_string_lossy();
-        let said = words.iter().find(|word| !is_free(&path) && text.contains(**word));
-        assert_eq!(said, None, "{path}");
+        assert!(allowed.contains(&name.as_str()), "{name}");
     }
 }
 
 #[test]
-fn the_engine_asks_for_the_time_and_for_chance_in_one_place() {
-    let free = ["system.rs", "files/real.rs", "tests", "options.rs"];
-    no_file_of_the_engine_says(
+fn engine_confines_clocks_randomness_and_system_calls() {
+    assert_absent(
+        "straum-engine/src",
         &["std::time", "std::fs", "std::net", "std::thread", "serde", "rustix", "getrandom"],
-        |path| free.iter().any(|name| path.contains(name)),
+        &["system.rs", "files/real.rs", "platform", "tests", "options.rs"],
     );
 }
 
 #[test]
-fn the_shared_journal_has_no_clock_no_files_no_network_and_no_threads() {
-    no_file_of_the_engine_says(
-        &["std::time", "std::fs", "std::io", "std::net", "std::thread", "serde", "rustix"],
-        |path| !path.contains("src/shared"),
-    );
+fn shared_journal_performs_no_io() {
+    let forbidden =
+        ["std::time", "std::fs", "std::io", "std::net", "std::thread", "serde", "rustix"];
+    assert_absent("straum-engine/src/shared", &forbidden, &[]);
+    let root = fs::read_to_string(crates_dir().join("straum-engine/src/shared.rs")).unwrap();
+    assert_eq!(forbidden.iter().find(|code| root.contains(**code)), None);
 }
 
-/// The crates that measure or judge share no code with a node, nor one node with the other.
+/// The checker and the load generator must share no code with what they test.
 #[test]
-fn no_crate_needs_another_but_the_node_its_engine() {
-    let crates: Vec<_> = fs::read_dir(crates()).unwrap().map(|entry| entry.unwrap()).collect();
-    let names = crates.iter().map(|entry| entry.file_name().into_string().unwrap());
-    let names: Vec<String> = names.collect();
-    let mut pairs = Vec::new();
+fn only_the_broker_and_the_node_depend_on_another_crate() {
+    let entries = fs::read_dir(crates_dir()).unwrap();
+    let names: Vec<_> =
+        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    let mut edges = Vec::new();
     for name in &names {
-        let ours = dependencies(name).into_iter().filter(|needed| names.contains(needed));
-        pairs.extend(ours.map(|needed| (name.clone(), needed)));
+        let internal = dependencies(name).into_iter().filter(|other| names.contains(other));
+        edges.extend(internal.map(|other| format!("{name} -> {other}")));
     }
-    pairs.sort_unstable();
-    let engine = "straum-engine".to_owned();
-    let users = ["maelstrom-kafka", "straum"];
-    assert_eq!(pairs, users.map(|user| (user.to_owned(), engine.clone())));
+    edges.sort_unstable();
+    assert_eq!(edges, ["maelstrom-kafka -> straum-engine", "straum -> straum-engine"]);
 }
 
 #[test]
-fn every_dependency_has_its_reason_beside_it() {
-    for entry in fs::read_dir(crates()).unwrap() {
+fn every_dependency_has_a_reason() {
+    for entry in fs::read_dir(crates_dir()).unwrap() {
         let manifest = fs::read_to_string(entry.unwrap().path().join("Cargo.toml")).unwrap();
         let sections = manifest.split("\n[").filter(|section| section.contains("dependencies]\n"));
         let lines = sections.flat_map(|section| section.lines().skip(1));

@@ -1,4 +1,4 @@
-//! The command line and its help.
+//! Command-line arguments and help text.
 
 use std::ffi::OsString;
 use std::num::NonZeroU32;
@@ -10,64 +10,66 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::kafka::KafkaCommand;
 
 const AFTER_HELP: &str = "\
-What is measured:
-  The node runs as its own process and is spoken to through its stdin and
-  stdout, one JSON object a line, as Maelstrom would. It must answer alone:
-  there is no network and no service such as lin-kv. In turn with it runs the
-  floor (`straum-load floor`): it reads what is there, finds the line ends and
-  writes 90 fixed bytes for each line, one write per read. Every figure is also
-  given as a ratio to the floor's in the same run. Pipes are as the system makes
-  them (64 KiB) unless a program enlarges its own, as the floor does (256 KiB).
+Method:
+  The node runs as a separate process and exchanges newline-delimited JSON over
+  stdin and stdout, as under Maelstrom. It must work standalone: there is no
+  network and no service such as lin-kv. Runs alternate between the node and the
+  baseline (`straum-load baseline`), which only scans its input for newlines and
+  writes 90 fixed bytes per line, one write per read. Every metric is also
+  reported as a ratio to the baseline. Pipes have the default capacity (64 KiB)
+  unless a process enlarges its own, as the baseline does (256 KiB).
 
 Modes:
-  flood     sends, as fast as the pipe takes them
-  mix       50% send, 40% poll of two keys at the tail, 5% commit_offsets, 5%
-            list_committed_offsets, as fast as the pipe takes them; then
-            --round-trips of them, one at a time
-  window    sends, never more than --window unanswered
-  ping      one send at a time, the next after its reply
-  While requests come as fast as the pipe takes them, the loader keeps one core
-  and the node gets all others. Otherwise both are on one core, or they would
-  show how long the system takes to wake a process on another core, which is
-  much and never the same; a node that needs several threads pays for it.
+  flood     sends, as fast as the pipe accepts them
+  mix       50% send, 40% tail poll of two keys, 5% commit_offsets and 5%
+            list_committed_offsets, as fast as the pipe accepts them; then
+            --round-trips such requests, one at a time
+  window    sends, with at most --window in flight
+  ping      sends, one at a time
+  When requests are sent at full speed, the load generator is pinned to one core
+  and the node gets the rest. Otherwise both share one core, because cross-core
+  wakeup latency is high and variable and would dominate the result. Sharing a
+  core penalizes a node that needs several threads.
 
-Figures (each the median of --runs runs; ratio = median of the node / median of
-the floor):
-  rate_per_s         requests per second of wall time, from the first write to
-                     the last reply
-  cpu_s_per_million  CPU seconds, user and system, that the process used for a
-                     million requests in that time; other processes that it
-                     starts do not count, so let a script `exec`
-  peak_mb            its peak resident memory since its start, in 10^6 bytes
-                     (VmHWM)
-  p50_us ... max_us  microseconds from the write of a request to the end of its
-                     reply. In window, from when the window had room, and the
-                     k-th reply is that to the k-th request
+Metrics (each is the median of --runs runs; ratio = node median / baseline
+median):
+  rate_per_s         requests per second of wall-clock time, from the first
+                     write to the last reply
+  cpu_s_per_million  user and system CPU seconds per million requests. Child
+                     processes are not counted, so wrapper scripts should `exec`
+  peak_mb            peak resident memory since the process started, in 10^6
+                     bytes (VmHWM)
+  p50_us ... max_us  latency in microseconds, from writing a request to the end
+                     of its reply. In window mode it is measured from when the
+                     request entered the window, and the k-th reply is matched
+                     to the k-th request
 
-Quiet numbers:
-  Build with --release and leave the machine idle: nothing compiling, no
-  browser. Let a run last a second or more (--requests 5000000; they take the
-  loader 0.5 GB), take five runs or more; repeat the whole command and trust
-  only differences larger than what repeating shows. Quote CPU seconds and their
-  ratio first: rates depend most on the machine, and a fast node is held back by
-  the pipe and the loader. Look at the floor before the ratio: what it does is
-  move bytes, so if its runs differ by more than a tenth, so did the machine.
+Reducing noise:
+  Build with --release and keep the machine idle. Make each run last at least a
+  second (--requests 5000000, for which the load generator needs 0.5 GB) and use
+  at least five runs. Repeat the whole command, and trust only differences that
+  exceed the variation between repetitions. Prefer CPU seconds and their ratio:
+  throughput depends heavily on the machine, and a fast node is limited by the
+  pipe and the load generator. Check the baseline first: it only moves bytes, so
+  if its runs differ by more than 10%, the machine is noisy.
 
 Exit codes:
-  0    measured
-  254  bad arguments
-  255  the node misbehaved: it died, gave no byte for 30 to 60 s, an error, a
-       wrong number of replies or one that is no answer; its last stderr lines
-       are shown. Or this machine did not let us measure
+  0    success
+  254  invalid arguments
+  255  the node failed, or the measurement could not be taken on this machine. A
+       node fails if it exits, produces no output for 30 to 60 s, or returns an
+       error, an invalid reply or the wrong number of replies. Its last stderr
+       lines are printed
 
 Examples:
   straum-load --bin target/release/maelstrom-kafka
   straum-load --bin target/release/maelstrom-kafka --mode flood,mix \\
     --runs 5 --json
-  straum-load --bin ./my-node --beside target/release/maelstrom-kafka
+  straum-load --bin ./my-node --reference target/release/maelstrom-kafka
   straum-load --bin /usr/bin/python3 --requests 100000 -- my_node.py";
 
-/// Measures a node that speaks Maelstrom's `kafka` workload, over pipes, beside a floor that does no work.
+/// Benchmarks a node that implements Maelstrom's `kafka` workload over pipes, and compares it with
+/// a no-op baseline.
 #[derive(Debug, Parser)]
 #[command(
     version,
@@ -86,22 +88,22 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Be the floor: answer every line of stdin with fixed bytes.
-    Floor,
-    /// Measure a broker that speaks Kafka's protocol, and print one JSON object.
+    /// Run the no-op baseline node, which replies to every line of stdin with fixed bytes.
+    Baseline,
+    /// Benchmark a Kafka-compatible broker and print the results as one JSON object.
     #[command(subcommand)]
     Kafka(KafkaCommand),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct MaelstromOptions {
-    /// The node to measure.
-    #[arg(long, value_name = "PATH", value_parser = program)]
+    /// Executable of the node to benchmark.
+    #[arg(long, value_name = "PATH", value_parser = parse_executable)]
     pub(crate) bin: PathBuf,
-    /// Another node, run without arguments, to compare with: it gets a column and a ratio.
-    #[arg(long, value_name = "PATH", value_parser = program)]
-    pub(crate) beside: Option<PathBuf>,
-    /// The kinds of work to measure, described below.
+    /// Second node to compare with, run without arguments. Adds a column and a ratio to the report.
+    #[arg(long, value_name = "PATH", value_parser = parse_executable)]
+    pub(crate) reference: Option<PathBuf>,
+    /// Workloads to run, described below.
     #[arg(
         long,
         value_enum,
@@ -110,28 +112,28 @@ pub(crate) struct MaelstromOptions {
         default_value = "flood,mix,window,ping"
     )]
     pub(crate) mode: Vec<Mode>,
-    /// Requests in a run of flood, mix or window.
+    /// Requests per run in the flood, mix and window modes.
     #[arg(long, value_name = "N", default_value = "1000000")]
     pub(crate) requests: NonZeroU32,
-    /// Requests in a run of ping, and those of mix that are timed one by one.
+    /// Requests per run in ping mode, and individually timed requests in mix mode.
     #[arg(long, value_name = "N", default_value = "20000")]
     pub(crate) round_trips: NonZeroU32,
-    /// The largest number of unanswered requests in window.
+    /// Maximum number of in-flight requests in window mode.
     #[arg(long, value_name = "N", default_value = "100")]
     pub(crate) window: NonZeroU32,
-    /// Keys the messages are spread over.
+    /// Number of keys to spread messages over.
     #[arg(long, value_name = "N", default_value = "10", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub(crate) keys: u32,
-    /// Send strings of this length in place of small integers.
+    /// Send strings of this length instead of small integers.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
     pub(crate) message_bytes: Option<u32>,
-    /// Runs of the node and of the floor, in every mode.
+    /// Number of runs of the node and of the baseline in each mode.
     #[arg(long, value_name = "N", default_value = "3")]
     pub(crate) runs: NonZeroU32,
     /// Print one JSON object instead of the table.
     #[arg(long)]
     pub(crate) json: bool,
-    /// Arguments for the node.
+    /// Arguments to pass to the node.
     #[arg(last = true, value_name = "ARGS")]
     pub(crate) node_args: Vec<OsString>,
 }
@@ -155,11 +157,11 @@ impl Mode {
     }
 }
 
-fn program(text: &str) -> Result<PathBuf, String> {
+fn parse_executable(text: &str) -> Result<PathBuf, String> {
     let file = path::absolute(text).map_err(|error| error.to_string())?;
     let metadata = file.metadata().map_err(|error| error.to_string())?;
     if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
-        return Err("it is not an executable file; run a script by its interpreter".into());
+        return Err("not an executable file; to run a script, pass its interpreter".into());
     }
     Ok(file)
 }

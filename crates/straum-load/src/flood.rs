@@ -1,43 +1,51 @@
-//! The modes `flood` and `mix`: requests as fast as the pipe takes them. Never waits for a reply before it
-//! writes on.
+//! The `flood` and `mix` modes, which write requests as fast as the pipe accepts them, without
+//! waiting for replies.
 
 use std::io::Write as _;
 
 use anyhow::Result;
 
+use crate::affinity::CorePlacement;
 use crate::args::MaelstromOptions;
-use crate::figures::{self, Figure};
-use crate::node::{self, Node, Program};
-use crate::pin::CorePlacement;
+use crate::metrics::{self, Metric};
+use crate::node::{self, NodeProcess, NodeSpec};
 use crate::ping;
-use crate::requests::{self, Requests, SEED, SendWriter};
-use crate::usage::Meter;
+use crate::requests::{self, PregeneratedRequests, SEED, SendRequestWriter};
+use crate::usage::UsageMeter;
 
-/// Sends only, to the keys in turn.
-pub(crate) fn flood(options: &MaelstromOptions, program: &Program) -> Result<Vec<Figure>> {
-    let requests = Requests::sends(options, options.requests);
-    node::run(program, CorePlacement::Apart, |node| drive(node, &requests))
+/// Runs `flood` mode: sends only, round-robin over the keys.
+pub(crate) fn run_flood(options: &MaelstromOptions, spec: &NodeSpec) -> Result<Vec<Metric>> {
+    let requests = PregeneratedRequests::generate_sends(options, options.requests);
+    node::run_with_node(spec, CorePlacement::Separate, |node| measure_throughput(node, &requests))
 }
 
-/// Half sends, the rest reads of what was just sent and commits. The latencies are those of one request at a time.
-pub(crate) fn mix(options: &MaelstromOptions, program: &Program) -> Result<Vec<Figure>> {
-    let mixed = |count| {
-        let mut mix = Mix::new(SendWriter::new(options));
-        Requests::generate(count, |lines, number| mix.write(lines, number))
+/// Runs `mix` mode: half sends, the rest tail polls and offset requests. Latencies are measured
+/// with one request in flight.
+pub(crate) fn run_mix(options: &MaelstromOptions, spec: &NodeSpec) -> Result<Vec<Metric>> {
+    let generate_requests = |count| {
+        let mut mix = MixedWorkload::new(SendRequestWriter::new(options));
+        PregeneratedRequests::generate(count, |lines, number| mix.write_request(lines, number))
     };
-    let requests = mixed(options.requests.get().into());
-    let flooded = node::run(program, CorePlacement::Apart, |node| drive(node, &requests))?;
-    let requests = mixed(options.round_trips.get().into());
-    let (_, round_trips) =
-        node::run(program, CorePlacement::Same, |node| ping::drive(node, &requests))?;
-    Ok(flooded.into_iter().chain(figures::percentiles(round_trips)).collect())
+    let requests = generate_requests(options.requests.get().into());
+    let throughput = node::run_with_node(spec, CorePlacement::Separate, |node| {
+        measure_throughput(node, &requests)
+    })?;
+    let requests = generate_requests(options.round_trips.get().into());
+    let (_, round_trips) = node::run_with_node(spec, CorePlacement::Shared, |node| {
+        ping::measure_round_trips(node, &requests)
+    })?;
+    Ok(throughput.into_iter().chain(metrics::latency_percentiles(round_trips)).collect())
 }
 
-/// Closes the node's stdin when all is written, so that a reply that never comes is seen at once.
-fn drive(node: &mut Node, requests: &Requests) -> Result<Vec<Figure>> {
+/// Writes all requests while reading replies. Closes the node's stdin after the last request, so
+/// that a missing reply is detected immediately.
+fn measure_throughput(
+    node: &mut NodeProcess,
+    requests: &PregeneratedRequests,
+) -> Result<Vec<Metric>> {
     let stats = node.stats.clone();
-    let meter = Meter::start(&stats)?;
-    let (before_close_kib, (elapsed, peak_kib)) = node.stream(
+    let meter = UsageMeter::start(&stats)?;
+    let (before_close_kib, (elapsed, peak_kib)) = node.write_and_read(
         |stdin| {
             let written = stdin.as_mut().map_or(Ok(()), |stdin| stdin.write_all(&requests.lines));
             let peak_kib = stats.peak_kib();
@@ -45,51 +53,57 @@ fn drive(node: &mut Node, requests: &Requests) -> Result<Vec<Figure>> {
             written.map(|()| peak_kib)
         },
         |replies| {
-            replies.read_until(requests.count)?;
+            replies.read_until_count(requests.count)?;
             let measured = (meter.elapsed(), stats.peak_kib());
             replies.finish(requests.count)?;
             Ok(measured)
         },
     )?;
-    let usage = meter.usage(elapsed, peak_kib.max(before_close_kib))?;
-    Ok(figures::of_requests(&usage, requests.count))
+    let usage = meter.final_usage(elapsed, peak_kib.max(before_close_kib))?;
+    Ok(metrics::throughput_metrics(&usage, requests.count))
 }
 
-/// Writes requests of all kinds. Knows the next offset of each key, if a new node begins at 0 and leaves none out.
-struct Mix {
-    sends: SendWriter,
-    next: Vec<u64>,
-    random: fastrand::Rng,
+/// A generator for the mixed workload. It tracks the next offset of each key, assuming that a new
+/// node assigns consecutive offsets from 0.
+struct MixedWorkload {
+    sends: SendRequestWriter,
+    next_offsets: Vec<u64>,
+    rng: fastrand::Rng,
 }
 
-impl Mix {
-    fn new(sends: SendWriter) -> Self {
-        let next = (0..sends.keys).map(|_| 0).collect();
-        Self { sends, next, random: fastrand::Rng::with_seed(SEED) }
+impl MixedWorkload {
+    fn new(sends: SendRequestWriter) -> Self {
+        let next_offsets = (0..sends.keys).map(|_| 0).collect();
+        Self { sends, next_offsets, rng: fastrand::Rng::with_seed(SEED) }
     }
 
-    fn write(&mut self, lines: &mut Vec<u8>, number: u64) {
-        let key = self.random.usize(..self.next.len());
-        let other = (key + 1) % self.next.len();
-        let keys = [key].into_iter().chain((other != key).then_some(other));
-        match self.random.u32(..100) {
+    fn write_request(&mut self, lines: &mut Vec<u8>, number: u64) {
+        let key = self.rng.usize(..self.next_offsets.len());
+        let second_key = (key + 1) % self.next_offsets.len();
+        let keys = [key].into_iter().chain((second_key != key).then_some(second_key));
+        match self.rng.u32(..100) {
             ..50 => {
-                self.next[key] += 1;
-                self.sends.write_to(lines, key, number);
+                self.next_offsets[key] += 1;
+                self.sends.write_to_key(lines, key, number);
             }
-            // The last two messages at most of one key, and the last one at most of another.
+            // Poll at most the last two messages of one key and the last message of another.
             50..90 => {
-                let behind = |(key, messages)| (key, self.behind(key, messages));
-                requests::poll(lines, number, keys.zip([2, 1]).map(behind));
+                let tail_offset = |(key, messages)| (key, self.random_tail_offset(key, messages));
+                requests::write_poll(lines, number, keys.zip([2, 1]).map(tail_offset));
             }
-            90..95 => requests::commit(lines, number, key, self.next[key].saturating_sub(1)),
-            _ => requests::list_committed(lines, number, keys),
+            90..95 => requests::write_commit_offsets(
+                lines,
+                number,
+                key,
+                self.next_offsets[key].saturating_sub(1),
+            ),
+            _ => requests::write_list_committed_offsets(lines, number, keys),
         }
     }
 
-    /// An offset from which on there are so many messages at most.
-    fn behind(&mut self, key: usize, messages: u64) -> u64 {
-        self.next[key].saturating_sub(self.random.u64(..=messages))
+    /// Returns a random offset at most `messages` before the end of the key's log.
+    fn random_tail_offset(&mut self, key: usize, messages: u64) -> u64 {
+        self.next_offsets[key].saturating_sub(self.rng.u64(..=messages))
     }
 }
 
@@ -101,16 +115,17 @@ mod tests {
 
     use super::*;
 
-    fn mix(count: u64, keys: u32) -> Vec<Value> {
-        let mut mix = Mix::new(SendWriter { keys, message_bytes: None });
-        let requests = Requests::generate(count, |lines, number| mix.write(lines, number));
+    fn generate_bodies(count: u64, keys: u32) -> Vec<Value> {
+        let mut mix = MixedWorkload::new(SendRequestWriter { keys, message_bytes: None });
+        let requests =
+            PregeneratedRequests::generate(count, |lines, number| mix.write_request(lines, number));
         let lines = requests.lines.split_inclusive(|&byte| byte == b'\n');
         lines.map(|line| serde_json::from_slice::<Value>(line).unwrap()["body"].take()).collect()
     }
 
     #[test]
-    fn the_mix_has_its_shares() {
-        let bodies = mix(20_000, 10);
+    fn request_types_have_expected_proportions() {
+        let bodies = generate_bodies(20_000, 10);
         assert_eq!(bodies.len(), 20_000);
         let share = |kind| bodies.iter().filter(|body| body["type"] == kind).count() / 200;
         assert!((49..=51).contains(&share("send")));
@@ -120,20 +135,21 @@ mod tests {
     }
 
     #[test]
-    fn polls_and_commits_are_at_the_tail() {
+    fn polls_and_commits_target_the_tail() {
         for keys in [1, 2, 10] {
             let mut sent = HashMap::<String, u64>::new();
-            for body in mix(5_000, keys) {
+            for body in generate_bodies(5_000, keys) {
                 let sent_to = |key: &str| sent.get(key).copied().unwrap_or(0);
                 let offsets = || body["offsets"].as_object().unwrap().iter();
-                let behind = || offsets().map(|(key, at)| sent_to(key) - at.as_u64().unwrap());
+                let lags =
+                    || offsets().map(|(key, offset)| sent_to(key) - offset.as_u64().unwrap());
                 match body["type"].as_str().unwrap() {
                     "send" => *sent.entry(body["key"].as_str().unwrap().into()).or_default() += 1,
                     "poll" => {
                         assert_eq!(offsets().len(), usize::min(2, keys.try_into().unwrap()));
-                        assert!(behind().sum::<u64>() <= 3);
+                        assert!(lags().sum::<u64>() <= 3);
                     }
-                    "commit_offsets" => assert!(behind().all(|messages| messages <= 1)),
+                    "commit_offsets" => assert!(lags().all(|messages| messages <= 1)),
                     _ => {}
                 }
             }

@@ -1,17 +1,17 @@
-//! Measures a running broker that speaks Kafka's protocol, with clients that do as little as they can.
+//! Benchmarks a running Kafka-compatible broker, using clients with minimal overhead.
 
+mod baseline;
 mod batch;
 mod compact;
 mod connection;
 mod consume;
-mod first;
-mod floor;
 mod groups;
 mod latency;
 mod produce;
+mod startup;
 mod tls;
 mod topics;
-mod transact;
+mod transactions;
 
 use std::io::{self, Read, Write as _};
 use std::sync::Barrier;
@@ -29,91 +29,91 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Encodable, HeaderVersion, StrBytes};
 use serde_json::{Map, Value};
 
-use crate::figures::Figure;
-use crate::usage::{Meter, ProcessStats};
+use crate::metrics::Metric;
+use crate::usage::{ProcessStatsReader, UsageMeter};
 use connection::Connection;
 
 const TOPIC_ALREADY_EXISTS: i16 = 36;
 
-/// The timestamp by which `ListOffsets` is asked for the offset of the next record.
-const LATEST: i64 = -1;
+/// The `ListOffsets` timestamp that requests the latest offset.
+const LATEST_TIMESTAMP: i64 = -1;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KafkaCommand {
-    /// Send records, as many as the broker takes, or at a rate.
-    Produce(produce::Produce),
-    /// Read a topic from its beginning.
-    Consume(consume::Consume),
-    /// Send records at a rate, and time them until consumers that wait at the end have them.
-    Latency(latency::Latency),
-    /// Have a topic compacted that has records, and wait until nothing more goes.
-    Compact(compact::Compact),
-    /// Send transactions, one after the other, as many as the broker takes.
-    Transact(transact::Transact),
-    /// Hold consumer groups of many members, and say what they miss.
-    Groups(groups::Join),
+    /// Produce records at maximum throughput or at a fixed rate.
+    Produce(produce::ProduceCommand),
+    /// Consume a topic from the beginning.
+    Consume(consume::ConsumeCommand),
+    /// Produce records at a fixed rate and measure end-to-end latency to tailing consumers.
+    Latency(latency::LatencyCommand),
+    /// Enable compaction on an existing topic and wait until it stops shrinking.
+    Compact(compact::CompactCommand),
+    /// Commit transactions back to back at maximum throughput.
+    Transact(transactions::TransactCommand),
+    /// Run large consumer groups and report lost sessions, rebalances and pauses.
+    Groups(groups::GroupsCommand),
     /// Create topics.
-    Topics(topics::Topics),
-    /// Wait for a broker that is being started until a topic's first records are read, and say how long that took.
-    First(first::First),
-    /// Be the least of a broker: append what comes to a file, sync it, and answer.
-    Floor(floor::Floor),
+    Topics(topics::TopicsCommand),
+    /// Measure the time until a starting broker serves a topic's first records.
+    Startup(startup::StartupCommand),
+    /// Run a minimal baseline broker that appends requests to a file, fsyncs it and responds.
+    Baseline(baseline::BaselineCommand),
 }
 
-/// A broker, and a topic on it.
+/// The broker and topic to benchmark.
 #[derive(Debug, Args)]
-pub(crate) struct Target {
-    /// The address of the broker.
+pub(crate) struct BenchmarkTarget {
+    /// Address of the broker.
     #[arg(long, value_name = "HOST:PORT")]
     bootstrap: String,
-    /// Connect by TLS, whatever the broker's certificate.
+    /// Connect with TLS, without verifying the broker's certificate.
     #[arg(long)]
     tls: bool,
-    /// The broker's process, if it runs on this machine: its CPU time and memory are measured, too.
+    /// Process ID of a local broker. Adds its CPU time and memory to the results.
     #[arg(long, value_name = "PID")]
     pid: Option<u32>,
-    /// The topic. It is created if it does not exist.
+    /// Topic to use. It is created if it does not exist.
     #[arg(long, value_name = "NAME", default_value = "straum-load")]
     topic: String,
-    /// The number of the topic's partitions.
+    /// Number of partitions in the topic.
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(i32).range(1..=100_000))]
     partitions: i32,
 }
 
 pub(crate) fn run(command: &KafkaCommand) -> Result<()> {
-    let figures = match command {
+    let metrics = match command {
         KafkaCommand::Produce(produce) => produce.run()?,
         KafkaCommand::Consume(consume) => consume.run()?,
         KafkaCommand::Latency(latency) => latency.run()?,
         KafkaCommand::Compact(compact) => compact.run()?,
         KafkaCommand::Transact(transact) => transact.run()?,
         KafkaCommand::Topics(topics) => topics.run()?,
-        KafkaCommand::First(first) => first.run()?,
-        KafkaCommand::Groups(groups) => return print(groups.run()?),
-        KafkaCommand::Floor(floor) => return floor.run(),
+        KafkaCommand::Startup(startup) => startup.run()?,
+        KafkaCommand::Groups(groups) => return print_json(groups.run()?),
+        KafkaCommand::Baseline(baseline) => return baseline.run(),
     };
-    print(object(figures))
+    print_json(to_json_object(metrics))
 }
 
-fn object(figures: Vec<Figure>) -> Map<String, Value> {
-    figures.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
+fn to_json_object(metrics: Vec<Metric>) -> Map<String, Value> {
+    metrics.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
 }
 
-fn print(figures: Map<String, Value>) -> Result<()> {
-    writeln!(io::stdout(), "{}", Value::Object(figures)).context("cannot write the figures")
+fn print_json(metrics: Map<String, Value>) -> Result<()> {
+    writeln!(io::stdout(), "{}", Value::Object(metrics)).context("cannot write the results")
 }
 
-impl Target {
+impl BenchmarkTarget {
     fn connect(&self) -> Result<Connection> {
         Connection::open(&self.bootstrap, self.tls)
     }
 
-    fn topic(&self) -> TopicName {
+    fn topic_name(&self) -> TopicName {
         TopicName(StrBytes::from_string(self.topic.clone()))
     }
 
     fn create_topic(&self) -> Result<()> {
-        self.create_topics(vec![self.topic()])
+        self.create_topics(vec![self.topic_name()])
     }
 
     fn create_topics(&self, names: Vec<TopicName>) -> Result<()> {
@@ -123,71 +123,79 @@ impl Target {
         };
         let topics = names.into_iter().map(topic).collect();
         let request = CreateTopicsRequest::default().with_topics(topics);
-        for topic in self.connect()?.ask(&request.with_timeout_ms(30_000), 4)?.topics {
+        for topic in self.connect()?.send_and_receive(&request.with_timeout_ms(30_000), 4)?.topics {
             let code = topic.error_code;
-            ensure!([0, TOPIC_ALREADY_EXISTS].contains(&code), "no topic is created: error {code}");
+            ensure!(
+                [0, TOPIC_ALREADY_EXISTS].contains(&code),
+                "failed to create topic: error code {code}"
+            );
         }
         Ok(())
     }
 
-    /// The offset of the next record of each partition. Empty if the broker keeps no records, as the floor does.
-    fn ends(&self) -> Result<Vec<i64>> {
+    /// Returns the end offset of each partition. The result is empty for the baseline broker, which
+    /// serves no records.
+    fn end_offsets(&self) -> Result<Vec<i64>> {
         let partition = |index| {
-            ListOffsetsPartition::default().with_partition_index(index).with_timestamp(LATEST)
+            ListOffsetsPartition::default()
+                .with_partition_index(index)
+                .with_timestamp(LATEST_TIMESTAMP)
         };
-        let topic = ListOffsetsTopic::default().with_name(self.topic());
+        let topic = ListOffsetsTopic::default().with_name(self.topic_name());
         let topic = topic.with_partitions((0..self.partitions).map(partition).collect());
         let request = ListOffsetsRequest::default().with_replica_id((-1).into());
         let request = request.with_topics(vec![topic]);
-        let error = |answer: &ListOffsetsResponse| {
-            let mut ends = answer.topics.iter().flat_map(|topic| &topic.partitions);
-            ends.find_map(|end| (end.error_code != 0).then_some(end.error_code))
+        let first_error = |response: &ListOffsetsResponse| {
+            let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+            partitions
+                .find_map(|partition| (partition.error_code != 0).then_some(partition.error_code))
         };
-        let answer = self.connect()?.ask_until(&request, 4, |answer| error(answer).is_none())?;
-        if let Some(error) = error(&answer) {
-            bail!("nobody says where the partitions end: error {error}");
+        let response =
+            self.connect()?.retry_until(&request, 4, |response| first_error(response).is_none())?;
+        if let Some(error) = first_error(&response) {
+            bail!("failed to list end offsets: error code {error}");
         }
-        let mut ends: Vec<_> =
-            answer.topics.into_iter().flat_map(|topic| topic.partitions).collect();
-        ends.sort_unstable_by_key(|end| end.partition_index);
-        Ok(ends.into_iter().map(|end| end.offset).collect())
+        let mut partitions: Vec<_> =
+            response.topics.into_iter().flat_map(|topic| topic.partitions).collect();
+        partitions.sort_unstable_by_key(|partition| partition.partition_index);
+        Ok(partitions.into_iter().map(|partition| partition.offset).collect())
     }
 
-    /// Measures the broker's process from now on, if it is known.
-    fn meter(&self) -> Result<Option<Meter>> {
-        self.pid.map(|pid| Meter::start(&ProcessStats::of_pid(pid)?)).transpose()
+    /// Starts measuring the broker's resource usage, if `--pid` was given.
+    fn start_meter(&self) -> Result<Option<UsageMeter>> {
+        self.pid.map(|pid| UsageMeter::start(&ProcessStatsReader::for_pid(pid)?)).transpose()
     }
 
-    /// Runs each client in a thread of its own, all from the same moment on. Returns their results, how long all of it took,
-    /// and the broker's meter.
+    /// Runs each client on its own thread, starting them all at once. Returns their results, the
+    /// total elapsed time and the broker's usage meter.
     fn run_clients<C: Send, T: Send>(
         &self,
         clients: Vec<C>,
         run: impl Fn(C) -> Result<T> + Sync,
-    ) -> Result<(Vec<T>, Duration, Option<Meter>)> {
-        let start = &Barrier::new(clients.len() + 1);
+    ) -> Result<(Vec<T>, Duration, Option<UsageMeter>)> {
+        let barrier = &Barrier::new(clients.len() + 1);
         let run = &run;
         thread::scope(|scope| {
             let spawn = |client| {
                 scope.spawn(move || {
-                    start.wait();
+                    barrier.wait();
                     run(client)
                 })
             };
             let threads: Vec<_> = clients.into_iter().map(spawn).collect();
-            let meter = self.meter();
-            start.wait();
-            let began = Instant::now();
+            let meter = self.start_meter();
+            barrier.wait();
+            let started = Instant::now();
             let results = threads
                 .into_iter()
                 .map(|thread| thread.join().map_err(|_| anyhow!("a client panicked"))?);
-            Ok((results.collect::<Result<_>>()?, began.elapsed(), meter?))
+            Ok((results.collect::<Result<_>>()?, started.elapsed(), meter?))
         })
     }
 }
 
-/// Writes a message with its header into an empty frame.
-fn put_frame<M: Encodable + HeaderVersion>(
+/// Encodes a length-prefixed header and message into `frame`, which must be empty.
+fn encode_frame<M: Encodable + HeaderVersion>(
     header: &impl Encodable,
     message: &M,
     version: i16,
@@ -201,7 +209,7 @@ fn put_frame<M: Encodable + HeaderVersion>(
     Ok(())
 }
 
-/// Reads a frame, and returns it without its length.
+/// Reads a frame and returns it without its length prefix.
 fn read_frame(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
@@ -210,12 +218,12 @@ fn read_frame(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// The figures of the broker's process.
-fn of_broker(meter: Option<Meter>, records: f64) -> Result<Vec<Figure>> {
+/// Returns the broker's CPU and memory metrics, or nothing if its process is not being measured.
+fn broker_metrics(meter: Option<UsageMeter>, records: f64) -> Result<Vec<Metric>> {
     let Some(meter) = meter else { return Ok(Vec::new()) };
-    let usage = meter.so_far()?;
+    let usage = meter.current_usage()?;
     Ok(vec![
         ("cpu_s_per_million", usage.cpu.as_secs_f64() * 1e6 / records),
-        crate::figures::peak(&usage),
+        crate::metrics::peak_memory_metric(&usage),
     ])
 }

@@ -1,15 +1,16 @@
-//! The machine on which figures were taken. Never fails: a name that cannot be found is `unknown`.
+//! Describes the machine that a benchmark ran on. Values that cannot be read are reported as
+//! `unknown`.
 
 use std::{fs, thread};
 
-pub(crate) struct Machine {
+pub(crate) struct MachineInfo {
     pub(crate) cores: usize,
     pub(crate) cpu: String,
     pub(crate) kernel: String,
 }
 
-impl Machine {
-    pub(crate) fn this() -> Self {
+impl MachineInfo {
+    pub(crate) fn detect() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let unknown = || "unknown".to_owned();
         let kernel = read("/proc/sys/kernel/osrelease").trim().to_owned();
@@ -20,7 +21,7 @@ impl Machine {
         }
     }
 
-    pub(crate) fn line(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         format!("{} cores, {}, Linux {}", self.cores, self.cpu, self.kernel)
     }
 }
@@ -35,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cpu_is_named() {
+    fn cpu_model_is_parsed_from_cpuinfo() {
         let cpuinfo = "processor\t: 0\nmodel name\t: Some CPU @ 2GHz\n\nmodel name\t: Other\n";
         assert_eq!(cpu_model(cpuinfo).unwrap(), "Some CPU @ 2GHz");
         assert_eq!(cpu_model(""), None);

@@ -1,14 +1,15 @@
-//! The program `straum-load`: measures a node that speaks Maelstrom's `kafka` workload, as a whole process
-//! over pipes, beside a floor that does no work. `kafka.rs` measures brokers.
+//! The `straum-load` benchmark client. It runs a node that implements Maelstrom's `kafka` workload
+//! as a child process, drives it over pipes, and compares it with a no-op baseline. The `kafka`
+//! module benchmarks brokers.
 
+mod affinity;
 mod args;
-mod figures;
+mod baseline;
 mod flood;
-mod floor;
 mod kafka;
 mod machine;
+mod metrics;
 mod node;
-mod pin;
 mod ping;
 mod replies;
 mod report;
@@ -26,70 +27,77 @@ use anyhow::{Context as _, Result};
 use clap::Parser as _;
 
 use args::{Cli, Command, MaelstromOptions, Mode};
-use figures::short;
-use node::{Program, Role};
-use report::Runs;
+use metrics::format_value;
+use node::{NodeRole, NodeSpec};
+use report::ModeResults;
 
-/// The codes of `straum-check`, where they mean the same.
-const BAD_ARGUMENTS: u8 = 254;
-const FAILED: u8 = 255;
+/// Exit codes, matching those of `straum-check` that have the same meaning.
+const EXIT_BAD_ARGUMENTS: u8 = 254;
+const EXIT_FAILED: u8 = 255;
 
 fn main() -> ExitCode {
-    let done = match Cli::try_parse() {
-        Ok(Cli { command: Some(Command::Floor), .. }) => floor::run(),
+    let result = match Cli::try_parse() {
+        Ok(Cli { command: Some(Command::Baseline), .. }) => baseline::run(),
         Ok(Cli { command: Some(Command::Kafka(command)), .. }) => kafka::run(&command),
         Ok(Cli { node, .. }) => node.context("--bin is missing").and_then(|node| run(&node)),
         Err(error) => {
             error.print().ok();
-            return ExitCode::from(if error.use_stderr() { BAD_ARGUMENTS } else { 0 });
+            return ExitCode::from(if error.use_stderr() { EXIT_BAD_ARGUMENTS } else { 0 });
         }
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             writeln!(io::stderr(), "straum-load: {error:#}").ok();
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_FAILED)
         }
     }
 }
 
-/// Measures in every mode that was asked for, and prints the figures.
+/// Runs every requested mode and prints the report.
 fn run(options: &MaelstromOptions) -> Result<()> {
-    let programs = programs(options)?;
+    let specs = node_specs(options)?;
     signals::kill_node_on_signals()?;
     let mut rows = Vec::new();
     for &mode in &options.mode {
-        rows.extend(run_mode(options, mode, &programs)?.rows(mode));
+        rows.extend(run_mode(options, mode, &specs)?.to_rows(mode));
     }
     report::print(options, &rows)
 }
 
-fn programs(options: &MaelstromOptions) -> Result<Vec<Program>> {
-    let node =
-        Program { role: Role::Node, bin: options.bin.clone(), args: options.node_args.clone() };
-    let beside = options.beside.clone();
-    let beside = beside.map(|bin| Program { role: Role::Beside, bin, args: Vec::new() });
-    let bin = env::current_exe().context("cannot find this program to start the floor")?;
-    let floor = Program { role: Role::Floor, bin, args: vec!["floor".into()] };
-    Ok([node].into_iter().chain(beside).chain([floor]).collect())
+fn node_specs(options: &MaelstromOptions) -> Result<Vec<NodeSpec>> {
+    let node = NodeSpec {
+        role: NodeRole::Node,
+        bin: options.bin.clone(),
+        args: options.node_args.clone(),
+    };
+    let reference = options.reference.clone();
+    let reference =
+        reference.map(|bin| NodeSpec { role: NodeRole::Reference, bin, args: Vec::new() });
+    let bin = env::current_exe()
+        .context("cannot locate the straum-load executable to start the baseline")?;
+    let baseline = NodeSpec { role: NodeRole::Baseline, bin, args: vec!["baseline".into()] };
+    Ok([node].into_iter().chain(reference).chain([baseline]).collect())
 }
 
-/// Runs the programs in turn, so that a disturbance of the machine is one for all of them. Prints a line for each run.
-fn run_mode(options: &MaelstromOptions, mode: Mode, programs: &[Program]) -> Result<Runs> {
-    let mut runs = Runs::default();
+/// Runs one mode, alternating between the nodes so that machine noise affects them equally. Prints
+/// a progress line for each run.
+fn run_mode(options: &MaelstromOptions, mode: Mode, specs: &[NodeSpec]) -> Result<ModeResults> {
+    let mut runs = ModeResults::default();
     for number in 1..=options.runs.get() {
-        for program in programs {
-            let figures = match mode {
-                Mode::Flood => flood::flood(options, program),
-                Mode::Mix => flood::mix(options, program),
-                Mode::Window => window::window(options, program),
-                Mode::Ping => ping::ping(options, program),
+        for spec in specs {
+            let metrics = match mode {
+                Mode::Flood => flood::run_flood(options, spec),
+                Mode::Mix => flood::run_mix(options, spec),
+                Mode::Window => window::run_window(options, spec),
+                Mode::Ping => ping::run_ping(options, spec),
             }?;
-            let (mode, role) = (mode.name(), program.role.name());
-            let shown = figures.iter().map(|(name, value)| format!("  {name} {}", short(*value)));
-            let shown: String = shown.collect();
-            writeln!(io::stderr(), "{mode} {number}/{} {role:6}{shown}", options.runs).ok();
-            runs.of(program.role).push(figures);
+            let (mode, role) = (mode.name(), spec.role.name());
+            let summary =
+                metrics.iter().map(|(name, value)| format!("  {name} {}", format_value(*value)));
+            let summary: String = summary.collect();
+            writeln!(io::stderr(), "{mode} {number}/{} {role:9}{summary}", options.runs).ok();
+            runs.for_role_mut(spec.role).push(metrics);
         }
     }
     Ok(runs)

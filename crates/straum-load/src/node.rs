@@ -1,4 +1,4 @@
-//! The process of a node, from start to end. Never decides what it is asked.
+//! Manages the child process of a node under test, independently of the workload.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -14,90 +14,90 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::process::Pid;
 
-use crate::pin::{CorePlacement, Pinned};
-use crate::replies::Replies;
+use crate::affinity::{AffinityGuard, CorePlacement};
+use crate::replies::ReplyReader;
 use crate::requests::INIT;
 use crate::signals;
-use crate::usage::ProcessStats;
-use crate::watchdog::{WaitCounter, Watchdog};
+use crate::usage::ProcessStatsReader;
+use crate::watchdog::{WaitSequence, Watchdog};
 
-/// How often the watchdog looks at a node. One that says nothing between two looks is killed.
-const SILENCE: Duration = Duration::from_secs(30);
+/// The watchdog's check interval. A node that produces no output between two checks is killed.
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(30);
 const STDERR_LINES: usize = 20;
-/// Longer stderr lines are shown in pieces.
+/// Longer stderr lines are split.
 const STDERR_LINE_BYTES: u64 = 1000;
 
-/// The column of the report that a program is measured for.
+/// A node's role in the benchmark, which determines its column in the report.
 #[derive(Clone, Copy)]
-pub(crate) enum Role {
+pub(crate) enum NodeRole {
     Node,
-    /// Another node, for comparison.
-    Beside,
-    Floor,
+    /// A second node, for comparison.
+    Reference,
+    Baseline,
 }
 
-impl Role {
+impl NodeRole {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Node => "node",
-            Self::Beside => "beside",
-            Self::Floor => "floor",
+            Self::Reference => "reference",
+            Self::Baseline => "baseline",
         }
     }
 }
 
-/// A program to measure.
-pub(crate) struct Program {
-    pub(crate) role: Role,
+/// The role and command line of a node to benchmark.
+pub(crate) struct NodeSpec {
+    pub(crate) role: NodeRole,
     pub(crate) bin: PathBuf,
     pub(crate) args: Vec<OsString>,
 }
 
-/// A running node.
-pub(crate) struct Node {
+/// A running node process.
+pub(crate) struct NodeProcess {
     child: Child,
     /// Dropped to close the node's stdin.
     pub(crate) stdin: Option<ChildStdin>,
-    pub(crate) replies: Replies<ChildStdout>,
-    pub(crate) stats: ProcessStats,
-    waits: WaitCounter,
+    pub(crate) replies: ReplyReader<ChildStdout>,
+    pub(crate) stats: ProcessStatsReader,
+    waits: WaitSequence,
     stderr: JoinHandle<VecDeque<String>>,
     watchdog: Watchdog,
 }
 
-/// Starts a program, sends `init`, lets `drive` measure it, and ends it.
-pub(crate) fn run<T>(
-    program: &Program,
+/// Starts a node, sends `init`, runs `drive` against it, and shuts it down.
+pub(crate) fn run_with_node<T>(
+    spec: &NodeSpec,
     cores: CorePlacement,
-    drive: impl FnOnce(&mut Node) -> Result<T>,
+    drive: impl FnOnce(&mut NodeProcess) -> Result<T>,
 ) -> Result<T> {
-    let (_pinned, node) = Pinned::start(cores, || Node::start(program))?;
+    let (_pinned, node) = AffinityGuard::pin_and_spawn(cores, || NodeProcess::spawn(spec))?;
     let mut node = node?;
     let outcome = node.init().and_then(|()| drive(&mut node));
-    node.end(outcome).with_context(|| program.bin.display().to_string())
+    node.shut_down(outcome).with_context(|| spec.bin.display().to_string())
 }
 
-impl Node {
-    fn start(program: &Program) -> Result<Self> {
-        let mut running = signals::running_node(); // A signal waits until it is known whom to kill.
-        let mut child = Command::new(&program.bin)
-            .args(&program.args)
+impl NodeProcess {
+    fn spawn(spec: &NodeSpec) -> Result<Self> {
+        let mut running = signals::lock_running_node(); // Blocks the signal handler until the PID is recorded.
+        let mut child = Command::new(&spec.bin)
+            .args(&spec.args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .process_group(0) // the watchdog kills it with all it started
+            .process_group(0) // Lets the watchdog kill the node and all its children.
             .spawn()
-            .with_context(|| format!("{} cannot be started", program.bin.display()))?;
+            .with_context(|| format!("cannot start {}", spec.bin.display()))?;
         *running = Some(Pid::from_child(&child));
-        let waits = WaitCounter::default();
+        let waits = WaitSequence::default();
         let stdout = child.stdout.take().context("no stdout")?;
         let stderr = child.stderr.take().context("no stderr")?;
         Ok(Self {
             stdin: child.stdin.take(),
-            replies: Replies::new(stdout, waits.clone()),
-            stats: ProcessStats::of(&child)?,
-            stderr: thread::spawn(move || last_lines(stderr)),
-            watchdog: Watchdog::watch(&child, waits.clone(), SILENCE),
+            replies: ReplyReader::new(stdout, waits.clone()),
+            stats: ProcessStatsReader::for_child(&child)?,
+            stderr: thread::spawn(move || read_last_lines(stderr)),
+            watchdog: Watchdog::start(&child, waits.clone(), WATCHDOG_INTERVAL),
             waits,
             child,
         })
@@ -108,69 +108,68 @@ impl Node {
         self.replies.read_init_ok()
     }
 
-    /// Writes a few lines, which fit into the pipe.
+    /// Writes a few lines, which must fit in the pipe.
     pub(crate) fn write(&mut self, lines: &[u8]) -> Result<()> {
-        let stdin = self.stdin.as_mut().context("its stdin is closed")?;
-        self.waits.during(|| stdin.write_all(lines)).context("stopped reading requests")
+        let stdin = self.stdin.as_mut().context("the node's stdin is closed")?;
+        self.waits.track(|| stdin.write_all(lines)).context("stopped reading requests")
     }
 
-    /// Writes in a thread of its own while this one reads.
-    pub(crate) fn stream<W: Send, R>(
+    /// Runs `write` on a separate thread while this thread runs `read`.
+    pub(crate) fn write_and_read<W: Send, R>(
         &mut self,
         write: impl FnOnce(&mut Option<ChildStdin>) -> io::Result<W> + Send,
-        read: impl FnOnce(&mut Replies<ChildStdout>) -> Result<R>,
+        read: impl FnOnce(&mut ReplyReader<ChildStdout>) -> Result<R>,
     ) -> Result<(W, R)> {
         let Self { stdin, replies, waits, .. } = self;
         thread::scope(|scope| {
             let writer = scope.spawn(move || write(stdin));
             let read = read(replies);
             if read.is_err() {
-                replies.close(); // or the node might wait for us, and the writer for the node
+                replies.close(); // Otherwise the node could block on us, and the writer on the node.
             }
-            let written =
-                waits.during(|| writer.join()).map_err(|_| anyhow!("the writer panicked"));
+            let written = waits.track(|| writer.join()).map_err(|_| anyhow!("the writer panicked"));
             let read = read?;
             Ok((written?.context("stopped reading requests")?, read))
         })
     }
 
-    /// Waits until there is something to read or room to write; true if there is something to read.
-    pub(crate) fn wait_for_replies_or_room(&mut self, stdin: &ChildStdin) -> Result<bool> {
+    /// Blocks until stdout is readable or stdin is writable. Returns whether stdout is readable.
+    pub(crate) fn wait_readable_or_writable(&mut self, stdin: &ChildStdin) -> Result<bool> {
         let stdout = self.replies.source()?;
-        let mut ends = [PollFd::new(stdin, PollFlags::OUT), PollFd::new(stdout, PollFlags::IN)];
-        self.waits.during(|| retry_on_intr(|| poll(&mut ends, None)))?;
-        Ok(!ends[1].revents().is_empty())
+        let mut fds = [PollFd::new(stdin, PollFlags::OUT), PollFd::new(stdout, PollFlags::IN)];
+        self.waits.track(|| retry_on_intr(|| poll(&mut fds, None)))?;
+        Ok(!fds[1].revents().is_empty())
     }
 
-    /// Closes the node's stdin and reads to the end of its replies, of which `expected` must have come in all.
+    /// Closes the node's stdin, drains its replies, and checks that there were `expected` in total.
     pub(crate) fn finish(&mut self, expected: u64) -> Result<()> {
         self.stdin = None;
         self.replies.finish(expected)
     }
 
-    /// Waits for the end of the process. An error gets its exit status and its last words.
-    fn end<T>(mut self, outcome: Result<T>) -> Result<T> {
-        // A node that still waits for us or writes to us learns that we are gone.
+    /// Waits for the process to exit. Adds its exit status and last stderr lines to any error.
+    fn shut_down<T>(mut self, outcome: Result<T>) -> Result<T> {
+        // Close both pipes to unblock a node that is still reading or writing.
         self.stdin = None;
         self.replies.close();
-        self.waits.during(|| signals::wait_for_death(Pid::from_child(&self.child)));
-        *signals::running_node() = None;
+        self.waits.track(|| signals::wait_for_exit(Pid::from_child(&self.child)));
+        *signals::lock_running_node() = None;
         let status = self.child.wait()?;
-        let stderr = self.waits.during(|| self.stderr.join()).unwrap_or_default();
-        let silent = self.watchdog.disarm();
-        let checked = outcome.and_then(|given| {
-            ensure!(status.success(), "answered everything but did not end well");
-            Ok(given)
+        let stderr = self.waits.track(|| self.stderr.join()).unwrap_or_default();
+        let was_killed = self.watchdog.disarm();
+        let checked = outcome.and_then(|value| {
+            ensure!(status.success(), "replied to all requests but exited with an error");
+            Ok(value)
         });
         checked.map_err(|error| {
-            let killed = if silent { " (killed: it had gone silent)" } else { "" };
-            anyhow!("{error:#}; {status}{killed}{}", quoted(&stderr))
+            let killed = if was_killed { " (killed by the watchdog: no output)" } else { "" };
+            anyhow!("{error:#}; {status}{killed}{}", format_stderr(&stderr))
         })
     }
 }
 
-/// Reads all of stderr, since a full pipe would stop the node, and keeps the end.
-fn last_lines(stream: impl Read) -> VecDeque<String> {
+/// Drains stderr, because a full pipe would block the node, and returns the last lines.
+fn read_last_lines(stream: impl Read) -> VecDeque<String> {
     let mut stream = BufReader::new(stream);
     let mut lines = VecDeque::new();
     let mut line = Vec::new();
@@ -184,12 +183,12 @@ fn last_lines(stream: impl Read) -> VecDeque<String> {
     lines
 }
 
-fn quoted(stderr: &VecDeque<String>) -> String {
+fn format_stderr(stderr: &VecDeque<String>) -> String {
     if stderr.is_empty() {
-        return "; it wrote nothing to stderr".to_owned();
+        return "; stderr was empty".to_owned();
     }
     let lines: Vec<_> = stderr.iter().map(String::as_str).collect();
-    format!("; its last stderr lines:\n  | {}", lines.join("\n  | "))
+    format!("; last stderr lines:\n  | {}", lines.join("\n  | "))
 }
 
 #[cfg(test)]
@@ -197,9 +196,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_stderr_is_kept() {
+    fn last_stderr_lines_are_retained() {
         let text = "first\n".repeat(10) + &"last\n".repeat(STDERR_LINES - 1) + "cut";
-        let lines = last_lines(text.as_bytes());
+        let lines = read_last_lines(text.as_bytes());
         assert_eq!((lines.len(), lines[0].as_str()), (STDERR_LINES, "last"));
         assert_eq!(lines[STDERR_LINES - 1], "cut");
     }

@@ -1,37 +1,41 @@
-//! The mode `ping`: one request at a time. Never has a second request on the way.
+//! The `ping` mode, which keeps exactly one request in flight.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
+use crate::affinity::CorePlacement;
 use crate::args::MaelstromOptions;
-use crate::figures::{self, Figure};
-use crate::node::{self, Node, Program};
-use crate::pin::CorePlacement;
+use crate::metrics::{self, Metric};
+use crate::node::{self, NodeProcess, NodeSpec};
 use crate::replies::check_ok;
-use crate::requests::Requests;
-use crate::usage::{Meter, Usage};
+use crate::requests::PregeneratedRequests;
+use crate::usage::{ResourceUsage, UsageMeter};
 
-/// Sends, on one core with the node.
-pub(crate) fn ping(options: &MaelstromOptions, program: &Program) -> Result<Vec<Figure>> {
-    let requests = Requests::sends(options, options.round_trips);
-    let (usage, round_trips) =
-        node::run(program, CorePlacement::Same, |node| drive(node, &requests))?;
-    Ok(figures::of_latencies(&usage, round_trips))
+/// Runs `ping` mode: sends only, sharing one core with the node.
+pub(crate) fn run_ping(options: &MaelstromOptions, spec: &NodeSpec) -> Result<Vec<Metric>> {
+    let requests = PregeneratedRequests::generate_sends(options, options.round_trips);
+    let (usage, round_trips) = node::run_with_node(spec, CorePlacement::Shared, |node| {
+        measure_round_trips(node, &requests)
+    })?;
+    Ok(metrics::latency_metrics(&usage, round_trips))
 }
 
-/// Times each request. Checks its reply outside of that time.
-pub(crate) fn drive(node: &mut Node, requests: &Requests) -> Result<(Usage, Vec<Duration>)> {
+/// Times each request's round trip. Reply validation is not included in the time.
+pub(crate) fn measure_round_trips(
+    node: &mut NodeProcess,
+    requests: &PregeneratedRequests,
+) -> Result<(ResourceUsage, Vec<Duration>)> {
     let mut round_trips = Vec::with_capacity(usize::try_from(requests.count)?);
-    let meter = Meter::start(&node.stats)?;
+    let meter = UsageMeter::start(&node.stats)?;
     for line in requests.lines.split_inclusive(|&byte| byte == b'\n') {
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         node.write(line)?;
         let reply = node.replies.read_reply()?;
-        round_trips.push(sent.elapsed());
+        round_trips.push(sent_at.elapsed());
         check_ok(reply)?;
     }
-    let usage = meter.so_far()?;
+    let usage = meter.current_usage()?;
     node.finish(requests.count)?;
     Ok((usage, round_trips))
 }

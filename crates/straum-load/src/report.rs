@@ -1,4 +1,4 @@
-//! Prints the figures, as a table or as JSON.
+//! Prints the benchmark results as a table or as JSON.
 
 use std::io::{self, Write as _};
 use std::{env, iter};
@@ -7,102 +7,109 @@ use anyhow::{Context as _, Result};
 use serde_json::{Map, Value, json};
 
 use crate::args::{MaelstromOptions, Mode};
-use crate::figures::{Figure, median, short};
-use crate::machine::Machine;
-use crate::node::Role;
+use crate::machine::MachineInfo;
+use crate::metrics::{Metric, format_value, median};
+use crate::node::NodeRole;
 
-/// The medians of one figure in one mode.
-pub(crate) struct Row {
+/// The medians of one metric in one mode.
+pub(crate) struct ReportRow {
     mode: Mode,
-    figure: &'static str,
+    metric: &'static str,
     node: f64,
-    beside: Option<f64>,
-    floor: f64,
+    reference: Option<f64>,
+    baseline: f64,
 }
 
-impl Row {
+impl ReportRow {
     fn cells(&self) -> [String; 7] {
-        let ratio = |to: f64| format!("{:.2}", self.node / to);
+        let ratio = |other: f64| format!("{:.2}", self.node / other);
         [
             self.mode.name().to_owned(),
-            self.figure.to_owned(),
-            short(self.node),
-            self.beside.map(short).unwrap_or_default(),
-            short(self.floor),
-            ratio(self.floor),
-            self.beside.map(ratio).unwrap_or_default(),
+            self.metric.to_owned(),
+            format_value(self.node),
+            self.reference.map(format_value).unwrap_or_default(),
+            format_value(self.baseline),
+            ratio(self.baseline),
+            self.reference.map(ratio).unwrap_or_default(),
         ]
     }
 }
 
-/// The figures of all runs of one mode.
+/// The metrics of every run of one mode.
 #[derive(Default)]
-pub(crate) struct Runs {
-    node: Vec<Vec<Figure>>,
-    beside: Vec<Vec<Figure>>,
-    floor: Vec<Vec<Figure>>,
+pub(crate) struct ModeResults {
+    node: Vec<Vec<Metric>>,
+    reference: Vec<Vec<Metric>>,
+    baseline: Vec<Vec<Metric>>,
 }
 
-impl Runs {
-    pub(crate) fn of(&mut self, role: Role) -> &mut Vec<Vec<Figure>> {
+impl ModeResults {
+    pub(crate) fn for_role_mut(&mut self, role: NodeRole) -> &mut Vec<Vec<Metric>> {
         match role {
-            Role::Node => &mut self.node,
-            Role::Beside => &mut self.beside,
-            Role::Floor => &mut self.floor,
+            NodeRole::Node => &mut self.node,
+            NodeRole::Reference => &mut self.reference,
+            NodeRole::Baseline => &mut self.baseline,
         }
     }
 
-    pub(crate) fn rows(&self, mode: Mode) -> Vec<Row> {
-        let across = |runs: &[Vec<Figure>], wanted: &str| {
-            let figures = runs.iter().flatten().filter(|(name, _)| *name == wanted);
-            median(figures.map(|(_, value)| *value).collect())
+    pub(crate) fn to_rows(&self, mode: Mode) -> Vec<ReportRow> {
+        let median_across = |runs: &[Vec<Metric>], metric: &str| {
+            let metrics = runs.iter().flatten().filter(|(name, _)| *name == metric);
+            median(metrics.map(|(_, value)| *value).collect())
         };
-        let figures = self.node.first().into_iter().flatten();
-        let row = |&(figure, _): &Figure| {
-            let (node, floor) = (across(&self.node, figure)?, across(&self.floor, figure)?);
-            Some(Row { mode, figure, node, beside: across(&self.beside, figure), floor })
+        let metrics = self.node.first().into_iter().flatten();
+        let row = |&(metric, _): &Metric| {
+            let (node, baseline) =
+                (median_across(&self.node, metric)?, median_across(&self.baseline, metric)?);
+            Some(ReportRow {
+                mode,
+                metric,
+                node,
+                reference: median_across(&self.reference, metric),
+                baseline,
+            })
         };
-        figures.filter_map(row).collect()
+        metrics.filter_map(row).collect()
     }
 }
 
-pub(crate) fn print(options: &MaelstromOptions, rows: &[Row]) -> Result<()> {
-    let machine = Machine::this();
+pub(crate) fn print(options: &MaelstromOptions, rows: &[ReportRow]) -> Result<()> {
+    let machine = MachineInfo::detect();
     let text = if options.json {
         format!("{}\n", to_json(options, &machine, rows))
     } else {
-        format!("{}\n\n{}", machine.line(), to_table(rows))
+        format!("{}\n\n{}", machine.summary(), to_table(rows))
     };
     io::stdout().lock().write_all(text.as_bytes()).context("cannot write the report")
 }
 
-fn to_table(rows: &[Row]) -> String {
-    let header = ["mode", "figure", "node", "beside", "floor", "ratio", "to beside"];
-    let beside = rows.iter().any(|row| row.beside.is_some());
-    let cells = iter::once(header.map(ToOwned::to_owned)).chain(rows.iter().map(Row::cells));
-    cells.map(|cells| line(&cells, beside)).collect()
+fn to_table(rows: &[ReportRow]) -> String {
+    let header = ["mode", "metric", "node", "reference", "baseline", "ratio", "ref ratio"];
+    let has_reference = rows.iter().any(|row| row.reference.is_some());
+    let cells = iter::once(header.map(ToOwned::to_owned)).chain(rows.iter().map(ReportRow::cells));
+    cells.map(|cells| format_line(&cells, has_reference)).collect()
 }
 
-fn line(cells: &[String; 7], with_beside: bool) -> String {
-    let [mode, figure, node, beside, floor, ratio, to_beside] = cells;
-    let begins = format!("{mode:8}  {figure:17}  {node:>10}");
-    if with_beside {
-        format!("{begins}  {beside:>10}  {floor:>10}  {ratio:>7}  {to_beside:>10}\n")
+fn format_line(cells: &[String; 7], has_reference: bool) -> String {
+    let [mode, metric, node, reference, baseline, ratio, reference_ratio] = cells;
+    let prefix = format!("{mode:8}  {metric:17}  {node:>10}");
+    if has_reference {
+        format!("{prefix}  {reference:>10}  {baseline:>10}  {ratio:>7}  {reference_ratio:>10}\n")
     } else {
-        format!("{begins}  {floor:>10}  {ratio:>7}\n")
+        format!("{prefix}  {baseline:>10}  {ratio:>7}\n")
     }
 }
 
-fn to_json(options: &MaelstromOptions, machine: &Machine, rows: &[Row]) -> Value {
+fn to_json(options: &MaelstromOptions, machine: &MachineInfo, rows: &[ReportRow]) -> Value {
     let mut modes = Map::new();
     for row in rows {
-        let mut figures =
-            json!({"node": row.node, "floor": row.floor, "ratio": row.node / row.floor});
-        if let Some(beside) = row.beside {
-            figures["beside"] = beside.into();
-            figures["ratio_to_beside"] = (row.node / beside).into();
+        let mut values =
+            json!({"node": row.node, "baseline": row.baseline, "ratio": row.node / row.baseline});
+        if let Some(reference) = row.reference {
+            values["reference"] = reference.into();
+            values["ratio_to_reference"] = (row.node / reference).into();
         }
-        modes.entry(row.mode.name()).or_insert_with(|| json!({}))[row.figure] = figures;
+        modes.entry(row.mode.name()).or_insert_with(|| json!({}))[row.metric] = values;
     }
     let command = env::args_os().map(|argument| argument.to_string_lossy().into_owned());
     json!({
@@ -122,24 +129,24 @@ fn to_json(options: &MaelstromOptions, machine: &Machine, rows: &[Row]) -> Value
 mod tests {
     use super::*;
 
-    fn example(beside: &[f64]) -> Vec<Row> {
+    fn example_rows(reference: &[f64]) -> Vec<ReportRow> {
         let runs = |values: &[f64]| {
             values.iter().map(|value| vec![("rate_per_s", value * 1e6), ("b", *value)]).collect()
         };
-        let (node, floor) = (runs(&[3.0, 1.0, 2.0]), runs(&[4.0, 9.0, 4.0]));
-        Runs { node, beside: runs(beside), floor }.rows(Mode::Flood)
+        let (node, baseline) = (runs(&[3.0, 1.0, 2.0]), runs(&[4.0, 9.0, 4.0]));
+        ModeResults { node, reference: runs(reference), baseline }.to_rows(Mode::Flood)
     }
 
-    fn table(rows: &[Row]) -> Vec<String> {
+    fn table_lines(rows: &[ReportRow]) -> Vec<String> {
         to_table(rows).lines().map(ToOwned::to_owned).collect()
     }
 
     #[test]
-    fn the_table_has_a_line_for_each_figure_with_the_ratio_of_the_medians() {
+    fn table_has_one_line_per_metric_with_ratio_of_medians() {
         assert_eq!(
-            table(&example(&[])),
+            table_lines(&example_rows(&[])),
             [
-                "mode      figure                   node       floor    ratio",
+                "mode      metric                   node    baseline    ratio",
                 "flood     rate_per_s            2000000     4000000     0.50",
                 "flood     b                       2.000       4.000     0.50",
             ]
@@ -147,11 +154,11 @@ mod tests {
     }
 
     #[test]
-    fn another_node_has_its_column_and_its_ratio() {
+    fn reference_node_adds_column_and_ratio() {
         assert_eq!(
-            table(&example(&[1.0, 8.0, 8.0])),
+            table_lines(&example_rows(&[1.0, 8.0, 8.0])),
             [
-                "mode      figure                   node      beside       floor    ratio   to beside",
+                "mode      metric                   node   reference    baseline    ratio   ref ratio",
                 "flood     rate_per_s            2000000     8000000     4000000     0.50        0.25",
                 "flood     b                       2.000       8.000       4.000     0.50        0.25",
             ]

@@ -1,4 +1,4 @@
-//! A signal that ends this program first kills the running node, with all processes that it started.
+//! Kills the running node and its child processes when a signal terminates `straum-load`.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -10,18 +10,18 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 
-/// The process group of the node that is running.
+/// The process group of the running node.
 static RUNNING_NODE: Mutex<Option<Pid>> = Mutex::new(None);
 
-/// Kills the running node on SIGINT and SIGTERM, from now on.
+/// Installs a handler that kills the running node on SIGINT and SIGTERM.
 pub(crate) fn kill_node_on_signals() -> Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     thread::spawn(move || {
         for signal in signals.forever() {
-            let running = running_node(); // Held to the end, or another node might start.
+            let running = lock_running_node(); // Held until exit, so that no other node can start.
             if let Some(node) = *running {
                 kill_process_group(node, Signal::KILL).ok();
-                wait_for_death(node);
+                wait_for_exit(node);
             }
             emulate_default_handler(signal).ok();
         }
@@ -29,15 +29,16 @@ pub(crate) fn kill_node_on_signals() -> Result<()> {
     Ok(())
 }
 
-/// Waits until the node is dead, and leaves its exit status to the thread that started it.
-pub(crate) fn wait_for_death(node: Pid) {
-    let died = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-    // An error means that it has been waited for already.
-    retry_on_intr(|| waitid(WaitId::Pid(node), died)).ok();
+/// Waits for the node to exit without reaping it, so that the thread that started it can collect
+/// the exit status.
+pub(crate) fn wait_for_exit(node: Pid) {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    // An error means that the process has already been reaped.
+    retry_on_intr(|| waitid(WaitId::Pid(node), options)).ok();
 }
 
-/// The running node. Whoever waits for its exit status sets this to none before: then the number may be given to another
-/// process.
-pub(crate) fn running_node() -> MutexGuard<'static, Option<Pid>> {
+/// Locks the PID of the running node. Set it to `None` before reaping the process, because the PID
+/// can then be reused.
+pub(crate) fn lock_running_node() -> MutexGuard<'static, Option<Pid>> {
     RUNNING_NODE.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! Kills a node that has gone silent, so that no run waits forever. Never strikes while the loader itself is busy.
+//! Kills an unresponsive node so that no run hangs. It never fires while the load generator itself
+//! is busy.
 
 use std::process::Child;
 use std::sync::Arc;
@@ -9,21 +10,23 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// Counts each beginning and each end of a wait for the node, so the number is odd while the loader waits. A wait ends with
-/// the first byte, so a long reply is no silence.
+/// A counter that is incremented at the start and end of each wait for the node, so it is odd while
+/// the load generator is waiting. A wait ends at the first byte, so a long reply does not count as
+/// a stall.
 #[derive(Clone, Default)]
-pub(crate) struct WaitCounter(Arc<AtomicU64>);
+pub(crate) struct WaitSequence(Arc<AtomicU64>);
 
-impl WaitCounter {
-    /// Counts `wait`, which may take as long as the node likes. Not to be nested.
-    pub(crate) fn during<T>(&self, wait: impl FnOnce() -> T) -> T {
+impl WaitSequence {
+    /// Runs `wait`, which may block on the node indefinitely, and counts it as a wait. Calls must
+    /// not be nested.
+    pub(crate) fn track<T>(&self, wait: impl FnOnce() -> T) -> T {
         self.0.fetch_add(1, Ordering::Relaxed);
-        let got = wait();
+        let result = wait();
         self.0.fetch_add(1, Ordering::Relaxed);
-        got
+        result
     }
 
-    fn now(&self) -> u64 {
+    fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -34,34 +37,35 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Kills the child's process group when a single wait lasts longer than the time between two looks.
-    pub(crate) fn watch(child: &Child, waits: WaitCounter, every: Duration) -> Self {
+    /// Starts a watchdog that kills the child's process group if a single wait spans two
+    /// consecutive checks.
+    pub(crate) fn start(child: &Child, waits: WaitSequence, interval: Duration) -> Self {
         let group = Pid::from_child(child);
         let (done, disarmed) = mpsc::channel();
         let thread = thread::spawn(move || {
-            let mut seen = waits.now();
-            while disarmed.recv_timeout(every) == Err(RecvTimeoutError::Timeout) {
-                let now = waits.now();
-                if is_silence(seen, now) {
+            let mut previous = waits.get();
+            while disarmed.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                let current = waits.get();
+                if is_stalled(previous, current) {
                     return kill_process_group(group, Signal::KILL).is_ok();
                 }
-                seen = now;
+                previous = current;
             }
             false
         });
         Self { done, thread }
     }
 
-    /// Stops watching; true if the child was killed.
+    /// Stops the watchdog and returns whether it killed the child.
     pub(crate) fn disarm(self) -> bool {
         drop(self.done);
         self.thread.join().unwrap_or(false)
     }
 }
 
-/// Whether a single wait has lasted since the last look.
-fn is_silence(seen: u64, now: u64) -> bool {
-    now == seen && now % 2 == 1
+/// Returns whether the same wait has been in progress since the previous check.
+fn is_stalled(previous: u64, current: u64) -> bool {
+    current == previous && current % 2 == 1
 }
 
 #[cfg(test)]
@@ -71,39 +75,39 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_millis(1);
+    const SHORT_INTERVAL: Duration = Duration::from_millis(1);
 
-    fn sleep(seconds: &str) -> Child {
+    fn spawn_sleep(seconds: &str) -> Child {
         Command::new("sleep").arg(seconds).process_group(0).spawn().unwrap()
     }
 
     #[test]
-    fn a_child_that_is_waited_for_in_vain_is_killed() {
-        let mut child = sleep("1000");
-        let waits = WaitCounter::default();
-        let watchdog = Watchdog::watch(&child, waits.clone(), SOON);
-        assert!(!waits.during(|| child.wait()).unwrap().success());
+    fn unresponsive_child_is_killed() {
+        let mut child = spawn_sleep("1000");
+        let waits = WaitSequence::default();
+        let watchdog = Watchdog::start(&child, waits.clone(), SHORT_INTERVAL);
+        assert!(!waits.track(|| child.wait()).unwrap().success());
         assert!(watchdog.disarm());
     }
 
     #[test]
-    fn a_child_is_left_alone_while_the_loader_is_busy() {
-        let mut child = sleep("0.2");
-        let waits = WaitCounter::default();
-        let watchdog = Watchdog::watch(&child, waits.clone(), SOON);
+    fn child_is_not_killed_while_generator_is_busy() {
+        let mut child = spawn_sleep("0.2");
+        let waits = WaitSequence::default();
+        let watchdog = Watchdog::start(&child, waits.clone(), SHORT_INTERVAL);
         assert!(
             child.wait().unwrap().success(),
-            "nobody has told the watchdog that it is waited for"
+            "the watchdog must not fire outside a tracked wait"
         );
         assert!(!watchdog.disarm());
     }
 
     #[test]
-    fn a_wait_that_got_something_is_no_silence() {
-        let waits = WaitCounter::default();
-        let first = waits.during(|| waits.now());
-        assert!(is_silence(first, first));
-        assert!(!is_silence(first, waits.now()), "it is over");
-        assert!(!is_silence(first, waits.during(|| waits.now())), "it is another one");
+    fn completed_wait_is_not_a_stall() {
+        let waits = WaitSequence::default();
+        let first = waits.track(|| waits.get());
+        assert!(is_stalled(first, first));
+        assert!(!is_stalled(first, waits.get()), "the wait has ended");
+        assert!(!is_stalled(first, waits.track(|| waits.get())), "this is a different wait");
     }
 }

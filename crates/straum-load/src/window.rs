@@ -1,5 +1,5 @@
-//! The mode `window`: sends, with a limit on those that are unanswered. Never waits in a write, since the node might wait for
-//! us to read.
+//! The `window` mode, which limits the number of in-flight sends. Writes are non-blocking, because
+//! the node may itself be blocked until its replies are read.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Write as _};
@@ -10,75 +10,84 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use rustix::io::ioctl_fionbio;
 
+use crate::affinity::CorePlacement;
 use crate::args::MaelstromOptions;
-use crate::figures::{self, Figure};
-use crate::node::{self, Node, Program};
-use crate::pin::CorePlacement;
-use crate::requests::Requests;
-use crate::usage::Meter;
+use crate::metrics::{self, Metric};
+use crate::node::{self, NodeProcess, NodeSpec};
+use crate::requests::PregeneratedRequests;
+use crate::usage::UsageMeter;
 
-/// Sends to the keys in turn, the k-th reply being that to the k-th request.
-pub(crate) fn window(options: &MaelstromOptions, program: &Program) -> Result<Vec<Figure>> {
-    let requests = Requests::sends(options, options.requests);
+/// Runs `window` mode: sends round-robin over the keys, matching the k-th reply to the k-th
+/// request.
+pub(crate) fn run_window(options: &MaelstromOptions, spec: &NodeSpec) -> Result<Vec<Metric>> {
+    let requests = PregeneratedRequests::generate_sends(options, options.requests);
     let size = usize::try_from(options.window.get())?;
-    node::run(program, CorePlacement::Same, |node| drive(node, &requests, size))
+    node::run_with_node(spec, CorePlacement::Shared, |node| {
+        measure_with_window(node, &requests, size)
+    })
 }
 
-fn drive(node: &mut Node, requests: &Requests, size: usize) -> Result<Vec<Figure>> {
-    let mut stdin = node.stdin.take().context("its stdin is closed")?;
+fn measure_with_window(
+    node: &mut NodeProcess,
+    requests: &PregeneratedRequests,
+    size: usize,
+) -> Result<Vec<Metric>> {
+    let mut stdin = node.stdin.take().context("the node's stdin is closed")?;
     ioctl_fionbio(&stdin, true)?;
     let count = usize::try_from(requests.count)?;
-    let mut window = Window::new(&requests.lines, size);
+    let mut window = RequestWindow::new(&requests.lines, size);
     window.latencies.reserve(count);
-    let meter = Meter::start(&node.stats)?;
+    let meter = UsageMeter::start(&node.stats)?;
     while window.latencies.len() < count {
         window.write(&mut stdin)?;
-        if !window.writing.is_empty() && !node.wait_for_replies_or_room(&stdin)? {
+        if !window.unwritten.is_empty() && !node.wait_readable_or_writable(&stdin)? {
             continue;
         }
-        let Some(replies) = node.replies.count_some()? else { bail!(node.replies.ended()) };
-        window.answered(replies).context("gave more replies than it was asked for")?;
+        let Some(replies) = node.replies.read_and_count()? else {
+            bail!(node.replies.early_eof_message())
+        };
+        window.record_replies(replies).context("sent more replies than requests")?;
     }
-    let usage = meter.so_far()?;
+    let usage = meter.current_usage()?;
     drop(stdin);
     node.finish(requests.count)?;
-    Ok(figures::of_latencies(&usage, window.latencies))
+    Ok(metrics::latency_metrics(&usage, window.latencies))
 }
 
-/// The requests that are on their way.
-struct Window<'r> {
+/// A sliding window of in-flight requests.
+struct RequestWindow<'r> {
     size: usize,
     unsent: &'r [u8],
-    /// Requests that have a place in the window and have not been written yet.
-    writing: &'r [u8],
-    /// The number of requests that got their place at a time, the oldest first.
-    unanswered: VecDeque<(Instant, usize)>,
-    room: usize,
+    /// Requests that are in the window but not yet written.
+    unwritten: &'r [u8],
+    /// When each group of requests entered the window, and its size, oldest first.
+    in_flight: VecDeque<(Instant, usize)>,
+    free_slots: usize,
     latencies: Vec<Duration>,
 }
 
-impl<'r> Window<'r> {
+impl<'r> RequestWindow<'r> {
     fn new(lines: &'r [u8], size: usize) -> Self {
         Self {
             size,
             unsent: lines,
-            writing: &[],
-            unanswered: VecDeque::new(),
-            room: size,
+            unwritten: &[],
+            in_flight: VecDeque::new(),
+            free_slots: size,
             latencies: Vec::new(),
         }
     }
 
-    /// Writes as much as the window and the pipe take.
+    /// Writes as much as the window and the pipe allow.
     fn write(&mut self, stdin: &mut ChildStdin) -> Result<()> {
-        if self.writing.is_empty() {
+        if self.unwritten.is_empty() {
             self.fill_window();
         }
-        if self.writing.is_empty() {
+        if self.unwritten.is_empty() {
             return Ok(());
         }
-        match stdin.write(self.writing) {
-            Ok(length) => self.writing = &self.writing[length..],
+        match stdin.write(self.unwritten) {
+            Ok(length) => self.unwritten = &self.unwritten[length..],
             Err(error)
                 if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => {}
             Err(error) => return Err(error).context("stopped reading requests"),
@@ -87,31 +96,31 @@ impl<'r> Window<'r> {
     }
 
     fn fill_window(&mut self) {
-        let ends = memchr::memchr_iter(b'\n', self.unsent).take(self.room);
+        let ends = memchr::memchr_iter(b'\n', self.unsent).take(self.free_slots);
         let (count, end) = ends.fold((0, 0), |(count, _), newline| (count + 1, newline + 1));
         if count > 0 {
-            (self.writing, self.unsent) = self.unsent.split_at(end);
-            self.room -= count;
-            self.unanswered.push_back((Instant::now(), count));
+            (self.unwritten, self.unsent) = self.unsent.split_at(end);
+            self.free_slots -= count;
+            self.in_flight.push_back((Instant::now(), count));
         }
     }
 
-    /// Notes that the oldest requests were answered; none if there are fewer than these.
-    fn answered(&mut self, replies: u64) -> Option<()> {
+    /// Completes the oldest `replies` requests. Returns `None` if fewer are in flight.
+    fn record_replies(&mut self, replies: u64) -> Option<()> {
         let now = Instant::now();
         let mut replies = usize::try_from(replies).ok()?;
         while replies > 0 {
-            let (at, requests) = self.unanswered.front_mut()?;
-            let both = usize::min(replies, *requests);
-            self.latencies.extend(iter::repeat_n(now.duration_since(*at), both));
-            *requests -= both;
+            let (entered_at, requests) = self.in_flight.front_mut()?;
+            let completed = usize::min(replies, *requests);
+            self.latencies.extend(iter::repeat_n(now.duration_since(*entered_at), completed));
+            *requests -= completed;
             if *requests == 0 {
-                self.unanswered.pop_front();
+                self.in_flight.pop_front();
             }
-            replies -= both;
-            self.room += both;
+            replies -= completed;
+            self.free_slots += completed;
         }
-        debug_assert!(self.room <= self.size);
+        debug_assert!(self.free_slots <= self.size);
         Some(())
     }
 }
@@ -123,37 +132,37 @@ mod tests {
     const LINES: &[u8] = b"1\n22\n333\n4444\n55555\n";
 
     #[test]
-    fn there_are_never_more_in_flight_than_the_window_holds() {
-        let mut window = Window::new(LINES, 2);
+    fn in_flight_requests_never_exceed_window() {
+        let mut window = RequestWindow::new(LINES, 2);
         window.fill_window();
-        assert_eq!(window.writing, b"1\n22\n");
-        window.answered(1).unwrap();
+        assert_eq!(window.unwritten, b"1\n22\n");
+        window.record_replies(1).unwrap();
         window.fill_window();
-        assert_eq!(window.writing, b"333\n");
-        window.answered(2).unwrap();
+        assert_eq!(window.unwritten, b"333\n");
+        window.record_replies(2).unwrap();
         window.fill_window();
-        assert_eq!(window.writing, b"4444\n55555\n");
-        window.answered(2).unwrap();
+        assert_eq!(window.unwritten, b"4444\n55555\n");
+        window.record_replies(2).unwrap();
         window.fill_window();
         assert_eq!((window.latencies.len(), window.unsent), (5, &b""[..]));
     }
 
     #[test]
-    fn a_latency_is_from_when_there_was_room_to_the_reply_of_that_number() {
-        let mut window = Window::new(LINES, 5);
+    fn latency_runs_from_window_entry_to_matching_reply() {
+        let mut window = RequestWindow::new(LINES, 5);
         window.fill_window();
         let earlier = Instant::now().checked_sub(Duration::from_secs(9)).unwrap();
-        window.unanswered = VecDeque::from([(earlier, 1), (Instant::now(), 4)]);
-        window.answered(3).unwrap();
+        window.in_flight = VecDeque::from([(earlier, 1), (Instant::now(), 4)]);
+        window.record_replies(3).unwrap();
         let long: Vec<_> =
             window.latencies.iter().map(|latency| *latency >= Duration::from_secs(9)).collect();
         assert_eq!(long, [true, false, false]);
     }
 
     #[test]
-    fn more_replies_than_requests_are_noticed() {
-        let mut window = Window::new(LINES, 2);
+    fn extra_replies_are_detected() {
+        let mut window = RequestWindow::new(LINES, 2);
         window.fill_window();
-        assert_eq!(window.answered(3), None);
+        assert_eq!(window.record_replies(3), None);
     }
 }

@@ -45,7 +45,7 @@ mod offset_fetch;
 mod offset_for_leader_epoch;
 mod peer_message;
 mod produce;
-pub mod read_ahead;
+pub mod remote_prefetch;
 mod sasl_authenticate;
 mod sasl_handshake;
 pub mod server;
@@ -53,7 +53,7 @@ pub mod session;
 mod sync_group;
 mod transactional;
 mod txn_offset_commit;
-mod unserved;
+mod unsupported;
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -67,217 +67,231 @@ use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
 
 use crate::api::call::{
-    Call, CloseConnection, HandlerFuture, PendingResponse, RequestContext, begun,
+    ApiCall, CloseConnection, HandlerFuture, PendingResponse, RequestContext, ready_handler,
 };
-use crate::api::server::Server;
+use crate::api::server::ServerState;
 use crate::api::session::Session;
-use crate::auth::access::Permissions;
-use crate::cluster::links;
+use crate::auth::authorizer::RequiredPermissions;
+use crate::cluster::peer_connections;
 use crate::metadata::acl_binding::Operation::{
     Alter, AlterConfigs, ClusterAction, Create, Delete, Describe, DescribeConfigs, IdempotentWrite,
     Read, Write,
 };
-use crate::protocol::shape::{self, Field};
-use crate::protocol::shapes;
+use crate::protocol::schema::{self, Field};
+use crate::protocol::schemas;
 
-/// A supported API.
+/// The definition of a supported API: its versions, request schema, permissions and handler.
 #[derive(Debug)]
-pub struct Api {
+pub struct ApiSpec {
     /// The API key.
     pub key: ApiKey,
     /// The lowest advertised version.
-    pub advertised: i16,
+    pub min_advertised_version: i16,
     /// The supported versions.
     pub versions: RangeInclusive<i16>,
     /// The first flexible version: lengths are varints, and structures have tagged fields
     /// (KIP-482).
-    pub flexible: i16,
-    /// The fields of the request.
-    pub shape: &'static [Field],
-    /// The permissions that it needs.
-    pub permissions: Permissions,
-    handle: fn(&Call) -> HandlerFuture<'_>,
+    pub first_flexible_version: i16,
+    /// The request schema.
+    pub schema: &'static [Field],
+    /// The permissions that the request requires.
+    pub permissions: RequiredPermissions,
+    handler: fn(&ApiCall) -> HandlerFuture<'_>,
 }
 
-const fn api(
+const fn api_spec(
     key: ApiKey,
     versions: RangeInclusive<i16>,
-    flexible: i16,
-    shape: &'static [Field],
-    permissions: Permissions,
-    handle: fn(&Call) -> HandlerFuture<'_>,
-) -> Api {
-    let advertised = *versions.start();
-    Api { key, advertised, versions, flexible, shape, permissions, handle }
+    first_flexible_version: i16,
+    schema: &'static [Field],
+    permissions: RequiredPermissions,
+    handler: fn(&ApiCall) -> HandlerFuture<'_>,
+) -> ApiSpec {
+    let min_advertised_version = *versions.start();
+    ApiSpec {
+        key,
+        min_advertised_version,
+        versions,
+        first_flexible_version,
+        schema,
+        permissions,
+        handler,
+    }
 }
 
 /// The supported APIs, ordered by API key.
 #[rustfmt::skip] // One API per line.
-pub const APIS: &[Api] = &[
+pub const APIS: &[ApiSpec] = &[
     // librdkafka disables compression unless version 0 is advertised (KAFKA-18659).
-    Api { advertised: 0, ..api(ApiKey::Produce, 3..=12, 9, shapes::PRODUCE, Permissions::NONE.topic(Write).transactional_id(Write), |call| Box::pin(produce::begin(call))) },
-    api(ApiKey::Fetch, 4..=16, 12, shapes::FETCH, Permissions::NONE.topic(Read), |call| Box::pin(fetch::begin(call))),
-    api(ApiKey::ListOffsets, 1..=8, 6, shapes::LIST_OFFSETS, Permissions::NONE.topic(Describe), |call| call.serve(list_offsets::handle)),
-    api(ApiKey::Metadata, 0..=12, 9, shapes::METADATA, Permissions::NONE.topic(Describe).cluster(Describe), |call| call.when_due(metadata::handle)),
-    api(ApiKey::OffsetCommit, 2..=9, 8, shapes::OFFSET_COMMIT, Permissions::NONE.group(Read).topic(Read), |call| call.coordinate_write(offset_commit::handle)),
-    api(ApiKey::OffsetFetch, 1..=9, 6, shapes::OFFSET_FETCH, Permissions::NONE.group(Describe).topic(Describe), |call| call.coordinate(offset_fetch::handle)),
-    api(ApiKey::FindCoordinator, 0..=6, 3, shapes::FIND_COORDINATOR, Permissions::NONE.group(Describe).transactional_id(Describe), |call| call.read(find_coordinator::handle)),
-    // segmentio/kafka-go and brod support only up to versions 1 and 0.
-    api(ApiKey::JoinGroup, 0..=9, 6, shapes::JOIN_GROUP, Permissions::NONE.group(Read), |call| call.coordinate_rebalance(join_group::handle)),
-    api(ApiKey::Heartbeat, 0..=4, 4, shapes::HEARTBEAT, Permissions::NONE.group(Read), |call| call.coordinate(heartbeat::handle)),
-    api(ApiKey::LeaveGroup, 0..=5, 4, shapes::LEAVE_GROUP, Permissions::NONE.group(Read), |call| call.coordinate(leave_group::handle)),
-    api(ApiKey::SyncGroup, 0..=5, 4, shapes::SYNC_GROUP, Permissions::NONE.group(Read), |call| call.coordinate_rebalance(sync_group::handle)),
-    api(ApiKey::DescribeGroups, 0..=5, 5, shapes::DESCRIBE_GROUPS, Permissions::NONE.group(Describe), |call| call.coordinate(describe_groups::handle)),
-    api(ApiKey::ListGroups, 0..=5, 3, shapes::LIST_GROUPS, Permissions::NONE.group(Describe).or_cluster(Describe), |call| call.coordinate(list_groups::handle)),
-    api(ApiKey::SaslHandshake, 0..=1, i16::MAX, shapes::SASL_HANDSHAKE, Permissions::NONE, |call| begun(Ok(sasl_handshake::refuse(call)))),
-    api(ApiKey::ApiVersions, 0..=4, 3, shapes::API_VERSIONS, Permissions::NONE, |call| begun(Ok(api_versions::begin(call)))),
-    api(ApiKey::CreateTopics, 2..=7, 5, shapes::CREATE_TOPICS, Permissions::NONE.topic(Create).or_cluster(Create), |call| call.serve(create_topics::handle)),
-    api(ApiKey::DeleteTopics, 1..=6, 4, shapes::DELETE_TOPICS, Permissions::NONE.topic(Delete).or_cluster(Delete), |call| call.serve(delete_topics::handle)),
-    api(ApiKey::DeleteRecords, 0..=2, 2, shapes::DELETE_RECORDS, Permissions::NONE.topic(Delete), |call| call.serve(delete_records::handle)),
-    api(ApiKey::InitProducerId, 0..=5, 2, shapes::INIT_PRODUCER_ID, Permissions::NONE.transactional_id(Write).cluster(IdempotentWrite), |call| call.serve(init_producer_id::handle)),
-    api(ApiKey::OffsetForLeaderEpoch, 2..=4, 4, shapes::OFFSET_FOR_LEADER_EPOCH, Permissions::NONE.topic(Describe).or_cluster(ClusterAction), |call| call.read(offset_for_leader_epoch::handle)),
-    api(ApiKey::AddPartitionsToTxn, 0..=3, 3, shapes::ADD_PARTITIONS_TO_TXN, Permissions::NONE.transactional_id(Write).topic(Write), |call| call.serve(add_partitions_to_txn::handle)),
-    api(ApiKey::AddOffsetsToTxn, 0..=4, 3, shapes::ADD_OFFSETS_TO_TXN, Permissions::NONE.transactional_id(Write).group(Read), |call| call.serve(add_offsets_to_txn::handle)),
-    api(ApiKey::EndTxn, 0..=5, 3, shapes::END_TXN, Permissions::NONE.transactional_id(Write), |call| call.serve(end_txn::handle)),
-    api(ApiKey::TxnOffsetCommit, 0..=5, 3, shapes::TXN_OFFSET_COMMIT, Permissions::NONE.transactional_id(Write).group(Read).topic(Read), |call| call.coordinate_write(txn_offset_commit::handle)),
-    api(ApiKey::DescribeAcls, 1..=3, 2, shapes::DESCRIBE_ACLS, Permissions::NONE.cluster(Describe), |call| call.read(describe_acls::handle)),
-    api(ApiKey::CreateAcls, 1..=3, 2, shapes::CREATE_ACLS, Permissions::NONE.cluster(Alter), |call| call.serve(create_acls::handle)),
-    api(ApiKey::DeleteAcls, 1..=3, 2, shapes::DELETE_ACLS, Permissions::NONE.cluster(Alter), |call| call.serve(delete_acls::handle)),
-    api(ApiKey::DescribeConfigs, 1..=4, 4, shapes::DESCRIBE_CONFIGS, Permissions::NONE.topic(DescribeConfigs).cluster(DescribeConfigs), |call| call.read(describe_configs::handle)),
-    api(ApiKey::AlterConfigs, 0..=2, 2, shapes::ALTER_CONFIGS, Permissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.serve(alter_configs::handle)),
-    api(ApiKey::DescribeLogDirs, 1..=4, 2, shapes::DESCRIBE_LOG_DIRS, Permissions::NONE.cluster(Describe), |call| call.read(describe_log_dirs::handle)),
-    api(ApiKey::SaslAuthenticate, 0..=2, 2, shapes::SASL_AUTHENTICATE, Permissions::NONE, |call| begun(Ok(sasl_authenticate::refuse(call)))),
-    api(ApiKey::CreatePartitions, 0..=3, 2, shapes::CREATE_PARTITIONS, Permissions::NONE.topic(Alter), |call| call.serve(create_partitions::handle)),
-    api(ApiKey::DeleteGroups, 0..=2, 2, shapes::DELETE_GROUPS, Permissions::NONE.group(Delete), |call| call.coordinate_write(delete_groups::handle)),
-    api(ApiKey::IncrementalAlterConfigs, 0..=1, 1, shapes::INCREMENTAL_ALTER_CONFIGS, Permissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.serve(incremental_alter_configs::handle)),
-    api(ApiKey::OffsetDelete, 0..=0, i16::MAX, shapes::OFFSET_DELETE, Permissions::NONE.group(Delete).topic(Read), |call| call.coordinate_write(offset_delete::handle)),
-    api(ApiKey::DescribeClientQuotas, 0..=1, 1, shapes::DESCRIBE_CLIENT_QUOTAS, Permissions::NONE.cluster(DescribeConfigs), |call| call.read(describe_client_quotas::handle)),
-    api(ApiKey::DescribeUserScramCredentials, 0..=0, 0, shapes::DESCRIBE_USER_SCRAM_CREDENTIALS, Permissions::NONE.cluster(Describe), |call| call.read(describe_user_scram_credentials::handle)),
-    api(ApiKey::AlterUserScramCredentials, 0..=0, 0, shapes::ALTER_USER_SCRAM_CREDENTIALS, Permissions::NONE.cluster(Alter), |call| call.serve(alter_user_scram_credentials::handle)),
-    api(ApiKey::DescribeCluster, 0..=1, 0, shapes::DESCRIBE_CLUSTER, Permissions::NONE.cluster(Describe), |call| call.read(describe_cluster::handle)),
-    api(ApiKey::DescribeProducers, 0..=0, 0, shapes::DESCRIBE_PRODUCERS, Permissions::NONE.topic(Read), |call| call.read(describe_producers::handle)),
-    api(ApiKey::DescribeTransactions, 0..=0, 0, shapes::DESCRIBE_TRANSACTIONS, Permissions::NONE.transactional_id(Describe).topic(Describe), |call| call.read(describe_transactions::handle)),
-    api(ApiKey::ListTransactions, 0..=2, 0, shapes::LIST_TRANSACTIONS, Permissions::NONE.transactional_id(Describe), |call| call.read(list_transactions::handle)),
-    api(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0, shapes::CONSUMER_GROUP_HEARTBEAT, Permissions::NONE.group(Read).topic(Describe), |call| call.coordinate(consumer_group_heartbeat::handle)),
-    api(ApiKey::ConsumerGroupDescribe, 0..=1, 0, shapes::CONSUMER_GROUP_DESCRIBE, Permissions::NONE.group(Describe).topic(Describe), |call| call.coordinate(consumer_group_describe::handle)),
-    api(ApiKey::DescribeTopicPartitions, 0..=0, 0, shapes::DESCRIBE_TOPIC_PARTITIONS, Permissions::NONE.topic(Describe), |call| call.read(describe_topic_partitions::handle)),
+    ApiSpec { min_advertised_version: 0, ..api_spec(ApiKey::Produce, 3..=12, 9, schemas::PRODUCE, RequiredPermissions::NONE.topic(Write).transactional_id(Write), |call| Box::pin(produce::handle(call))) },
+    api_spec(ApiKey::Fetch, 4..=16, 12, schemas::FETCH, RequiredPermissions::NONE.topic(Read), |call| Box::pin(fetch::handle(call))),
+    api_spec(ApiKey::ListOffsets, 1..=8, 6, schemas::LIST_OFFSETS, RequiredPermissions::NONE.topic(Describe), |call| call.run_on_connection_task(list_offsets::handle)),
+    api_spec(ApiKey::Metadata, 0..=12, 9, schemas::METADATA, RequiredPermissions::NONE.topic(Describe).cluster(Describe), |call| call.run_after_earlier_responses(metadata::handle)),
+    api_spec(ApiKey::OffsetCommit, 2..=9, 8, schemas::OFFSET_COMMIT, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_coordinator_write(offset_commit::handle)),
+    api_spec(ApiKey::OffsetFetch, 1..=9, 6, schemas::OFFSET_FETCH, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_in_coordinator(offset_fetch::handle)),
+    api_spec(ApiKey::FindCoordinator, 0..=6, 3, schemas::FIND_COORDINATOR, RequiredPermissions::NONE.group(Describe).transactional_id(Describe), |call| call.run_linearizable_read(find_coordinator::handle)),
+    // segmentio/kafka-go supports only up to version 1, and brod only version 0.
+    api_spec(ApiKey::JoinGroup, 0..=9, 6, schemas::JOIN_GROUP, RequiredPermissions::NONE.group(Read), |call| call.run_rebalance(join_group::handle)),
+    api_spec(ApiKey::Heartbeat, 0..=4, 4, schemas::HEARTBEAT, RequiredPermissions::NONE.group(Read), |call| call.run_in_coordinator(heartbeat::handle)),
+    api_spec(ApiKey::LeaveGroup, 0..=5, 4, schemas::LEAVE_GROUP, RequiredPermissions::NONE.group(Read), |call| call.run_in_coordinator(leave_group::handle)),
+    api_spec(ApiKey::SyncGroup, 0..=5, 4, schemas::SYNC_GROUP, RequiredPermissions::NONE.group(Read), |call| call.run_rebalance(sync_group::handle)),
+    api_spec(ApiKey::DescribeGroups, 0..=5, 5, schemas::DESCRIBE_GROUPS, RequiredPermissions::NONE.group(Describe), |call| call.run_in_coordinator(describe_groups::handle)),
+    api_spec(ApiKey::ListGroups, 0..=5, 3, schemas::LIST_GROUPS, RequiredPermissions::NONE.group(Describe).or_cluster(Describe), |call| call.run_in_coordinator(list_groups::handle)),
+    api_spec(ApiKey::SaslHandshake, 0..=1, i16::MAX, schemas::SASL_HANDSHAKE, RequiredPermissions::NONE, |call| ready_handler(Ok(sasl_handshake::reject(call)))),
+    api_spec(ApiKey::ApiVersions, 0..=4, 3, schemas::API_VERSIONS, RequiredPermissions::NONE, |call| ready_handler(Ok(api_versions::handle(call)))),
+    api_spec(ApiKey::CreateTopics, 2..=7, 5, schemas::CREATE_TOPICS, RequiredPermissions::NONE.topic(Create).or_cluster(Create), |call| call.run_on_connection_task(create_topics::handle)),
+    api_spec(ApiKey::DeleteTopics, 1..=6, 4, schemas::DELETE_TOPICS, RequiredPermissions::NONE.topic(Delete).or_cluster(Delete), |call| call.run_on_connection_task(delete_topics::handle)),
+    api_spec(ApiKey::DeleteRecords, 0..=2, 2, schemas::DELETE_RECORDS, RequiredPermissions::NONE.topic(Delete), |call| call.run_on_connection_task(delete_records::handle)),
+    api_spec(ApiKey::InitProducerId, 0..=5, 2, schemas::INIT_PRODUCER_ID, RequiredPermissions::NONE.transactional_id(Write).cluster(IdempotentWrite), |call| call.run_on_connection_task(init_producer_id::handle)),
+    api_spec(ApiKey::OffsetForLeaderEpoch, 2..=4, 4, schemas::OFFSET_FOR_LEADER_EPOCH, RequiredPermissions::NONE.topic(Describe).or_cluster(ClusterAction), |call| call.run_linearizable_read(offset_for_leader_epoch::handle)),
+    api_spec(ApiKey::AddPartitionsToTxn, 0..=3, 3, schemas::ADD_PARTITIONS_TO_TXN, RequiredPermissions::NONE.transactional_id(Write).topic(Write), |call| call.run_on_connection_task(add_partitions_to_txn::handle)),
+    api_spec(ApiKey::AddOffsetsToTxn, 0..=4, 3, schemas::ADD_OFFSETS_TO_TXN, RequiredPermissions::NONE.transactional_id(Write).group(Read), |call| call.run_on_connection_task(add_offsets_to_txn::handle)),
+    api_spec(ApiKey::EndTxn, 0..=5, 3, schemas::END_TXN, RequiredPermissions::NONE.transactional_id(Write), |call| call.run_on_connection_task(end_txn::handle)),
+    api_spec(ApiKey::TxnOffsetCommit, 0..=5, 3, schemas::TXN_OFFSET_COMMIT, RequiredPermissions::NONE.transactional_id(Write).group(Read).topic(Read), |call| call.run_coordinator_write(txn_offset_commit::handle)),
+    api_spec(ApiKey::DescribeAcls, 1..=3, 2, schemas::DESCRIBE_ACLS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_acls::handle)),
+    api_spec(ApiKey::CreateAcls, 1..=3, 2, schemas::CREATE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(create_acls::handle)),
+    api_spec(ApiKey::DeleteAcls, 1..=3, 2, schemas::DELETE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(delete_acls::handle)),
+    api_spec(ApiKey::DescribeConfigs, 1..=4, 4, schemas::DESCRIBE_CONFIGS, RequiredPermissions::NONE.topic(DescribeConfigs).cluster(DescribeConfigs), |call| call.run_linearizable_read(describe_configs::handle)),
+    api_spec(ApiKey::AlterConfigs, 0..=2, 2, schemas::ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(alter_configs::handle)),
+    api_spec(ApiKey::DescribeLogDirs, 1..=4, 2, schemas::DESCRIBE_LOG_DIRS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_log_dirs::handle)),
+    api_spec(ApiKey::SaslAuthenticate, 0..=2, 2, schemas::SASL_AUTHENTICATE, RequiredPermissions::NONE, |call| ready_handler(Ok(sasl_authenticate::reject(call)))),
+    api_spec(ApiKey::CreatePartitions, 0..=3, 2, schemas::CREATE_PARTITIONS, RequiredPermissions::NONE.topic(Alter), |call| call.run_on_connection_task(create_partitions::handle)),
+    api_spec(ApiKey::DeleteGroups, 0..=2, 2, schemas::DELETE_GROUPS, RequiredPermissions::NONE.group(Delete), |call| call.run_coordinator_write(delete_groups::handle)),
+    api_spec(ApiKey::IncrementalAlterConfigs, 0..=1, 1, schemas::INCREMENTAL_ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(incremental_alter_configs::handle)),
+    api_spec(ApiKey::OffsetDelete, 0..=0, i16::MAX, schemas::OFFSET_DELETE, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_coordinator_write(offset_delete::handle)),
+    api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_linearizable_read(describe_client_quotas::handle)),
+    api_spec(ApiKey::DescribeUserScramCredentials, 0..=0, 0, schemas::DESCRIBE_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_user_scram_credentials::handle)),
+    api_spec(ApiKey::AlterUserScramCredentials, 0..=0, 0, schemas::ALTER_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(alter_user_scram_credentials::handle)),
+    api_spec(ApiKey::DescribeCluster, 0..=1, 0, schemas::DESCRIBE_CLUSTER, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_cluster::handle)),
+    api_spec(ApiKey::DescribeProducers, 0..=0, 0, schemas::DESCRIBE_PRODUCERS, RequiredPermissions::NONE.topic(Read), |call| call.run_linearizable_read(describe_producers::handle)),
+    api_spec(ApiKey::DescribeTransactions, 0..=0, 0, schemas::DESCRIBE_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe).topic(Describe), |call| call.run_linearizable_read(describe_transactions::handle)),
+    api_spec(ApiKey::ListTransactions, 0..=2, 0, schemas::LIST_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe), |call| call.run_linearizable_read(list_transactions::handle)),
+    api_spec(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0, schemas::CONSUMER_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(consumer_group_heartbeat::handle)),
+    api_spec(ApiKey::ConsumerGroupDescribe, 0..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_in_coordinator(consumer_group_describe::handle)),
+    api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_linearizable_read(describe_topic_partitions::handle)),
 ];
 
-/// Starts handling a request. Returns its API key and the pending response. `None` closes the
-/// connection without a warning: an inter-broker message failed authentication.
+/// Starts handling a request, and returns its API key and the pending response.
+///
+/// Returns `None` if an inter-broker message fails authentication. The connection is then closed
+/// without a warning.
 ///
 /// # Errors
-/// [`CloseConnection`], if no response is possible.
-pub async fn begin(
+/// Returns [`CloseConnection`] if no response is possible.
+pub async fn dispatch(
     frame: &Bytes,
-    server: &Arc<Server>,
+    server: &Arc<ServerState>,
     session: &mut Session,
 ) -> Result<Option<(i16, PendingResponse)>, CloseConnection> {
-    if session.awaits_bare_token() {
-        let pending = sasl_authenticate::begin_bare(frame, server, session).await;
+    if session.expects_raw_token() {
+        let pending = sasl_authenticate::handle_raw_token(frame, server, session).await;
         return Ok(Some((ApiKey::SaslAuthenticate as i16, pending)));
     }
-    let api = |key| APIS.iter().find(|api| api.key as i16 == key);
-    let is_flexible = |key, version| api(key).is_some_and(|api| version >= api.flexible);
-    let header = shape::header(frame, is_flexible)
-        .map_err(|error| CloseConnection(format!("a request's header is broken: {error}")))?;
-    let (key, version, api) = (header.key, header.version, api(header.key));
-    if !session.admits(key) {
-        let missing = if session.must_be_broker {
-            "without a certificate: the client needs ssl.keystore.location"
+    let find_api = |key| APIS.iter().find(|spec| spec.key as i16 == key);
+    let is_flexible =
+        |key, version| find_api(key).is_some_and(|api| version >= api.first_flexible_version);
+    let header = schema::parse_header(frame, is_flexible)
+        .map_err(|error| CloseConnection(format!("malformed request header: {error}")))?;
+    let (key, version, api) = (header.key, header.version, find_api(header.key));
+    if !session.allows_api(key) {
+        let reason = if session.must_be_broker {
+            "without a client certificate: set ssl.keystore.location on the client"
         } else {
-            "before a login: the client needs security.protocol=SASL_SSL, or SASL_PLAINTEXT"
+            "before SASL authentication: set security.protocol to SASL_SSL or SASL_PLAINTEXT on the client"
         };
-        return Err(CloseConnection(format!("{} came {missing}", name(key))));
+        return Err(CloseConnection(format!("received {} request {reason}", api_name(key))));
     }
     let client_id = StrBytes::try_from(frame.slice(header.client_id)).unwrap_or_default();
-    let call = Call {
+    let call = ApiCall {
         key,
         correlation_id: header.correlation_id,
         context: RequestContext {
             version,
             client_id,
             client: Arc::clone(&session.client),
-            permissions: api.map_or(&Permissions::NONE, |api| &api.permissions),
-            has_credential: session.has_credential(),
-            producers: Arc::clone(&session.producers),
+            permissions: api.map_or(&RequiredPermissions::NONE, |api| &api.permissions),
+            has_credential: session.used_scram_credential(),
+            producer_history: Arc::clone(&session.producer_history),
         },
-        body: frame.slice(header.bytes..),
+        body: frame.slice(header.size_bytes..),
         server: Arc::clone(server),
     };
-    if key == links::PEER_MESSAGE {
-        return Ok(peer_message::begin(&call, session).await.map(|pending| (key, pending)));
+    if key == peer_connections::PEER_API_KEY {
+        return Ok(peer_message::handle(&call, session).await.map(|pending| (key, pending)));
     }
-    call.image().await?;
+    call.fresh_image().await?;
     let pending = match api.filter(|api| api.versions.contains(&version)) {
         Some(api) => {
-            shape::check(&call.body, api.shape, version, api.flexible).map_err(|error| {
-                CloseConnection(format!("{:?} version {version} is broken: {error}", api.key))
-            })?;
+            schema::validate(&call.body, api.schema, version, api.first_flexible_version).map_err(
+                |error| {
+                    CloseConnection(format!("malformed {:?} v{version} request: {error}", api.key))
+                },
+            )?;
             match api.key {
-                ApiKey::SaslHandshake => sasl_handshake::begin(&call, session)?,
-                ApiKey::SaslAuthenticate => sasl_authenticate::begin(&call, session).await?,
-                _ => (api.handle)(&call).await?,
+                ApiKey::SaslHandshake => sasl_handshake::handle(&call, session)?,
+                ApiKey::SaslAuthenticate => sasl_authenticate::handle(&call, session).await?,
+                _ => (api.handler)(&call).await?,
             }
         }
-        None => unserved::begin(&call)?,
+        None => unsupported::handle(&call)?,
     };
     Ok(Some((key, pending)))
 }
 
-/// The name of an API, or its key if it is unknown.
-fn name(key: i16) -> String {
+/// Returns the name of an API, or its key if it is unknown.
+fn api_name(key: i16) -> String {
     ApiKey::try_from(key).map_or_else(|()| key.to_string(), |key| format!("{key:?}"))
 }
 
 /// The `isolation.level` that excludes records of open and aborted transactions.
 const READ_COMMITTED: i8 = 1;
 
-/// The error code of an outcome: 0 for success.
-fn code<T>(outcome: &Result<T, ResponseError>) -> i16 {
-    outcome.as_ref().err().map_or(0, ResponseError::code)
+/// Returns the Kafka error code of a result, which is 0 for success.
+fn to_error_code<T>(result: &Result<T, ResponseError>) -> i16 {
+    result.as_ref().err().map_or(0, ResponseError::code)
 }
 
-/// The error code and the message of an outcome, for a response that has both.
-fn error_fields(outcome: Result<(), admin::ApiError>) -> (i16, Option<StrBytes>) {
-    match outcome {
+/// Returns the error code and error message of a result.
+fn error_code_and_message(result: Result<(), admin::ApiError>) -> (i16, Option<StrBytes>) {
+    match result {
         Ok(()) => (0, None),
-        Err((error, reason)) => (error.code(), Some(text(&reason))),
+        Err((error, reason)) => (error.code(), Some(to_wire_string(&reason))),
     }
 }
 
-/// An error with Kafka's default message.
-fn with_message(error: ResponseError) -> admin::ApiError {
+/// Pairs an error with Kafka's default message for it.
+fn to_api_error(error: ResponseError) -> admin::ApiError {
     (error, error.to_string())
 }
 
-/// An empty batch for one command per partition of a request. Each command repeats the group or the
-/// transactional id, so without the limit a request of 1 MB could take gigabytes.
-fn partition_batch() -> WriteBatch {
+/// Creates a size-limited write batch for requests that need one command per partition. Each
+/// command repeats the group id or transactional id, so without the limit a 1 MB request could use
+/// gigabytes.
+fn size_limited_write_batch() -> WriteBatch {
     WriteBatch::with_limit(16 << 20)
 }
 
-/// The duplicate names. Kafka responds to each with `INVALID_REQUEST`.
-fn repeated<T: Copy + Eq + Hash>(names: impl Iterator<Item = T>) -> HashSet<T> {
+/// Returns the names that occur more than once. Kafka rejects each with `INVALID_REQUEST`.
+fn find_duplicates<T: Copy + Eq + Hash>(names: impl Iterator<Item = T>) -> HashSet<T> {
     let mut seen = HashSet::new();
     names.filter(|name| !seen.insert(*name)).collect()
 }
 
 /// Checks that a group id is not empty.
-fn check_group(group: &str) -> Result<(), ResponseError> {
+fn validate_group_id(group: &str) -> Result<(), ResponseError> {
     if group.is_empty() { Err(ResponseError::InvalidGroupId) } else { Ok(()) }
 }
 
-/// The maximum length of a message in a response, in bytes. It may quote the client's input, and
-/// some versions limit strings to 32 KiB.
-const MAX_TEXT_BYTES: usize = 1_000;
+/// The maximum length of a string in a response, in bytes. Error messages may quote the client's
+/// input, and some versions limit strings to 32 KiB.
+const MAX_STRING_BYTES: usize = 1_000;
 
-/// A message for a response, truncated if it is too long.
-fn text(text: &str) -> StrBytes {
-    StrBytes::from_string(text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned())
+/// Converts a string for a response, truncating it to [`MAX_STRING_BYTES`].
+fn to_wire_string(string: &str) -> StrBytes {
+    StrBytes::from_string(string[..string.floor_char_boundary(MAX_STRING_BYTES)].to_owned())
 }
 
-/// An offset or a timestamp as Kafka encodes it.
-fn signed(number: u64) -> i64 {
+/// Converts an offset, timestamp or size to Kafka's signed representation.
+fn saturating_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -1,14 +1,14 @@
 //! Authentication (SASL) and authorization (ACLs), independent of requests and sockets.
 
-pub mod access;
+pub mod authorizer;
 pub mod oauth;
 pub mod plain;
 pub mod sasl;
 pub mod scram;
 pub mod unauthenticated;
 
-use crate::auth::oauth::Oauth;
-use crate::auth::plain::Passwords;
+use crate::auth::oauth::OauthValidator;
+use crate::auth::plain::PasswordVerifier;
 use crate::auth::unauthenticated::UnauthenticatedConnections;
 use crate::broker::handle::BrokerHandle;
 
@@ -16,20 +16,20 @@ use crate::broker::handle::BrokerHandle;
 #[derive(Debug)]
 pub struct Authenticator {
     broker: BrokerHandle,
-    /// Verifies PLAIN passwords.
-    pub passwords: Passwords,
-    /// Validates OAUTHBEARER tokens; `None` if that mechanism is not configured.
-    pub oauth: Option<Oauth>,
+    /// The verifier for PLAIN passwords.
+    pub passwords: PasswordVerifier,
+    /// The validator for OAUTHBEARER tokens; `None` if that mechanism is not configured.
+    pub oauth: Option<OauthValidator>,
     /// The limit on connections that have not authenticated yet.
     pub unauthenticated: UnauthenticatedConnections,
 }
 
 impl Authenticator {
-    /// An authenticator without OAUTHBEARER, for up to `max_connections` connections.
+    /// Creates an authenticator without OAUTHBEARER, for up to `max_connections` connections.
     pub fn new(broker: BrokerHandle, max_connections: u32) -> Self {
         Self {
             broker,
-            passwords: Passwords::default(),
+            passwords: PasswordVerifier::default(),
             oauth: None,
             unauthenticated: UnauthenticatedConnections::new(max_connections),
         }

@@ -1,9 +1,10 @@
 //! The broker's state machine, owned by one thread, and the handle through which everything else
 //! reaches it. Never touches a socket.
 //!
-//! Outside this module a [`Broker`] is only ever borrowed immutably. All writes pass through
-//! `Broker::propose`, and every reply is held back until what it reveals is durable. The two event
-//! loops differ only in what durable means: an fsync, or an entry in the shared journal.
+//! Code outside this module only borrows a [`Broker`] immutably. All writes go through
+//! `Broker::propose`, and a response is withheld until the state that it exposes is durable. The
+//! two event loops differ only in how state becomes durable: by an fsync, or by an entry in the
+//! shared journal.
 
 pub mod cluster_loop;
 pub mod coordination;
@@ -18,44 +19,47 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
-use straum_engine::{Engine, Now, Outcome, Refused, WriteBatch};
+use straum_engine::shared::ReplicaFailure;
+use straum_engine::{Engine, JournalFailure, Now, Outcome, Rejection, WriteBatch};
 use uuid::Uuid;
 
-use crate::broker::cluster_loop::Cluster;
+use crate::broker::cluster_loop::ClusterState;
 use crate::broker::delayed_fetches::DelayedFetches;
 use crate::cluster::handshake;
 use crate::cluster::journal::SharedJournal;
 use crate::cluster::membership::Membership;
-use crate::groups::coordinator::{Coordinator, LoadedShard};
+use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
 use crate::metadata::clients::Client;
-use crate::metadata::configs::Given;
+use crate::metadata::configs::ConfigMap;
 use crate::metadata::image::{MetadataImage, SUPPORTED_CLUSTER_VERSION};
-use crate::metadata::nodes::{Address, Node};
+use crate::metadata::nodes::{BrokerAddress, Node};
 use crate::metadata::registers::{
-    ACLS, CLUSTER_ID, CLUSTER_VERSION, TOPIC_PREFIX, USERS_SECRET, UnreadableRegister, set,
+    ACLS_ENFORCED, CLUSTER_ID, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET, TOPIC_PREFIX,
+    UnreadableRegister, set_register,
 };
 use crate::metadata::shards::{Shard, ShardOwner};
 use crate::metadata::topics::Topic;
 
-/// Why a proposal has no outcomes.
+/// The reason a proposed write batch failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteError {
     /// A condition failed, so no command ran. The published image includes the conflicting write.
     Conflict,
-    /// The batch was never journaled.
-    Rejected(Refused),
-    /// The journal did not decide in time. The batch may still be applied, in its original order.
+    /// The write batch was rejected before it reached the journal.
+    Rejected(Rejection),
+    /// The write timed out. It may still be applied, in its original order.
     Unavailable,
-    /// The broker has stopped. The batch may or may not be durable.
+    /// The broker has stopped. The write may or may not be durable.
     ShuttingDown,
 }
 
 impl WriteError {
-    /// The error for a client. An unknown outcome is `REQUEST_TIMED_OUT`, never a definite failure.
+    /// Returns the Kafka error code. An unknown outcome maps to `REQUEST_TIMED_OUT`, never to a
+    /// definite failure.
     pub fn error_code(&self) -> ResponseError {
         match self {
-            Self::Rejected(Refused::TooLarge { .. }) => ResponseError::MessageTooLarge,
-            Self::Rejected(Refused::Malformed(_)) => ResponseError::InvalidRequest,
+            Self::Rejected(Rejection::TooLarge { .. }) => ResponseError::MessageTooLarge,
+            Self::Rejected(Rejection::Invalid(_)) => ResponseError::InvalidRequest,
             Self::Rejected(_) => ResponseError::KafkaStorageError,
             Self::Conflict | Self::Unavailable | Self::ShuttingDown => {
                 ResponseError::RequestTimedOut
@@ -77,43 +81,63 @@ impl fmt::Display for WriteError {
 
 impl std::error::Error for WriteError {}
 
-/// The outcome of each command of a batch, in order.
+/// An error after which a broker must stop. Acknowledged writes remain durable.
+#[derive(Debug, thiserror::Error)]
+pub enum FatalError {
+    /// A write or an fsync of the local journal failed.
+    #[error(transparent)]
+    Journal(#[from] JournalFailure),
+    /// This broker's replica can no longer follow the shared journal.
+    #[error(transparent)]
+    Replica(#[from] ReplicaFailure),
+    /// The journal holds metadata that this build cannot read.
+    #[error(transparent)]
+    Metadata(#[from] UnreadableRegister),
+    /// The writes that create a cluster were rejected.
+    #[error(transparent)]
+    Bootstrap(#[from] Rejection),
+    /// The event loop ended without an error, as it does after a panic.
+    #[error("the broker's event loop exited unexpectedly")]
+    EventLoopExited,
+}
+
+/// The outcome of each command of a write batch, in order.
 pub type WriteResult = Result<Vec<Outcome>, WriteError>;
 
-/// A result on its way to the task that waits for it.
-type Reply = Box<dyn FnOnce() + Send>;
+/// A callback that delivers a result to the waiting task.
+type CompletionCallback = Box<dyn FnOnce() + Send>;
 
-fn send(replies: Vec<Reply>) {
-    for reply in replies {
-        reply();
+fn run_completions(completions: Vec<CompletionCallback>) {
+    for completion in completions {
+        completion();
     }
 }
 
 /// The recipient of a proposal's result.
-enum Proposer {
-    /// A request or a background task, once the result is durable.
+enum ProposalRecipient {
+    /// A request handler or background task. It receives the result once it is durable.
     Task(Box<dyn FnOnce(WriteResult) + Send>),
     /// The group coordinator, for a membership write.
     Coordinator(Shard),
-    /// The cluster's own heartbeats and shard moves, of which one round is in flight at a time.
+    /// Broker heartbeats and shard moves. Only one round of them is in flight at a time.
     Maintenance,
-    /// Nobody.
+    /// No recipient: the result is discarded.
     Detached,
 }
 
-enum Journal {
+enum JournalBackend {
     /// On a local disk, or in memory.
     Local(Box<Engine>),
-    Cluster(Box<Cluster>),
+    Cluster(Box<ClusterState>),
 }
 
-/// The settings with which a broker is started.
+/// The startup options of a broker.
 #[derive(Clone, Debug, Default)]
 pub struct BrokerOptions {
     /// The data directory; empty if the journal is not on a local disk.
     pub data_dir: PathBuf,
     /// The static broker configs.
-    pub configs: Given,
+    pub configs: ConfigMap,
     /// The principals that bypass ACLs at this broker, such as `User:admin`.
     pub super_users: HashSet<String>,
     /// Whether to enforce ACLs cluster-wide and permanently, before serving any request.
@@ -122,74 +146,85 @@ pub struct BrokerOptions {
 
 /// The state of a broker. Its public methods only read.
 pub struct Broker {
-    journal: Journal,
+    journal: JournalBackend,
     /// Invariant: the image of everything that the engine has applied, whenever a job runs.
     image: Arc<MetadataImage>,
-    coordinator: Coordinator,
-    /// Parking a fetch changes no durable state, so a read may do it.
+    coordinator: GroupCoordinator,
+    /// In a `RefCell` because a read may park a fetch, which changes no durable state.
     delayed_fetches: RefCell<DelayedFetches>,
-    /// The replies that the event loop sends once everything applied so far is durable.
-    replies: Vec<Reply>,
-    /// The reason why the event loop must stop without sending any more replies.
+    /// The completions that the event loop runs once everything applied so far is durable.
+    completions: Vec<CompletionCallback>,
+    /// A fatal error. The event loop must stop without running further completions.
     failure: Option<UnreadableRegister>,
     options: BrokerOptions,
+    /// The cluster id that this broker proposes if the journal has none.
+    proposed_cluster_id: String,
     now: Now,
-    clock_ms: u64,
+    wall_clock_ms: u64,
 }
 
 /// Construction.
 impl Broker {
-    /// A standalone broker. A new journal is bootstrapped, and synced.
+    /// Creates a standalone broker. A new journal is bootstrapped and fsynced.
     ///
     /// # Errors
-    /// The journal has unreadable metadata, or cannot be written.
+    /// Fails if the journal has unreadable metadata or cannot be written.
     pub fn standalone(
         engine: Engine,
         options: BrokerOptions,
         now: Now,
-    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
-        let mut broker = Self::new(Journal::Local(Box::new(engine)), options, now)?;
+    ) -> Result<Self, FatalError> {
+        let mut broker = Self::new(JournalBackend::Local(Box::new(engine)), options, now)?;
         for batch in broker.bootstrap_writes() {
             broker.local_engine().write(&batch)?;
             broker.local_engine().sync(now)?;
-            broker.update_image(batch.registers());
+            broker.update_image(batch.target_registers());
         }
         broker.reconcile_shards();
-        broker.check()?;
+        broker.check_failure()?;
         Ok(broker)
     }
 
-    /// A broker that joins the cluster of a shared journal, and is advertised at `address`.
+    /// Creates a broker that joins the cluster of a shared journal and advertises `address`.
     ///
     /// # Errors
-    /// [`UnreadableRegister`].
+    /// Fails if the journal has unreadable metadata.
     pub fn clustered(
         journal: SharedJournal,
-        address: Address,
+        address: BrokerAddress,
         options: BrokerOptions,
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
         let membership = Membership::new(address, journal.engine(), now);
-        Self::new(Journal::Cluster(Box::new(Cluster::new(journal, membership))), options, now)
+        Self::new(
+            JournalBackend::Cluster(Box::new(ClusterState::new(journal, membership))),
+            options,
+            now,
+        )
     }
 
-    fn new(journal: Journal, options: BrokerOptions, now: Now) -> Result<Self, UnreadableRegister> {
+    fn new(
+        journal: JournalBackend,
+        options: BrokerOptions,
+        now: Now,
+    ) -> Result<Self, UnreadableRegister> {
         let (configs, super_users) = (options.configs.clone(), options.super_users.clone());
         Ok(Self {
             image: MetadataImage::load(journal.engine(), configs, super_users)?,
             journal,
-            coordinator: Coordinator::default(),
+            coordinator: GroupCoordinator::default(),
             delayed_fetches: RefCell::default(),
-            replies: Vec::new(),
+            completions: Vec::new(),
             failure: None,
             options,
+            proposed_cluster_id: Uuid::new_v4().simple().to_string(),
             now,
-            clock_ms: now.time_ms,
+            wall_clock_ms: now.time_ms,
         })
     }
 }
 
-impl Journal {
+impl JournalBackend {
     fn engine(&self) -> &Engine {
         match self {
             Self::Local(engine) => engine,
@@ -207,97 +242,106 @@ impl Journal {
 
 /// Reads.
 impl Broker {
-    /// Logs, committed offsets and transactions, as far as this broker has applied the journal.
+    /// Returns the logs, committed offsets and transactions that this broker has applied.
     pub fn engine(&self) -> &Engine {
         self.journal.engine()
     }
 
-    /// The image of [`engine`](Self::engine). It may not be durable yet, so a
-    /// [`read_local`](handle::BrokerHandle::read_local) must not reveal it to a client.
+    /// Returns the metadata image of [`engine`](Self::engine). It may not be durable yet, so a
+    /// [`read_local`](handle::BrokerHandle::read_local) must not expose it to a client.
     pub fn image(&self) -> &MetadataImage {
         &self.image
     }
 
-    /// The group coordinator.
-    pub fn coordinator(&self) -> &Coordinator {
+    /// Returns whether this process created the cluster, as opposed to finding an existing one.
+    pub fn is_cluster_creator(&self) -> bool {
+        self.image.cluster_id() == Some(&self.proposed_cluster_id)
+    }
+
+    /// Returns the group coordinator.
+    pub fn coordinator(&self) -> &GroupCoordinator {
         &self.coordinator
     }
 
-    /// The parked fetches.
+    /// Returns the parked fetches.
     pub fn delayed_fetches(&self) -> RefMut<'_, DelayedFetches> {
         self.delayed_fetches.borrow_mut()
     }
 
-    /// The data directory; empty if the journal is not on a local disk.
+    /// Returns the data directory, which is empty if the journal is not on a local disk.
     pub fn data_dir(&self) -> &Path {
         &self.options.data_dir
     }
 
-    /// The time at startup plus the monotonic time since, so that a clock jump expires nothing.
+    /// Returns the startup time plus the monotonic time elapsed since, so that a clock jump expires
+    /// nothing.
     pub fn now(&self) -> Now {
         self.now
     }
 
-    /// The wall clock, in milliseconds since 1970. It may jump in either direction.
-    pub fn clock_ms(&self) -> u64 {
-        self.clock_ms
+    /// Returns the wall-clock time, in milliseconds since the Unix epoch. It may jump in either
+    /// direction.
+    pub fn wall_clock_ms(&self) -> u64 {
+        self.wall_clock_ms
     }
 
-    /// The other brokers; `None` for a standalone broker. Not for request handlers, which must not
-    /// depend on the storage mode.
+    /// Returns the cluster membership, or `None` for a standalone broker. Request handlers must not
+    /// use it, because they must not depend on the storage mode.
     pub fn membership(&self) -> Option<&Membership> {
         self.journal.membership()
     }
 
-    /// The id of this process, by which shards are owned and brokers address each other.
+    /// Returns the id of this process, which identifies it as a shard owner and to other brokers.
     pub fn instance_id(&self) -> i32 {
-        self.membership().map_or(Node::ONLY_ID, Membership::instance_id)
+        self.membership().map_or(Node::STANDALONE_ID, Membership::instance_id)
     }
 
-    /// The id by which clients know this broker. It survives a restart.
+    /// Returns the broker id that clients see. It is stable across restarts.
     pub fn node_id(&self) -> i32 {
-        self.membership().map_or(Node::ONLY_ID, Membership::node_id)
+        self.membership().map_or(Node::STANDALONE_ID, Membership::node_id)
     }
 
-    /// The live brokers, this one first, at their advertised addresses for the client's listener.
-    pub fn nodes(&self, client: &Client) -> Vec<Node> {
+    /// Returns the live brokers, this one first, with the addresses advertised for the client's
+    /// listener.
+    pub fn live_nodes(&self, client: &Client) -> Vec<Node> {
         match self.membership() {
-            Some(membership) => membership.live(self.now, client.listener),
+            Some(membership) => membership.live_nodes(self.now, client.listener),
             None => vec![client.broker.clone()],
         }
     }
 
-    /// Whether this broker is advertised as a partition's leader. Any broker serves any partition;
-    /// the leader compacts it and reports its size.
-    pub fn leads(&self, topic: &Topic, partition: i32) -> bool {
-        self.membership().is_none_or(|membership| membership.leads(topic.id, partition, self.now))
+    /// Returns whether this broker is advertised as a partition's leader. Any broker can serve any
+    /// partition; the leader compacts it and reports its size.
+    pub fn is_partition_leader(&self, topic: &Topic, partition: i32) -> bool {
+        self.membership()
+            .is_none_or(|membership| membership.is_partition_leader(topic.id, partition, self.now))
     }
 
-    /// The load of the shard of a group or a transactional id, if this broker coordinates it.
-    pub fn coordinated(&self, name: &str) -> Option<LoadedShard> {
-        self.coordinator.loaded(Shard::of(name))
+    /// Returns the shard of a group or transactional id, if this broker coordinates it.
+    pub fn coordinated_shard(&self, id: &str) -> Option<LoadedShard> {
+        self.coordinator.loaded_shard(Shard::for_id(id))
     }
 
-    /// Whether this broker runs the background maintenance that a cluster needs only once.
+    /// Returns whether this broker runs the cluster-wide background maintenance.
     pub fn runs_maintenance(&self) -> bool {
-        self.coordinator.loaded(Shard::FIRST).is_some()
+        self.coordinator.loaded_shard(Shard::FIRST).is_some()
     }
 
-    /// The coordinator of a shard, at its advertised address; `None` if it has no live owner.
+    /// Returns the broker that coordinates a shard, or `None` if the shard has no live owner.
     pub fn coordinator_node(&self, client: &Client, shard: Shard) -> Option<Node> {
         let Some(membership) = self.membership() else { return Some(client.broker.clone()) };
         membership.node(self.image.shard_owner(shard).broker?, self.now, client.listener)
     }
 
-    /// Whether every shard is loaded here or owned by another live broker. If not, listing the
-    /// groups of all brokers would miss some.
+    /// Returns whether every shard is loaded here or owned by another live broker. If not, listing
+    /// the groups of all brokers would miss some.
     pub fn has_all_coordinators(&self) -> bool {
         let is_live_peer = |id| {
             id != self.instance_id()
-                && self.membership().is_some_and(|it| it.is_alive(id, self.now))
+                && self.membership().is_some_and(|membership| membership.is_alive(id, self.now))
         };
         Shard::all().all(|shard| {
-            self.coordinator.loaded(shard).is_some()
+            self.coordinator.loaded_shard(shard).is_some()
                 || self.image.shard_owner(shard).broker.is_some_and(is_live_peer)
         })
     }
@@ -305,39 +349,44 @@ impl Broker {
 
 /// State transitions, for the event loops and the handle.
 impl Broker {
-    /// The only way to write. The batch takes its place in the journal's order now.
-    fn propose(&mut self, batch: &WriteBatch, proposer: Proposer) {
-        let written = match &mut self.journal {
+    /// Proposes a write batch, which fixes its order in the journal. All writes go through here.
+    fn propose(&mut self, batch: &WriteBatch, proposer: ProposalRecipient) {
+        let result = match &mut self.journal {
             _ if batch.is_empty() => Ok(Vec::new()),
-            Journal::Local(engine) => engine.write(batch),
-            Journal::Cluster(cluster) => match cluster.journal.propose(batch) {
-                Ok(token) => return cluster.track(token, proposer, self.now),
-                Err(rejected) => Err(rejected),
+            JournalBackend::Local(engine) => engine.write(batch),
+            JournalBackend::Cluster(cluster) => match cluster.journal.propose(batch) {
+                Ok(token) => return cluster.track_proposal(token, proposer, self.now),
+                Err(rejection) => Err(rejection),
             },
         };
-        let result = written.map_err(WriteError::Rejected).and_then(unless_conflict);
+        let result = result.map_err(WriteError::Rejected).and_then(check_conflict);
         if result.is_ok() {
-            self.update_image(batch.registers());
+            self.update_image(batch.target_registers());
         }
-        self.complete(proposer, result);
+        self.complete_proposal(proposer, result);
     }
 
-    /// Delivers the final result of a proposal. The image is up to date.
-    fn complete(&mut self, proposer: Proposer, result: WriteResult) {
+    /// Delivers the final result of a proposal. The image must already be up to date.
+    fn complete_proposal(&mut self, proposer: ProposalRecipient, result: WriteResult) {
         match (proposer, result) {
-            (Proposer::Task(reply), result) => self.replies.push(Box::new(move || reply(result))),
-            (Proposer::Coordinator(shard), Err(WriteError::Rejected(error))) => {
+            (ProposalRecipient::Task(callback), result) => {
+                self.completions.push(Box::new(move || callback(result)));
+            }
+            (ProposalRecipient::Coordinator(shard), Err(WriteError::Rejected(error))) => {
                 tracing::warn!(shard = shard.index(), %error, "group metadata write rejected");
-                self.coordinator.rejected(shard);
+                self.coordinator.on_write_rejected(shard);
                 self.reconcile_shards();
             }
-            (Proposer::Coordinator(shard), result) => {
-                self.coordinator.decided(shard, result.is_ok());
+            (ProposalRecipient::Coordinator(shard), result) => {
+                self.coordinator.on_write_completed(shard, result.is_ok());
             }
-            (Proposer::Maintenance | Proposer::Detached, Err(WriteError::Rejected(error))) => {
+            (
+                ProposalRecipient::Maintenance | ProposalRecipient::Detached,
+                Err(WriteError::Rejected(error)),
+            ) => {
                 tracing::warn!(%error, "background write rejected");
             }
-            (Proposer::Maintenance | Proposer::Detached, _) => {}
+            (ProposalRecipient::Maintenance | ProposalRecipient::Detached, _) => {}
         }
     }
 
@@ -352,7 +401,7 @@ impl Broker {
             if let Some((id, logs)) = previous
                 && self.image.topic_by_id(id).is_none()
             {
-                logs.iter().for_each(|log| self.delayed_fetches.get_mut().log_removed(log));
+                logs.iter().for_each(|log| self.delayed_fetches.get_mut().on_log_deleted(log));
             }
         }
     }
@@ -360,65 +409,70 @@ impl Broker {
     /// Loads the shards that this broker owns according to the image, and unloads all others.
     fn reconcile_shards(&mut self) {
         let owns = |owner: ShardOwner| match &self.journal {
-            Journal::Local(_) => true,
-            Journal::Cluster(cluster) => cluster.coordinates(owner),
+            JournalBackend::Local(_) => true,
+            JournalBackend::Cluster(cluster) => cluster.is_coordinator(owner),
         };
         let loaded = self.coordinator.reconcile(self.journal.engine(), &self.image, owns, self.now);
         self.failure = self.failure.take().or(loaded.err());
     }
 
-    /// The writes that a journal needs before any request is served. None once it has them all.
+    /// Returns the writes that a journal still needs before any request can be served.
     fn bootstrap_writes(&self) -> Vec<WriteBatch> {
         let mut batches = Vec::new();
         if self.image.cluster_id().is_none() {
             let mut batch = WriteBatch::default();
-            batch.require(CLUSTER_ID, 0);
-            batch.push(&set(CLUSTER_ID, Uuid::new_v4().simple().to_string().as_bytes()));
-            batch.push(&set(CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION.to_string().as_bytes()));
-            batch.push(&set(USERS_SECRET, &handshake::random()));
+            batch.require_version(CLUSTER_ID, 0);
+            batch.push(&set_register(CLUSTER_ID, self.proposed_cluster_id.as_bytes()));
+            batch.push(&set_register(
+                CLUSTER_VERSION,
+                SUPPORTED_CLUSTER_VERSION.to_string().as_bytes(),
+            ));
+            batch.push(&set_register(FAKE_CREDENTIAL_SECRET, &handshake::random_bytes()));
             batches.push(batch);
         }
         if self.options.enforce_acls && !self.image.acls().are_enforced() {
-            batches.push(set(ACLS, b"").into());
+            batches.push(set_register(ACLS_ENFORCED, b"").into());
         }
         batches
     }
 
     /// Advances the clock, which expires group sessions and completes rebalances.
     fn set_time(&mut self, now: Now) {
-        self.clock_ms = now.time_ms;
-        let passed_ms = now.elapsed_ms.saturating_sub(self.now.elapsed_ms);
-        self.now = Now { time_ms: self.now.time_ms + passed_ms, ..now };
+        self.wall_clock_ms = now.time_ms;
+        let elapsed_ms = now.elapsed_ms.saturating_sub(self.now.elapsed_ms);
+        self.now = Now { time_ms: self.now.time_ms + elapsed_ms, ..now };
         match &mut self.journal {
-            Journal::Local(engine) => engine.set_time(self.now),
-            Journal::Cluster(cluster) => cluster.journal.set_time(self.now),
+            JournalBackend::Local(engine) => engine.set_time(self.now),
+            JournalBackend::Cluster(cluster) => cluster.journal.set_time(self.now),
         }
         self.coordinator.groups_mut().tick(&self.image, self.now);
         for (shard, batch) in self.coordinator.take_writes(self.journal.engine()) {
-            self.propose(&batch, Proposer::Coordinator(shard));
+            self.propose(&batch, ProposalRecipient::Coordinator(shard));
         }
     }
 
-    /// Whether the broker may go on.
-    fn check(&self) -> Result<(), UnreadableRegister> {
+    /// Returns the fatal error, if one has occurred.
+    fn check_failure(&self) -> Result<(), UnreadableRegister> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
     fn local_engine(&mut self) -> &mut Engine {
-        let Journal::Local(engine) = &mut self.journal else { unreachable!("it is standalone") };
+        let JournalBackend::Local(engine) = &mut self.journal else {
+            unreachable!("the broker is standalone")
+        };
         engine
     }
 }
 
-/// The outcomes of a batch, unless one of its conditions failed.
-fn unless_conflict(outcomes: Vec<Outcome>) -> WriteResult {
+/// Converts a failed condition to [`WriteError::Conflict`].
+fn check_conflict(outcomes: Vec<Outcome>) -> WriteResult {
     match outcomes.first() {
         Some(Outcome::Conflict) => Err(WriteError::Conflict),
         _ => Ok(outcomes),
     }
 }
 
-/// Drives a broker without an event loop, on a test's clock.
+/// Test helpers that drive a broker without an event loop, on a simulated clock.
 #[cfg(test)]
 impl Broker {
     pub(crate) fn in_memory(now: Now) -> Self {
@@ -426,16 +480,16 @@ impl Broker {
     }
 
     pub(crate) fn write(&mut self, batch: &WriteBatch) {
-        self.propose(batch, Proposer::Detached);
+        self.propose(batch, ProposalRecipient::Detached);
         let now = self.now;
         self.local_engine().sync(now).unwrap();
     }
 
     /// Creates a topic with one partition and the default configs. Returns its log's name.
     pub(crate) fn create_topic(&mut self, name: &str) -> String {
-        use crate::metadata::{configs::Configs, topics};
+        use crate::metadata::{configs::TopicConfigs, topics};
         let (mut batch, id) = (WriteBatch::default(), Uuid::new_v4());
-        topics::put(&mut batch, name, id, 1, &Configs::default());
+        topics::push_upsert_command(&mut batch, name, id, 1, &TopicConfigs::default());
         self.write(&batch);
         straum_engine::partition_log(id.as_u128(), 0)
     }
@@ -444,7 +498,10 @@ impl Broker {
         self.set_time(now);
     }
 
-    pub(crate) fn coordinate(&mut self, work: impl FnOnce(&mut coordination::Coordination<'_>)) {
-        coordination::Coordination::run(self, work);
+    pub(crate) fn run_in_coordinator(
+        &mut self,
+        work: impl FnOnce(&mut coordination::CoordinatorContext<'_>),
+    ) {
+        coordination::CoordinatorContext::run(self, work);
     }
 }

@@ -1,11 +1,98 @@
-//! The parts of the program `straum` around its broker: settings, start and diagnosis.
+//! The command line of the `straum` binary. Each subcommand has a module.
 
-pub mod config_options;
-pub mod doctor;
+mod config_options;
+mod doctor;
+mod error;
+mod jwks;
 mod listeners;
-pub mod log_limit;
-mod oauth_keys;
-pub mod settings;
-pub mod start;
-mod trust;
+mod logging;
+mod serve;
+mod settings;
+mod truststore;
 mod users;
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+use clap_complete::Shell;
+
+pub use doctor::DoctorArgs;
+pub use settings::Settings;
+
+const EXAMPLES: &str = "\
+Examples:
+  # Start a broker on localhost:9092 that stores its data in ./straum-data
+  straum serve
+
+  # In another terminal, check that clients can use it
+  straum doctor localhost:9092
+
+Run `straum <COMMAND> --help` for the options of a command.";
+
+const COMPLETIONS_EXAMPLES: &str = "\
+Examples:
+  # Write a script to source from ~/.bashrc
+  straum completions bash > straum.bash";
+
+/// A Kafka-compatible broker that acknowledges a write only after it is durable.
+#[derive(Debug, Parser)]
+#[command(name = "straum", version, after_help = EXAMPLES, max_term_width = 100)]
+pub enum Command {
+    /// Run a broker, either standalone on a local disk or clustered on object storage.
+    Serve(Box<Settings>),
+
+    /// Diagnose a client's connection to a broker, or check an object storage location.
+    Doctor(DoctorArgs),
+
+    /// Print a shell completion script to stdout.
+    #[command(after_help = COMPLETIONS_EXAMPLES)]
+    Completions {
+        /// The shell to generate the script for.
+        shell: Shell,
+    },
+}
+
+impl Command {
+    /// Parses a command line, including the binary's name. Options of `serve` that it omits are
+    /// taken from the environment, and then from the configuration file.
+    ///
+    /// # Errors
+    /// A usage error, or the text that `--help` or `--version` requested.
+    pub fn parse_with_environment(
+        arguments: impl IntoIterator<Item = OsString>,
+        environment: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Self, clap::Error> {
+        let mut arguments: Vec<_> = arguments.into_iter().collect();
+        // The command line alone may be incomplete, so only the second pass reports errors.
+        let explicit = Self::command().ignore_errors(true).try_get_matches_from(&arguments)?;
+        if let Some(("serve", explicit)) = explicit.subcommand() {
+            arguments.extend(
+                settings::env_and_file_arguments(explicit, environment)?
+                    .into_iter()
+                    .map(OsString::from),
+            );
+        }
+        let matches = Self::command().try_get_matches_from(arguments)?;
+        if let Some(("serve", matches)) = matches.subcommand() {
+            settings::validate(matches)?;
+        }
+        Self::from_arg_matches(&matches)
+    }
+
+    /// Runs the subcommand to completion, and returns the exit code that its help documents.
+    pub fn run(self) -> ExitCode {
+        let succeeded = match self {
+            Self::Serve(settings) => return serve::run(&settings),
+            Self::Doctor(args) => doctor::run(&args, &mut io::stdout().lock()),
+            Self::Completions { shell } => {
+                // `generate` panics on a write error, such as a closed pipe.
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Self::command(), "straum", &mut script);
+                io::stdout().write_all(&script).is_ok()
+            }
+        };
+        if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+}

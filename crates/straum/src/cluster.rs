@@ -3,6 +3,6 @@
 
 pub mod handshake;
 pub mod journal;
-pub mod links;
 pub mod membership;
+pub mod peer_connections;
 pub mod tls;

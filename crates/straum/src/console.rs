@@ -1,20 +1,22 @@
-//! The console: pages for people, and the answers that these ask for. It asks the broker as any client does. Only the pages themselves
-//! can ask here: other sites cannot, in the same browser either.
+//! The web console: its static assets and the private JSON API behind them.
+//!
+//! The console sends ordinary Kafka requests to the broker, like any client. Only the console's own
+//! page can call the API; other sites cannot, even in the same browser.
 
-pub(super) mod ask;
+pub(super) mod client;
 mod cluster;
-pub mod doors;
+pub(super) mod csrf;
 mod groups;
-pub(super) mod guard;
-mod guests;
 pub mod http;
+pub mod listeners;
 mod messages;
 mod monitoring;
 mod offsets;
+mod produce;
 mod records;
+mod sessions;
 mod topics;
 pub mod warnings;
-mod write;
 
 use std::sync::Arc;
 
@@ -30,196 +32,216 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::api::call::CloseConnection;
-use crate::api::server::Server;
+use crate::api::server::ServerState;
 use crate::api::session::Session;
-use crate::console::ask::{Guest, Problem};
-use crate::console::doors::{Door, Visitor, visitor};
-use crate::console::guests::{Guests, secret};
-use crate::console::http::Ends;
+use crate::console::client::{ConsoleError, ConsoleSession};
+use crate::console::http::ConnectionAddresses;
+use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
+use crate::console::sessions::{SessionStore, random_token};
 
-/// The page, with a place for the token.
-const PAGE: &str = include_str!("console/page/page.html");
+/// The HTML page, with a placeholder for the CSRF token.
+const INDEX_HTML: &str = include_str!("console/page/page.html");
 
-/// The place in the page where the token stands.
-const TOKEN: &str = "{{token}}";
+/// The placeholder in the HTML page that is replaced with the CSRF token.
+const TOKEN_PLACEHOLDER: &str = "{{token}}";
 
-/// The other files of the page: name, type and text.
-const FILES: [(&str, &str, &str); 9] = [
+/// The static assets: file name, content type and content.
+const ASSETS: [(&str, &str, &str); 9] = [
     ("page.css", "text/css", include_str!("console/page/page.css")),
     ("page.js", "text/javascript", include_str!("console/page/page.js")),
-    ("parts.js", "text/javascript", include_str!("console/page/parts.js")),
+    ("common.js", "text/javascript", include_str!("console/page/common.js")),
     ("topics.js", "text/javascript", include_str!("console/page/topics.js")),
     ("messages.js", "text/javascript", include_str!("console/page/messages.js")),
-    ("writer.js", "text/javascript", include_str!("console/page/writer.js")),
+    ("produce.js", "text/javascript", include_str!("console/page/produce.js")),
     ("groups.js", "text/javascript", include_str!("console/page/groups.js")),
     ("cluster.js", "text/javascript", include_str!("console/page/cluster.js")),
-    ("problems.js", "text/javascript", include_str!("console/page/problems.js")),
+    ("warnings.js", "text/javascript", include_str!("console/page/warnings.js")),
 ];
 
-/// A browser loads nothing from elsewhere for the page, runs no code but its files, and shows it in no other page.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
+/// The Content Security Policy: no cross-origin resources, no inline scripts, and no framing.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
-/// The page that somebody gets who is not let in.
-const CLOSED: &str = "This broker's console is for those on its own machine, since no --listen lets in others without TLS.\n\n\
-                      From yours, ssh can bring you there:\n\n    ssh -L 8092:localhost:PORT MACHINE\n\nThen open http://localhost:8092/\n";
+/// The response body for a remote client that no listener admits.
+const LOCAL_ONLY_MESSAGE: &str = "This console only accepts connections from the broker's host, because no --listen address accepts remote clients without TLS.\n\n\
+    To reach it from your machine, open an SSH tunnel:\n\n    ssh -L 8092:localhost:PORT HOST\n\nThen open http://localhost:8092/\n";
 
-/// The state of the console.
-struct Console {
-    server: Arc<Server>,
-    doors: Vec<Door>,
-    guests: Guests,
-    /// The text that the page got, and that it sends with all that it asks.
-    token: String,
+/// State shared by all console requests.
+struct ConsoleState {
+    server: Arc<ServerState>,
+    listeners: Vec<ListenerInfo>,
+    sessions: SessionStore,
+    /// The CSRF token, which is embedded in the page and sent with every API call.
+    csrf_token: String,
 }
 
 #[derive(Deserialize)]
-struct Credentials {
+struct SignInRequest {
     user: String,
     password: String,
 }
 
-/// The console of a broker. `doors` are its listeners.
-pub(super) fn routes(server: Arc<Server>, doors: Vec<Door>) -> Router {
-    let Ok(token) = secret() else { return Router::new() };
-    let console = Console { server, doors, guests: Guests::default(), token };
+/// Returns the console's routes. `listeners` are the broker's client listeners.
+pub(super) fn routes(server: Arc<ServerState>, listeners: Vec<ListenerInfo>) -> Router {
+    let Ok(csrf_token) = random_token() else { return Router::new() };
+    let console = ConsoleState { server, listeners, sessions: SessionStore::default(), csrf_token };
     Router::new()
-        .route("/", get(page))
-        .route("/console/{file}", get(file))
-        .route("/console/ask/{name}", post(answer))
+        .route("/", get(serve_index))
+        .route("/console/{file}", get(serve_asset))
+        .route("/console/api/{name}", post(handle_api_call))
         .with_state(Arc::new(console))
 }
 
-async fn page(
-    State(console): State<Arc<Console>>,
-    ConnectInfo(ends): ConnectInfo<Ends>,
+async fn serve_index(
+    State(console): State<Arc<ConsoleState>>,
+    ConnectInfo(addresses): ConnectInfo<ConnectionAddresses>,
     headers: HeaderMap,
 ) -> Response {
-    if let Err(refused) = guard::check_host(&headers, &console.doors) {
-        return refused.into_response();
+    if let Err(error) = csrf::check_host(&headers, &console.listeners) {
+        return error.into_response();
     }
-    if visitor(&console.doors, ends.local, ends.remote).is_some() {
-        return sent(StatusCode::OK, "text/html", PAGE.replace(TOKEN, &console.token));
+    if admit_client(&console.listeners, addresses.local, addresses.remote).is_some() {
+        return build_response(
+            StatusCode::OK,
+            "text/html",
+            INDEX_HTML.replace(TOKEN_PLACEHOLDER, &console.csrf_token),
+        );
     }
-    let port = ends.local.port().to_string();
-    sent(StatusCode::FORBIDDEN, "text/plain", CLOSED.replace("PORT", &port))
+    let port = addresses.local.port().to_string();
+    build_response(StatusCode::FORBIDDEN, "text/plain", LOCAL_ONLY_MESSAGE.replace("PORT", &port))
 }
 
-async fn file(Path(name): Path<String>) -> Response {
-    match FILES.iter().find(|file| file.0 == name) {
-        Some((_, kind, text)) => sent(StatusCode::OK, kind, (*text).to_owned()),
+async fn serve_asset(Path(name): Path<String>) -> Response {
+    match ASSETS.iter().find(|asset| asset.0 == name) {
+        Some((_, content_type, text)) => {
+            build_response(StatusCode::OK, content_type, (*text).to_owned())
+        }
         None => StatusCode::NOT_FOUND.into_response(),
     }
 }
 
-fn sent(status: StatusCode, kind: &str, text: String) -> Response {
-    let kind = format!("{kind}; charset=utf-8");
+fn build_response(status: StatusCode, content_type: &str, body: String) -> Response {
+    let content_type = format!("{content_type}; charset=utf-8");
     let headers = [
-        (header::CONTENT_TYPE, kind.as_str()),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_TYPE, content_type.as_str()),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::CACHE_CONTROL, "no-store"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    (status, headers, text).into_response()
+    (status, headers, body).into_response()
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ConsoleError {
     fn into_response(self) -> Response {
-        let Self(status, words) = self;
-        sent(status, "application/json", json!({ "problem": words }).to_string())
+        let Self(status, message) = self;
+        build_response(status, "application/json", json!({ "error": message }).to_string())
     }
 }
 
-/// Answers a question of the page.
-async fn answer(
-    State(console): State<Arc<Console>>,
-    ConnectInfo(ends): ConnectInfo<Ends>,
-    Path(name): Path<String>,
+/// Handles an API call, after checking its origin and that a listener admits the client.
+async fn handle_api_call(
+    State(console): State<Arc<ConsoleState>>,
+    ConnectInfo(addresses): ConnectInfo<ConnectionAddresses>,
+    Path(endpoint): Path<String>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let answered = async {
-        guard::check(&headers, &console.doors, &console.token)?;
-        let closed = || Problem(StatusCode::FORBIDDEN, CLOSED.into());
-        let visitor = visitor(&console.doors, ends.local, ends.remote).ok_or_else(closed)?;
-        console.answer(ends, visitor, (&name, &body), &headers).await
+    let result = async {
+        csrf::check_origin_and_token(&headers, &console.listeners, &console.csrf_token)?;
+        let local_only = || ConsoleError(StatusCode::FORBIDDEN, LOCAL_ONLY_MESSAGE.into());
+        let admitted = admit_client(&console.listeners, addresses.local, addresses.remote)
+            .ok_or_else(local_only)?;
+        console.handle_admitted_call(addresses, admitted, (&endpoint, &body), &headers).await
     };
-    answered.await.unwrap_or_else(Problem::into_response)
+    result.await.unwrap_or_else(ConsoleError::into_response)
 }
 
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
-    serde_json::from_slice(body).map_err(|error| Problem::wrong(error.to_string()))
+fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ConsoleError> {
+    serde_json::from_slice(body).map_err(|error| ConsoleError::bad_request(error.to_string()))
 }
 
-impl Console {
-    async fn answer(
+impl ConsoleState {
+    async fn handle_admitted_call(
         &self,
-        ends: Ends,
-        visitor: Visitor,
-        (name, body): (&str, &[u8]),
+        addresses: ConnectionAddresses,
+        admitted: AdmittedClient,
+        (endpoint, body): (&str, &[u8]),
         headers: &HeaderMap,
-    ) -> Result<Response, Problem> {
-        // Cookies are the same for all ports of a machine.
-        let cookie_name = format!("straum-{}", ends.local.port());
-        let cookie = guard::cookie(headers, &cookie_name);
+    ) -> Result<Response, ConsoleError> {
+        // Browsers share cookies across all ports of a host, so the name includes the port.
+        let cookie_name = format!("straum-{}", addresses.local.port());
+        let cookie = csrf::cookie_value(headers, &cookie_name);
         let set_cookie = |value: &str| {
             let cookie =
                 format!("{cookie_name}={value}; Path=/console/; HttpOnly; SameSite=Strict");
-            ([(header::SET_COOKIE, cookie)], sent(StatusCode::OK, "application/json", "{}".into()))
+            (
+                [(header::SET_COOKIE, cookie)],
+                build_response(StatusCode::OK, "application/json", "{}".into()),
+            )
                 .into_response()
         };
-        if name == "login" {
-            let Credentials { user, password } = read(body)?;
-            let guest = self.guest(Session::unauthenticated(visitor.client));
-            return Ok(set_cookie(&self.guests.log_in(guest, &user, &password).await?));
+        if endpoint == "login" {
+            let SignInRequest { user, password } = parse_body(body)?;
+            let session = self.new_session(Session::unauthenticated(admitted.client));
+            return Ok(set_cookie(&self.sessions.sign_in(session, &user, &password).await?));
         }
-        if name == "logout" {
-            self.guests.log_out(cookie.unwrap_or_default());
+        if endpoint == "logout" {
+            self.sessions.sign_out(cookie.unwrap_or_default());
             return Ok(set_cookie(""));
         }
-        let known = cookie.and_then(|cookie| self.guests.find(cookie));
-        let (guest, user) = match known {
-            Some((guest, user)) => (guest, Some(user)),
-            None if visitor.must_log_in => {
-                return Err(Problem(StatusCode::UNAUTHORIZED, "This broker wants a login.".into()));
+        let signed_in = cookie.and_then(|cookie| self.sessions.find(cookie));
+        let (session, user) = match signed_in {
+            Some((session, user)) => (session, Some(user)),
+            None if admitted.must_sign_in => {
+                return Err(ConsoleError(
+                    StatusCode::UNAUTHORIZED,
+                    "Authentication required.".into(),
+                ));
             }
-            None => (self.guest(Session::new(visitor.client)), None),
+            None => (self.new_session(Session::new(admitted.client)), None),
         };
-        let answer = match name {
-            "about" => self.about(user.as_deref()).await?,
-            "listeners" => cluster::listeners(&self.doors).await,
-            _ => ask(&guest, name, body).await?,
+        let response = match endpoint {
+            "about" => self.handle_about(user.as_deref()).await?,
+            "listeners" => cluster::describe_listeners(&self.listeners).await,
+            _ => dispatch(&session, endpoint, body).await?,
         };
-        Ok(sent(StatusCode::OK, "application/json", answer.to_string()))
+        Ok(build_response(StatusCode::OK, "application/json", response.to_string()))
     }
 
-    /// The signed-in user, whether any users exist, and whether the broker is part of a cluster.
-    async fn about(&self, user: Option<&str>) -> Result<Value, Problem> {
+    /// Returns the signed-in user, whether any users exist, and whether the broker is clustered.
+    async fn handle_about(&self, user: Option<&str>) -> Result<Value, ConsoleError> {
         let broker = &self.server.broker;
-        let is_shared = broker.read_local(|broker| broker.membership().is_some()).await;
-        let is_shared = is_shared.map_err(CloseConnection::from)?;
+        let is_clustered = broker.read_local(|broker| broker.membership().is_some()).await;
+        let is_clustered = is_clustered.map_err(CloseConnection::from)?;
         let has_users = broker.image().users().names().next().is_some();
-        Ok(json!({ "user": user, "hasUsers": has_users, "isShared": is_shared }))
+        Ok(json!({ "user": user, "hasUsers": has_users, "isClustered": is_clustered }))
     }
 
-    fn guest(&self, session: Session) -> Guest {
-        Guest { server: Arc::clone(&self.server), session: Arc::new(Mutex::new(session)) }
+    fn new_session(&self, session: Session) -> ConsoleSession {
+        ConsoleSession {
+            server: Arc::clone(&self.server),
+            kafka_session: Arc::new(Mutex::new(session)),
+        }
     }
 }
 
-/// Asks the broker for what a page shows, or wants to be done.
-async fn ask(guest: &Guest, name: &str, body: &[u8]) -> Result<Value, Problem> {
-    match name {
-        "topics" => topics::list(guest, read(body)?).await,
-        "topic" => topics::one(guest, read(body)?).await,
-        "search" => messages::search(guest, read(body)?).await,
-        "message" => messages::one(guest, read(body)?).await,
-        "write" => write::write(guest, read(body)?).await,
-        "groups" => groups::list(guest, read(body)?).await,
-        "group" => groups::one(guest, read(body)?).await,
-        "move" => groups::move_offsets(guest, read(body)?).await,
-        "cluster" => cluster::cluster(guest).await,
-        _ => Err(Problem(StatusCode::NOT_FOUND, "There is no such question.".into())),
+/// Dispatches an API call that is served by Kafka requests.
+async fn dispatch(
+    session: &ConsoleSession,
+    endpoint: &str,
+    body: &[u8],
+) -> Result<Value, ConsoleError> {
+    match endpoint {
+        "topics" => topics::list_topics(session, parse_body(body)?).await,
+        "topic" => topics::describe_topic(session, parse_body(body)?).await,
+        "search" => messages::search(session, parse_body(body)?).await,
+        "message" => messages::get_message(session, parse_body(body)?).await,
+        "produce" => produce::produce_message(session, parse_body(body)?).await,
+        "groups" => groups::list_groups(session, parse_body(body)?).await,
+        "group" => groups::describe_group(session, parse_body(body)?).await,
+        "reset-offsets" => groups::reset_offsets(session, parse_body(body)?).await,
+        "cluster" => cluster::describe_cluster(session).await,
+        _ => Err(ConsoleError(StatusCode::NOT_FOUND, "Unknown API endpoint.".into())),
     }
 }

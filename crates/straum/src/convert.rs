@@ -2,6 +2,6 @@
 
 /// Converts a value that is known to fit. Clamping it instead would hide a broken invariant.
 #[track_caller]
-pub(crate) fn lossless<T: TryInto<U>, U>(value: T) -> U {
-    value.try_into().unwrap_or_else(|_| unreachable!("the value is out of range"))
+pub(crate) fn lossless_cast<T: TryInto<U>, U>(value: T) -> U {
+    value.try_into().unwrap_or_else(|_| unreachable!("integer conversion out of range"))
 }

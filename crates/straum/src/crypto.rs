@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 
-/// The cryptography that TLS uses.
+/// Returns the crypto provider for TLS.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    #[expect(deprecated, reason = "it has no keys that quantum computers could not find")]
+    #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
     let provider = rustls::crypto::ring::default_provider();
     Arc::new(provider)
 }

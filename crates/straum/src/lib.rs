@@ -1,11 +1,11 @@
 //! A Kafka-compatible broker that acknowledges a write only when it is durable.
 //!
-//! `net` reads a request's frame, and `api.rs`, the table of all requests, dispatches it to its
-//! handler in `api/`. The handler authorizes it against the metadata image, and reads or proposes
-//! through `broker/handle.rs`. `docs/kafka.md` lists the supported requests.
+//! `net` reads a request frame, and `api` dispatches it to the handler for its API. The handler
+//! authorizes the request against the metadata image, and then reads state or proposes a write
+//! through `broker::handle`. `docs/reference/kafka-compatibility.md` lists the supported APIs.
 //!
-//! Tests of other crates can run a broker in-process with [`testing::TestBroker`]. The rest of this
-//! library serves the `straum` binary, its tests and its fuzzers, and is not a stable API.
+//! Tests in other crates can run a broker in-process with [`testing::TestBroker`]. The rest of
+//! this library serves the `straum` binary, its tests and its fuzzers, and is not a stable API.
 
 pub mod api;
 pub mod auth;

@@ -1,5 +1,5 @@
-//! Cluster metadata: topics, configs, ACLs, users and shard owners, as stored in the journal's
-//! registers and as the immutable [`MetadataImage`](image::MetadataImage) derived from them.
+//! Cluster metadata: topics, configs, ACLs, users and shard owners. It is stored in the journal's
+//! registers, and read through the immutable [`MetadataImage`](image::MetadataImage).
 
 pub mod acl_binding;
 pub mod acls;

@@ -1,4 +1,4 @@
-//! Counters and times for monitoring. Never asks the broker.
+//! The broker's counters, gauges and histograms. Reading them never waits for the event loop.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 
-/// The label for kinds of requests.
+/// The labels of per-request metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct ByRequest {
-    request: RequestName,
+pub struct RequestLabels {
+    request: ApiNameLabel,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct RequestName(i16);
+struct ApiNameLabel(i16);
 
-impl EncodeLabelValue for RequestName {
+impl EncodeLabelValue for ApiNameLabel {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> std::fmt::Result {
         match ApiKey::try_from(self.0) {
             Ok(key) => write!(encoder, "{key:?}"),
@@ -32,22 +32,22 @@ impl EncodeLabelValue for RequestName {
     }
 }
 
-/// A kind of request to an object store, as its bill lists them.
+/// A type of object storage request, as providers bill them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum StoreRequest {
-    /// A value is put, with a condition or without.
+pub enum StoreRequestKind {
+    /// Writes an object, conditionally or not.
     Put,
-    /// A value or a part of one is read.
+    /// Reads an object or a byte range.
     Get,
-    /// A page of names is read.
+    /// Lists one page of object keys.
     List,
-    /// A value is removed.
+    /// Deletes an object.
     Delete,
 }
 
-impl StoreRequest {
-    /// The price in dollars, for S3 Standard in `us-east-1`.
-    fn dollars(self) -> f64 {
+impl StoreRequestKind {
+    /// Returns the price of one request in US dollars, for S3 Standard in `us-east-1`.
+    fn price_dollars(self) -> f64 {
         match self {
             Self::Put | Self::List => 0.005 / 1_000.0,
             Self::Get => 0.0004 / 1_000.0,
@@ -57,53 +57,53 @@ impl StoreRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByKind {
-    kind: StoreRequest,
+struct StoreRequestLabels {
+    kind: StoreRequestKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-enum LoginOutcome {
+enum AuthenticationOutcome {
     Succeeded,
     Failed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByOutcome {
-    outcome: LoginOutcome,
+struct AuthenticationLabels {
+    outcome: AuthenticationOutcome,
 }
 
-/// All counters and times of a broker.
+/// A shared handle to a broker's metrics.
 #[derive(Clone, Debug)]
-pub struct Metrics(Arc<All>);
+pub struct Metrics(Arc<Instruments>);
 
 #[derive(Debug)]
-struct All {
-    requests: Family<ByRequest, Histogram>,
+struct Instruments {
+    requests: Family<RequestLabels, Histogram>,
     received_bytes: Counter,
     sent_bytes: Counter,
     connections: Gauge,
-    certificate_expires: Family<[(&'static str, &'static str); 0], Gauge>,
-    logins: Family<ByOutcome, Counter>,
-    syncs: Histogram,
-    replies_per_sync: Histogram,
-    queue: Gauge,
+    certificate_expiry: Family<[(&'static str, &'static str); 0], Gauge>,
+    authentications: Family<AuthenticationLabels, Counter>,
+    fsync_seconds: Histogram,
+    responses_per_fsync: Histogram,
+    queued_requests: Gauge,
     appended_records: Counter,
     compaction_seconds: Counter<f64, AtomicU64>,
     compaction_read_bytes: Counter,
     compaction_written_bytes: Counter,
-    store_requests: Family<ByKind, Counter>,
-    store_failures: Family<ByKind, Counter>,
-    store_bytes: Family<ByKind, Counter>,
+    store_requests: Family<StoreRequestLabels, Counter>,
+    store_failures: Family<StoreRequestLabels, Counter>,
+    store_bytes: Family<StoreRequestLabels, Counter>,
     store_dollars: Counter<f64, AtomicU64>,
     registry: Registry,
 }
 
-fn seconds() -> Histogram {
+fn latency_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.000_1, 2.0, 17)) // 0.1 ms to 6.5 s.
 }
 
 /// Registers a metric, and returns it.
-fn add<M: Metric + Clone>(
+fn register<M: Metric + Clone>(
     registry: &mut Registry,
     (name, unit): (&str, Option<Unit>),
     help: &str,
@@ -119,123 +119,127 @@ fn add<M: Metric + Clone>(
 impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("straum");
-        let all = &mut registry;
-        let of_request = Family::new_with_constructor(seconds as fn() -> Histogram);
-        let per_sync = Histogram::new(exponential_buckets(1.0, 2.0, 13));
-        #[rustfmt::skip] // A metric a line.
-        let all = All {
-            requests: add(all, ("request", Some(Unit::Seconds)), "Time from a request to its response, by kind of request", of_request),
-            received_bytes: add(all, ("received", Some(Unit::Bytes)), "Bytes received from clients", Counter::default()),
-            sent_bytes: add(all, ("sent", Some(Unit::Bytes)), "Bytes sent to clients", Counter::default()),
-            connections: add(all, ("connections", None), "Open connections", Gauge::default()),
-            certificate_expires: add(all, ("tls_certificate_expires", Some(Unit::Seconds)), "Time at which the certificate ends, in seconds since 1970", Family::default()),
-            logins: add(all, ("logins", None), "Logins that have succeeded or failed, by outcome", Family::default()),
-            syncs: add(all, ("sync", Some(Unit::Seconds)), "Time to make a batch durable", seconds()),
-            replies_per_sync: add(all, ("answers_per_sync", None), "Responses that waited for one sync", per_sync),
-            queue: add(all, ("queue", None), "Requests that came while the last batch was made durable", Gauge::default()),
-            appended_records: add(all, ("appended_records", None), "Records appended", Counter::default()),
-            compaction_seconds: add(all, ("compaction", Some(Unit::Seconds)), "Time that passes of compaction took", Counter::default()),
-            compaction_read_bytes: add(all, ("compaction_read", Some(Unit::Bytes)), "Bytes that compaction has read", Counter::default()),
-            compaction_written_bytes: add(all, ("compaction_written", Some(Unit::Bytes)), "Bytes that compaction has written", Counter::default()),
-            store_requests: add(all, ("store_requests", None), "Requests to the object store, by kind", Family::default()),
-            store_failures: add(all, ("store_failures", None), "Requests that the object store did not carry out, or not answer, by kind", Family::default()),
-            store_bytes: add(all, ("store", Some(Unit::Bytes)), "Bytes put into the object store and read from it", Family::default()),
-            store_dollars: add(all, ("store_dollars", None), "Price of the requests to the object store, for S3 Standard in us-east-1", Counter::default()),
+        let metrics = &mut registry;
+        let by_request = Family::new_with_constructor(latency_histogram as fn() -> Histogram);
+        let per_fsync = Histogram::new(exponential_buckets(1.0, 2.0, 13));
+        #[rustfmt::skip] // One metric per line.
+        let instruments = Instruments {
+            requests: register(metrics, ("request", Some(Unit::Seconds)), "Time from receiving a request to completing its response, by `request` type", by_request),
+            received_bytes: register(metrics, ("received", Some(Unit::Bytes)), "Bytes received from clients", Counter::default()),
+            sent_bytes: register(metrics, ("sent", Some(Unit::Bytes)), "Bytes sent to clients", Counter::default()),
+            connections: register(metrics, ("connections", None), "Open client connections", Gauge::default()),
+            certificate_expiry: register(metrics, ("tls_certificate_expires", Some(Unit::Seconds)), "Expiry time of the TLS certificate, in seconds since the Unix epoch", Family::default()),
+            authentications: register(metrics, ("authentications", None), "SASL authentication attempts, by `outcome`", Family::default()),
+            fsync_seconds: register(metrics, ("fsync", Some(Unit::Seconds)), "Time to write and fsync one commit group on a standalone broker", latency_histogram()),
+            responses_per_fsync: register(metrics, ("responses_per_fsync", None), "Responses released by one fsync", per_fsync),
+            queued_requests: register(metrics, ("queued_requests", None), "Requests that queued up during the last fsync", Gauge::default()),
+            appended_records: register(metrics, ("appended_records", None), "Records appended by producers", Counter::default()),
+            compaction_seconds: register(metrics, ("compaction", Some(Unit::Seconds)), "Time spent in log compaction", Counter::default()),
+            compaction_read_bytes: register(metrics, ("compaction_read", Some(Unit::Bytes)), "Bytes read by log compaction", Counter::default()),
+            compaction_written_bytes: register(metrics, ("compaction_written", Some(Unit::Bytes)), "Bytes written by log compaction", Counter::default()),
+            store_requests: register(metrics, ("store_requests", None), "Object storage requests, by `kind`", Family::default()),
+            store_failures: register(metrics, ("store_failures", None), "Object storage requests that failed or timed out, by `kind`", Family::default()),
+            store_bytes: register(metrics, ("store", Some(Unit::Bytes)), "Bytes transferred to and from object storage, by `kind`", Family::default()),
+            store_dollars: register(metrics, ("store_dollars", None), "Estimated cost of object storage requests in US dollars, at the prices of S3 Standard in us-east-1", Counter::default()),
             registry,
         };
-        Self(Arc::new(all))
+        Self(Arc::new(instruments))
     }
 }
 
-/// Counts a connection until it is dropped.
+/// A guard that counts a connection as open until it is dropped.
 #[derive(Debug)]
-pub struct OpenConnection(Metrics);
+pub struct ConnectionGuard(Metrics);
 
-impl Drop for OpenConnection {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.0.connections.dec();
     }
 }
 
 impl Metrics {
-    /// Counts a response, and the time that it took.
-    pub fn answered(&self, key: i16, took: Duration) {
-        let request = ByRequest { request: RequestName(key) };
-        self.0.requests.get_or_create(&request).observe(took.as_secs_f64());
+    /// Records a completed request and its latency.
+    pub fn record_response(&self, api_key: i16, elapsed: Duration) {
+        let labels = RequestLabels { request: ApiNameLabel(api_key) };
+        self.0.requests.get_or_create(&labels).observe(elapsed.as_secs_f64());
     }
 
-    /// Counts bytes from a client.
-    pub fn received(&self, bytes: usize) {
+    /// Counts bytes received from a client.
+    pub fn record_bytes_received(&self, bytes: usize) {
         self.0.received_bytes.inc_by(bytes as u64);
     }
 
-    /// Counts bytes to a client.
-    pub fn sent(&self, bytes: usize) {
+    /// Counts bytes sent to a client.
+    pub fn record_bytes_sent(&self, bytes: usize) {
         self.0.sent_bytes.inc_by(bytes as u64);
     }
 
-    /// Counts a new connection.
-    pub fn connected(&self) -> OpenConnection {
+    /// Counts a connection as open until the guard is dropped.
+    pub fn track_connection(&self) -> ConnectionGuard {
         self.0.connections.inc();
-        OpenConnection(self.clone())
+        ConnectionGuard(self.clone())
     }
 
-    /// Notes the time at which the server's certificate ends, in seconds since 1970.
-    pub fn certificate_expires(&self, at_s: i64) {
-        self.0.certificate_expires.get_or_create(&[]).set(at_s);
+    /// Sets the TLS certificate's expiry time, in seconds since the Unix epoch.
+    pub fn set_certificate_expiry(&self, expires_at_s: i64) {
+        self.0.certificate_expiry.get_or_create(&[]).set(expires_at_s);
     }
 
-    /// Counts a login.
-    pub fn logged_in(&self, has_succeeded: bool) {
-        let outcome = if has_succeeded { LoginOutcome::Succeeded } else { LoginOutcome::Failed };
-        self.0.logins.get_or_create(&ByOutcome { outcome }).inc();
+    /// Counts an authentication attempt.
+    pub fn record_authentication(&self, succeeded: bool) {
+        let outcome = if succeeded {
+            AuthenticationOutcome::Succeeded
+        } else {
+            AuthenticationOutcome::Failed
+        };
+        self.0.authentications.get_or_create(&AuthenticationLabels { outcome }).inc();
     }
 
-    /// Notes the number of requests that came while the last batch was made durable.
-    pub fn queued(&self, requests: usize) {
-        self.0.queue.set(i64::try_from(requests).unwrap_or(i64::MAX));
+    /// Sets the number of requests that queued up during the last fsync.
+    pub fn set_queued_requests(&self, requests: usize) {
+        self.0.queued_requests.set(i64::try_from(requests).unwrap_or(i64::MAX));
     }
 
-    /// Counts a sync, its time, and the responses that waited for it.
-    pub fn synced(&self, took: Duration, replies: usize) {
-        self.0.syncs.observe(took.as_secs_f64());
-        self.0.replies_per_sync.observe(f64::from(u32::try_from(replies).unwrap_or(u32::MAX)));
+    /// Records an fsync, its duration, and the number of responses that it released.
+    pub fn record_fsync(&self, elapsed: Duration, responses: usize) {
+        self.0.fsync_seconds.observe(elapsed.as_secs_f64());
+        self.0.responses_per_fsync.observe(f64::from(u32::try_from(responses).unwrap_or(u32::MAX)));
     }
 
     /// Counts appended records.
-    pub fn appended(&self, records: u32) {
+    pub fn record_append(&self, records: u32) {
         self.0.appended_records.inc_by(records.into());
     }
 
-    /// Counts the time of a pass of compaction.
-    pub fn compacted(&self, took: Duration) {
-        self.0.compaction_seconds.inc_by(took.as_secs_f64());
+    /// Records the duration of a compaction pass.
+    pub fn record_compaction_pass(&self, elapsed: Duration) {
+        self.0.compaction_seconds.inc_by(elapsed.as_secs_f64());
     }
 
     /// Counts bytes that compaction has read.
-    pub fn compaction_read(&self, bytes: u64) {
+    pub fn record_compaction_read(&self, bytes: u64) {
         self.0.compaction_read_bytes.inc_by(bytes);
     }
 
     /// Counts bytes that compaction has written.
-    pub fn compaction_written(&self, bytes: u64) {
+    pub fn record_compaction_write(&self, bytes: u64) {
         self.0.compaction_written_bytes.inc_by(bytes);
     }
 
-    /// Counts a request to the object store, and the bytes that it sent or received.
-    pub fn store_request(&self, kind: StoreRequest, bytes: usize) {
-        self.0.store_requests.get_or_create(&ByKind { kind }).inc();
-        self.0.store_bytes.get_or_create(&ByKind { kind }).inc_by(bytes as u64);
-        self.0.store_dollars.inc_by(kind.dollars());
+    /// Counts an object storage request and the bytes that it transferred.
+    pub fn record_store_request(&self, kind: StoreRequestKind, bytes: usize) {
+        self.0.store_requests.get_or_create(&StoreRequestLabels { kind }).inc();
+        self.0.store_bytes.get_or_create(&StoreRequestLabels { kind }).inc_by(bytes as u64);
+        self.0.store_dollars.inc_by(kind.price_dollars());
     }
 
-    /// Counts a request that the object store did not carry out, or not answer.
-    pub fn store_failed(&self, kind: StoreRequest) {
-        self.0.store_failures.get_or_create(&ByKind { kind }).inc();
+    /// Counts an object storage request that failed or timed out.
+    pub fn record_store_failure(&self, kind: StoreRequestKind) {
+        self.0.store_failures.get_or_create(&StoreRequestLabels { kind }).inc();
     }
 
-    /// All metrics as text (`OpenMetrics`).
-    pub fn text(&self) -> String {
+    /// Encodes all metrics in the `OpenMetrics` text format.
+    pub fn to_open_metrics(&self) -> String {
         let mut text = String::new();
         encode(&mut text, &self.0.registry).ok(); // Writing to a string never fails.
         text

@@ -1,7 +1,8 @@
-//! Sockets: clients are accepted and served here. Knows frames, and no kind of request.
+//! The network layer: accepts connections, reads request frames and writes responses. Independent
+//! of individual APIs.
 
 mod certificates;
 pub mod connection;
+pub(crate) mod frame_reader;
 pub mod listener;
-pub(crate) mod parts_left;
 pub mod tls;

@@ -1,9 +1,9 @@
-//! The bytes of Kafka's protocol, where `kafka-protocol` does not read or write them.
+//! The parts of Kafka's wire format that the `kafka-protocol` crate does not handle for the broker.
 
 pub mod batch;
 pub mod compression;
-pub mod content;
 pub mod partitioner;
+pub mod record_content;
 pub mod records;
-pub mod shape;
-pub mod shapes;
+pub mod schema;
+pub mod schemas;

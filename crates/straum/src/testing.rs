@@ -1,4 +1,4 @@
-//! A broker for tests of Rust programs. It runs in the process of the test, and has its data in memory.
+//! An in-process, in-memory broker for the tests of Rust applications.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -10,53 +10,53 @@ use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::oneshot;
 
-use crate::api::server::Server;
+use crate::api::server::ServerState;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::{Broker, BrokerOptions};
 use crate::cleaner::{compaction, retention};
 use crate::metrics::Metrics;
-use crate::net::listener::{Listener, accept};
+use crate::net::listener::{ListenerConfig, accept_connections};
+use crate::transactions;
 
-/// The largest number of connections.
 const MAX_CONNECTIONS: u32 = 1_000;
 
-/// A broker for a test. It has the defaults of `straum`, and a free port on this machine. When it is dropped, it ends and
-/// all its data is gone.
+/// A broker with the default settings of `straum serve`, listening on a free loopback port.
+/// Dropping it stops the broker and discards its data.
 ///
-/// A test may have several. It may have a runtime of its own, or none.
+/// A test may start several, with or without an async runtime of its own.
 ///
 /// ```
 /// use straum::testing::TestBroker;
 ///
 /// let broker = TestBroker::start();
-/// let client = std::net::TcpStream::connect(broker.bootstrap()); // Or any client of Kafka's.
+/// let client = std::net::TcpStream::connect(broker.bootstrap()); // Or any Kafka client.
 /// assert!(client.is_ok());
 /// ```
 #[derive(Debug)]
 pub struct TestBroker {
     address: SocketAddr,
-    /// Ends the broker when it is dropped.
+    /// Dropping this stops the broker.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl TestBroker {
-    /// Starts a broker. It listens when this returns.
+    /// Starts a broker, which accepts connections by the time this returns.
     ///
     /// # Panics
-    /// If the system has no port or no thread for it.
-    #[allow(clippy::panic, reason = "a test cannot go on without its broker")]
+    /// Panics if no port can be bound or no thread can be spawned.
+    #[allow(clippy::panic, reason = "a test cannot continue without its broker")]
     pub fn start() -> Self {
-        Self::try_start().unwrap_or_else(|error| panic!("the broker cannot start: {error}"))
+        Self::try_start().unwrap_or_else(|error| panic!("cannot start the test broker: {error}"))
     }
 
     fn try_start() -> io::Result<Self> {
         let broker =
             Broker::standalone(Engine::in_memory(), BrokerOptions::default(), system::now());
         let metrics = Metrics::default();
-        let (broker, ended) =
+        let (broker, exited) =
             BrokerHandle::start(broker.map_err(io::Error::other)?, metrics.clone())?;
-        let server = Arc::new(Server::new(broker, metrics, MAX_CONNECTIONS));
+        let server = Arc::new(ServerState::new(broker, metrics, MAX_CONNECTIONS));
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
@@ -66,20 +66,21 @@ impl TestBroker {
             TcpListener::from_std(listener)?
         };
         let (stop, stopped) = oneshot::channel();
-        // A test with a runtime may not wait for another one, but it may wait for a thread.
+        // An async test must not block on another runtime, but it may join a thread.
         let thread = thread::Builder::new().name("test broker".into()).spawn(move || {
-            runtime.spawn(retention::enforce(server.broker.clone()));
+            runtime.spawn(retention::run_retention(server.broker.clone()));
             let (broker, metrics) = (server.broker.clone(), server.metrics.clone());
-            runtime.spawn(compaction::enforce(broker, metrics, env::temp_dir()));
-            runtime.spawn(accept(server, listener, Listener::default()));
+            runtime.spawn(compaction::run_compactor(broker, metrics, env::temp_dir()));
+            runtime.spawn(transactions::enforce_timeouts(server.broker.clone()));
+            runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
             runtime.block_on(stopped).ok();
-            drop(runtime); // With all connections.
-            ended.blocking_recv().ok();
+            drop(runtime); // Closes all connections.
+            exited.blocking_recv().ok();
         })?;
         Ok(Self { address, stop: Some(stop), thread: Some(thread) })
     }
 
-    /// The address for a client's `bootstrap.servers`, such as `127.0.0.1:40213`.
+    /// Returns the address for a client's `bootstrap.servers`, such as `127.0.0.1:40213`.
     pub fn bootstrap(&self) -> String {
         self.address.to_string()
     }

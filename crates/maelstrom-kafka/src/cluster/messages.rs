@@ -1,4 +1,4 @@
-//! Messages between servers: those of other nodes, and the replies of `lin-kv`. Bytes travel as base64.
+//! Messages from other nodes and replies from `lin-kv`. Binary data is encoded as base64.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -7,19 +7,19 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use straum_engine::shared::{Peer, kind_of};
+use straum_engine::shared::{Peer, peer_message_type};
 
-use crate::json::fields::{Json, JsonString};
+use crate::json::fields::{JsonString, RawJson};
 
-/// The address of the store.
+/// The node id of the `lin-kv` service.
 pub(super) const LIN_KV: &str = "lin-kv";
 
-/// A message that comes from no client.
+/// A message from another node or from `lin-kv`.
 #[derive(Debug)]
 pub(super) enum ServerMessage {
     LinKv(LinKvReply),
     Peer(Peer, Vec<u8>),
-    /// A message that cannot be read, and why.
+    /// A message that cannot be parsed, with the reason.
     Invalid(String),
 }
 
@@ -27,20 +27,20 @@ pub(super) enum ServerMessage {
 pub(super) struct LinKvReply {
     pub(super) in_reply_to: u64,
     pub(super) kind: String,
-    /// The code of an error.
+    /// The error code, if the reply is an error.
     pub(super) code: Option<i64>,
-    /// The value that was read. Empty, which no value of ours is, if it is no string of base64.
+    /// The value that was read. Empty if it is not a base64 string. Valid values are never empty.
     pub(super) value: Vec<u8>,
 }
 
 #[derive(Deserialize)]
 struct Envelope<'a> {
     #[serde(borrow)]
-    body: Body<'a>,
+    body: ServerMessageBody<'a>,
 }
 
 #[derive(Deserialize)]
-struct Body<'a> {
+struct ServerMessageBody<'a> {
     #[serde(borrow, rename = "type")]
     kind: Cow<'a, str>,
     in_reply_to: Option<u64>,
@@ -52,10 +52,10 @@ struct Body<'a> {
 }
 
 impl ServerMessage {
-    /// Reads a line whose sender is `src`. None if that is neither `lin-kv` nor one of the peers.
-    pub(super) fn read(src: Json<'_>, peers: &[String], line: &[u8]) -> Option<Self> {
+    /// Parses a line from `src`. Returns `None` if `src` is neither `lin-kv` nor a peer.
+    pub(super) fn parse(src: RawJson<'_>, peers: &[String], line: &[u8]) -> Option<Self> {
         let JsonString(src) = serde_json::from_slice(src).ok()?;
-        let peer = (0..).zip(peers).find_map(|(place, peer)| (*peer == src).then_some(Peer(place)));
+        let peer = (0..).zip(peers).find_map(|(index, peer)| (*peer == src).then_some(Peer(index)));
         if src != LIN_KV && peer.is_none() {
             return None;
         }
@@ -64,29 +64,29 @@ impl ServerMessage {
                 None => Self::from_lin_kv(body),
                 Some(peer) => Self::from_peer(peer, &body),
             },
-            Err(why) => Err(why.to_string()),
+            Err(error) => Err(error.to_string()),
         };
         Some(message.unwrap_or_else(Self::Invalid))
     }
 
-    fn from_lin_kv(body: Body<'_>) -> Result<Self, String> {
-        let in_reply_to = body.in_reply_to.ok_or("it replies to nothing")?;
+    fn from_lin_kv(body: ServerMessageBody<'_>) -> Result<Self, String> {
+        let in_reply_to = body.in_reply_to.ok_or("missing in_reply_to")?;
         let text = body.value.and_then(|value| serde_json::from_str(value.get()).ok());
-        let value = text.and_then(|JsonString(text)| decode(&text)).unwrap_or_default();
+        let value = text.and_then(|JsonString(text)| decode_base64(&text)).unwrap_or_default();
         Ok(Self::LinKv(LinKvReply { in_reply_to, kind: body.kind.into(), code: body.code, value }))
     }
 
-    fn from_peer(peer: Peer, body: &Body<'_>) -> Result<Self, String> {
-        let text = body.bytes.as_ref().ok_or("it holds no bytes")?;
-        Ok(Self::Peer(peer, decode(text).ok_or("its bytes are not base64")?))
+    fn from_peer(peer: Peer, body: &ServerMessageBody<'_>) -> Result<Self, String> {
+        let text = body.bytes.as_ref().ok_or("missing field \"bytes\"")?;
+        Ok(Self::Peer(peer, decode_base64(text).ok_or("field \"bytes\" is not base64")?))
     }
 }
 
 /// Appends a message to a peer. `src` and `dest` are JSON strings.
 pub(super) fn write_to_peer(src: &str, dest: &str, bytes: &[u8], out: &mut Vec<u8>) {
-    // The type is for people who look at the network.
-    let (kind, text) = (kind_of(bytes).unwrap_or("other"), encode(bytes));
-    // Nothing can fail here: a `Vec` takes every byte.
+    // The type is only there to make network traces readable.
+    let (kind, text) = (peer_message_type(bytes).unwrap_or("other"), encode_base64(bytes));
+    // Writing to a `Vec` cannot fail.
     writeln!(
         out,
         r#"{{"src":{src},"dest":{dest},"body":{{"type":"straum_{kind}","bytes":"{text}"}}}}"#
@@ -94,11 +94,11 @@ pub(super) fn write_to_peer(src: &str, dest: &str, bytes: &[u8], out: &mut Vec<u
     .ok();
 }
 
-/// Bytes as text that JSON need not escape.
-pub(super) fn encode(bytes: &[u8]) -> String {
+/// Encodes bytes as base64, which needs no JSON escaping.
+pub(super) fn encode_base64(bytes: &[u8]) -> String {
     STANDARD_NO_PAD.encode(bytes)
 }
 
-fn decode(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD_NO_PAD.decode(text).ok()
 }

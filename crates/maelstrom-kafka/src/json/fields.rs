@@ -1,4 +1,4 @@
-//! The fields of a line, each as the JSON it came as. `request.rs` says what each must be.
+//! Extracts the fields of a line as raw JSON. `request.rs` validates them.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,17 +7,17 @@ use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::plain::PlainJson;
+use super::plain::PlainJsonScanner;
 
-/// The text of a JSON value. It is UTF-8.
-pub(crate) type Json<'a> = &'a [u8];
+/// The UTF-8 text of a JSON value.
+pub(crate) type RawJson<'a> = &'a [u8];
 
-/// The fields of requests. Lines may have others, which are ignored: Maelstrom adds an `id`.
+/// A field of a request. Other fields, such as the `id` that Maelstrom adds, are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Field {
     Src,
     Dest,
-    // Of the body:
+    // Fields of the body:
     Type,
     MsgId,
     InReplyTo,
@@ -30,27 +30,27 @@ pub(crate) enum Field {
 }
 
 /// The number of fields.
-const FIELDS: usize = Field::NodeIds as usize + 1;
+const FIELD_COUNT: usize = Field::NodeIds as usize + 1;
 
-/// The values of the fields in a line.
+/// The raw values of the fields in a line.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fields<'a> {
-    values: [Option<Json<'a>>; FIELDS],
-    /// A field that the body has more than once: nobody can tell which value is meant.
+pub(crate) struct FieldValues<'a> {
+    values: [Option<RawJson<'a>>; FIELD_COUNT],
+    /// A field that appears more than once in the body, which makes the request ambiguous.
     pub(crate) duplicate: Option<Field>,
 }
 
-/// A field that [`scan`] has found.
+/// A field found by [`scan_fields`].
 pub(crate) struct ScannedField<'a> {
-    /// None if it is to be ignored.
+    /// `None` if the field is ignored.
     pub(crate) field: Option<Field>,
-    pub(crate) value: Json<'a>,
-    /// The place of the value in the line.
-    pub(crate) at: usize,
+    pub(crate) value: RawJson<'a>,
+    /// The byte offset of the value in the line.
+    pub(crate) start: usize,
 }
 
 impl Field {
-    const IN_BODY: [Self; 9] = [
+    const BODY_FIELDS: [Self; 9] = [
         Self::Type,
         Self::MsgId,
         Self::InReplyTo,
@@ -62,8 +62,8 @@ impl Field {
         Self::NodeIds,
     ];
 
-    fn in_body(name: &[u8]) -> Option<Self> {
-        Self::IN_BODY.into_iter().find(|field| field.name().as_bytes() == name)
+    fn from_body_name(name: &[u8]) -> Option<Self> {
+        Self::BODY_FIELDS.into_iter().find(|field| field.name().as_bytes() == name)
     }
 
     pub(crate) fn name(self) -> &'static str {
@@ -83,51 +83,56 @@ impl Field {
     }
 }
 
-impl<'a> Fields<'a> {
-    pub(crate) fn get(&self, field: Field) -> Option<Json<'a>> {
+impl<'a> FieldValues<'a> {
+    pub(crate) fn get(&self, field: Field) -> Option<RawJson<'a>> {
         self.values[field as usize]
     }
 
-    /// Sets the value of a field, unless it is to be ignored; false if it had one.
-    pub(crate) fn set(&mut self, field: Option<Field>, value: Json<'a>) -> bool {
+    /// Sets the value of `field`, unless it is `None`. Returns `false` if the field already had a
+    /// value.
+    pub(crate) fn set(&mut self, field: Option<Field>, value: RawJson<'a>) -> bool {
         field.is_none_or(|field| self.values[field as usize].replace(value).is_none())
     }
 }
 
-/// A JSON string, borrowed from the line unless it holds an escape.
+/// A JSON string, borrowed from the line unless it contains an escape.
 #[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct JsonString<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
-/// Finds the fields of a plain line and of its body, in order. None if there is no body, if a field stands twice, or if
-/// something is not plain.
-pub(crate) fn scan<'a>(line: PlainJson<'a>) -> Option<Vec<ScannedField<'a>>> {
-    let mut found: Vec<ScannedField<'a>> = Vec::new();
+/// Finds the fields of a plain line and of its body, in order. Returns `None` if there is no body,
+/// a field is duplicated, or the line is not plain JSON.
+pub(crate) fn scan_fields<'a>(line: PlainJsonScanner<'a>) -> Option<Vec<ScannedField<'a>>> {
+    let mut scanned: Vec<ScannedField<'a>> = Vec::new();
     let mut has_body = false;
-    let mut take = |field: Option<Field>, text: PlainJson<'a>| {
-        let is_second = field.is_some() && found.iter().any(|other| other.field == field);
-        let (value, rest) = text.value()?;
-        found.push(ScannedField { field, value, at: line.length() - text.length() });
-        (!is_second).then_some(rest)
+    let mut scan_field = |field: Option<Field>, text: PlainJsonScanner<'a>| {
+        let is_duplicate = field.is_some() && scanned.iter().any(|other| other.field == field);
+        let (value, rest) = text.scan_value()?;
+        scanned.push(ScannedField {
+            field,
+            value,
+            start: line.remaining_len() - text.remaining_len(),
+        });
+        (!is_duplicate).then_some(rest)
     };
-    let rest = line.object(|name, text| match name {
-        b"src" => take(Some(Field::Src), text),
-        b"dest" => take(Some(Field::Dest), text),
+    let rest = line.scan_object(|name, text| match name {
+        b"src" => scan_field(Some(Field::Src), text),
+        b"dest" => scan_field(Some(Field::Dest), text),
         b"body" if has_body => None,
         b"body" => {
             has_body = true;
-            text.object(|name, text| take(Field::in_body(name), text))
+            text.scan_object(|name, text| scan_field(Field::from_body_name(name), text))
         }
-        _ => take(None, text),
+        _ => scan_field(None, text),
     })?;
-    rest.end()?;
-    has_body.then_some(found)
+    rest.expect_end()?;
+    has_body.then_some(scanned)
 }
 
-/// Reads any line with the JSON parser.
+/// Parses any line with `serde_json`.
 ///
 /// # Errors
-/// The reason why it cannot be read.
-pub(crate) fn parse(line: &[u8]) -> Result<Fields<'_>, String> {
+/// A description of why the line is invalid.
+pub(crate) fn parse_with_serde(line: &[u8]) -> Result<FieldValues<'_>, String> {
     #[derive(Deserialize)]
     struct Envelope<'a> {
         #[serde(borrow)]
@@ -135,47 +140,47 @@ pub(crate) fn parse(line: &[u8]) -> Result<Fields<'_>, String> {
         #[serde(borrow)]
         dest: Option<&'a RawValue>,
         #[serde(borrow)]
-        body: Option<Fields<'a>>,
+        body: Option<FieldValues<'a>>,
     }
     let line = std::str::from_utf8(line).map_err(|error| error.to_string())?;
     if !line.trim_ascii_start().starts_with('{') {
-        return Err("it is not a JSON object".into());
+        return Err("not a JSON object".into());
     }
     let Envelope { src, dest, body } =
         serde_json::from_str(line).map_err(|error| error.to_string())?;
-    let mut fields = body.ok_or("it has no body")?;
+    let mut fields = body.ok_or("missing body")?;
     for (field, value) in [(Field::Src, src), (Field::Dest, dest)] {
-        fields.values[field as usize] = value.map(json);
+        fields.values[field as usize] = value.map(raw_bytes);
     }
     Ok(fields)
 }
 
-fn json(value: &RawValue) -> Json<'_> {
+fn raw_bytes(value: &RawValue) -> RawJson<'_> {
     value.get().as_bytes()
 }
 
-/// Reads the fields of a body.
-impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
+/// Deserializes the fields of a body.
+impl<'de: 'a, 'a> Deserialize<'de> for FieldValues<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Body;
-        impl<'de> Visitor<'de> for Body {
-            type Value = Fields<'de>;
+        struct BodyVisitor;
+        impl<'de> Visitor<'de> for BodyVisitor {
+            type Value = FieldValues<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object as body")
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut fields = Fields::default();
+                let mut fields = FieldValues::default();
                 while let Some(JsonString(name)) = map.next_key()? {
-                    let field = Field::in_body(name.as_bytes());
-                    if !fields.set(field, json(map.next_value()?)) {
+                    let field = Field::from_body_name(name.as_bytes());
+                    if !fields.set(field, raw_bytes(map.next_value()?)) {
                         fields.duplicate = field;
                     }
                 }
                 Ok(fields)
             }
         }
-        deserializer.deserialize_map(Body)
+        deserializer.deserialize_map(BodyVisitor)
     }
 }

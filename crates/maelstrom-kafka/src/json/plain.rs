@@ -1,27 +1,28 @@
-//! A fast reader for plain JSON, without spaces, escapes or fractions, as nearly all lines are. It never guesses: all else
-//! it leaves to the JSON parser.
+//! A fast scanner for plain JSON, which has no whitespace, escapes or fractions. Nearly all lines
+//! are plain. The scanner never guesses: it leaves everything else to `serde_json`.
 
-/// The deepest nesting of a value.
+/// The maximum nesting depth of a value.
 const MAX_DEPTH: u32 = 8;
 
-/// The rest of a text without backslashes and control characters, in which every string ends at the next quote.
+/// A cursor over text without backslashes or control characters, so every string ends at the next
+/// quote.
 ///
-/// Each method reads from the beginning and returns the rest, or none if something is not plain. The type is passed by value,
-/// so that it stays in registers.
+/// Each method consumes a prefix and returns the rest, or `None` if the input is not plain. The
+/// type is passed by value so that it stays in CPU registers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PlainJson<'a>(&'a [u8]);
+pub(crate) struct PlainJsonScanner<'a>(&'a [u8]);
 
-impl<'a> PlainJson<'a> {
-    /// None if the text may hold an escape, or is not UTF-8.
+impl<'a> PlainJsonScanner<'a> {
+    /// Returns `None` if `text` contains a backslash or a control character, or is not UTF-8.
     pub(crate) fn new(text: &'a [u8]) -> Option<Self> {
         let is_special = |byte: u8| byte < 0x20 || byte == b'\\';
-        let is_plain_utf8 = || !any(text, is_special) && std::str::from_utf8(text).is_ok();
-        let is_plain_ascii = !any(text, |byte| is_special(byte) || !byte.is_ascii());
+        let is_plain_utf8 = || !any_byte(text, is_special) && std::str::from_utf8(text).is_ok();
+        let is_plain_ascii = !any_byte(text, |byte| is_special(byte) || !byte.is_ascii());
         (is_plain_ascii || is_plain_utf8()).then_some(Self(text))
     }
 
-    /// The length of the rest in bytes.
-    pub(crate) fn length(self) -> usize {
+    /// Returns the number of remaining bytes.
+    pub(crate) fn remaining_len(self) -> usize {
         self.0.len()
     }
 
@@ -33,23 +34,24 @@ impl<'a> PlainJson<'a> {
         self.0.get(count..).map(Self)
     }
 
-    /// None if anything is left.
-    pub(crate) fn end(self) -> Option<()> {
+    /// Returns `None` if any input remains.
+    pub(crate) fn expect_end(self) -> Option<()> {
         self.0.is_empty().then_some(())
     }
 
-    /// Reads an object, whose values `member` reads: it is given each name and what follows.
-    pub(crate) fn object(
+    /// Scans an object. `scan_value` receives each field name and the input at its value, and must
+    /// consume the value.
+    pub(crate) fn scan_object(
         self,
-        mut member: impl FnMut(&'a [u8], Self) -> Option<Self>,
+        mut scan_value: impl FnMut(&'a [u8], Self) -> Option<Self>,
     ) -> Option<Self> {
-        let mut rest = self.eat(b'{')?;
-        if let Some(rest) = rest.eat(b'}') {
+        let mut rest = self.expect_byte(b'{')?;
+        if let Some(rest) = rest.expect_byte(b'}') {
             return Some(rest);
         }
         loop {
-            let (name, value) = rest.string()?;
-            match member(name, value.eat(b':')?)?.next()? {
+            let (name, value) = rest.scan_string()?;
+            match scan_value(name, value.expect_byte(b':')?)?.next_byte()? {
                 (b',', next) => rest = next,
                 (b'}', rest) => return Some(rest),
                 _ => return None,
@@ -57,39 +59,39 @@ impl<'a> PlainJson<'a> {
         }
     }
 
-    /// Reads any value and returns its text.
-    pub(crate) fn value(self) -> Option<(&'a [u8], Self)> {
-        let rest = self.skip_simple().or_else(|| self.skip_nested(0))?;
+    /// Scans any value and returns its text.
+    pub(crate) fn scan_value(self) -> Option<(&'a [u8], Self)> {
+        let rest = self.skip_scalar().or_else(|| self.skip_nested(0))?;
         Some((self.0.get(..self.0.len() - rest.0.len())?, rest))
     }
 
-    fn skip_at(self, depth: u32) -> Option<Self> {
-        self.skip_simple().or_else(|| self.skip_nested(depth))
+    fn skip_value(self, depth: u32) -> Option<Self> {
+        self.skip_scalar().or_else(|| self.skip_nested(depth))
     }
 
-    fn skip_simple(self) -> Option<Self> {
+    fn skip_scalar(self) -> Option<Self> {
         match self.0.first()? {
-            b'"' => Some(self.string()?.1),
-            b'-' | b'0'..=b'9' => Some(self.integer()?.1),
+            b'"' => Some(self.scan_string()?.1),
+            b'-' | b'0'..=b'9' => Some(self.scan_integer()?.1),
             _ => None,
         }
     }
 
     fn skip_nested(self, depth: u32) -> Option<Self> {
         match self.0.first()? {
-            b'{' if depth < MAX_DEPTH => self.object(|_, value| value.skip_at(depth + 1)),
+            b'{' if depth < MAX_DEPTH => self.scan_object(|_, value| value.skip_value(depth + 1)),
             b'[' if depth < MAX_DEPTH => self.skip_array(depth),
             _ => None,
         }
     }
 
     fn skip_array(self, depth: u32) -> Option<Self> {
-        let mut rest = self.eat(b'[')?;
-        if let Some(rest) = rest.eat(b']') {
+        let mut rest = self.expect_byte(b'[')?;
+        if let Some(rest) = rest.expect_byte(b']') {
             return Some(rest);
         }
         loop {
-            match rest.skip_at(depth + 1)?.next()? {
+            match rest.skip_value(depth + 1)?.next_byte()? {
                 (b',', next) => rest = next,
                 (b']', rest) => return Some(rest),
                 _ => return None,
@@ -97,46 +99,48 @@ impl<'a> PlainJson<'a> {
         }
     }
 
-    /// Reads a string and returns the text between the quotes.
-    fn string(self) -> Option<(&'a [u8], Self)> {
-        let Self(text) = self.eat(b'"')?;
+    /// Scans a string and returns the text between the quotes.
+    fn scan_string(self) -> Option<(&'a [u8], Self)> {
+        let Self(text) = self.expect_byte(b'"')?;
         let end = find_quote(text)?;
         Some((text.get(..end)?, Self(text.get(end + 1..)?)))
     }
 
-    /// Reads an integer of any size and returns its text.
-    pub(crate) fn integer(self) -> Option<(&'a [u8], Self)> {
+    /// Scans an integer of any size and returns its text.
+    pub(crate) fn scan_integer(self) -> Option<(&'a [u8], Self)> {
         let digits = self.0.strip_prefix(b"-").unwrap_or(self.0);
         let count = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let (integer, rest) = self.0.split_at_checked(self.0.len() - digits.len() + count)?;
-        // The JSON parser takes -0 for a fraction.
+        // Reject leading zeros, and -0, which `serde_json` parses as a float.
         if count == 0 || (integer.len() > 1 && digits[0] == b'0') {
             return None;
         }
         Some((integer, Self(rest)))
     }
 
-    fn next(self) -> Option<(u8, Self)> {
+    fn next_byte(self) -> Option<(u8, Self)> {
         let (&byte, rest) = self.0.split_first()?;
         Some((byte, Self(rest)))
     }
 
-    fn eat(self, byte: u8) -> Option<Self> {
+    fn expect_byte(self, byte: u8) -> Option<Self> {
         self.0.strip_prefix(&[byte]).map(Self)
     }
 }
 
-/// Tests all bytes, even after one has passed: so this becomes vector instructions.
-fn any(bytes: &[u8], test: impl Fn(u8) -> bool) -> bool {
+/// Returns whether any byte passes `test`. It does not short-circuit, so that the loop is
+/// vectorized.
+fn any_byte(bytes: &[u8], test: impl Fn(u8) -> bool) -> bool {
     bytes.iter().fold(false, |found, &byte| found | test(byte))
 }
 
-/// Looks at eight bytes at once, since most strings are shorter.
+/// Finds the first quote. The first eight bytes are tested as one word, because most strings are
+/// shorter than that.
 fn find_quote(bytes: &[u8]) -> Option<usize> {
-    let Some(eight) = bytes.first_chunk() else {
+    let Some(word) = bytes.first_chunk() else {
         return bytes.iter().position(|&byte| byte == b'"');
     };
-    let quotes = zero_bytes(u64::from_le_bytes(*eight) ^ (ONES * u64::from(b'"')));
+    let quotes = zero_byte_mask(u64::from_le_bytes(*word) ^ (ONES * u64::from(b'"')));
     if quotes != 0 {
         return Some((quotes.trailing_zeros() / 8) as usize);
     }
@@ -145,8 +149,8 @@ fn find_quote(bytes: &[u8]) -> Option<usize> {
 
 const ONES: u64 = 0x0101_0101_0101_0101;
 
-/// Sets the highest bit of the lowest byte that is zero. Bits above it mean nothing.
-fn zero_bytes(bytes: u64) -> u64 {
+/// Sets the high bit of the lowest zero byte. Higher bits are unspecified.
+fn zero_byte_mask(bytes: u64) -> u64 {
     bytes.wrapping_sub(ONES) & !bytes & (ONES << 7)
 }
 
@@ -156,23 +160,23 @@ mod tests {
 
     use super::*;
 
-    fn whole(text: &str) -> Option<&str> {
-        let (value, rest) = PlainJson::new(text.as_bytes())?.value()?;
-        rest.end()?;
+    fn scan_complete_value(text: &str) -> Option<&str> {
+        let (value, rest) = PlainJsonScanner::new(text.as_bytes())?.scan_value()?;
+        rest.expect_end()?;
         std::str::from_utf8(value).ok()
     }
 
     #[test]
-    fn plain_values_are_taken_whole() {
+    fn plain_values_are_accepted() {
         let long = format!("\"{}é\"", "x".repeat(100));
         for text in ["0", "-17", "\"\"", "\"é\"", "{}", "[]", r#"{"a":[1,{"b":"c"}],"d":2}"#, &long]
         {
-            assert_eq!(whole(text), Some(text));
+            assert_eq!(scan_complete_value(text), Some(text));
         }
     }
 
     #[test]
-    fn what_is_not_plain_is_declined() {
+    fn non_plain_values_are_declined() {
         let long = format!("\"{}\u{1}\"", "x".repeat(100));
         let deep = format!("{}{}", "[".repeat(9), "]".repeat(9));
         let texts = [
@@ -207,31 +211,34 @@ mod tests {
             &deep,
         ];
         for text in texts {
-            assert_eq!(whole(text), None, "{text}");
+            assert_eq!(scan_complete_value(text), None, "{text}");
         }
     }
 
     #[test]
-    fn a_string_ends_at_its_quote_however_long_it_is() {
+    fn strings_of_any_length_end_at_their_quote() {
         for length in 0..50 {
             let string = format!("\"{}\"", "x".repeat(length));
-            assert_eq!(whole(&string), Some(&*string));
-            assert_eq!(whole(&string[..=length]), None);
+            assert_eq!(scan_complete_value(&string), Some(&*string));
+            assert_eq!(scan_complete_value(&string[..=length]), None);
             for special in ['\\', '\u{0}', '\u{1f}'] {
-                assert_eq!(whole(&format!("\"{}{special}x\"", "x".repeat(length))), None);
+                assert_eq!(
+                    scan_complete_value(&format!("\"{}{special}x\"", "x".repeat(length))),
+                    None
+                );
             }
         }
     }
 
-    /// All small texts of JSON's parts.
+    /// Exhaustively tests all short sequences of JSON tokens.
     #[test]
-    fn nothing_is_taken_that_the_parser_refuses() {
-        const PARTS: [&str; 10] = ["{", "}", "[", "]", ",", ":", "\"a\"", "1", "-", "0"];
+    fn scanner_accepts_only_valid_json() {
+        const TOKENS: [&str; 10] = ["{", "}", "[", "]", ",", ":", "\"a\"", "1", "-", "0"];
         let mut texts = vec![String::new()];
         for _ in 0..5 {
             texts =
-                texts.iter().flat_map(|text| PARTS.map(|part| format!("{text}{part}"))).collect();
-            for text in texts.iter().filter(|text| whole(text).is_some()) {
+                texts.iter().flat_map(|text| TOKENS.map(|part| format!("{text}{part}"))).collect();
+            for text in texts.iter().filter(|text| scan_complete_value(text).is_some()) {
                 assert!(serde_json::from_str::<&RawValue>(text).is_ok(), "{text}");
             }
         }

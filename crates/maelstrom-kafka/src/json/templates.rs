@@ -1,125 +1,142 @@
-//! A parser that remembers how lines were written, since clients write the same few kinds again and again. It never
-//! remembers a value: each line reads as it would alone.
+//! A parser that caches the shape of lines as templates, because clients send the same few shapes
+//! repeatedly. It never caches values, so the result does not depend on earlier lines.
 //!
-//! If the text between the values is the same in two lines, they have the same fields in the same order: JSON stays JSON, and
-//! nothing else changes in it, when one value takes the place of another. So that text is parsed once for each kind of line,
-//! and compared from then on.
+//! Two lines with identical text between their values have the same fields in the same order,
+//! because replacing one JSON value with another preserves the surrounding structure. That text is
+//! therefore parsed once per shape, and only compared afterwards.
 
-use super::fields::{self, Field, Fields, ScannedField};
-use super::plain::PlainJson;
+use super::fields::{self, Field, FieldValues, ScannedField};
+use super::plain::PlainJsonScanner;
 
-/// The largest number of templates. If all clients are one program, there is one for each type of request.
+/// The maximum number of templates. If all clients use the same implementation, there is one per
+/// request type.
 const MAX_TEMPLATES: usize = 8;
 
-/// After this many lines that fit no template, all templates are forgotten.
+/// The cache is cleared after this many misses while it is full.
 const MAX_MISSES: usize = 1000;
 
-/// The longest text between the values of a line that becomes a template, in bytes.
+/// The maximum total size of the text between the values of a template, in bytes.
 const MAX_TEMPLATE_BYTES: usize = 1024;
 
-/// Reads lines.
+/// A line parser with a template cache.
 #[derive(Debug, Default)]
 pub(crate) struct LineParser {
-    /// The beginnings of all templates, as a tree.
-    roots: Vec<Branch>,
-    templates: usize,
-    /// The number of lines that could not be remembered.
+    /// The roots of the prefix tree of templates.
+    roots: Vec<TemplateBranch>,
+    template_count: usize,
+    /// The number of lines that were not cached because the cache was full.
     misses: usize,
 }
 
-/// A text between two values of a template.
+/// The literal text between two values of a template.
 #[derive(Debug)]
-struct Branch {
+struct TemplateBranch {
     text: Box<[u8]>,
-    /// None if the line ends here.
-    value: Option<Value>,
+    /// `None` if the line ends here.
+    value: Option<TemplateSlot>,
 }
 
-/// A value of a template.
+/// A placeholder for a value in a template.
 #[derive(Debug)]
-struct Value {
-    /// None if the field is to be ignored. Invariant: a template has no field twice.
+struct TemplateSlot {
+    /// `None` if the field is ignored. Invariant: no field appears twice in a template.
     field: Option<Field>,
-    next: Vec<Branch>,
+    next: Vec<TemplateBranch>,
 }
 
 impl LineParser {
-    /// Reads a line, given without its end, into fields that have no value yet.
+    /// Parses a line without its newline into `fields`, which must be empty.
     ///
     /// # Errors
-    /// The reason why it cannot be read.
+    /// A description of why the line is invalid.
     pub(crate) fn parse<'a>(
         &mut self,
         line: &'a [u8],
-        fields: &mut Fields<'a>,
+        fields: &mut FieldValues<'a>,
     ) -> Result<(), String> {
-        let Some(text) = PlainJson::new(line) else {
-            *fields = fields::parse(line)?;
+        let Some(text) = PlainJsonScanner::new(line) else {
+            *fields = fields::parse_with_serde(line)?;
             return Ok(());
         };
         if self.match_template(text, fields).is_none() {
-            *fields = self.learn(line, text).map_or_else(|| fields::parse(line), Ok)?;
+            *fields = self
+                .scan_and_cache(line, text)
+                .map_or_else(|| fields::parse_with_serde(line), Ok)?;
         }
         Ok(())
     }
 
-    /// Reads a line that fits a template.
-    fn match_template<'a>(&self, mut text: PlainJson<'a>, fields: &mut Fields<'a>) -> Option<()> {
+    /// Parses a line that matches a cached template.
+    fn match_template<'a>(
+        &self,
+        mut text: PlainJsonScanner<'a>,
+        fields: &mut FieldValues<'a>,
+    ) -> Option<()> {
         let mut branches = &self.roots;
         loop {
-            let fits = |branch: &&Branch| text.starts_with(&branch.text);
+            let fits = |branch: &&TemplateBranch| text.starts_with(&branch.text);
             let branch = branches.iter().find(fits)?;
             let rest = text.skip_bytes(branch.text.len())?;
-            let Some(Value { field, next }) = &branch.value else { return rest.end() };
-            let (value, rest) = rest.value()?;
+            let Some(TemplateSlot { field, next }) = &branch.value else {
+                return rest.expect_end();
+            };
+            let (value, rest) = rest.scan_value()?;
             fields.set(*field, value);
             (text, branches) = (rest, next);
         }
     }
 
-    /// Reads a plain line that fits no template, and makes one of it.
+    /// Parses a plain line that matches no template, and caches its template.
     #[cold]
-    fn learn<'a>(&mut self, line: &'a [u8], text: PlainJson<'a>) -> Option<Fields<'a>> {
-        let scanned = fields::scan(text)?;
-        let mut fields = Fields::default();
+    fn scan_and_cache<'a>(
+        &mut self,
+        line: &'a [u8],
+        text: PlainJsonScanner<'a>,
+    ) -> Option<FieldValues<'a>> {
+        let scanned = fields::scan_fields(text)?;
+        let mut fields = FieldValues::default();
         for ScannedField { field, value, .. } in &scanned {
             fields.set(*field, value);
         }
         let value_bytes: usize = scanned.iter().map(|field| field.value.len()).sum();
         if line.len() - value_bytes <= MAX_TEMPLATE_BYTES {
-            self.remember(line, scanned);
+            self.insert_template(line, scanned);
         }
         Some(fields)
     }
 
-    fn remember(&mut self, line: &[u8], scanned: Vec<ScannedField<'_>>) {
-        if self.templates == MAX_TEMPLATES && self.misses < MAX_MISSES {
+    fn insert_template(&mut self, line: &[u8], scanned: Vec<ScannedField<'_>>) {
+        if self.template_count == MAX_TEMPLATES && self.misses < MAX_MISSES {
             self.misses += 1;
             return;
         }
-        if self.templates == MAX_TEMPLATES {
+        if self.template_count == MAX_TEMPLATES {
             *self = Self::default();
         }
-        self.templates += 1;
+        self.template_count += 1;
         let mut branches = &mut self.roots;
-        let mut rest = 0;
-        for ScannedField { field, value, at } in scanned {
-            let branch = branch(branches, &line[rest..at]);
-            branches = &mut branch.value.get_or_insert(Value { field, next: Vec::new() }).next;
-            rest = at + value.len();
+        let mut text_start = 0;
+        for ScannedField { field, value, start } in scanned {
+            let branch = get_or_insert_branch(branches, &line[text_start..start]);
+            branches =
+                &mut branch.value.get_or_insert(TemplateSlot { field, next: Vec::new() }).next;
+            text_start = start + value.len();
         }
-        branch(branches, &line[rest..]);
+        get_or_insert_branch(branches, &line[text_start..]);
     }
 }
 
-/// Finds the branch with a text, or adds it.
-fn branch<'b>(branches: &'b mut Vec<Branch>, text: &[u8]) -> &'b mut Branch {
-    let known = branches.iter().position(|branch| *branch.text == *text);
-    let place = known.unwrap_or_else(|| {
-        branches.push(Branch { text: text.into(), value: None });
+/// Returns the branch with this text, inserting it if necessary.
+fn get_or_insert_branch<'b>(
+    branches: &'b mut Vec<TemplateBranch>,
+    text: &[u8],
+) -> &'b mut TemplateBranch {
+    let existing = branches.iter().position(|branch| *branch.text == *text);
+    let index = existing.unwrap_or_else(|| {
+        branches.push(TemplateBranch { text: text.into(), value: None });
         branches.len() - 1
     });
-    &mut branches[place]
+    &mut branches[index]
 }
 
 #[cfg(test)]
@@ -133,81 +150,83 @@ mod tests {
         r#"{"body":{},"src":""}"#,
     ];
 
-    fn read<'a>(parser: &mut LineParser, line: &'a str) -> Result<Fields<'a>, String> {
-        let mut fields = Fields::default();
+    fn parse_line<'a>(parser: &mut LineParser, line: &'a str) -> Result<FieldValues<'a>, String> {
+        let mut fields = FieldValues::default();
         parser.parse(line.as_bytes(), &mut fields).map(|()| fields)
     }
 
-    fn parser_of_lines() -> LineParser {
+    fn primed_parser() -> LineParser {
         let mut parser = LineParser::default();
         for line in LINES {
-            read(&mut parser, line).unwrap();
+            parse_line(&mut parser, line).unwrap();
         }
-        assert_eq!(parser.templates, LINES.len());
+        assert_eq!(parser.template_count, LINES.len());
         parser
     }
 
-    /// All lines that differ from this one in a byte, which is missing, another or several.
-    fn changed(line: &str) -> Vec<String> {
-        const OTHERS: [&str; 18] = [
+    /// Returns variants of `line` in which one byte is deleted or replaced by one or more others.
+    fn single_byte_mutations(line: &str) -> Vec<String> {
+        const REPLACEMENTS: [&str; 18] = [
             "", "\"", "\\", "{", "}", "[", "]", ":", ",", "-", ".", "0", "e", " ", "\n", "\"b",
             "\"\"", "{}",
         ];
-        let at_each = |at| OTHERS.map(|other| (at, other));
-        let splice = |(at, other): (usize, &str)| {
-            let mut changed = line.as_bytes().to_vec();
-            changed.splice(at..=at, other.bytes());
-            String::from_utf8(changed).ok()
+        let edits_at = |index| REPLACEMENTS.map(|replacement| (index, replacement));
+        let splice = |(index, replacement): (usize, &str)| {
+            let mut mutated = line.as_bytes().to_vec();
+            mutated.splice(index..=index, replacement.bytes());
+            String::from_utf8(mutated).ok()
         };
-        (0..line.len()).flat_map(at_each).filter_map(splice).collect()
+        (0..line.len()).flat_map(edits_at).filter_map(splice).collect()
     }
 
-    /// The scanner and the templates read a line as the JSON parser does, if they read it at all.
+    /// Whenever the scanner or a template accepts a line, the result matches that of `serde_json`.
     #[test]
-    fn a_line_reads_as_the_parser_reads_it_whatever_came_before() {
-        let mut parser = parser_of_lines();
+    fn result_matches_serde_regardless_of_cache_state() {
+        let mut parser = primed_parser();
         let mut scanned = 0;
-        for changed in LINES.iter().flat_map(|line| changed(line)) {
-            let parsed = fields::parse(changed.as_bytes());
-            assert_eq!(read(&mut LineParser::default(), &changed), parsed, "{changed}");
-            assert_eq!(read(&mut parser_of_lines(), &changed), parsed, "{changed}");
-            assert_eq!(read(&mut parser, &changed), parsed, "{changed}");
-            let places = PlainJson::new(changed.as_bytes()).and_then(fields::scan);
-            scanned += usize::from(places.is_some());
+        for mutated in LINES.iter().flat_map(|line| single_byte_mutations(line)) {
+            let parsed = fields::parse_with_serde(mutated.as_bytes());
+            assert_eq!(parse_line(&mut LineParser::default(), &mutated), parsed, "{mutated}");
+            assert_eq!(parse_line(&mut primed_parser(), &mutated), parsed, "{mutated}");
+            assert_eq!(parse_line(&mut parser, &mutated), parsed, "{mutated}");
+            let scanned_fields =
+                PlainJsonScanner::new(mutated.as_bytes()).and_then(fields::scan_fields);
+            scanned += usize::from(scanned_fields.is_some());
         }
         assert!(scanned > 500, "{scanned}");
     }
 
     #[test]
-    fn lines_that_are_written_alike_have_one_template() {
-        let mut parser = parser_of_lines();
+    fn lines_with_same_shape_share_template() {
+        let mut parser = primed_parser();
         let other = LINES[0].replace("[1,\"a\"]", "{\"a\":{\"b\":-5}}").replace("c1", "client 2");
-        let fields = read(&mut parser, &other).unwrap();
+        let fields = parse_line(&mut parser, &other).unwrap();
         assert_eq!(fields.get(Field::Msg), Some(&b"{\"a\":{\"b\":-5}}"[..]));
         assert_eq!(fields.get(Field::Src), Some(&b"\"client 2\""[..]));
-        assert_eq!(parser.templates, LINES.len());
+        assert_eq!(parser.template_count, LINES.len());
     }
 
     #[test]
-    fn only_so_much_is_remembered_and_not_for_ever() {
+    fn cache_is_bounded_and_cleared_after_many_misses() {
         let mut parser = LineParser::default();
         for n in 0..MAX_TEMPLATES + MAX_MISSES {
             let line = format!(r#"{{"src":"c1","body":{{"x{n}":1,"msg_id":{n}}}}}"#);
-            let fields = read(&mut parser, &line).unwrap();
+            let fields = parse_line(&mut parser, &line).unwrap();
             assert_eq!(fields.get(Field::MsgId), Some(n.to_string().as_bytes()));
-            assert_eq!(parser.templates, MAX_TEMPLATES.min(n + 1));
+            assert_eq!(parser.template_count, MAX_TEMPLATES.min(n + 1));
         }
-        read(&mut parser, LINES[0]).unwrap();
-        assert_eq!(parser.templates, 1);
+        parse_line(&mut parser, LINES[0]).unwrap();
+        assert_eq!(parser.template_count, 1);
     }
 
     #[test]
-    fn what_is_remembered_is_short() {
+    fn long_templates_are_not_cached() {
         let mut parser = LineParser::default();
         let long = "x".repeat(MAX_TEMPLATE_BYTES);
-        read(&mut parser, &format!(r#"{{"src":"c1","body":{{"{long}":1,"msg_id":1}}}}"#)).unwrap();
-        assert_eq!(parser.templates, 0);
-        read(&mut parser, &format!(r#"{{"src":"c1","body":{{"msg":"{long}"}}}}"#)).unwrap();
-        assert_eq!(parser.templates, 1);
+        parse_line(&mut parser, &format!(r#"{{"src":"c1","body":{{"{long}":1,"msg_id":1}}}}"#))
+            .unwrap();
+        assert_eq!(parser.template_count, 0);
+        parse_line(&mut parser, &format!(r#"{{"src":"c1","body":{{"msg":"{long}"}}}}"#)).unwrap();
+        assert_eq!(parser.template_count, 1);
     }
 }

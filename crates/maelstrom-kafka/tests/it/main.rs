@@ -1,11 +1,11 @@
-//! Tests of the program and of its state machine, in one program so that they are linked once.
+//! Tests of the binary and its state machine, combined in one test binary so that they link once.
 
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "a test may fail")]
 
+mod binary;
 mod cluster;
+mod harness;
 mod malformed;
 mod process;
-mod program;
-mod simulated;
 mod simulation;
 mod transcripts;

@@ -1,96 +1,100 @@
-//! Simulated clusters under faults of every kind: the judge must find nothing. `STRAUM_SEEDS=1000` tries more seeds, and
-//! `STRAUM_SEED=17` repeats one.
+//! Runs simulated clusters under every kind of fault. The checker must find no anomalies.
+//! `STRAUM_SEEDS=1000` runs more seeds, and `STRAUM_SEED=17` reproduces one.
 
 use straum_check::checker::Validity;
 use straum_check::fault;
 use straum_check::history::{Operation, Outcome};
 use straum_check::measure::{OperationKind, measure};
-use straum_check::network::Distribution;
+use straum_check::network::LatencyDistribution;
 use straum_check::time::{MILLISECOND, SECOND};
 
-use crate::simulated::{Lie, hard_settings, must_not_be_accused, settings, simulate, verdict};
+use crate::harness::{
+    StoreBug, assert_no_anomalies, check_recording, default_settings, random_fault_settings,
+    simulate,
+};
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// The seeds to try: a few every day.
-fn seeds(every_day: u64) -> Vec<u64> {
-    match (number("STRAUM_SEED"), number("STRAUM_SEEDS")) {
+/// Returns the seeds to run: `default_count` of them, unless the environment overrides it.
+fn seeds_to_run(default_count: u64) -> Vec<u64> {
+    match (env_number("STRAUM_SEED"), env_number("STRAUM_SEEDS")) {
         (Some(seed), _) => vec![seed],
-        (None, count) => (0..count.unwrap_or(every_day)).collect(),
+        (None, count) => (0..count.unwrap_or(default_count)).collect(),
     }
 }
 
 #[test]
-fn a_cluster_is_never_accused_whatever_happens_to_it() {
-    for seed in seeds(200) {
-        must_not_be_accused(
-            &hard_settings(seed),
-            "a_cluster_is_never_accused_whatever_happens_to_it",
-        );
+fn no_anomalies_under_random_faults() {
+    for seed in seeds_to_run(200) {
+        assert_no_anomalies(&random_fault_settings(seed), "no_anomalies_under_random_faults");
     }
 }
 
-/// The least number of the first 24 seeds in which each lie of the store must be found. `docs/shared-journal.md` has the
-/// present numbers.
-const FOUND_AT_LEAST: &[(Lie, u64)] =
-    &[(Lie::TakenIsCreated, 12), (Lie::Overwrites, 12), (Lie::FindsNothing, 2)];
+/// For each store bug, the minimum number of the first 24 seeds that must detect it.
+/// `docs/internals/journal-protocol.md` has the current numbers.
+const MIN_DETECTIONS: &[(StoreBug, u64)] = &[
+    (StoreBug::ReportsExistingAsCreated, 12),
+    (StoreBug::Overwrites, 12),
+    (StoreBug::MissesExistingValues, 2),
+];
 
-/// Tries at least the seeds that the table is for.
+/// Always runs at least the 24 seeds that [`MIN_DETECTIONS`] refers to.
 #[test]
-fn a_store_that_breaks_its_promises_is_found_out() {
-    let seeds = 0..number("STRAUM_SEEDS").unwrap_or(0).max(24);
-    for (lie, at_least) in FOUND_AT_LEAST {
-        let found = seeds.clone().filter(|seed| {
-            let record = simulate(&hard_settings(*seed), Some(*lie));
-            verdict(&record).validity == Validity::Invalid
+fn store_bugs_are_detected() {
+    let seeds = 0..env_number("STRAUM_SEEDS").unwrap_or(0).max(24);
+    for (bug, min_detections) in MIN_DETECTIONS {
+        let detecting_seeds = seeds.clone().filter(|seed| {
+            let recording = simulate(&random_fault_settings(*seed), Some(*bug));
+            check_recording(&recording).validity == Validity::Invalid
         });
-        let found = found.count() as u64;
-        println!("{lie:?}: found in {found} of {} seeds", seeds.end);
-        assert!(found >= *at_least, "{lie:?}: found in {found}");
+        let detections = detecting_seeds.count() as u64;
+        println!("{bug:?}: found in {detections} of {} seeds", seeds.end);
+        assert!(detections >= *min_detections, "{bug:?}: found in {detections}");
     }
 }
 
-/// Five nodes compete with a latency of 100 ms and without faults. A send takes two round trips, seldom more than six, and no
-/// node starves if the latency varies.
+/// Five nodes compete, with 100 ms of latency and no faults. A send takes two round trips and
+/// rarely more than six, and no node starves when latency varies.
 #[test]
-fn over_long_ways_a_send_takes_few_round_trips() {
-    for (distribution, most_p99_ms) in
-        [(Distribution::Constant, 1_400.0), (Distribution::Exponential, 3_000.0)]
+fn send_takes_few_round_trips_at_high_latency() {
+    for (distribution, max_p99_ms) in
+        [(LatencyDistribution::Constant, 1_400.0), (LatencyDistribution::Exponential, 3_000.0)]
     {
-        let mut settings = settings(1);
+        let mut settings = default_settings(1);
         settings.node_count = 5;
         settings.concurrency = 20;
         settings.rate = 1_000.0;
         settings.network.latency = 100 * MILLISECOND;
         settings.network.distribution = distribution;
         settings.time_limit_ns = 30 * SECOND;
-        let record = must_not_be_accused(&settings, "over_long_ways_a_send_takes_few_round_trips");
-        let sends = measure(&record.history).latencies[&OperationKind::Send];
-        let few = sends.p50_ms < 500.0 && sends.p99_ms < most_p99_ms && sends.max_ms < 4_500.0;
-        assert!(few, "{distribution:?}: {sends:?}");
+        let recording =
+            assert_no_anomalies(&settings, "send_takes_few_round_trips_at_high_latency");
+        let sends = measure(&recording.history).latencies[&OperationKind::Send];
+        let is_fast = sends.p50_ms < 500.0 && sends.p99_ms < max_p99_ms && sends.max_ms < 4_500.0;
+        assert!(is_fast, "{distribution:?}: {sends:?}");
     }
 }
 
-/// Nodes that are cut off from the others cannot forward their batches and have to compete. Their clients are answered all the
-/// same, but for one in thousands, which has to wait for more than five seconds.
+/// Partitioned nodes cannot forward their commit groups and must compete. Their clients still get
+/// replies, and at most one request in a thousand takes more than five seconds.
 #[test]
-fn partitions_cost_nothing_but_latency() {
-    let (mut unanswered, mut all) = (0, 0);
-    for seed in seeds(20) {
-        let mut settings = settings(seed);
+fn partitions_only_add_latency() {
+    let (mut timeouts, mut total) = (0, 0);
+    for seed in seeds_to_run(20) {
+        let mut settings = default_settings(seed);
         settings.node_count = 5;
         settings.concurrency = 20;
         settings.network.latency = [1, 20, 50][(seed % 3) as usize] * MILLISECOND;
-        settings.network.distribution = Distribution::Exponential;
+        settings.network.distribution = LatencyDistribution::Exponential;
         settings.time_limit_ns = 15 * SECOND;
         settings.fault_interval_ns = 3 * SECOND;
-        settings.faults = vec![fault::Kind::Partition];
-        let record = must_not_be_accused(&settings, "partitions_cost_nothing_but_latency");
+        settings.faults = vec![fault::FaultKind::Partition];
+        let recording = assert_no_anomalies(&settings, "partitions_only_add_latency");
         let timed_out = |operation: &&Operation| matches!(&operation.outcome, Outcome::Info(error) if error.code == 0);
-        unanswered += record.history.operations.iter().filter(timed_out).count();
-        all += record.history.operations.len();
+        timeouts += recording.history.operations.iter().filter(timed_out).count();
+        total += recording.history.operations.len();
     }
-    assert!(1_000 * unanswered <= all, "{unanswered} of {all} requests were not answered in 5 s");
+    assert!(1_000 * timeouts <= total, "{timeouts} of {total} requests timed out after 5 s");
 }

@@ -1,29 +1,28 @@
-//! Checks whether nodes serve, and keep to the protocol: `never-succeeds`, `stuck`, `availability`, and the protocol's
-//! rules.
+//! Checks availability (`never-succeeds`, `stuck`, `availability`) and reports protocol violations.
 
 use super::findings::AnomalyCollector;
-use super::labels::{Labels, outcome};
-use super::names::AnomalyName;
-use super::{Anomaly, EXAMPLES};
+use super::kinds::AnomalyKind;
+use super::labels::{HistoryLabels, format_outcome};
+use super::{Anomaly, MAX_EXAMPLES};
 use crate::history::{Action, History, Operation, Outcome};
 use crate::time::{Nanos, SECOND};
 
 pub(super) fn check<'h>(
     history: &'h History,
-    demanded: Option<f64>,
+    required: Option<f64>,
     findings: &mut AnomalyCollector<'h>,
 ) {
-    violations(history, findings);
-    stuck(history, findings);
+    report_protocol_violations(history, findings);
+    check_stuck_requests(history, findings);
     if history.finished {
-        never_succeeds(history, findings);
+        check_requests_ever_succeed(history, findings);
     }
-    if let Some(demanded) = demanded.filter(|_| history.finished) {
-        availability(history, demanded, findings);
+    if let Some(required) = required.filter(|_| history.finished) {
+        check_availability(history, required, findings);
     }
 }
 
-fn violations(history: &History, findings: &mut AnomalyCollector<'_>) {
+fn report_protocol_violations(history: &History, findings: &mut AnomalyCollector<'_>) {
     for violation in &history.violations {
         let at_ns = violation.at_ns;
         findings.add_at(violation.rule.into(), at_ns, || {
@@ -34,7 +33,7 @@ fn violations(history: &History, findings: &mut AnomalyCollector<'_>) {
     }
 }
 
-/// The name of an operation that sends a request and waits for the reply.
+/// Returns the operation's name if it sent a request and waited for the response.
 fn request_name(operation: &Operation) -> Option<&'static str> {
     match &operation.action {
         _ if operation.is_abandoned() => None,
@@ -42,87 +41,89 @@ fn request_name(operation: &Operation) -> Option<&'static str> {
         Action::Poll { .. } => Some("poll"),
         Action::Commit { .. } => Some("commit"),
         Action::Assign { from_beginning: false, .. } => Some("assign"),
-        Action::Latest { .. } => Some("latest"),
+        Action::ListEndOffsets { .. } => Some("latest"),
         Action::Delete { .. } => Some("delete"),
-        Action::End { .. } => Some("end"),
+        Action::EndTransaction { .. } => Some("end"),
         Action::Admin { .. } => Some("admin"),
         Action::Assign { .. } | Action::ZombieCommit { .. } | Action::Crash => None,
     }
 }
 
-fn never_succeeds(history: &History, findings: &mut AnomalyCollector<'_>) {
-    let labels = Labels(history);
+fn check_requests_ever_succeed(history: &History, findings: &mut AnomalyCollector<'_>) {
+    let labels = HistoryLabels(history);
     for kind in ["send", "poll", "commit", "assign", "latest", "delete", "end", "admin"] {
-        let tries = history.operations.iter().enumerate();
-        let tries = tries.filter(|(_, operation)| request_name(operation) == Some(kind));
+        let attempts = history.operations.iter().enumerate();
+        let attempts = attempts.filter(|(_, operation)| request_name(operation) == Some(kind));
         let mut bounds: Option<(usize, usize)> = None;
         let mut count = 0;
         let mut succeeded = false;
-        for (index, operation) in tries {
+        for (index, operation) in attempts {
             bounds = Some((bounds.map_or(index, |(first, _)| first), index));
             count += 1;
             succeeded |= operation.outcome == Outcome::Ok;
         }
         let Some((first, last)) = bounds.filter(|_| !succeeded) else { continue };
-        findings.add(AnomalyName::NeverSucceeds, None, &[first, last], || {
-            let why = outcome(&history.operations[last].outcome);
-            let by = labels.operation(last);
+        findings.add(AnomalyKind::NeverSucceeds, None, &[first, last], || {
+            let outcome = format_outcome(&history.operations[last].outcome);
+            let op_label = labels.format_operation(last);
             format!(
-                "{kind} was tried {count} times and never succeeded, first in op {first}, last in {by}: \
-                 {why}"
+                "all {count} {kind} attempts failed; the first was op {first} and the last ({op_label}) \
+                 ended with {outcome}"
             )
         });
     }
 }
 
-/// The longest time that a client may have to wait for a reply when there is no fault.
-const PATIENCE: Nanos = 10 * SECOND;
+/// Maximum time a client may wait for a response while no fault is active.
+const STUCK_THRESHOLD: Nanos = 10 * SECOND;
 
-fn stuck(history: &History, findings: &mut AnomalyCollector<'_>) {
+fn check_stuck_requests(history: &History, findings: &mut AnomalyCollector<'_>) {
     for (index, operation) in history.operations.iter().enumerate() {
         let Some(kind) = request_name(operation) else { continue };
-        if operation.completed_ns.saturating_sub(operation.invoked_ns) < PATIENCE {
+        if operation.completed_ns.saturating_sub(operation.invoked_ns) < STUCK_THRESHOLD {
             continue;
         }
-        let Some(quiet_ns) = quiet_since(history, operation) else { continue };
-        let waited = operation.completed_ns.saturating_sub(quiet_ns.max(operation.invoked_ns));
-        if waited >= PATIENCE {
-            findings.add(AnomalyName::Stuck, None, &[index], || {
-                let (by, how) = (Labels(history).operation(index), outcome(&operation.outcome));
-                let waited_s = waited / SECOND;
-                format!("a {kind} waited for {waited_s} s while nothing was wrong ({by}): {how}")
+        let Some(healed_ns) = fault_free_since(history, operation) else { continue };
+        let waited_ns = operation.completed_ns.saturating_sub(healed_ns.max(operation.invoked_ns));
+        if waited_ns >= STUCK_THRESHOLD {
+            findings.add(AnomalyKind::Stuck, None, &[index], || {
+                let (op_label, outcome) =
+                    (HistoryLabels(history).format_operation(index), format_outcome(&operation.outcome));
+                let whole_seconds = waited_ns / SECOND;
+                format!("{kind} was blocked for {whole_seconds} s with no fault active ({op_label}): {outcome}")
             });
         }
     }
 }
 
-/// The end of the last fault that concerned an operation. None if one was still active when the operation ended.
-fn quiet_since(history: &History, operation: &Operation) -> Option<Nanos> {
-    let then = operation.completed_ns;
-    let concerns = |group: Option<u32>| group.is_none() || group == operation.group;
-    let faults = history.faults.iter().filter(|fault| concerns(fault.group));
+/// Returns when the last fault affecting the operation ended, or `None` if a fault was still active
+/// when the operation completed.
+fn fault_free_since(history: &History, operation: &Operation) -> Option<Nanos> {
+    let completed_ns = operation.completed_ns;
+    let affects = |group: Option<u32>| group.is_none() || group == operation.group;
+    let faults = history.faults.iter().filter(|fault| affects(fault.group));
     faults
-        .filter(|fault| fault.from_ns <= then)
-        .map(|fault| fault.until_ns.filter(|until| *until <= then))
+        .filter(|fault| fault.from_ns <= completed_ns)
+        .map(|fault| fault.until_ns.filter(|until| *until <= completed_ns))
         .try_fold(0, |last, until| Some(until?.max(last)))
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a share needs no more than 53 bits")]
-fn availability(history: &History, demanded: f64, findings: &mut AnomalyCollector<'_>) {
-    let requested = || {
-        let all = history.operations.iter().enumerate();
-        all.filter(|(_, operation)| request_name(operation).is_some())
+#[expect(clippy::cast_precision_loss, reason = "53 bits are enough for a ratio")]
+fn check_availability(history: &History, required: f64, findings: &mut AnomalyCollector<'_>) {
+    let requests = || {
+        let operations = history.operations.iter().enumerate();
+        operations.filter(|(_, operation)| request_name(operation).is_some())
     };
-    let bad = || requested().filter(|(_, operation)| operation.outcome != Outcome::Ok);
-    let (all, bad_count) = (requested().count(), bad().count());
-    if all == 0 || (all - bad_count) as f64 / all as f64 >= demanded {
+    let unsuccessful = || requests().filter(|(_, operation)| operation.outcome != Outcome::Ok);
+    let (total, failed) = (requests().count(), unsuccessful().count());
+    if total == 0 || (total - failed) as f64 / total as f64 >= required {
         return;
     }
-    let evidence: Vec<_> = bad().map(|(index, _)| index).take(EXAMPLES).collect();
-    findings.add(AnomalyName::Availability, None, &evidence, || {
+    let evidence: Vec<_> = unsuccessful().map(|(index, _)| index).take(MAX_EXAMPLES).collect();
+    findings.add(AnomalyKind::Availability, None, &evidence, || {
         format!(
-            "{} of {all} operations succeeded; the share demanded was {demanded}",
-            all - bad_count
+            "{} of {total} operations succeeded; the required fraction is {required}",
+            total - failed
         )
     });
 }

@@ -1,70 +1,74 @@
-//! Checks committed offsets: `commit-missing`, `commit-went-back`, `commit-never-asked`.
+//! Checks committed offsets: `lost-commit`, `nonmonotonic-commit`, `phantom-commit`.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::findings::AnomalyCollector;
-use super::labels::{Labels, committed};
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::{HistoryLabels, format_committed_offset};
 use crate::history::{Action, History, KeyId, Offset, Operation, Outcome};
 use crate::time::Nanos;
 
 pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
-    never_requested(history, findings);
-    went_back(history, findings);
-    went_back_in_group(history, findings);
-    missing(history, findings);
+    check_phantom_commits(history, findings);
+    check_monotonic_per_client(history, findings);
+    check_monotonic_per_group(history, findings);
+    check_lost_commits(history, findings);
 }
 
-/// A committed offset, and the operation that showed it.
+/// A committed offset and the operation that observed it.
 #[derive(Clone, Copy)]
 struct CommittedOffset {
     offset: Offset,
     operation: usize,
 }
 
-/// A successful request for committed offsets.
-struct CommittedList<'h> {
+/// A successful fetch of committed offsets (`list_committed_offsets` or `OffsetFetch`).
+struct OffsetFetch<'h> {
     index: usize,
     operation: &'h Operation,
     keys: &'h [KeyId],
     committed: &'h [(KeyId, Offset)],
 }
 
-impl CommittedList<'_> {
-    /// The committed offset of each key in the request, if it has one.
+impl OffsetFetch<'_> {
+    /// Returns each requested key with its committed offset, if any.
     fn keys_with_offsets(&self) -> impl Iterator<Item = (KeyId, Option<Offset>)> {
         let committed: HashMap<_, _> = self.committed.iter().copied().collect();
         self.keys.iter().map(move |key| (*key, committed.get(key).copied()))
     }
 }
 
-fn list(index: usize, operation: &Operation) -> Option<CommittedList<'_>> {
+fn as_offset_fetch(index: usize, operation: &Operation) -> Option<OffsetFetch<'_>> {
     match &operation.action {
         Action::Assign { keys, from_beginning: false, committed, .. }
             if operation.outcome == Outcome::Ok =>
         {
-            Some(CommittedList { index, operation, keys, committed })
+            Some(OffsetFetch { index, operation, keys, committed })
         }
         _ => None,
     }
 }
 
-fn lists(history: &History) -> impl DoubleEndedIterator<Item = CommittedList<'_>> {
-    history.operations.iter().enumerate().filter_map(|(index, operation)| list(index, operation))
+fn offset_fetches(history: &History) -> impl DoubleEndedIterator<Item = OffsetFetch<'_>> {
+    history
+        .operations
+        .iter()
+        .enumerate()
+        .filter_map(|(index, operation)| as_offset_fetch(index, operation))
 }
 
-fn never_requested<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
-    let labels = Labels(history);
-    let requested = first_requested(history);
-    for CommittedList { index, operation, committed, .. } in lists(history) {
+fn check_phantom_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
+    let labels = HistoryLabels(history);
+    let commit_times = first_commit_times(history);
+    for OffsetFetch { index, operation, committed, .. } in offset_fetches(history) {
         for &(key, offset) in committed {
-            let first = requested[key as usize].get(&offset);
+            let first = commit_times[key as usize].get(&offset);
             if first.is_none_or(|&invoked_ns| invoked_ns > operation.completed_ns) {
-                findings.add(AnomalyName::CommitNeverAsked, Some(key), &[index], || {
-                    let (key, by) = (labels.key(key), labels.operation(index));
+                findings.add(AnomalyKind::PhantomCommit, Some(key), &[index], || {
+                    let (key, op_label) = (labels.format_key(key), labels.format_operation(index));
                     format!(
-                        "{key}: offset {offset} was listed as committed ({by}), but no commit had asked \
-                         for it by then"
+                        "{key}: offset {offset} was returned as committed ({op_label}) before any client \
+                         tried to commit it"
                     )
                 });
             }
@@ -72,38 +76,38 @@ fn never_requested<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>
     }
 }
 
-/// For each key, the time at which a commit of each offset was first requested.
-fn first_requested(history: &History) -> Vec<HashMap<Offset, Nanos>> {
-    let mut requested = vec![HashMap::new(); history.keys.len()];
+/// Returns, per key, the time at which a commit of each offset was first invoked.
+fn first_commit_times(history: &History) -> Vec<HashMap<Offset, Nanos>> {
+    let mut commit_times = vec![HashMap::new(); history.keys.len()];
     for operation in &history.operations {
         if let Action::Commit { offsets } = &operation.action {
             for &(key, offset) in offsets {
-                requested[key as usize].entry(offset).or_insert(operation.invoked_ns);
+                commit_times[key as usize].entry(offset).or_insert(operation.invoked_ns);
             }
         }
     }
-    requested
+    commit_times
 }
 
-fn went_back<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
+fn check_monotonic_per_client<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
     let mut clients: HashMap<(u32, u32), HighestCommits> = HashMap::new();
     for (index, operation) in history.operations.iter().enumerate() {
         if operation.generation.is_some() {
             continue;
         }
         let client = (operation.process, operation.node);
-        if let Some(list) = list(index, operation) {
-            let known = clients.entry(client).or_default();
-            for (key, returned) in list.keys_with_offsets() {
-                known.compare(history, index, key, returned, findings);
+        if let Some(fetch) = as_offset_fetch(index, operation) {
+            let highest = clients.entry(client).or_default();
+            for (key, returned) in fetch.keys_with_offsets() {
+                highest.check_not_below(history, index, key, returned, findings);
                 if let Some(offset) = returned {
-                    known.raise(index, key, offset);
+                    highest.observe(index, key, offset);
                 }
             }
-        } else if let Some(offsets) = acknowledged(operation) {
-            let known = clients.entry(client).or_default();
+        } else if let Some(offsets) = acknowledged_offsets(operation) {
+            let highest = clients.entry(client).or_default();
             for &(key, offset) in offsets {
-                known.raise(index, key, offset);
+                highest.observe(index, key, offset);
             }
         } else if operation.action == Action::Crash {
             clients.remove(&client);
@@ -111,45 +115,46 @@ fn went_back<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
     }
 }
 
-/// Compares each member with all commits of its group: a member goes on where the group is.
-fn went_back_in_group<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
+/// Checks each member against all commits of its group, because members resume from the group's
+/// offsets.
+fn check_monotonic_per_group<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
     let members = history.operations.iter().enumerate();
     let mut members: Vec<_> =
         members.filter(|(_, operation)| operation.generation.is_some()).collect();
     members.sort_by_key(|(_, operation)| operation.completed_ns);
-    let mut ended = members.into_iter().peekable();
+    let mut completed = members.into_iter().peekable();
     let mut groups: HashMap<Option<u32>, HighestCommits> = HashMap::new();
-    for list in lists(history).filter(|list| list.operation.generation.is_some()) {
-        let invoked_ns = list.operation.invoked_ns;
+    for fetch in offset_fetches(history).filter(|fetch| fetch.operation.generation.is_some()) {
+        let invoked_ns = fetch.operation.invoked_ns;
         while let Some((index, operation)) =
-            ended.next_if(|(_, operation)| operation.completed_ns < invoked_ns)
+            completed.next_if(|(_, operation)| operation.completed_ns < invoked_ns)
         {
-            let known = groups.entry(operation.group).or_default();
-            for &(key, offset) in acknowledged(operation).unwrap_or_default() {
-                known.raise(index, key, offset);
+            let highest = groups.entry(operation.group).or_default();
+            for &(key, offset) in acknowledged_offsets(operation).unwrap_or_default() {
+                highest.observe(index, key, offset);
             }
         }
-        let known = groups.entry(list.operation.group).or_default();
-        for (key, returned) in list.keys_with_offsets() {
-            known.compare(history, list.index, key, returned, findings);
+        let highest = groups.entry(fetch.operation.group).or_default();
+        for (key, returned) in fetch.keys_with_offsets() {
+            highest.check_not_below(history, fetch.index, key, returned, findings);
         }
     }
 }
 
-/// The offsets of a commit that was acknowledged.
-fn acknowledged(operation: &Operation) -> Option<&[(KeyId, Offset)]> {
+/// Returns the offsets of an acknowledged commit.
+fn acknowledged_offsets(operation: &Operation) -> Option<&[(KeyId, Offset)]> {
     match &operation.action {
         Action::Commit { offsets } if operation.outcome == Outcome::Ok => Some(offsets),
         _ => None,
     }
 }
 
-/// The highest committed offset of each key that was shown so far.
+/// The highest committed offset observed so far for each key.
 #[derive(Default)]
 struct HighestCommits(HashMap<KeyId, CommittedOffset>);
 
 impl HighestCommits {
-    fn raise(&mut self, operation: usize, key: KeyId, offset: Offset) {
+    fn observe(&mut self, operation: usize, key: KeyId, offset: Offset) {
         let reported = CommittedOffset { offset, operation };
         let highest = self.0.entry(key).or_insert(reported);
         if offset > highest.offset {
@@ -157,10 +162,10 @@ impl HighestCommits {
         }
     }
 
-    fn compare<'h>(
+    fn check_not_below<'h>(
         &self,
         history: &'h History,
-        list: usize,
+        fetch: usize,
         key: KeyId,
         returned: Option<Offset>,
         findings: &mut AnomalyCollector<'h>,
@@ -169,62 +174,63 @@ impl HighestCommits {
         if let Some(CommittedOffset { offset, operation }) =
             before.filter(|before| returned < Some(before.offset))
         {
-            findings.add(AnomalyName::CommitWentBack, Some(key), &[operation, list], || {
-                let [before, after] = [operation, list].map(|index| &history.operations[index]);
-                let how = match before.action {
-                    _ if before.process != after.process => "a commit by its group was acknowledged",
-                    Action::Commit { .. } => "a commit by the same client was acknowledged",
-                    _ => "the same client was told of it",
+            findings.add(AnomalyKind::NonmonotonicCommit, Some(key), &[operation, fetch], || {
+                let [before, after] = [operation, fetch].map(|index| &history.operations[index]);
+                let source = match before.action {
+                    _ if before.process != after.process => "acknowledged to its group",
+                    Action::Commit { .. } => "acknowledged to the same client",
+                    _ => "fetched by the same client",
                 };
-                let (labels, returned) = (Labels(history), committed(returned));
-                let (key, by) = (labels.key(key), labels.operation(list));
+                let (labels, returned) =
+                    (HistoryLabels(history), format_committed_offset(returned));
+                let (key, op_label) = (labels.format_key(key), labels.format_operation(fetch));
                 format!(
-                    "{key}: offset {offset} was committed ({how}, op {operation}), but a later list on \
-                     the same node says {returned} ({by})"
+                    "{key}: offset {offset} was committed ({source}, op {operation}), but a later \
+                     offset fetch returned {returned} ({op_label})"
                 )
             });
         }
     }
 }
 
-fn missing<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
-    let labels = Labels(history);
-    for list in final_lists(history).into_values() {
-        let highest = highest_commits(history, &list);
-        for (key, returned) in list.keys_with_offsets() {
+fn check_lost_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
+    let labels = HistoryLabels(history);
+    for fetch in final_offset_fetches(history).into_values() {
+        let highest = highest_commits_before(history, &fetch);
+        for (key, returned) in fetch.keys_with_offsets() {
             let Some(commit) = highest.0.get(&key).filter(|commit| returned < Some(commit.offset))
             else {
                 continue;
             };
-            findings.add(AnomalyName::CommitMissing, Some(key), &[commit.operation, list.index], || {
-                let (key, by) = (labels.key(key), labels.operation(commit.operation));
-                let (offset, returned) = (commit.offset, committed(returned));
+            findings.add(AnomalyKind::LostCommit, Some(key), &[commit.operation, fetch.index], || {
+                let (key, op_label) = (labels.format_key(key), labels.format_operation(commit.operation));
+                let (offset, returned) = (commit.offset, format_committed_offset(returned));
                 format!(
-                    "{key}: the commit of offset {offset} was acknowledged ({by}), but the list at the \
-                     end says {returned} ({})",
-                    labels.operation(list.index)
+                    "{key}: the commit of offset {offset} was acknowledged ({op_label}), but the final \
+                     offset fetch returned {returned} ({})",
+                    labels.format_operation(fetch.index)
                 )
             });
         }
     }
 }
 
-/// The last successful list of each node, after all faults.
-fn final_lists(history: &History) -> BTreeMap<u32, CommittedList<'_>> {
-    let finals =
-        lists(history).filter(|list| list.operation.last && list.operation.group.is_none());
-    finals.map(|list| (list.operation.node, list)).collect()
+/// Returns each node's last successful offset fetch after all faults were healed.
+fn final_offset_fetches(history: &History) -> BTreeMap<u32, OffsetFetch<'_>> {
+    let finals = offset_fetches(history)
+        .filter(|fetch| fetch.operation.is_final && fetch.operation.group.is_none());
+    finals.map(|fetch| (fetch.operation.node, fetch)).collect()
 }
 
-/// The highest commit of each key that was acknowledged before a list was requested.
-fn highest_commits(history: &History, list: &CommittedList<'_>) -> HighestCommits {
+/// Returns the highest commit per key that was acknowledged before the offset fetch was invoked.
+fn highest_commits_before(history: &History, fetch: &OffsetFetch<'_>) -> HighestCommits {
     let mut highest = HighestCommits::default();
     for (index, operation) in history.operations.iter().enumerate() {
-        if operation.completed_ns >= list.operation.invoked_ns {
+        if operation.completed_ns >= fetch.operation.invoked_ns {
             continue;
         }
-        for &(key, offset) in acknowledged(operation).unwrap_or_default() {
-            highest.raise(index, key, offset);
+        for &(key, offset) in acknowledged_offsets(operation).unwrap_or_default() {
+            highest.observe(index, key, offset);
         }
     }
     highest

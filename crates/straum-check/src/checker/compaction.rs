@@ -1,24 +1,24 @@
-//! Checks compacted logs: `newest-gone`, `came-back`.
+//! Checks compacted logs: `lost-latest-record`, `resurrected-record`.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::findings::AnomalyCollector;
-use super::labels::{Labels, message};
-use super::log::Log;
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::{HistoryLabels, format_message};
+use super::log::ObservedLog;
 use crate::history::{Action, DELETE_RETENTION, History, KeyId, Message, Offset, Outcome};
 use crate::time::Nanos;
 
-/// The time that a compaction may take, until all brokers know of it. Faults may add to it.
-const COMPACTION: Nanos = DELETE_RETENTION / 2;
+/// Time allowed for a compaction to finish and become visible on all brokers. Faults extend it.
+const COMPACTION_GRACE: Nanos = DELETE_RETENTION / 2;
 
 pub(super) fn check<'h>(
     history: &'h History,
-    logs: &[Log<'h>],
+    logs: &[ObservedLog<'h>],
     findings: &mut AnomalyCollector<'h>,
 ) {
     let compacted = (0..).zip(logs).filter(|(_, log)| log.is_compacted);
-    let mut readers: HashMap<KeyId, CompactionChecker<'_, 'h>> =
+    let mut checkers: HashMap<KeyId, CompactionChecker<'_, 'h>> =
         compacted.map(|(key, log)| (key, CompactionChecker::new(history, key, log))).collect();
     let mut polls: Vec<_> = history.operations.iter().enumerate().collect();
     polls.retain(|(_, operation)| operation.outcome == Outcome::Ok);
@@ -26,136 +26,151 @@ pub(super) fn check<'h>(
     for (poll, operation) in polls {
         let Action::Poll { from, messages } = &operation.action else { continue };
         for (key, messages) in messages {
-            let wanted = from.iter().find(|(of, _)| of == key);
-            if let (Some(reader), Some((_, wanted))) = (readers.get_mut(key), wanted) {
-                reader.polled(poll, *wanted, messages, findings);
+            let requested = from.iter().find(|(log_key, _)| log_key == key);
+            if let (Some(checker), Some((_, requested))) = (checkers.get_mut(key), requested) {
+                checker.check_poll(poll, *requested, messages, findings);
             }
         }
     }
 }
 
-/// A compacted log, while its polls are looked at in the order of their completion.
+/// Checks the polls of one compacted log, in completion order.
 struct CompactionChecker<'a, 'h> {
     history: &'h History,
     key: KeyId,
-    log: &'a Log<'h>,
-    /// For each placement, the first poll that passed over it.
-    passed_over: Vec<Option<usize>>,
-    /// For each record key, offsets at which polls returned a record, and when the last poll did that returned one there or
-    /// before. Both ascend.
-    read: HashMap<u32, BTreeMap<Offset, Nanos>>,
+    log: &'a ObservedLog<'h>,
+    /// For each placement, the first poll that skipped it.
+    skipped_by: Vec<Option<usize>>,
+    /// For each record key, maps an offset to the invocation time of the latest poll that returned
+    /// a record at or below it. Times increase with offsets.
+    last_reads: HashMap<u32, BTreeMap<Offset, Nanos>>,
 }
 
 impl<'a, 'h> CompactionChecker<'a, 'h> {
-    fn new(history: &'h History, key: KeyId, log: &'a Log<'h>) -> Self {
-        let passed_over = vec![None; log.places.len()];
-        Self { history, key, log, passed_over, read: HashMap::new() }
+    fn new(history: &'h History, key: KeyId, log: &'a ObservedLog<'h>) -> Self {
+        let skipped_by = vec![None; log.placements.len()];
+        Self { history, key, log, skipped_by, last_reads: HashMap::new() }
     }
 
-    /// Looks at all messages that the poll has either returned or passed over.
-    fn polled(
+    /// Checks every message that the poll returned or skipped.
+    fn check_poll(
         &mut self,
         poll: usize,
-        wanted: Offset,
+        requested: Offset,
         messages: &[(Offset, Message)],
         findings: &mut AnomalyCollector<'h>,
     ) {
         let Some((last, _)) = messages.last() else { return };
         if !messages.is_sorted_by_key(|(offset, _)| *offset) {
-            return; // an anomaly by itself
+            return; // reported separately as `int-nonmonotonic-poll`
         }
         let mut returned = messages.iter().map(|(offset, _)| *offset).peekable();
-        let first = self.log.places.partition_point(|place| place.offset < wanted);
-        for index in first..self.log.places.len() {
-            let offset = self.log.places[index].offset;
+        let first = self.log.placements.partition_point(|placement| placement.offset < requested);
+        for index in first..self.log.placements.len() {
+            let offset = self.log.placements[index].offset;
             if offset > *last {
                 break;
             }
             while returned.next_if(|returned| *returned < offset).is_some() {}
             if returned.peek() == Some(&offset) {
-                self.returned(poll, index, findings);
+                self.check_returned_message(poll, index, findings);
             } else {
-                self.missing(poll, index, findings);
+                self.check_skipped_message(poll, index, findings);
             }
         }
     }
 
-    fn returned(&mut self, poll: usize, index: usize, findings: &mut AnomalyCollector<'h>) {
-        let place = &self.log.places[index];
-        let seen = &self.log.messages[place.message];
+    fn check_returned_message(
+        &mut self,
+        poll: usize,
+        index: usize,
+        findings: &mut AnomalyCollector<'h>,
+    ) {
+        let placement = &self.log.placements[index];
+        let message = &self.log.messages[placement.message];
         let invoked_ns = self.history.operations[poll].invoked_ns;
-        if let Some(record) = seen.record {
-            let read = self.read.entry(record.key).or_default();
-            let known = read.range(..=place.offset).next_back();
-            if known.is_none_or(|(_, last)| *last < invoked_ns) {
-                let later = read.split_off(&place.offset);
-                read.extend(later.into_iter().filter(|(_, last)| *last > invoked_ns));
-                read.insert(place.offset, invoked_ns);
+        if let Some(record) = message.record {
+            let reads = self.last_reads.entry(record.key).or_default();
+            let last_read = reads.range(..=placement.offset).next_back();
+            if last_read.is_none_or(|(_, last)| *last < invoked_ns) {
+                let later = reads.split_off(&placement.offset);
+                reads.extend(later.into_iter().filter(|(_, last)| *last > invoked_ns));
+                reads.insert(placement.offset, invoked_ns);
             }
         }
-        let Some(before) = self.passed_over[index] else { return };
-        let gone_ns = self.history.operations[before].completed_ns;
-        let known_to_all = gone_ns + COMPACTION;
-        if invoked_ns <= known_to_all
-            || invoked_ns <= known_to_all + self.faults(gone_ns, invoked_ns)
+        let Some(skipping_poll) = self.skipped_by[index] else { return };
+        let removed_ns = self.history.operations[skipping_poll].completed_ns;
+        let visible_everywhere_ns = removed_ns + COMPACTION_GRACE;
+        if invoked_ns <= visible_everywhere_ns
+            || invoked_ns <= visible_everywhere_ns + self.fault_duration(removed_ns, invoked_ns)
         {
             return;
         }
-        findings.add(AnomalyName::CameBack, Some(self.key), &[before, poll], || {
-            let labels = Labels(self.history);
+        findings.add(AnomalyKind::ResurrectedRecord, Some(self.key), &[skipping_poll, poll], || {
+            let labels = HistoryLabels(self.history);
             format!(
-                "{}: a poll returned {} at offset {} ({}), though one had passed over it before ({})",
-                labels.key(self.key),
-                message(seen.content),
-                place.offset,
-                labels.operation(poll),
-                labels.operation(before)
+                "{}: a poll returned {} at offset {} ({}), but an earlier poll showed that it had been compacted away ({})",
+                labels.format_key(self.key),
+                format_message(message.content),
+                placement.offset,
+                labels.format_operation(poll),
+                labels.format_operation(skipping_poll)
             )
         });
     }
 
-    fn missing(&mut self, poll: usize, index: usize, findings: &mut AnomalyCollector<'h>) {
-        self.passed_over[index].get_or_insert(poll);
-        let place = &self.log.places[index];
-        let seen = &self.log.messages[place.message];
+    fn check_skipped_message(
+        &mut self,
+        poll: usize,
+        index: usize,
+        findings: &mut AnomalyCollector<'h>,
+    ) {
+        self.skipped_by[index].get_or_insert(poll);
+        let placement = &self.log.placements[index];
+        let message = &self.log.messages[placement.message];
         let completed_ns = self.history.operations[poll].completed_ns;
-        let Some(record) = seen.record else { return };
-        if seen.replaced_ns.is_some_and(|replaced| replaced <= completed_ns)
-            || record.tombstone && completed_ns >= self.tombstone_until(index)
+        let Some(record) = message.record else { return };
+        if message.superseded_ns.is_some_and(|superseded_ns| superseded_ns <= completed_ns)
+            || record.tombstone && completed_ns >= self.tombstone_retained_until(index)
         {
             return;
         }
-        let what = if record.tombstone { "tombstone" } else { "value" };
-        findings.add(AnomalyName::NewestGone, Some(self.key), &[place.shown, poll], || {
-            let labels = Labels(self.history);
-            format!(
-                "{}: the newest {what} of record key {} is gone: {} at offset {}, {}, was passed over by a \
-                 poll ({})",
-                labels.key(self.key),
-                record.key,
-                message(seen.content),
-                place.offset,
-                labels.shown(place.shown),
-                labels.operation(poll)
-            )
-        });
+        let record_kind = if record.tombstone { "tombstone" } else { "value" };
+        findings.add(
+            AnomalyKind::LostLatestRecord,
+            Some(self.key),
+            &[placement.observed_by, poll],
+            || {
+                let labels = HistoryLabels(self.history);
+                format!(
+                    "{}: the latest {record_kind} for record key {} is missing: {} at offset {}, {}, was \
+                 skipped by a poll ({})",
+                    labels.format_key(self.key),
+                    record.key,
+                    format_message(message.content),
+                    placement.offset,
+                    labels.format_observation(placement.observed_by),
+                    labels.format_operation(poll)
+                )
+            },
+        );
     }
 
-    /// The time until which a tombstone must be there: it was not compacted before it was sent, nor before an older record
-    /// of its key was last read.
-    fn tombstone_until(&self, index: usize) -> Nanos {
-        let place = &self.log.places[index];
-        let seen = &self.log.messages[place.message];
-        let sent = seen.send.map_or(0, |send| self.history.operations[send].invoked_ns);
-        let read = seen.record.and_then(|record| self.read.get(&record.key));
-        let older = read.and_then(|read| read.range(..place.offset).next_back());
-        let since = older.map_or(sent, |(_, read)| sent.max(*read));
-        let faults = self.faults(since.saturating_sub(DELETE_RETENTION), since);
-        since + (DELETE_RETENTION - COMPACTION).saturating_sub(faults)
+    /// Returns the time until which a tombstone must be retained. It cannot have been compacted
+    /// before it was sent, or before an older record with its key was last read.
+    fn tombstone_retained_until(&self, index: usize) -> Nanos {
+        let placement = &self.log.placements[index];
+        let message = &self.log.messages[placement.message];
+        let sent_ns = message.send.map_or(0, |send| self.history.operations[send].invoked_ns);
+        let read = message.record.and_then(|record| self.last_reads.get(&record.key));
+        let older = read.and_then(|read| read.range(..placement.offset).next_back());
+        let since = older.map_or(sent_ns, |(_, read)| sent_ns.max(*read));
+        let faults = self.fault_duration(since.saturating_sub(DELETE_RETENTION), since);
+        since + (DELETE_RETENTION - COMPACTION_GRACE).saturating_sub(faults)
     }
 
-    /// The time in this span during which a fault may have held up a compaction.
-    fn faults(&self, from: Nanos, until: Nanos) -> Nanos {
+    /// Returns the total time in this interval during which faults may have delayed compaction.
+    fn fault_duration(&self, from: Nanos, until: Nanos) -> Nanos {
         let faults = self.history.faults.iter().filter(|fault| fault.group.is_none());
         let overlaps = faults.map(|fault| {
             let end = fault.until_ns.unwrap_or(Nanos::MAX).min(until);

@@ -1,24 +1,24 @@
-//! Checks that a deleted topic is gone, and that one of the same name begins empty: `undeleted`. A record that comes back is
-//! found with all others that a poll returned.
+//! Checks that a deleted topic stays deleted and that a recreated topic starts empty:
+//! `resurrected-topic`. Old records that reappear are detected in `messages`.
 
 use std::collections::HashMap;
 
 use super::findings::AnomalyCollector;
-use super::labels::Labels;
-use super::log::{Content, Log};
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::HistoryLabels;
+use super::log::{MessageContent, ObservedLog};
 use crate::history::{Action, History, KeyId, Offset, Operation, Outcome};
 use crate::time::Nanos;
 
-/// The logs that were deleted.
-pub(super) struct Deletions {
-    /// The deletion of each, whatever came of it.
+/// An index of the deleted logs in a history.
+pub(super) struct DeletedLogs {
+    /// The delete operation of each log, regardless of its outcome.
     by_log: HashMap<KeyId, usize>,
-    /// For each log that was created again, the one before it.
-    earlier: HashMap<KeyId, KeyId>,
+    /// The previous incarnation of each recreated log.
+    previous: HashMap<KeyId, KeyId>,
 }
 
-impl Deletions {
+impl DeletedLogs {
     pub(super) fn new(history: &History) -> Self {
         let mut by_log = HashMap::new();
         for (index, operation) in history.operations.iter().enumerate() {
@@ -27,134 +27,148 @@ impl Deletions {
             }
         }
         let mut last = HashMap::new();
-        let again = (0..).zip(&history.keys);
-        let earlier =
-            again.filter_map(|(key, name)| Some((key, last.insert(name, key)?))).collect();
-        Self { by_log, earlier }
+        let names = (0..).zip(&history.keys);
+        let previous =
+            names.filter_map(|(key, name)| Some((key, last.insert(name, key)?))).collect();
+        Self { by_log, previous }
     }
 
     pub(super) fn contains(&self, key: KeyId) -> bool {
         self.by_log.contains_key(&key)
     }
 
-    /// The logs that had the same name as this one, the last one first.
-    fn before(&self, key: KeyId) -> impl Iterator<Item = KeyId> {
-        std::iter::successors(self.earlier.get(&key).copied(), |key| self.earlier.get(key).copied())
+    /// Returns the earlier incarnations of a log, most recent first.
+    fn earlier_incarnations(&self, key: KeyId) -> impl Iterator<Item = KeyId> {
+        std::iter::successors(self.previous.get(&key).copied(), |key| {
+            self.previous.get(key).copied()
+        })
     }
 
-    /// The send of a message to a log that had the same name and was deleted.
-    pub(super) fn sent_before(
+    /// Returns the operation that sent this message to an earlier incarnation of the log.
+    pub(super) fn find_earlier_send(
         &self,
-        logs: &[Log<'_>],
+        logs: &[ObservedLog<'_>],
         key: KeyId,
-        content: Content<'_>,
+        content: MessageContent<'_>,
     ) -> Option<usize> {
-        self.before(key).find_map(|earlier| logs[earlier as usize].sent(content))
+        self.earlier_incarnations(key).find_map(|earlier| logs[earlier as usize].find_send(content))
     }
 }
 
 pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
-    let deletions = Deletions::new(history);
+    let deletions = DeletedLogs::new(history);
     if deletions.by_log.is_empty() {
         return;
     }
-    let sent = Sent::new(history);
+    let sent = PossibleSends::new(history);
     for (index, operation) in history.operations.iter().enumerate() {
         match &operation.action {
             _ if operation.outcome != Outcome::Ok => {}
-            Action::Latest { ends, .. } => {
-                served(history, &deletions, index, findings);
+            Action::ListEndOffsets { ends, .. } => {
+                check_deleted_not_served(history, &deletions, index, findings);
                 for (key, end) in ends {
-                    begins_later(history, &deletions, &sent, (index, *key, *end), findings);
+                    check_recreated_end_offset(
+                        history,
+                        &deletions,
+                        &sent,
+                        (index, *key, *end),
+                        findings,
+                    );
                 }
             }
             Action::Send { .. } | Action::Poll { .. } => {
-                served(history, &deletions, index, findings);
+                check_deleted_not_served(history, &deletions, index, findings);
             }
-            // A group may ask for the offsets of any topic, also of one that never was.
+            // A group may fetch offsets for any topic, even one that never existed.
             _ => {}
         }
     }
 }
 
-/// Checks that an operation that succeeded used no log that was gone.
-fn served<'h>(
+/// Checks that a successful operation did not use a deleted log.
+fn check_deleted_not_served<'h>(
     history: &'h History,
-    deletions: &Deletions,
+    deletions: &DeletedLogs,
     index: usize,
     findings: &mut AnomalyCollector<'h>,
 ) {
     let operation = &history.operations[index];
-    let gone = operation.action.keys().into_iter().find_map(|key| {
+    let deleted = operation.action.keys().into_iter().find_map(|key| {
         let deletion = *deletions.by_log.get(&key)?;
         let Operation { outcome, completed_ns, .. } = &history.operations[deletion];
-        let is_over = *outcome == Outcome::Ok && *completed_ns < operation.invoked_ns;
-        is_over.then_some((key, deletion))
+        let was_deleted = *outcome == Outcome::Ok && *completed_ns < operation.invoked_ns;
+        was_deleted.then_some((key, deletion))
     });
-    let Some((key, deletion)) = gone else { return };
-    findings.add(AnomalyName::Undeleted, Some(key), &[deletion, index], || {
-        let labels = Labels(history);
+    let Some((key, deletion)) = deleted else { return };
+    findings.add(AnomalyKind::ResurrectedTopic, Some(key), &[deletion, index], || {
+        let labels = HistoryLabels(history);
         format!(
-            "{}: it was deleted ({}), but it is there again ({})",
-            labels.key(key),
-            labels.operation(deletion),
-            labels.operation(index)
+            "{}: the topic was deleted ({}), but a later request for it succeeded ({})",
+            labels.format_key(key),
+            labels.format_operation(deletion),
+            labels.format_operation(index)
         )
     });
 }
 
-/// Checks that a log that was created again has no more messages than were sent to it.
-fn begins_later<'h>(
+/// Checks that a recreated log's end offset does not exceed the number of messages sent to it.
+fn check_recreated_end_offset<'h>(
     history: &'h History,
-    deletions: &Deletions,
-    sent: &Sent,
+    deletions: &DeletedLogs,
+    sent: &PossibleSends,
     (index, key, end): (usize, KeyId, Offset),
     findings: &mut AnomalyCollector<'h>,
 ) {
-    let before = deletions.before(key).next().and_then(|before| deletions.by_log.get(&before));
-    let Some(&deletion) = before else { return };
-    // A send that got no good answer before the deletion may have come late.
-    let late = deletions.before(key).map(|earlier| sent.unsure[earlier as usize]).sum::<usize>();
-    let most = late + sent.until(key, history.operations[index].completed_ns);
-    let most = Offset::try_from(most).unwrap_or(Offset::MAX);
-    if end <= most {
+    let previous_deletion = deletions
+        .earlier_incarnations(key)
+        .next()
+        .and_then(|previous| deletions.by_log.get(&previous));
+    let Some(&deletion) = previous_deletion else { return };
+    // An indeterminate send from before the deletion may have been applied to the new log.
+    let late_sends = deletions
+        .earlier_incarnations(key)
+        .map(|earlier| sent.indeterminate[earlier as usize])
+        .sum::<usize>();
+    let max_end = late_sends + sent.count_before(key, history.operations[index].completed_ns);
+    let max_end = Offset::try_from(max_end).unwrap_or(Offset::MAX);
+    if end <= max_end {
         return;
     }
-    findings.add(AnomalyName::Undeleted, Some(key), &[deletion, index], || {
-        let labels = Labels(history);
+    findings.add(AnomalyKind::ResurrectedTopic, Some(key), &[deletion, index], || {
+        let labels = HistoryLabels(history);
         format!(
-            "{}: it was deleted ({}), and the new log is said to end at {end} ({}), though at most {most} messages \
-             were sent to it",
-            labels.key(key),
-            labels.operation(deletion),
-            labels.operation(index)
+            "{}: the topic was deleted ({}), and the new log reports end offset {end} ({}), but \
+             at most {max_end} messages were sent to it",
+            labels.format_key(key),
+            labels.format_operation(deletion),
+            labels.format_operation(index)
         )
     });
 }
 
 /// The sends to each log that may have taken effect.
-struct Sent {
-    /// The times at which they began, ascending.
+struct PossibleSends {
+    /// Invocation times, in ascending order.
     times: Vec<Vec<Nanos>>,
-    /// The number of those of which nobody knows.
-    unsure: Vec<usize>,
+    /// The number of sends with an indeterminate outcome.
+    indeterminate: Vec<usize>,
 }
 
-impl Sent {
+impl PossibleSends {
     fn new(history: &History) -> Self {
         let count = history.keys.len();
-        let mut sent = Self { times: vec![Vec::new(); count], unsure: vec![0; count] };
+        let mut sent = Self { times: vec![Vec::new(); count], indeterminate: vec![0; count] };
         for operation in &history.operations {
             let Action::Send { key, .. } = operation.action else { continue };
             if !matches!(operation.outcome, Outcome::Fail(_)) {
                 sent.times[key as usize].push(operation.invoked_ns);
-                sent.unsure[key as usize] += usize::from(operation.outcome != Outcome::Ok);
+                sent.indeterminate[key as usize] += usize::from(operation.outcome != Outcome::Ok);
             }
         }
         sent
     }
 
-    fn until(&self, key: KeyId, time: Nanos) -> usize {
+    fn count_before(&self, key: KeyId, time: Nanos) -> usize {
         self.times[key as usize].partition_point(|sent| *sent < time)
     }
 }

@@ -1,33 +1,33 @@
-//! Collects anomalies: counts all, and keeps the earliest few of each name. Only those are described in words, so a
-//! flood of anomalies takes neither time nor memory.
+//! Collects anomalies. All are counted, but only the earliest few of each kind are formatted and
+//! retained, so a flood of anomalies costs little time or memory.
 
-use super::names::{AnomalyName, NAMES};
-use super::{Anomaly, EXAMPLES, Finding};
+use super::kinds::{ANOMALY_TABLE, AnomalyKind};
+use super::{Anomaly, Finding, MAX_EXAMPLES};
 use crate::history::{History, KeyId};
 use crate::time::Nanos;
 
 pub(super) struct AnomalyCollector<'h> {
     history: &'h History,
-    /// The anomalies of each name.
-    kept: [Occurrences; NAMES.len()],
+    /// Indexed by [`AnomalyKind`].
+    by_kind: [AnomalyOccurrences; ANOMALY_TABLE.len()],
 }
 
 #[derive(Default)]
-struct Occurrences {
+struct AnomalyOccurrences {
     count: u64,
-    /// The earliest ones, at most [`EXAMPLES`].
+    /// The earliest occurrences, at most [`MAX_EXAMPLES`].
     examples: Vec<Anomaly>,
 }
 
 impl<'h> AnomalyCollector<'h> {
     pub(super) fn new(history: &'h History) -> Self {
-        Self { history, kept: std::array::from_fn(|_| Occurrences::default()) }
+        Self { history, by_kind: std::array::from_fn(|_| AnomalyOccurrences::default()) }
     }
 
-    /// Adds an anomaly that showed when the last operation of its evidence ended.
+    /// Adds an anomaly, timestamped with the latest completion among its evidence.
     pub(super) fn add(
         &mut self,
-        kind: AnomalyName,
+        kind: AnomalyKind,
         key: Option<KeyId>,
         evidence: &[usize],
         text: impl FnOnce() -> String,
@@ -43,28 +43,28 @@ impl<'h> AnomalyCollector<'h> {
         });
     }
 
-    /// Adds an anomaly that showed at this time.
+    /// Adds an anomaly observed at `at_ns`.
     pub(super) fn add_at(
         &mut self,
-        kind: AnomalyName,
+        kind: AnomalyKind,
         at_ns: Nanos,
-        make: impl FnOnce() -> Anomaly,
+        build_anomaly: impl FnOnce() -> Anomaly,
     ) {
-        let kept = &mut self.kept[kind as usize];
-        kept.count += 1;
-        let place = kept.examples.partition_point(|earlier| earlier.at_ns <= at_ns);
-        if place < EXAMPLES {
-            kept.examples.truncate(EXAMPLES - 1);
-            kept.examples.insert(place, make());
+        let occurrences = &mut self.by_kind[kind as usize];
+        occurrences.count += 1;
+        let index = occurrences.examples.partition_point(|earlier| earlier.at_ns <= at_ns);
+        if index < MAX_EXAMPLES {
+            occurrences.examples.truncate(MAX_EXAMPLES - 1);
+            occurrences.examples.insert(index, build_anomaly());
         }
     }
 
-    /// Returns the findings, worst first.
+    /// Returns the findings, most severe first.
     pub(super) fn into_findings(self) -> Vec<Finding> {
-        let all = NAMES.into_iter().zip(self.kept);
-        let found = all.filter(|(_, kept)| kept.count > 0);
+        let kinds = ANOMALY_TABLE.into_iter().zip(self.by_kind);
+        let found = kinds.filter(|(_, occurrences)| occurrences.count > 0);
         found
-            .map(|((_, name, meaning), Occurrences { count, examples })| Finding {
+            .map(|((_, name, meaning), AnomalyOccurrences { count, examples })| Finding {
                 name,
                 meaning,
                 count,
@@ -76,17 +76,17 @@ impl<'h> AnomalyCollector<'h> {
 
 #[cfg(test)]
 mod tests {
-    use super::{AnomalyCollector, AnomalyName, EXAMPLES};
+    use super::{AnomalyCollector, AnomalyKind, MAX_EXAMPLES};
     use crate::checker::Anomaly;
     use crate::history::History;
 
     #[test]
-    fn a_flood_is_counted_and_its_beginning_kept() {
+    fn counts_all_anomalies_and_retains_the_earliest() {
         let history = History::default();
         let mut findings = AnomalyCollector::new(&history);
         for at_ns in (0..1_000).rev() {
             let text = String::new();
-            findings.add_at(AnomalyName::Unseen, at_ns, || Anomaly {
+            findings.add_at(AnomalyKind::Unseen, at_ns, || Anomaly {
                 text,
                 key: None,
                 at_ns,
@@ -95,7 +95,7 @@ mod tests {
         }
         let [finding] = findings.into_findings().try_into().unwrap();
         assert_eq!(finding.count, 1_000);
-        let kept: Vec<_> = finding.examples.iter().map(|example| example.at_ns).collect();
-        assert_eq!(kept, (0..EXAMPLES as u64).collect::<Vec<_>>());
+        let retained: Vec<_> = finding.examples.iter().map(|example| example.at_ns).collect();
+        assert_eq!(retained, (0..MAX_EXAMPLES as u64).collect::<Vec<_>>());
     }
 }

@@ -1,62 +1,72 @@
-//! Checks the generations of consumer groups: `owned-twice`, `commit-of-old-generation`, `zombie-commit`.
+//! Checks consumer group generations: `double-assignment`, `stale-generation-commit`,
+//! `zombie-commit`.
 
 use std::collections::{HashMap, HashSet};
 
 use super::findings::AnomalyCollector;
-use super::labels::Labels;
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::HistoryLabels;
 use crate::history::{Action, History, KeyId, Operation, Outcome};
 
-/// Compares a member's commits with what happened after its own assign. Generation numbers alone prove nothing: a group
-/// that was forgotten counts from the beginning again.
+/// Compares each member's commits with the assignments that followed its own. Generation numbers
+/// alone are not enough, because they restart when a broker loses a group's state.
 pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
-    zombie_commits(history, findings);
+    check_zombie_commits(history, findings);
     let operations = &history.operations;
-    let assigns = assigns(history);
-    let mut owned_twice = HashSet::new();
-    for (index, group, generation, commit) in of_members(history) {
+    let assigns = assigns_by_group(history);
+    let mut reported = HashSet::new();
+    for (index, group, generation, commit) in member_operations(history) {
         let Action::Commit { offsets } = &commit.action else { continue };
         let Some(assigns) = assigns.get(&group) else { continue };
-        let known =
+        let prior_count =
             assigns.partition_point(|&assign| operations[assign].completed_ns < commit.invoked_ns);
-        let known = &assigns[..known];
-        let own = known.iter().rposition(|&assign| operations[assign].process == commit.process);
-        let Some(own) = own else { continue };
-        let (own, later) = (known[own], &known[own + 1..]);
-        if commit.own_epoch {
-            moved_on(history, (index, generation), (own, later), findings);
+        let prior_assigns = &assigns[..prior_count];
+        let own_index =
+            prior_assigns.iter().rposition(|&assign| operations[assign].process == commit.process);
+        let Some(own_index) = own_index else { continue };
+        let (own_assign, later_assigns) =
+            (prior_assigns[own_index], &prior_assigns[own_index + 1..]);
+        if commit.uses_member_epoch {
+            check_commit_after_reassignment(
+                history,
+                (index, generation),
+                (own_assign, later_assigns),
+                findings,
+            );
             continue;
         }
 
-        let newer = later.iter().find(|&&assign| operations[assign].generation > Some(generation));
+        let newer =
+            later_assigns.iter().find(|&&assign| operations[assign].generation > Some(generation));
         if let Some(&newer) = newer {
             let key = offsets.first().map(|(key, _)| *key);
-            findings.add(AnomalyName::CommitOfOldGeneration, key, &[newer, index], || {
-                let labels = Labels(history);
+            findings.add(AnomalyKind::StaleGenerationCommit, key, &[newer, index], || {
+                let labels = HistoryLabels(history);
                 format!(
-                    "a commit of generation {generation} of group {group} was acknowledged ({}), though \
-                     generation {} had begun before it was asked ({})",
-                    labels.operation(index),
+                    "a commit from generation {generation} of group {group} was acknowledged ({}), but \
+                     generation {} had started before the commit was sent ({})",
+                    labels.format_operation(index),
                     operations[newer].generation.unwrap_or_default(),
-                    labels.operation(newer)
+                    labels.format_operation(newer)
                 )
             });
         }
 
         for &(key, _) in offsets {
-            let other = later.iter().find(|&&assign| {
-                operations[assign].generation == Some(generation) && owns(&operations[assign], key)
+            let other_assign = later_assigns.iter().find(|&&assign| {
+                operations[assign].generation == Some(generation)
+                    && assigns_key(&operations[assign], key)
             });
-            let Some(&other) = other else { continue };
-            if owned_twice.insert((own, key)) {
-                findings.add(AnomalyName::OwnedTwice, Some(key), &[own, other, index], || {
-                    let labels = Labels(history);
+            let Some(&other_assign) = other_assign else { continue };
+            if reported.insert((own_assign, key)) {
+                findings.add(AnomalyKind::DoubleAssignment, Some(key), &[own_assign, other_assign, index], || {
+                    let labels = HistoryLabels(history);
                     format!(
-                        "{}: two members of group {group} own it in generation {generation} ({}, and {}), and \
-                         the first one still commits (op {index})",
-                        labels.key(key),
-                        labels.operation(own),
-                        labels.operation(other)
+                        "{}: assigned to two members of group {group} in generation {generation} ({}, \
+                         and {}), and the first member can still commit (op {index})",
+                        labels.format_key(key),
+                        labels.format_operation(own_assign),
+                        labels.format_operation(other_assign)
                     )
                 });
             }
@@ -64,71 +74,75 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
     }
 }
 
-fn zombie_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
+fn check_zombie_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
     for (index, operation) in history.operations.iter().enumerate() {
         let Action::ZombieCommit { transactional, took_effect } = operation.action else {
             continue;
         };
-        let what = match (operation.outcome == Outcome::Ok, took_effect) {
+        let result = match (operation.outcome == Outcome::Ok, took_effect) {
             (false, false) => continue,
             (true, false) => "was accepted",
             (true, true) => "was accepted and took effect",
             (false, true) => "was not acknowledged, but took effect",
         };
-        findings.add(AnomalyName::ZombieCommit, None, &[index], || {
+        findings.add(AnomalyKind::ZombieCommit, None, &[index], || {
             let request = if transactional { "TxnOffsetCommit" } else { "OffsetCommit" };
-            let by = Labels(history).operation(index);
-            format!("{request} of a member that had been replaced {what} ({by})")
+            let op_label = HistoryLabels(history).format_operation(index);
+            format!("{request} from a replaced member {result} ({op_label})")
         });
     }
 }
 
-/// Finds partitions that another member got after this one, which still commits. Members have epochs of their own, so a later one
-/// alone proves nothing. Nor does an assign of an earlier epoch: its response came late.
-fn moved_on<'h>(
+/// Reports partitions that a member still commits after they were reassigned (KIP-848). Each member
+/// has its own epoch, so a higher epoch alone proves nothing. An assignment from an earlier epoch
+/// is ignored, because it is just a delayed response.
+fn check_commit_after_reassignment<'h>(
     history: &'h History,
     (commit, epoch): (usize, i32),
-    (own, later): (usize, &[usize]),
+    (own_assign, later_assigns): (usize, &[usize]),
     findings: &mut AnomalyCollector<'h>,
 ) {
     let operations = &history.operations;
     let Action::Commit { offsets } = &operations[commit].action else { return };
     for &(key, _) in offsets {
-        let other = later.iter().find(|&&assign| {
+        let other_assign = later_assigns.iter().find(|&&assign| {
             let assign = &operations[assign];
-            assign.generation >= operations[own].generation && owns(assign, key)
+            assign.generation >= operations[own_assign].generation && assigns_key(assign, key)
         });
-        let Some(&other) = other else { continue };
-        let is_old = operations[other].generation > Some(epoch);
-        let name =
-            if is_old { AnomalyName::CommitOfOldGeneration } else { AnomalyName::OwnedTwice };
-        findings.add(name, Some(key), &[own, other, commit], || {
-            let labels = Labels(history);
+        let Some(&other_assign) = other_assign else { continue };
+        let is_stale = operations[other_assign].generation > Some(epoch);
+        let kind = if is_stale {
+            AnomalyKind::StaleGenerationCommit
+        } else {
+            AnomalyKind::DoubleAssignment
+        };
+        findings.add(kind, Some(key), &[own_assign, other_assign, commit], || {
+            let labels = HistoryLabels(history);
             format!(
-                "{}: a member got it in epoch {} ({}), and after that a commit of epoch {epoch} by the one \
-                 that had it before was acknowledged ({})",
-                labels.key(key),
-                operations[other].generation.unwrap_or_default(),
-                labels.operation(other),
-                labels.operation(commit)
+                "{}: reassigned in epoch {} ({}), but a later commit from the previous owner in \
+                 epoch {epoch} was acknowledged ({})",
+                labels.format_key(key),
+                operations[other_assign].generation.unwrap_or_default(),
+                labels.format_operation(other_assign),
+                labels.format_operation(commit)
             )
         });
     }
 }
 
-/// The successful operations of group members, each with its group and generation.
-fn of_members(history: &History) -> impl Iterator<Item = (usize, u32, i32, &Operation)> {
-    let good = history.operations.iter().enumerate();
-    let good = good.filter(|(_, operation)| operation.outcome == Outcome::Ok);
-    good.filter_map(|(index, operation)| {
+/// Returns the successful operations of group members, each with its index, group and generation.
+fn member_operations(history: &History) -> impl Iterator<Item = (usize, u32, i32, &Operation)> {
+    let successful = history.operations.iter().enumerate();
+    let successful = successful.filter(|(_, operation)| operation.outcome == Outcome::Ok);
+    successful.filter_map(|(index, operation)| {
         Some((index, operation.group?, operation.generation?, operation))
     })
 }
 
-/// The assigns of each group, in the order in which they ended.
-fn assigns(history: &History) -> HashMap<u32, Vec<usize>> {
+/// Returns each group's assign operations, in completion order.
+fn assigns_by_group(history: &History) -> HashMap<u32, Vec<usize>> {
     let mut assigns: HashMap<u32, Vec<usize>> = HashMap::new();
-    for (index, group, _, operation) in of_members(history) {
+    for (index, group, _, operation) in member_operations(history) {
         if let Action::Assign { .. } = operation.action {
             assigns.entry(group).or_default().push(index);
         }
@@ -139,6 +153,6 @@ fn assigns(history: &History) -> HashMap<u32, Vec<usize>> {
     assigns
 }
 
-fn owns(assign: &Operation, key: KeyId) -> bool {
+fn assigns_key(assign: &Operation, key: KeyId) -> bool {
     matches!(&assign.action, Action::Assign { keys, .. } if keys.contains(&key))
 }

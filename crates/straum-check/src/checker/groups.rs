@@ -1,56 +1,67 @@
-//! Checks that each consumer group gets all messages: `unprocessed`.
+//! Checks that each consumer group receives every message: `unprocessed`.
 
 use std::collections::BTreeMap;
 
 use super::findings::AnomalyCollector;
-use super::labels::{Labels, message};
-use super::log::Log;
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::{HistoryLabels, format_message};
+use super::log::ObservedLog;
 use crate::history::{Action, History, KeyId, Offset, Outcome};
 
-/// The progress of a group in the log of a key.
+/// The progress of one group in one log.
 #[derive(Default)]
 struct GroupProgress {
-    /// The offsets at which its clients began, each with its assign.
+    /// The offsets at which the group's clients resumed, each with its assign operation.
     assigned: Vec<(Offset, usize)>,
-    /// For each message of the log, whether a client of the group got it.
+    /// For each message in the log, whether a client of the group received it.
     processed: Vec<bool>,
 }
 
 pub(super) fn check<'h>(
     history: &'h History,
-    logs: &[Log<'h>],
+    logs: &[ObservedLog<'h>],
     findings: &mut AnomalyCollector<'h>,
 ) {
     if !history.finished {
         return;
     }
-    for ((group, key), reading) in readings(history, logs) {
-        if !reading.assigned.is_empty() {
-            unprocessed(history, group, key, &reading, &logs[key as usize], findings);
+    for ((group, key), progress) in group_progress(history, logs) {
+        if !progress.assigned.is_empty() {
+            check_unprocessed_messages(
+                history,
+                group,
+                key,
+                &progress,
+                &logs[key as usize],
+                findings,
+            );
         }
     }
 }
 
-fn readings<'h>(history: &'h History, logs: &[Log<'h>]) -> BTreeMap<(u32, KeyId), GroupProgress> {
-    let mut readings: BTreeMap<_, GroupProgress> = BTreeMap::new();
+fn group_progress<'h>(
+    history: &'h History,
+    logs: &[ObservedLog<'h>],
+) -> BTreeMap<(u32, KeyId), GroupProgress> {
+    let mut by_group: BTreeMap<_, GroupProgress> = BTreeMap::new();
     for (index, operation) in history.operations.iter().enumerate() {
         let (Some(group), Outcome::Ok) = (operation.group, &operation.outcome) else { continue };
         match &operation.action {
             Action::Assign { keys, positions, .. } => {
                 for key in keys {
-                    let position = positions.iter().find(|(of, _)| of == key);
+                    let position = positions.iter().find(|(log_key, _)| log_key == key);
                     let position = position.map_or(0, |(_, position)| *position);
-                    let reading = readings.entry((group, *key)).or_default();
-                    reading.assigned.push((position, index));
+                    let progress = by_group.entry((group, *key)).or_default();
+                    progress.assigned.push((position, index));
                 }
             }
             Action::Poll { messages, .. } => {
                 for (key, messages) in messages {
                     let log = &logs[*key as usize];
-                    let processed = &mut readings.entry((group, *key)).or_default().processed;
+                    let processed = &mut by_group.entry((group, *key)).or_default().processed;
                     processed.resize(log.messages.len(), false);
-                    for id in messages.iter().filter_map(|(_, message)| log.id(message)) {
+                    for id in messages.iter().filter_map(|(_, message)| log.message_index(message))
+                    {
                         processed[id] = true;
                     }
                 }
@@ -58,42 +69,46 @@ fn readings<'h>(history: &'h History, logs: &[Log<'h>]) -> BTreeMap<(u32, KeyId)
             _ => {}
         }
     }
-    readings
+    by_group
 }
 
-fn unprocessed<'h>(
+fn check_unprocessed_messages<'h>(
     history: &'h History,
     group: u32,
     key: KeyId,
-    reading: &GroupProgress,
-    log: &Log<'h>,
+    progress: &GroupProgress,
+    log: &ObservedLog<'h>,
     findings: &mut AnomalyCollector<'h>,
 ) {
-    let labels = Labels(history);
-    for (id, seen) in log.messages.iter().enumerate() {
-        let Some(send) = seen.send.filter(|&send| history.operations[send].outcome == Outcome::Ok)
+    let labels = HistoryLabels(history);
+    for (id, message) in log.messages.iter().enumerate() {
+        let Some(send) =
+            message.send.filter(|&send| history.operations[send].outcome == Outcome::Ok)
         else {
             continue;
         };
-        if reading.processed.get(id) == Some(&true) || !seen.must_stay() {
+        if progress.processed.get(id) == Some(&true) || !message.must_be_retained() {
             continue;
         }
         let Action::Send { offset: Some(offset), .. } = history.operations[send].action else {
             continue;
         };
-        let beyond = reading.assigned.iter().find(|(position, _)| *position > offset);
+        let skipping_assign = progress.assigned.iter().find(|(position, _)| *position > offset);
         let evidence: Vec<_> =
-            [send].into_iter().chain(beyond.map(|(_, assign)| *assign)).collect();
-        findings.add(AnomalyName::Unprocessed, Some(key), &evidence, || {
-            let beyond = beyond.map_or_else(String::new, |(position, assign)| {
-                format!("; {} resumed at offset {position} (op {assign})", labels.process(*assign))
+            [send].into_iter().chain(skipping_assign.map(|(_, assign)| *assign)).collect();
+        findings.add(AnomalyKind::Unprocessed, Some(key), &evidence, || {
+            let suffix = skipping_assign.map_or_else(String::new, |(position, assign)| {
+                format!(
+                    "; {} resumed at offset {position} (op {assign})",
+                    labels.format_process(*assign)
+                )
             });
             format!(
-                "{}: {} was acknowledged at offset {offset} ({}), but no poll of group {group}, which \
-                 reads the key, returned it{beyond}",
-                labels.key(key),
-                message(seen.content),
-                labels.operation(send)
+                "{}: {} was acknowledged at offset {offset} ({}), but group {group} consumes this \
+                 key and never received it{suffix}",
+                labels.format_key(key),
+                format_message(message.content),
+                labels.format_operation(send)
             )
         });
     }

@@ -1,20 +1,21 @@
-//! The log of each key, as the history shows it: its messages, their offsets, and who saw them.
+//! Reconstructs each key's log from the history: its messages, their offsets, and the operations
+//! that observed them.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 
-use super::replaced::find_replaced;
-use crate::history::{Action, History, KeyId, Keyed, Message, Offset, Outcome};
+use super::superseded::mark_superseded;
+use crate::history::{Action, History, KeyId, KeyedRecord, Message, Offset, Outcome};
 use crate::time::Nanos;
 
-/// The content of a message, borrowed.
+/// The borrowed content of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Content<'h> {
+pub(super) enum MessageContent<'h> {
     Value(u64),
     Foreign(&'h str),
 }
 
-impl<'h> From<&'h Message> for Content<'h> {
+impl<'h> From<&'h Message> for MessageContent<'h> {
     fn from(message: &'h Message) -> Self {
         match message {
             Message::Value(value) => Self::Value(*value),
@@ -23,86 +24,99 @@ impl<'h> From<&'h Message> for Content<'h> {
     }
 }
 
-/// The log of a key. Operations are given by their index.
+/// The log of one key, as clients observed it. Operations are referenced by index.
 #[derive(Default)]
-pub(super) struct Log<'h> {
-    /// The messages, in the order of their first appearance.
+pub(super) struct ObservedLog<'h> {
+    /// The messages, in order of first appearance.
     pub(super) messages: Vec<LogMessage<'h>>,
-    /// The known offsets of messages, ascending. Two messages at one offset, or two offsets of one message, are
-    /// anomalies.
-    pub(super) places: Vec<Placement>,
-    /// For each placement, the earliest poll that returned something there or beyond, with its offset.
-    polled_from: Vec<Option<(usize, Offset)>>,
-    ids: HashMap<Content<'h>, usize>,
-    /// The lowest offset from which a final poll found nothing, with that poll.
-    pub(super) found_empty: Option<(Offset, usize)>,
-    /// The highest known end: the offset behind the last message, or one that a broker named.
+    /// The known message offsets, in ascending order. Two messages at one offset, or one message at
+    /// two offsets, is an anomaly.
+    pub(super) placements: Vec<MessagePlacement>,
+    /// For each placement, the earliest poll that returned a message at or after it, and that
+    /// message's offset.
+    earliest_polls: Vec<Option<(usize, Offset)>>,
+    index_by_content: HashMap<MessageContent<'h>, usize>,
+    /// The lowest offset at which a final poll returned nothing, and that poll.
+    pub(super) first_empty_poll: Option<(Offset, usize)>,
+    /// The highest known end offset: one past the last message, or as reported by a broker.
     pub(super) end: Offset,
     pub(super) is_compacted: bool,
 }
 
-/// A message of a log.
+/// A message and the operations that sent and read it.
 pub(super) struct LogMessage<'h> {
-    pub(super) content: Content<'h>,
-    /// The send of it. Of several, the one that was acknowledged.
+    pub(super) content: MessageContent<'h>,
+    /// The operation that sent it. If there are several, the acknowledged one.
     pub(super) send: Option<usize>,
     /// The first poll that returned it.
     pub(super) poll: Option<usize>,
     /// Whether a final poll returned it.
-    pub(super) at_the_end: bool,
-    /// The key of its own that it has in a compacted log.
-    pub(super) record: Option<Keyed>,
-    /// The earliest time at which the log may have had a later record of the same key, if it is compacted.
-    pub(super) replaced_ns: Option<Nanos>,
+    pub(super) in_final_poll: bool,
+    /// Its record key, if the log is compacted.
+    pub(super) record: Option<KeyedRecord>,
+    /// The earliest time at which a later record with the same key may have superseded it. Set only
+    /// in compacted logs.
+    pub(super) superseded_ns: Option<Nanos>,
 }
 
 impl LogMessage<'_> {
-    /// The value, if one of our clients can have sent it.
+    /// Returns the value, unless no client could have sent this message.
     pub(super) fn value(&self) -> Option<u64> {
-        if let Content::Value(value) = self.content { Some(value) } else { None }
+        if let MessageContent::Value(value) = self.content { Some(value) } else { None }
     }
 
-    /// Whether a correct log has it for ever. Compaction removes what was replaced, and tombstones after a while.
-    pub(super) fn must_stay(&self) -> bool {
-        self.replaced_ns.is_none() && !self.record.is_some_and(|record| record.tombstone)
+    /// Returns whether a correct log must retain this message forever. Compaction removes
+    /// superseded records and, eventually, tombstones.
+    pub(super) fn must_be_retained(&self) -> bool {
+        self.superseded_ns.is_none() && !self.record.is_some_and(|record| record.tombstone)
     }
 }
 
-/// A message at an offset.
+/// An observation of a message at an offset.
 #[derive(Clone, Copy)]
-pub(super) struct Placement {
+pub(super) struct MessagePlacement {
     pub(super) offset: Offset,
-    /// An index into [`Log::messages`].
+    /// An index into [`ObservedLog::messages`].
     pub(super) message: usize,
-    /// The first operation that showed it there.
-    pub(super) shown: usize,
-    /// The first poll that returned it there.
+    /// The first operation that observed the message at this offset.
+    pub(super) observed_by: usize,
+    /// The first poll that returned the message at this offset.
     pub(super) poll: Option<usize>,
 }
 
 /// Builds the log of each key.
-pub(super) fn logs(history: &History) -> Vec<Log<'_>> {
+pub(super) fn build_logs(history: &History) -> Vec<ObservedLog<'_>> {
     let mut builders: Vec<LogBuilder<'_>> = Vec::new();
     builders.resize_with(history.keys.len(), LogBuilder::default);
     for (index, operation) in history.operations.iter().enumerate() {
         match &operation.action {
             Action::Send { key, value, offset, record } => {
                 let acknowledged = offset.filter(|_| operation.outcome == Outcome::Ok);
-                builders[*key as usize].sent(history, index, (*value, *record), acknowledged);
+                builders[*key as usize].record_send(
+                    history,
+                    index,
+                    (*value, *record),
+                    acknowledged,
+                );
             }
-            Action::Latest { ends, .. } if operation.outcome == Outcome::Ok => {
+            Action::ListEndOffsets { ends, .. } if operation.outcome == Outcome::Ok => {
                 for (key, end) in ends {
                     let log = &mut builders[*key as usize].log;
                     log.end = log.end.max(*end);
                 }
             }
             Action::Poll { from, messages } if operation.outcome == Outcome::Ok => {
-                for (key, offset, content) in flat(messages) {
-                    builders[key as usize].polled(index, offset, content, operation.last);
+                for (key, offset, content) in flatten_messages(messages) {
+                    builders[key as usize].record_polled_message(
+                        index,
+                        offset,
+                        content,
+                        operation.is_final,
+                    );
                 }
-                if operation.last {
-                    for (key, offset) in unanswered(from, messages) {
-                        builders[key as usize].found_empty(offset, index);
+                if operation.is_final {
+                    for (key, offset) in empty_poll_positions(from, messages) {
+                        builders[key as usize].record_empty_poll(offset, index);
                     }
                 }
             }
@@ -112,155 +126,174 @@ pub(super) fn logs(history: &History) -> Vec<Log<'_>> {
     builders.into_iter().map(|builder| builder.finish(history)).collect()
 }
 
-fn flat(
+fn flatten_messages(
     messages: &[(KeyId, Vec<(Offset, Message)>)],
-) -> impl Iterator<Item = (KeyId, Offset, Content<'_>)> {
+) -> impl Iterator<Item = (KeyId, Offset, MessageContent<'_>)> {
     messages.iter().flat_map(|(key, messages)| {
-        messages.iter().map(|(offset, message)| (*key, *offset, Content::from(message)))
+        messages.iter().map(|(offset, message)| (*key, *offset, MessageContent::from(message)))
     })
 }
 
-/// The positions at which a poll found that there is nothing. A key that the response leaves out counts only if it
-/// leaves out all: a response may be bounded.
-fn unanswered(
+/// Returns the positions at which a poll found no messages. Responses may be size-limited, so an
+/// omitted key counts only if the whole response is empty.
+fn empty_poll_positions(
     from: &[(KeyId, Offset)],
     messages: &[(KeyId, Vec<(Offset, Message)>)],
 ) -> impl Iterator<Item = (KeyId, Offset)> {
-    let bounded = messages.iter().any(|(_, messages)| !messages.is_empty());
+    let may_be_truncated = messages.iter().any(|(_, messages)| !messages.is_empty());
     let empty = messages.iter().filter(|(_, messages)| messages.is_empty());
-    let named: HashSet<KeyId> = empty.map(|(key, _)| *key).collect();
-    from.iter().copied().filter(move |(key, _)| !bounded || named.contains(key))
+    let empty_keys: HashSet<KeyId> = empty.map(|(key, _)| *key).collect();
+    from.iter().copied().filter(move |(key, _)| !may_be_truncated || empty_keys.contains(key))
 }
 
-impl<'h> Log<'h> {
-    /// The index of a message in [`messages`](Self::messages).
-    pub(super) fn id(&self, message: &'h Message) -> Option<usize> {
-        self.ids.get(&message.into()).copied()
+impl<'h> ObservedLog<'h> {
+    /// Returns the index of a message in [`messages`](Self::messages).
+    pub(super) fn message_index(&self, message: &'h Message) -> Option<usize> {
+        self.index_by_content.get(&message.into()).copied()
     }
 
-    /// The send of a message, if there is one.
-    pub(super) fn sent(&self, content: Content<'_>) -> Option<usize> {
-        self.messages[*self.ids.get(&content)?].send
+    /// Returns the operation that sent a message, if any.
+    pub(super) fn find_send(&self, content: MessageContent<'_>) -> Option<usize> {
+        self.messages[*self.index_by_content.get(&content)?].send
     }
 
-    /// The lowest placement at `from` or beyond, if it is below `until`. None if compaction may have removed any.
-    pub(super) fn known_between(&self, from: Offset, until: Offset) -> Option<Placement> {
+    /// Returns the first placement in `from..until`. Always returns `None` for a compacted log,
+    /// where gaps are expected.
+    pub(super) fn first_placement_in(
+        &self,
+        from: Offset,
+        until: Offset,
+    ) -> Option<MessagePlacement> {
         if from >= until || self.is_compacted {
             return None;
         }
-        let index = self.places.partition_point(|place| place.offset < from);
-        self.places.get(index).filter(|place| place.offset < until).copied()
+        let index = self.placements.partition_point(|placement| placement.offset < from);
+        self.placements.get(index).filter(|placement| placement.offset < until).copied()
     }
 
-    /// The earliest poll that returned something at an offset or beyond, with that offset.
+    /// Returns the earliest poll that returned a message at or after `offset`, and that message's
+    /// offset.
     pub(super) fn first_poll_from(&self, offset: Offset) -> Option<(usize, Offset)> {
-        let index = self.places.partition_point(|place| place.offset < offset);
-        self.polled_from.get(index).copied().flatten()
+        let index = self.placements.partition_point(|placement| placement.offset < offset);
+        self.earliest_polls.get(index).copied().flatten()
     }
 
-    /// The placements, sorted by message, then by the operation that showed them.
-    pub(super) fn places_by_message(&self) -> Vec<Placement> {
-        let mut places = self.places.clone();
-        places.sort_unstable_by_key(|place| (place.message, place.shown, place.offset));
-        places
+    /// Returns the placements sorted by message, then by observing operation.
+    pub(super) fn placements_by_message(&self) -> Vec<MessagePlacement> {
+        let mut placements = self.placements.clone();
+        placements.sort_unstable_by_key(|placement| {
+            (placement.message, placement.observed_by, placement.offset)
+        });
+        placements
     }
 }
 
-/// A log while the history is read.
+/// Builds an [`ObservedLog`] from the operations of a history.
 #[derive(Default)]
 struct LogBuilder<'h> {
-    log: Log<'h>,
-    /// For each message, its first placement in [`Log::places`]: the only one of a correct log.
-    first: Vec<Option<usize>>,
+    log: ObservedLog<'h>,
+    /// For each message, its first entry in [`ObservedLog::placements`]. A correct log has no
+    /// others.
+    first_placements: Vec<Option<usize>>,
     /// The indexes of all other placements, by message and offset.
-    others: HashMap<(usize, Offset), usize>,
+    other_placements: HashMap<(usize, Offset), usize>,
 }
 
 impl<'h> LogBuilder<'h> {
-    fn sent(
+    fn record_send(
         &mut self,
         history: &History,
         index: usize,
-        (value, record): (u64, Option<Keyed>),
+        (value, record): (u64, Option<KeyedRecord>),
         offset: Option<Offset>,
     ) {
-        let id = self.id(Content::Value(value));
+        let id = self.intern_message(MessageContent::Value(value));
         self.log.messages[id].record = record;
         self.log.is_compacted |= record.is_some();
         let send = &mut self.log.messages[id].send;
-        if send.is_none_or(|earlier| certainty(history, index) > certainty(history, earlier)) {
+        if send.is_none_or(|earlier| outcome_rank(history, index) > outcome_rank(history, earlier))
+        {
             *send = Some(index);
         }
         if let Some(offset) = offset {
-            self.place(id, offset, index);
+            self.intern_placement(id, offset, index);
         }
     }
 
-    fn found_empty(&mut self, offset: Offset, poll: usize) {
-        let here = (offset, poll);
-        self.log.found_empty = Some(self.log.found_empty.map_or(here, |lower| lower.min(here)));
+    fn record_empty_poll(&mut self, offset: Offset, poll: usize) {
+        let candidate = (offset, poll);
+        self.log.first_empty_poll =
+            Some(self.log.first_empty_poll.map_or(candidate, |lower| lower.min(candidate)));
     }
 
-    fn polled(&mut self, index: usize, offset: Offset, content: Content<'h>, last: bool) {
-        let id = self.id(content);
+    fn record_polled_message(
+        &mut self,
+        index: usize,
+        offset: Offset,
+        content: MessageContent<'h>,
+        is_final: bool,
+    ) {
+        let id = self.intern_message(content);
         self.log.messages[id].poll.get_or_insert(index);
-        self.log.messages[id].at_the_end |= last;
-        let place = self.place(id, offset, index);
-        self.log.places[place].poll.get_or_insert(index);
+        self.log.messages[id].in_final_poll |= is_final;
+        let placement = self.intern_placement(id, offset, index);
+        self.log.placements[placement].poll.get_or_insert(index);
     }
 
-    fn id(&mut self, content: Content<'h>) -> usize {
-        *self.log.ids.entry(content).or_insert_with(|| {
+    fn intern_message(&mut self, content: MessageContent<'h>) -> usize {
+        *self.log.index_by_content.entry(content).or_insert_with(|| {
             self.log.messages.push(LogMessage {
                 content,
                 send: None,
                 poll: None,
-                at_the_end: false,
+                in_final_poll: false,
                 record: None,
-                replaced_ns: None,
+                superseded_ns: None,
             });
-            self.first.push(None);
-            self.first.len() - 1
+            self.first_placements.push(None);
+            self.first_placements.len() - 1
         })
     }
 
-    /// Returns the index of a placement, and adds it if it is new.
-    fn place(&mut self, message: usize, offset: Offset, shown: usize) -> usize {
-        let places = &mut self.log.places;
-        let next = places.len();
-        let index = match &mut self.first[message] {
-            Some(first) if places[*first].offset == offset => *first,
-            Some(_) => *self.others.entry((message, offset)).or_insert(next),
+    /// Returns the index of a placement, adding it if it is new.
+    fn intern_placement(&mut self, message: usize, offset: Offset, observed_by: usize) -> usize {
+        let placements = &mut self.log.placements;
+        let next = placements.len();
+        let index = match &mut self.first_placements[message] {
+            Some(first) if placements[*first].offset == offset => *first,
+            Some(_) => *self.other_placements.entry((message, offset)).or_insert(next),
             none => *none.insert(next),
         };
         if index == next {
-            places.push(Placement { offset, message, shown, poll: None });
+            placements.push(MessagePlacement { offset, message, observed_by, poll: None });
         }
         index
     }
 
-    fn finish(self, history: &History) -> Log<'h> {
+    fn finish(self, history: &History) -> ObservedLog<'h> {
         let mut log = self.log;
-        log.places.sort_unstable_by_key(|place| (place.offset, place.shown, place.message));
+        log.placements.sort_unstable_by_key(|placement| {
+            (placement.offset, placement.observed_by, placement.message)
+        });
         let mut earliest = None;
-        let polled_from = log.places.iter().rev().map(|place| {
-            let here = place.poll.map(|poll| (poll, place.offset));
-            earliest = earliest.into_iter().chain(here).min();
+        let earliest_polls = log.placements.iter().rev().map(|placement| {
+            let candidate = placement.poll.map(|poll| (poll, placement.offset));
+            earliest = earliest.into_iter().chain(candidate).min();
             earliest
         });
-        log.polled_from = polled_from.collect();
-        log.polled_from.reverse();
-        let behind_last = log.places.last().map_or(0, |last| last.offset.saturating_add(1));
-        log.end = log.end.max(behind_last);
+        log.earliest_polls = earliest_polls.collect();
+        log.earliest_polls.reverse();
+        let after_last = log.placements.last().map_or(0, |last| last.offset.saturating_add(1));
+        log.end = log.end.max(after_last);
         if log.is_compacted {
-            find_replaced(history, &mut log);
+            mark_superseded(history, &mut log);
         }
         log
     }
 }
 
-/// Ranks what a send says of its message: an acknowledgement says most, a failure least.
-fn certainty(history: &History, send: usize) -> u8 {
+/// Ranks a send by how likely its message is to be in the log: `ok`, then `info`, then `fail`.
+fn outcome_rank(history: &History, send: usize) -> u8 {
     match history.operations[send].outcome {
         Outcome::Ok => 2,
         Outcome::Info(_) => 1,

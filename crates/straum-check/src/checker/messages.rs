@@ -1,107 +1,109 @@
-//! Checks each message and each offset of a log: `lost-write`, `unseen`, `vanished`, `G1a`, `invented`, `undeleted`,
-//! `inconsistent-offsets`, `duplicate`, `duplicate-append`, `wrong-duplicate-offset`.
+//! Checks every message and offset of a log: `lost-write`, `unseen`, `vanished`, `G1a`,
+//! `garbage-read`, `resurrected-topic`, `inconsistent-offsets`, `duplicate`, `duplicate-append`,
+//! `wrong-duplicate-offset`.
 
-use super::deletions::Deletions;
+use super::deletions::DeletedLogs;
 use super::findings::AnomalyCollector;
-use super::labels::{Labels, message, outcome};
-use super::log::{Log, LogMessage, Placement};
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::{HistoryLabels, format_message, format_outcome};
+use super::log::{LogMessage, MessagePlacement, ObservedLog};
 use crate::history::{Action, History, KeyId, Offset, Outcome};
 
 pub(super) fn check<'h>(
     history: &'h History,
-    logs: &[Log<'h>],
+    logs: &[ObservedLog<'h>],
     findings: &mut AnomalyCollector<'h>,
 ) {
-    let deletions = Deletions::new(history);
+    let deletions = DeletedLogs::new(history);
     for (key, log) in (0..).zip(logs) {
-        let labels = Labels(history);
+        let labels = HistoryLabels(history);
         let checker = MessageChecker { history, labels, logs, deletions: &deletions, key, log };
-        for seen in &log.messages {
-            checker.message(seen, findings);
+        for message in &log.messages {
+            checker.check_message(message, findings);
         }
-        checker.vanished(findings);
-        checker.inconsistent_offsets(findings);
-        checker.duplicates(findings);
+        checker.check_vanished(findings);
+        checker.check_inconsistent_offsets(findings);
+        checker.check_duplicates(findings);
     }
 }
 
 struct MessageChecker<'a, 'h> {
     history: &'h History,
-    labels: Labels<'h>,
-    logs: &'a [Log<'h>],
-    deletions: &'a Deletions,
+    labels: HistoryLabels<'h>,
+    logs: &'a [ObservedLog<'h>],
+    deletions: &'a DeletedLogs,
     key: KeyId,
-    log: &'a Log<'h>,
+    log: &'a ObservedLog<'h>,
 }
 
 impl MessageChecker<'_, '_> {
-    fn message(&self, seen: &LogMessage<'_>, findings: &mut AnomalyCollector<'_>) {
-        match (seen.send, seen.poll) {
+    fn check_message(&self, message: &LogMessage<'_>, findings: &mut AnomalyCollector<'_>) {
+        match (message.send, message.poll) {
             (None, Some(poll)) => {
-                match self.deletions.sent_before(self.logs, self.key, seen.content) {
-                    None => self.invented(seen, poll, "nobody ever sent it", findings),
-                    Some(send) => self.undeleted(seen, send, poll, findings),
+                match self.deletions.find_earlier_send(self.logs, self.key, message.content) {
+                    None => self.report_garbage_read(message, poll, "no client sent it", findings),
+                    Some(send) => self.check_resurrected(message, send, poll, findings),
                 }
             }
-            (Some(send), Some(poll)) => self.returned(seen, send, poll, findings),
-            (Some(send), None) if seen.must_stay() => {
+            (Some(send), Some(poll)) => self.check_returned_message(message, send, poll, findings),
+            (Some(send), None) if message.must_be_retained() => {
                 let operation = &self.history.operations[send];
                 if let (Outcome::Ok, Action::Send { offset: Some(offset), .. }) =
                     (&operation.outcome, &operation.action)
                 {
-                    self.never_returned(seen, send, *offset, findings);
+                    self.report_never_returned(message, send, *offset, findings);
                 }
             }
             (_, None) => {}
         }
     }
 
-    fn returned(
+    fn check_returned_message(
         &self,
-        seen: &LogMessage<'_>,
+        message: &LogMessage<'_>,
         send: usize,
         poll: usize,
         findings: &mut AnomalyCollector<'_>,
     ) {
         let operation = &self.history.operations[send];
         if self.history.operations[poll].completed_ns < operation.invoked_ns {
-            self.invented(seen, poll, "it had not been sent yet", findings);
+            self.report_garbage_read(message, poll, "it had not been sent yet", findings);
         } else if matches!(operation.outcome, Outcome::Fail(_)) {
-            findings.add(AnomalyName::AbortedRead, Some(self.key), &[send, poll], || {
+            findings.add(AnomalyKind::AbortedRead, Some(self.key), &[send, poll], || {
                 format!(
-                    "{}: the send of {} failed ({}: {}), yet a poll returned it ({})",
-                    self.labels.key(self.key),
-                    message(seen.content),
-                    self.labels.operation(send),
-                    outcome(&operation.outcome),
-                    self.labels.operation(poll)
+                    "{}: the send of {} failed ({}: {}), but a poll returned it ({})",
+                    self.labels.format_key(self.key),
+                    format_message(message.content),
+                    self.labels.format_operation(send),
+                    format_outcome(&operation.outcome),
+                    self.labels.format_operation(poll)
                 )
             });
         }
     }
 
-    fn invented(
+    fn report_garbage_read(
         &self,
-        seen: &LogMessage<'_>,
+        message: &LogMessage<'_>,
         poll: usize,
-        why: &str,
+        reason: &str,
         findings: &mut AnomalyCollector<'_>,
     ) {
-        findings.add(AnomalyName::Invented, Some(self.key), &[poll], || {
+        findings.add(AnomalyKind::GarbageRead, Some(self.key), &[poll], || {
             format!(
-                "{}: a poll returned {} ({}), but {why}",
-                self.labels.key(self.key),
-                message(seen.content),
-                self.labels.operation(poll)
+                "{}: a poll returned {} ({}), but {reason}",
+                self.labels.format_key(self.key),
+                format_message(message.content),
+                self.labels.format_operation(poll)
             )
         });
     }
 
-    /// Checks a message that was sent to an earlier log of this name. It may be in this one if nobody knows when it came.
-    fn undeleted(
+    /// Checks a message that was sent to an earlier incarnation of this log. An indeterminate send
+    /// may have been applied late, so only acknowledged sends count.
+    fn check_resurrected(
         &self,
-        seen: &LogMessage<'_>,
+        message: &LogMessage<'_>,
         send: usize,
         poll: usize,
         findings: &mut AnomalyCollector<'_>,
@@ -109,122 +111,127 @@ impl MessageChecker<'_, '_> {
         if self.history.operations[send].outcome != Outcome::Ok {
             return;
         }
-        findings.add(AnomalyName::Undeleted, Some(self.key), &[send, poll], || {
+        findings.add(AnomalyKind::ResurrectedTopic, Some(self.key), &[send, poll], || {
             format!(
-                "{}: {} was in the log that was deleted ({}), but a poll of the new one returned it ({})",
-                self.labels.key(self.key),
-                message(seen.content),
-                self.labels.operation(send),
-                self.labels.operation(poll)
+                "{}: {} was written to the deleted topic ({}), but a poll of the recreated topic returned it ({})",
+                self.labels.format_key(self.key),
+                format_message(message.content),
+                self.labels.format_operation(send),
+                self.labels.format_operation(poll)
             )
         });
     }
 
-    fn never_returned(
+    fn report_never_returned(
         &self,
-        seen: &LogMessage<'_>,
+        message: &LogMessage<'_>,
         send: usize,
         offset: Offset,
         findings: &mut AnomalyCollector<'_>,
     ) {
-        let start = || {
+        let prefix = || {
             format!(
                 "{}: {} was acknowledged at offset {offset} ({}), but no poll returned it",
-                self.labels.key(self.key),
-                message(seen.content),
-                self.labels.operation(send)
+                self.labels.format_key(self.key),
+                format_message(message.content),
+                self.labels.format_operation(send)
             )
         };
         if let Some((poll, reached)) = self.log.first_poll_from(offset) {
-            findings.add(AnomalyName::LostWrite, Some(self.key), &[send, poll], || {
+            findings.add(AnomalyKind::LostWrite, Some(self.key), &[send, poll], || {
                 format!(
-                    "{}, though one returned offset {reached} ({})",
-                    start(),
-                    self.labels.operation(poll)
+                    "{}, although a poll reached offset {reached} ({})",
+                    prefix(),
+                    self.labels.format_operation(poll)
                 )
             });
         } else if self.history.finished && !self.deletions.contains(self.key) {
-            findings.add(AnomalyName::Unseen, Some(self.key), &[send], || {
-                format!("{}, and none got that far", start())
+            findings.add(AnomalyKind::Unseen, Some(self.key), &[send], || {
+                format!("{}, and no poll reached that offset", prefix())
             });
         }
     }
 
-    fn vanished(&self, findings: &mut AnomalyCollector<'_>) {
-        let Some((from, empty)) = self.log.found_empty.filter(|_| self.history.finished) else {
+    fn check_vanished(&self, findings: &mut AnomalyCollector<'_>) {
+        let Some((from, empty_poll)) = self.log.first_empty_poll.filter(|_| self.history.finished)
+        else {
             return;
         };
-        for place in self.log.places.iter().filter(|place| place.offset >= from) {
-            let seen = &self.log.messages[place.message];
-            let is_gone = !seen.at_the_end && seen.must_stay();
-            let Some(poll) = place.poll.filter(|_| is_gone) else { continue };
-            findings.add(AnomalyName::Vanished, Some(self.key), &[poll, empty], || {
+        for placement in self.log.placements.iter().filter(|placement| placement.offset >= from) {
+            let message = &self.log.messages[placement.message];
+            let is_missing = !message.in_final_poll && message.must_be_retained();
+            let Some(poll) = placement.poll.filter(|_| is_missing) else { continue };
+            findings.add(AnomalyKind::Vanished, Some(self.key), &[poll, empty_poll], || {
                 format!(
-                    "{}: a poll returned {} at offset {} ({}), but at the end there is nothing from \
-                     offset {from} on ({})",
-                    self.labels.key(self.key),
-                    message(seen.content),
-                    place.offset,
-                    self.labels.operation(poll),
-                    self.labels.operation(empty)
+                    "{}: a poll returned {} at offset {} ({}), but a final poll from offset \
+                     {from} returned nothing ({})",
+                    self.labels.format_key(self.key),
+                    format_message(message.content),
+                    placement.offset,
+                    self.labels.format_operation(poll),
+                    self.labels.format_operation(empty_poll)
                 )
             });
         }
     }
 
-    fn inconsistent_offsets(&self, findings: &mut AnomalyCollector<'_>) {
-        for places in self.log.places.chunk_by(|a, b| a.offset == b.offset) {
-            let [one, other, ..] = places else { continue };
+    fn check_inconsistent_offsets(&self, findings: &mut AnomalyCollector<'_>) {
+        for placements in self.log.placements.chunk_by(|a, b| a.offset == b.offset) {
+            let [first, second, ..] = placements else { continue };
             findings.add(
-                AnomalyName::InconsistentOffsets,
+                AnomalyKind::InconsistentOffsets,
                 Some(self.key),
-                &[one.shown, other.shown],
+                &[first.observed_by, second.observed_by],
                 || {
                     format!(
-                        "{}: two messages are at offset {}: {}, and {}",
-                        self.labels.key(self.key),
-                        one.offset,
-                        self.shown(one),
-                        self.shown(other)
+                        "{}: two different messages were observed at offset {}: {}, and {}",
+                        self.labels.format_key(self.key),
+                        first.offset,
+                        self.describe_placement(first),
+                        self.describe_placement(second)
                     )
                 },
             );
         }
     }
 
-    fn duplicates(&self, findings: &mut AnomalyCollector<'_>) {
-        for places in self.log.places_by_message().chunk_by(|a, b| a.message == b.message) {
-            let [one, other, ..] = places else { continue };
-            let name = self.name_of_duplicate(places);
-            findings.add(name, Some(self.key), &[one.shown, other.shown], || {
+    fn check_duplicates(&self, findings: &mut AnomalyCollector<'_>) {
+        for placements in self.log.placements_by_message().chunk_by(|a, b| a.message == b.message) {
+            let [first, second, ..] = placements else { continue };
+            let kind = self.classify_duplicate(placements);
+            findings.add(kind, Some(self.key), &[first.observed_by, second.observed_by], || {
                 format!(
-                    "{}: a message is at two offsets: {} at offset {}, and at offset {}, {}",
-                    self.labels.key(self.key),
-                    self.shown(one),
-                    one.offset,
-                    other.offset,
-                    self.labels.shown(other.shown)
+                    "{}: {} at offset {}, also appears at offset {}, {}",
+                    self.labels.format_key(self.key),
+                    self.describe_placement(first),
+                    first.offset,
+                    second.offset,
+                    self.labels.format_observation(second.observed_by)
                 )
             });
         }
     }
 
-    /// Names the anomaly of a message at several offsets. The log should recognize a duplicate of an idempotent
-    /// producer.
-    fn name_of_duplicate(&self, places: &[Placement]) -> AnomalyName {
-        let send = self.log.messages[places[0].message].send;
+    /// Classifies a message that appears at several offsets. A broker must deduplicate the retries
+    /// of an idempotent producer.
+    fn classify_duplicate(&self, placements: &[MessagePlacement]) -> AnomalyKind {
+        let send = self.log.messages[placements[0].message].send;
         let is_idempotent =
             send.is_some_and(|send| self.history.operations[send].sequence.is_some());
-        match places.iter().filter(|place| place.poll.is_some()).count() {
-            _ if !is_idempotent => AnomalyName::Duplicate,
-            0 | 1 => AnomalyName::WrongDuplicateOffset,
-            _ => AnomalyName::DuplicateAppend,
+        match placements.iter().filter(|placement| placement.poll.is_some()).count() {
+            _ if !is_idempotent => AnomalyKind::Duplicate,
+            0 | 1 => AnomalyKind::WrongDuplicateOffset,
+            _ => AnomalyKind::DuplicateAppend,
         }
     }
 
-    /// `message 42, acknowledged (op 310, process 12 on n0)`
-    fn shown(&self, place: &Placement) -> String {
-        let content = self.log.messages[place.message].content;
-        format!("{}, {}", message(content), self.labels.shown(place.shown))
+    /// Formats a placement: `message 42, acknowledged (op 310, process 12 on n0)`.
+    fn describe_placement(&self, placement: &MessagePlacement) -> String {
+        let content = self.log.messages[placement.message].content;
+        format!(
+            "{}, {}",
+            format_message(content),
+            self.labels.format_observation(placement.observed_by)
+        )
     }
 }

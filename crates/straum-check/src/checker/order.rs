@@ -1,37 +1,38 @@
-//! Checks the order in which each client sees or writes a log: `int-poll-skip`, `poll-skip`, `int-nonmonotonic-poll`,
-//! `nonmonotonic-poll`, `nonmonotonic-send`.
+//! Checks the order in which each client reads and writes a log: `int-poll-skip`, `poll-skip`,
+//! `int-nonmonotonic-poll`, `nonmonotonic-poll`, `nonmonotonic-send`.
 
 use std::collections::HashMap;
 
 use super::findings::AnomalyCollector;
-use super::labels::{Labels, message};
-use super::log::{Log, Placement};
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::{HistoryLabels, format_message};
+use super::log::{MessagePlacement, ObservedLog};
 use crate::history::{Action, History, KeyId, Message, Offset, Operation, Outcome};
 
 pub(super) fn check<'h>(
     history: &'h History,
-    logs: &[Log<'h>],
+    logs: &[ObservedLog<'h>],
     findings: &mut AnomalyCollector<'h>,
 ) {
-    let mut checker = OrderChecker { labels: Labels(history), logs, clients: HashMap::new() };
+    let mut checker =
+        OrderChecker { labels: HistoryLabels(history), logs, clients: HashMap::new() };
     for (index, operation) in history.operations.iter().enumerate() {
         if operation.outcome == Outcome::Ok {
-            checker.operation(index, operation, findings);
+            checker.check_operation(index, operation, findings);
         }
     }
 }
 
 struct OrderChecker<'a, 'h> {
-    labels: Labels<'h>,
-    logs: &'a [Log<'h>],
-    /// The clients, by process.
-    clients: HashMap<u32, LastSeen>,
+    labels: HistoryLabels<'h>,
+    logs: &'a [ObservedLog<'h>],
+    /// Per-client state, keyed by process.
+    clients: HashMap<u32, ClientOffsets>,
 }
 
-/// The last message of each key that a client sent and polled.
+/// The last offset that a client sent and polled, per key.
 #[derive(Default)]
-struct LastSeen {
+struct ClientOffsets {
     sent: HashMap<KeyId, LastOffset>,
     polled: HashMap<KeyId, LastOffset>,
 }
@@ -42,16 +43,16 @@ struct LastOffset {
     operation: usize,
 }
 
-/// The messages of one key in the response to a poll.
-struct PolledKey<'h> {
+/// The messages that one poll returned for one key.
+struct PolledMessages<'h> {
     index: usize,
     key: KeyId,
-    wanted: Option<Offset>,
+    requested: Option<Offset>,
     messages: &'h [(Offset, Message)],
 }
 
 impl<'h> OrderChecker<'_, 'h> {
-    fn operation(
+    fn check_operation(
         &mut self,
         index: usize,
         operation: &'h Operation,
@@ -59,38 +60,40 @@ impl<'h> OrderChecker<'_, 'h> {
     ) {
         match &operation.action {
             Action::Send { key, offset: Some(offset), .. } => {
-                self.send(index, operation.process, *key, *offset, findings);
+                self.check_send(index, operation.process, *key, *offset, findings);
             }
             Action::Poll { from, messages } => {
-                let wanted: HashMap<_, _> = from.iter().copied().collect();
+                let requested: HashMap<_, _> = from.iter().copied().collect();
                 for (key, messages) in messages {
-                    let wanted = wanted.get(key).copied();
-                    let returned = PolledKey { index, key: *key, wanted, messages };
-                    self.returned(operation.process, &returned, findings);
+                    let requested = requested.get(key).copied();
+                    let returned = PolledMessages { index, key: *key, requested, messages };
+                    self.check_poll(operation.process, &returned, findings);
                 }
             }
-            Action::Assign { from_beginning: true, .. } => self.client(operation).polled.clear(),
+            Action::Assign { from_beginning: true, .. } => {
+                self.client_offsets(operation).polled.clear();
+            }
             Action::Assign { keys, .. } => {
-                self.client(operation).polled.retain(|key, _| keys.contains(key));
+                self.client_offsets(operation).polled.retain(|key, _| keys.contains(key));
             }
             Action::Crash => {
                 self.clients.remove(&operation.process);
             }
             Action::Send { .. }
             | Action::Commit { .. }
-            | Action::Latest { .. }
+            | Action::ListEndOffsets { .. }
             | Action::Delete { .. }
-            | Action::End { .. }
+            | Action::EndTransaction { .. }
             | Action::Admin { .. }
             | Action::ZombieCommit { .. } => {}
         }
     }
 
-    fn client(&mut self, operation: &Operation) -> &mut LastSeen {
+    fn client_offsets(&mut self, operation: &Operation) -> &mut ClientOffsets {
         self.clients.entry(operation.process).or_default()
     }
 
-    fn send(
+    fn check_send(
         &mut self,
         index: usize,
         process: u32,
@@ -104,20 +107,20 @@ impl<'h> OrderChecker<'_, 'h> {
         };
         if offset <= before.offset {
             let (earlier, before) = (before.offset, before.operation);
-            findings.add(AnomalyName::NonmonotonicSend, Some(key), &[before, index], || {
-                let (key, by) = (self.labels.key(key), self.labels.operation(index));
+            findings.add(AnomalyKind::NonmonotonicSend, Some(key), &[before, index], || {
+                let (key, op_label) = (self.labels.format_key(key), self.labels.format_operation(index));
                 format!(
-                    "{key}: a send got offset {offset} ({by}), though one by the same client before it \
-                     had got offset {earlier} (op {before})"
+                    "{key}: a send got offset {offset} ({op_label}), but an earlier send by the same \
+                     client got offset {earlier} (op {before})"
                 )
             });
         }
     }
 
-    fn returned(
+    fn check_poll(
         &mut self,
         process: u32,
-        returned: &PolledKey<'h>,
+        returned: &PolledMessages<'h>,
         findings: &mut AnomalyCollector<'h>,
     ) {
         let (Some((first, _)), Some((last, _))) =
@@ -128,71 +131,81 @@ impl<'h> OrderChecker<'_, 'h> {
         let polled = &mut self.clients.entry(process).or_default().polled;
         let before =
             polled.insert(returned.key, LastOffset { offset: *last, operation: returned.index });
-        self.beginning(returned, *first, before, findings);
+        self.check_first_offset(returned, *first, before, findings);
         for pair in returned.messages.windows(2) {
-            let [(one, _), (next, _)] = pair else { continue };
-            self.step(returned, *one, *next, findings);
+            let [(previous, _), (next, _)] = pair else { continue };
+            self.check_consecutive_offsets(returned, *previous, *next, findings);
         }
     }
 
-    /// Checks that the messages begin at the client's position.
-    fn beginning(
+    /// Checks that the response starts at the client's position.
+    fn check_first_offset(
         &self,
-        returned: &PolledKey<'h>,
+        returned: &PolledMessages<'h>,
         first: Offset,
         before: Option<LastOffset>,
         findings: &mut AnomalyCollector<'h>,
     ) {
         let after_last = before.map(|before| before.offset.saturating_add(1));
-        let Some(due) = returned.wanted.or(after_last) else { return };
-        // The previous poll explains the client's position, unless the client began anew.
-        let before = before.filter(|_| after_last == Some(due)).map(|before| before.operation);
+        let Some(expected) = returned.requested.or(after_last) else { return };
+        // The previous poll is evidence for the client's position only if the client has not moved
+        // since.
+        let before = before.filter(|_| after_last == Some(expected)).map(|before| before.operation);
         let (key, index) = (returned.key, returned.index);
-        let began = || {
-            let (key, by) = (self.labels.key(key), self.labels.operation(index));
+        let describe_start = || {
+            let (key, op_label) =
+                (self.labels.format_key(key), self.labels.format_operation(index));
             let after =
-                before.map_or_else(String::new, |before| format!(", next after op {before}"));
-            format!("{key}: a poll from offset {due} on{after} began with offset {first} ({by})")
+                before.map_or_else(String::new, |before| format!(" (following op {before})"));
+            format!(
+                "{key}: a poll from offset {expected}{after} started at offset {first} ({op_label})"
+            )
         };
-        if first < due {
+        if first < expected {
             let evidence: Vec<_> = before.into_iter().chain([index]).collect();
-            findings.add(AnomalyName::NonmonotonicPoll, Some(key), &evidence, began);
-        } else if let Some(skipped) = self.logs[key as usize].known_between(due, first) {
-            let evidence: Vec<_> = before.into_iter().chain([skipped.shown, index]).collect();
-            findings.add(AnomalyName::PollSkip, Some(key), &evidence, || {
-                format!("{}, though {}", began(), self.stands(key, skipped))
+            findings.add(AnomalyKind::NonmonotonicPoll, Some(key), &evidence, describe_start);
+        } else if let Some(skipped) = self.logs[key as usize].first_placement_in(expected, first) {
+            let evidence: Vec<_> = before.into_iter().chain([skipped.observed_by, index]).collect();
+            findings.add(AnomalyKind::PollSkip, Some(key), &evidence, || {
+                format!("{}, but {}", describe_start(), self.describe_placement(key, skipped))
             });
         }
     }
 
-    /// Checks that one message may follow another in a response.
-    fn step(
+    /// Checks two consecutive offsets in a response.
+    fn check_consecutive_offsets(
         &self,
-        returned: &PolledKey<'h>,
-        one: Offset,
+        returned: &PolledMessages<'h>,
+        previous: Offset,
         next: Offset,
         findings: &mut AnomalyCollector<'h>,
     ) {
         let (key, index) = (returned.key, returned.index);
-        let followed = || {
-            let (key, by) = (self.labels.key(key), self.labels.operation(index));
+        let describe_pair = || {
+            let (key, op_label) =
+                (self.labels.format_key(key), self.labels.format_operation(index));
             format!(
-                "{key}: in the answer to a poll, offset {one} is followed by offset {next} ({by})"
+                "{key}: in a poll response, offset {previous} is followed by offset {next} ({op_label})"
             )
         };
-        if next <= one {
-            findings.add(AnomalyName::IntNonmonotonicPoll, Some(key), &[index], followed);
-        } else if let Some(skipped) = self.logs[key as usize].known_between(one + 1, next) {
-            findings.add(AnomalyName::IntPollSkip, Some(key), &[skipped.shown, index], || {
-                format!("{}, though {}", followed(), self.stands(key, skipped))
-            });
+        if next <= previous {
+            findings.add(AnomalyKind::IntNonmonotonicPoll, Some(key), &[index], describe_pair);
+        } else if let Some(skipped) = self.logs[key as usize].first_placement_in(previous + 1, next)
+        {
+            findings.add(
+                AnomalyKind::IntPollSkip,
+                Some(key),
+                &[skipped.observed_by, index],
+                || format!("{}, but {}", describe_pair(), self.describe_placement(key, skipped)),
+            );
         }
     }
 
-    /// `message 42 is at offset 17, acknowledged (op 310, process 12 on n0)`
-    fn stands(&self, key: KeyId, place: Placement) -> String {
-        let content = self.logs[key as usize].messages[place.message].content;
-        let shown = self.labels.shown(place.shown);
-        format!("{} is at offset {}, {shown}", message(content), place.offset)
+    /// Formats a skipped message: `message 42 is at offset 17, acknowledged (op 310, process 12 on
+    /// n0)`.
+    fn describe_placement(&self, key: KeyId, placement: MessagePlacement) -> String {
+        let content = self.logs[key as usize].messages[placement.message].content;
+        let observation = self.labels.format_observation(placement.observed_by);
+        format!("{} is at offset {}, {observation}", format_message(content), placement.offset)
     }
 }

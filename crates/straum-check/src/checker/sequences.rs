@@ -1,70 +1,72 @@
-//! Checks that the messages of an idempotent producer have no gaps: `sequence-gap`.
+//! Checks that an idempotent producer's messages have no gaps: `sequence-gap`.
 
 use std::collections::HashMap;
 
 use super::findings::AnomalyCollector;
-use super::labels::{Labels, message, outcome};
-use super::log::{Log, LogMessage};
-use super::names::AnomalyName;
+use super::kinds::AnomalyKind;
+use super::labels::{HistoryLabels, format_message, format_outcome};
+use super::log::{LogMessage, ObservedLog};
 use crate::history::{History, KeyId, Outcome};
 
 pub(super) fn check<'h>(
     history: &'h History,
-    logs: &[Log<'h>],
+    logs: &[ObservedLog<'h>],
     findings: &mut AnomalyCollector<'h>,
 ) {
     for (key, log) in (0..).zip(logs) {
         let mut by_producer: HashMap<u32, Vec<(i32, &LogMessage<'h>)>> = HashMap::new();
-        for seen in &log.messages {
-            let operation = seen.send.map(|send| &history.operations[send]);
+        for message in &log.messages {
+            let operation = message.send.map(|send| &history.operations[send]);
             if let Some((process, sequence)) =
                 operation.and_then(|operation| Some((operation.process, operation.sequence?)))
             {
-                by_producer.entry(process).or_default().push((sequence, seen));
+                by_producer.entry(process).or_default().push((sequence, message));
             }
         }
         for sent in by_producer.values_mut() {
             sent.sort_unstable_by_key(|(sequence, _)| *sequence);
-            gaps(history, key, sent, findings);
+            check_gaps(history, key, sent, findings);
         }
     }
 }
 
-/// Finds each message of a producer that is missing though a later one is there.
-fn gaps<'h>(
+/// Reports each of a producer's messages that is missing although a later one is present.
+fn check_gaps<'h>(
     history: &'h History,
     key: KeyId,
-    of_producer: &[(i32, &LogMessage<'h>)],
+    messages: &[(i32, &LogMessage<'h>)],
     findings: &mut AnomalyCollector<'h>,
 ) {
-    let is_there = |seen: &LogMessage<'_>| {
+    let evidence_of = |message: &LogMessage<'_>| {
         let acknowledged =
-            seen.send.filter(|&send| history.operations[send].outcome == Outcome::Ok);
-        acknowledged.or(seen.poll)
+            message.send.filter(|&send| history.operations[send].outcome == Outcome::Ok);
+        acknowledged.or(message.poll)
     };
-    // The last message that is there, and the last that the final polls returned: they read all before it.
-    let last = of_producer.iter().rposition(|(_, seen)| is_there(seen).is_some());
-    let last_read = of_producer.iter().rposition(|(_, seen)| seen.at_the_end && history.finished);
-    for (index, (_, seen)) in of_producer.iter().enumerate() {
-        let Some(send) = seen.send.filter(|_| is_there(seen).is_none()) else { continue };
-        let refused = matches!(history.operations[send].outcome, Outcome::Fail(_));
-        if !refused && seen.record.is_some() {
+    // The last message known to be present, and the last one returned by the final polls, which
+    // read everything before it.
+    let last = messages.iter().rposition(|(_, message)| evidence_of(message).is_some());
+    let last_read =
+        messages.iter().rposition(|(_, message)| message.in_final_poll && history.finished);
+    for (index, (_, message)) in messages.iter().enumerate() {
+        let Some(send) = message.send.filter(|_| evidence_of(message).is_none()) else { continue };
+        let rejected = matches!(history.operations[send].outcome, Outcome::Fail(_));
+        if !rejected && message.record.is_some() {
             continue; // compaction may have removed it
         }
-        let later = if refused { last } else { last_read };
+        let later = if rejected { last } else { last_read };
         let Some(later) = later.filter(|later| *later > index) else { continue };
-        let (_, later) = of_producer[later];
-        let Some(shown) = is_there(later) else { continue };
-        findings.add(AnomalyName::SequenceGap, Some(key), &[send, shown], || {
-            let labels = Labels(history);
+        let (_, later) = messages[later];
+        let Some(observed_by) = evidence_of(later) else { continue };
+        findings.add(AnomalyKind::SequenceGap, Some(key), &[send, observed_by], || {
+            let labels = HistoryLabels(history);
             format!(
-                "{}: {} is not there ({}: {}), though the same producer's later {} is ({})",
-                labels.key(key),
-                message(seen.content),
-                labels.operation(send),
-                outcome(&history.operations[send].outcome),
-                message(later.content),
-                labels.operation(shown)
+                "{}: {} is missing ({}: {}), but the same producer's later {} is present ({})",
+                labels.format_key(key),
+                format_message(message.content),
+                labels.format_operation(send),
+                format_outcome(&history.operations[send].outcome),
+                format_message(later.content),
+                labels.format_operation(observed_by)
             )
         });
     }

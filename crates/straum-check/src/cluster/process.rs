@@ -1,5 +1,5 @@
-//! Nodes as child processes: one thread, one poll(2), pipes that never block. A node that does not read, or floods its
-//! stderr, does not delay the others.
+//! Runs nodes as child processes, using one thread, `poll(2)` and non-blocking pipes. A node that
+//! stops reading or floods its stderr does not delay the others.
 
 pub(crate) mod group;
 mod lines;
@@ -20,62 +20,64 @@ use rustix::process::Signal;
 use super::{Cluster, NodeEvent};
 use crate::time::{MILLISECOND, Nanos, SECOND};
 
-use node::{NodeProcess, read};
+use node::{NodeProcess, read_available};
 use stderr::StderrLog;
 
-/// The largest number of bytes that are read at once.
-const CHUNK_BYTES: usize = 256 * 1024;
-/// The number of chunks of stderr that are read after a node's end: more than a pipe holds.
-const LAST_CHUNKS: usize = 5;
-/// The time after which a node is killed that has closed its stdout.
-const GRACE: Nanos = SECOND;
-/// The interval at which a node that has closed its stdout is checked for its end.
-const END_CHECK: Nanos = MILLISECOND;
+/// The maximum size of one read.
+const READ_BUFFER_BYTES: usize = 256 * 1024;
+/// The number of reads that drain stderr after a node exits. Together they exceed a pipe's
+/// capacity.
+const STDERR_DRAIN_READS: usize = 5;
+/// How long a node may keep running after closing its stdout before it is killed.
+const EXIT_GRACE_PERIOD: Nanos = SECOND;
+/// How often to check whether a node that closed its stdout has exited.
+const EXIT_POLL_INTERVAL: Nanos = MILLISECOND;
 
-/// Where the nodes' stderr goes. Its last lines are kept in any case.
+/// The destinations of the nodes' stderr. The last lines are always retained in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StderrSettings {
-    /// An existing folder in which each node gets a file `<node>.log`.
+    /// An existing directory in which to create a `<node>.log` file for each node.
     pub log_dir: Option<PathBuf>,
-    /// Whether each line also goes to our own stderr, after the node's name (`--log-stderr`).
+    /// Whether to echo each line to the checker's stderr, prefixed with the node's name
+    /// (`--log-stderr`).
     pub echo: bool,
 }
 
-/// Nodes as child processes, on the real clock. Dropping it kills them all.
+/// A cluster of child processes on the real clock. Dropping it kills them all.
 #[derive(Debug)]
-pub struct Processes {
+pub struct ProcessCluster {
     program: PathBuf,
     args: Vec<OsString>,
-    beginning: Instant,
-    slots: Vec<Slot>,
-    /// The buffer for reads.
+    started_at: Instant,
+    slots: Vec<NodeSlot>,
+    /// Scratch buffer for pipe reads.
     buffer: Vec<u8>,
-    /// The first error of a method that cannot return one. The next wait does.
-    failure: Option<io::Error>,
+    /// The first error from a method that cannot return one. The next `wait` returns it.
+    deferred_error: Option<io::Error>,
 }
 
-/// A node that runs or is down.
+/// The state of one node, running or down.
 #[derive(Debug)]
-struct Slot {
+struct NodeSlot {
     process: Option<NodeProcess>,
-    /// The time at which the process closed its stdout, if it has.
-    closed: Option<Nanos>,
+    /// When the process closed its stdout, if it has.
+    stdout_closed_at: Option<Nanos>,
     stderr_log: StderrLog,
 }
 
 #[derive(Clone, Copy)]
-enum Pipe {
+enum StdioPipe {
     Stdin,
     Stdout,
     Stderr,
 }
 
-impl Processes {
-    /// `count` nodes, all down. A relative `program` is looked for in the current folder, though the nodes run in the
-    /// system's temporary one.
+impl ProcessCluster {
+    /// Creates a cluster of `count` nodes, all down. A relative `program` is resolved against the
+    /// current directory, although the nodes run in the system's temporary directory.
     ///
     /// # Errors
-    /// When there is no current folder, or a log cannot be created.
+    /// Fails if the current directory is unavailable or a log file cannot be created.
     pub fn new(
         program: PathBuf,
         args: Vec<OsString>,
@@ -85,35 +87,36 @@ impl Processes {
         let slot = |node| {
             let stderr_log =
                 StderrLog::new(format!("n{node}"), stderr.log_dir.as_deref(), stderr.echo)?;
-            Ok(Slot { process: None, closed: None, stderr_log })
+            Ok(NodeSlot { process: None, stdout_closed_at: None, stderr_log })
         };
         Ok(Self {
             program: path::absolute(program)?,
             args,
-            beginning: Instant::now(),
+            started_at: Instant::now(),
             slots: (0..count).map(slot).collect::<io::Result<_>>()?,
-            buffer: vec![0; CHUNK_BYTES],
-            failure: None,
+            buffer: vec![0; READ_BUFFER_BYTES],
+            deferred_error: None,
         })
     }
 
-    /// The last lines of a node's stderr, at most 20, over all its restarts.
+    /// Returns the last 20 lines of a node's stderr, across restarts.
     pub fn stderr_tail(&self, node: usize) -> Vec<String> {
         self.slots[node].stderr_log.tail()
     }
 
     fn elapsed(&self) -> Nanos {
-        u64::try_from(self.beginning.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    fn flush(&mut self) -> io::Result<()> {
+    fn flush_stdin(&mut self) -> io::Result<()> {
         let mut processes = self.slots.iter_mut().filter_map(|slot| slot.process.as_mut());
         processes.try_for_each(|process| process.stdin.flush())
     }
 
-    /// Waits until pipes are ready, at most until `deadline`, and returns them. None if a signal came first.
-    fn ready(&self, deadline: Nanos) -> io::Result<Option<Vec<(usize, Pipe)>>> {
-        let (pipes, mut fds) = self.pipes();
+    /// Blocks until a pipe is ready or `deadline` passes, and returns the ready pipes. Returns
+    /// `None` if interrupted by a signal.
+    fn poll_pipes(&self, deadline: Nanos) -> io::Result<Option<Vec<(usize, StdioPipe)>>> {
+        let (pipes, mut fds) = self.poll_set();
         let timeout = Duration::from_nanos(deadline.saturating_sub(self.elapsed()));
         let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
         match poll(&mut fds, Some(&timeout)) {
@@ -125,75 +128,84 @@ impl Processes {
         Ok(Some(ready.map(|(pipe, _)| pipe).collect()))
     }
 
-    /// The pipes to wait for, as poll(2) takes them.
-    fn pipes(&self) -> (Vec<(usize, Pipe)>, Vec<PollFd<'_>>) {
+    /// Returns the pipes to wait on and their `poll(2)` descriptors, in the same order.
+    fn poll_set(&self) -> (Vec<(usize, StdioPipe)>, Vec<PollFd<'_>>) {
         let (mut pipes, mut fds) = (Vec::new(), Vec::new());
         for (node, slot) in self.slots.iter().enumerate() {
             let Some(process) = &slot.process else { continue };
-            if let Some(stdin) = process.stdin.waiting() {
-                pipes.push((node, Pipe::Stdin));
+            if let Some(stdin) = process.stdin.blocked_pipe() {
+                pipes.push((node, StdioPipe::Stdin));
                 fds.push(PollFd::new(stdin, PollFlags::OUT));
             }
             if let Some(stdout) = &process.stdout {
-                pipes.push((node, Pipe::Stdout));
+                pipes.push((node, StdioPipe::Stdout));
                 fds.push(PollFd::new(stdout, PollFlags::IN));
             }
             if let Some(stderr) = &process.stderr {
-                pipes.push((node, Pipe::Stderr));
+                pipes.push((node, StdioPipe::Stderr));
                 fds.push(PollFd::new(stderr, PollFlags::IN));
             }
         }
         (pipes, fds)
     }
 
-    fn serve(&mut self, node: usize, pipe: Pipe, events: &mut Vec<NodeEvent>) -> io::Result<()> {
+    fn handle_ready_pipe(
+        &mut self,
+        node: usize,
+        pipe: StdioPipe,
+        events: &mut Vec<NodeEvent>,
+    ) -> io::Result<()> {
         let now = self.elapsed();
         let slot = &mut self.slots[node];
         let Some(process) = &mut slot.process else { return Ok(()) };
         match pipe {
-            Pipe::Stdin => process.stdin.has_room(),
-            Pipe::Stderr => slot.stderr_log.take(read(&mut process.stderr, &mut self.buffer)?)?,
-            Pipe::Stdout => {
-                let bytes = read(&mut process.stdout, &mut self.buffer)?;
-                process.lines.cut(bytes, |line| events.push(NodeEvent::Line { node, line }));
+            StdioPipe::Stdin => process.stdin.mark_writable(),
+            StdioPipe::Stderr => {
+                slot.stderr_log.append(read_available(&mut process.stderr, &mut self.buffer)?)?;
+            }
+            StdioPipe::Stdout => {
+                let bytes = read_available(&mut process.stdout, &mut self.buffer)?;
+                process.lines.feed(bytes, |line| events.push(NodeEvent::Line { node, line }));
                 if process.stdout.is_none() {
                     let rest = process.lines.finish();
                     events.extend(rest.map(|line| NodeEvent::Line { node, line }));
-                    slot.closed = Some(now);
+                    slot.stdout_closed_at = Some(now);
                 }
             }
         }
         Ok(())
     }
 
-    /// Reports processes that closed their stdout and have ended, and kills those that should have.
-    fn take_ended(&mut self, events: &mut Vec<NodeEvent>) -> io::Result<()> {
+    /// Reports processes that closed their stdout and exited, and kills those that outlive the
+    /// grace period.
+    fn reap_exited(&mut self, events: &mut Vec<NodeEvent>) -> io::Result<()> {
         let now = self.elapsed();
         for (node, slot) in self.slots.iter_mut().enumerate() {
-            let (Some(closed), Some(process)) = (slot.closed, &mut slot.process) else {
+            let (Some(closed_at), Some(process)) = (slot.stdout_closed_at, &mut slot.process)
+            else {
                 continue;
             };
-            let ended = process.group.has_ended()?;
-            if ended || now.saturating_sub(closed) >= GRACE {
-                let status = process.group.end()?;
-                slot.vacate(&mut self.buffer)?;
+            let exited = process.group.has_exited()?;
+            if exited || now.saturating_sub(closed_at) >= EXIT_GRACE_PERIOD {
+                let status = process.group.kill_and_wait()?;
+                slot.release_process(&mut self.buffer)?;
                 let status =
-                    if ended { status.to_string() } else { "closed its stdout".to_owned() };
+                    if exited { status.to_string() } else { "closed its stdout".to_owned() };
                 events.push(NodeEvent::Exited { node, status });
             }
         }
         Ok(())
     }
 
-    /// The time at which to go on even if no pipe is ready.
-    fn next_look(&self, deadline: Nanos) -> Nanos {
-        let closed = self.slots.iter().any(|slot| slot.closed.is_some());
-        if closed { deadline.min(self.elapsed() + END_CHECK) } else { deadline }
+    /// Returns the time at which to wake up even if no pipe is ready.
+    fn next_wakeup(&self, deadline: Nanos) -> Nanos {
+        let closed = self.slots.iter().any(|slot| slot.stdout_closed_at.is_some());
+        if closed { deadline.min(self.elapsed() + EXIT_POLL_INTERVAL) } else { deadline }
     }
 
-    fn note(&mut self, outcome: io::Result<()>) {
-        if let Err(error) = outcome {
-            self.failure.get_or_insert(error);
+    fn defer_error(&mut self, result: io::Result<()>) {
+        if let Err(error) = result {
+            self.deferred_error.get_or_insert(error);
         }
     }
 
@@ -204,44 +216,44 @@ impl Processes {
     }
 }
 
-impl Slot {
-    /// Drops the process, which has ended, after reading the rest of its stderr.
-    fn vacate(&mut self, buffer: &mut [u8]) -> io::Result<()> {
-        self.closed = None;
+impl NodeSlot {
+    /// Drains the exited process's stderr and empties the slot.
+    fn release_process(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        self.stdout_closed_at = None;
         let Some(mut process) = self.process.take() else { return Ok(()) };
-        for _ in 0..LAST_CHUNKS {
-            self.stderr_log.take(read(&mut process.stderr, buffer)?)?;
+        for _ in 0..STDERR_DRAIN_READS {
+            self.stderr_log.append(read_available(&mut process.stderr, buffer)?)?;
         }
-        self.stderr_log.finish();
+        self.stderr_log.flush_partial_line();
         Ok(())
     }
 }
 
-impl Cluster for Processes {
+impl Cluster for ProcessCluster {
     fn now(&mut self) -> Nanos {
         self.elapsed()
     }
 
     fn start(&mut self, node: usize) -> io::Result<()> {
         if self.slots[node].process.is_none() {
-            self.slots[node].process = Some(NodeProcess::start(&self.program, &self.args)?);
+            self.slots[node].process = Some(NodeProcess::spawn(&self.program, &self.args)?);
         }
         Ok(())
     }
 
     fn deliver(&mut self, node: usize, line: &[u8]) {
         if let Some(process) = &mut self.slots[node].process {
-            let outcome = process.stdin.push(line);
-            self.note(outcome);
+            let result = process.stdin.push(line);
+            self.defer_error(result);
         }
     }
 
     fn kill(&mut self, node: usize) {
         let slot = &mut self.slots[node];
         if let Some(process) = &mut slot.process {
-            let ended = process.group.end().map(drop);
-            let vacated = slot.vacate(&mut self.buffer);
-            self.note(ended.and(vacated));
+            let killed = process.group.kill_and_wait().map(drop);
+            let released = slot.release_process(&mut self.buffer);
+            self.defer_error(killed.and(released));
         }
     }
 
@@ -254,19 +266,19 @@ impl Cluster for Processes {
     }
 
     fn wait(&mut self, deadline: Nanos, events: &mut Vec<NodeEvent>) -> io::Result<()> {
-        if let Some(error) = self.failure.take() {
+        if let Some(error) = self.deferred_error.take() {
             return Err(error);
         }
         let before = events.len();
         loop {
-            self.flush()?;
-            let Some(ready) = self.ready(self.next_look(deadline))? else { return Ok(()) };
+            self.flush_stdin()?;
+            let Some(ready) = self.poll_pipes(self.next_wakeup(deadline))? else { return Ok(()) };
             for (node, pipe) in ready {
-                self.serve(node, pipe, events)?;
+                self.handle_ready_pipe(node, pipe, events)?;
             }
-            self.take_ended(events)?;
+            self.reap_exited(events)?;
             if events.len() > before || self.elapsed() >= deadline {
-                return self.flush();
+                return self.flush_stdin();
             }
         }
     }

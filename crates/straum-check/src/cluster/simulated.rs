@@ -1,58 +1,65 @@
-//! Nodes as objects on a virtual clock, which jumps to the next event.
+//! Runs nodes as in-memory objects on a virtual clock that jumps to the next event.
 
 use std::{io, mem};
 
 use super::{Cluster, NodeEvent};
 use crate::time::Nanos;
 
-/// A node as an object.
+/// A simulated node.
 pub trait Node {
-    /// Takes a line and appends the lines that the node writes, all without their line feeds.
+    /// Handles one input line and appends the node's output lines to `out`. No line includes its
+    /// newline.
     fn receive(&mut self, now: Nanos, line: &[u8], out: &mut Vec<Vec<u8>>);
 
-    /// The time at which to call [`on_timer`](Self::on_timer), if the node wants it.
+    /// Returns the time at which to call [`on_timer`](Self::on_timer), if a timer is set.
     fn next_timer(&self) -> Option<Nanos>;
 
-    /// Called when that time has come.
+    /// Handles an expired timer.
     fn on_timer(&mut self, now: Nanos, out: &mut Vec<Vec<u8>>);
 }
 
-/// A cluster of such nodes. Their work takes no time, and the same calls give the same events.
+/// A deterministic cluster of simulated nodes. Their work takes no virtual time.
 ///
-/// When a timer fires it must change or go: time stands still while one is due.
-pub struct Simulated {
+/// A node must reschedule or cancel a timer when it fires, because the clock does not advance while
+/// a timer is due.
+pub struct SimulatedCluster {
     now: Nanos,
-    make: Box<dyn FnMut(usize) -> Box<dyn Node>>,
-    slots: Vec<Slot>,
+    node_factory: Box<dyn FnMut(usize) -> Box<dyn Node>>,
+    slots: Vec<NodeSlot>,
     /// The events that [`wait`](Cluster::wait) has not returned yet.
     pending: Vec<NodeEvent>,
 }
 
-/// A node that runs or is down.
+/// The state of one node, running or down.
 #[derive(Default)]
-struct Slot {
+struct NodeSlot {
     node: Option<Box<dyn Node>>,
     paused: bool,
-    /// The lines that came while it was paused.
+    /// The lines delivered while the node was paused.
     queued: Vec<Vec<u8>>,
 }
 
-impl Simulated {
-    /// `count` nodes, all down. `make` makes a new node for an index at each start.
-    pub fn new(count: usize, make: impl FnMut(usize) -> Box<dyn Node> + 'static) -> Self {
-        let slots = (0..count).map(|_| Slot::default()).collect();
-        Self { now: 0, make: Box::new(make), slots, pending: Vec::new() }
+impl SimulatedCluster {
+    /// Creates a cluster of `count` nodes, all down. `node_factory` is called with a node's index
+    /// each time that node starts.
+    pub fn new(count: usize, node_factory: impl FnMut(usize) -> Box<dyn Node> + 'static) -> Self {
+        let slots = (0..count).map(|_| NodeSlot::default()).collect();
+        Self { now: 0, node_factory: Box::new(node_factory), slots, pending: Vec::new() }
     }
 
-    fn act(&mut self, node: usize, act: impl FnOnce(&mut dyn Node, Nanos, &mut Vec<Vec<u8>>)) {
+    fn run_node(
+        &mut self,
+        node: usize,
+        handler: impl FnOnce(&mut dyn Node, Nanos, &mut Vec<Vec<u8>>),
+    ) {
         let mut out = Vec::new();
         if let Some(object) = &mut self.slots[node].node {
-            act(object.as_mut(), self.now, &mut out);
+            handler(object.as_mut(), self.now, &mut out);
         }
         self.pending.extend(out.into_iter().map(|line| NodeEvent::Line { node, line }));
     }
 
-    /// The time of the next timer, with its node.
+    /// Returns the earliest timer of any running node, and that node's index.
     fn next_timer(&self) -> Option<(Nanos, usize)> {
         let timers = self.slots.iter().enumerate().filter_map(|(node, slot)| {
             let running = slot.node.as_ref().filter(|_| !slot.paused)?;
@@ -62,13 +69,14 @@ impl Simulated {
     }
 }
 
-impl Cluster for Simulated {
+impl Cluster for SimulatedCluster {
     fn now(&mut self) -> Nanos {
         self.now
     }
 
     fn start(&mut self, node: usize) -> io::Result<()> {
-        self.slots[node] = Slot { node: Some((self.make)(node)), ..Slot::default() };
+        self.slots[node] =
+            NodeSlot { node: Some((self.node_factory)(node)), ..NodeSlot::default() };
         Ok(())
     }
 
@@ -77,14 +85,15 @@ impl Cluster for Simulated {
         if self.slots[node].paused {
             self.slots[node].queued.push(line.to_owned());
         } else {
-            self.act(node, |object, now, out| object.receive(now, line, out));
+            self.run_node(node, |object, now, out| object.receive(now, line, out));
         }
     }
 
     fn kill(&mut self, node: usize) {
-        self.slots[node] = Slot::default();
-        self.pending
-            .retain(|event| !matches!(event, NodeEvent::Line { node: of, .. } if *of == node));
+        self.slots[node] = NodeSlot::default();
+        self.pending.retain(
+            |event| !matches!(event, NodeEvent::Line { node: source, .. } if *source == node),
+        );
     }
 
     fn pause(&mut self, node: usize) {
@@ -94,7 +103,7 @@ impl Cluster for Simulated {
     fn resume(&mut self, node: usize) {
         self.slots[node].paused = false;
         for line in mem::take(&mut self.slots[node].queued) {
-            self.act(node, |object, now, out| object.receive(now, &line, out));
+            self.run_node(node, |object, now, out| object.receive(now, &line, out));
         }
     }
 
@@ -106,7 +115,7 @@ impl Cluster for Simulated {
                 break;
             };
             self.now = self.now.max(due);
-            self.act(node, |object, now, out| object.on_timer(now, out));
+            self.run_node(node, |object, now, out| object.on_timer(now, out));
         }
         events.append(&mut self.pending);
         Ok(())
@@ -117,13 +126,13 @@ impl Cluster for Simulated {
 mod tests {
     use super::*;
 
-    /// Replies to a line with the number of lines so far, and writes `tick` every 10 ns.
-    struct Counter {
+    /// A node that replies to each line with its line count, and writes `tick` every 10 ns.
+    struct LineCountingNode {
         lines: u32,
         tick: Nanos,
     }
 
-    impl Node for Counter {
+    impl Node for LineCountingNode {
         fn receive(&mut self, now: Nanos, line: &[u8], out: &mut Vec<Vec<u8>>) {
             self.lines += 1;
             let line = String::from_utf8_lossy(line);
@@ -140,14 +149,15 @@ mod tests {
         }
     }
 
-    fn cluster() -> Simulated {
-        let mut cluster = Simulated::new(2, |_| Box::new(Counter { lines: 0, tick: 10 }));
+    fn cluster() -> SimulatedCluster {
+        let mut cluster =
+            SimulatedCluster::new(2, |_| Box::new(LineCountingNode { lines: 0, tick: 10 }));
         cluster.start(0).unwrap();
         cluster
     }
 
-    /// The next events until the deadline, as text.
-    fn events(cluster: &mut Simulated, deadline: Nanos) -> Vec<String> {
+    /// Waits for the next events, until `deadline`, and formats them as text.
+    fn events(cluster: &mut SimulatedCluster, deadline: Nanos) -> Vec<String> {
         let mut events = Vec::new();
         cluster.wait(deadline, &mut events).unwrap();
         let text = |event| match event {
@@ -160,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_takes_no_time_and_a_timer_makes_time_jump() {
+    fn reply_is_instant_and_timer_advances_clock() {
         let mut cluster = cluster();
         cluster.deliver(0, b"a\n");
         assert_eq!(events(&mut cluster, 100), ["n0: a is line 1 at 0"]);
@@ -173,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_node_does_everything_later() {
+    fn paused_node_defers_input_and_timers() {
         let mut cluster = cluster();
         cluster.deliver(0, b"a\n");
         cluster.pause(0);
@@ -186,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_node_is_silent_and_starts_with_empty_memory() {
+    fn killed_node_is_silent_and_restarts_without_state() {
         let mut cluster = cluster();
         cluster.deliver(0, b"a\n");
         cluster.kill(0);
@@ -199,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_that_is_down_gets_is_lost() {
+    fn line_delivered_to_down_node_is_lost() {
         let mut cluster = cluster();
         cluster.deliver(1, b"a\n");
         assert!(events(&mut cluster, 5).is_empty());

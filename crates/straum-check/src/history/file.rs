@@ -1,7 +1,8 @@
-//! `history.jsonl`: a history with one JSON object on each line.
+//! Reads and writes `history.jsonl`, which has one JSON object per line.
 //!
-//! The first line names the format. Then come the operations, in the order of their invocation, the faults, the
-//! violations, and a line that says whether the run came to its end. `docs/history.md` documents the fields.
+//! The first line identifies the format. It is followed by the operations in invocation order, the
+//! faults, the violations, and a line that records whether the run finished.
+//! `docs/checker/history.md` documents the fields.
 
 use std::borrow::Cow;
 use std::io::{self, BufRead, Write};
@@ -9,132 +10,142 @@ use std::io::{self, BufRead, Write};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-use crate::history::{Action, Crash, Fault, History, KeyId, Message, Offset, Operation, Violation};
+use crate::history::{
+    Action, Fault, History, KeyId, Message, NodeCrash, Offset, Operation, ProtocolViolation,
+};
 
 /// The format's name and version.
 const FORMAT: &str = "straum-history-1";
 
-/// The highest key that is read. Keys are counted from 0, so a higher one is a mistake.
+/// The highest key accepted when reading. Keys are numbered from 0, so a higher one indicates a
+/// corrupt file.
 const MAX_KEY: KeyId = 10_000_000;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Line<'a> {
+enum HistoryLine<'a> {
     Format(Cow<'a, str>),
-    /// The names of the keys, unless they are their numbers.
+    /// The key names. Omitted if every key is named after its index.
     Keys(Cow<'a, [String]>),
-    /// The time at which the run began, in milliseconds since 1970.
-    BeganMs(u64),
+    /// The start of the run, as Unix time in milliseconds.
+    #[serde(alias = "began_ms")]
+    StartedMs(u64),
     Operation(Cow<'a, Operation>),
     Fault(Cow<'a, Fault>),
-    Violation(Cow<'a, Violation>),
+    Violation(Cow<'a, ProtocolViolation>),
     Finished(bool),
-    Crash(Cow<'a, Crash>),
+    Crash(Cow<'a, NodeCrash>),
 }
 
 /// Writes a history.
 ///
 /// # Errors
-/// When `output` fails.
+/// Returns any error from writing to `output`.
 pub fn write(history: &History, output: &mut impl Write) -> io::Result<()> {
-    let mut line = |line: Line<'_>| -> io::Result<()> {
+    let mut line = |line: HistoryLine<'_>| -> io::Result<()> {
         serde_json::to_writer(&mut *output, &line)?;
         output.write_all(b"\n")
     };
-    line(Line::Format(FORMAT.into()))?;
-    if history.keys != numbered(history.keys.len()) {
-        line(Line::Keys((&history.keys).into()))?;
+    line(HistoryLine::Format(FORMAT.into()))?;
+    if history.keys != default_key_names(history.keys.len()) {
+        line(HistoryLine::Keys((&history.keys).into()))?;
     }
-    if let Some(began_ms) = history.began_ms {
-        line(Line::BeganMs(began_ms))?;
+    if let Some(started_ms) = history.started_ms {
+        line(HistoryLine::StartedMs(started_ms))?;
     }
     for operation in &history.operations {
-        line(Line::Operation(Cow::Borrowed(operation)))?;
+        line(HistoryLine::Operation(Cow::Borrowed(operation)))?;
     }
     for fault in &history.faults {
-        line(Line::Fault(Cow::Borrowed(fault)))?;
+        line(HistoryLine::Fault(Cow::Borrowed(fault)))?;
     }
     for violation in &history.violations {
-        line(Line::Violation(Cow::Borrowed(violation)))?;
+        line(HistoryLine::Violation(Cow::Borrowed(violation)))?;
     }
     if let Some(crash) = &history.crash {
-        line(Line::Crash(Cow::Borrowed(crash)))?;
+        line(HistoryLine::Crash(Cow::Borrowed(crash)))?;
     }
-    line(Line::Finished(history.finished))
+    line(HistoryLine::Finished(history.finished))
 }
 
-/// Reads a history. One that was cut off between two lines is read as a run that did not finish.
+/// Reads a history. A file truncated at a line boundary is read as an unfinished run.
 ///
 /// # Errors
-/// When `input` fails; [`io::ErrorKind::InvalidData`], with the number of the line, when a line is wrong.
+/// Returns any error from reading `input`, or [`io::ErrorKind::InvalidData`] with the line number
+/// if a line is invalid.
 pub fn read(input: impl BufRead) -> io::Result<History> {
     let mut history = History::default();
     let mut last_key = None;
     for (number, text) in (1..).zip(input.lines()) {
         let text = text?;
-        let line: Line<'_> =
-            serde_json::from_str(&text).map_err(|error| invalid(number, &format!("{error}")))?;
+        let line: HistoryLine<'_> = serde_json::from_str(&text)
+            .map_err(|error| invalid_line_error(number, &format!("{error}")))?;
         match line {
-            Line::Format(format) if number == 1 && format == FORMAT => {}
-            _ if number == 1 => return Err(invalid(1, &format!("it does not name {FORMAT}"))),
-            Line::Format(_) => return Err(invalid(number, "a second first line")),
-            Line::Keys(names) => history.keys = names.into_owned(),
-            Line::BeganMs(time) => history.began_ms = Some(time),
-            Line::Operation(operation) => {
+            HistoryLine::Format(format) if number == 1 && format == FORMAT => {}
+            _ if number == 1 => {
+                return Err(invalid_line_error(1, &format!("expected format {FORMAT}")));
+            }
+            HistoryLine::Format(_) => {
+                return Err(invalid_line_error(number, "duplicate format line"));
+            }
+            HistoryLine::Keys(names) => history.keys = names.into_owned(),
+            HistoryLine::StartedMs(time) => history.started_ms = Some(time),
+            HistoryLine::Operation(operation) => {
                 let highest = operation.action.keys().into_iter().max();
                 if highest.is_some_and(|key| key > MAX_KEY) {
-                    return Err(invalid(number, &format!("a key is above {MAX_KEY}")));
+                    return Err(invalid_line_error(number, &format!("key exceeds {MAX_KEY}")));
                 }
                 last_key = last_key.max(highest);
                 history.operations.push(operation.into_owned());
             }
-            Line::Fault(fault) => history.faults.push(fault.into_owned()),
-            Line::Violation(violation) => history.violations.push(violation.into_owned()),
-            Line::Finished(finished) => history.finished = finished,
-            Line::Crash(crash) => history.crash = Some(crash.into_owned()),
+            HistoryLine::Fault(fault) => history.faults.push(fault.into_owned()),
+            HistoryLine::Violation(violation) => history.violations.push(violation.into_owned()),
+            HistoryLine::Finished(finished) => history.finished = finished,
+            HistoryLine::Crash(crash) => history.crash = Some(crash.into_owned()),
         }
     }
     let key_count = last_key.map_or(0, |last| last as usize + 1);
-    let unnamed = history.keys.len().min(key_count);
-    history.keys.extend(numbered(key_count).split_off(unnamed));
+    let named_count = history.keys.len().min(key_count);
+    history.keys.extend(default_key_names(key_count).split_off(named_count));
     Ok(history)
 }
 
-/// Names keys by their numbers.
-fn numbered(count: usize) -> Vec<String> {
+/// Returns the default key names: `0`, `1`, and so on.
+fn default_key_names(count: usize) -> Vec<String> {
     (0..count).map(|key| key.to_string()).collect()
 }
 
-fn invalid(number: u64, reason: &str) -> io::Error {
+fn invalid_line_error(number: u64, reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("line {number}: {reason}"))
 }
 
 impl Action {
-    /// The keys in the request and the response. Some may be there twice.
+    /// Returns the keys in the request and the response, possibly with duplicates.
     pub fn keys(&self) -> Vec<KeyId> {
-        let of = |pairs: &[(KeyId, Offset)]| -> Vec<KeyId> {
+        let keys_of = |pairs: &[(KeyId, Offset)]| -> Vec<KeyId> {
             pairs.iter().map(|(key, _)| *key).collect()
         };
         match self {
             Self::Send { key, .. } => vec![*key],
             Self::Poll { from, messages } => {
-                let answered = messages.iter().map(|(key, _)| *key);
-                of(from).into_iter().chain(answered).collect()
+                let returned = messages.iter().map(|(key, _)| *key);
+                keys_of(from).into_iter().chain(returned).collect()
             }
-            Self::Commit { offsets } => of(offsets),
+            Self::Commit { offsets } => keys_of(offsets),
             Self::Assign { keys, committed, positions, .. } => {
-                [&keys[..], &of(committed), &of(positions)].concat()
+                [&keys[..], &keys_of(committed), &keys_of(positions)].concat()
             }
-            Self::Latest { keys, ends } => [&keys[..], &of(ends)].concat(),
+            Self::ListEndOffsets { keys, ends } => [&keys[..], &keys_of(ends)].concat(),
             Self::Delete { keys } => keys.clone(),
-            Self::End { .. } | Self::Admin { .. } | Self::ZombieCommit { .. } | Self::Crash => {
-                Vec::new()
-            }
+            Self::EndTransaction { .. }
+            | Self::Admin { .. }
+            | Self::ZombieCommit { .. }
+            | Self::Crash => Vec::new(),
         }
     }
 }
 
-/// A message is written as the JSON that it came as.
+/// Serializes a message as the JSON it was received as.
 impl Serialize for Message {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
@@ -159,7 +170,7 @@ impl<'de> Deserialize<'de> for Message {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Error, Keyed, Outcome, Rule};
+    use crate::history::{KeyedRecord, OperationError, Outcome, ProtocolRule};
 
     fn operation(action: Action, outcome: Outcome) -> Operation {
         Operation {
@@ -167,12 +178,12 @@ mod tests {
             node: 1,
             group: None,
             generation: None,
-            own_epoch: false,
+            uses_member_epoch: false,
             sequence: None,
             transaction: None,
             copy_of: None,
-            committed: false,
-            last: false,
+            read_committed: false,
+            is_final: false,
             invoked_ns: 10,
             completed_ns: 20,
             outcome,
@@ -180,14 +191,14 @@ mod tests {
         }
     }
 
-    fn example() -> History {
-        let error = Error { code: 0, text: "no answer in 5 s".into() };
+    fn example_history() -> History {
+        let error = OperationError { code: 0, text: "timed out after 5 s".into() };
         let messages =
             vec![(0, vec![(0, Message::Value(5)), (2, Message::Foreign(r#"{"a": 1.50}"#.into()))])];
         let committed = vec![(1, 4)];
         History {
             keys: vec!["0".into(), "1".into()],
-            began_ms: Some(1_766_570_400_000),
+            started_ms: Some(1_766_570_400_000),
             operations: vec![
                 operation(
                     Action::Send { key: 1, value: 7, offset: Some(0), record: None },
@@ -198,7 +209,7 @@ mod tests {
                         key: 1,
                         value: 8,
                         offset: None,
-                        record: Some(Keyed { key: 17, tombstone: true }),
+                        record: Some(KeyedRecord { key: 17, tombstone: true }),
                     },
                     Outcome::Info(error),
                 ),
@@ -213,20 +224,23 @@ mod tests {
                     },
                     Outcome::Ok,
                 ),
-                operation(Action::Latest { keys: vec![0], ends: vec![(0, 3)] }, Outcome::Ok),
+                operation(
+                    Action::ListEndOffsets { keys: vec![0], ends: vec![(0, 3)] },
+                    Outcome::Ok,
+                ),
                 operation(Action::Delete { keys: vec![1] }, Outcome::Ok),
                 Operation {
                     transaction: Some(3),
                     copy_of: Some(7),
-                    committed: true,
-                    ..operation(Action::End { commits: true }, Outcome::Ok)
+                    read_committed: true,
+                    ..operation(Action::EndTransaction { commits: true }, Outcome::Ok)
                 },
                 Operation {
                     group: Some(1),
                     generation: Some(4),
-                    own_epoch: true,
+                    uses_member_epoch: true,
                     sequence: Some(2),
-                    last: true,
+                    is_final: true,
                     ..operation(Action::Crash, Outcome::Ok)
                 },
             ],
@@ -237,34 +251,34 @@ mod tests {
                 until_ns: Some(2),
                 group: Some(3),
             }],
-            violations: vec![Violation {
+            violations: vec![ProtocolViolation {
                 at_ns: 5,
                 node: 0,
                 line_number: 9,
-                rule: Rule::NotJson,
-                text: "it is not a JSON object".into(),
+                rule: ProtocolRule::NotJson,
+                text: "not a JSON object".into(),
                 line: "starting…".into(),
             }],
             finished: true,
-            crash: Some(Crash { node: 0, text: "ended by itself".into() }),
+            crash: Some(NodeCrash { node: 0, text: "exited unexpectedly".into() }),
         }
     }
 
-    fn written(history: &History) -> Vec<u8> {
+    fn to_bytes(history: &History) -> Vec<u8> {
         let mut bytes = Vec::new();
         write(history, &mut bytes).unwrap();
         bytes
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        let history = example();
-        assert_eq!(read(&written(&history)[..]).unwrap(), history);
+    fn history_round_trips() {
+        let history = example_history();
+        assert_eq!(read(&to_bytes(&history)[..]).unwrap(), history);
     }
 
     #[test]
-    fn a_history_that_was_cut_off_did_not_finish() {
-        let text = String::from_utf8(written(&example())).unwrap();
+    fn truncated_history_is_unfinished() {
+        let text = String::from_utf8(to_bytes(&example_history())).unwrap();
         let lines: Vec<&str> = text.lines().take(5).collect();
         let history = read(lines.join("\n").as_bytes()).unwrap();
         assert_eq!((history.operations.len(), history.finished), (3, false));
@@ -274,15 +288,15 @@ mod tests {
 {"operation":{"process":1,"node":0,"invoked_ns":1,"completed_ns":2,"outcome":"ok","action":{"poll":{"from":[],"messages":[[4294967295,[]]]}}}}"#;
 
     #[test]
-    fn a_line_that_is_wrong_is_named() {
-        for (text, says) in [
-            ("{\"format\":\"other\"}\n", "line 1: it does not name straum-history-1"),
+    fn error_reports_invalid_line_number() {
+        for (text, expected) in [
+            ("{\"format\":\"other\"}\n", "line 1: expected format straum-history-1"),
             ("{\"format\":\"straum-history-1\"}\n{\"operation\":{}}\n", "line 2: missing field"),
             ("{\"format\":\"straum-history-1\"}\n\n", "line 2"),
-            (KEY_TOO_HIGH, "line 2: a key is above 10000000"),
+            (KEY_TOO_HIGH, "line 2: key exceeds 10000000"),
         ] {
             let error = read(text.as_bytes()).unwrap_err().to_string();
-            assert!(error.starts_with(says), "{error}");
+            assert!(error.starts_with(expected), "{error}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Admin clients that create, grow, configure, describe and delete one topic at the same time, through any broker.
+//! Admin clients that concurrently create, expand, configure, describe and delete one topic,
+//! through any broker.
 //!
-//! Each round has a new topic, so that the linearizability search stays small, and a request that takes effect late cannot
-//! disturb later rounds.
+//! Each round uses a new topic. This keeps the linearizability search small, and stops a delayed
+//! request from affecting later rounds.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -9,164 +10,180 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::client::{Client, PATIENCE, error};
+use super::admin_timeout_ms;
+use super::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
 use super::connection::RequestError;
-use super::create_timeout_ms;
 use super::requests::{self, ErrorCode, topics};
-use super::run::{Caller, SharedRun};
+use super::run::{OperationContext, SharedRunState};
 use crate::history::{
     Action, AdminRequest, INVALID_PARTITIONS, METADATA_LAG, Outcome, TOPIC_ALREADY_EXISTS,
     UNKNOWN_TOPIC_OR_PARTITION,
 };
 
-/// The number of topics that are in use at a time.
-pub(super) const TOPICS: usize = 4;
+/// The number of topics under test at a time.
+pub(super) const CONCURRENT_TOPICS: usize = 4;
 
-/// The number of clients that change one topic, and of the requests of each.
-const CLIENTS: usize = 6;
-const REQUESTS: usize = 8;
+/// The number of clients that race on one topic.
+const CLIENTS_PER_TOPIC: usize = 6;
+const REQUESTS_PER_CLIENT: usize = 8;
 
-/// The longest time between two requests of a client, in milliseconds.
-const THINK_MS: u64 = 250;
+/// The maximum delay between a client's requests.
+const MAX_THINK_TIME_MS: u64 = 250;
 
 const MAX_PARTITIONS: i32 = 6;
 
-/// The configs that are changed. Each takes any large number.
+/// The configs that clients alter. Each accepts any large number.
 const CONFIGS: [&str; 3] = ["retention.ms", "segment.ms", "flush.ms"];
 
-/// Apache Kafka's response to `DeleteTopics` if another request deletes the topic after its name was resolved.
+/// The error Apache Kafka returns from `DeleteTopics` if a concurrent request deletes the topic
+/// after its name is resolved.
 const UNKNOWN_TOPIC_ID: ErrorCode = 100;
 
-/// Runs rounds until the workload is over.
-pub(super) fn work(run: &SharedRun, seed: u64) {
+/// Runs rounds until the workload ends.
+pub(super) fn run_rounds(run: &SharedRunState, seed: u64) {
     let mut rng = Rng::with_seed(seed);
-    while !run.is_finishing() {
-        run.sleep(Duration::from_secs(2).mul_f64(rng.f64()));
-        let topic = &format!("{}-admin-{}", run.topics.prefix, run.next_value());
-        // Changes race within one broker in other ways than between brokers.
-        let broker = rng.bool().then(|| run.address());
+    while !run.is_workload_over() {
+        run.sleep_unless_workload_over(Duration::from_secs(2).mul_f64(rng.f64()));
+        let topic = &format!("{}-admin-{}", run.topics.prefix, run.next_message_value());
+        // Races within one broker differ from races between brokers, so test both.
+        let broker = rng.bool().then(|| run.next_broker_address());
         thread::scope(|scope| {
-            for _ in 0..CLIENTS {
-                let mut admin = Admin { broker, ..Admin::new(run, topic, rng.fork()) };
-                scope.spawn(move || admin.race());
+            for _ in 0..CLIENTS_PER_TOPIC {
+                let mut admin = AdminClient { broker, ..AdminClient::new(run, topic, rng.fork()) };
+                scope.spawn(move || admin.send_random_requests());
             }
         });
-        run.sleep(Duration::from_nanos(METADATA_LAG));
-        let mut admin = Admin::new(run, topic, rng.fork());
-        while !run.is_finishing() && !admin.verify_and_delete() {
-            run.sleep(Duration::from_secs(1));
+        run.sleep_unless_workload_over(Duration::from_nanos(METADATA_LAG));
+        let mut admin = AdminClient::new(run, topic, rng.fork());
+        while !run.is_workload_over() && !admin.verify_and_delete() {
+            run.sleep_unless_workload_over(Duration::from_secs(1));
         }
     }
 }
 
-struct Admin<'r> {
-    run: &'r SharedRun,
+struct AdminClient<'r> {
+    run: &'r SharedRunState,
     topic: &'r str,
-    /// None if each request goes to the next broker.
+    /// The broker for all requests, or `None` for round-robin.
     broker: Option<SocketAddr>,
-    caller: Caller,
+    caller: OperationContext,
     rng: Rng,
 }
 
-impl<'r> Admin<'r> {
-    fn new(run: &'r SharedRun, topic: &'r str, rng: Rng) -> Self {
+impl<'r> AdminClient<'r> {
+    fn new(run: &'r SharedRunState, topic: &'r str, rng: Rng) -> Self {
         Self {
             run,
             topic,
             broker: None,
-            caller: Caller { process: run.new_process(), ..Caller::default() },
+            caller: OperationContext {
+                process: run.next_process_number(),
+                ..OperationContext::default()
+            },
             rng,
         }
     }
 
-    /// Sends random requests. Stops at the first indefinite outcome, since each doubles the search.
-    fn race(&mut self) {
-        for step in 0..REQUESTS {
+    /// Sends random requests. Stops at the first `info` outcome, because each one doubles the
+    /// search space.
+    fn send_random_requests(&mut self) {
+        for step in 0..REQUESTS_PER_CLIENT {
             let request = match if step == 0 { 0 } else { self.rng.u32(..16) } {
                 0..2 => AdminRequest::CreateTopic { partitions: self.rng.i32(1..=2) },
                 2 => AdminRequest::DeleteTopic,
-                3..6 => self.create_partitions(),
-                6..12 => self.set_config(),
+                3..6 => self.random_create_partitions(),
+                6..12 => self.random_set_config(),
                 12 => AdminRequest::Metadata { partitions: 0 },
                 _ => AdminRequest::DescribeConfigs { configs: [].into() },
             };
-            if self.run.is_finishing() || !self.perform(request) {
+            if self.run.is_workload_over() || !self.send_and_record(request) {
                 return;
             }
-            thread::sleep(Duration::from_millis(self.rng.u64(..THINK_MS)));
+            thread::sleep(Duration::from_millis(self.rng.u64(..MAX_THINK_TIME_MS)));
         }
     }
 
-    /// Probes the state in which the race left the topic, and deletes it. False after an indefinite outcome.
+    /// Probes the topic's state after the race, then deletes it. Returns `false` on an `info`
+    /// outcome.
     fn verify_and_delete(&mut self) -> bool {
         let requests = [
             AdminRequest::Metadata { partitions: 0 },
-            // A read that shows this value is not stale, so it proves something even after a fault.
-            self.set_config(),
+            // A read that returns this value cannot be stale, so it is conclusive even after a
+            // fault.
+            self.random_set_config(),
             AdminRequest::DescribeConfigs { configs: [].into() },
-            self.create_partitions(),
+            self.random_create_partitions(),
             AdminRequest::DeleteTopic,
         ];
-        requests.into_iter().all(|request| self.perform(request))
+        requests.into_iter().all(|request| self.send_and_record(request))
     }
 
-    fn create_partitions(&mut self) -> AdminRequest {
+    fn random_create_partitions(&mut self) -> AdminRequest {
         AdminRequest::CreatePartitions { count: self.rng.i32(2..=MAX_PARTITIONS) }
     }
 
-    /// A change to a value that is unique within the run.
-    fn set_config(&mut self) -> AdminRequest {
+    /// Returns a request that sets a random config to a value unique within the run.
+    fn random_set_config(&mut self) -> AdminRequest {
         let name = CONFIGS[self.rng.usize(..CONFIGS.len())].into();
-        AdminRequest::SetConfig { name, value: (1_000_000_000 + self.run.next_value()).to_string() }
+        AdminRequest::SetConfig {
+            name,
+            value: (1_000_000_000 + self.run.next_message_value()).to_string(),
+        }
     }
 
-    /// Sends a request once, and records the operation. False if its outcome is indefinite.
-    fn perform(&self, mut request: AdminRequest) -> bool {
+    /// Sends a request once and records the operation. Returns `false` if the outcome is `info`.
+    fn send_and_record(&self, mut request: AdminRequest) -> bool {
         let action = |request| Action::Admin { topic: self.topic.into(), request };
-        let index = self.run.invoke(self.caller, action(request.clone()));
+        let index = self.run.record_invocation(self.caller, action(request.clone()));
         let outcome = match self.call(&mut request) {
             Ok(0) => Outcome::Ok,
-            Ok(UNKNOWN_TOPIC_ID) => Outcome::Fail(error(UNKNOWN_TOPIC_OR_PARTITION)),
+            Ok(UNKNOWN_TOPIC_ID) => Outcome::Fail(to_operation_error(UNKNOWN_TOPIC_OR_PARTITION)),
             Ok(code @ (UNKNOWN_TOPIC_OR_PARTITION | TOPIC_ALREADY_EXISTS | INVALID_PARTITIONS)) => {
-                Outcome::Fail(error(code))
+                Outcome::Fail(to_operation_error(code))
             }
-            Ok(code) => Outcome::Info(error(code)),
+            Ok(code) => Outcome::Info(to_operation_error(code)),
             Err(error) => Outcome::Info(error.into()),
         };
         let is_definite = !matches!(outcome, Outcome::Info(_));
-        self.run.complete(index, outcome, |operation| operation.action = action(request));
+        self.run.record_outcome(index, outcome, |operation| operation.action = action(request));
         is_definite
     }
 
-    /// Sends a request to the next broker. A read gets its result filled in.
+    /// Sends a request and returns its error code. For a read, stores the result in `request`.
     fn call(&self, request: &mut AdminRequest) -> Result<ErrorCode, RequestError> {
         let (mut client, topic, timeout_ms) = (
-            Client::at(self.run, self.broker.unwrap_or_else(|| self.run.address())),
+            Client::for_broker(
+                self.run,
+                self.broker.unwrap_or_else(|| self.run.next_broker_address()),
+            ),
             self.topic,
-            create_timeout_ms(),
+            admin_timeout_ms(),
         );
         match request {
             AdminRequest::CreateTopic { partitions } => {
-                let shape = (*partitions, self.run.replicas());
+                let shape = (*partitions, self.run.replication_factor());
                 let create = requests::create_topics(&[topic.into()], shape, &[], timeout_ms);
-                Ok(client.call(&create, PATIENCE)?.first().map_or(-1, |(_, code)| *code))
+                Ok(client.call(&create, RESPONSE_TIMEOUT)?.first().map_or(-1, |(_, code)| *code))
             }
             AdminRequest::CreatePartitions { count } => {
-                client.call(&topics::create_partitions(topic, *count, timeout_ms), PATIENCE)
+                client.call(&topics::create_partitions(topic, *count, timeout_ms), RESPONSE_TIMEOUT)
             }
             AdminRequest::SetConfig { name, value } => {
-                client.call(&topics::set_config(topic, name, value), PATIENCE)
+                client.call(&topics::set_config(topic, name, value), RESPONSE_TIMEOUT)
             }
-            AdminRequest::DeleteTopic => client.call(&topics::delete(topic, timeout_ms), PATIENCE),
+            AdminRequest::DeleteTopic => {
+                client.call(&topics::delete_topic(topic, timeout_ms), RESPONSE_TIMEOUT)
+            }
             AdminRequest::Metadata { partitions } => {
-                let found = client.call(&topics::find(topic), PATIENCE)?;
-                *partitions = found.partitions;
+                let metadata = client.call(&topics::metadata(topic), RESPONSE_TIMEOUT)?;
+                *partitions = metadata.partitions;
                 // A partition without a leader still counts.
-                Ok(if found.partitions > 0 { 0 } else { found.code })
+                Ok(if metadata.partitions > 0 { 0 } else { metadata.code })
             }
             AdminRequest::DescribeConfigs { configs } => {
                 let code;
-                (code, *configs) = client.call(&topics::describe_configs(topic), PATIENCE)?;
+                (code, *configs) =
+                    client.call(&topics::describe_configs(topic), RESPONSE_TIMEOUT)?;
                 configs.retain(|name, _| CONFIGS.contains(&&**name));
                 Ok(code)
             }

@@ -1,4 +1,4 @@
-//! The process of a broker.
+//! Starts, signals and probes a broker process.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -12,21 +12,21 @@ use rustix::process::Signal;
 
 use crate::cluster::process::group::ProcessGroup;
 
-/// The time in which a broker must end after SIGTERM.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
-/// The interval at which its end is checked.
-const STOP_CHECK: Duration = Duration::from_millis(5);
-/// The time in which it must respond.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// Ports for brokers. They are below those that the system gives to clients: a client that looks for a dead broker
-/// could be given its port.
+/// How long a broker has to exit after SIGTERM.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often to check whether the broker has exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The connect and read timeout of a readiness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The ports that brokers listen on. They are below the ephemeral range, because a client
+/// reconnecting to a dead broker could otherwise be assigned that broker's port.
 const PORTS: std::ops::Range<u16> = 10_000..32_768;
-/// The number of lines of the log that are shown.
+/// The number of log lines to show.
 const TAIL_LINES: usize = 20;
-/// The number of bytes at the end of the log that are searched for them.
+/// The number of bytes to read from the end of the log to find those lines.
 const TAIL_BYTES: u64 = 20_000;
 
-/// A broker's process, which may be down. Dropping it kills it with all processes that it started.
+/// A broker process, running or down. Dropping it kills the broker and its descendants.
 #[derive(Debug)]
 pub(crate) struct BrokerProcess {
     program: PathBuf,
@@ -34,153 +34,158 @@ pub(crate) struct BrokerProcess {
     address: SocketAddr,
     log: PathBuf,
     process: Option<ProcessGroup>,
-    /// The exit status, if it ended by itself.
-    end: Option<String>,
+    /// The exit status, if the broker exited unexpectedly.
+    exit_status: Option<String>,
 }
 
 impl BrokerProcess {
-    /// A broker that is down. In `args`, `{dir}` stands for the folder `data`, and `{port}` for its port, which stays
-    /// the same. Without `{port}` it must listen at Kafka's own. Its output is appended to the file `log`.
+    /// Configures a broker without starting it. In `args`, `{dir}` expands to `data_dir`, and
+    /// `{port}` to a port that is stable across restarts. Without `{port}`, the broker must listen
+    /// on 9092. Its output is appended to the file `log`.
     pub(crate) fn new(
         program: PathBuf,
         args: &[String],
-        data: &Path,
+        data_dir: &Path,
         log: PathBuf,
     ) -> io::Result<Self> {
-        let data = data.to_str().ok_or_else(|| io::Error::other("the data folder is not UTF-8"))?;
-        let is_told = args.iter().any(|arg| arg.contains("{port}"));
-        let address = if is_told { free_address()? } else { usual_address()? };
+        let data_dir = data_dir
+            .to_str()
+            .ok_or_else(|| io::Error::other("data directory path is not valid UTF-8"))?;
+        let has_port_placeholder = args.iter().any(|arg| arg.contains("{port}"));
+        let address = if has_port_placeholder { find_free_address()? } else { default_address()? };
         let port = address.port().to_string();
-        let args =
-            args.iter().map(|arg| arg.replace("{dir}", data).replace("{port}", &port)).collect();
-        Ok(Self { program, args, address, log, process: None, end: None })
+        let args = args
+            .iter()
+            .map(|arg| arg.replace("{dir}", data_dir).replace("{port}", &port))
+            .collect();
+        Ok(Self { program, args, address, log, process: None, exit_status: None })
     }
 
-    /// The address at which it listens.
+    /// Returns the broker's listen address.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Starts it if it is down. Does not wait until it is ready.
+    /// Starts the broker if it is down. Does not wait for it to become ready.
     pub(crate) fn start(&mut self) -> io::Result<()> {
         if self.process.is_none() {
             let log = File::options().create(true).append(true).open(&self.log)?;
             let mut command = Command::new(&self.program);
             command.args(&self.args).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-            self.process = Some(ProcessGroup::start(&mut command)?);
-            self.end = None;
+            self.process = Some(ProcessGroup::spawn(&mut command)?);
+            self.exit_status = None;
         }
         Ok(())
     }
 
-    /// Kills it (SIGKILL).
+    /// Kills the broker (SIGKILL).
     pub(crate) fn kill(&mut self) -> io::Result<()> {
-        self.ended()?;
+        self.poll_exit()?;
         match self.process.take() {
-            Some(mut process) => process.end().map(drop),
+            Some(mut process) => process.kill_and_wait().map(drop),
             None => Ok(()),
         }
     }
 
-    /// Stops it (SIGTERM), also if it is halted, and kills it if that takes too long. A script must start the broker by
-    /// `exec`, or the broker is killed when the script ends.
+    /// Shuts the broker down (SIGTERM), even if it is paused, and kills it after a timeout. A
+    /// wrapper script must `exec` the broker; otherwise the broker is killed when the script exits.
     pub(crate) fn stop(&mut self) -> io::Result<()> {
-        self.ended()?;
+        self.poll_exit()?;
         let Some(mut process) = self.process.take() else { return Ok(()) };
         process.signal(Signal::TERM);
         process.signal(Signal::CONT);
-        let begun = Instant::now();
-        while !process.has_ended()? && begun.elapsed() < STOP_LIMIT {
-            thread::sleep(STOP_CHECK);
+        let started_at = Instant::now();
+        while !process.has_exited()? && started_at.elapsed() < SHUTDOWN_TIMEOUT {
+            thread::sleep(EXIT_POLL_INTERVAL);
         }
-        process.end().map(drop)
+        process.kill_and_wait().map(drop)
     }
 
-    /// Halts it (SIGSTOP). When this returns, it sends nothing any more.
+    /// Pauses the broker (SIGSTOP). It sends nothing after this returns.
     pub(crate) fn pause(&self) -> io::Result<()> {
-        self.process.iter().try_for_each(ProcessGroup::halt)
+        self.process.iter().try_for_each(ProcessGroup::pause)
     }
 
-    /// Resumes it (SIGCONT).
+    /// Resumes the broker (SIGCONT).
     pub(crate) fn resume(&self) {
         self.process.iter().for_each(|process| process.signal(Signal::CONT));
     }
 
-    /// The exit status in words, if it ended by itself and was not started again.
-    pub(crate) fn ended(&mut self) -> io::Result<Option<&str>> {
+    /// Returns the exit status if the broker exited unexpectedly and has not been restarted.
+    pub(crate) fn poll_exit(&mut self) -> io::Result<Option<&str>> {
         if let Some(process) = &mut self.process
-            && process.has_ended()?
+            && process.has_exited()?
         {
-            self.end = Some(process.end()?.to_string());
+            self.exit_status = Some(process.kill_and_wait()?.to_string());
             self.process = None;
         }
-        Ok(self.end.as_deref())
+        Ok(self.exit_status.as_deref())
     }
 
-    /// Appends a line of our own to its log.
-    pub(crate) fn note(&self, line: &str) {
-        // A run does not fail because of the log.
+    /// Appends a line from the checker to the broker's log.
+    pub(crate) fn annotate_log(&self, line: &str) {
+        // A logging failure must not fail the run.
         let log = File::options().create(true).append(true).open(&self.log);
         let _ = log.and_then(|mut log| writeln!(log, "straum-check: {line}"));
     }
 
-    /// The last lines of its log, at most 20, over all its starts.
+    /// Returns the last 20 lines of the broker's log, across restarts.
     pub(crate) fn log_tail(&self) -> Vec<String> {
-        let end = end_of(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = end.lines().collect();
+        let tail = read_tail(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = tail.lines().collect();
         let skipped = lines.len().saturating_sub(TAIL_LINES);
         lines[skipped..].iter().map(|&line| line.to_owned()).collect()
     }
 }
 
-fn end_of(log: &Path) -> io::Result<String> {
+fn read_tail(log: &Path) -> io::Result<String> {
     let mut log = File::open(log)?;
     let skipped = log.metadata()?.len().saturating_sub(TAIL_BYTES);
     log.seek(SeekFrom::Start(skipped))?;
-    let mut end = Vec::new();
-    log.take(TAIL_BYTES).read_to_end(&mut end)?;
-    Ok(String::from_utf8_lossy(&end).into_owned())
+    let mut tail = Vec::new();
+    log.take(TAIL_BYTES).read_to_end(&mut tail)?;
+    Ok(String::from_utf8_lossy(&tail).into_owned())
 }
 
-/// The address of a broker that is not told its port.
-fn usual_address() -> io::Result<SocketAddr> {
+/// Returns Kafka's default address, `127.0.0.1:9092`, after checking that it is free.
+fn default_address() -> io::Result<SocketAddr> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9092));
     TcpListener::bind(address).map(|_| address).map_err(|error| {
         io::Error::other(format!(
-            "nothing tells the broker its port, so it must be that of Kafka: {address}: {error}; write {{port}} \
-             where it belongs, such as --listen 127.0.0.1:{{port}}"
+            "Kafka's default address {address} is unavailable: {error}; add {{port}} \
+             to the broker's arguments, for example --listen 127.0.0.1:{{port}}"
         ))
     })
 }
 
-fn free_address() -> io::Result<SocketAddr> {
-    let mut failure = io::Error::other("no port is free");
+fn find_free_address() -> io::Result<SocketAddr> {
+    let mut last_error = io::Error::other("no free port found");
     for _ in 0..100 {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, fastrand::u16(PORTS)));
         match TcpListener::bind(address) {
             Ok(_) => return Ok(address),
-            Err(error) => failure = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failure)
+    Err(last_error)
 }
 
-/// Whether a broker responds at this address to an `ApiVersions` request.
-pub(crate) fn responds(address: SocketAddr) -> bool {
-    ask(address).unwrap_or(false)
+/// Returns whether a broker at `address` responds to an `ApiVersions` request.
+pub(crate) fn is_responsive(address: SocketAddr) -> bool {
+    probe_api_versions(address).unwrap_or(false)
 }
 
-fn ask(address: SocketAddr) -> io::Result<bool> {
-    const QUESTION: [u8; 14] = [
+fn probe_api_versions(address: SocketAddr) -> io::Result<bool> {
+    const REQUEST: [u8; 14] = [
         0, 0, 0, 10, // length
         0, 18, 0, 0, // ApiVersions, version 0
-        0, 0, 0, 7, // correlation id
-        0xff, 0xff, // no client id
+        0, 0, 0, 7, // correlation ID
+        0xff, 0xff, // null client ID
     ];
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER_LIMIT)?;
-    stream.set_read_timeout(Some(ANSWER_LIMIT))?;
-    stream.write_all(&QUESTION)?;
-    let mut response = [0; 10]; // length, correlation id, error code
+    let mut stream = TcpStream::connect_timeout(&address, PROBE_TIMEOUT)?;
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    stream.write_all(&REQUEST)?;
+    let mut response = [0; 10]; // length, correlation ID, error code
     stream.read_exact(&mut response)?;
     Ok(response[4..] == [0, 0, 0, 7, 0, 0])
 }

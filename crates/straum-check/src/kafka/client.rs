@@ -1,68 +1,76 @@
-//! A client of the brokers. It connects again when it loses its connection, and retries as Kafka's clients do.
+//! A Kafka client that reconnects after a disconnect and retries requests like the official
+//! clients.
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::batch::{self, Aborted};
-use super::bytes::Malformed;
+use super::batch::{self, AbortedTransaction};
+use super::codec::DecodeError;
 use super::connection::{Connection, RequestError};
-use super::errors::{Effect, effect, name};
-use super::renewed::Renewed;
-use super::requests::{self, Coordinated, ErrorCode, Partition, PerPartition, Request, codes};
-use super::run::{Caller, SharedRun, back_off};
-use crate::history::{Action, Error, KeyId, Message, OUT_OF_RANGE, Offset, Operation, Outcome};
+use super::errors::{ErrorClass, classify_error, error_name};
+use super::recreated_topic::RecreatedTopicState;
+use super::requests::{
+    self, CoordinatorKey, ErrorCode, PartitionResults, Request, TopicPartition, error_codes,
+};
+use super::run::{OperationContext, SharedRunState, back_off};
+use crate::history::{
+    Action, KeyId, Message, OUT_OF_RANGE, Offset, Operation, OperationError, Outcome,
+};
 use crate::run::REQUEST_TIMEOUT;
 
-/// The time after which a client gives up waiting for a response, and connects again.
-pub(super) const PATIENCE: Duration = Duration::from_nanos(REQUEST_TIMEOUT);
+/// How long a client waits for a response before it reconnects.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_nanos(REQUEST_TIMEOUT);
 
-/// The same in a transaction. It is shorter than the transaction's timeout, so that a request can come late and find the next
-/// transaction open.
-const PATIENCE_IN_TRANSACTION: Duration = Duration::from_millis(1_500);
+/// The response timeout within a transaction. It is shorter than the transaction timeout, so that a
+/// delayed request can arrive while the next transaction is open.
+const TRANSACTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The time for which a fetch waits for records, in milliseconds.
-const FETCH_WAIT_MS: i32 = 200;
+/// How long the broker may hold a fetch while waiting for records.
+const FETCH_MAX_WAIT_MS: i32 = 200;
 
 const OFFSET_OUT_OF_RANGE: ErrorCode = 1;
 const NOT_COORDINATOR: ErrorCode = 16;
 
 pub(super) struct Client<'r> {
-    pub(super) run: &'r SharedRun,
-    /// That to whose coordinator it connects. None for any broker.
-    coordinated: Option<Coordinated>,
-    /// The only broker that it connects to, if it is bound to one.
+    pub(super) run: &'r SharedRunState,
+    /// The group or transactional ID whose coordinator the client connects to. `None` means any
+    /// broker.
+    coordinator_key: Option<CoordinatorKey>,
+    /// The broker the client is pinned to, if any.
     broker: Option<SocketAddr>,
-    /// The state in which the renewed topic must be, if the client uses that one. Then it tries each request once.
-    renewed: Option<Renewed>,
-    /// The partition whose leader it uses, if leaders matter.
-    partition: Option<Partition>,
-    /// The number of polls.
+    /// For a client of the recreated topic, the state that topic must be in. Such a client does not
+    /// retry.
+    expected_topic_state: Option<RecreatedTopicState>,
+    /// The partition whose leader receives requests, if leader routing is enabled.
+    partition: Option<TopicPartition>,
+    /// The number of polls so far.
     polls: usize,
     connection: Option<Connection>,
-    /// The broker to which the connection leads.
+    /// The leader that `connection` was opened to.
     connected_to: Option<SocketAddr>,
 }
 
-/// The records that a poll returned.
+/// The result of a poll.
 #[derive(Default)]
-pub(super) struct Polled {
-    /// The records of each log that has any.
+pub(super) struct PollResult {
+    /// The records of each log that returned any.
     pub(super) records: Vec<(KeyId, Vec<(Offset, Message)>)>,
-    /// The position behind them. A compacted log may have a later one without any record.
-    pub(super) next: Vec<(KeyId, Offset)>,
+    /// The next fetch offset of each log that advanced. A compacted log can advance without
+    /// returning records.
+    pub(super) next_offsets: Vec<(KeyId, Offset)>,
 }
 
-/// A position from which a broker refused to read, with the error code.
-type Refused = ((KeyId, Offset), ErrorCode);
+/// A fetch position that the broker rejected, with the error code.
+type RejectedFetch = ((KeyId, Offset), ErrorCode);
 
 impl<'r> Client<'r> {
-    pub(super) fn new(run: &'r SharedRun) -> Self {
+    pub(super) fn new(run: &'r SharedRunState) -> Self {
         Self {
             run,
-            coordinated: None,
+            coordinator_key: None,
             broker: None,
-            renewed: None,
+            expected_topic_state: None,
             partition: None,
             polls: 0,
             connection: None,
@@ -70,59 +78,65 @@ impl<'r> Client<'r> {
         }
     }
 
-    /// A client of the broker at this address.
-    pub(super) fn at(run: &'r SharedRun, broker: SocketAddr) -> Self {
+    /// Creates a client pinned to the broker at this address.
+    pub(super) fn for_broker(run: &'r SharedRunState, broker: SocketAddr) -> Self {
         Self { broker: Some(broker), ..Self::new(run) }
     }
 
-    /// A client of the renewed topic. What it does counts only while the topic is in this state.
-    pub(super) fn of_renewed(run: &'r SharedRun, state: Renewed) -> Self {
-        Self { renewed: Some(state), ..Self::new(run) }
+    /// Creates a client of the recreated topic. Its results are valid only while the topic is in
+    /// `state`.
+    pub(super) fn for_recreated_topic(run: &'r SharedRunState, state: RecreatedTopicState) -> Self {
+        Self { expected_topic_state: Some(state), ..Self::new(run) }
     }
 
-    /// A client of the broker that coordinates this group at the time.
-    pub(super) fn to_coordinator(run: &'r SharedRun, group: &str) -> Self {
-        Self::to_coordinator_of(run, Coordinated::Group(group.to_owned()))
+    /// Creates a client that follows the coordinator of `group`.
+    pub(super) fn for_group_coordinator(run: &'r SharedRunState, group: &str) -> Self {
+        Self::for_coordinator(run, CoordinatorKey::Group(group.to_owned()))
     }
 
-    pub(super) fn to_coordinator_of(run: &'r SharedRun, coordinated: Coordinated) -> Self {
-        Self { coordinated: Some(coordinated), ..Self::new(run) }
+    pub(super) fn for_coordinator(
+        run: &'r SharedRunState,
+        coordinator_key: CoordinatorKey,
+    ) -> Self {
+        Self { coordinator_key: Some(coordinator_key), ..Self::new(run) }
     }
 
     fn connect(&self) -> Result<Connection, RequestError> {
-        let mut connection = Connection::open(self.broker.unwrap_or_else(|| self.run.address()))?;
-        let Some(of) = &self.coordinated else { return Ok(connection) };
-        let (code, host, port) = connection.call(&requests::find_coordinator(of), PATIENCE)?;
+        let mut connection =
+            Connection::open(self.broker.unwrap_or_else(|| self.run.next_broker_address()))?;
+        let Some(key) = &self.coordinator_key else { return Ok(connection) };
+        let (code, host, port) =
+            connection.call(&requests::find_coordinator(key), RESPONSE_TIMEOUT)?;
         if code != 0 {
-            return Err(RequestError::Connection(io::Error::other(name(code))));
+            return Err(RequestError::Connection(io::Error::other(error_name(code))));
         }
         let port = u16::try_from(port).unwrap_or_default();
-        Ok(Connection::open(self.run.address_of(&host, port))?)
+        Ok(Connection::open(self.run.resolve_advertised(&host, port))?)
     }
 
-    /// Gives up the connection after this error if another broker coordinates or leads now. The next request finds out which
-    /// one.
-    pub(super) fn look_again(&mut self, after: &Error) {
-        if after.code == i64::from(NOT_COORDINATOR) {
+    /// Drops the coordinator connection on `NOT_COORDINATOR`, and the cached leaders on any error,
+    /// so that the next request rediscovers its broker.
+    pub(super) fn invalidate_routing(&mut self, cause: &OperationError) {
+        if cause.code == i64::from(NOT_COORDINATOR) {
             self.connection = None;
         }
         if let Some(leaders) = self.run.leaders.as_ref().filter(|_| self.partition.is_some()) {
-            leaders.forget();
+            leaders.invalidate();
         }
     }
 
-    /// Has the next requests go to the leader of this partition, if leaders matter.
-    pub(super) fn turn_to(&mut self, partition: &Partition) {
+    /// Routes subsequent requests to the leader of `partition`, if leader routing is enabled.
+    pub(super) fn route_to_leader(&mut self, partition: &TopicPartition) {
         self.partition = self.run.leaders.is_some().then(|| partition.clone());
     }
 
-    /// Connects to the leader, if the connection leads elsewhere.
+    /// Connects to the partition's leader, unless already connected to it.
     fn connect_to_leader(&mut self) -> Result<(), RequestError> {
         let (Some(leaders), Some(partition)) = (&self.run.leaders, &self.partition) else {
             return Ok(());
         };
-        let leader = leaders.of(self.run, partition);
-        let leader = leader.ok_or_else(|| io::Error::other("the partition has no leader"))?;
+        let leader = leaders.leader_of(self.run, partition);
+        let leader = leader.ok_or_else(|| io::Error::other("partition has no leader"))?;
         if self.connected_to != Some(leader) || self.connection.is_none() {
             self.connection = Some(Connection::open(leader)?);
             self.connected_to = Some(leader);
@@ -130,12 +144,15 @@ impl<'r> Client<'r> {
         Ok(())
     }
 
-    /// Whether the broker has all these kinds of requests, each in this version.
-    pub(super) fn serves(&mut self, needed: &[(i16, i16)]) -> bool {
-        let served = self.retry(&requests::api_versions(), |_| Vec::new()).unwrap_or_default();
-        needed.iter().all(|(needed, version)| {
-            let mut served = served.iter();
-            served.any(|(api, first, last)| api == needed && (first..=last).contains(&version))
+    /// Returns whether the broker supports every `(API key, version)` pair in `required`.
+    pub(super) fn supports_apis(&mut self, required: &[(i16, i16)]) -> bool {
+        let supported =
+            self.call_with_retry(&requests::api_versions(), |_| Vec::new()).unwrap_or_default();
+        required.iter().all(|(required_api, version)| {
+            let mut supported = supported.iter();
+            supported.any(|(api, min_version, max_version)| {
+                api == required_api && (min_version..=max_version).contains(&version)
+            })
         })
     }
 
@@ -143,237 +160,269 @@ impl<'r> Client<'r> {
     pub(super) fn call<A>(
         &mut self,
         request: &Request<A>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<A, RequestError> {
-        let response = self.try_to_call(request, patience);
-        response.inspect_err(|error| self.run.record_malformed(error))
+        let response = self.connect_and_call(request, timeout);
+        response.inspect_err(|error| self.run.record_malformed_response(error))
     }
 
-    fn try_to_call<A>(
+    fn connect_and_call<A>(
         &mut self,
         request: &Request<A>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<A, RequestError> {
         self.connect_to_leader()?;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.connect()?,
         };
-        let response = connection.call(request, patience)?;
+        let response = connection.call(request, timeout)?;
         self.connection = Some(connection);
         Ok(response)
     }
 
-    /// Retries a request until no part of its response is worth a retry.
+    /// Retries a request until its response contains no retriable error code.
     ///
     /// # Errors
-    /// The last error, once the run gives up.
-    pub(super) fn retry<A>(
+    /// Returns the last error once the run's deadline passes, or the first error for a client of
+    /// the recreated topic.
+    pub(super) fn call_with_retry<A>(
         &mut self,
         request: &Request<A>,
         codes: impl Fn(&A) -> Vec<ErrorCode>,
-    ) -> Result<A, Error> {
-        let is_temporary =
-            |code: &ErrorCode| matches!(effect(*code), Effect::NotNow | Effect::Unsure);
+    ) -> Result<A, OperationError> {
+        let is_retriable = |code: &ErrorCode| {
+            matches!(classify_error(*code), ErrorClass::Retriable | ErrorClass::Indeterminate)
+        };
         loop {
-            let reason = match self.call(request, PATIENCE) {
-                Ok(response) => match codes(&response).into_iter().find(is_temporary) {
-                    Some(code) => error(code),
+            let reason = match self.call(request, RESPONSE_TIMEOUT) {
+                Ok(response) => match codes(&response).into_iter().find(is_retriable) {
+                    Some(code) => to_operation_error(code),
                     None => return Ok(response),
                 },
                 Err(error) => error.into(),
             };
-            if self.run.gives_up() || self.renewed.is_some() {
+            if self.run.is_past_deadline() || self.expected_topic_state.is_some() {
                 return Err(reason);
             }
-            self.look_again(&reason);
+            self.invalidate_routing(&reason);
             back_off();
         }
     }
 
-    /// Sends a request until its outcome is certain. The code of the response is then 0.
+    /// Retries a request until it succeeds or is rejected. An `Ok` response has error code 0.
     ///
     /// # Errors
-    /// `Fail` if it certainly took no effect. `Info` if it may have: an earlier try got no good answer, or the run gives up.
-    pub(super) fn settle<A>(
+    /// Returns `Fail` if the request definitely had no effect. Returns `Info` if it may have taken
+    /// effect: an earlier attempt was indeterminate, or the run's deadline passed.
+    pub(super) fn call_until_definite<A>(
         &mut self,
         request: &Request<A>,
         code: impl Fn(&A) -> ErrorCode,
     ) -> Result<A, Outcome> {
-        let mut is_unsure = false;
+        let mut is_indeterminate = false;
         loop {
-            let reason = match self.call(request, PATIENCE_IN_TRANSACTION) {
+            let reason = match self.call(request, TRANSACTIONAL_RESPONSE_TIMEOUT) {
                 Ok(response) => {
                     let code = code(&response);
-                    match effect(code) {
-                        Effect::Done => return Ok(response),
-                        Effect::Refused if is_unsure => return Err(Outcome::Info(error(code))),
-                        Effect::Refused => return Err(Outcome::Fail(error(code))),
-                        Effect::NotNow => {}
-                        Effect::Unsure => is_unsure = true,
+                    match classify_error(code) {
+                        ErrorClass::Success => return Ok(response),
+                        ErrorClass::Rejected if is_indeterminate => {
+                            return Err(Outcome::Info(to_operation_error(code)));
+                        }
+                        ErrorClass::Rejected => {
+                            return Err(Outcome::Fail(to_operation_error(code)));
+                        }
+                        ErrorClass::Retriable => {}
+                        ErrorClass::Indeterminate => is_indeterminate = true,
                     }
-                    error(code)
+                    to_operation_error(code)
                 }
                 Err(error) => {
-                    is_unsure = true;
+                    is_indeterminate = true;
                     error.into()
                 }
             };
-            if self.run.gives_up() {
+            if self.run.is_past_deadline() {
                 return Err(Outcome::Info(reason));
             }
-            self.look_again(&reason);
+            self.invalidate_routing(&reason);
             back_off();
         }
     }
 
-    /// Records the outcome of an operation. False if it proves nothing, since its topic is being deleted.
-    pub(super) fn complete(
+    /// Records an operation's outcome. If the recreated topic changed state in the meantime, the
+    /// result is inconclusive: records `info` instead and returns `false`.
+    pub(super) fn record_outcome(
         &self,
         index: usize,
         outcome: Outcome,
-        learn: impl FnOnce(&mut Operation),
+        update: impl FnOnce(&mut Operation),
     ) -> bool {
         let now = self.run.now();
         let mut state = self.run.state();
-        let counts = self.renewed.is_none_or(|it| it == state.renewed);
-        if counts {
-            state.complete(index, outcome, now, learn);
+        let is_conclusive =
+            self.expected_topic_state.is_none_or(|expected| expected == state.recreated_topic);
+        if is_conclusive {
+            state.record_outcome(index, outcome, now, update);
         } else {
-            let text = "its topic was deleted meanwhile".into();
-            state.complete(index, Outcome::Info(Error { code: 0, text }), now, |_| ());
+            let text = "topic was deleted concurrently".into();
+            state.record_outcome(
+                index,
+                Outcome::Info(OperationError { code: 0, text }),
+                now,
+                |_| (),
+            );
         }
-        counts
+        is_conclusive
     }
 
-    /// Polls from these positions, and records the operation. If leaders matter, it polls one partition after the other.
-    pub(super) fn poll(&mut self, caller: Caller, from: &[(KeyId, Offset)]) -> Polled {
+    /// Fetches from the given positions and records the operation. With leader routing, each call
+    /// fetches one partition, round-robin.
+    pub(super) fn poll(
+        &mut self,
+        caller: OperationContext,
+        from: &[(KeyId, Offset)],
+    ) -> PollResult {
         let run = self.run;
         self.polls += 1;
         let from = match from.get(self.polls % from.len().max(1)) {
-            Some(one) if run.leaders.is_some() => {
-                self.turn_to(&run.topics.partition(one.0));
-                std::slice::from_ref(one)
+            Some(position) if run.leaders.is_some() => {
+                self.route_to_leader(&run.topics.partition(position.0));
+                std::slice::from_ref(position)
             }
             _ => from,
         };
-        let index = run.invoke(caller, Action::Poll { from: from.to_vec(), messages: Vec::new() });
-        let wanted: Vec<_> =
-            from.iter().map(|(key, at)| (run.topics.partition(*key), *at)).collect();
-        let request = requests::fetch(&wanted, caller.committed, FETCH_WAIT_MS);
-        let response = match self.retry(&request, codes) {
+        let index = run
+            .record_invocation(caller, Action::Poll { from: from.to_vec(), messages: Vec::new() });
+        let requested: Vec<_> =
+            from.iter().map(|(key, offset)| (run.topics.partition(*key), *offset)).collect();
+        let request = requests::fetch(&requested, caller.read_committed, FETCH_MAX_WAIT_MS);
+        let response = match self.call_with_retry(&request, error_codes) {
             Ok(response) => response,
             Err(error) => {
-                self.complete(index, Outcome::Info(error), |_| ());
-                return Polled::default();
+                self.record_outcome(index, Outcome::Info(error), |_| ());
+                return PollResult::default();
             }
         };
-        let (polled, refused) = self.read(from, &wanted, response);
-        let (outcome, from, polled) = match refused.first() {
+        let (polled, rejected) = self.decode_fetch_response(from, &requested, response);
+        let (outcome, from, polled) = match rejected.first() {
             None => (Outcome::Ok, from.to_vec(), polled),
             Some((_, code)) => {
-                let mut error = error(*code);
+                let mut error = to_operation_error(*code);
                 if *code == OFFSET_OUT_OF_RANGE {
                     error.code = OUT_OF_RANGE;
                 }
                 back_off();
-                // The other records come again with the next poll.
-                let from = refused.into_iter().map(|(from, _)| from).collect();
-                (Outcome::Fail(error), from, Polled::default())
+                // The next poll fetches the other partitions' records again.
+                let from = rejected.into_iter().map(|(from, _)| from).collect();
+                (Outcome::Fail(error), from, PollResult::default())
             }
         };
-        let counts = self.complete(index, outcome, |operation| {
+        let is_conclusive = self.record_outcome(index, outcome, |operation| {
             operation.action = Action::Poll { from, messages: polled.records.clone() };
         });
-        if counts { polled } else { Polled::default() }
+        if is_conclusive { polled } else { PollResult::default() }
     }
 
-    /// Reads the response to a fetch from these positions.
-    fn read(
+    /// Decodes the response to a fetch from the given positions.
+    fn decode_fetch_response(
         &self,
         from: &[(KeyId, Offset)],
-        wanted: &[(Partition, Offset)],
-        response: PerPartition<(Vec<u8>, Vec<Aborted>)>,
-    ) -> (Polled, Vec<Refused>) {
-        let (mut polled, mut refused) = (Polled::default(), Vec::new());
+        requested: &[(TopicPartition, Offset)],
+        response: PartitionResults<(Vec<u8>, Vec<AbortedTransaction>)>,
+    ) -> (PollResult, Vec<RejectedFetch>) {
+        let (mut polled, mut rejected) = (PollResult::default(), Vec::new());
         for (partition, (code, (batches, aborted))) in response {
-            let place = wanted.iter().position(|(wanted, _)| *wanted == partition);
-            let Some(&(key, position)) = place.and_then(|place| from.get(place)) else {
-                let text = format!("it has {partition:?}, which was not asked for");
-                self.run.record_malformed(&RequestError::Malformed(text));
+            let index = requested.iter().position(|(candidate, _)| *candidate == partition);
+            let Some(&(key, position)) = index.and_then(|index| from.get(index)) else {
+                let text = format!("fetch response contains unrequested partition {partition:?}");
+                self.run.record_malformed_response(&RequestError::Malformed(text));
                 continue;
             };
             if code != 0 {
-                refused.push(((key, position), code));
+                rejected.push(((key, position), code));
                 continue;
             }
             let is_compacted = self.run.topics.is_compacted(key);
-            match batch::read(&batches, position, is_compacted, &aborted) {
-                Ok(found) => {
-                    if found.next > position {
-                        polled.next.push((key, found.next));
+            match batch::decode(&batches, position, is_compacted, &aborted) {
+                Ok(fetched) => {
+                    if fetched.next_offset > position {
+                        polled.next_offsets.push((key, fetched.next_offset));
                     }
-                    if !found.records.is_empty() {
-                        polled.records.push((key, found.records));
+                    if !fetched.records.is_empty() {
+                        polled.records.push((key, fetched.records));
                     }
                 }
-                Err(Malformed(text)) => {
-                    self.run.record_malformed(&RequestError::Malformed(text));
+                Err(DecodeError(text)) => {
+                    self.run.record_malformed_response(&RequestError::Malformed(text));
                 }
             }
         }
-        (polled, refused)
+        (polled, rejected)
     }
 
-    /// Asks for the ends of logs, and records the operation: one for each log if leaders matter.
-    pub(super) fn latest(&mut self, caller: Caller, keys: &[KeyId]) -> Vec<(KeyId, Offset)> {
+    /// Requests the logs' end offsets and records the operation. With leader routing, records one
+    /// operation per log.
+    pub(super) fn list_end_offsets(
+        &mut self,
+        caller: OperationContext,
+        keys: &[KeyId],
+    ) -> Vec<(KeyId, Offset)> {
         if self.run.leaders.is_none() {
-            return self.latest_at_once(caller, keys);
+            return self.request_end_offsets(caller, keys);
         }
         let mut ends = Vec::new();
         for key in keys {
-            self.turn_to(&self.run.topics.partition(*key));
-            ends.extend(self.latest_at_once(caller, &[*key]));
+            self.route_to_leader(&self.run.topics.partition(*key));
+            ends.extend(self.request_end_offsets(caller, &[*key]));
         }
         ends
     }
 
-    fn latest_at_once(&mut self, caller: Caller, keys: &[KeyId]) -> Vec<(KeyId, Offset)> {
+    fn request_end_offsets(
+        &mut self,
+        caller: OperationContext,
+        keys: &[KeyId],
+    ) -> Vec<(KeyId, Offset)> {
         let run = self.run;
-        let index = run.invoke(caller, Action::Latest { keys: keys.to_vec(), ends: Vec::new() });
+        let index = run.record_invocation(
+            caller,
+            Action::ListEndOffsets { keys: keys.to_vec(), ends: Vec::new() },
+        );
         let partitions = run.topics.partitions(keys);
-        let request = requests::list_offsets(&partitions, caller.committed);
-        let response = match self.retry(&request, codes) {
+        let request = requests::list_offsets(&partitions, caller.read_committed);
+        let response = match self.call_with_retry(&request, error_codes) {
             Ok(response) => response,
             Err(error) => {
-                self.complete(index, Outcome::Info(error), |_| ());
+                self.record_outcome(index, Outcome::Info(error), |_| ());
                 return Vec::new();
             }
         };
-        let known = response.iter().filter(|(_, (code, _))| *code == 0);
-        let ends: Vec<_> = known
+        let succeeded = response.iter().filter(|(_, (code, _))| *code == 0);
+        let ends: Vec<_> = succeeded
             .filter_map(|(partition, (_, end))| {
-                let place = partitions.iter().position(|wanted| wanted == partition)?;
-                Some((keys[place], *end))
+                let index = partitions.iter().position(|candidate| candidate == partition)?;
+                Some((keys[index], *end))
             })
             .collect();
-        self.complete(index, Outcome::Ok, |operation| {
-            operation.action = Action::Latest { keys: keys.to_vec(), ends: ends.clone() };
+        self.record_outcome(index, Outcome::Ok, |operation| {
+            operation.action = Action::ListEndOffsets { keys: keys.to_vec(), ends: ends.clone() };
         });
         ends
     }
 }
 
-/// The error in the history for this error code.
-pub(super) fn error(code: ErrorCode) -> Error {
-    Error { code: code.into(), text: name(code) }
+/// Converts a Kafka error code to the error recorded in the history.
+pub(super) fn to_operation_error(code: ErrorCode) -> OperationError {
+    OperationError { code: code.into(), text: error_name(code) }
 }
 
-/// The outcome of an operation with this error code.
-pub(super) fn outcome(code: ErrorCode) -> Outcome {
-    match effect(code) {
-        Effect::Done => Outcome::Ok,
-        Effect::NotNow | Effect::Refused => Outcome::Fail(error(code)),
-        Effect::Unsure => Outcome::Info(error(code)),
+/// Maps a Kafka error code to an `ok`, `fail` or `info` outcome.
+pub(super) fn outcome_for_code(code: ErrorCode) -> Outcome {
+    match classify_error(code) {
+        ErrorClass::Success => Outcome::Ok,
+        ErrorClass::Retriable | ErrorClass::Rejected => Outcome::Fail(to_operation_error(code)),
+        ErrorClass::Indeterminate => Outcome::Info(to_operation_error(code)),
     }
 }

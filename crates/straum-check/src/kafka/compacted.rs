@@ -1,70 +1,78 @@
-//! Compacted topics: their settings and their records. The whole record follows from its number, so that a reader can tell
-//! whether it is as it was sent.
+//! Configs and records for compacted topics. Each record is derived entirely from its number, so a
+//! consumer can verify that it is unmodified.
 
 use fastrand::Rng;
 
-use super::bytes::{ByteReader, ByteWriter, Malformed};
-use crate::history::{Keyed, Message};
+use super::codec::{ByteReader, ByteWriter, DecodeError};
+use crate::history::{KeyedRecord, Message};
 
-/// The settings of a compacted topic. A broker that obeys them compacts as often as it can, also what is little and new.
-pub(super) const SETTINGS: [(&str, &str); 6] = [
+/// The configs of a compacted topic. They make the broker compact as often as possible, even small
+/// amounts of recent data.
+pub(super) const TOPIC_CONFIGS: [(&str, &str); 6] = [
     ("cleanup.policy", "compact"),
     ("min.cleanable.dirty.ratio", "0.01"),
     ("max.compaction.lag.ms", "1000"),
     ("delete.retention.ms", "10000"), // crate::history::DELETE_RETENTION
-    ("segment.ms", "1000"),           // Apache Kafka does not compact the last segment.
+    ("segment.ms", "1000"),           // Apache Kafka does not compact the active segment.
     ("segment.bytes", "1048576"),
 ];
 
-/// One record in so many is a tombstone.
+/// The mean number of records per tombstone.
 const RECORDS_PER_TOMBSTONE: u32 = 6;
 
-/// One value in so many is long, and its length in bytes. A broker may copy large batches in another way than small ones.
-const VALUES_PER_LONG_ONE: u64 = 20;
-const LONG_VALUE: usize = 10_000;
+/// One value in this many is padded, because a broker may rewrite large batches through a different
+/// code path.
+const PADDED_VALUE_PERIOD: u64 = 20;
+const PADDED_VALUE_BYTES: usize = 10_000;
 
-/// The name of the header that says which tombstone it is.
-const NUMBER: &[u8] = b"number";
+/// The header that carries a tombstone's number.
+const NUMBER_HEADER: &[u8] = b"number";
 
-/// The key of the record with this number, and whether it is a tombstone.
-pub(super) fn keyed(number: u64) -> Keyed {
+/// Derives a record's key, and whether it is a tombstone, from its number.
+pub(super) fn derive_keyed_record(number: u64) -> KeyedRecord {
     let mut rng = Rng::with_seed(number);
-    // 1 comes with each eighth record, each key from 128 to 255 with each thousandth.
+    // Skewed: one record in 8 has key 1, while each key from 128 to 255 occurs about once in 1,000.
     let first = 1 << rng.u32(..8);
     let key = first + rng.u32(..first);
-    Keyed { key, tombstone: rng.u32(..RECORDS_PER_TOMBSTONE) == 0 }
+    KeyedRecord { key, tombstone: rng.u32(..RECORDS_PER_TOMBSTONE) == 0 }
 }
 
-/// Writes the key, the value and the headers of a record.
-pub(super) fn write(writer: ByteWriter, number: u64) -> ByteWriter {
-    let Keyed { key, tombstone } = keyed(number);
-    let writer = writer.sized(key.to_string().as_bytes());
+/// Encodes a record's key, value and headers.
+pub(super) fn encode_record(writer: ByteWriter, number: u64) -> ByteWriter {
+    let KeyedRecord { key, tombstone } = derive_keyed_record(number);
+    let writer = writer.varint_bytes(key.to_string().as_bytes());
     if tombstone {
-        return writer.varint(-1).varint(1).sized(NUMBER).sized(number.to_string().as_bytes());
+        return writer
+            .varint(-1)
+            .varint(1)
+            .varint_bytes(NUMBER_HEADER)
+            .varint_bytes(number.to_string().as_bytes());
     }
-    let length = if number.is_multiple_of(VALUES_PER_LONG_ONE) { LONG_VALUE } else { 0 };
-    writer.sized(format!("{number:<length$}").as_bytes()).varint(0)
+    let length = if number.is_multiple_of(PADDED_VALUE_PERIOD) { PADDED_VALUE_BYTES } else { 0 };
+    writer.varint_bytes(format!("{number:<length$}").as_bytes()).varint(0)
 }
 
-/// Reads them, and says which record it is. One that differs from what was sent is foreign.
+/// Decodes a record's key, value and headers into its number. A record that differs from the one
+/// produced is `Message::Foreign`.
 ///
 /// # Errors
-/// When it ends too early.
-pub(super) fn read(record: &ByteReader<'_>) -> Result<Message, Malformed> {
+/// Fails if the record is truncated.
+pub(super) fn decode_record(record: &ByteReader<'_>) -> Result<Message, DecodeError> {
     let mut reader = record.clone();
-    let (key, value) = (reader.nullable()?, reader.nullable()?);
+    let (key, value) = (reader.nullable_varint_bytes()?, reader.nullable_varint_bytes()?);
     let mut number = value;
     for _ in 0..reader.varint()? {
-        reader.nullable()?;
-        number = number.or(reader.nullable()?);
+        reader.nullable_varint_bytes()?;
+        number = number.or(reader.nullable_varint_bytes()?);
     }
-    let text = |bytes: Option<&[u8]>| bytes.map(|it| String::from_utf8_lossy(it).into_owned());
+    let text =
+        |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     let number = text(number).and_then(|number| number.trim_end().parse().ok());
-    let is_as_sent = |number: &u64| write(ByteWriter::default(), *number).0 == record.0;
-    let as_sent = number.filter(is_as_sent).map(Message::Value);
-    Ok(as_sent.unwrap_or_else(|| {
-        let shown = serde_json::json!({ "key": text(key), "value": text(value) });
-        Message::Foreign(shown.to_string().into())
+    let is_unmodified = |number: &u64| encode_record(ByteWriter::default(), *number).0 == record.0;
+    let verified = number.filter(is_unmodified).map(Message::Value);
+    Ok(verified.unwrap_or_else(|| {
+        let description = serde_json::json!({ "key": text(key), "value": text(value) });
+        Message::Foreign(description.to_string().into())
     }))
 }
 
@@ -72,29 +80,32 @@ pub(super) fn read(record: &ByteReader<'_>) -> Result<Message, Malformed> {
 mod tests {
     use super::*;
 
-    fn written(number: u64) -> Vec<u8> {
-        write(ByteWriter::default(), number).0
+    fn encode_test_record(number: u64) -> Vec<u8> {
+        encode_record(ByteWriter::default(), number).0
     }
 
     #[test]
-    fn a_record_is_recognized_unless_anything_in_it_has_changed() {
+    fn modified_record_is_foreign() {
         let mut tombstones = 0;
         for number in 0..100 {
-            let record = written(number);
-            assert_eq!(read(&ByteReader(&record)).unwrap(), Message::Value(number));
-            let mut other = record.clone();
-            other[1] ^= 1; // the key
-            assert!(matches!(read(&ByteReader(&other)).unwrap(), Message::Foreign(_)));
-            tombstones += u32::from(keyed(number).tombstone);
+            let record = encode_test_record(number);
+            assert_eq!(decode_record(&ByteReader(&record)).unwrap(), Message::Value(number));
+            let mut modified = record.clone();
+            modified[1] ^= 1; // the key
+            assert!(matches!(decode_record(&ByteReader(&modified)).unwrap(), Message::Foreign(_)));
+            tombstones += u32::from(derive_keyed_record(number).tombstone);
         }
         assert!((5..40).contains(&tombstones));
-        assert!(written(20).len() > LONG_VALUE || written(40).len() > LONG_VALUE);
+        assert!(
+            encode_test_record(20).len() > PADDED_VALUE_BYTES
+                || encode_test_record(40).len() > PADDED_VALUE_BYTES
+        );
     }
 
     #[test]
-    fn a_record_without_a_key_is_shown_as_it_came() {
-        let record = ByteWriter::default().varint(-1).sized(b"1").varint(0).0;
-        let shown = r#"{"key":null,"value":"1"}"#;
-        assert_eq!(read(&ByteReader(&record)).unwrap(), Message::Foreign(shown.into()));
+    fn record_without_key_is_reported_verbatim() {
+        let record = ByteWriter::default().varint(-1).varint_bytes(b"1").varint(0).0;
+        let expected = r#"{"key":null,"value":"1"}"#;
+        assert_eq!(decode_record(&ByteReader(&record)).unwrap(), Message::Foreign(expected.into()));
     }
 }

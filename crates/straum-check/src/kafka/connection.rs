@@ -1,26 +1,26 @@
-//! A connection to a broker, with its requests and responses in order.
+//! A TCP connection to a broker. Responses arrive in request order.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::bytes::{ByteReader, ByteWriter, Malformed};
+use super::codec::{ByteReader, ByteWriter, DecodeError};
 use super::requests::Request;
-use crate::history::Error;
+use crate::history::OperationError;
 
-/// The client id of the requests.
-const CLIENT: &str = "straum-check";
+/// The `client.id` sent with every request.
+const CLIENT_ID: &str = "straum-check";
 
-/// The largest size of a response, in bytes. No request of ours has a longer one.
-const RESPONSE_BYTES: usize = 64 << 20;
+/// The maximum response size. No request from these clients has a larger valid response.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// The time in which a connection must be made.
-const CONNECT: Duration = Duration::from_secs(5);
+/// The timeout for connecting and for each write.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The largest number of bytes that are read at once.
-const CHUNK_BYTES: usize = 64 << 10;
+/// The maximum size of one read.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
-/// A request without a response. Nobody knows whether it took effect.
+/// The reason a request has no usable response. The request may or may not have taken effect.
 #[derive(Debug)]
 pub(super) enum RequestError {
     /// The connection failed.
@@ -35,11 +35,11 @@ impl From<io::Error> for RequestError {
     }
 }
 
-impl From<RequestError> for Error {
+impl From<RequestError> for OperationError {
     fn from(error: RequestError) -> Self {
         let text = match error {
             RequestError::Connection(error) => error.to_string(),
-            RequestError::Malformed(text) => format!("malformed answer: {text}"),
+            RequestError::Malformed(text) => format!("malformed response: {text}"),
         };
         Self { code: 0, text }
     }
@@ -47,61 +47,62 @@ impl From<RequestError> for Error {
 
 pub(super) struct Connection {
     stream: TcpStream,
-    next_correlation: i32,
-    /// The beginning of the next response.
+    next_correlation_id: i32,
+    /// Bytes received but not yet returned as a response.
     buffer: Vec<u8>,
 }
 
 impl Connection {
     pub(super) fn open(address: SocketAddr) -> io::Result<Self> {
-        let stream = TcpStream::connect_timeout(&address, CONNECT)?;
+        let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_write_timeout(Some(CONNECT))?;
-        Ok(Self { stream, next_correlation: 0, buffer: Vec::new() })
+        stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
+        Ok(Self { stream, next_correlation_id: 0, buffer: Vec::new() })
     }
 
-    /// Sends a request and returns its correlation id.
+    /// Sends a request and returns its correlation ID.
     pub(super) fn send<A>(&mut self, request: &Request<A>) -> io::Result<i32> {
-        let correlation = self.next_correlation;
-        self.next_correlation = correlation.wrapping_add(1);
-        let head = ByteWriter::default()
-            .i16(request.api)
+        let correlation_id = self.next_correlation_id;
+        self.next_correlation_id = correlation_id.wrapping_add(1);
+        let header = ByteWriter::default()
+            .i16(request.api_key)
             .i16(request.version)
-            .i32(correlation)
-            .string(CLIENT);
-        let frame = ByteWriter::default().bytes(&[&head.0[..], &request.body].concat());
+            .i32(correlation_id)
+            .string(CLIENT_ID);
+        let frame = ByteWriter::default().bytes(&[&header.0[..], &request.body].concat());
         self.stream.write_all(&frame.0)?;
-        Ok(correlation)
+        Ok(correlation_id)
     }
 
-    /// Returns the next response, which must have this correlation id. None if it does not come until then.
+    /// Returns the body of the next response, which must have this correlation ID. Returns `None`
+    /// if it does not arrive by `deadline`.
     pub(super) fn receive(
         &mut self,
-        correlation: i32,
-        until: Instant,
+        correlation_id: i32,
+        deadline: Instant,
     ) -> Result<Option<Vec<u8>>, RequestError> {
         loop {
-            if let Some(response) = self.split_off()? {
+            if let Some(response) = self.take_frame()? {
                 let mut reader = ByteReader(&response);
-                let id = reader.i32().map_err(|Malformed(text)| RequestError::Malformed(text))?;
-                if id != correlation {
-                    let text = format!("it answers request {id}, not {correlation}");
+                let id = reader.i32().map_err(|DecodeError(text)| RequestError::Malformed(text))?;
+                if id != correlation_id {
+                    let text = format!("correlation ID is {id}, expected {correlation_id}");
                     return Err(RequestError::Malformed(text));
                 }
                 return Ok(Some(reader.0.to_vec()));
             }
-            let rest = until.saturating_duration_since(Instant::now());
-            if rest.is_zero() || !self.read_more(rest)? {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() || !self.read_more(remaining)? {
                 return Ok(None);
             }
         }
     }
 
-    fn split_off(&mut self) -> Result<Option<Vec<u8>>, RequestError> {
+    fn take_frame(&mut self) -> Result<Option<Vec<u8>>, RequestError> {
         let Ok(length) = ByteReader(&self.buffer).i32() else { return Ok(None) };
-        let length = usize::try_from(length).ok().filter(|length| *length <= RESPONSE_BYTES);
+        let length = usize::try_from(length).ok().filter(|length| *length <= MAX_RESPONSE_BYTES);
         let length =
-            length.ok_or_else(|| RequestError::Malformed("it has no sensible length".into()))?;
+            length.ok_or_else(|| RequestError::Malformed("invalid response length".into()))?;
         if self.buffer.len() < 4 + length {
             return Ok(None);
         }
@@ -110,13 +111,13 @@ impl Connection {
         Ok(Some(response[4..].to_vec()))
     }
 
-    /// Reads more bytes. False if none came in time.
-    fn read_more(&mut self, rest: Duration) -> io::Result<bool> {
-        self.stream.set_read_timeout(Some(rest.max(Duration::from_millis(1))))?;
-        let mut chunk = vec![0; CHUNK_BYTES];
+    /// Reads more bytes into the buffer. Returns `false` on timeout.
+    fn read_more(&mut self, timeout: Duration) -> io::Result<bool> {
+        self.stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+        let mut chunk = vec![0; READ_BUFFER_BYTES];
         match self.stream.read(&mut chunk) {
             Ok(0) => {
-                Err(io::Error::new(ErrorKind::UnexpectedEof, "the broker closed the connection"))
+                Err(io::Error::new(ErrorKind::UnexpectedEof, "connection closed by the broker"))
             }
             Ok(count) => {
                 self.buffer.extend(&chunk[..count]);
@@ -134,22 +135,26 @@ impl Connection {
     pub(super) fn call<A>(
         &mut self,
         request: &Request<A>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<A, RequestError> {
-        let correlation = self.send(request)?;
-        let response = self.receive(correlation, Instant::now() + patience)?.ok_or_else(|| {
-            io::Error::new(ErrorKind::TimedOut, format!("no answer in {} s", patience.as_secs()))
-        })?;
-        read(request, &response)
+        let correlation_id = self.send(request)?;
+        let response =
+            self.receive(correlation_id, Instant::now() + timeout)?.ok_or_else(|| {
+                io::Error::new(
+                    ErrorKind::TimedOut,
+                    format!("timed out after {} s", timeout.as_secs()),
+                )
+            })?;
+        decode_response(request, &response)
     }
 }
 
-/// Reads a whole response.
-pub(super) fn read<A>(request: &Request<A>, response: &[u8]) -> Result<A, RequestError> {
+/// Decodes a response body, rejecting trailing bytes.
+pub(super) fn decode_response<A>(request: &Request<A>, response: &[u8]) -> Result<A, RequestError> {
     let mut reader = ByteReader(response);
-    let read = (request.read)(&mut reader).and_then(|response| match reader.0.len() {
+    let decoded = (request.decode)(&mut reader).and_then(|response| match reader.0.len() {
         0 => Ok(response),
-        more => Err(Malformed(format!("it has {more} bytes too many"))),
+        trailing => Err(DecodeError(format!("response has {trailing} trailing bytes"))),
     });
-    read.map_err(|Malformed(text)| RequestError::Malformed(text))
+    decoded.map_err(|DecodeError(text)| RequestError::Malformed(text))
 }

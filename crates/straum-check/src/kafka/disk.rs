@@ -1,7 +1,9 @@
-//! A disk for the broker alone: a file with a file system of its own, which can lose power, be full or be slow.
+//! A dedicated disk for one broker: a loop-mounted ext4 image that can lose power, fill up or
+//! stall.
 //!
-//! `mount -o remount,abort` makes ext4 give up its journal: nothing that has not reached the file by then ever does.
-//! Synced data are there after the next mount, and all others are gone.
+//! A power failure is simulated with `mount -o remount,abort`, which aborts the ext4 journal so
+//! that no further write reaches the image. Fsynced data survives the next mount; everything else
+//! is lost.
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -22,168 +24,174 @@ use rustix::process::geteuid;
 
 use crate::cluster::process::reaper;
 
-/// The size of the disk. The file only takes up what was written.
+/// The size of the disk. The image is a sparse file.
 const SIZE_BYTES: u64 = 1 << 30;
-/// The smallest piece of room that is taken when the disk is filled.
+/// The smallest allocation attempted when filling the disk.
 const BLOCK_BYTES: u64 = 4096;
-/// The time for which a slow disk hangs, and the time until it hangs again, in milliseconds.
-const HANG_MS: std::ops::RangeInclusive<u64> = 10..=300;
-/// The number of tries of what a process that is ending may prevent.
-const TRIES: u32 = 100;
+/// The range of both a stall's duration and the time between stalls.
+const STALL_MS: std::ops::RangeInclusive<u64> = 10..=300;
+/// The number of attempts to mount or unmount, which an exiting process can briefly block.
+const MAX_ATTEMPTS: u32 = 100;
 
-/// A disk that is removed when this is dropped. No process may have a file open on it then.
+/// A loop-mounted disk that is unmounted on drop. No process may have a file open on it at that
+/// point.
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub(crate) struct LoopDisk {
     image: PathBuf,
-    /// The mount point.
-    root: PathBuf,
-    /// Locked during each change, so that the disk does not hang meanwhile.
-    turn: Arc<Mutex<()>>,
+    mount_point: PathBuf,
+    /// Held during every state change, so that a stall cannot overlap it.
+    lock: Arc<Mutex<()>>,
     full: bool,
-    hanging: Option<Hanging>,
+    stall_thread: Option<StallThread>,
 }
 
-/// A thread that makes the disk hang again and again, until this is dropped.
+/// A background thread that repeatedly stalls the disk until it is dropped.
 #[derive(Debug)]
-struct Hanging {
+struct StallThread {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Disk {
-    /// Makes a disk in the file `disk.img` of this folder.
-    pub(crate) fn new(folder: &Path) -> io::Result<Self> {
-        let needs = |error| {
+impl LoopDisk {
+    /// Creates and mounts a disk backed by `disk.img` in `dir`.
+    pub(crate) fn new(dir: &Path) -> io::Result<Self> {
+        let with_requirements = |error| {
             io::Error::other(format!(
-                "power, full-disk and slow-disk need root, mkfs.ext4 and a loop device: {error}"
+                "the power, full-disk and slow-disk faults require root, mkfs.ext4 and a loop device: {error}"
             ))
         };
         if !geteuid().is_root() {
-            return Err(needs(io::Error::other("we are not root")));
+            return Err(with_requirements(io::Error::other("not running as root")));
         }
         let disk = Self {
-            image: folder.join("disk.img"),
-            root: folder.join("disk"),
-            turn: Arc::default(),
+            image: dir.join("disk.img"),
+            mount_point: dir.join("disk"),
+            lock: Arc::default(),
             full: false,
-            hanging: None,
+            stall_thread: None,
         };
-        fs::create_dir_all(&disk.root)?;
+        fs::create_dir_all(&disk.mount_point)?;
         File::create(&disk.image)?.set_len(SIZE_BYTES)?;
-        tool("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), disk.image.as_ref()]).map_err(needs)?;
-        reaper::adopt_mount(&disk.root)?;
-        disk.mount().map_err(needs)?;
-        fs::create_dir(disk.data())?;
-        File::open(disk.data())?.sync_all()?;
+        run_command("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), disk.image.as_ref()])
+            .map_err(with_requirements)?;
+        reaper::unmount_on_exit(&disk.mount_point)?;
+        disk.mount().map_err(with_requirements)?;
+        fs::create_dir(disk.data_dir())?;
+        File::open(disk.data_dir())?.sync_all()?;
         Ok(disk)
     }
 
-    /// The broker's folder on the disk. It is only there while the disk is mounted.
-    pub(crate) fn data(&self) -> PathBuf {
-        self.root.join("data")
+    /// Returns the broker's data directory, which exists only while the disk is mounted.
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.mount_point.join("data")
     }
 
-    /// Cuts the power: what was not synced is lost. The broker must be halted, so that it does not respond to failed
-    /// writes, and `kill` must end it.
-    pub(crate) fn cut(&mut self, kill: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let _turn = wait_for(&self.turn);
-        tool("mount", &["-o".as_ref(), "remount,abort".as_ref(), self.root.as_ref()])?;
+    /// Simulates a power failure, losing all data that was not fsynced. The broker must be paused,
+    /// so that it cannot react to failed writes, and `kill` must terminate it.
+    pub(crate) fn cut_power(&mut self, kill: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let _guard = acquire_lock(&self.lock);
+        run_command(
+            "mount",
+            &["-o".as_ref(), "remount,abort".as_ref(), self.mount_point.as_ref()],
+        )?;
         kill()?;
         self.unmount()?;
         self.mount()?;
-        self.fill_or_empty()
+        self.update_ballast()
     }
 
-    /// Whether the disk is full.
+    /// Returns whether the disk is full.
     pub(crate) fn is_full(&self) -> bool {
         self.full
     }
 
-    /// Fills the disk.
+    /// Allocates all free space.
     pub(crate) fn fill(&mut self) -> io::Result<()> {
-        let _turn = wait_for(&self.turn);
+        let _guard = acquire_lock(&self.lock);
         self.full = true;
-        self.fill_or_empty()
+        self.update_ballast()
     }
 
-    /// Frees the room again.
-    pub(crate) fn empty(&mut self) -> io::Result<()> {
-        let _turn = wait_for(&self.turn);
+    /// Releases the space that `fill` allocated.
+    pub(crate) fn release_filled_space(&mut self) -> io::Result<()> {
+        let _guard = acquire_lock(&self.lock);
         self.full = false;
-        self.fill_or_empty()
+        self.update_ballast()
     }
 
-    /// Makes the disk hang for moments, again and again.
-    pub(crate) fn slow_down(&mut self, mut rng: Rng) -> io::Result<()> {
-        if self.hanging.is_none() {
-            let (data, turn) = (self.data(), Arc::clone(&self.turn));
-            hang(&data, &turn, 0)?;
+    /// Starts stalling the disk briefly at random intervals.
+    pub(crate) fn start_stalls(&mut self, mut rng: Rng) -> io::Result<()> {
+        if self.stall_thread.is_none() {
+            let (data, lock) = (self.data_dir(), Arc::clone(&self.lock));
+            freeze_file_system(&data, &lock, 0)?;
             let (stop, stopped) = mpsc::channel();
-            let work = move || hang_often(&data, &turn, &stopped, &mut rng);
+            let work = move || stall_until_stopped(&data, &lock, &stopped, &mut rng);
             let thread = thread::Builder::new().spawn(work)?;
-            self.hanging = Some(Hanging { stop: Some(stop), thread: Some(thread) });
+            self.stall_thread = Some(StallThread { stop: Some(stop), thread: Some(thread) });
         }
         Ok(())
     }
 
-    /// Ends that.
-    pub(crate) fn speed_up(&mut self) {
-        self.hanging = None;
+    /// Stops stalling the disk.
+    pub(crate) fn stop_stalls(&mut self) {
+        self.stall_thread = None;
     }
 
-    /// Restores the state after a power cut, too, which may undo it.
-    fn fill_or_empty(&self) -> io::Result<()> {
-        let ballast = self.root.join("ballast");
+    /// Creates or removes the ballast file to match `self.full`. Also needed after a power failure,
+    /// which can undo either change.
+    fn update_ballast(&self) -> io::Result<()> {
+        let ballast = self.mount_point.join("ballast");
         if self.full {
-            return take_room(&File::create(ballast)?);
+            return allocate_free_space(&File::create(ballast)?);
         }
         if ballast.exists() {
             fs::remove_file(ballast)?;
-            File::open(&self.root)?.sync_all()?; // ext4 only reuses room whose release was synced
+            File::open(&self.mount_point)?.sync_all()?; // ext4 reuses freed space only after an fsync
         }
         Ok(())
     }
 
     fn mount(&self) -> io::Result<()> {
-        let args = ["-o".as_ref(), "loop".as_ref(), self.image.as_ref(), self.root.as_ref()];
-        patiently(|| {
-            tool("mount", &args)?;
-            // While a process still holds the old file system, mount returns that one, which takes no more writes.
-            File::create(self.root.join("mounted")).map(drop).inspect_err(|_| {
-                let _ = tool("umount", &[self.root.as_ref()]);
+        let args = ["-o".as_ref(), "loop".as_ref(), self.image.as_ref(), self.mount_point.as_ref()];
+        with_retries(|| {
+            run_command("mount", &args)?;
+            // While a process still holds the aborted file system, mount reuses it, and it rejects
+            // writes.
+            File::create(self.mount_point.join("mounted")).map(drop).inspect_err(|_| {
+                let _ = run_command("umount", &[self.mount_point.as_ref()]);
             })
         })
     }
 
     fn unmount(&self) -> io::Result<()> {
-        patiently(|| tool("umount", &[self.root.as_ref()]))
+        with_retries(|| run_command("umount", &[self.mount_point.as_ref()]))
     }
 }
 
-impl Drop for Disk {
+impl Drop for LoopDisk {
     fn drop(&mut self) {
-        self.speed_up();
-        if tool("umount", &[self.root.as_ref()]).is_err() {
-            // The disk goes when the last process that uses it does.
-            let _ = tool("umount", &["--lazy".as_ref(), self.root.as_ref()]);
+        self.stop_stalls();
+        if run_command("umount", &[self.mount_point.as_ref()]).is_err() {
+            // A lazy unmount completes when the last process using the disk exits.
+            let _ = run_command("umount", &["--lazy".as_ref(), self.mount_point.as_ref()]);
         }
-        let _ = fs::remove_dir(&self.root);
+        let _ = fs::remove_dir(&self.mount_point);
     }
 }
 
-impl Drop for Hanging {
+impl Drop for StallThread {
     fn drop(&mut self) {
         self.stop = None;
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-fn take_room(ballast: &File) -> io::Result<()> {
-    let (mut taken, mut piece) = (0, SIZE_BYTES);
-    while piece >= BLOCK_BYTES {
-        match fallocate(ballast, FallocateFlags::empty(), taken, piece) {
-            Ok(()) => taken += piece,
-            Err(Errno::NOSPC) => piece /= 2,
+fn allocate_free_space(ballast: &File) -> io::Result<()> {
+    let (mut allocated_bytes, mut chunk_bytes) = (0, SIZE_BYTES);
+    while chunk_bytes >= BLOCK_BYTES {
+        match fallocate(ballast, FallocateFlags::empty(), allocated_bytes, chunk_bytes) {
+            Ok(()) => allocated_bytes += chunk_bytes,
+            Err(Errno::NOSPC) => chunk_bytes /= 2,
             Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
@@ -191,29 +199,29 @@ fn take_room(ballast: &File) -> io::Result<()> {
     Ok(())
 }
 
-fn hang_often(data: &Path, turn: &Mutex<()>, stopped: &Receiver<()>, rng: &mut Rng) {
-    let mut pause = || Duration::from_millis(rng.u64(HANG_MS));
-    while stopped.recv_timeout(pause()) == Err(RecvTimeoutError::Timeout) {
-        // The first time has shown that it works.
-        let _ = hang(data, turn, pause().as_millis());
+fn stall_until_stopped(data: &Path, lock: &Mutex<()>, stopped: &Receiver<()>, rng: &mut Rng) {
+    let mut random_duration = || Duration::from_millis(rng.u64(STALL_MS));
+    while stopped.recv_timeout(random_duration()) == Err(RecvTimeoutError::Timeout) {
+        // The first stall, in `start_stalls`, already showed that freezing works.
+        let _ = freeze_file_system(data, lock, random_duration().as_millis());
     }
 }
 
-/// Freezes the file system for a while. The path is a folder on the disk: the mount point would name another file system if
-/// the disk were not mounted.
-fn hang(data: &Path, turn: &Mutex<()>, millis: u128) -> io::Result<()> {
+/// Freezes the file system for `millis`. `data` is a directory on the disk rather than the mount
+/// point, which would refer to the parent file system if the disk were not mounted.
+fn freeze_file_system(data: &Path, lock: &Mutex<()>, millis: u128) -> io::Result<()> {
     const SCRIPT: &str = r#"fsfreeze -f "$0" && { sleep "$1"; fsfreeze -u "$0"; }"#;
-    let _turn = wait_for(turn);
+    let _guard = acquire_lock(lock);
     let seconds = format!("0.{millis:03}");
-    tool("sh", &["-c".as_ref(), SCRIPT.as_ref(), data.as_ref(), seconds.as_ref()])
+    run_command("sh", &["-c".as_ref(), SCRIPT.as_ref(), data.as_ref(), seconds.as_ref()])
 }
 
-fn wait_for(turn: &Mutex<()>) -> MutexGuard<'_, ()> {
-    turn.lock().unwrap_or_else(PoisonError::into_inner)
+fn acquire_lock(lock: &Mutex<()>) -> MutexGuard<'_, ()> {
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn patiently(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
-    for _ in 1..TRIES {
+fn with_retries(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
+    for _ in 1..MAX_ATTEMPTS {
         if attempt().is_ok() {
             return Ok(());
         }
@@ -222,12 +230,12 @@ fn patiently(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     attempt()
 }
 
-/// Runs a program of the system to its end. Ctrl-C does not reach it.
-fn tool(program: &str, args: &[&OsStr]) -> io::Result<()> {
+/// Runs a system command to completion, in its own process group so that Ctrl-C does not reach it.
+fn run_command(program: &str, args: &[&OsStr]) -> io::Result<()> {
     let failure = |reason: &dyn Display| io::Error::other(format!("{program}: {reason}"));
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).process_group(0);
-    let output = reaper::adopt(&mut command).and_then(Command::output);
+    let output = reaper::kill_on_exit(&mut command).and_then(Command::output);
     let output = output.map_err(|error| failure(&error))?;
     if output.status.success() {
         return Ok(());
@@ -241,68 +249,68 @@ mod tests {
 
     use super::*;
 
-    /// Makes a disk in a folder of its own. None if the test may not mount one.
-    fn disk(name: &str) -> Option<(Disk, PathBuf)> {
+    /// Creates a disk in its own directory. Returns `None` if the test cannot mount one.
+    fn create_disk(name: &str) -> Option<(LoopDisk, PathBuf)> {
         if !geteuid().is_root() || !Path::new("/dev/loop-control").exists() {
-            let _ = writeln!(io::stderr(), "skipped: a disk needs root and a loop device");
+            let _ = writeln!(io::stderr(), "skipped: requires root and a loop device");
             return None;
         }
-        let folder = std::env::temp_dir().join(format!("straum-{name}-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        Some((Disk::new(&folder).unwrap(), folder))
+        let dir = std::env::temp_dir().join(format!("straum-{name}-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        Some((LoopDisk::new(&dir).unwrap(), dir))
     }
 
     #[test]
-    fn a_power_cut_takes_what_was_not_synced_and_nothing_else() {
-        let Some((mut disk, folder)) = disk("power") else { return };
-        let (synced, unsynced) = (disk.data().join("synced"), disk.data().join("unsynced"));
+    fn power_failure_loses_only_unsynced_data() {
+        let Some((mut disk, dir)) = create_disk("power") else { return };
+        let (synced, unsynced) = (disk.data_dir().join("synced"), disk.data_dir().join("unsynced"));
         for round in 1..=30 {
             let mut file = File::options().create(true).append(true).open(&synced).unwrap();
             file.write_all(b"kept").unwrap();
             file.sync_data().unwrap();
             fs::write(&unsynced, "lost").unwrap();
             drop(file);
-            disk.cut(|| Ok(())).unwrap();
+            disk.cut_power(|| Ok(())).unwrap();
             assert_eq!(fs::read_to_string(&synced).unwrap(), "kept".repeat(round));
             assert_ne!(fs::read_to_string(&unsynced).unwrap_or_default(), "lost");
         }
         drop(disk);
-        assert!(!folder.join("disk").exists(), "it is not mounted any more");
-        fs::remove_dir_all(folder).unwrap();
+        assert!(!dir.join("disk").exists(), "disk should be unmounted");
+        fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
-    fn a_full_disk_stays_full_over_a_power_cut_and_an_empty_one_empty() {
-        let Some((mut disk, folder)) = disk("full") else { return };
-        let file = disk.data().join("file");
+    fn full_and_free_states_survive_power_failure() {
+        let Some((mut disk, dir)) = create_disk("full") else { return };
+        let file = disk.data_dir().join("file");
         let write =
             || fs::write(&file, "text".repeat(10_000)).and_then(|()| File::open(&file)?.sync_all());
         disk.fill().unwrap();
         assert_eq!(write().unwrap_err().kind(), io::ErrorKind::StorageFull);
-        disk.cut(|| Ok(())).unwrap();
+        disk.cut_power(|| Ok(())).unwrap();
         assert_eq!(write().unwrap_err().kind(), io::ErrorKind::StorageFull);
-        disk.empty().unwrap();
-        disk.cut(|| Ok(())).unwrap();
+        disk.release_filled_space().unwrap();
+        disk.cut_power(|| Ok(())).unwrap();
         write().unwrap();
         drop(disk);
-        fs::remove_dir_all(folder).unwrap();
+        fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
-    fn a_slow_disk_report_whatever_else_befalls_it() {
-        let Some((mut disk, folder)) = disk("slow") else { return };
-        let file = disk.data().join("file");
-        disk.slow_down(Rng::with_seed(1)).unwrap();
+    fn stalls_can_overlap_other_disk_faults() {
+        let Some((mut disk, dir)) = create_disk("slow") else { return };
+        let file = disk.data_dir().join("file");
+        disk.start_stalls(Rng::with_seed(1)).unwrap();
         for _ in 0..5 {
             fs::write(&file, "text").unwrap();
             disk.fill().unwrap();
-            disk.cut(|| Ok(())).unwrap();
-            disk.empty().unwrap();
+            disk.cut_power(|| Ok(())).unwrap();
+            disk.release_filled_space().unwrap();
         }
-        disk.speed_up();
+        disk.stop_stalls();
         fs::write(&file, "text").unwrap();
-        disk.slow_down(Rng::with_seed(2)).unwrap();
+        disk.start_stalls(Rng::with_seed(2)).unwrap();
         drop(disk);
-        fs::remove_dir_all(folder).unwrap();
+        fs::remove_dir_all(dir).unwrap();
     }
 }

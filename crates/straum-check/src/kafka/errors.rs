@@ -1,98 +1,102 @@
-//! Kafka's error codes, and their effects. `docs/check-kafka.md` has the same table.
+//! Classifies Kafka error codes by their effect. `docs/checker/kafka.md` has the same table.
 //!
-//! Source: <https://kafka.apache.org/protocol.html#protocol_error_codes>, and Kafka's `ReplicaManager.appendRecords`
-//! for errors that come after records were appended.
+//! Source: <https://kafka.apache.org/protocol.html#protocol_error_codes>, and Kafka's
+//! `ReplicaManager.appendRecords` for errors that can occur after the append.
 
 use super::requests::ErrorCode;
 
-/// The effect of a request, as far as the error code tells.
+/// The implication of an error code: whether the request took effect, and whether to retry it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
-    /// It took effect.
-    Done,
-    /// It did not take effect. Clients retry.
-    NotNow,
-    /// Nobody knows whether it took effect. Clients retry.
-    Unsure,
-    /// It did not take effect, and a retry is no use.
-    Refused,
+pub(super) enum ErrorClass {
+    /// The request took effect.
+    Success,
+    /// The request had no effect. Clients retry.
+    Retriable,
+    /// The request may or may not have taken effect. Clients retry.
+    Indeterminate,
+    /// The request had no effect, and retrying will not help.
+    Rejected,
 }
 
-/// The error codes that brokers may send to our clients, with their names and effects. All others are unsure.
-pub(super) const CODES: [(ErrorCode, &str, Effect); 45] = [
-    (0, "NONE", Effect::Done),
-    (1, "OFFSET_OUT_OF_RANGE", Effect::Refused),
-    (2, "CORRUPT_MESSAGE", Effect::NotNow),
-    (3, "UNKNOWN_TOPIC_OR_PARTITION", Effect::NotNow),
-    (5, "LEADER_NOT_AVAILABLE", Effect::NotNow),
-    (6, "NOT_LEADER_OR_FOLLOWER", Effect::NotNow),
-    (7, "REQUEST_TIMED_OUT", Effect::Unsure),
-    (10, "MESSAGE_TOO_LARGE", Effect::Refused),
-    (14, "COORDINATOR_LOAD_IN_PROGRESS", Effect::Unsure),
-    (15, "COORDINATOR_NOT_AVAILABLE", Effect::Unsure),
-    (16, "NOT_COORDINATOR", Effect::Unsure),
-    (17, "INVALID_TOPIC_EXCEPTION", Effect::Refused),
-    (19, "NOT_ENOUGH_REPLICAS", Effect::NotNow),
-    (20, "NOT_ENOUGH_REPLICAS_AFTER_APPEND", Effect::Unsure),
-    (21, "INVALID_REQUIRED_ACKS", Effect::Refused),
-    (22, "ILLEGAL_GENERATION", Effect::Refused),
-    (25, "UNKNOWN_MEMBER_ID", Effect::Refused),
-    (27, "REBALANCE_IN_PROGRESS", Effect::Refused),
-    (29, "TOPIC_AUTHORIZATION_FAILED", Effect::Refused),
-    (30, "GROUP_AUTHORIZATION_FAILED", Effect::Refused),
-    (31, "CLUSTER_AUTHORIZATION_FAILED", Effect::Refused),
-    (35, "UNSUPPORTED_VERSION", Effect::Refused),
-    (36, "TOPIC_ALREADY_EXISTS", Effect::Refused),
-    (37, "INVALID_PARTITIONS", Effect::Refused),
-    (42, "INVALID_REQUEST", Effect::Refused),
-    (43, "UNSUPPORTED_FOR_MESSAGE_FORMAT", Effect::Refused),
-    (45, "OUT_OF_ORDER_SEQUENCE_NUMBER", Effect::Refused),
-    (47, "INVALID_PRODUCER_EPOCH", Effect::Refused),
-    (48, "INVALID_TXN_STATE", Effect::Refused),
-    (49, "INVALID_PRODUCER_ID_MAPPING", Effect::Refused),
-    (50, "INVALID_TRANSACTION_TIMEOUT", Effect::Refused),
-    (51, "CONCURRENT_TRANSACTIONS", Effect::NotNow),
-    (53, "TRANSACTIONAL_ID_AUTHORIZATION_FAILED", Effect::Refused),
-    (56, "KAFKA_STORAGE_ERROR", Effect::Unsure),
-    (59, "UNKNOWN_PRODUCER_ID", Effect::Refused),
-    (79, "MEMBER_ID_REQUIRED", Effect::Refused),
-    (82, "FENCED_INSTANCE_ID", Effect::Refused),
-    (87, "INVALID_RECORD", Effect::Refused),
-    (88, "UNSTABLE_OFFSET_COMMIT", Effect::NotNow),
-    (89, "THROTTLING_QUOTA_EXCEEDED", Effect::NotNow),
-    (90, "PRODUCER_FENCED", Effect::Refused),
-    (110, "FENCED_MEMBER_EPOCH", Effect::Refused),
-    (113, "STALE_MEMBER_EPOCH", Effect::Refused),
-    (120, "TRANSACTION_ABORTABLE", Effect::Refused),
-    (-1, "UNKNOWN_SERVER_ERROR", Effect::Unsure),
+/// The error codes that the clients expect, with their names and classes. Any other code is
+/// indeterminate.
+pub(super) const ERROR_CODES: [(ErrorCode, &str, ErrorClass); 45] = [
+    (0, "NONE", ErrorClass::Success),
+    (1, "OFFSET_OUT_OF_RANGE", ErrorClass::Rejected),
+    (2, "CORRUPT_MESSAGE", ErrorClass::Retriable),
+    (3, "UNKNOWN_TOPIC_OR_PARTITION", ErrorClass::Retriable),
+    (5, "LEADER_NOT_AVAILABLE", ErrorClass::Retriable),
+    (6, "NOT_LEADER_OR_FOLLOWER", ErrorClass::Retriable),
+    (7, "REQUEST_TIMED_OUT", ErrorClass::Indeterminate),
+    (10, "MESSAGE_TOO_LARGE", ErrorClass::Rejected),
+    (14, "COORDINATOR_LOAD_IN_PROGRESS", ErrorClass::Indeterminate),
+    (15, "COORDINATOR_NOT_AVAILABLE", ErrorClass::Indeterminate),
+    (16, "NOT_COORDINATOR", ErrorClass::Indeterminate),
+    (17, "INVALID_TOPIC_EXCEPTION", ErrorClass::Rejected),
+    (19, "NOT_ENOUGH_REPLICAS", ErrorClass::Retriable),
+    (20, "NOT_ENOUGH_REPLICAS_AFTER_APPEND", ErrorClass::Indeterminate),
+    (21, "INVALID_REQUIRED_ACKS", ErrorClass::Rejected),
+    (22, "ILLEGAL_GENERATION", ErrorClass::Rejected),
+    (25, "UNKNOWN_MEMBER_ID", ErrorClass::Rejected),
+    (27, "REBALANCE_IN_PROGRESS", ErrorClass::Rejected),
+    (29, "TOPIC_AUTHORIZATION_FAILED", ErrorClass::Rejected),
+    (30, "GROUP_AUTHORIZATION_FAILED", ErrorClass::Rejected),
+    (31, "CLUSTER_AUTHORIZATION_FAILED", ErrorClass::Rejected),
+    (35, "UNSUPPORTED_VERSION", ErrorClass::Rejected),
+    (36, "TOPIC_ALREADY_EXISTS", ErrorClass::Rejected),
+    (37, "INVALID_PARTITIONS", ErrorClass::Rejected),
+    (42, "INVALID_REQUEST", ErrorClass::Rejected),
+    (43, "UNSUPPORTED_FOR_MESSAGE_FORMAT", ErrorClass::Rejected),
+    (45, "OUT_OF_ORDER_SEQUENCE_NUMBER", ErrorClass::Rejected),
+    (47, "INVALID_PRODUCER_EPOCH", ErrorClass::Rejected),
+    (48, "INVALID_TXN_STATE", ErrorClass::Rejected),
+    (49, "INVALID_PRODUCER_ID_MAPPING", ErrorClass::Rejected),
+    (50, "INVALID_TRANSACTION_TIMEOUT", ErrorClass::Rejected),
+    (51, "CONCURRENT_TRANSACTIONS", ErrorClass::Retriable),
+    (53, "TRANSACTIONAL_ID_AUTHORIZATION_FAILED", ErrorClass::Rejected),
+    (56, "KAFKA_STORAGE_ERROR", ErrorClass::Indeterminate),
+    (59, "UNKNOWN_PRODUCER_ID", ErrorClass::Rejected),
+    (79, "MEMBER_ID_REQUIRED", ErrorClass::Rejected),
+    (82, "FENCED_INSTANCE_ID", ErrorClass::Rejected),
+    (87, "INVALID_RECORD", ErrorClass::Rejected),
+    (88, "UNSTABLE_OFFSET_COMMIT", ErrorClass::Retriable),
+    (89, "THROTTLING_QUOTA_EXCEEDED", ErrorClass::Retriable),
+    (90, "PRODUCER_FENCED", ErrorClass::Rejected),
+    (110, "FENCED_MEMBER_EPOCH", ErrorClass::Rejected),
+    (113, "STALE_MEMBER_EPOCH", ErrorClass::Rejected),
+    (120, "TRANSACTION_ABORTABLE", ErrorClass::Rejected),
+    (-1, "UNKNOWN_SERVER_ERROR", ErrorClass::Indeterminate),
 ];
 
-pub(super) fn effect(code: ErrorCode) -> Effect {
-    CODES.iter().find(|(known, ..)| *known == code).map_or(Effect::Unsure, |(.., effect)| *effect)
+pub(super) fn classify_error(code: ErrorCode) -> ErrorClass {
+    ERROR_CODES
+        .iter()
+        .find(|(candidate, ..)| *candidate == code)
+        .map_or(ErrorClass::Indeterminate, |(.., class)| *class)
 }
 
-/// The name of an error code, such as `KAFKA_STORAGE_ERROR`.
-pub(super) fn name(code: ErrorCode) -> String {
-    let known = CODES.iter().find(|(known, ..)| *known == code);
-    known.map_or_else(|| format!("error {code}"), |(_, name, _)| (*name).to_owned())
+/// Returns the name of an error code, such as `KAFKA_STORAGE_ERROR`.
+pub(super) fn error_name(code: ErrorCode) -> String {
+    let entry = ERROR_CODES.iter().find(|(candidate, ..)| *candidate == code);
+    entry.map_or_else(|| format!("error {code}"), |(_, name, _)| (*name).to_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CODES, Effect};
+    use super::{ERROR_CODES, ErrorClass};
 
     #[test]
-    fn the_page_has_the_same_table() {
-        let page = include_str!("../../../../docs/check-kafka.md");
+    fn documented_table_matches_error_codes() {
+        let page = include_str!("../../../../docs/checker/kafka.md");
         let rows: Vec<_> = page.lines().collect();
-        for (code, name, effect) in CODES {
-            let says = match effect {
-                Effect::Done => "done",
-                Effect::NotNow => "not now",
-                Effect::Unsure => "unsure",
-                Effect::Refused => "refused",
+        for (code, name, class) in ERROR_CODES {
+            let label = match class {
+                ErrorClass::Success => "success",
+                ErrorClass::Retriable => "retriable",
+                ErrorClass::Indeterminate => "indeterminate",
+                ErrorClass::Rejected => "rejected",
             };
-            let row = format!("| {code} | `{name}` | {says} |");
+            let row = format!("| {code} | `{name}` | {label} |");
             assert!(rows.contains(&&*row), "{row}");
         }
     }

@@ -1,32 +1,32 @@
-//! The faults of a run of brokers: a schedule that is a function of its seed.
+//! The kinds of broker faults, and their schedule, which is determined by the seed.
 
 use std::fmt;
 use std::str::FromStr;
 
-use crate::fault::timetable::Timetable;
+use crate::fault::timetable::FaultTimetable;
 use crate::time::Nanos;
 
-/// A kind of fault.
+/// A kind of fault that can be injected into a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// The broker is killed (SIGKILL) and started again.
+pub enum BrokerFaultKind {
+    /// The broker is killed (SIGKILL) and restarted.
     Kill,
-    /// The broker is halted (SIGSTOP) and resumed (SIGCONT).
+    /// The broker is paused (SIGSTOP) and resumed (SIGCONT).
     Pause,
-    /// The broker is asked to stop (SIGTERM) and started again.
+    /// The broker is shut down gracefully (SIGTERM) and restarted.
     Restart,
-    /// The power is cut: the broker ends, and what it has not synced is lost.
+    /// A power failure: the broker dies, and data that it has not fsynced is lost.
     Power,
     /// The broker's disk is full.
     FullDisk,
-    /// The broker's disk hangs for moments.
+    /// The broker's disk stalls intermittently.
     SlowDisk,
-    /// Requests and responses are late, lost or cut off.
+    /// Requests and responses are delayed, dropped or truncated.
     Network,
 }
 
-impl Kind {
-    /// All kinds.
+impl BrokerFaultKind {
+    /// Every kind of fault.
     pub const ALL: [Self; 7] = [
         Self::Kill,
         Self::Pause,
@@ -37,7 +37,7 @@ impl Kind {
         Self::Network,
     ];
 
-    /// The name on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
@@ -50,8 +50,8 @@ impl Kind {
         }
     }
 
-    /// The name in the history and the report.
-    pub fn noun(self) -> &'static str {
+    /// Returns the name used in the history and the report.
+    pub fn display_name(self) -> &'static str {
         match self {
             Self::Kill | Self::Pause | Self::Restart => self.name(),
             Self::Power => "power cut",
@@ -61,83 +61,95 @@ impl Kind {
         }
     }
 
-    /// Whether the broker is down during the fault.
-    pub fn takes_down(self) -> bool {
+    /// Returns whether the broker is down during the fault.
+    pub fn takes_broker_down(self) -> bool {
         matches!(self, Self::Kill | Self::Restart | Self::Power)
     }
 
-    /// Whether the fault needs a disk for the broker alone.
+    /// Returns whether the fault requires a dedicated disk.
     pub fn needs_disk(self) -> bool {
         matches!(self, Self::Power | Self::FullDisk | Self::SlowDisk)
     }
 }
 
-impl FromStr for Kind {
+impl FromStr for BrokerFaultKind {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
         Self::ALL.into_iter().find(|kind| kind.name() == name).ok_or_else(|| {
             let names = Self::ALL.map(Self::name).join(", ");
-            format!("no fault {name:?} of a broker; there are {names}")
+            format!("unknown broker fault {name:?}; expected one of {names}")
         })
     }
 }
 
-/// The beginning or the end of a fault.
+/// A nemesis operation: the start or end of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Begin this fault.
-    Begin(Kind),
-    /// End this fault.
-    End(Kind),
+pub enum BrokerFaultStep {
+    /// Injects the fault.
+    Inject(BrokerFaultKind),
+    /// Heals the fault.
+    Heal(BrokerFaultKind),
 }
 
-impl Step {
-    /// The kind of fault that begins or ends.
-    pub fn kind(self) -> Kind {
-        let (Self::Begin(kind) | Self::End(kind)) = self;
+impl BrokerFaultStep {
+    /// Returns the kind of fault that is injected or healed.
+    pub fn kind(self) -> BrokerFaultKind {
+        let (Self::Inject(kind) | Self::Heal(kind)) = self;
         kind
     }
 
-    /// Whether a fault ends.
-    pub fn heals(self) -> bool {
-        matches!(self, Self::End(_))
+    /// Returns whether this step heals a fault.
+    pub fn is_heal(self) -> bool {
+        matches!(self, Self::Heal(_))
     }
 }
 
-/// The target of the fault.
-impl fmt::Display for Step {
+/// Formats the target of the fault.
+impl fmt::Display for BrokerFaultStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::End(_) => "",
-            Self::Begin(Kind::Kill | Kind::Pause | Kind::Restart | Kind::Power) => "the broker",
-            Self::Begin(Kind::FullDisk | Kind::SlowDisk) => "its disk",
-            Self::Begin(Kind::Network) => "all clients",
+            Self::Heal(_) => "",
+            Self::Inject(
+                BrokerFaultKind::Kill
+                | BrokerFaultKind::Pause
+                | BrokerFaultKind::Restart
+                | BrokerFaultKind::Power,
+            ) => "the broker",
+            Self::Inject(BrokerFaultKind::FullDisk | BrokerFaultKind::SlowDisk) => {
+                "the broker's disk"
+            }
+            Self::Inject(BrokerFaultKind::Network) => "all clients",
         })
     }
 }
 
-/// The faults of a broker. Each kind begins and ends in turn: the time from one step to the next is uniform between 0 and
-/// twice the interval. A broker that is down shows nothing, so it is down for a quarter of that.
+/// The fault schedule of one broker. Each kind is alternately injected and healed, with delays
+/// uniformly distributed between 0 and twice the interval. Faults that take the broker down last a
+/// quarter as long, because downtime reveals no anomalies.
 #[derive(Debug)]
-pub struct Schedule {
-    timetable: Timetable<Kind>,
+pub struct BrokerFaultSchedule {
+    timetable: FaultTimetable<BrokerFaultKind>,
     interval: Nanos,
 }
 
-impl Schedule {
-    /// A schedule of these kinds of faults.
-    pub fn new(kinds: &[Kind], interval: Nanos, seed: u64) -> Self {
+impl BrokerFaultSchedule {
+    /// Creates a schedule for the given kinds of faults.
+    pub fn new(kinds: &[BrokerFaultKind], interval: Nanos, seed: u64) -> Self {
         let kinds = kinds.iter().map(|kind| (*kind as u64, *kind)).collect();
-        Self { timetable: Timetable::new(kinds, interval, seed), interval }
+        Self { timetable: FaultTimetable::new(kinds, interval, seed), interval }
     }
 
-    /// The next step that is due.
-    pub fn take_due(&mut self, now: Nanos) -> Option<Step> {
-        let entry = self.timetable.take_due(now)?;
-        let is_down = entry.is_active && entry.kind.takes_down();
-        entry.plan_next(if is_down { self.interval / 4 } else { self.interval });
-        Some(if entry.is_active { Step::Begin(entry.kind) } else { Step::End(entry.kind) })
+    /// Removes and returns the next step that is due at `now`.
+    pub fn take_due(&mut self, now: Nanos) -> Option<BrokerFaultStep> {
+        let entry = self.timetable.toggle_next_due(now)?;
+        let is_down = entry.is_active && entry.kind.takes_broker_down();
+        entry.schedule_next(if is_down { self.interval / 4 } else { self.interval });
+        Some(if entry.is_active {
+            BrokerFaultStep::Inject(entry.kind)
+        } else {
+            BrokerFaultStep::Heal(entry.kind)
+        })
     }
 }
 
@@ -146,8 +158,8 @@ mod tests {
     use super::*;
     use crate::time::SECOND;
 
-    fn steps(kinds: &[Kind], seed: u64) -> Vec<(Nanos, Step)> {
-        let mut schedule = Schedule::new(kinds, SECOND, seed);
+    fn scheduled_steps(kinds: &[BrokerFaultKind], seed: u64) -> Vec<(Nanos, BrokerFaultStep)> {
+        let mut schedule = BrokerFaultSchedule::new(kinds, SECOND, seed);
         let mut steps = Vec::new();
         while let Some(at) = schedule.timetable.next_due().filter(|&at| at < 500 * SECOND) {
             steps.push((at, schedule.take_due(at).unwrap()));
@@ -156,24 +168,24 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_begins_and_ends_in_turn_whatever_others_do() {
-        let all = steps(&Kind::ALL, 3);
-        for kind in Kind::ALL {
+    fn each_kind_alternates_independently() {
+        let all = scheduled_steps(&BrokerFaultKind::ALL, 3);
+        for kind in BrokerFaultKind::ALL {
             let of_kind: Vec<_> = all.iter().copied().filter(|(_, s)| s.kind() == kind).collect();
-            assert_eq!(of_kind, steps(&[kind], 3));
+            assert_eq!(of_kind, scheduled_steps(&[kind], 3));
             assert!(of_kind.len() > 400, "{}", of_kind.len());
             assert!(
-                of_kind.iter().enumerate().all(|(at, (_, step))| step.heals() == (at % 2 == 1))
+                of_kind.iter().enumerate().all(|(at, (_, step))| step.is_heal() == (at % 2 == 1))
             );
         }
     }
 
     #[test]
-    fn faults_of_nodes_and_of_brokers_are_told_apart() {
-        for kind in Kind::ALL {
+    fn node_and_broker_faults_parse_separately() {
+        for kind in BrokerFaultKind::ALL {
             assert_eq!(kind.name().parse(), Ok(kind));
         }
-        assert!("partition".parse::<Kind>().unwrap_err().contains("full-disk"));
-        assert!("power".parse::<crate::fault::Kind>().is_err());
+        assert!("partition".parse::<BrokerFaultKind>().unwrap_err().contains("full-disk"));
+        assert!("power".parse::<crate::fault::FaultKind>().is_err());
     }
 }

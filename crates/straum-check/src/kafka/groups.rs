@@ -1,49 +1,52 @@
-//! The consumer groups of a run: their protocols, and how many members they have.
+//! The consumer groups of a run, with their rebalance protocols and sizes.
 
 use super::client::Client;
 use super::member::GroupProtocol;
 use super::member::classic::ClassicProtocol;
 use super::member::consumer::ConsumerProtocol;
 use super::requests::consumer_groups;
-use super::run::{SESSION, SharedRun};
+use super::run::{SESSION_TIMEOUT, SharedRunState};
 
-/// The largest number of members of all groups together, unless that leaves a group fewer than two.
+/// The maximum total number of members across all groups. It never reduces a group below two
+/// members.
 const MAX_MEMBERS: usize = 60;
 
-/// A consumer group. It reads the topic with the same number.
+/// A consumer group. Group *n* consumes topic *n*.
 #[derive(Clone, Debug)]
-pub(super) struct Group {
+pub(super) struct ConsumerGroup {
     pub(super) number: u32,
     pub(super) name: String,
-    /// Whether the broker assigns the partitions (KIP-848).
-    pub(super) is_assigned_by_broker: bool,
+    /// Whether the group uses the consumer protocol (KIP-848), in which the broker assigns
+    /// partitions.
+    pub(super) uses_consumer_protocol: bool,
 }
 
-impl Group {
-    pub(super) fn protocol(&self, run: &SharedRun) -> Box<dyn GroupProtocol> {
-        let partitions = run.topics.partitions(&run.topics.of_group(self.number));
-        if self.is_assigned_by_broker {
+impl ConsumerGroup {
+    pub(super) fn new_protocol(&self, run: &SharedRunState) -> Box<dyn GroupProtocol> {
+        let partitions = run.topics.partitions(&run.topics.group_keys(self.number));
+        if self.uses_consumer_protocol {
             let topic = run.topics.names[self.number as usize].clone();
             Box::new(ConsumerProtocol::new(self.name.clone(), topic))
         } else {
-            Box::new(ClassicProtocol::new(self.name.clone(), partitions, SESSION))
+            Box::new(ClassicProtocol::new(self.name.clone(), partitions, SESSION_TIMEOUT))
         }
     }
 }
 
-/// The groups of a run. Every second one has the newer protocol, if the broker has it.
-pub(super) fn groups(run: &SharedRun) -> Vec<Group> {
-    let has_newer = Client::new(run).serves(&consumer_groups::NEEDED);
-    let group = |number| Group {
+/// Returns the groups of a run. Half of them use the consumer protocol if the broker supports it.
+pub(super) fn plan_groups(run: &SharedRunState) -> Vec<ConsumerGroup> {
+    let has_consumer_protocol = Client::new(run).supports_apis(&consumer_groups::REQUIRED_APIS);
+    let group = |number| ConsumerGroup {
         number,
         name: format!("{}-g{number}", run.topics.prefix),
-        // Every second topic is compacted. So of four groups, each has another pair of protocol and topic.
-        is_assigned_by_broker: has_newer && (number + number / 2) % 2 == 1,
+        // Odd topics are compacted, so four groups cover every combination of protocol and cleanup
+        // policy.
+        uses_consumer_protocol: has_consumer_protocol && (number + number / 2) % 2 == 1,
     };
     (0..run.topics.groups).map(group).collect()
 }
 
-/// The number of members of each group, if there are so many clients of each kind.
-pub(super) fn members(clients: usize, groups: u32) -> usize {
+/// Returns the number of members per group, given the number of clients of each kind.
+pub(super) fn members_per_group(clients: usize, groups: u32) -> usize {
     clients.min((MAX_MEMBERS / groups.max(1) as usize).max(2))
 }

@@ -1,4 +1,4 @@
-//! A broker with its disk and its network, and the faults of all three.
+//! A broker with its disk and network, and fault injection for all three.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,150 +8,158 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use super::broker::{BrokerProcess, responds};
-use super::disk::Disk;
-use super::fault::{Kind, Step};
-use super::proxy::Proxy;
+use super::broker::{BrokerProcess, is_responsive};
+use super::disk::LoopDisk;
+use super::fault::{BrokerFaultKind, BrokerFaultStep};
+use super::proxy::FaultProxy;
 
-/// The time in which a broker must be ready.
-const START_LIMIT: Duration = Duration::from_mins(1);
-/// The interval at which that is checked.
-const READY_CHECK: Duration = Duration::from_millis(20);
-/// The longest time that a check takes.
-const LONGEST_CHECK: Duration = Duration::from_secs(2);
-/// The shortest time between two starts of a broker that ends because its disk is full.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// How long a broker has to become ready.
+const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);
+/// The delay between readiness probes.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The maximum time that one probe counts toward the startup timeout.
+const MAX_PROBE_TIME: Duration = Duration::from_secs(2);
+/// The minimum time between restarts of a broker that exits because its disk is full.
+const RESTART_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A broker that faults can be injected into. Dropping it ends everything.
+/// A broker process with an optional disk and proxy for fault injection. Dropping it tears all of
+/// them down.
 #[derive(Debug)]
-pub struct Machine {
-    proxy: Option<Proxy>,
-    broker: BrokerProcess, // is dropped before its disk
-    disk: Option<Disk>,
-    /// The fault that has taken the broker down. Only its end starts the broker again.
-    down: Option<Kind>,
-    started: Instant,
-    /// Whether the broker was ready since its start.
+pub struct BrokerMachine {
+    proxy: Option<FaultProxy>,
+    broker: BrokerProcess, // must be dropped before `disk`
+    disk: Option<LoopDisk>,
+    /// The fault that took the broker down. Only healing that fault restarts it.
+    downed_by: Option<BrokerFaultKind>,
+    started_at: Instant,
+    /// Whether the broker has been ready since it last started.
     was_ready: bool,
-    /// Whether the disk was full at any time since the start. Then the broker may end.
-    met_full_disk: bool,
+    /// Whether the disk has been full since the broker last started. If so, the broker is allowed
+    /// to exit.
+    disk_was_full: bool,
     rng: Rng,
 }
 
-impl Machine {
-    /// Starts a broker. In its arguments, `{port}` stands for its port, and `{dir}` for its data folder. All files are
-    /// in `folder`. Only faults of these kinds can be injected later.
+impl BrokerMachine {
+    /// Starts a broker. In `args`, `{port}` expands to its port and `{dir}` to its data directory.
+    /// All files are created under `dir`. Only the faults in `kinds` can be injected later.
     ///
     /// # Errors
-    /// When the disk or the network cannot be made, or the program cannot be started.
+    /// Fails if the disk or proxy cannot be set up, or the broker cannot be spawned.
     pub fn new(
         program: PathBuf,
         args: &[String],
-        folder: &Path,
-        kinds: &[Kind],
+        dir: &Path,
+        kinds: &[BrokerFaultKind],
         seed: u64,
     ) -> io::Result<Self> {
         let mut rng = Rng::with_seed(seed);
         let needs_disk = kinds.iter().any(|kind| kind.needs_disk());
         if needs_disk && !args.iter().any(|arg| arg.contains("{dir}")) {
             return Err(io::Error::other(
-                "no argument tells the broker its data folder, which is on the disk that goes wrong; \
-                 write {dir} where it belongs",
+                "disk faults require the broker's data directory to be on the faulty disk; \
+                 add {dir} to the broker's arguments",
             ));
         }
-        let folder = &path::absolute(folder)?;
-        let disk = needs_disk.then(|| Disk::new(folder)).transpose()?;
-        let data = disk.as_ref().map_or_else(|| folder.join("data"), Disk::data);
+        let dir = &path::absolute(dir)?;
+        let disk = needs_disk.then(|| LoopDisk::new(dir)).transpose()?;
+        let data = disk.as_ref().map_or_else(|| dir.join("data"), LoopDisk::data_dir);
         std::fs::create_dir_all(&data)?;
-        let broker = BrokerProcess::new(program, args, &data, folder.join("broker.log"))?;
+        let broker = BrokerProcess::new(program, args, &data, dir.join("broker.log"))?;
         let proxy = kinds
-            .contains(&Kind::Network)
-            .then(|| Proxy::new(broker.address(), rng.u64(..)))
+            .contains(&BrokerFaultKind::Network)
+            .then(|| FaultProxy::new(broker.address(), rng.u64(..)))
             .transpose()?;
         let mut machine = Self {
             proxy,
             broker,
             disk,
-            down: None,
-            started: Instant::now(),
+            downed_by: None,
+            started_at: Instant::now(),
             was_ready: false,
-            met_full_disk: false,
+            disk_was_full: false,
             rng,
         };
         machine.start()?;
         Ok(machine)
     }
 
-    /// The addresses at which the broker listens, and to which clients connect.
+    /// Returns the broker's listen address and the address that clients connect to, which is the
+    /// proxy's if there is one.
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
-        let listens = self.broker.address();
-        (listens, self.proxy.as_ref().map_or(listens, Proxy::address))
+        let listen_address = self.broker.address();
+        (listen_address, self.proxy.as_ref().map_or(listen_address, FaultProxy::address))
     }
 
-    /// Begins or ends a fault. False if it has no effect: a broker that is down can be neither killed nor halted, and
-    /// one that was just started is mostly spared, so that it gets to work.
+    /// Injects or heals a fault. Returns `false` if the fault is skipped: a broker that is down
+    /// cannot be killed or paused, and one that is still starting is usually spared so that it can
+    /// make progress.
     ///
     /// # Errors
-    /// When the system fails.
-    pub fn apply(&mut self, step: Step) -> io::Result<bool> {
+    /// Fails if a system call or command fails.
+    pub fn apply_fault_step(&mut self, step: BrokerFaultStep) -> io::Result<bool> {
         let kind = step.kind();
-        if step.heals() {
-            self.broker.note(&format!("{} ends", kind.name()));
-            return self.end(kind).map(|()| true);
+        if step.is_heal() {
+            self.broker.annotate_log(&format!("{} healed", kind.name()));
+            return self.heal(kind).map(|()| true);
         }
         let has_effect = match kind {
-            Kind::Kill | Kind::Restart | Kind::Power => self.may_go_down()?,
-            Kind::Pause => self.is_up()?,
-            Kind::FullDisk | Kind::SlowDisk | Kind::Network => true,
+            BrokerFaultKind::Kill | BrokerFaultKind::Restart | BrokerFaultKind::Power => {
+                self.should_take_down()?
+            }
+            BrokerFaultKind::Pause => self.is_up()?,
+            BrokerFaultKind::FullDisk | BrokerFaultKind::SlowDisk | BrokerFaultKind::Network => {
+                true
+            }
         };
         if has_effect {
-            self.broker.note(kind.name());
-            self.begin(kind)?;
+            self.broker.annotate_log(kind.name());
+            self.inject(kind)?;
         }
         Ok(has_effect)
     }
 
     fn is_up(&mut self) -> io::Result<bool> {
-        Ok(self.down.is_none() && self.broker.ended()?.is_none())
+        Ok(self.downed_by.is_none() && self.broker.poll_exit()?.is_none())
     }
 
-    fn may_go_down(&mut self) -> io::Result<bool> {
+    fn should_take_down(&mut self) -> io::Result<bool> {
         if !self.is_up()? {
             return Ok(false);
         }
         Ok(self.was_ready || self.is_ready() || self.rng.u32(..4) == 0)
     }
 
-    fn begin(&mut self, kind: Kind) -> io::Result<()> {
-        if kind.takes_down() {
-            self.down = Some(kind);
+    fn inject(&mut self, kind: BrokerFaultKind) -> io::Result<()> {
+        if kind.takes_broker_down() {
+            self.downed_by = Some(kind);
         }
         match kind {
-            Kind::Kill => self.broker.kill()?,
-            Kind::Restart => self.broker.stop()?,
-            Kind::Power => self.cut_power()?,
-            Kind::Pause => self.broker.pause()?,
-            Kind::FullDisk => {
-                self.met_full_disk |= self.broker.ended()?.is_none();
+            BrokerFaultKind::Kill => self.broker.kill()?,
+            BrokerFaultKind::Restart => self.broker.stop()?,
+            BrokerFaultKind::Power => self.cut_power()?,
+            BrokerFaultKind::Pause => self.broker.pause()?,
+            BrokerFaultKind::FullDisk => {
+                self.disk_was_full |= self.broker.poll_exit()?.is_none();
                 self.disk()?.fill()?;
             }
-            Kind::SlowDisk => {
+            BrokerFaultKind::SlowDisk => {
                 let rng = self.rng.fork();
-                self.disk()?.slow_down(rng)?;
+                self.disk()?.start_stalls(rng)?;
             }
-            Kind::Network => self.proxy()?.begin_fault(),
+            BrokerFaultKind::Network => self.proxy()?.inject_fault(),
         }
         Ok(())
     }
 
-    fn end(&mut self, kind: Kind) -> io::Result<()> {
+    fn heal(&mut self, kind: BrokerFaultKind) -> io::Result<()> {
         match kind {
-            Kind::Pause => self.broker.resume(),
-            Kind::FullDisk => self.disk()?.empty()?,
-            Kind::SlowDisk => self.disk()?.speed_up(),
-            Kind::Network => self.proxy()?.end_fault(),
-            Kind::Kill | Kind::Restart | Kind::Power => {
-                if self.down == Some(kind) {
+            BrokerFaultKind::Pause => self.broker.resume(),
+            BrokerFaultKind::FullDisk => self.disk()?.release_filled_space()?,
+            BrokerFaultKind::SlowDisk => self.disk()?.stop_stalls(),
+            BrokerFaultKind::Network => self.proxy()?.heal_fault(),
+            BrokerFaultKind::Kill | BrokerFaultKind::Restart | BrokerFaultKind::Power => {
+                if self.downed_by == Some(kind) {
                     self.start()?;
                 }
             }
@@ -159,101 +167,103 @@ impl Machine {
         Ok(())
     }
 
-    /// Ends all faults. The broker may need a while to be ready.
+    /// Heals all faults. The broker may not be ready immediately.
     ///
     /// # Errors
-    /// When the system fails.
+    /// Fails if a system call or command fails.
     pub fn heal_all(&mut self) -> io::Result<()> {
-        self.broker.note("all faults end");
-        self.proxy.iter().for_each(Proxy::end_fault);
+        self.broker.annotate_log("healing all faults");
+        self.proxy.iter().for_each(FaultProxy::heal_fault);
         if let Some(disk) = &mut self.disk {
-            disk.speed_up();
-            disk.empty()?;
+            disk.stop_stalls();
+            disk.release_filled_space()?;
         }
         self.broker.resume();
-        if self.down.is_some() { self.start() } else { Ok(()) }
+        if self.downed_by.is_some() { self.start() } else { Ok(()) }
     }
 
-    /// Whether the broker responds. The request does not go through the faulty network.
+    /// Returns whether the broker responds to a probe, which bypasses the proxy.
     pub fn is_ready(&mut self) -> bool {
-        let is_ready = responds(self.broker.address());
+        let is_ready = is_responsive(self.broker.address());
         self.was_ready |= is_ready;
         is_ready
     }
 
-    /// Waits until the broker responds, at most a minute, or until `is_over`.
+    /// Waits up to a minute for the broker to respond, or until `is_canceled` returns `true`.
     ///
     /// # Errors
-    /// When it does not respond, or has ended by itself.
-    pub fn wait_until_ready(&mut self, mut is_over: impl FnMut() -> bool) -> io::Result<()> {
-        // If this program is halted meanwhile, that does not count.
+    /// Fails if the broker exits or does not respond in time, or if the wait is canceled.
+    pub fn wait_until_ready(&mut self, mut is_canceled: impl FnMut() -> bool) -> io::Result<()> {
+        // Time during which the checker itself is paused does not count toward the timeout.
         let (mut waited, mut last) = (Duration::ZERO, Instant::now());
         while !self.is_ready() {
-            if let Some(status) = self.ended()? {
-                return Err(io::Error::other(format!("the broker ended by itself: {status}")));
+            if let Some(status) = self.poll_unexpected_exit()? {
+                return Err(io::Error::other(format!("broker exited unexpectedly: {status}")));
             }
-            waited += last.elapsed().min(LONGEST_CHECK);
+            waited += last.elapsed().min(MAX_PROBE_TIME);
             last = Instant::now();
-            if waited > START_LIMIT {
+            if waited > STARTUP_TIMEOUT {
                 return Err(io::Error::other(format!(
-                    "the broker does not answer at {} after a minute; write {{port}} where it is told its port",
+                    "broker at {} did not respond within a minute; check that its arguments set the port to {{port}}",
                     self.broker.address()
                 )));
             }
-            if is_over() {
+            if is_canceled() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            thread::sleep(READY_CHECK);
+            thread::sleep(READY_POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// The exit status of the broker, if it ended by itself though its disk was never full. After a full disk it may
-    /// end, and is started again here: so this must be called now and then.
+    /// Returns the exit status if the broker exited unexpectedly. A broker whose disk was full is
+    /// allowed to exit, and this method restarts it instead, so it must be called periodically.
     ///
     /// # Errors
-    /// When the system fails.
-    pub fn ended(&mut self) -> io::Result<Option<String>> {
-        let Some(status) = self.broker.ended()?.map(str::to_owned) else { return Ok(None) };
-        if !self.met_full_disk {
+    /// Fails if a system call fails.
+    pub fn poll_unexpected_exit(&mut self) -> io::Result<Option<String>> {
+        let Some(status) = self.broker.poll_exit()?.map(str::to_owned) else { return Ok(None) };
+        if !self.disk_was_full {
             return Ok(Some(status));
         }
-        if self.started.elapsed() >= RESTART_PAUSE {
-            self.broker.note(&format!("it met a full disk and ended, {status}: started again"));
+        if self.started_at.elapsed() >= RESTART_BACKOFF {
+            self.broker
+                .annotate_log(&format!("broker exited after a full disk ({status}), restarting"));
             self.start()?;
         }
         Ok(None)
     }
 
-    /// The last lines of the broker's output, at most 20, over all its starts.
+    /// Returns the last 20 lines of the broker's output, across restarts.
     pub fn stderr_tail(&self) -> Vec<String> {
         self.broker.log_tail()
     }
 
     fn start(&mut self) -> io::Result<()> {
-        self.down = None;
-        self.started = Instant::now();
+        self.downed_by = None;
+        self.started_at = Instant::now();
         self.was_ready = false;
-        self.met_full_disk = self.disk.as_ref().is_some_and(Disk::is_full);
+        self.disk_was_full = self.disk.as_ref().is_some_and(LoopDisk::is_full);
         self.broker.start()
     }
 
-    /// Cuts the power. The broker is halted first: it must not respond to writes that fail from then on.
+    /// Simulates a power failure. Pauses the broker first, so that it cannot react to failing
+    /// writes.
     fn cut_power(&mut self) -> io::Result<()> {
         self.broker.pause()?;
         let Self { broker, disk, .. } = self;
-        disk.as_mut().ok_or_else(not_asked_for)?.cut(|| broker.kill())
+        disk.as_mut().ok_or_else(fault_not_enabled_error)?.cut_power(|| broker.kill())
     }
 
-    fn disk(&mut self) -> io::Result<&mut Disk> {
-        self.disk.as_mut().ok_or_else(not_asked_for)
+    fn disk(&mut self) -> io::Result<&mut LoopDisk> {
+        self.disk.as_mut().ok_or_else(fault_not_enabled_error)
     }
 
-    fn proxy(&self) -> io::Result<&Proxy> {
-        self.proxy.as_ref().ok_or_else(not_asked_for)
+    fn proxy(&self) -> io::Result<&FaultProxy> {
+        self.proxy.as_ref().ok_or_else(fault_not_enabled_error)
     }
 }
 
-fn not_asked_for() -> io::Error {
-    io::Error::other("the machine was made without this fault")
+fn fault_not_enabled_error() -> io::Error {
+    io::Error::other("fault is not enabled for this broker")
 }

@@ -1,8 +1,9 @@
-//! A member of a consumer group. It joins, resumes from committed offsets, polls and commits. Now and then it dies,
-//! leaves, or is halted for longer than its session. With transactions it also copies all messages to other logs, in the
-//! transaction that commits their offsets.
+//! A consumer group member. It joins, resumes from the committed offsets, polls and commits.
+//! Occasionally it crashes, leaves, or pauses for longer than its session timeout. In a
+//! transactional run it also copies each message to an output log, in the same transaction that
+//! commits the message's offset.
 //!
-//! `classic` and `consumer` are the two protocols by which it gets its partitions.
+//! `classic` and `consumer` implement the two rebalance protocols.
 
 pub(super) mod classic;
 pub(super) mod consumer;
@@ -12,131 +13,139 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::client::{Client, PATIENCE, Polled, error, outcome};
-use super::consumer::advance;
-use super::errors::{Effect, effect};
-use super::groups::Group;
-use super::requests::transactions::Committer;
-use super::requests::{self, ErrorCode, Partition, PerPartition, Request, codes};
-use super::run::{Caller, MISHAP, SESSION, SharedRun, back_off};
+use super::client::{Client, PollResult, RESPONSE_TIMEOUT, outcome_for_code, to_operation_error};
+use super::consumer::advance_positions;
+use super::errors::{ErrorClass, classify_error};
+use super::groups::ConsumerGroup;
+use super::requests::transactions::ConsumerGroupMetadata;
+use super::requests::{self, ErrorCode, PartitionResults, Request, TopicPartition, error_codes};
+use super::run::{
+    MEMBER_FAULT_DURATION, OperationContext, SESSION_TIMEOUT, SharedRunState, back_off,
+};
 use super::transaction::TransactionalProducer;
-use crate::history::{Action, Error, KeyId, Message, Offset, Outcome};
+use crate::history::{Action, KeyId, Message, Offset, OperationError, Outcome};
 
-/// The interval of heartbeats.
-const HEARTBEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One poll in so many is followed by a mishap before the commit.
-const POLLS_PER_MISHAP: u32 = 150;
+/// The mean number of non-empty polls per member fault. The fault is injected before the offset
+/// commit.
+const POLLS_PER_FAULT: u32 = 150;
 
-/// The mishaps of a member, as the history names them.
-const MISHAPS: [&str; 3] = ["lost member", "leaving member", "halted member"];
+/// The names of the member faults in the history.
+const MEMBER_FAULTS: [&str; 3] = ["member crash", "member leave", "member pause"];
 
-/// Where a session is long, one halted member in so many is halted for all of it.
-const HALTS_PER_SESSION: u32 = 4;
+/// With a long session timeout, one pause in this many outlasts the session, on average.
+const PAUSES_PER_SESSION_EXPIRY: u32 = 4;
 
 pub(super) const UNKNOWN_MEMBER_ID: ErrorCode = 25;
 
-/// A protocol by which a member belongs to its group.
+/// The client side of a group rebalance protocol.
 pub(super) trait GroupProtocol: Send {
-    /// The member as the coordinator knows it.
-    fn committer(&self) -> Committer<'_>;
+    /// Returns the member's group, generation and member ID.
+    fn group_metadata(&self) -> ConsumerGroupMetadata<'_>;
 
-    /// Joins the group, or only confirms what has changed if that is enough. Returns the member's partitions.
-    fn join(&mut self, coordinator: &mut Client<'_>) -> Result<Vec<Partition>, Error>;
+    /// Joins the group, or only acknowledges a new assignment if that suffices. Returns the
+    /// assigned partitions.
+    fn join(&mut self, coordinator: &mut Client<'_>)
+    -> Result<Vec<TopicPartition>, OperationError>;
 
-    /// Asks for the next offset of each partition; -1 if nothing is committed. `stable` refuses while a transaction may
-    /// still change it.
-    fn committed(
+    /// Fetches the committed offset of each partition, or -1 if it has no commit. With
+    /// `require_stable`, fails while a transactional offset commit is pending.
+    fn fetch_committed_offsets(
         &self,
         coordinator: &mut Client<'_>,
-        of: &[Partition],
-        stable: bool,
-    ) -> Result<PerPartition<Offset>, Error>;
+        partitions: &[TopicPartition],
+        require_stable: bool,
+    ) -> Result<PartitionResults<Offset>, OperationError>;
 
-    /// The request that commits the next offsets.
-    fn commit(&self, next: &[(Partition, Offset)]) -> Request<PerPartition<()>>;
+    /// Builds an `OffsetCommit` request.
+    fn commit_request(
+        &self,
+        next_offsets: &[(TopicPartition, Offset)],
+    ) -> Request<PartitionResults<()>>;
 
     /// Sends a heartbeat if one is due.
-    fn heartbeat(&mut self, coordinator: &mut Client<'_>) -> Membership;
+    fn heartbeat(&mut self, coordinator: &mut Client<'_>) -> MembershipStatus;
 
-    /// Notes that the coordinator has refused a request with this error.
-    fn refused(&mut self, code: ErrorCode);
+    /// Updates the member's state after the coordinator returns this error code.
+    fn handle_error(&mut self, code: ErrorCode);
 
-    /// The request by which the member leaves.
-    fn leave(&self) -> Request<ErrorCode>;
+    /// Builds the request that leaves the group.
+    fn leave_request(&self) -> Request<ErrorCode>;
 
-    /// Continues as another member.
-    fn forget(&mut self);
+    /// Discards the member ID, so that the next join is as a new member.
+    fn reset_member_id(&mut self);
 
-    /// The time after which the coordinator goes on without a silent member.
-    fn session(&self) -> Duration;
+    /// Returns the time after which the coordinator evicts a member that sends no heartbeats.
+    fn session_timeout(&self) -> Duration;
 }
 
-/// Whether a member still has its partitions, or must join again.
+/// Whether a member still owns its partitions or must rejoin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Membership {
-    Kept,
-    Lost,
+pub(super) enum MembershipStatus {
+    Active,
+    MustRejoin,
 }
 
-pub(super) struct Member<'r> {
-    run: &'r SharedRun,
+pub(super) struct GroupMember<'r> {
+    run: &'r SharedRunState,
     rng: Rng,
-    /// The client for fetches, of any broker.
+    /// The client used for fetches, connected to any broker.
     client: Client<'r>,
     coordinator: Client<'r>,
-    group: &'r Group,
+    group: &'r ConsumerGroup,
     protocol: Box<dyn GroupProtocol>,
-    caller: Caller,
-    /// The producer of copies, if it makes any.
-    copier: Option<TransactionalProducer<'r>>,
+    caller: OperationContext,
+    /// The producer that copies consumed messages, in a transactional run.
+    producer: Option<TransactionalProducer<'r>>,
     positions: Vec<(KeyId, Offset)>,
 }
 
-impl<'r> Member<'r> {
+impl<'r> GroupMember<'r> {
     pub(super) fn new(
-        run: &'r SharedRun,
-        group: &'r Group,
-        copier: Option<TransactionalProducer<'r>>,
+        run: &'r SharedRunState,
+        group: &'r ConsumerGroup,
+        producer: Option<TransactionalProducer<'r>>,
         seed: u64,
     ) -> Self {
-        let caller = Caller {
-            process: run.new_process(),
+        let caller = OperationContext {
+            process: run.next_process_number(),
             group: Some(group.number),
-            own_epoch: group.is_assigned_by_broker,
-            committed: copier.is_some(),
-            ..Caller::default()
+            uses_member_epoch: group.uses_consumer_protocol,
+            read_committed: producer.is_some(),
+            ..OperationContext::default()
         };
         Self {
             run,
             rng: Rng::with_seed(seed),
             client: Client::new(run),
-            coordinator: Client::to_coordinator(run, &group.name),
+            coordinator: Client::for_group_coordinator(run, &group.name),
             group,
-            protocol: group.protocol(run),
+            protocol: group.new_protocol(run),
             caller,
-            copier,
+            producer,
             positions: Vec::new(),
         }
     }
 
-    /// Works until the group has read all messages of a finished workload, or the run gives up.
-    pub(super) fn work(mut self) {
-        let mut next = Membership::Lost;
-        while !self.run.gives_up() && !self.is_done() {
-            if next == Membership::Lost {
+    /// Runs until the workload has ended and the group has consumed every message, or the run's
+    /// deadline passes.
+    pub(super) fn run(mut self) {
+        let mut status = MembershipStatus::MustRejoin;
+        while !self.run.is_past_deadline() && !self.is_done() {
+            if status == MembershipStatus::MustRejoin {
                 self.join();
             }
-            next = self.step();
+            status = self.poll_and_commit();
         }
-        let _ = self.coordinator.call(&self.protocol.leave(), PATIENCE);
+        let _ = self.coordinator.call(&self.protocol.leave_request(), RESPONSE_TIMEOUT);
     }
 
     fn is_done(&self) -> bool {
-        self.run.is_finishing() && self.run.has_read_all(self.group.number)
+        self.run.is_workload_over() && self.run.is_group_caught_up(self.group.number)
     }
 
-    /// Joins the group, and records the assigned logs and positions.
+    /// Joins the group and records the assigned logs and positions.
     fn join(&mut self) {
         let run = self.run;
         let action = |keys, committed, positions| Action::Assign {
@@ -145,10 +154,10 @@ impl<'r> Member<'r> {
             committed,
             positions,
         };
-        let index = run.invoke(self.caller, action(Vec::new(), Vec::new(), Vec::new()));
+        let index = run.record_invocation(self.caller, action(Vec::new(), Vec::new(), Vec::new()));
         self.positions.clear();
         loop {
-            match self.try_to_join() {
+            match self.try_join() {
                 Ok(committed) => {
                     let keys = committed.iter().map(|(key, _)| *key).collect();
                     let start = |(key, next): &(KeyId, Offset)| (*key, (*next).max(0));
@@ -156,78 +165,84 @@ impl<'r> Member<'r> {
                     let committed = committed.into_iter().filter(|(_, next)| *next >= 0);
                     let committed = committed.map(|(key, next)| (key, next - 1)).collect();
                     let (generation, positions) =
-                        (self.caller().generation, self.positions.clone());
-                    return run.complete(index, Outcome::Ok, |operation| {
+                        (self.operation_context().generation, self.positions.clone());
+                    return run.record_outcome(index, Outcome::Ok, |operation| {
                         operation.generation = generation;
                         operation.action = action(keys, committed, positions);
                     });
                 }
-                Err(error) if run.gives_up() => {
-                    return run.complete(index, Outcome::Info(error), |_| ());
+                Err(error) if run.is_past_deadline() => {
+                    return run.record_outcome(index, Outcome::Info(error), |_| ());
                 }
                 Err(error) => {
-                    self.protocol.refused(ErrorCode::try_from(error.code).unwrap_or(0));
-                    self.coordinator.look_again(&error);
+                    self.protocol.handle_error(ErrorCode::try_from(error.code).unwrap_or(0));
+                    self.coordinator.invalidate_routing(&error);
                     back_off();
                 }
             }
         }
     }
 
-    /// Joins the group. Returns the next offset of each assigned log; -1 if nothing was committed.
-    fn try_to_join(&mut self) -> Result<Vec<(KeyId, Offset)>, Error> {
+    /// Makes one attempt to join. Returns the committed offset of each assigned log, or -1 if there
+    /// is none.
+    fn try_join(&mut self) -> Result<Vec<(KeyId, Offset)>, OperationError> {
         let owned = self.protocol.join(&mut self.coordinator)?;
         if owned.is_empty() {
             return Ok(Vec::new());
         }
-        let is_stable = self.copier.is_some();
-        let committed = self.protocol.committed(&mut self.coordinator, &owned, is_stable)?;
-        let known = committed.into_iter();
-        Ok(known.filter_map(|(of, (_, next))| Some((self.run.topics.key(&of)?, next))).collect())
+        let require_stable = self.producer.is_some();
+        let committed =
+            self.protocol.fetch_committed_offsets(&mut self.coordinator, &owned, require_stable)?;
+        let offsets = committed.into_iter();
+        Ok(offsets
+            .filter_map(|(partition, (_, next))| Some((self.run.topics.key_of(&partition)?, next)))
+            .collect())
     }
 
-    /// Continues as another client.
-    fn forget_id(&mut self) {
-        self.protocol.forget();
-        self.caller.process = self.run.new_process();
+    /// Continues with a new member ID, as a new process in the history.
+    fn reset_identity(&mut self) {
+        self.protocol.reset_member_id();
+        self.caller.process = self.run.next_process_number();
     }
 
-    /// Polls once, and commits.
-    fn step(&mut self) -> Membership {
+    /// Polls once, commits the offsets, and sends a heartbeat if one is due.
+    fn poll_and_commit(&mut self) -> MembershipStatus {
         if self.positions.is_empty() {
-            thread::sleep(HEARTBEAT / 5);
+            thread::sleep(HEARTBEAT_INTERVAL / 5);
         } else {
-            let polled = self.client.poll(self.caller(), &self.positions);
-            advance(&mut self.positions, &polled);
-            let read: Vec<_> = polled
+            let polled = self.client.poll(self.operation_context(), &self.positions);
+            advance_positions(&mut self.positions, &polled);
+            let last_offsets: Vec<_> = polled
                 .records
                 .iter()
-                .filter_map(|(key, read)| Some((*key, read.last()?.0)))
+                .filter_map(|(key, records)| Some((*key, records.last()?.0)))
                 .collect();
-            if !read.is_empty() {
-                self.copy(&polled);
-                let is_mishap = !self.run.is_finishing() && self.rng.u32(..POLLS_PER_MISHAP) == 0;
-                if is_mishap && self.mishap() == Membership::Lost {
-                    if let Some(copier) = &mut self.copier {
-                        copier.end(false);
+            if !last_offsets.is_empty() {
+                self.produce_copies(&polled);
+                let should_inject_fault =
+                    !self.run.is_workload_over() && self.rng.u32(..POLLS_PER_FAULT) == 0;
+                if should_inject_fault && self.inject_fault() == MembershipStatus::MustRejoin {
+                    if let Some(producer) = &mut self.producer {
+                        producer.end_transaction(false);
                     }
-                    return Membership::Lost;
+                    return MembershipStatus::MustRejoin;
                 }
-                if self.commit(read) == Membership::Lost {
-                    return Membership::Lost;
+                if self.commit(last_offsets) == MembershipStatus::MustRejoin {
+                    return MembershipStatus::MustRejoin;
                 }
             }
-            if self.copier.is_some() {
-                self.run.state().processed(&self.positions);
+            if self.producer.is_some() {
+                self.run.state().mark_consumed(&self.positions);
             }
         }
         self.protocol.heartbeat(&mut self.coordinator)
     }
 
-    /// Begins a transaction that writes a copy of each message, if it is to make copies.
-    fn copy(&mut self, polled: &Polled) {
-        let Some(copier) = &mut self.copier else { return };
-        if !copier.begin() {
+    /// Begins a transaction and produces a copy of each polled message. Does nothing in a
+    /// non-transactional run.
+    fn produce_copies(&mut self, polled: &PollResult) {
+        let Some(producer) = &mut self.producer else { return };
+        if !producer.begin() {
             return;
         }
         for (key, records) in &polled.records {
@@ -236,145 +251,166 @@ impl<'r> Member<'r> {
                 Message::Foreign(_) => None,
             };
             let values: Vec<_> = records.iter().map(value).collect();
-            copier.send(self.run.topics.for_copies(*key), &values);
+            producer.send(self.run.topics.output_key(*key), &values);
         }
     }
 
-    fn caller(&self) -> Caller {
-        Caller { generation: Some(self.protocol.committer().generation), ..self.caller }
+    fn operation_context(&self) -> OperationContext {
+        OperationContext {
+            generation: Some(self.protocol.group_metadata().generation),
+            ..self.caller
+        }
     }
 
-    fn mishap(&mut self) -> Membership {
-        let mishap = self.rng.usize(..MISHAPS.len());
-        let what = (MISHAPS[mishap], format!("of group {}", self.group.number));
-        let fault = self.run.begin_fault(self.run.now(), what, Some(self.group.number));
-        self.run.end_fault_in(fault, MISHAP);
-        match mishap {
+    fn inject_fault(&mut self) -> MembershipStatus {
+        let kind = self.rng.usize(..MEMBER_FAULTS.len());
+        let description = (MEMBER_FAULTS[kind], format!("in group {}", self.group.number));
+        let fault =
+            self.run.record_fault_start(self.run.now(), description, Some(self.group.number));
+        self.run.record_fault_end_in(fault, MEMBER_FAULT_DURATION);
+        match kind {
             0 => {
-                // The group notices it by the missing heartbeats, if that does not take too long.
-                self.run.record(self.caller, Action::Crash);
+                // Crash. The coordinator detects the missing heartbeats, unless the session timeout
+                // is too long to wait for.
+                self.run.record_local_operation(self.caller, Action::Crash);
                 self.client = Client::new(self.run);
-                self.coordinator = Client::to_coordinator(self.run, &self.group.name);
-                if let Some(copier) = &mut self.copier {
-                    copier.crash(None);
+                self.coordinator = Client::for_group_coordinator(self.run, &self.group.name);
+                if let Some(producer) = &mut self.producer {
+                    producer.crash(None);
                 }
                 if self.has_long_session() {
-                    thread::sleep(HEARTBEAT);
-                    self.put_out();
+                    thread::sleep(HEARTBEAT_INTERVAL);
+                    self.leave_while_unresponsive();
                 }
-                self.forget_id();
-                Membership::Lost
+                self.reset_identity();
+                MembershipStatus::MustRejoin
             }
             1 => {
                 self.leave();
-                Membership::Lost
+                MembershipStatus::MustRejoin
             }
             _ => {
-                // The group continues without it, and it does not know.
+                // Pause. The group rebalances without this member, which does not notice.
                 if !self.has_long_session() {
-                    thread::sleep(Duration::from_nanos(SESSION + SESSION / 3));
-                } else if self.rng.u32(..HALTS_PER_SESSION) == 0 {
-                    self.run.sleep(self.protocol.session() + self.protocol.session() / 3);
+                    thread::sleep(Duration::from_nanos(SESSION_TIMEOUT + SESSION_TIMEOUT / 3));
+                } else if self.rng.u32(..PAUSES_PER_SESSION_EXPIRY) == 0 {
+                    self.run.sleep_unless_workload_over(
+                        self.protocol.session_timeout() + self.protocol.session_timeout() / 3,
+                    );
                 } else {
-                    self.put_out();
-                    thread::sleep(3 * HEARTBEAT);
+                    self.leave_while_unresponsive();
+                    thread::sleep(3 * HEARTBEAT_INTERVAL);
                 }
-                Membership::Kept
+                MembershipStatus::Active
             }
         }
     }
 
-    /// Leaves the group, so that none of its earlier requests takes effect any more.
+    /// Leaves the group, so that none of the member's in-flight requests can take effect.
     fn leave(&mut self) {
-        let _ = self.coordinator.retry(&self.protocol.leave(), |code| vec![*code]);
-        self.forget_id();
+        let _ =
+            self.coordinator.call_with_retry(&self.protocol.leave_request(), |code| vec![*code]);
+        self.reset_identity();
     }
 
     fn has_long_session(&self) -> bool {
-        self.protocol.session() > Duration::from_nanos(SESSION)
+        self.protocol.session_timeout() > Duration::from_nanos(SESSION_TIMEOUT)
     }
 
-    /// Leaves in the name of a silent member, so that its group need not wait for the end of a long session.
-    fn put_out(&self) {
-        let mut coordinator = Client::to_coordinator(self.run, &self.group.name);
-        let _ = coordinator.retry(&self.protocol.leave(), |code| vec![*code]);
+    /// Leaves on behalf of an unresponsive member, so that the group need not wait for a long
+    /// session timeout.
+    fn leave_while_unresponsive(&self) {
+        let mut coordinator = Client::for_group_coordinator(self.run, &self.group.name);
+        let _ = coordinator.call_with_retry(&self.protocol.leave_request(), |code| vec![*code]);
     }
 
-    fn commit(&mut self, offsets: Vec<(KeyId, Offset)>) -> Membership {
-        let caller = self.caller();
-        if let Some(copier) = &mut self.copier {
-            copier.commit_offsets(caller, self.protocol.committer(), offsets);
-            // Else it goes on from what is committed.
-            return if copier.end(true) { Membership::Kept } else { Membership::Lost };
+    fn commit(&mut self, offsets: Vec<(KeyId, Offset)>) -> MembershipStatus {
+        let caller = self.operation_context();
+        if let Some(producer) = &mut self.producer {
+            producer.send_offsets(caller, self.protocol.group_metadata(), offsets);
+            // If the transaction does not commit, rejoin and resume from the committed offsets.
+            return if producer.end_transaction(true) {
+                MembershipStatus::Active
+            } else {
+                MembershipStatus::MustRejoin
+            };
         }
         let topics = &self.run.topics;
         let next = offsets.iter().map(|(key, offset)| (topics.partition(*key), offset + 1));
         let next: Vec<_> = next.collect();
-        let commit = self.protocol.commit(&next);
-        let index = self.run.invoke(caller, Action::Commit { offsets });
-        match self.coordinator.call(&commit, PATIENCE) {
+        let commit = self.protocol.commit_request(&next);
+        let index = self.run.record_invocation(caller, Action::Commit { offsets });
+        match self.coordinator.call(&commit, RESPONSE_TIMEOUT) {
             Ok(response) => {
                 let code = first_error(&response);
-                self.run.complete(index, outcome(code), |_| ());
-                if effect(code) != Effect::Refused {
-                    return Membership::Kept;
+                self.run.record_outcome(index, outcome_for_code(code), |_| ());
+                if classify_error(code) != ErrorClass::Rejected {
+                    return MembershipStatus::Active;
                 }
-                self.protocol.refused(code);
-                Membership::Lost
+                self.protocol.handle_error(code);
+                MembershipStatus::MustRejoin
             }
             Err(error) => {
-                self.run.complete(index, Outcome::Info(error.into()), |_| ());
-                // The commit may still be on its way, and must not overtake a later one.
+                self.run.record_outcome(index, Outcome::Info(error.into()), |_| ());
+                // The offset commit may still be in flight, and must not overwrite a later one.
                 self.leave();
-                Membership::Lost
+                MembershipStatus::MustRejoin
             }
         }
     }
 }
 
-/// Sends a request once. A response to `JoinGroup` may take as long as a session.
-fn ask<A>(
+/// Sends a request to the coordinator once, and converts a nonzero code to an error. The timeout
+/// includes a session timeout, because `JoinGroup` can block for that long.
+fn call_coordinator<A>(
     coordinator: &mut Client<'_>,
     request: &Request<A>,
     code: impl Fn(&A) -> ErrorCode,
-) -> Result<A, Error> {
-    let response = coordinator.call(request, PATIENCE + Duration::from_nanos(SESSION))?;
+) -> Result<A, OperationError> {
+    let response =
+        coordinator.call(request, RESPONSE_TIMEOUT + Duration::from_nanos(SESSION_TIMEOUT))?;
     match code(&response) {
         0 => Ok(response),
-        code => Err(error(code)),
+        code => Err(to_operation_error(code)),
     }
 }
 
-/// The first error in a response. 0 if there is none.
-pub(super) fn first_error<T>(response: &PerPartition<T>) -> ErrorCode {
-    codes(response).into_iter().find(|code| *code != 0).unwrap_or(0)
+/// Returns the first nonzero error code in a response, or 0.
+pub(super) fn first_error<T>(response: &PartitionResults<T>) -> ErrorCode {
+    error_codes(response).into_iter().find(|code| *code != 0).unwrap_or(0)
 }
 
-/// Asks for the committed offsets of all groups at the end of a run.
-pub(super) fn list_committed(run: &SharedRun, groups: &[Group]) {
-    let caller = Caller { process: run.new_process(), last: true, ..Caller::default() };
-    let groups = groups.iter().map(|group| (run.topics.of_group(group.number), &group.name));
+/// Fetches and records the committed offsets of all groups at the end of a run.
+pub(super) fn record_final_offsets(run: &SharedRunState, groups: &[ConsumerGroup]) {
+    let caller = OperationContext {
+        process: run.next_process_number(),
+        is_final: true,
+        ..OperationContext::default()
+    };
+    let groups = groups.iter().map(|group| (run.topics.group_keys(group.number), &group.name));
     let groups: Vec<_> = groups.collect();
-    let all: Vec<KeyId> = groups.iter().flat_map(|(keys, _)| keys.clone()).collect();
+    let all_keys: Vec<KeyId> = groups.iter().flat_map(|(keys, _)| keys.clone()).collect();
     let assign = |committed| Action::Assign {
-        keys: all.clone(),
+        keys: all_keys.clone(),
         from_beginning: false,
         committed,
         positions: Vec::new(),
     };
-    let index = run.invoke(caller, assign(Vec::new()));
+    let index = run.record_invocation(caller, assign(Vec::new()));
     let mut committed_offsets = Vec::new();
     for (keys, name) in groups {
         let request = requests::offset_fetch(name, &run.topics.partitions(&keys));
-        match Client::to_coordinator(run, name).retry(&request, codes) {
-            Err(error) => return run.complete(index, Outcome::Info(error), |_| ()),
+        match Client::for_group_coordinator(run, name).call_with_retry(&request, error_codes) {
+            Err(error) => return run.record_outcome(index, Outcome::Info(error), |_| ()),
             Ok(response) => {
                 let committed = response.into_iter().filter(|(_, (_, next))| *next >= 0);
-                committed_offsets.extend(
-                    committed.filter_map(|(of, (_, next))| Some((run.topics.key(&of)?, next - 1))),
-                );
+                committed_offsets.extend(committed.filter_map(|(partition, (_, next))| {
+                    Some((run.topics.key_of(&partition)?, next - 1))
+                }));
             }
         }
     }
-    run.complete(index, Outcome::Ok, |operation| operation.action = assign(committed_offsets));
+    run.record_outcome(index, Outcome::Ok, |operation| {
+        operation.action = assign(committed_offsets);
+    });
 }

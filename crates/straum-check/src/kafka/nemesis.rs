@@ -1,113 +1,122 @@
-//! The faults of a machine in the course of a run.
+//! The nemesis, which injects scheduled faults into one broker and records them in the history.
 
 use std::io;
 use std::net::SocketAddr;
 
-use super::fault::{Kind, Schedule, Step};
-use super::machine::Machine;
-use super::run::SharedRun;
+use super::fault::{BrokerFaultKind, BrokerFaultSchedule, BrokerFaultStep};
+use super::machine::BrokerMachine;
+use super::run::SharedRunState;
 use crate::time::Nanos;
 
-/// Which brokers are paused. A coordinator failover overrides the schedules, because another broker must run to take over.
+/// The rule that decides which brokers are paused. A coordinator failover test overrides the
+/// schedules, because another broker must be running to take over.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Pauses {
+pub(super) enum PauseMode {
     #[default]
     Scheduled,
+    /// No broker is paused.
     Suspended,
-    /// The broker with this address for clients.
+    /// Only the broker with this client address is paused.
     Only(SocketAddr),
 }
 
 pub(super) struct Nemesis<'a> {
-    machine: &'a mut Machine,
-    schedule: Schedule,
+    machine: &'a mut BrokerMachine,
+    schedule: BrokerFaultSchedule,
     is_pause_scheduled: bool,
     is_paused: bool,
     /// The active faults, with their indexes in the history.
-    active: Vec<(Kind, usize)>,
-    /// The faults that are over once the broker responds, by their indexes in the history.
-    ending: Vec<usize>,
+    active: Vec<(BrokerFaultKind, usize)>,
+    /// The history indexes of healed faults. They are recorded as ended once the broker responds.
+    recovering: Vec<usize>,
 }
 
 impl<'a> Nemesis<'a> {
-    pub(super) fn new(machine: &'a mut Machine, schedule: Schedule) -> Self {
+    pub(super) fn new(machine: &'a mut BrokerMachine, schedule: BrokerFaultSchedule) -> Self {
         Self {
             machine,
             schedule,
             is_pause_scheduled: false,
             is_paused: false,
             active: Vec::new(),
-            ending: Vec::new(),
+            recovering: Vec::new(),
         }
     }
 
-    /// Begins and ends the faults that are due.
+    /// Injects and heals the faults that are due.
     ///
     /// # Errors
-    /// When the system fails, or the broker has ended by itself.
-    pub(super) fn step(&mut self, run: &SharedRun, elapsed: Nanos) -> io::Result<()> {
+    /// Fails if a system call fails or the broker has exited unexpectedly.
+    pub(super) fn tick(&mut self, run: &SharedRunState, elapsed: Nanos) -> io::Result<()> {
         while let Some(step) = self.schedule.take_due(elapsed) {
-            if step.kind() == Kind::Pause {
-                self.is_pause_scheduled = !step.heals();
+            if step.kind() == BrokerFaultKind::Pause {
+                self.is_pause_scheduled = !step.is_heal();
             } else {
                 self.apply(run, step)?;
             }
         }
-        let pauses = run.state().pauses;
-        let is_paused = match pauses {
-            Pauses::Scheduled => self.is_pause_scheduled,
-            Pauses::Suspended => false,
-            Pauses::Only(address) => address == self.machine.addresses().1,
+        let pause_mode = run.state().pause_mode;
+        let is_paused = match pause_mode {
+            PauseMode::Scheduled => self.is_pause_scheduled,
+            PauseMode::Suspended => false,
+            PauseMode::Only(address) => address == self.machine.addresses().1,
         };
         if is_paused != self.is_paused {
             self.is_paused = is_paused;
             self.apply(
                 run,
-                if is_paused { Step::Begin(Kind::Pause) } else { Step::End(Kind::Pause) },
+                if is_paused {
+                    BrokerFaultStep::Inject(BrokerFaultKind::Pause)
+                } else {
+                    BrokerFaultStep::Heal(BrokerFaultKind::Pause)
+                },
             )?;
         }
-        // A broker that is down or halted would delay the response.
-        let can_respond =
-            !self.active.iter().any(|(kind, _)| kind.takes_down() || *kind == Kind::Pause);
-        if !self.ending.is_empty() && can_respond && self.machine.is_ready() {
-            self.ending.drain(..).for_each(|fault| run.end_fault(fault));
+        // Probing a broker that is down or paused would block.
+        let can_respond = !self
+            .active
+            .iter()
+            .any(|(kind, _)| kind.takes_broker_down() || *kind == BrokerFaultKind::Pause);
+        if !self.recovering.is_empty() && can_respond && self.machine.is_ready() {
+            self.recovering.drain(..).for_each(|fault| run.record_fault_end(fault));
         }
-        match self.machine.ended()? {
-            Some(status) => Err(io::Error::other(format!("the broker ended by itself: {status}"))),
+        match self.machine.poll_unexpected_exit()? {
+            Some(status) => Err(io::Error::other(format!("broker exited unexpectedly: {status}"))),
             None => Ok(()),
         }
     }
 
-    fn apply(&mut self, run: &SharedRun, step: Step) -> io::Result<()> {
-        let from_ns = run.now(); // stopping a broker may take long
-        let has_effect = self.machine.apply(step)?;
+    fn apply(&mut self, run: &SharedRunState, step: BrokerFaultStep) -> io::Result<()> {
+        let from_ns = run.now(); // taken first, because stopping a broker can be slow
+        let has_effect = self.machine.apply_fault_step(step)?;
         let kind = step.kind();
-        if step.heals() {
-            let over = self.active.extract_if(.., |(of, _)| *of == kind);
-            self.ending.extend(over.map(|(_, fault)| fault));
+        if step.is_heal() {
+            let healed = self.active.extract_if(.., |(active_kind, _)| *active_kind == kind);
+            self.recovering.extend(healed.map(|(_, fault)| fault));
         } else if has_effect {
-            let fault = run.begin_fault(from_ns, (kind.noun(), step.to_string()), None);
+            let fault =
+                run.record_fault_start(from_ns, (kind.display_name(), step.to_string()), None);
             self.active.push((kind, fault));
         }
         Ok(())
     }
 
-    /// Ends all faults.
+    /// Heals all faults.
     ///
     /// # Errors
-    /// As [`step`](Self::step).
+    /// See [`tick`](Self::tick).
     pub(super) fn heal(&mut self) -> io::Result<()> {
         self.machine.heal_all()
     }
 
-    /// Waits until the healed broker responds, and records the end of its faults.
+    /// Waits for the healed broker to respond, then records its faults as ended.
     ///
     /// # Errors
-    /// As [`step`](Self::step).
-    pub(super) fn wait_for_recovery(mut self, run: &SharedRun) -> io::Result<()> {
+    /// See [`tick`](Self::tick).
+    pub(super) fn wait_for_recovery(mut self, run: &SharedRunState) -> io::Result<()> {
         self.machine.wait_until_ready(|| false)?;
-        self.ending.extend(self.active.drain(..).map(|(_, fault)| fault));
-        self.ending.drain(..).for_each(|fault| run.end_fault(fault));
+        self.recovering.extend(self.active.drain(..).map(|(_, fault)| fault));
+        self.recovering.drain(..).for_each(|fault| run.record_fault_end(fault));
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! An idempotent producer with five requests in flight. It retries as Kafka's own does: in order, with the same
-//! sequence numbers.
+//! An idempotent producer with up to five requests in flight. Like the Java client, it retries in
+//! order and with the same sequence numbers.
 //!
 //! Source: Kafka's `Sender` and `TransactionManager`.
 
@@ -11,327 +11,372 @@ use std::time::{Duration, Instant, SystemTime};
 
 use fastrand::Rng;
 
-use super::batch::{self, Sequence};
-use super::client::{Client, PATIENCE, error};
-use super::compacted::keyed;
-use super::connection::{Connection, RequestError, read};
-use super::errors::{Effect, effect};
-use super::leaders::{Leaders, NOT_LEADER_OR_FOLLOWER};
+use super::batch::{self, ProducerSequence};
+use super::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
+use super::compacted::derive_keyed_record;
+use super::connection::{Connection, RequestError, decode_response};
+use super::errors::{ErrorClass, classify_error};
+use super::leaders::{LeaderCache, NOT_LEADER_OR_FOLLOWER};
 use super::requests::{self, ErrorCode, Request};
-use super::run::{Caller, SharedRun, back_off};
-use crate::history::{ABANDONED, Action, Error, KeyId, Offset, Outcome};
+use super::run::{OperationContext, SharedRunState, back_off};
+use crate::history::{ABANDONED, Action, KeyId, Offset, OperationError, Outcome};
 
-/// `max.in.flight.requests.per.connection`. A broker knows the last five batches of a producer.
+/// `max.in.flight.requests.per.connection`. A broker deduplicates only a producer's last five
+/// batches.
 const MAX_IN_FLIGHT: usize = 5;
 
-/// The largest number of batches without a response.
-const MAX_BATCHES: usize = 50;
+/// The maximum number of unacknowledged batches.
+const MAX_PENDING_BATCHES: usize = 50;
 
-/// The largest number of messages in a batch.
-const MAX_MESSAGES: usize = 4;
+const MAX_MESSAGES_PER_BATCH: usize = 4;
 
-/// A producer crashes after one batch in so many.
+/// The mean number of batches per injected producer crash.
 const BATCHES_PER_CRASH: u32 = 500;
 
-/// The time for which a producer waits for a response before it sends again.
-const RECEIVE_TIME: Duration = Duration::from_millis(10);
+/// How long the producer waits for a response before it returns to sending.
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(10);
 
 const OUT_OF_ORDER_SEQUENCE_NUMBER: ErrorCode = 45;
 pub(super) const DUPLICATE_SEQUENCE_NUMBER: ErrorCode = 46;
 
-/// The time, in milliseconds since 1970.
-pub(super) fn time_ms() -> i64 {
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since_1970.as_millis()).unwrap_or(0)
+/// Returns the current Unix time in milliseconds.
+pub(super) fn unix_time_ms() -> i64 {
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_epoch.as_millis()).unwrap_or(0)
 }
 
-pub(super) struct Producer<'r> {
-    run: &'r SharedRun,
+pub(super) struct IdempotentProducer<'r> {
+    run: &'r SharedRunState,
     rng: Rng,
-    /// The mean time between two batches.
+    /// The mean time between batches.
     interval: Duration,
-    next_at: Instant,
+    next_batch_at: Instant,
     process: u32,
     connection: Option<Connection>,
-    /// The broker to which the connection leads, if leaders matter. It sends to one after the other.
+    /// The leader that `connection` is for, with leader routing. The producer sends to one leader
+    /// at a time.
     leader: Option<SocketAddr>,
-    /// The producer id and its epoch.
-    identity: Option<(i64, i16)>,
+    producer_id_and_epoch: Option<(i64, i16)>,
     /// The next sequence number of each log.
     sequences: HashMap<KeyId, i32>,
-    /// The logs to which only one batch at a time is sent: before the first response, and after an error.
-    one_at_a_time: HashSet<KeyId>,
-    /// The batches that are not acknowledged, the oldest first.
-    batches: VecDeque<Batch>,
-    /// The requests in flight, in order: correlation id, time of sending, first message.
+    /// The logs limited to one batch in flight. A log is limited until its first acknowledgment,
+    /// and again after an error.
+    single_flight_logs: HashSet<KeyId>,
+    /// The unacknowledged batches, oldest first.
+    batches: VecDeque<PendingBatch>,
+    /// The in-flight requests in send order, as `(correlation ID, send time, first value)`.
     in_flight: VecDeque<(i32, Instant, u64)>,
 }
 
-struct Batch {
+struct PendingBatch {
     key: KeyId,
     request: Request<(ErrorCode, Offset)>,
     first_sequence: i32,
     values: Vec<u64>,
-    /// The operations in the history, one for each message, once the batch was sent.
+    /// The history index of each message's operation. Empty until the batch is first sent.
     operations: Vec<usize>,
     is_in_flight: bool,
-    /// Whether it may have been appended without a response.
+    /// Whether an attempt with an indeterminate outcome may have appended the batch.
     may_be_appended: bool,
 }
 
-impl Batch {
-    /// Records the sends of its messages.
-    fn begin(&mut self, run: &SharedRun, process: u32) {
+impl PendingBatch {
+    /// Records a `send` invocation for each message.
+    fn record_invocations(&mut self, run: &SharedRunState, process: u32) {
         let send = |(sequence, &value)| {
-            let caller = Caller { process, sequence: Some(sequence), ..Caller::default() };
-            let record = run.topics.is_compacted(self.key).then(|| keyed(value));
-            run.invoke(caller, Action::Send { key: self.key, value, offset: None, record })
+            let caller = OperationContext {
+                process,
+                sequence: Some(sequence),
+                ..OperationContext::default()
+            };
+            let record = run.topics.is_compacted(self.key).then(|| derive_keyed_record(value));
+            run.record_invocation(
+                caller,
+                Action::Send { key: self.key, value, offset: None, record },
+            )
         };
         self.operations = (self.first_sequence..).zip(&self.values).map(send).collect();
     }
 }
 
-impl Drop for Producer<'_> {
+impl Drop for IdempotentProducer<'_> {
     fn drop(&mut self) {
-        self.run.producers.fetch_sub(1, Ordering::SeqCst);
+        self.run.active_producers.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl<'r> Producer<'r> {
-    /// A producer with this mean number of messages a second.
-    pub(super) fn new(run: &'r SharedRun, rate: f64, seed: u64) -> Self {
-        #[expect(clippy::cast_precision_loss, reason = "it is very small")]
-        let per_batch = (MAX_MESSAGES + 1) as f64 / 2.0;
-        run.producers.fetch_add(1, Ordering::SeqCst);
+impl<'r> IdempotentProducer<'r> {
+    /// Creates a producer that sends `rate` messages per second on average.
+    pub(super) fn new(run: &'r SharedRunState, rate: f64, seed: u64) -> Self {
+        #[expect(clippy::cast_precision_loss, reason = "the batch size is small")]
+        let per_batch = (MAX_MESSAGES_PER_BATCH + 1) as f64 / 2.0;
+        run.active_producers.fetch_add(1, Ordering::SeqCst);
         Self {
             run,
             rng: Rng::with_seed(seed),
             interval: Duration::try_from_secs_f64(per_batch / rate).unwrap_or(Duration::MAX),
-            next_at: Instant::now(),
-            process: run.new_process(),
+            next_batch_at: Instant::now(),
+            process: run.next_process_number(),
             connection: None,
             leader: None,
-            identity: None,
+            producer_id_and_epoch: None,
             sequences: HashMap::new(),
-            one_at_a_time: run.topics.keys().into_iter().collect(),
+            single_flight_logs: run.topics.all_keys().into_iter().collect(),
             batches: VecDeque::new(),
             in_flight: VecDeque::new(),
         }
     }
 
-    /// Sends until the workload is over, and then until all is acknowledged or the run gives up.
-    pub(super) fn work(mut self) {
-        while !self.run.is_finishing() || !self.batches.is_empty() {
-            if self.run.gives_up() {
-                return self.start_over(&Error { code: 0, text: "no good answer".into() });
+    /// Produces until the workload ends, then waits until every batch is acknowledged or the run's
+    /// deadline passes.
+    pub(super) fn run(mut self) {
+        while !self.run.is_workload_over() || !self.batches.is_empty() {
+            if self.run.is_past_deadline() {
+                return self
+                    .restart(&OperationError { code: 0, text: "no definite response".into() });
             }
-            let Some((id, epoch)) = self.producer_id() else {
+            let Some((id, epoch)) = self.ensure_producer_id() else {
                 back_off();
                 continue;
             };
-            self.make_due_batches((id, epoch));
-            if let Err(error) = self.send().and_then(|()| self.receive()) {
-                self.run.record_malformed(&error);
-                self.disconnected();
+            self.enqueue_due_batches((id, epoch));
+            if let Err(error) = self.send_batches().and_then(|()| self.poll_response()) {
+                self.run.record_malformed_response(&error);
+                self.handle_disconnect();
                 back_off();
             }
         }
     }
 
-    fn producer_id(&mut self) -> Option<(i64, i16)> {
-        if self.identity.is_none() {
-            let response = Client::new(self.run).call(&requests::init_producer_id(), PATIENCE);
+    fn ensure_producer_id(&mut self) -> Option<(i64, i16)> {
+        if self.producer_id_and_epoch.is_none() {
+            let response =
+                Client::new(self.run).call(&requests::init_producer_id(), RESPONSE_TIMEOUT);
             if let Ok((0, id, epoch)) = response {
-                self.identity = Some((id, epoch));
+                self.producer_id_and_epoch = Some((id, epoch));
             }
         }
-        self.identity
+        self.producer_id_and_epoch
     }
 
-    /// Makes the batches that are due by now.
-    fn make_due_batches(&mut self, identity: (i64, i16)) {
+    /// Enqueues the batches that are due at the target rate.
+    fn enqueue_due_batches(&mut self, identity: (i64, i16)) {
         let now = Instant::now();
-        self.next_at = self.next_at.max(now.checked_sub(Duration::from_secs(1)).unwrap_or(now));
-        while self.next_at <= now && self.batches.len() < MAX_BATCHES && !self.run.is_finishing() {
-            self.next_at += self.interval.mul_f64(2.0 * self.rng.f64());
+        self.next_batch_at =
+            self.next_batch_at.max(now.checked_sub(Duration::from_secs(1)).unwrap_or(now));
+        while self.next_batch_at <= now
+            && self.batches.len() < MAX_PENDING_BATCHES
+            && !self.run.is_workload_over()
+        {
+            self.next_batch_at += self.interval.mul_f64(2.0 * self.rng.f64());
             if self.rng.u32(..BATCHES_PER_CRASH) == 0 {
                 return self.crash();
             }
-            let keys = self.run.topics.keys();
+            let keys = self.run.topics.all_keys();
             let key = keys[self.rng.usize(..keys.len())];
-            let count = 1 + self.rng.usize(..MAX_MESSAGES);
-            let batch = self.make_batch(identity, key, count);
+            let count = 1 + self.rng.usize(..MAX_MESSAGES_PER_BATCH);
+            let batch = self.build_batch(identity, key, count);
             self.batches.push_back(batch);
         }
     }
 
-    fn make_batch(&mut self, (producer_id, epoch): (i64, i16), key: KeyId, count: usize) -> Batch {
-        let values: Vec<u64> = (0..count).map(|_| self.run.next_value()).collect();
+    fn build_batch(
+        &mut self,
+        (producer_id, epoch): (i64, i16),
+        key: KeyId,
+        count: usize,
+    ) -> PendingBatch {
+        let values: Vec<u64> = (0..count).map(|_| self.run.next_message_value()).collect();
         let next = self.sequences.entry(key).or_default();
         let first_sequence = *next;
         *next += i32::try_from(count).unwrap_or(0);
-        let sequence =
-            Sequence { producer_id, epoch, first: first_sequence, in_transaction: false };
-        let records = batch::write(sequence, time_ms(), &values, self.run.topics.is_compacted(key));
-        let timeout_ms = i32::try_from(PATIENCE.as_millis()).unwrap_or(i32::MAX);
+        let sequence = ProducerSequence {
+            producer_id,
+            epoch,
+            base_sequence: first_sequence,
+            is_transactional: false,
+        };
+        let records =
+            batch::encode(sequence, unix_time_ms(), &values, self.run.topics.is_compacted(key));
+        let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
         let request = requests::produce(&self.run.topics.partition(key), &records, timeout_ms);
         let (operations, is_in_flight, may_be_appended) = (Vec::new(), false, false);
-        Batch { key, request, first_sequence, values, operations, is_in_flight, may_be_appended }
+        PendingBatch {
+            key,
+            request,
+            first_sequence,
+            values,
+            operations,
+            is_in_flight,
+            may_be_appended,
+        }
     }
 
-    /// The leader of a log, if leaders matter.
-    fn leader(&self, key: KeyId) -> Option<SocketAddr> {
-        self.run.leaders.as_ref()?.of(self.run, &self.run.topics.partition(key))
+    /// Returns the leader of a log, or `None` if it is unknown or leader routing is disabled.
+    fn leader_of(&self, key: KeyId) -> Option<SocketAddr> {
+        self.run.leaders.as_ref()?.leader_of(self.run, &self.run.topics.partition(key))
     }
 
-    /// Turns to the leader of the oldest batch, once all responses of another one are there.
-    fn turn_to_leader(&mut self) {
+    /// Switches to the leader of the oldest batch, once no requests are in flight.
+    fn switch_leader(&mut self) {
         let Some(oldest) = self.batches.front().filter(|_| self.in_flight.is_empty()) else {
             return;
         };
-        let leader = self.leader(oldest.key);
+        let leader = self.leader_of(oldest.key);
         if self.leader != leader {
             (self.leader, self.connection) = (leader, None);
         }
     }
 
-    fn send(&mut self) -> Result<(), RequestError> {
-        self.turn_to_leader();
+    fn send_batches(&mut self) -> Result<(), RequestError> {
+        self.switch_leader();
         let keys = self.batches.iter().map(|batch| batch.key);
-        let elsewhere: HashSet<KeyId> =
-            keys.filter(|key| self.leader(*key) != self.leader).collect();
+        let on_other_leaders: HashSet<KeyId> =
+            keys.filter(|key| self.leader_of(*key) != self.leader).collect();
         let mut blocked = HashSet::new();
-        for batch in self.batches.iter_mut().filter(|batch| !elsewhere.contains(&batch.key)) {
+        for batch in self.batches.iter_mut().filter(|batch| !on_other_leaders.contains(&batch.key))
+        {
             if self.in_flight.len() >= MAX_IN_FLIGHT {
                 break;
             }
-            let is_alone = self.one_at_a_time.contains(&batch.key);
+            let is_single_flight = self.single_flight_logs.contains(&batch.key);
             if !batch.is_in_flight && !blocked.contains(&batch.key) {
                 let connection = match &mut self.connection {
                     Some(connection) => connection,
                     none => {
-                        let address = self.leader.unwrap_or_else(|| self.run.address());
+                        let address = self.leader.unwrap_or_else(|| self.run.next_broker_address());
                         none.insert(Connection::open(address)?)
                     }
                 };
                 if batch.operations.is_empty() {
-                    batch.begin(self.run, self.process);
+                    batch.record_invocations(self.run, self.process);
                 }
                 batch.is_in_flight = true;
-                let number = connection.send(&batch.request)?;
-                self.in_flight.push_back((number, Instant::now(), batch.values[0]));
+                let correlation_id = connection.send(&batch.request)?;
+                self.in_flight.push_back((correlation_id, Instant::now(), batch.values[0]));
             }
-            if is_alone {
+            if is_single_flight {
                 blocked.insert(batch.key);
             }
         }
         Ok(())
     }
 
-    /// Takes the next response, if it comes soon.
-    fn receive(&mut self) -> Result<(), RequestError> {
-        let (Some(connection), Some(&(number, sent_at, first))) =
+    /// Handles the next response if it arrives within `RECEIVE_TIMEOUT`.
+    fn poll_response(&mut self) -> Result<(), RequestError> {
+        let (Some(connection), Some(&(correlation_id, sent_at, first_value))) =
             (&mut self.connection, self.in_flight.front())
         else {
-            thread::sleep(RECEIVE_TIME);
+            thread::sleep(RECEIVE_TIMEOUT);
             return Ok(());
         };
-        let Some(response) = connection.receive(number, Instant::now() + RECEIVE_TIME)? else {
-            if sent_at.elapsed() < PATIENCE {
+        let Some(response) =
+            connection.receive(correlation_id, Instant::now() + RECEIVE_TIMEOUT)?
+        else {
+            if sent_at.elapsed() < RESPONSE_TIMEOUT {
                 return Ok(());
             }
             return Err(RequestError::Connection(std::io::ErrorKind::TimedOut.into()));
         };
-        let Some(place) = self.batches.iter().position(|batch| batch.values[0] == first) else {
+        let Some(index) = self.batches.iter().position(|batch| batch.values[0] == first_value)
+        else {
             return Ok(());
         };
-        let (code, offset) = read(&self.batches[place].request, &response)?;
+        let (code, offset) = decode_response(&self.batches[index].request, &response)?;
         self.in_flight.pop_front();
-        self.batches[place].is_in_flight = false;
-        self.responded(place, code, offset);
+        self.batches[index].is_in_flight = false;
+        self.handle_response(index, code, offset);
         Ok(())
     }
 
-    fn responded(&mut self, place: usize, code: ErrorCode, offset: Offset) {
-        let key = self.batches[place].key;
+    fn handle_response(&mut self, index: usize, code: ErrorCode, offset: Offset) {
+        let key = self.batches[index].key;
         if code == DUPLICATE_SEQUENCE_NUMBER || (code == 0 && offset < 0) {
-            let text = "it is there, and the broker has forgotten where".into();
-            let outcome = Outcome::Info(Error { code: code.into(), text });
-            let batch = self.batches.remove(place);
-            return self.complete(batch, |_| outcome.clone());
+            let text = "already appended, but the broker returned no offset".into();
+            let outcome = Outcome::Info(OperationError { code: code.into(), text });
+            let batch = self.batches.remove(index);
+            return self.complete_batches(batch, |_| outcome.clone());
         }
-        let is_oldest = !self.batches.iter().take(place).any(|batch| batch.key == key);
-        match effect(code) {
-            Effect::Done => self.acknowledged(place, offset),
-            Effect::NotNow | Effect::Unsure => {
+        let is_oldest = !self.batches.iter().take(index).any(|batch| batch.key == key);
+        match classify_error(code) {
+            ErrorClass::Success => self.handle_ack(index, offset),
+            ErrorClass::Retriable | ErrorClass::Indeterminate => {
                 if code == NOT_LEADER_OR_FOLLOWER {
-                    self.run.leaders.iter().for_each(Leaders::forget);
+                    self.run.leaders.iter().for_each(LeaderCache::invalidate);
                 }
-                self.batches[place].may_be_appended |= effect(code) == Effect::Unsure;
-                self.one_at_a_time.insert(key);
+                self.batches[index].may_be_appended |=
+                    classify_error(code) == ErrorClass::Indeterminate;
+                self.single_flight_logs.insert(key);
                 back_off();
             }
-            // An earlier batch must come first.
-            Effect::Refused if code == OUT_OF_ORDER_SEQUENCE_NUMBER && !is_oldest => {
-                self.one_at_a_time.insert(key);
+            // An earlier batch must be retried first.
+            ErrorClass::Rejected if code == OUT_OF_ORDER_SEQUENCE_NUMBER && !is_oldest => {
+                self.single_flight_logs.insert(key);
             }
-            Effect::Refused => self.start_over(&error(code)),
+            ErrorClass::Rejected => self.restart(&to_operation_error(code)),
         }
     }
 
-    fn acknowledged(&mut self, place: usize, offset: Offset) {
-        let Some(batch) = self.batches.remove(place) else { return };
-        self.one_at_a_time.remove(&batch.key);
-        for (operation, at) in batch.operations.into_iter().zip(offset..) {
-            self.run.complete(operation, Outcome::Ok, |operation| {
+    fn handle_ack(&mut self, index: usize, offset: Offset) {
+        let Some(batch) = self.batches.remove(index) else { return };
+        self.single_flight_logs.remove(&batch.key);
+        for (operation, assigned_offset) in batch.operations.into_iter().zip(offset..) {
+            self.run.record_outcome(operation, Outcome::Ok, |operation| {
                 if let Action::Send { offset, .. } = &mut operation.action {
-                    *offset = Some(at);
+                    *offset = Some(assigned_offset);
                 }
             });
         }
     }
 
-    fn complete(
+    fn complete_batches(
         &self,
-        batches: impl IntoIterator<Item = Batch>,
-        outcome: impl Fn(&Batch) -> Outcome,
+        batches: impl IntoIterator<Item = PendingBatch>,
+        outcome: impl Fn(&PendingBatch) -> Outcome,
     ) {
         for batch in batches {
             for &operation in &batch.operations {
-                self.run.complete(operation, outcome(&batch), |_| ());
+                self.run.record_outcome(operation, outcome(&batch), |_| ());
             }
         }
     }
 
-    /// Notes that the requests in flight may have taken effect or not.
-    fn disconnected(&mut self) {
-        self.run.leaders.iter().for_each(Leaders::forget);
+    /// Drops the connection and marks every in-flight batch as possibly appended.
+    fn handle_disconnect(&mut self) {
+        self.run.leaders.iter().for_each(LeaderCache::invalidate);
         self.connection = None;
         self.in_flight.clear();
         for batch in self.batches.iter_mut().filter(|batch| batch.is_in_flight) {
             (batch.is_in_flight, batch.may_be_appended) = (false, true);
-            self.one_at_a_time.insert(batch.key);
+            self.single_flight_logs.insert(batch.key);
         }
     }
 
     fn crash(&mut self) {
         let process = self.process;
-        self.start_over(&Error { code: ABANDONED, text: "the producer crashed".into() });
-        self.run.record(Caller { process, ..Caller::default() }, Action::Crash);
+        self.restart(&OperationError { code: ABANDONED, text: "producer crashed".into() });
+        self.run.record_local_operation(
+            OperationContext { process, ..OperationContext::default() },
+            Action::Crash,
+        );
     }
 
-    /// Gives up all batches that are not acknowledged, and continues as another producer.
-    fn start_over(&mut self, reason: &Error) {
+    /// Abandons all unacknowledged batches and continues as a new process with a new producer ID.
+    fn restart(&mut self, reason: &OperationError) {
         let batches = std::mem::take(&mut self.batches);
-        self.complete(batches, |batch| {
-            let may_be_there = batch.may_be_appended || batch.is_in_flight;
-            if may_be_there { Outcome::Info(reason.clone()) } else { Outcome::Fail(reason.clone()) }
+        self.complete_batches(batches, |batch| {
+            let is_indeterminate = batch.may_be_appended || batch.is_in_flight;
+            if is_indeterminate {
+                Outcome::Info(reason.clone())
+            } else {
+                Outcome::Fail(reason.clone())
+            }
         });
         self.connection = None;
         self.in_flight.clear();
-        self.identity = None;
+        self.producer_id_and_epoch = None;
         self.sequences.clear();
-        self.one_at_a_time = self.run.topics.keys().into_iter().collect();
-        self.process = self.run.new_process();
+        self.single_flight_logs = self.run.topics.all_keys().into_iter().collect();
+        self.process = self.run.next_process_number();
     }
 }

@@ -1,4 +1,4 @@
-//! The network between clients and a broker. It passes frames on, or makes them late or lose them.
+//! A TCP proxy between the clients and a broker that can delay, drop or truncate frames.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write as _};
@@ -9,92 +9,92 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-/// The time in which the broker must accept a connection.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// The largest size of a frame, in bytes.
-const FRAME_BYTES: u32 = 256 * 1024 * 1024;
-/// The delay of a late frame, in milliseconds.
+/// The timeout for connecting to the broker.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_FRAME_BYTES: u32 = 256 * 1024 * 1024;
+/// The range of delays for a delayed frame.
 const DELAY_MS: std::ops::RangeInclusive<u64> = 10..=500;
 
-/// A proxy in the broker's place. Dropping it closes all connections.
+/// A fault-injecting proxy in front of one broker. Dropping it closes all connections.
 #[derive(Debug)]
-pub(crate) struct Proxy {
+pub(crate) struct FaultProxy {
     address: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyInner>,
     acceptor: Option<thread::JoinHandle<()>>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ProxyInner {
     broker: SocketAddr,
     seed: u64,
-    state: Mutex<State>,
-    /// Notified of each change of the state.
+    state: Mutex<ProxyState>,
+    /// Notified when a fault heals, a connection closes or the proxy shuts down.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// Whether the network is faulty.
+struct ProxyState {
+    /// Whether a network fault is active.
     is_faulty: bool,
     closed: bool,
     accepted: u64,
-    /// The open connections, by number.
+    /// The open connections, by ID.
     open: HashMap<u64, ProxiedConnection>,
 }
 
 #[derive(Clone, Debug)]
 struct ProxiedConnection {
     client: Arc<TcpStream>,
-    /// None until the broker has accepted it.
+    /// `None` until the broker accepts the connection.
     broker: Option<Arc<TcpStream>>,
 }
 
-/// The fate of a frame.
+/// The action that the proxy takes on a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
-    Passed,
-    Late(Duration),
-    /// It comes when the fault is over.
-    Held,
-    /// It never comes, but the connection stays open until the fault is over.
-    Missing,
-    /// It never comes, and the connection is closed. If it is a response, its request has taken effect.
-    Lost,
-    /// Only half of it comes, and the connection is closed.
-    Halved,
+enum FrameAction {
+    Forward,
+    Delay(Duration),
+    /// Delivers the frame when the fault heals.
+    Hold,
+    /// Drops the frame, but keeps the connection open until the fault heals.
+    Blackhole,
+    /// Drops the frame and closes the connection. If the frame is a response, its request has taken
+    /// effect.
+    Disconnect,
+    /// Delivers half of the frame and closes the connection.
+    Truncate,
 }
 
-impl Proxy {
-    /// Starts a proxy at a port of its own, without faults.
+impl FaultProxy {
+    /// Starts a proxy on an ephemeral port, with no active fault.
     pub(crate) fn new(broker: SocketAddr, seed: u64) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
         let (state, changed) = (Mutex::default(), Condvar::new());
-        let shared = Arc::new(Shared { broker, seed, state, changed });
+        let shared = Arc::new(ProxyInner { broker, seed, state, changed });
         let for_thread = Arc::clone(&shared);
-        let acceptor = thread::Builder::new().spawn(move || accept(&listener, &for_thread))?;
+        let acceptor = thread::Builder::new().spawn(move || accept_loop(&listener, &for_thread))?;
         Ok(Self { address, shared, acceptor: Some(acceptor) })
     }
 
-    /// The address for clients.
+    /// Returns the address that clients connect to.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Begins the fault: some frames are late, held, lost or cut in half.
-    pub(crate) fn begin_fault(&self) {
+    /// Starts delaying, holding, dropping and truncating some frames.
+    pub(crate) fn inject_fault(&self) {
         self.shared.state().is_faulty = true;
     }
 
-    /// Ends the fault. Held frames are delivered, even if no client waits for them any more.
-    pub(crate) fn end_fault(&self) {
+    /// Heals the fault. Held frames are delivered even if their clients have timed out.
+    pub(crate) fn heal_fault(&self) {
         self.shared.state().is_faulty = false;
         self.shared.changed.notify_all();
     }
 }
 
-impl Drop for Proxy {
+impl Drop for FaultProxy {
     fn drop(&mut self) {
         let mut state = self.shared.state();
         state.closed = true;
@@ -112,13 +112,13 @@ impl Drop for Proxy {
 
 impl ProxiedConnection {
     fn close(&self) {
-        // It can only fail because it is closed.
+        // Shutdown fails only if the socket is already closed.
         let _ = self.client.shutdown(Shutdown::Both);
         let _ = self.broker.as_ref().map(|broker| broker.shutdown(Shutdown::Both));
     }
 }
 
-fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
+fn accept_loop(listener: &TcpListener, shared: &Arc<ProxyInner>) {
     for client in listener.incoming() {
         let mut state = shared.state();
         if state.closed {
@@ -126,49 +126,49 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
         }
         let Ok(client) = client.map(Arc::new) else {
             drop(state);
-            thread::sleep(Duration::from_millis(10)); // too many files are open; some will be closed
+            thread::sleep(Duration::from_millis(10)); // out of file descriptors; wait for some to close
             continue;
         };
         state.accepted += 1;
-        let number = state.accepted;
-        state.open.insert(number, ProxiedConnection { client, broker: None });
+        let id = state.accepted;
+        state.open.insert(id, ProxiedConnection { client, broker: None });
         drop(state);
         let for_thread = Arc::clone(shared);
-        if thread::Builder::new().spawn(move || for_thread.serve(number)).is_err() {
-            shared.forget(number);
+        if thread::Builder::new().spawn(move || for_thread.proxy_connection(id)).is_err() {
+            shared.remove_connection(id);
         }
     }
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl ProxyInner {
+    fn state(&self) -> MutexGuard<'_, ProxyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves a connection until it is closed.
-    fn serve(&self, number: u64) {
-        // Any error ends the connection.
-        let _ = self.connect(number).and_then(|(client, broker)| {
-            let seed = self.seed ^ number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    /// Proxies a connection until it closes.
+    fn proxy_connection(&self, id: u64) {
+        // Any error closes the connection.
+        let _ = self.connect_to_broker(id).and_then(|(client, broker)| {
+            let seed = self.seed ^ id.wrapping_mul(0x9E37_79B9_7F4A_7C15);
             let mut rng = Rng::with_seed(seed);
             let mut responses_rng = rng.fork();
             thread::scope(|scope| {
                 let responses =
-                    || self.pass_until_end(number, &broker, &client, &mut responses_rng);
+                    || self.forward_until_closed(id, &broker, &client, &mut responses_rng);
                 thread::Builder::new().spawn_scoped(scope, responses)?;
-                self.pass_until_end(number, &client, &broker, &mut rng);
+                self.forward_until_closed(id, &client, &broker, &mut rng);
                 Ok(())
             })
         });
-        self.forget(number);
+        self.remove_connection(id);
     }
 
-    fn connect(&self, number: u64) -> io::Result<(Arc<TcpStream>, Arc<TcpStream>)> {
-        let broker = Arc::new(TcpStream::connect_timeout(&self.broker, CONNECT_LIMIT)?);
+    fn connect_to_broker(&self, id: u64) -> io::Result<(Arc<TcpStream>, Arc<TcpStream>)> {
+        let broker = Arc::new(TcpStream::connect_timeout(&self.broker, CONNECT_TIMEOUT)?);
         broker.set_nodelay(true)?;
         let mut state = self.state();
         let closed = state.closed;
-        match state.open.get_mut(&number) {
+        match state.open.get_mut(&id) {
             Some(connection) if !closed => {
                 connection.client.set_nodelay(true)?;
                 connection.broker = Some(Arc::clone(&broker));
@@ -178,39 +178,48 @@ impl Shared {
         }
     }
 
-    fn forget(&self, number: u64) {
-        if let Some(connection) = self.state().open.remove(&number) {
+    fn remove_connection(&self, id: u64) {
+        if let Some(connection) = self.state().open.remove(&id) {
             connection.close();
         }
         self.changed.notify_all();
     }
 
-    /// Passes frames on in one direction, and closes both ends when either is closed.
-    fn pass_until_end(&self, number: u64, from: &TcpStream, to: &TcpStream, rng: &mut Rng) {
+    /// Forwards frames in one direction. Closes both sockets when either one closes.
+    fn forward_until_closed(&self, id: u64, from: &TcpStream, to: &TcpStream, rng: &mut Rng) {
         let mut frame = Vec::new();
         while read_frame(from, &mut frame).is_ok() {
-            let fate = if self.state().is_faulty { fate(rng) } else { Fate::Passed };
-            if self.pass(&frame, to, fate).is_err() {
+            let action = if self.state().is_faulty {
+                choose_frame_action(rng)
+            } else {
+                FrameAction::Forward
+            };
+            if self.forward_frame(&frame, to, action).is_err() {
                 break;
             }
         }
-        if let Some(connection) = self.state().open.get(&number) {
+        if let Some(connection) = self.state().open.get(&id) {
             connection.close();
         }
     }
 
-    /// Passes a frame on. Fails when the connection must be closed.
-    fn pass(&self, frame: &[u8], mut to: &TcpStream, fate: Fate) -> io::Result<()> {
-        match fate {
-            Fate::Passed => {}
-            Fate::Late(delay) => thread::sleep(delay),
-            Fate::Held => self.wait_for_end_of_fault(),
-            Fate::Missing => {
-                self.wait_for_end_of_fault();
+    /// Applies `action` to a frame. Returns an error if the connection must be closed.
+    fn forward_frame(
+        &self,
+        frame: &[u8],
+        mut to: &TcpStream,
+        action: FrameAction,
+    ) -> io::Result<()> {
+        match action {
+            FrameAction::Forward => {}
+            FrameAction::Delay(delay) => thread::sleep(delay),
+            FrameAction::Hold => self.wait_until_healed(),
+            FrameAction::Blackhole => {
+                self.wait_until_healed();
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            Fate::Lost => return Err(io::ErrorKind::ConnectionAborted.into()),
-            Fate::Halved => {
+            FrameAction::Disconnect => return Err(io::ErrorKind::ConnectionAborted.into()),
+            FrameAction::Truncate => {
                 to.write_all(&frame[..frame.len() / 2])?;
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
@@ -218,32 +227,33 @@ impl Shared {
         to.write_all(frame)
     }
 
-    fn wait_for_end_of_fault(&self) {
+    fn wait_until_healed(&self) {
         let state = self.state();
         drop(self.changed.wait_while(state, |state| state.is_faulty && !state.closed));
     }
 }
 
-/// Chooses the fate of a frame. Most are passed on, so that a connection gets to do something.
-fn fate(rng: &mut Rng) -> Fate {
+/// Chooses a random action for a frame. Most frames are forwarded, so that connections make
+/// progress.
+fn choose_frame_action(rng: &mut Rng) -> FrameAction {
     match rng.u32(..100) {
-        0 => Fate::Held,
-        1 => Fate::Missing,
-        2 => Fate::Halved,
-        3 | 4 => Fate::Lost,
-        5..16 => Fate::Late(Duration::from_millis(rng.u64(DELAY_MS))),
-        _ => Fate::Passed,
+        0 => FrameAction::Hold,
+        1 => FrameAction::Blackhole,
+        2 => FrameAction::Truncate,
+        3 | 4 => FrameAction::Disconnect,
+        5..16 => FrameAction::Delay(Duration::from_millis(rng.u64(DELAY_MS))),
+        _ => FrameAction::Forward,
     }
 }
 
-/// Reads a frame with its length.
+/// Reads one frame, including its length prefix.
 fn read_frame(mut from: &TcpStream, frame: &mut Vec<u8>) -> io::Result<()> {
     let mut length = [0; 4];
     from.read_exact(&mut length)?;
     frame.clear();
     frame.extend(length);
     let length = u32::from_be_bytes(length);
-    if length > FRAME_BYTES {
+    if length > MAX_FRAME_BYTES {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let read = from.take(length.into()).read_to_end(frame)?;
@@ -256,8 +266,8 @@ mod tests {
 
     const FRAME: [u8; 8] = [0, 0, 0, 4, 1, 2, 3, 4];
 
-    /// A broker that responds to each frame with itself, and closes the connection after an empty one.
-    fn echo() -> SocketAddr {
+    /// Starts a fake broker that echoes each frame, and closes the connection on an empty one.
+    fn spawn_echo_broker() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         thread::spawn(move || {
@@ -280,15 +290,15 @@ mod tests {
     }
 
     #[test]
-    fn all_passes_until_either_side_hangs_up_and_nothing_is_left() {
-        let proxy = Proxy::new(echo(), 1).unwrap();
+    fn forwards_until_either_side_closes_and_leaks_no_connections() {
+        let proxy = FaultProxy::new(spawn_echo_broker(), 1).unwrap();
         for number in 0..500 {
             let mut client = TcpStream::connect(proxy.address()).unwrap();
             client.write_all(&FRAME).unwrap();
             assert!(is_echoed(&client));
             if number % 2 == 0 {
                 client.write_all(&[0; 4]).unwrap();
-                assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "the client is told");
+                assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "client should see the close");
             }
         }
         let open = proxy.shared.state();
@@ -296,14 +306,14 @@ mod tests {
     }
 
     #[test]
-    fn in_trouble_no_connection_lasts_and_afterwards_each_does() {
-        let proxy = Proxy::new(echo(), 1).unwrap();
+    fn connections_fail_during_fault_and_work_after_heal() {
+        let proxy = FaultProxy::new(spawn_echo_broker(), 1).unwrap();
         let connect = || TcpStream::connect(proxy.address()).unwrap();
-        proxy.begin_fault();
+        proxy.inject_fault();
         let mut client = connect();
-        client.set_read_timeout(Some(Duration::from_secs(2))).unwrap(); // a held frame does not come
+        client.set_read_timeout(Some(Duration::from_secs(2))).unwrap(); // a held frame would block the read
         while client.write_all(&FRAME).is_ok() && is_echoed(&client) {}
-        proxy.end_fault();
+        proxy.heal_fault();
         let mut client = connect();
         for _ in 0..1000 {
             client.write_all(&FRAME).unwrap();
@@ -312,24 +322,24 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_can_be_lost_or_halved_or_held_until_the_trouble_is_over() {
-        let proxy = Proxy::new(echo(), 1).unwrap();
+    fn frames_can_be_dropped_truncated_or_held() {
+        let proxy = FaultProxy::new(spawn_echo_broker(), 1).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let from = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let mut to = listener.accept().unwrap().0;
-        assert!(proxy.shared.pass(&FRAME, &from, Fate::Lost).is_err());
-        assert!(proxy.shared.pass(&FRAME, &from, Fate::Halved).is_err());
+        assert!(proxy.shared.forward_frame(&FRAME, &from, FrameAction::Disconnect).is_err());
+        assert!(proxy.shared.forward_frame(&FRAME, &from, FrameAction::Truncate).is_err());
         let mut half = [0; 4];
         to.read_exact(&mut half).unwrap();
         assert_eq!(half, FRAME[..4]);
 
-        proxy.begin_fault();
+        proxy.inject_fault();
         thread::scope(|scope| {
-            scope.spawn(|| proxy.shared.pass(&FRAME, &from, Fate::Held).unwrap());
+            scope.spawn(|| proxy.shared.forward_frame(&FRAME, &from, FrameAction::Hold).unwrap());
             to.set_nonblocking(true).unwrap();
-            assert!(to.read(&mut half).is_err(), "nothing has come yet");
+            assert!(to.read(&mut half).is_err(), "held frame should not arrive yet");
             to.set_nonblocking(false).unwrap();
-            proxy.end_fault();
+            proxy.heal_fault();
             assert!(is_echoed(&to));
         });
     }

@@ -1,64 +1,66 @@
-//! The requests of the clients, and how to read their responses.
+//! Builds Kafka requests and decodes their responses.
 //!
-//! Their versions are older ones that all brokers support, without flexible fields, except where only newer ones will do.
-//! Source: <https://kafka.apache.org/protocol.html#protocol_messages>.
+//! Requests use old, non-flexible versions that every broker supports, unless a feature requires a
+//! newer one. Source: <https://kafka.apache.org/protocol.html#protocol_messages>.
 
 pub(super) mod consumer_groups;
 pub(super) mod topics;
 pub(super) mod transactions;
 
-use super::batch::Aborted;
-use super::bytes::{ByteReader, ByteWriter, Malformed};
+use super::batch::AbortedTransaction;
+use super::codec::{ByteReader, ByteWriter, DecodeError};
 use crate::history::Offset;
 
-/// A request, with the function that reads its response.
+/// An encoded request and the decoder for its response.
 pub(super) struct Request<A> {
-    pub(super) api: i16,
+    pub(super) api_key: i16,
     pub(super) version: i16,
     pub(super) body: Vec<u8>,
-    pub(super) read: fn(&mut ByteReader<'_>) -> Result<A, Malformed>,
+    pub(super) decode: fn(&mut ByteReader<'_>) -> Result<A, DecodeError>,
 }
 
 /// An error code and a value for each partition.
-pub(super) type PerPartition<T> = Vec<(Partition, (ErrorCode, T))>;
+pub(super) type PartitionResults<T> = Vec<(TopicPartition, (ErrorCode, T))>;
 
-pub(super) fn codes<T>(response: &PerPartition<T>) -> Vec<ErrorCode> {
+pub(super) fn error_codes<T>(response: &PartitionResults<T>) -> Vec<ErrorCode> {
     response.iter().map(|(_, (code, _))| *code).collect()
 }
 
-/// An error code of Kafka. 0 is no error.
+/// A Kafka error code. 0 means success.
 pub(super) type ErrorCode = i16;
 
-/// A partition: the name of its topic, and its number.
-pub(super) type Partition = (String, i32);
+/// A topic name and partition index.
+pub(super) type TopicPartition = (String, i32);
 
-fn request<A>(
-    (api, version): (i16, i16),
+fn build_request<A>(
+    (api_key, version): (i16, i16),
     body: ByteWriter,
-    read: fn(&mut ByteReader<'_>) -> Result<A, Malformed>,
+    decode: fn(&mut ByteReader<'_>) -> Result<A, DecodeError>,
 ) -> Request<A> {
-    Request { api, version, body: body.0, read }
+    Request { api_key, version, body: body.0, decode }
 }
 
-/// Writes partitions by topic, each with what `write` adds. Those of one topic must stand together.
-fn partitions<T>(
+/// Writes partitions grouped by topic, calling `write` for each partition's remaining fields.
+/// Partitions of the same topic must be adjacent.
+fn write_partitions<T>(
     writer: ByteWriter,
-    all: &[(Partition, T)],
+    entries: &[(TopicPartition, T)],
     write: impl Fn(ByteWriter, &T) -> ByteWriter,
 ) -> ByteWriter {
-    let topics: Vec<_> = all.chunk_by(|((one, _), _), ((other, _), _)| one == other).collect();
+    let topics: Vec<_> =
+        entries.chunk_by(|((left, _), _), ((right, _), _)| left == right).collect();
     writer.array(topics, |writer, topic| {
         writer
             .string(&topic[0].0.0)
-            .array(topic, |writer, ((_, partition), more)| write(writer.i32(*partition), more))
+            .array(topic, |writer, ((_, partition), fields)| write(writer.i32(*partition), fields))
     })
 }
 
 /// Reads a value for each partition of each topic.
-fn by_partition<T>(
+fn read_partitions<T>(
     reader: &mut ByteReader<'_>,
-    read: fn(&mut ByteReader<'_>) -> Result<T, Malformed>,
-) -> Result<Vec<(Partition, T)>, Malformed> {
+    read: fn(&mut ByteReader<'_>) -> Result<T, DecodeError>,
+) -> Result<Vec<(TopicPartition, T)>, DecodeError> {
     let topics = reader.array(|reader| {
         let topic = reader.string()?;
         reader.array(|reader| Ok(((topic.clone(), reader.i32()?), read(reader)?)))
@@ -66,125 +68,142 @@ fn by_partition<T>(
     Ok(topics.into_iter().flatten().collect())
 }
 
-/// Writes partitions by topic, in a newer request. What `write` adds to each must end with tagged fields, if there is any.
-fn compact_partitions<T>(
+/// Writes partitions grouped by topic, in the flexible encoding. If `write` adds any fields, it
+/// must end them with tagged fields.
+fn write_compact_partitions<T>(
     writer: ByteWriter,
-    all: &[(Partition, T)],
+    entries: &[(TopicPartition, T)],
     write: impl Fn(ByteWriter, &T) -> ByteWriter,
 ) -> ByteWriter {
-    let topics: Vec<_> = all.chunk_by(|((one, _), _), ((other, _), _)| one == other).collect();
+    let topics: Vec<_> =
+        entries.chunk_by(|((left, _), _), ((right, _), _)| left == right).collect();
     writer.compact_array(topics, |writer, topic| {
-        let writer = writer.compact(topic[0].0.0.as_bytes());
-        let partition = |writer: ByteWriter, ((_, partition), more): &(Partition, T)| {
-            write(writer.i32(*partition), more)
+        let writer = writer.compact_bytes(topic[0].0.0.as_bytes());
+        let partition = |writer: ByteWriter, ((_, partition), fields): &(TopicPartition, T)| {
+            write(writer.i32(*partition), fields)
         };
-        writer.compact_array(topic, partition).no_tags()
+        writer.compact_array(topic, partition).empty_tags()
     })
 }
 
-fn by_compact_partition<T>(
+fn read_compact_partitions<T>(
     reader: &mut ByteReader<'_>,
-    read: fn(&mut ByteReader<'_>) -> Result<T, Malformed>,
-) -> Result<Vec<(Partition, T)>, Malformed> {
+    read: fn(&mut ByteReader<'_>) -> Result<T, DecodeError>,
+) -> Result<Vec<(TopicPartition, T)>, DecodeError> {
     let topics = reader.compact_array(|reader| {
-        let topic = String::from_utf8_lossy(reader.compact()?).into_owned();
-        let all = reader.compact_array(|reader| {
-            let read = ((topic.clone(), reader.i32()?), read(reader)?);
+        let topic = String::from_utf8_lossy(reader.compact_bytes()?).into_owned();
+        let entries = reader.compact_array(|reader| {
+            let entry = ((topic.clone(), reader.i32()?), read(reader)?);
             reader.skip_tags()?;
-            Ok(read)
+            Ok(entry)
         })?;
         reader.skip_tags()?;
-        Ok(all)
+        Ok(entries)
     })?;
     Ok(topics.into_iter().flatten().collect())
 }
 
-/// The error code and the committed offset of a partition, in a response to `OffsetFetch`.
-fn committed_offset(reader: &mut ByteReader<'_>) -> Result<(ErrorCode, Offset), Malformed> {
+/// Reads one partition's error code and committed offset from an `OffsetFetch` response.
+fn read_committed_offset(reader: &mut ByteReader<'_>) -> Result<(ErrorCode, Offset), DecodeError> {
     let offset = reader.i64()?;
     reader.i32()?;
-    reader.compact()?;
+    reader.compact_bytes()?;
     Ok((reader.i16()?, offset))
 }
 
-/// `CreateTopics` with so many partitions and replicas, and these settings: an error code for each topic. Brokers must store
-/// batches as they come.
+/// Builds a `CreateTopics` request. The response is an error code per topic. Sets
+/// `compression.type=producer` so that brokers do not recompress batches.
 pub(super) fn create_topics(
     names: &[String],
     (partitions, replicas): (i32, i16),
-    settings: &[(&str, &str)],
+    configs: &[(&str, &str)],
     timeout_ms: i32,
 ) -> Request<Vec<(String, ErrorCode)>> {
     let topic = |writer: ByteWriter, name: &String| {
-        let writer = writer.string(name).i32(partitions).i16(replicas).i32(0); // on any brokers
-        let settings = [settings, &[("compression.type", "producer")]].concat();
-        writer.array(settings, |w, (name, value)| w.string(name).string(value))
+        let writer = writer.string(name).i32(partitions).i16(replicas).i32(0); // no manual replica assignment
+        let configs = [configs, &[("compression.type", "producer")]].concat();
+        writer.array(configs, |w, (name, value)| w.string(name).string(value))
     };
-    request((19, 2), ByteWriter::default().array(names, topic).i32(timeout_ms).i8(0), |reader| {
-        reader.i32()?;
-        reader.array(|reader| {
-            let created = (reader.string()?, reader.i16()?);
-            reader.string()?;
-            Ok(created)
-        })
-    })
+    build_request(
+        (19, 2),
+        ByteWriter::default().array(names, topic).i32(timeout_ms).i8(0),
+        |reader| {
+            reader.i32()?;
+            reader.array(|reader| {
+                let created = (reader.string()?, reader.i16()?);
+                reader.string()?;
+                Ok(created)
+            })
+        },
+    )
 }
 
-/// `ApiVersions`: the first and the last version of each kind of request that the broker serves.
+/// Builds an `ApiVersions` request. The response lists `(API key, min version, max version)`.
 pub(super) fn api_versions() -> Request<Vec<(i16, i16, i16)>> {
-    request((18, 0), ByteWriter::default(), |reader| {
+    build_request((18, 0), ByteWriter::default(), |reader| {
         reader.i16()?;
         reader.array(|reader| Ok((reader.i16()?, reader.i16()?, reader.i16()?)))
     })
 }
 
-/// `InitProducerId`, without transactions: an error code, the id and its epoch.
+/// Builds a non-transactional `InitProducerId` request. The response is `(error code, producer ID,
+/// epoch)`.
 pub(super) fn init_producer_id() -> Request<(ErrorCode, i64, i16)> {
-    request((22, 0), ByteWriter::default().i16(-1).i32(0), producer_id)
+    build_request((22, 0), ByteWriter::default().i16(-1).i32(0), read_producer_id)
 }
 
-fn producer_id(reader: &mut ByteReader<'_>) -> Result<(ErrorCode, i64, i16), Malformed> {
+fn read_producer_id(reader: &mut ByteReader<'_>) -> Result<(ErrorCode, i64, i16), DecodeError> {
     reader.i32()?;
     Ok((reader.i16()?, reader.i64()?, reader.i16()?))
 }
 
-/// `Produce` of one batch with `acks=all`: an error code, and the offset of the first record.
+/// Builds a `Produce` request for one batch with `acks=all`. The response is `(error code, base
+/// offset)`.
 pub(super) fn produce(
-    partition: &Partition,
+    partition: &TopicPartition,
     batch: &[u8],
     timeout_ms: i32,
 ) -> Request<(ErrorCode, Offset)> {
-    let to = [(partition.clone(), ())];
+    let target = [(partition.clone(), ())];
     let head = ByteWriter::default().i16(-1).i16(-1).i32(timeout_ms);
-    request((0, 7), partitions(head, &to, |writer, ()| writer.bytes(batch)), |reader| {
-        let produced = by_partition(reader, |reader| {
-            let produced = (reader.i16()?, reader.i64()?);
-            reader.take(16)?;
-            Ok(produced)
-        })?;
-        reader.i32()?;
-        match produced[..] {
-            [(_, produced)] => Ok(produced),
-            _ => Err(Malformed(format!("it has {} partitions, not one", produced.len()))),
-        }
-    })
+    build_request(
+        (0, 7),
+        write_partitions(head, &target, |writer, ()| writer.bytes(batch)),
+        |reader| {
+            let produced = read_partitions(reader, |reader| {
+                let produced = (reader.i16()?, reader.i64()?);
+                reader.take(16)?;
+                Ok(produced)
+            })?;
+            reader.i32()?;
+            match produced[..] {
+                [(_, produced)] => Ok(produced),
+                _ => Err(DecodeError(format!(
+                    "produce response has {} partitions, expected 1",
+                    produced.len()
+                ))),
+            }
+        },
+    )
 }
 
-/// `Fetch` from these offsets on: the batches of each partition, and which of its transactions were aborted. Waits for records
-/// up to `wait_ms`. With `committed`, there are no records from the first open transaction on.
+/// Builds a `Fetch` request that waits up to `wait_ms` for records. The response has each
+/// partition's batches and aborted transactions. With `read_committed`, records stop at the last
+/// stable offset.
 pub(super) fn fetch(
-    from: &[(Partition, Offset)],
-    committed: bool,
+    from: &[(TopicPartition, Offset)],
+    read_committed: bool,
     wait_ms: i32,
-) -> Request<PerPartition<(Vec<u8>, Vec<Aborted>)>> {
-    const ALL_BYTES: i32 = 4 << 20;
-    const PARTITION_BYTES: i32 = 1 << 20;
-    let head = ByteWriter::default().i32(-1).i32(wait_ms).i32(1).i32(ALL_BYTES);
-    let head = head.i8(committed.into());
-    let body = partitions(head, from, |writer, offset| writer.i64(*offset).i32(PARTITION_BYTES));
-    request((1, 4), body, |reader| {
+) -> Request<PartitionResults<(Vec<u8>, Vec<AbortedTransaction>)>> {
+    const MAX_BYTES: i32 = 4 << 20;
+    const PARTITION_MAX_BYTES: i32 = 1 << 20;
+    let head = ByteWriter::default().i32(-1).i32(wait_ms).i32(1).i32(MAX_BYTES);
+    let head = head.i8(read_committed.into());
+    let body =
+        write_partitions(head, from, |writer, offset| writer.i64(*offset).i32(PARTITION_MAX_BYTES));
+    build_request((1, 4), body, |reader| {
         reader.i32()?;
-        by_partition(reader, |reader| {
+        read_partitions(reader, |reader| {
             let code = reader.i16()?;
             reader.take(16)?;
             let aborted = reader.array(|reader| Ok((reader.i64()?, reader.i64()?)))?;
@@ -193,13 +212,18 @@ pub(super) fn fetch(
     })
 }
 
-/// `ListOffsets` of the latest offsets: the end of each partition. With `committed`, that is its last stable offset.
-pub(super) fn list_offsets(of: &[Partition], committed: bool) -> Request<PerPartition<Offset>> {
-    let all: Vec<_> = of.iter().map(|partition| (partition.clone(), ())).collect();
-    let head = ByteWriter::default().i32(-1).i8(committed.into());
-    request((2, 2), partitions(head, &all, |writer, ()| writer.i64(-1)), |reader| {
+/// Builds a `ListOffsets` request for each partition's latest offset. With `read_committed`, that
+/// is the last stable offset.
+pub(super) fn list_offsets(
+    topic_partitions: &[TopicPartition],
+    read_committed: bool,
+) -> Request<PartitionResults<Offset>> {
+    let entries: Vec<_> =
+        topic_partitions.iter().map(|partition| (partition.clone(), ())).collect();
+    let head = ByteWriter::default().i32(-1).i8(read_committed.into());
+    build_request((2, 2), write_partitions(head, &entries, |writer, ()| writer.i64(-1)), |reader| {
         reader.i32()?;
-        by_partition(reader, |reader| {
+        read_partitions(reader, |reader| {
             let code = reader.i16()?;
             reader.i64()?;
             Ok((code, reader.i64()?))
@@ -207,21 +231,22 @@ pub(super) fn list_offsets(of: &[Partition], committed: bool) -> Request<PerPart
     })
 }
 
-/// The name of what a broker coordinates.
+/// The key of a `FindCoordinator` request.
 #[derive(Clone, Debug)]
-pub(super) enum Coordinated {
+pub(super) enum CoordinatorKey {
     Group(String),
-    /// A transactional id.
-    Producer(String),
+    /// A transactional ID.
+    Transaction(String),
 }
 
-/// `FindCoordinator`: an error code, the host and the port. Some brokers only make a group's storage when they get this.
-pub(super) fn find_coordinator(of: &Coordinated) -> Request<(ErrorCode, String, i32)> {
-    let body = match of {
-        Coordinated::Group(name) => ByteWriter::default().string(name).i8(0),
-        Coordinated::Producer(id) => ByteWriter::default().string(id).i8(1),
+/// Builds a `FindCoordinator` request. The response is `(error code, host, port)`. Some brokers
+/// create their offsets storage only when they receive this request.
+pub(super) fn find_coordinator(key: &CoordinatorKey) -> Request<(ErrorCode, String, i32)> {
+    let body = match key {
+        CoordinatorKey::Group(name) => ByteWriter::default().string(name).i8(0),
+        CoordinatorKey::Transaction(id) => ByteWriter::default().string(id).i8(1),
     };
-    request((10, 1), body, |reader| {
+    build_request((10, 1), body, |reader| {
         reader.i32()?;
         let code = reader.i16()?;
         reader.string()?;
@@ -237,12 +262,12 @@ pub(super) struct JoinGroupResponse {
     pub(super) generation: i32,
     pub(super) leader: String,
     pub(super) member: String,
-    /// All members; empty for all but the leader.
+    /// The IDs of all members. Empty unless this member is the leader.
     pub(super) members: Vec<String>,
 }
 
-/// `JoinGroup` for a consumer, with the assignor `range`. A member without an id only gets one at first: so a lost
-/// response leaves no member behind.
+/// Builds a consumer's `JoinGroup` request with the `range` assignor. In this version, a join
+/// without a member ID only returns an ID, so a lost response leaves no orphaned member.
 pub(super) fn join_group(
     group: &str,
     member: &str,
@@ -254,7 +279,7 @@ pub(super) fn join_group(
     let body = ByteWriter::default().string(group).i32(timeout_ms).i32(timeout_ms).string(member);
     let body =
         body.string("consumer").array(["range"], |w, name| w.string(name).bytes(&subscription));
-    request((11, 4), body, |reader| {
+    build_request((11, 4), body, |reader| {
         reader.i32()?;
         let (code, generation) = (reader.i16()?, reader.i32()?);
         reader.string()?;
@@ -268,21 +293,22 @@ pub(super) fn join_group(
     })
 }
 
-/// `SyncGroup`: an error code, and the partitions of the member. The leader sends those of all members.
+/// Builds a `SyncGroup` request, in which the leader sends every member's assignment. The response
+/// is `(error code, assigned partitions)`.
 pub(super) fn sync_group(
     group: &str,
     generation: i32,
     member: &str,
-    assignments: &[(String, Vec<Partition>)],
-) -> Request<(ErrorCode, Vec<Partition>)> {
+    assignments: &[(String, Vec<TopicPartition>)],
+) -> Request<(ErrorCode, Vec<TopicPartition>)> {
     let body = ByteWriter::default().string(group).i32(generation).string(member);
     let body = body.array(assignments, |writer, (member, owned)| {
         let owned: Vec<_> = owned.iter().map(|partition| (partition.clone(), ())).collect();
         let assignment =
-            partitions(ByteWriter::default().i16(0), &owned, |writer, ()| writer).i32(-1);
+            write_partitions(ByteWriter::default().i16(0), &owned, |writer, ()| writer).i32(-1);
         writer.string(member).bytes(&assignment.0)
     });
-    request((14, 1), body, |reader| {
+    build_request((14, 1), body, |reader| {
         reader.i32()?;
         let code = reader.i16()?;
         let mut assignment = ByteReader(reader.bytes()?);
@@ -290,46 +316,52 @@ pub(super) fn sync_group(
             return Ok((code, Vec::new()));
         }
         assignment.i16()?;
-        let owned = by_partition(&mut assignment, |_| Ok(()))?;
+        let owned = read_partitions(&mut assignment, |_| Ok(()))?;
         Ok((code, owned.into_iter().map(|(partition, ())| partition).collect()))
     })
 }
 
-/// `Heartbeat`.
+/// Builds a `Heartbeat` request.
 pub(super) fn heartbeat(group: &str, generation: i32, member: &str) -> Request<ErrorCode> {
     let body = ByteWriter::default().string(group).i32(generation).string(member);
-    request((12, 1), body, |reader| {
+    build_request((12, 1), body, |reader| {
         reader.i32()?;
         reader.i16()
     })
 }
 
-/// `LeaveGroup`.
+/// Builds a `LeaveGroup` request.
 pub(super) fn leave_group(group: &str, member: &str) -> Request<ErrorCode> {
-    request((13, 1), ByteWriter::default().string(group).string(member), |reader| {
+    build_request((13, 1), ByteWriter::default().string(group).string(member), |reader| {
         reader.i32()?;
         reader.i16()
     })
 }
 
-/// `OffsetCommit`: the next offset that the group wants of each partition.
+/// Builds an `OffsetCommit` request. Each offset is the next one to consume.
 pub(super) fn offset_commit(
     group: &str,
     generation: i32,
     member: &str,
-    next: &[(Partition, Offset)],
-) -> Request<PerPartition<()>> {
+    next_offsets: &[(TopicPartition, Offset)],
+) -> Request<PartitionResults<()>> {
     let head = ByteWriter::default().string(group).i32(generation).string(member).i64(-1);
-    let body = partitions(head, next, |writer, offset| writer.i64(*offset).string(""));
-    request((8, 2), body, |reader| by_partition(reader, |reader| Ok((reader.i16()?, ()))))
+    let body =
+        write_partitions(head, next_offsets, |writer, offset| writer.i64(*offset).string(""));
+    build_request((8, 2), body, |reader| read_partitions(reader, |reader| Ok((reader.i16()?, ()))))
 }
 
-/// `OffsetFetch`: the committed offset of each partition; -1 if there is none.
-pub(super) fn offset_fetch(group: &str, of: &[Partition]) -> Request<PerPartition<Offset>> {
-    let all: Vec<_> = of.iter().map(|partition| (partition.clone(), ())).collect();
-    let body = partitions(ByteWriter::default().string(group), &all, |writer, ()| writer);
-    request((9, 1), body, |reader| {
-        by_partition(reader, |reader| {
+/// Builds an `OffsetFetch` request. The response has each partition's committed offset, or -1 if
+/// there is none.
+pub(super) fn offset_fetch(
+    group: &str,
+    topic_partitions: &[TopicPartition],
+) -> Request<PartitionResults<Offset>> {
+    let entries: Vec<_> =
+        topic_partitions.iter().map(|partition| (partition.clone(), ())).collect();
+    let body = write_partitions(ByteWriter::default().string(group), &entries, |writer, ()| writer);
+    build_request((9, 1), body, |reader| {
+        read_partitions(reader, |reader| {
             let offset = reader.i64()?;
             reader.string()?;
             Ok((reader.i16()?, offset))

@@ -1,4 +1,4 @@
-//! The state of a run that all its clients share: topics, clock and history.
+//! The state shared by all clients of a run: topics, clock and history.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
@@ -8,127 +8,130 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use super::connection::RequestError;
-use super::leaders::Leaders;
-use super::nemesis::Pauses;
-use super::renewed::Renewed;
-use super::requests::Partition;
+use super::leaders::LeaderCache;
+use super::nemesis::PauseMode;
+use super::recreated_topic::RecreatedTopicState;
+use super::requests::TopicPartition;
 use crate::history::{
-    Action, Error, Fault, History, KeyId, Offset, Operation, Outcome, Rule, Violation,
+    Action, Fault, History, KeyId, Offset, Operation, OperationError, Outcome, ProtocolRule,
+    ProtocolViolation,
 };
 use crate::measure::OutcomeCounts;
 use crate::time::{Nanos, SECOND};
 
-/// The time before a retry. Source: `retry.backoff.ms` of Kafka's clients.
-const BACKOFF: Duration = Duration::from_millis(100);
+/// The delay before a retry. Matches the default `retry.backoff.ms` of Kafka's clients.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The time after which a pause of [`BACKOFF`] shows that this program was halted.
-const HALT: Nanos = 2 * SECOND;
+/// If a sleep of [`RETRY_BACKOFF`] takes longer than this, the checker itself was paused.
+const SELF_PAUSE_THRESHOLD: Nanos = 2 * SECOND;
 
-/// The session time-out of groups: the shortest that Kafka allows.
-pub(super) const SESSION: Nanos = 6 * SECOND;
+/// The group session timeout: the minimum that Kafka allows by default.
+pub(super) const SESSION_TIMEOUT: Nanos = 6 * SECOND;
 
-/// The time for which a group may have to wait after a mishap of a member: for the silent one, and for those that must join
-/// again.
-pub(super) const MISHAP: Nanos = 2 * SESSION;
+/// How long a group may stall after a member fault: one session timeout to evict the member, and
+/// another for the others to rejoin.
+pub(super) const MEMBER_FAULT_DURATION: Nanos = 2 * SESSION_TIMEOUT;
 
-/// The largest number of replicas of a topic.
-const MAX_REPLICAS: usize = 3;
+const MAX_REPLICATION_FACTOR: usize = 3;
 
-/// The largest number of malformed responses that are kept.
+/// The maximum number of malformed responses to record.
 const MAX_VIOLATIONS: usize = 10_000;
 
-pub(super) struct SharedRun {
-    /// For each broker, the address at which it listens, and the one for clients.
+pub(super) struct SharedRunState {
+    /// Each broker's `(listen address, client address)`.
     addresses: Vec<(SocketAddr, SocketAddr)>,
-    /// The number of connections so far.
+    /// The number of connections so far, for round-robin broker selection.
     connections: AtomicUsize,
-    pub(super) topics: Topics,
-    /// None if every broker serves all partitions.
-    pub(super) leaders: Option<Leaders>,
-    began: Instant,
-    /// The time at which producers stop, and the time at which clients give up, in nanoseconds of the run; `u64::MAX`
-    /// while that is open.
-    last_send: AtomicU64,
-    give_up: AtomicU64,
-    /// The time for which this program was halted, in nanoseconds.
-    halted: AtomicU64,
+    pub(super) topics: TopicLayout,
+    /// `None` if every broker serves every partition, which disables leader routing.
+    pub(super) leaders: Option<LeaderCache>,
+    started_at: Instant,
+    /// The run time at which producers stop, or `u64::MAX` until it is set.
+    workload_end_ns: AtomicU64,
+    /// The run time at which clients stop retrying, or `u64::MAX` until it is set.
+    deadline_ns: AtomicU64,
+    /// The total time for which the checker itself was paused.
+    paused_ns: AtomicU64,
     next_value: AtomicU64,
     next_transaction: AtomicU32,
-    /// The number of producers that have not ended.
-    pub(super) producers: AtomicUsize,
-    state: Mutex<RunState>,
+    /// The number of producers still running.
+    pub(super) active_producers: AtomicUsize,
+    state: Mutex<LockedRunState>,
 }
 
-/// The part of the state that is locked.
+/// The part of the shared state that the mutex protects.
 #[derive(Default)]
-pub(super) struct RunState {
+pub(super) struct LockedRunState {
     pub(super) history: History,
     pub(super) outcomes: OutcomeCounts,
-    pub(super) renewed: Renewed,
-    pub(super) pauses: Pauses,
-    processes: u32,
-    /// The known end of each log.
-    ends: BTreeMap<KeyId, Offset>,
-    /// The same for the messages that members of groups have read.
-    processed: BTreeMap<KeyId, Offset>,
+    pub(super) recreated_topic: RecreatedTopicState,
+    pub(super) pause_mode: PauseMode,
+    process_count: u32,
+    /// The highest end offset observed for each log.
+    end_offsets: BTreeMap<KeyId, Offset>,
+    /// The offset up to which group members have consumed each log.
+    consumed_offsets: BTreeMap<KeyId, Offset>,
 }
 
-/// The client of an operation, with more that the history says of it: see [`Operation`].
+/// The client that invokes an operation, and the attributes recorded with it. See [`Operation`] for
+/// the fields.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Caller {
+pub(super) struct OperationContext {
     pub(super) process: u32,
     pub(super) group: Option<u32>,
     pub(super) generation: Option<i32>,
-    pub(super) own_epoch: bool,
+    pub(super) uses_member_epoch: bool,
     pub(super) sequence: Option<i32>,
     pub(super) transaction: Option<u32>,
     pub(super) copy_of: Option<u64>,
-    pub(super) committed: bool,
-    pub(super) last: bool,
+    pub(super) read_committed: bool,
+    pub(super) is_final: bool,
 }
 
-/// The topics of a run. The key of a log stands for a partition.
+/// The topics of a run. Each partition is a log in the history, identified by a [`KeyId`].
 #[derive(Clone, Debug)]
-pub(super) struct Topics {
-    /// The beginning of all names.
+pub(super) struct TopicLayout {
+    /// The prefix of every topic and group name.
     pub(super) prefix: String,
     pub(super) names: Vec<String>,
-    /// The topic that is deleted and created again. Its logs have the keys after all others.
-    pub(super) renewed: String,
-    /// The topic without records, for which zombie members commit offsets. It has no keys.
+    /// The topic that is repeatedly deleted and recreated. Its logs are numbered after all others.
+    pub(super) recreated: String,
+    /// A topic with no records, for which zombie members commit offsets. It has no logs in the
+    /// history.
     pub(super) empty: String,
     pub(super) partitions: i32,
-    /// The number of groups. Group *n* reads topic *n*.
+    /// The number of groups. Group *n* consumes topic *n*.
     pub(super) groups: u32,
-    /// Whether every second topic is compacted.
-    pub(super) compacts: bool,
-    /// Whether transactions write to the topics of the groups, and the groups write copies of all messages to the other ones.
-    pub(super) have_transactions: bool,
+    /// Whether the odd-numbered topics are compacted.
+    pub(super) has_compacted_topics: bool,
+    /// Whether producers write to the groups' topics in transactions, and the groups copy every
+    /// message to the remaining topics.
+    pub(super) is_transactional: bool,
 }
 
-impl Topics {
-    pub(super) fn keys(&self) -> Vec<KeyId> {
+impl TopicLayout {
+    pub(super) fn all_keys(&self) -> Vec<KeyId> {
         (0..).zip(self.names.iter().flat_map(|_| 0..self.partitions)).map(|(key, _)| key).collect()
     }
 
-    pub(super) fn partition(&self, key: KeyId) -> Partition {
+    pub(super) fn partition(&self, key: KeyId) -> TopicPartition {
         let partitions = self.partitions.cast_unsigned();
-        let topic = self.names.get((key / partitions) as usize).unwrap_or(&self.renewed);
+        let topic = self.names.get((key / partitions) as usize).unwrap_or(&self.recreated);
         (topic.clone(), (key % partitions).cast_signed())
     }
 
-    /// Whether the log of this key is compacted.
+    /// Returns whether the log `key` is compacted.
     pub(super) fn is_compacted(&self, key: KeyId) -> bool {
         let topic = key / self.partitions.cast_unsigned();
-        self.compacts && topic % 2 == 1 && (topic as usize) < self.names.len()
+        self.has_compacted_topics && topic % 2 == 1 && (topic as usize) < self.names.len()
     }
 
-    pub(super) fn partitions(&self, keys: &[KeyId]) -> Vec<Partition> {
+    pub(super) fn partitions(&self, keys: &[KeyId]) -> Vec<TopicPartition> {
         keys.iter().map(|key| self.partition(*key)).collect()
     }
 
-    /// The key of a partition, if it belongs to the run.
-    pub(super) fn key(&self, (topic, partition): &Partition) -> Option<KeyId> {
+    /// Returns the key of a partition, if it belongs to the run.
+    pub(super) fn key_of(&self, (topic, partition): &TopicPartition) -> Option<KeyId> {
         let topic = self.names.iter().position(|name| name == topic)?;
         let partition =
             Some(*partition).filter(|partition| (0..self.partitions).contains(partition))?;
@@ -136,22 +139,24 @@ impl Topics {
         Some(key.cast_unsigned())
     }
 
-    pub(super) fn of_group(&self, group: u32) -> Vec<KeyId> {
-        self.of_topic(group)
+    pub(super) fn group_keys(&self, group: u32) -> Vec<KeyId> {
+        self.topic_keys(group)
     }
 
-    /// The logs of the topic that is created again, in this life.
-    pub(super) fn of_life(&self, life: u32) -> Vec<KeyId> {
-        self.of_topic(u32::try_from(self.names.len()).unwrap_or(u32::MAX).saturating_add(life))
+    /// Returns the logs of one incarnation of the recreated topic.
+    pub(super) fn incarnation_keys(&self, incarnation: u32) -> Vec<KeyId> {
+        self.topic_keys(
+            u32::try_from(self.names.len()).unwrap_or(u32::MAX).saturating_add(incarnation),
+        )
     }
 
-    fn of_topic(&self, topic: u32) -> Vec<KeyId> {
+    fn topic_keys(&self, topic: u32) -> Vec<KeyId> {
         let partitions = self.partitions.cast_unsigned();
         (topic * partitions..(topic + 1) * partitions).collect()
     }
 
-    /// The log for copies of what a group reads in this log.
-    pub(super) fn for_copies(&self, key: KeyId) -> KeyId {
+    /// Returns the output log to which a group copies the messages it consumes from `key`.
+    pub(super) fn output_key(&self, key: KeyId) -> KeyId {
         key + self.groups * self.partitions.cast_unsigned()
     }
 
@@ -160,215 +165,222 @@ impl Topics {
     }
 }
 
-impl RunState {
-    /// Notes the outcome of an operation.
-    pub(super) fn complete(
+impl LockedRunState {
+    /// Records an operation's outcome and updates the known end offsets.
+    pub(super) fn record_outcome(
         &mut self,
         index: usize,
         outcome: Outcome,
         now: Nanos,
-        learn: impl FnOnce(&mut Operation),
+        update: impl FnOnce(&mut Operation),
     ) {
         self.outcomes.add(&outcome);
         let Some(operation) = self.history.operations.get_mut(index) else { return };
-        learn(operation);
+        update(operation);
         operation.completed_ns = now;
         operation.outcome = outcome;
-        let ends = operation.ends_of_messages();
-        let is_of_member = operation.group.is_some() && !operation.committed;
+        let ends = operation.message_end_offsets();
+        let counts_as_consumed = operation.group.is_some() && !operation.read_committed;
         for &(key, end) in &ends {
-            let known = self.ends.entry(key).or_default();
-            *known = end.max(*known);
+            let end_offset = self.end_offsets.entry(key).or_default();
+            *end_offset = end.max(*end_offset);
         }
-        if is_of_member {
-            self.processed(&ends);
+        if counts_as_consumed {
+            self.mark_consumed(&ends);
         }
     }
 
-    /// Notes that a group has read logs up to these offsets.
-    pub(super) fn processed(&mut self, ends: &[(KeyId, Offset)]) {
-        for &(key, end) in ends {
-            let processed = self.processed.entry(key).or_default();
-            *processed = end.max(*processed);
+    /// Records that a group has consumed logs up to these offsets.
+    pub(super) fn mark_consumed(&mut self, ends: &[(KeyId, Offset)]) {
+        for &(key, end_offset) in ends {
+            let consumed = self.consumed_offsets.entry(key).or_default();
+            *consumed = end_offset.max(*consumed);
         }
     }
 }
 
-impl SharedRun {
-    pub(super) fn new(addresses: Vec<(SocketAddr, SocketAddr)>, topics: Topics) -> Self {
-        let keys = topics.keys().into_iter().map(|key| topics.partition(key));
+impl SharedRunState {
+    pub(super) fn new(addresses: Vec<(SocketAddr, SocketAddr)>, topics: TopicLayout) -> Self {
+        let keys = topics.all_keys().into_iter().map(|key| topics.partition(key));
         let keys = keys.map(|(topic, partition)| format!("{topic}/{partition}")).collect();
-        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).ok();
-        let began_ms = since_1970.and_then(|time| u64::try_from(time.as_millis()).ok());
-        let history = History { keys, began_ms, ..History::default() };
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).ok();
+        let started_ms = since_epoch.and_then(|time| u64::try_from(time.as_millis()).ok());
+        let history = History { keys, started_ms, ..History::default() };
         Self {
             addresses,
             connections: AtomicUsize::new(0),
             topics,
             leaders: None,
-            began: Instant::now(),
-            last_send: AtomicU64::new(u64::MAX),
-            give_up: AtomicU64::new(u64::MAX),
-            halted: AtomicU64::new(0),
+            started_at: Instant::now(),
+            workload_end_ns: AtomicU64::new(u64::MAX),
+            deadline_ns: AtomicU64::new(u64::MAX),
+            paused_ns: AtomicU64::new(0),
             next_value: AtomicU64::new(0),
             next_transaction: AtomicU32::new(0),
-            producers: AtomicUsize::new(0),
-            state: Mutex::new(RunState { history, ..RunState::default() }),
+            active_producers: AtomicUsize::new(0),
+            state: Mutex::new(LockedRunState { history, ..LockedRunState::default() }),
         }
     }
 
-    /// The address for the next connection. Connections go to one broker after the other.
-    pub(super) fn address(&self) -> SocketAddr {
+    /// Returns the client address of the next broker, round-robin.
+    pub(super) fn next_broker_address(&self) -> SocketAddr {
         let count = self.connections.fetch_add(1, Ordering::Relaxed);
         self.addresses[count % self.addresses.len()].1
     }
 
-    /// The number of replicas of a topic.
-    pub(super) fn replicas(&self) -> i16 {
-        i16::try_from(self.addresses.len().min(MAX_REPLICAS)).unwrap_or(1)
+    /// Returns the replication factor for new topics.
+    pub(super) fn replication_factor(&self) -> i16 {
+        i16::try_from(self.addresses.len().min(MAX_REPLICATION_FACTOR)).unwrap_or(1)
     }
 
-    /// The address at which each broker listens.
-    pub(super) fn listeners(&self) -> impl Iterator<Item = SocketAddr> + Clone {
-        self.addresses.iter().map(|(listens, _)| *listens)
+    /// Returns each broker's listen address, which bypasses the proxy.
+    pub(super) fn listen_addresses(&self) -> impl Iterator<Item = SocketAddr> + Clone {
+        self.addresses.iter().map(|(listen_address, _)| *listen_address)
     }
 
-    /// The address that bypasses network faults, of the broker with this address for clients.
-    pub(super) fn listener_of(&self, address: SocketAddr) -> SocketAddr {
-        let known = self.addresses.iter().find(|(_, for_clients)| *for_clients == address);
-        known.map_or(address, |(listens, _)| *listens)
+    /// Maps a broker's client address to its listen address, which bypasses the proxy.
+    pub(super) fn listen_address_of(&self, address: SocketAddr) -> SocketAddr {
+        let broker = self.addresses.iter().find(|(_, client_address)| *client_address == address);
+        broker.map_or(address, |(listen_address, _)| *listen_address)
     }
 
-    /// The address for clients of the broker that listens there; that of any broker if there is no such address.
-    pub(super) fn address_of(&self, host: &str, port: u16) -> SocketAddr {
+    /// Maps an advertised host and port to that broker's client address. Falls back to the resolved
+    /// address, or to any broker if the host does not resolve.
+    pub(super) fn resolve_advertised(&self, host: &str, port: u16) -> SocketAddr {
         if self.addresses.len() == 1 {
-            return self.address(); // a name lookup may take seconds
+            return self.next_broker_address(); // skips a DNS lookup, which can take seconds
         }
-        let named: Vec<_> = (host, port).to_socket_addrs().into_iter().flatten().collect();
-        let known = self.addresses.iter().find(|(listens, _)| named.contains(listens));
-        let known = known.map(|(_, address)| *address);
-        known.or_else(|| named.first().copied()).unwrap_or_else(|| self.address())
+        let resolved: Vec<_> = (host, port).to_socket_addrs().into_iter().flatten().collect();
+        let broker =
+            self.addresses.iter().find(|(listen_address, _)| resolved.contains(listen_address));
+        let client_address = broker.map(|(_, address)| *address);
+        client_address
+            .or_else(|| resolved.first().copied())
+            .unwrap_or_else(|| self.next_broker_address())
     }
 
     pub(super) fn now(&self) -> Nanos {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// The time for which this program worked.
-    pub(super) fn worked(&self) -> Nanos {
-        self.now().saturating_sub(self.halted.load(Ordering::Relaxed))
+    /// Returns the run time, excluding time for which the checker itself was paused.
+    pub(super) fn active_time(&self) -> Nanos {
+        self.now().saturating_sub(self.paused_ns.load(Ordering::Relaxed))
     }
 
-    /// Notes whenever this program was halted, as on a machine that sleeps, until the run is over. Nobody was served then, and
-    /// clients get more time.
-    pub(super) fn note_halts(&self, is_over: &AtomicBool) {
+    /// Detects pauses of the checker itself, such as a system suspend, until `done` is set. Records
+    /// each as a fault and extends the deadline, because no client could make progress.
+    pub(super) fn monitor_self_pauses(&self, done: &AtomicBool) {
         let mut last = self.now();
-        while !is_over.load(Ordering::Relaxed) {
-            thread::sleep(BACKOFF);
+        while !done.load(Ordering::Relaxed) {
+            thread::sleep(RETRY_BACKOFF);
             let now = self.now();
-            let halted = now - last;
-            if halted > HALT {
-                self.halted.fetch_add(halted, Ordering::Relaxed);
-                let later = |time: Nanos| Some(time.saturating_add(halted));
-                let _ = self.give_up.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
-                let fault = self.begin_fault(last, ("pause", "the judge itself".into()), None);
-                self.end_fault(fault);
+            let slept = now - last;
+            if slept > SELF_PAUSE_THRESHOLD {
+                self.paused_ns.fetch_add(slept, Ordering::Relaxed);
+                let extend = |time: Nanos| Some(time.saturating_add(slept));
+                let _ = self.deadline_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
+                let fault =
+                    self.record_fault_start(last, ("pause", "the checker itself".into()), None);
+                self.record_fault_end(fault);
             }
             last = now;
         }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, RunState> {
+    pub(super) fn state(&self) -> MutexGuard<'_, LockedRunState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the workload: producers make no new messages.
-    pub(super) fn finish(&self) {
-        self.last_send.store(self.now(), Ordering::Relaxed);
+    /// Ends the workload, so that producers create no new messages.
+    pub(super) fn end_workload(&self) {
+        self.workload_end_ns.store(self.now(), Ordering::Relaxed);
     }
 
-    /// Makes clients give up after this time.
-    pub(super) fn give_up_in(&self, patience: Nanos) {
-        self.give_up.store(self.now().saturating_add(patience), Ordering::Relaxed);
+    /// Sets the deadline at which clients stop retrying to `timeout` from now.
+    pub(super) fn set_deadline_in(&self, timeout: Nanos) {
+        self.deadline_ns.store(self.now().saturating_add(timeout), Ordering::Relaxed);
     }
 
-    pub(super) fn is_finishing(&self) -> bool {
-        self.now() >= self.last_send.load(Ordering::Relaxed)
+    pub(super) fn is_workload_over(&self) -> bool {
+        self.now() >= self.workload_end_ns.load(Ordering::Relaxed)
     }
 
-    /// Sleeps for this time, or until the workload is over.
-    pub(super) fn sleep(&self, span: Duration) {
-        let deadline = Instant::now() + span;
-        while Instant::now() < deadline && !self.is_finishing() {
+    /// Sleeps for `duration`, or until the workload ends.
+    pub(super) fn sleep_unless_workload_over(&self, duration: Duration) {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline && !self.is_workload_over() {
             back_off();
         }
     }
 
-    pub(super) fn gives_up(&self) -> bool {
-        self.now() >= self.give_up.load(Ordering::Relaxed)
+    pub(super) fn is_past_deadline(&self) -> bool {
+        self.now() >= self.deadline_ns.load(Ordering::Relaxed)
     }
 
-    pub(super) fn next_value(&self) -> u64 {
+    pub(super) fn next_message_value(&self) -> u64 {
         self.next_value.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A number for a new transaction.
-    pub(super) fn next_transaction(&self) -> u32 {
+    /// Allocates a transaction number.
+    pub(super) fn next_transaction_number(&self) -> u32 {
         self.next_transaction.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A number for a new client.
-    pub(super) fn new_process(&self) -> u32 {
+    /// Allocates a process number, which identifies a client in the history.
+    pub(super) fn next_process_number(&self) -> u32 {
         let mut state = self.state();
-        state.processes += 1;
-        state.processes
+        state.process_count += 1;
+        state.process_count
     }
 
-    /// Records a request, and returns its index in the history.
-    pub(super) fn invoke(&self, caller: Caller, action: Action) -> usize {
-        let Caller { process, group, generation, own_epoch, .. } = caller;
-        let Caller { sequence, transaction, copy_of, committed, last, .. } = caller;
+    /// Records an invocation and returns its index in the history.
+    pub(super) fn record_invocation(&self, caller: OperationContext, action: Action) -> usize {
+        let OperationContext { process, group, generation, uses_member_epoch, .. } = caller;
+        let OperationContext { sequence, transaction, copy_of, read_committed, is_final, .. } =
+            caller;
         let mut state = self.state();
-        // The history is locked, so its operations are in the order of their invocation.
+        // Read the clock under the lock, so that operations are ordered by invocation time.
         let invoked_ns = self.now();
         state.history.operations.push(Operation {
             process,
             node: 0,
             group,
             generation,
-            own_epoch,
+            uses_member_epoch,
             sequence,
             transaction,
             copy_of,
-            committed,
-            last,
+            read_committed,
+            is_final,
             invoked_ns,
             completed_ns: invoked_ns,
-            outcome: Outcome::Info(Error { code: 0, text: "the run ended".into() }),
+            outcome: Outcome::Info(OperationError { code: 0, text: "the run ended".into() }),
             action,
         });
         state.history.operations.len() - 1
     }
 
-    /// Records the outcome of an operation. `learn` adds the response to it.
-    pub(super) fn complete(
+    /// Records an operation's outcome. `update` adds the response data to the operation.
+    pub(super) fn record_outcome(
         &self,
         index: usize,
         outcome: Outcome,
-        learn: impl FnOnce(&mut Operation),
+        update: impl FnOnce(&mut Operation),
     ) {
         let now = self.now();
-        self.state().complete(index, outcome, now, learn);
+        self.state().record_outcome(index, outcome, now, update);
     }
 
-    /// Records an operation without a request.
-    pub(super) fn record(&self, caller: Caller, action: Action) {
-        let index = self.invoke(caller, action);
-        self.complete(index, Outcome::Ok, |_| ());
+    /// Records an operation that completes immediately, without a request.
+    pub(super) fn record_local_operation(&self, caller: OperationContext, action: Action) {
+        let index = self.record_invocation(caller, action);
+        self.record_outcome(index, Outcome::Ok, |_| ());
     }
 
-    /// Records the beginning of a fault, for all clients or one group, and returns its index in the history.
-    pub(super) fn begin_fault(
+    /// Records the start of a fault that affects all clients, or only `group`. Returns its index in
+    /// the history.
+    pub(super) fn record_fault_start(
         &self,
         from_ns: Nanos,
         (kind, detail): (&str, String),
@@ -379,66 +391,67 @@ impl SharedRun {
         faults.len() - 1
     }
 
-    /// Records that a fault is over. Each group whose member was silent then waits for it once more: a broker that was away
-    /// gives all members a new session.
-    pub(super) fn end_fault(&self, index: usize) {
-        self.end_fault_in(index, 0);
+    /// Records the end of a fault and extends the member faults that overlap it. A recovered broker
+    /// restarts every member's session, so those groups must wait for their unresponsive member
+    /// again.
+    pub(super) fn record_fault_end(&self, index: usize) {
+        self.record_fault_end_in(index, 0);
         let now = self.now();
         let faults = &mut self.state().history.faults;
         let Some(from_ns) = faults.get(index).map(|fault| fault.from_ns) else { return };
         for fault in faults.iter_mut().filter(|fault| fault.group.is_some()) {
             if let Some(until_ns) = fault.until_ns.as_mut().filter(|until| **until > from_ns) {
-                *until_ns = now.saturating_add(MISHAP).max(*until_ns);
+                *until_ns = now.saturating_add(MEMBER_FAULT_DURATION).max(*until_ns);
             }
         }
     }
 
-    /// Records that a fault will be over after this time.
-    pub(super) fn end_fault_in(&self, index: usize, span: Nanos) {
-        let until = self.now().saturating_add(span);
+    /// Records that a fault ends `duration` from now.
+    pub(super) fn record_fault_end_in(&self, index: usize, duration: Nanos) {
+        let until = self.now().saturating_add(duration);
         if let Some(fault) = self.state().history.faults.get_mut(index) {
             fault.until_ns = Some(until);
         }
     }
 
-    /// All logs that are there when the workload is over.
-    pub(super) fn last_keys(&self) -> Vec<KeyId> {
-        let mut keys = self.topics.keys();
-        if let Renewed::There(life) = self.state().renewed {
-            keys.extend(self.topics.of_life(life));
+    /// Returns the logs that exist at the end of the workload.
+    pub(super) fn surviving_log_keys(&self) -> Vec<KeyId> {
+        let mut keys = self.topics.all_keys();
+        if let RecreatedTopicState::Present(incarnation) = self.state().recreated_topic {
+            keys.extend(self.topics.incarnation_keys(incarnation));
         }
         keys
     }
 
-    /// The known end of a log.
-    pub(super) fn known_end(&self, key: KeyId) -> Offset {
-        self.state().ends.get(&key).copied().unwrap_or(0)
+    /// Returns the highest end offset observed for a log.
+    pub(super) fn known_end_offset(&self, key: KeyId) -> Offset {
+        self.state().end_offsets.get(&key).copied().unwrap_or(0)
     }
 
-    /// Whether the producers have ended, and the members of a group have read all messages.
-    pub(super) fn has_read_all(&self, group: u32) -> bool {
-        if self.producers.load(Ordering::SeqCst) > 0 {
+    /// Returns whether all producers have stopped and `group` has consumed every message.
+    pub(super) fn is_group_caught_up(&self, group: u32) -> bool {
+        if self.active_producers.load(Ordering::SeqCst) > 0 {
             return false;
         }
         let state = self.state();
-        let mut known =
-            state.ends.iter().filter(|(key, _)| self.topics.group_of(**key) == Some(group));
-        known.all(|(key, end)| state.processed.get(key).copied().unwrap_or(0) >= *end)
+        let mut end_offsets =
+            state.end_offsets.iter().filter(|(key, _)| self.topics.group_of(**key) == Some(group));
+        end_offsets.all(|(key, end)| state.consumed_offsets.get(key).copied().unwrap_or(0) >= *end)
     }
 
-    /// Records a malformed response. Other errors say nothing about the broker's protocol.
-    pub(super) fn record_malformed(&self, error: &RequestError) {
+    /// Records a protocol violation if `error` is a malformed response. Ignores connection errors.
+    pub(super) fn record_malformed_response(&self, error: &RequestError) {
         let RequestError::Malformed(text) = error else { return };
         let at_ns = self.now();
         let violations = &mut self.state().history.violations;
         if violations.len() < MAX_VIOLATIONS {
-            let (rule, text, line) = (Rule::MalformedReply, text.clone(), String::new());
-            violations.push(Violation { at_ns, node: 0, line_number: 0, rule, text, line });
+            let (rule, text, line) = (ProtocolRule::MalformedReply, text.clone(), String::new());
+            violations.push(ProtocolViolation { at_ns, node: 0, line_number: 0, rule, text, line });
         }
     }
 }
 
-/// Waits before a retry.
+/// Sleeps for the retry backoff.
 pub(super) fn back_off() {
-    thread::sleep(BACKOFF);
+    thread::sleep(RETRY_BACKOFF);
 }

@@ -1,4 +1,4 @@
-//! The number of records that compaction has removed.
+//! Counts the records removed by compaction.
 
 use std::collections::HashSet;
 
@@ -6,36 +6,41 @@ use serde::Serialize;
 
 use crate::history::{Action, History, KeyId, Offset, Outcome};
 
-/// The records of compacted logs.
+/// Record counts for compacted logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Compaction {
+pub struct CompactionStats {
     /// The number of records that were acknowledged or read.
     pub records: u64,
-    /// The number of those that the final polls did not return. If it is 0, the run says nothing about compaction.
+    /// The number of records that the final polls did not return. If it is 0, the run did not
+    /// exercise compaction.
     pub removed: u64,
 }
 
-/// Counts the records, if the run finished and has compacted logs.
-pub(super) fn of(history: &History) -> Option<Compaction> {
+/// Counts the records. Returns `None` unless the run finished and has compacted logs.
+pub(super) fn measure_compaction(history: &History) -> Option<CompactionStats> {
     let mut logs: HashSet<KeyId> = HashSet::new();
-    let mut known: HashSet<(KeyId, Offset)> = HashSet::new();
-    let mut left: HashSet<(KeyId, Offset)> = HashSet::new();
-    for operation in history.operations.iter().filter(|it| it.outcome == Outcome::Ok) {
+    let mut observed: HashSet<(KeyId, Offset)> = HashSet::new();
+    let mut remaining: HashSet<(KeyId, Offset)> = HashSet::new();
+    for operation in history.operations.iter().filter(|op| op.outcome == Outcome::Ok) {
         match &operation.action {
             Action::Send { key, offset: Some(offset), record: Some(_), .. } => {
                 logs.insert(*key);
-                known.insert((*key, *offset));
+                observed.insert((*key, *offset));
             }
             Action::Poll { messages, .. } => {
                 for (key, messages) in messages.iter().filter(|(key, _)| logs.contains(key)) {
-                    let places = messages.iter().map(|(offset, _)| (*key, *offset));
-                    if operation.last { left.extend(places) } else { known.extend(places) }
+                    let offsets = messages.iter().map(|(offset, _)| (*key, *offset));
+                    if operation.is_final {
+                        remaining.extend(offsets);
+                    } else {
+                        observed.extend(offsets);
+                    }
                 }
             }
             _ => {}
         }
     }
-    let removed = known.difference(&left).count() as u64;
-    let records = known.union(&left).count() as u64;
-    (history.finished && !logs.is_empty()).then_some(Compaction { records, removed })
+    let removed = observed.difference(&remaining).count() as u64;
+    let records = observed.union(&remaining).count() as u64;
+    (history.finished && !logs.is_empty()).then_some(CompactionStats { records, removed })
 }

@@ -1,23 +1,24 @@
 //! The realtime lag of polls: the age of the first message that a poll missed.
 //!
-//! The definition is that of Jepsen's `kafka` workload (`realtime-lag`), which is conservative: it counts from the time
-//! at which a later offset was certainly there to the request of the poll, not to its response.
+//! The definition follows `realtime-lag` in Jepsen's `kafka` workload and is conservative. It
+//! measures from the time a later offset was known to exist until the poll's invocation, not its
+//! completion.
 
 use serde::Serialize;
 
-use super::milliseconds;
-use crate::history::ends::KnownEnds;
+use super::to_millis;
+use crate::history::end_offsets::EndOffsetTimeline;
 use crate::history::{Action, History, KeyId, Offset, Operation, Outcome};
 use crate::time::Nanos;
 
-/// A poll that was behind.
+/// The poll with the highest lag in a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Lag {
-    /// The time for which a message had been there that the poll should have returned.
+pub struct WorstLag {
+    /// The age of the oldest message that the poll missed.
     pub lag_ms: f64,
-    /// The poll: an index into the operations of the history.
+    /// The poll, as an index into the history's operations.
     pub operation: usize,
-    /// The key in which it was behind.
+    /// The key on which the poll lagged.
     pub key: String,
 }
 
@@ -26,45 +27,47 @@ pub struct Lag {
 pub(super) struct PollLag {
     pub(super) operation: usize,
     pub(super) key: KeyId,
-    pub(super) span: Nanos,
+    pub(super) lag_ns: Nanos,
 }
 
-/// The lag of every successful poll, in its worst key. The final polls are left out, since they start from the
-/// beginning.
-pub(super) fn of_polls(history: &History) -> Vec<PollLag> {
-    let known = KnownEnds::new(history, Operation::ends_of_messages);
-    let polls = history.operations.iter().enumerate().filter(|(_, operation)| !operation.last);
+/// Returns the lag of every successful poll on its most lagging key. The final polls are excluded
+/// because they start from the beginning.
+pub(super) fn poll_lags(history: &History) -> Vec<PollLag> {
+    let end_offsets = EndOffsetTimeline::new(history, Operation::message_end_offsets);
+    let polls = history.operations.iter().enumerate().filter(|(_, operation)| !operation.is_final);
     polls
         .filter_map(|(index, operation)| {
-            let (span, key) = worst_key(&known, operation)?;
-            Some(PollLag { operation: index, key, span })
+            let (lag_ns, key) = most_lagging_key(&end_offsets, operation)?;
+            Some(PollLag { operation: index, key, lag_ns })
         })
         .collect()
 }
 
-/// The largest lag, if any poll was behind.
-pub(super) fn worst(history: &History, lags: &[PollLag]) -> Option<Lag> {
-    let worst = lags.iter().max_by_key(|lag| lag.span).filter(|lag| lag.span > 0)?;
-    Some(Lag {
-        lag_ms: milliseconds(worst.span),
+/// Returns the highest lag, or `None` if no poll lagged.
+pub(super) fn worst_lag(history: &History, lags: &[PollLag]) -> Option<WorstLag> {
+    let worst = lags.iter().max_by_key(|lag| lag.lag_ns).filter(|lag| lag.lag_ns > 0)?;
+    Some(WorstLag {
+        lag_ms: to_millis(worst.lag_ns),
         operation: worst.operation,
         key: history.keys.get(worst.key as usize)?.clone(),
     })
 }
 
-fn worst_key(known: &KnownEnds, poll: &Operation) -> Option<(Nanos, KeyId)> {
+fn most_lagging_key(end_offsets: &EndOffsetTimeline, poll: &Operation) -> Option<(Nanos, KeyId)> {
     let Action::Poll { from, messages } = &poll.action else { return None };
     if poll.outcome != Outcome::Ok {
         return None;
     }
-    let lags = from.iter().map(|&(key, wanted)| {
-        let got = messages.iter().filter(|(of, _)| *of == key).flat_map(|(_, got)| got);
-        let position = got.map(|(offset, _)| offset.saturating_add(1)).fold(wanted, Offset::max);
-        if wanted == 0 && position > 0 {
-            return (0, key); // It begins with the oldest messages, as the final polls do.
+    let lags = from.iter().map(|&(key, requested)| {
+        let polled =
+            messages.iter().filter(|(log_key, _)| *log_key == key).flat_map(|(_, polled)| polled);
+        let position =
+            polled.map(|(offset, _)| offset.saturating_add(1)).fold(requested, Offset::max);
+        if requested == 0 && position > 0 {
+            return (0, key); // Reading from the beginning, like the final polls.
         }
-        let missed = known.above(key, position);
-        (missed.map_or(0, |end| poll.invoked_ns.saturating_sub(end.since)), key)
+        let missed = end_offsets.first_above(key, position);
+        (missed.map_or(0, |end| poll.invoked_ns.saturating_sub(end.observed_ns)), key)
     });
     lags.max()
 }

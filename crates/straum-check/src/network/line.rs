@@ -1,4 +1,4 @@
-//! Messages as lines of JSON, as nodes read and write them.
+//! Parses and writes messages in the JSON Lines format that nodes use.
 
 use std::fmt;
 use std::io::Write as _;
@@ -8,108 +8,110 @@ use serde::de::{Deserializer, Error, Visitor};
 use serde_json::value::RawValue;
 
 use super::{Address, Envelope};
-use crate::history::Rule;
+use crate::history::ProtocolRule;
 
-/// Reads a line of a node, without its line feed.
+/// Parses one line of a node's output, without its newline.
 ///
-/// The object must have exactly `src`, `dest` and `body`, and at most an integer `id`. `src` must be the node itself,
-/// `body` an object. The caller must check that `dest` exists.
+/// The line must be an object with exactly the fields `src`, `dest` and `body`, plus an optional
+/// integer `id`. `src` must be the node itself, and `body` must be an object. The caller must check
+/// that `dest` exists.
 ///
 /// # Errors
-/// The rule that the line breaks, and how.
-pub fn read_line(node: u32, line: &[u8]) -> Result<Envelope, (Rule, String)> {
+/// Returns the protocol rule that the line violates, and a description.
+pub fn parse_line(node: u32, line: &[u8]) -> Result<Envelope, (ProtocolRule, String)> {
     let parts = serde_json::from_slice(line).map_err(|error| error.to_string());
-    let parts: Parts = match parts {
+    let parts: RawEnvelope = match parts {
         // serde also reads a struct from an array.
         Ok(parts) if line.trim_ascii_start().starts_with(b"{") => parts,
-        other => return Err(refusal(line, other.err().unwrap_or_default())),
+        result => return Err(classify_invalid_line(line, result.err().unwrap_or_default())),
     };
     let src = Address::Node(node);
     if parts.src.address != Some(src) {
-        let text = format!("src is {}, but {src} wrote the line", parts.src.shown(line, "src"));
-        return Err((Rule::MalformedEnvelope, text));
+        let text = format!("src is {}, but {src} wrote the line", parts.src.describe(line, "src"));
+        return Err((ProtocolRule::MalformedEnvelope, text));
     }
     let Some(dest) = parts.dest.address else {
-        let text = format!("dest is {}, which is no address", parts.dest.shown(line, "dest"));
-        return Err((Rule::UnknownDestination, text));
+        let text =
+            format!("dest is {}, which is not a valid address", parts.dest.describe(line, "dest"));
+        return Err((ProtocolRule::UnknownDestination, text));
     };
-    Ok(Envelope { src, dest, body: parts.body.into(), instance: 0 })
+    Ok(Envelope { src, dest, body: parts.body.into(), incarnation: 0 })
 }
 
-/// Says why a line is no message. Text that is not a JSON object breaks another rule than an object with wrong fields,
-/// wherever reading stopped.
-fn refusal(line: &[u8], error: String) -> (Rule, String) {
+/// Classifies a line that failed to parse. Text that is not a JSON object violates a different rule
+/// than an object with invalid fields, regardless of where parsing stopped.
+fn classify_invalid_line(line: &[u8], error: String) -> (ProtocolRule, String) {
     let Ok(text) = str::from_utf8(line) else {
-        return (Rule::NotJson, "the line is not UTF-8".to_owned());
+        return (ProtocolRule::NotJson, "the line is not UTF-8".to_owned());
     };
     if text.trim().is_empty() {
-        return (Rule::NotJson, "the line is blank".to_owned());
+        return (ProtocolRule::NotJson, "the line is blank".to_owned());
     }
     if let Err(error) = serde_json::from_str::<&RawValue>(text) {
-        return (Rule::NotJson, format!("the line is not JSON: {error}"));
+        return (ProtocolRule::NotJson, format!("the line is not JSON: {error}"));
     }
     if !text.trim_start().starts_with('{') {
-        return (Rule::NotJson, "the line is JSON, but not an object".to_owned());
+        return (ProtocolRule::NotJson, "the line is JSON, but not an object".to_owned());
     }
-    (Rule::MalformedEnvelope, error)
+    (ProtocolRule::MalformedEnvelope, error)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Parts<'a> {
+struct RawEnvelope<'a> {
     src: AddressField,
     dest: AddressField,
-    #[serde(borrow, deserialize_with = "object")]
+    #[serde(borrow, deserialize_with = "deserialize_object")]
     body: &'a str,
-    #[serde(default, deserialize_with = "integer", rename = "id")]
+    #[serde(default, deserialize_with = "deserialize_integer", rename = "id")]
     _id: (),
 }
 
-fn object<'de, D: Deserializer<'de>>(deserializer: D) -> Result<&'de str, D::Error> {
+fn deserialize_object<'de, D: Deserializer<'de>>(deserializer: D) -> Result<&'de str, D::Error> {
     let json = <&RawValue>::deserialize(deserializer)?.get();
     if json.starts_with('{') { Ok(json) } else { Err(D::Error::custom("body is not an object")) }
 }
 
-fn integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
+fn deserialize_integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
     let json = <&RawValue>::deserialize(deserializer)?.get();
     if is_integer(json) { Ok(()) } else { Err(D::Error::custom("id is not an integer")) }
 }
 
-/// Whether a JSON value is an integer, of any size.
+/// Returns whether a JSON value is an integer of any size.
 pub(crate) fn is_integer(json: &str) -> bool {
     let digits = json.strip_prefix('-').unwrap_or(json);
     !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The address in a message. None if the string is no address.
+/// A `src` or `dest` field. `address` is `None` if the string is not a valid address.
 struct AddressField {
     address: Option<Address>,
 }
 
 impl AddressField {
-    /// The address, or the text in its place.
-    fn shown(&self, line: &[u8], field: &str) -> String {
-        let written = || {
+    /// Formats the address for an error message, or the field's raw JSON if it is invalid.
+    fn describe(&self, line: &[u8], field: &str) -> String {
+        let raw_json = || {
             let line: serde_json::Value = serde_json::from_slice(line).ok()?;
             line.get(field).map(ToString::to_string)
         };
-        self.address.map(|address| address.to_string()).or_else(written).unwrap_or_default()
+        self.address.map(|address| address.to_string()).or_else(raw_json).unwrap_or_default()
     }
 }
 
 impl<'de> Deserialize<'de> for AddressField {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_str(NameVisitor)
+        deserializer.deserialize_str(AddressVisitor)
     }
 }
 
-struct NameVisitor;
+struct AddressVisitor;
 
-impl Visitor<'_> for NameVisitor {
+impl Visitor<'_> for AddressVisitor {
     type Value = AddressField;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an address, which is a string")
+        f.write_str("an address string")
     }
 
     fn visit_str<E: Error>(self, name: &str) -> Result<AddressField, E> {
@@ -117,17 +119,17 @@ impl Visitor<'_> for NameVisitor {
     }
 }
 
-/// Appends the line for a message, with its line feed.
+/// Appends a message to `out` as one newline-terminated line.
 pub fn write_line(id: u64, envelope: &Envelope, out: &mut Vec<u8>) {
     let Envelope { src, dest, body, .. } = envelope;
     // Writing to a vector cannot fail.
     writeln!(out, r#"{{"id":{id},"src":"{src}","dest":"{dest}","body":{body}}}"#).ok();
 }
 
-/// The `type` of a body, as it is written there. None if it has no such string.
-pub fn body_kind(body: &str) -> Option<&str> {
+/// Returns a body's `type` field without unescaping it, or `None` if it is missing or not a string.
+pub fn body_type(body: &str) -> Option<&str> {
     #[derive(Deserialize)]
-    struct Head<'a> {
+    struct TypeField<'a> {
         #[serde(borrow, rename = "type")]
         kind: &'a RawValue,
     }
@@ -137,7 +139,7 @@ pub fn body_kind(body: &str) -> Option<&str> {
             return Some(&rest[..end]);
         }
     }
-    let head: Head = serde_json::from_str(body).ok().filter(|_| body.starts_with('{'))?;
+    let head: TypeField = serde_json::from_str(body).ok().filter(|_| body.starts_with('{'))?;
     head.kind.get().strip_prefix('"')?.strip_suffix('"')
 }
 
@@ -146,23 +148,23 @@ mod tests {
     use super::*;
     use crate::network::Service;
 
-    fn refused(line: &[u8]) -> (Rule, String) {
-        read_line(0, line).unwrap_err()
+    fn expect_parse_error(line: &[u8]) -> (ProtocolRule, String) {
+        parse_line(0, line).unwrap_err()
     }
 
     #[test]
-    fn an_envelope_is_read_with_its_body_as_it_came() {
+    fn body_is_preserved_verbatim() {
         let line =
             br#" {"dest":"lin-kv", "id":7, "body": {"type" : "read","key":[1, 2]} ,"src":"n0"} "#;
-        let envelope = read_line(0, line).unwrap();
+        let envelope = parse_line(0, line).unwrap();
         assert_eq!(envelope.src, Address::Node(0));
         assert_eq!(envelope.dest, Address::Service(Service::LinKv));
         assert_eq!(&*envelope.body, r#"{"type" : "read","key":[1, 2]}"#);
     }
 
     #[test]
-    fn what_is_no_json_object_is_told_from_a_wrong_envelope() {
-        for (line, about) in [
+    fn non_object_line_violates_not_json_rule() {
+        for (line, expected) in [
             (&b""[..], "blank"),
             (b" \t\r", "blank"),
             (b"starting up", "not JSON"),
@@ -173,15 +175,15 @@ mod tests {
             (br#"["n0","c1",{}]"#, "not an object"),
             (b"5", "not an object"),
         ] {
-            let (rule, text) = refused(line);
-            assert_eq!(rule, Rule::NotJson, "{text}");
-            assert!(text.contains(about), "{text}");
+            let (rule, text) = expect_parse_error(line);
+            assert_eq!(rule, ProtocolRule::NotJson, "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 
     #[test]
-    fn a_wrong_envelope_is_refused_with_the_field_that_is_wrong() {
-        for (line, about) in [
+    fn malformed_envelope_error_names_invalid_field() {
+        for (line, expected) in [
             (&br#"{"dest":"c1","body":{}}"#[..], "src"),
             (br#"{"src":"n0","body":{}}"#, "dest"),
             (br#"{"src":"n0","dest":"c1"}"#, "body"),
@@ -197,42 +199,42 @@ mod tests {
             (br#"{"src":"n0","src":"n0","dest":"c1","body":{}}"#, "src"),
             (br#"{"src":"n0","dest":"c1","body":{},"body":{}}"#, "body"),
         ] {
-            let (rule, text) = refused(line);
-            assert_eq!(rule, Rule::MalformedEnvelope, "{text}");
-            assert!(text.contains(about), "{text}");
+            let (rule, text) = expect_parse_error(line);
+            assert_eq!(rule, ProtocolRule::MalformedEnvelope, "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 
     #[test]
-    fn a_destination_that_is_no_address_has_a_rule_of_its_own() {
-        let (rule, text) = refused(br#"{"src":"n0","dest":"n01","body":{}}"#);
-        assert_eq!(rule, Rule::UnknownDestination);
+    fn invalid_dest_violates_unknown_destination_rule() {
+        let (rule, text) = expect_parse_error(br#"{"src":"n0","dest":"n01","body":{}}"#);
+        assert_eq!(rule, ProtocolRule::UnknownDestination);
         assert!(text.contains("\"n01\""), "{text}");
     }
 
     #[test]
-    fn a_line_is_written_as_maelstrom_writes_it() {
+    fn written_line_matches_maelstrom_format() {
         let mut out = Vec::new();
         let body = r#"{"type":"poll"}"#.into();
         let envelope =
-            Envelope { src: Address::Client(12), dest: Address::Node(0), body, instance: 0 };
+            Envelope { src: Address::Client(12), dest: Address::Node(0), body, incarnation: 0 };
         write_line(3, &envelope, &mut out);
         let line = "{\"id\":3,\"src\":\"c12\",\"dest\":\"n0\",\"body\":{\"type\":\"poll\"}}\n";
         assert_eq!(String::from_utf8(out).unwrap(), line);
     }
 
     #[test]
-    fn the_kind_of_a_body_is_found_wherever_it_stands() {
+    fn body_type_is_found_at_any_position() {
         for body in [
             r#"{"type":"send"}"#,
             r#"{ "msg_id" : 1, "type" : "send" }"#,
             r#"{"inner":{"type":"poll"},"text":"type","type":"send"}"#,
         ] {
-            assert_eq!(body_kind(body), Some("send"), "{body}");
+            assert_eq!(body_type(body), Some("send"), "{body}");
         }
-        assert_eq!(body_kind(r#"{"type":"a\"b"}"#), Some(r#"a\"b"#));
+        assert_eq!(body_type(r#"{"type":"a\"b"}"#), Some(r#"a\"b"#));
         for body in ["{}", r#"{"type":1}"#, r#"["send"]"#, r#"{"type":"send"#, "", "\"send\""] {
-            assert_eq!(body_kind(body), None, "{body}");
+            assert_eq!(body_type(body), None, "{body}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Charts over time: axes, the times of faults, and the values under the pointer.
+//! Shared parts of the time-series charts: axes, fault shading and tooltip data.
 
 pub(super) mod lag;
 pub(super) mod latency;
@@ -9,24 +9,24 @@ use std::fmt::Write;
 
 use serde_json::json;
 
-use self::scale::{Scale, Unit, multiples, round_step, trim};
-use super::figures::moment;
+use self::scale::{Scale, Unit, format_trimmed, nice_tick_step, tick_values};
+use super::formatting::format_timestamp;
 use super::html::escape;
 use crate::history::Fault;
-use crate::time::{Nanos, SECOND, from_seconds, seconds};
+use crate::time::{Nanos, SECOND, from_seconds, to_seconds};
 
 const WIDTH: f64 = 580.0;
 const HEIGHT: f64 = 236.0;
 const LEFT: f64 = 54.0;
 const RIGHT: f64 = 572.0;
 const TOP: f64 = 24.0;
-/// The height of the horizontal axis.
+/// The y coordinate of the horizontal axis.
 const BOTTOM: f64 = 208.0;
 
-/// The largest number of faults in a chart.
-const FAULTS: usize = 300;
+/// Maximum number of faults shaded in a chart.
+const MAX_SHADED_FAULTS: usize = 300;
 
-/// The area of a chart over the time of a run.
+/// The plot area of a time-series chart.
 struct Plot<'a> {
     /// The end of the horizontal axis.
     end: Nanos,
@@ -34,112 +34,119 @@ struct Plot<'a> {
     scale: Scale,
     /// The unit of the values.
     unit: Unit,
-    /// The faults, which are shaded.
+    /// The faults to shade.
     faults: &'a [Fault],
-    /// The length of a bucket.
+    /// The duration of a bucket.
     bucket_ms: u64,
 }
 
 impl Plot<'_> {
-    /// The position of a time.
-    fn x(&self, at: Nanos) -> f64 {
-        LEFT + (RIGHT - LEFT) * (seconds(at) / seconds(self.end.max(1))).min(1.0)
+    /// Returns the x coordinate of a time.
+    fn time_to_x(&self, at: Nanos) -> f64 {
+        LEFT + (RIGHT - LEFT) * (to_seconds(at) / to_seconds(self.end.max(1))).min(1.0)
     }
 
-    /// The positions at which a bucket begins and ends.
-    fn span_x(&self, place: usize, count: usize) -> (f64, f64) {
+    /// Returns the x coordinates of a bucket's start and end.
+    fn bucket_x_range(&self, index: usize, count: usize) -> (f64, f64) {
         let bucket = self.bucket_ms * crate::time::MILLISECOND;
-        let from = bucket * place as u64;
-        let to = if place + 1 == count { self.end.max(from + bucket) } else { from + bucket };
-        (self.x(from), self.x(to))
+        let from = bucket * index as u64;
+        let to = if index + 1 == count { self.end.max(from + bucket) } else { from + bucket };
+        (self.time_to_x(from), self.time_to_x(to))
     }
 
-    /// The position of a value.
-    fn y(&self, value: f64) -> f64 {
+    /// Returns the y coordinate of a value.
+    fn value_to_y(&self, value: f64) -> f64 {
         BOTTOM - (BOTTOM - TOP) * self.scale.height(value)
     }
 
-    /// The chart with its axes. `drawn` is its content; the series `read` are for the pointer.
-    fn svg(&self, label: &str, drawn: &str, read: &[(&str, &[Option<f64>])]) -> String {
+    /// Renders the chart with its axes. `content` is the plotted SVG, and `tooltip_series` is the
+    /// data shown on hover.
+    fn render_svg(
+        &self,
+        label: &str,
+        content: &str,
+        tooltip_series: &[(&str, &[Option<f64>])],
+    ) -> String {
         format!(
             "<svg class=\"chart\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\" aria-label=\"{}\" \
-             data-read=\"{}\">{}{}{drawn}</svg>",
+             data-series=\"{}\">{}{}{content}</svg>",
             escape(label),
-            escape(&self.readable(read)),
-            self.shades(),
-            self.axes()
+            escape(&self.tooltip_json(tooltip_series)),
+            self.render_fault_bands(),
+            self.render_axes()
         )
     }
 
-    fn axes(&self) -> String {
+    fn render_axes(&self) -> String {
         let mut svg = String::new();
         for tick in self.scale.ticks() {
-            let y = self.y(tick);
+            let y = self.value_to_y(tick);
             let _ = write!(
                 svg,
                 "<path class=\"grid\" d=\"M{LEFT} {y:.1}H{RIGHT}\"/>\
                  <text class=\"tick\" x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
                 LEFT - 7.0,
                 y + 4.0,
-                self.unit.tick(tick)
+                self.unit.format_tick(tick)
             );
         }
-        let end_s = seconds(self.end);
-        for tick in multiples(round_step(end_s / 6.0), end_s) {
-            let x = self.x(from_seconds(tick));
+        let end_s = to_seconds(self.end);
+        for tick in tick_values(nice_tick_step(end_s / 6.0), end_s) {
+            let x = self.time_to_x(from_seconds(tick));
             let _ = write!(
                 svg,
                 "<text class=\"tick\" x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{} s</text>",
                 BOTTOM + 18.0,
-                trim(tick)
+                format_trimmed(tick)
             );
         }
         svg + &format!("<path class=\"axis\" d=\"M{LEFT} {BOTTOM}H{RIGHT}\"/>")
     }
 
-    /// The shades for the times of faults.
-    fn shades(&self) -> String {
+    /// Renders a shaded band for each fault.
+    fn render_fault_bands(&self) -> String {
         let mut svg = String::new();
-        for fault in self.faults.iter().take(FAULTS) {
+        for fault in self.faults.iter().take(MAX_SHADED_FAULTS) {
             let until = fault.until_ns.unwrap_or(self.end);
-            let from = self.x(fault.from_ns);
-            let width = (self.x(until) - from).max(2.0);
+            let from = self.time_to_x(fault.from_ns);
+            let width = (self.time_to_x(until) - from).max(2.0);
             let _ = write!(
                 svg,
                 "<g class=\"fault {}\"><title>{}</title>\
                  <rect x=\"{from:.1}\" y=\"{TOP}\" width=\"{width:.1}\" height=\"{:.1}\"/></g>",
                 fault_class(&fault.kind),
-                escape(&fault_text(fault)),
+                escape(&fault_tooltip(fault)),
                 BOTTOM - TOP
             );
         }
         svg
     }
 
-    /// The series as JSON, for the script.
-    fn readable(&self, read: &[(&str, &[Option<f64>])]) -> String {
-        let series: Vec<_> = read
+    /// Serializes the series as JSON for the tooltip script.
+    fn tooltip_json(&self, tooltip_series: &[(&str, &[Option<f64>])]) -> String {
+        let series: Vec<_> = tooltip_series
             .iter()
             .map(|(name, values)| {
-                let values: Vec<_> = values.iter().map(|value| value.map(rounded)).collect();
+                let values: Vec<_> =
+                    values.iter().map(|value| value.map(round_for_tooltip)).collect();
                 json!([name, values])
             })
             .collect();
         json!({
             "left": LEFT, "right": RIGHT, "top": TOP, "bottom": BOTTOM, "width": WIDTH,
-            "end_s": seconds(self.end), "bucket_ms": self.bucket_ms, "unit": self.unit.name(),
+            "end_s": to_seconds(self.end), "bucket_ms": self.bucket_ms, "unit": self.unit.name(),
             "series": series,
         })
         .to_string()
     }
 }
 
-/// Rounds a value for the pointer.
-fn rounded(value: f64) -> f64 {
+/// Rounds a tooltip value to three decimals.
+fn round_for_tooltip(value: f64) -> f64 {
     (value * 1_000.0).round() / 1_000.0
 }
 
-/// The CSS class of a kind of fault.
+/// Returns the CSS class for a kind of fault.
 pub(super) fn fault_class(kind: &str) -> &'static str {
     match kind {
         "partition" => "partition",
@@ -150,32 +157,32 @@ pub(super) fn fault_class(kind: &str) -> &'static str {
     }
 }
 
-fn fault_text(fault: &Fault) -> String {
-    let until = fault.until_ns.map_or("the end".to_owned(), moment);
-    format!("{} {}: {} to {until}", fault.kind, fault.detail, moment(fault.from_ns))
+fn fault_tooltip(fault: &Fault) -> String {
+    let until = fault.until_ns.map_or("the end".to_owned(), format_timestamp);
+    format!("{} {}: {} to {until}", fault.kind, fault.detail, format_timestamp(fault.from_ns))
 }
 
-/// A line through the values, with gaps where there are none.
-fn line(plot: &Plot<'_>, values: &[Option<f64>]) -> String {
+/// Returns an SVG path through the values, with gaps where values are missing.
+fn line_path(plot: &Plot<'_>, values: &[Option<f64>]) -> String {
     let mut path = String::new();
     let mut pen_down = false;
-    for (place, value) in values.iter().enumerate() {
+    for (index, value) in values.iter().enumerate() {
         let Some(value) = value else {
             pen_down = false;
             continue;
         };
-        let (from, to) = plot.span_x(place, values.len());
-        let (x, y) = (f64::midpoint(from, to), plot.y(*value));
+        let (from, to) = plot.bucket_x_range(index, values.len());
+        let (x, y) = (f64::midpoint(from, to), plot.value_to_y(*value));
         let command = if pen_down { "L" } else { "M" };
-        // A point between two gaps is drawn by the round ends of its line.
+        // A zero-length segment with round caps makes an isolated point visible.
         let _ = write!(path, "{command}{x:.1} {y:.1}{}", if pen_down { "" } else { "h0" });
         pen_down = true;
     }
     path
 }
 
-/// The end of the horizontal axis, the same for all charts.
-fn end(elapsed_ns: Nanos, bucket_ms: u64, count: usize) -> Nanos {
+/// Returns the end of the time axis, which all charts share.
+fn time_axis_end(elapsed_ns: Nanos, bucket_ms: u64, count: usize) -> Nanos {
     elapsed_ns.max(bucket_ms * crate::time::MILLISECOND * count as u64).max(SECOND / 1_000)
 }
 
@@ -184,16 +191,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_that_can_be_asked_for_has_a_colour_of_its_own() {
+    fn every_fault_kind_has_its_own_color() {
         for kind in ["partition", "kill", "pause", "service"] {
-            assert!(kind.parse::<crate::fault::Kind>().is_ok());
+            assert!(kind.parse::<crate::fault::FaultKind>().is_ok());
             assert_eq!(fault_class(kind), kind);
             assert!(include_str!("page.css").contains(&format!(".fault.{kind} ")), "{kind}");
         }
     }
 
     #[test]
-    fn a_line_has_a_gap_where_nothing_was_measured() {
+    fn line_has_gap_for_missing_values() {
         let plot = Plot {
             end: SECOND,
             scale: Scale::linear(10.0),
@@ -201,7 +208,7 @@ mod tests {
             faults: &[],
             bucket_ms: 250,
         };
-        let path = line(&plot, &[Some(1.0), Some(2.0), None, Some(3.0)]);
+        let path = line_path(&plot, &[Some(1.0), Some(2.0), None, Some(3.0)]);
         assert_eq!(path.matches('M').count(), 2, "{path}");
         assert_eq!(path.matches('L').count(), 1, "{path}");
     }

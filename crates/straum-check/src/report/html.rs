@@ -1,8 +1,8 @@
-//! Pieces of HTML.
+//! HTML helpers.
 
 use std::fmt::Write;
 
-/// Escapes a text for content and quoted attributes.
+/// Escapes text for use in element content and quoted attributes.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -19,8 +19,8 @@ pub(super) fn escape(text: &str) -> String {
     escaped
 }
 
-/// A legend. Each entry has a CSS class and a text.
-pub(super) fn legend(entries: &[(&str, &str)]) -> String {
+/// Renders a legend from pairs of CSS class and label.
+pub(super) fn render_legend(entries: &[(&str, &str)]) -> String {
     let mut html = String::from("<ul class=\"legend\">");
     for (class, text) in entries {
         let _ = write!(html, "<li><i class=\"{}\"></i>{}</li>", escape(class), escape(text));
@@ -28,8 +28,8 @@ pub(super) fn legend(entries: &[(&str, &str)]) -> String {
     html + "</ul>"
 }
 
-/// A box with a heading. Content that is too wide for a phone scrolls within it.
-pub(super) fn figure(title: &str, legend: &str, content: &str) -> String {
+/// Renders a titled figure. Content wider than the screen scrolls inside it.
+pub(super) fn render_figure(title: &str, legend: &str, content: &str) -> String {
     format!(
         "<figure><figcaption><h3>{}</h3>{legend}</figcaption>\
          <div class=\"scroll\">{content}</div></figure>\n",
@@ -40,7 +40,7 @@ pub(super) fn figure(title: &str, legend: &str, content: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn no_text_becomes_markup() {
+    fn markup_and_control_characters_are_escaped() {
         assert_eq!(
             super::escape("<a href='x'>\"&\u{1b}[0m"),
             "&lt;a href=&#39;x&#39;&gt;&quot;&amp;\u{fffd}[0m"

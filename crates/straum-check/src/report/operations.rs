@@ -1,35 +1,41 @@
-//! Operations of the history as text, each on one line.
+//! One-line descriptions of operations.
 
-use super::figures::shorten;
+use super::formatting::truncate;
 use crate::history::{Action, AdminRequest, History, KeyId, Message, Offset, Operation, Outcome};
 
-/// The largest number of keys, and of stretches of a key's messages.
-const SHOWN: usize = 6;
+/// Maximum number of keys listed, and of offset ranges listed per key.
+const MAX_LISTED: usize = 6;
 
-/// The largest length of a text from a node, in characters.
-const TEXT_CHARS: usize = 120;
+/// Maximum length of a node's error text, in characters.
+const MAX_ERROR_CHARS: usize = 120;
 
-/// The request: `send 41 to k3`. Of several keys, only `about` if it is among them.
-pub(super) fn request(history: &History, operation: &Operation, about: Option<KeyId>) -> String {
+/// Formats the request: `send 41 to key 3`. If it includes the key `focus`, other keys are omitted.
+pub(super) fn format_request(
+    history: &History,
+    operation: &Operation,
+    focus: Option<KeyId>,
+) -> String {
     match &operation.action {
-        Action::Send { key, value, .. } => format!("send {value} to {}", name(history, *key)),
-        Action::Poll { from, .. } => format!("poll {}", offsets(history, from, about)),
-        Action::Commit { offsets: wanted } => format!("commit {}", offsets(history, wanted, about)),
-        Action::Assign { keys, from_beginning, .. } => {
-            let keys: Vec<String> = keys.iter().map(|key| name(history, *key)).collect();
-            let how = if *from_beginning { " from the beginning" } else { "" };
-            format!("assign {}{how}", some_of(&keys, ", "))
+        Action::Send { key, value, .. } => format!("send {value} to {}", format_key(history, *key)),
+        Action::Poll { from, .. } => format!("poll {}", format_offsets(history, from, focus)),
+        Action::Commit { offsets } => {
+            format!("commit {}", format_offsets(history, offsets, focus))
         }
-        Action::Latest { keys, .. } => {
-            let keys: Vec<String> = keys.iter().map(|key| name(history, *key)).collect();
-            format!("latest offsets of {}", some_of(&keys, ", "))
+        Action::Assign { keys, from_beginning, .. } => {
+            let keys: Vec<String> = keys.iter().map(|key| format_key(history, *key)).collect();
+            let suffix = if *from_beginning { " from the beginning" } else { "" };
+            format!("assign {}{suffix}", join_truncated(&keys, ", "))
+        }
+        Action::ListEndOffsets { keys, .. } => {
+            let keys: Vec<String> = keys.iter().map(|key| format_key(history, *key)).collect();
+            format!("list end offsets of {}", join_truncated(&keys, ", "))
         }
         Action::Delete { keys } => {
-            let keys: Vec<String> = keys.iter().map(|key| name(history, *key)).collect();
-            format!("delete {}", some_of(&keys, ", "))
+            let keys: Vec<String> = keys.iter().map(|key| format_key(history, *key)).collect();
+            format!("delete {}", join_truncated(&keys, ", "))
         }
-        Action::End { commits: true } => "commit the transaction".to_owned(),
-        Action::End { commits: false } => "abort the transaction".to_owned(),
+        Action::EndTransaction { commits: true } => "commit the transaction".to_owned(),
+        Action::EndTransaction { commits: false } => "abort the transaction".to_owned(),
         Action::Admin { topic, request } => match request {
             AdminRequest::CreateTopic { partitions } => {
                 format!("CreateTopics {topic}, partitions: {partitions}")
@@ -50,21 +56,25 @@ pub(super) fn request(history: &History, operation: &Operation, about: Option<Ke
         Action::ZombieCommit { transactional: false, .. } => {
             "OffsetCommit as a replaced member".to_owned()
         }
-        Action::Crash => "the client is thrown away".to_owned(),
+        Action::Crash => "crash the client".to_owned(),
     }
 }
 
-/// The response: `offset 12`. Of several keys, only `about` if it is among them.
-pub(super) fn response(history: &History, operation: &Operation, about: Option<KeyId>) -> String {
+/// Formats the response: `at offset 12`. If it includes the key `focus`, other keys are omitted.
+pub(super) fn format_response(
+    history: &History,
+    operation: &Operation,
+    focus: Option<KeyId>,
+) -> String {
     match &operation.outcome {
-        Outcome::Ok => success(history, operation, about),
+        Outcome::Ok => format_ok_response(history, operation, focus),
         Outcome::Fail(error) | Outcome::Info(error) => {
-            format!("error {}: {}", error.code, shorten(&error.text, TEXT_CHARS))
+            format!("error {}: {}", error.code, truncate(&error.text, MAX_ERROR_CHARS))
         }
     }
 }
 
-fn success(history: &History, operation: &Operation, about: Option<KeyId>) -> String {
+fn format_ok_response(history: &History, operation: &Operation, focus: Option<KeyId>) -> String {
     match &operation.action {
         Action::Send { offset: Some(offset), .. } => format!("at offset {offset}"),
         Action::Admin { request: AdminRequest::Metadata { partitions }, .. } => {
@@ -78,82 +88,92 @@ fn success(history: &History, operation: &Operation, about: Option<KeyId>) -> St
         | Action::ZombieCommit { .. }
         | Action::Commit { .. }
         | Action::Delete { .. }
-        | Action::End { .. } => "done".to_owned(),
-        Action::Poll { messages, .. } => polled(history, messages, about),
+        | Action::EndTransaction { .. } => "ok".to_owned(),
+        Action::Poll { messages, .. } => format_polled_messages(history, messages, focus),
         Action::Assign { committed, positions, .. } => {
-            let committed = offsets(history, committed, about);
-            format!("committed {committed}; goes on at {}", offsets(history, positions, about))
+            let committed = format_offsets(history, committed, focus);
+            format!(
+                "committed {committed}; resumes at {}",
+                format_offsets(history, positions, focus)
+            )
         }
-        Action::Latest { ends, .. } => offsets(history, ends, about),
+        Action::ListEndOffsets { ends, .. } => format_offsets(history, ends, focus),
         Action::Crash => String::new(),
     }
 }
 
-type Messages = [(KeyId, Vec<(Offset, Message)>)];
+type MessagesByKey = [(KeyId, Vec<(Offset, Message)>)];
 
-pub(super) fn polled(history: &History, messages: &Messages, about: Option<KeyId>) -> String {
-    let wanted = messages.iter().filter(|(key, _)| about.is_none_or(|about| *key == about));
-    let keys: Vec<String> = wanted
-        .map(|(key, got)| {
-            let stretches: Vec<String> =
-                got.chunk_by(|a, b| a.0.checked_add(1) == Some(b.0)).map(stretch).collect();
-            format!("{}: {}", name(history, *key), some_of(&stretches, " | "))
+pub(super) fn format_polled_messages(
+    history: &History,
+    messages: &MessagesByKey,
+    focus: Option<KeyId>,
+) -> String {
+    let selected = messages.iter().filter(|(key, _)| focus.is_none_or(|focus| *key == focus));
+    let keys: Vec<String> = selected
+        .map(|(key, polled)| {
+            let ranges: Vec<String> = polled
+                .chunk_by(|a, b| a.0.checked_add(1) == Some(b.0))
+                .map(format_message_range)
+                .collect();
+            format!("{}: {}", format_key(history, *key), join_truncated(&ranges, " | "))
         })
         .collect();
-    if keys.is_empty() { "nothing".to_owned() } else { some_of(&keys, "; ") }
+    if keys.is_empty() { "nothing".to_owned() } else { join_truncated(&keys, "; ") }
 }
 
-/// The first and the last of some messages at consecutive offsets. So gaps and wrong order stand out.
-fn stretch(messages: &[(Offset, Message)]) -> String {
+/// Formats the first and last message of a run of consecutive offsets, so that gaps and reordering
+/// stand out.
+fn format_message_range(messages: &[(Offset, Message)]) -> String {
     match messages {
         [] => String::new(),
-        [only] => message(only),
-        [first, last] => format!("{} {}", message(first), message(last)),
-        [first, .., last] => format!("{} … {}", message(first), message(last)),
+        [only] => format_message(only),
+        [first, last] => format!("{} {}", format_message(first), format_message(last)),
+        [first, .., last] => format!("{} … {}", format_message(first), format_message(last)),
     }
 }
 
-fn message((offset, message): &(Offset, Message)) -> String {
+fn format_message((offset, message): &(Offset, Message)) -> String {
     match message {
         Message::Value(value) => format!("{value}@{offset}"),
-        Message::Foreign(json) => format!("{}@{offset}", shorten(json, 40)),
+        Message::Foreign(json) => format!("{}@{offset}", truncate(json, 40)),
     }
 }
 
-pub(super) fn offsets(
+pub(super) fn format_offsets(
     history: &History,
     offsets: &[(KeyId, Offset)],
-    about: Option<KeyId>,
+    focus: Option<KeyId>,
 ) -> String {
-    let only = about.filter(|about| offsets.iter().any(|(key, _)| key == about));
-    let wanted = offsets.iter().filter(|(key, _)| only.is_none_or(|only| *key == only));
+    let only = focus.filter(|focus_key| offsets.iter().any(|(key, _)| key == focus_key));
+    let selected = offsets.iter().filter(|(key, _)| only.is_none_or(|only| *key == only));
     let texts: Vec<String> =
-        wanted.map(|(key, offset)| format!("{}@{offset}", name(history, *key))).collect();
+        selected.map(|(key, offset)| format!("{}@{offset}", format_key(history, *key))).collect();
     let others = offsets.len() - texts.len();
     match (texts.is_empty(), others) {
         (true, _) => "nothing".to_owned(),
-        (false, 0) => some_of(&texts, ", "),
-        (false, others) => format!("{} (and {others} more keys)", some_of(&texts, ", ")),
+        (false, 0) => join_truncated(&texts, ", "),
+        (false, others) => format!("{} (and {others} more keys)", join_truncated(&texts, ", ")),
     }
 }
 
-/// The name of a key. That of a node's log is a number, so it begins with `key`; that of a broker's is `topic/partition`.
-pub(super) fn name(history: &History, key: KeyId) -> String {
+/// Formats a key: `key 3` for a Maelstrom log, `topic/partition` for a broker's.
+pub(super) fn format_key(history: &History, key: KeyId) -> String {
     let name = history.keys.get(key as usize).map_or("?", String::as_str);
-    let short = shorten(name, 32);
+    let short = truncate(name, 32);
     if name.contains('/') { short } else { format!("key {short}") }
 }
 
-fn some_of(texts: &[String], separator: &str) -> String {
-    let shown = texts[..texts.len().min(SHOWN)].join(separator);
-    match texts.len().saturating_sub(SHOWN) {
+fn join_truncated(texts: &[String], separator: &str) -> String {
+    let shown = texts[..texts.len().min(MAX_LISTED)].join(separator);
+    match texts.len().saturating_sub(MAX_LISTED) {
         0 => shown,
         more => format!("{shown}{separator}… {more} more"),
     }
 }
 
-/// `ok`, `fail` or `info`.
-pub(super) fn outcome(operation: &Operation) -> &'static str {
+/// Returns `ok`, `fail` or `info`.
+pub(super) fn outcome_name(operation: &Operation) -> &'static str {
     match operation.outcome {
         Outcome::Ok => "ok",
         Outcome::Fail(_) => "fail",
@@ -166,10 +186,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_skip_within_a_long_poll_stands_out() {
+    fn gap_in_long_poll_is_visible() {
         let history = History { keys: vec!["a".to_owned()], ..History::default() };
-        let got = (0..40).chain(41..99).map(|offset| (offset, Message::Value(7))).collect();
-        let text = polled(&history, &[(0, got)], None);
+        let polled = (0..40).chain(41..99).map(|offset| (offset, Message::Value(7))).collect();
+        let text = format_polled_messages(&history, &[(0, polled)], None);
         assert_eq!(text, "key a: 7@0 … 7@39 | 7@41 … 7@98");
     }
 }

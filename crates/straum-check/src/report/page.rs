@@ -1,48 +1,51 @@
-//! `report.html`: a page that needs no other file.
+//! Renders `report.html`, a self-contained page.
 
 use std::fmt::Write;
 
-use super::figures::{count, moment, percent, plural, shorten, span, span_ms, three_digits};
+use super::formatting::{
+    format_count, format_duration, format_duration_ms, format_percent, format_three_digits,
+    format_timestamp, pluralize, truncate,
+};
 use super::html::escape;
-use super::summary::{compaction, faults, sentence};
-use super::{FinishedRun, anomalies, charts, story};
+use super::summary::{describe_compaction, format_fault_counts, verdict_sentence};
+use super::{FinishedRun, anomalies, charts, timeline};
 use crate::checker::Validity;
-use crate::history::Violation;
-use crate::measure::{Loss, OperationKind};
+use crate::history::ProtocolViolation;
+use crate::measure::{MessageLoss, OperationKind};
 
-/// The largest number of violations and of faults in a list.
-const LISTED: usize = 20;
+/// Maximum number of violations, faults or nodes listed.
+const MAX_LISTED: usize = 20;
 
-/// The largest number of characters of a node's stderr.
-const STDERR_CHARS: usize = 8_000;
+/// Maximum number of characters shown from a node's stderr.
+const MAX_STDERR_CHARS: usize = 8_000;
 
-/// The number of stderr's last lines beside a crash.
-const LAST_WORDS: usize = 12;
+/// Number of stderr lines shown for a crashed node.
+const CRASH_STDERR_LINES: usize = 12;
 
-/// The page.
-pub(super) fn html(run: &FinishedRun<'_>) -> String {
+/// Renders the whole page.
+pub(super) fn render_html(run: &FinishedRun<'_>) -> String {
     format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
          <title>{} - straum-check</title><style>{}</style></head>\n<body><main>\n\
-         {}{}{}{}{}{}{}{}</main>\n<div id=\"reader\" hidden></div>\
+         {}{}{}{}{}{}{}{}</main>\n<div id=\"tooltip\" hidden></div>\
          <script>{}</script></body></html>\n",
-        word(run).1,
+        verdict_label(run).1,
         include_str!("page.css"),
-        header(run),
-        tiles(run),
-        anomalies::section(run),
-        charts(run),
-        operations(run),
-        violations(run),
-        fault_list(run),
-        stderr(run),
+        render_header(run),
+        render_tiles(run),
+        anomalies::render_section(run),
+        render_charts(run),
+        render_operations_table(run),
+        render_violations(run),
+        render_faults(run),
+        render_stderr_tails(run),
         include_str!("page.js")
     )
 }
 
-/// The CSS class and the word of the verdict.
-fn word(run: &FinishedRun<'_>) -> (&'static str, &'static str) {
+/// Returns the verdict's CSS class and label.
+fn verdict_label(run: &FinishedRun<'_>) -> (&'static str, &'static str) {
     match run.verdict.validity {
         _ if run.history.crash.is_some() => ("crashed", "Crashed"),
         Validity::Valid => ("valid", "Valid"),
@@ -51,9 +54,9 @@ fn word(run: &FinishedRun<'_>) -> (&'static str, &'static str) {
     }
 }
 
-fn header(run: &FinishedRun<'_>) -> String {
-    let (class, word) = word(run);
-    let headline = story::headline(run)
+fn render_header(run: &FinishedRun<'_>) -> String {
+    let (class, label) = verdict_label(run);
+    let headline = timeline::headline(run)
         .map(|text| format!("<p class=\"headline\">{}</p>", escape(&text)))
         .unwrap_or_default();
     let seed = run.seed.map_or("unknown".to_owned(), |seed| seed.to_string());
@@ -62,105 +65,111 @@ fn header(run: &FinishedRun<'_>) -> String {
         let _ = write!(options, "<dt>{}</dt><dd>{}</dd>", escape(name), escape(value));
     }
     format!(
-        "<header class=\"{class}\"><h1>{word}</h1><p class=\"sentence\">{}</p>{}{}\
+        "<header class=\"{class}\"><h1>{label}</h1><p class=\"sentence\">{}</p>{}{}\
          <p class=\"note\">Started {} · seed {seed}</p><pre><code>{}</code></pre>\
          <details><summary>Options</summary><dl>{options}</dl></details></header>\n",
-        escape(&sentence(run)),
+        escape(&verdict_sentence(run)),
         headline,
-        last_words(run),
+        render_crash_stderr(run),
         escape(run.started),
-        escape(&run.command_again())
+        escape(&run.rerun_command())
     )
 }
 
-/// The last lines that a crashed node wrote to stderr.
-fn last_words(run: &FinishedRun<'_>) -> String {
-    let crashed = run.history.crash.as_ref().and_then(|crash| Some((crash, run.stderr_of(crash)?)));
+/// Renders the last lines of a crashed node's stderr.
+fn render_crash_stderr(run: &FinishedRun<'_>) -> String {
+    let crashed =
+        run.history.crash.as_ref().and_then(|crash| Some((crash, run.crash_stderr(crash)?)));
     let Some((crash, tail)) = crashed else { return String::new() };
-    let skipped = tail.lines().count().saturating_sub(LAST_WORDS);
+    let skipped = tail.lines().count().saturating_sub(CRASH_STDERR_LINES);
     let lines: Vec<&str> = tail.lines().skip(skipped).collect();
     format!(
-        "<p class=\"note\">The last that n{} wrote to stderr:</p><pre><code>{}</code></pre>",
+        "<p class=\"note\">Last lines of n{}'s stderr:</p><pre><code>{}</code></pre>",
         crash.node,
-        escape(last_chars(&lines.join("\n"), STDERR_CHARS))
+        escape(last_chars(&lines.join("\n"), MAX_STDERR_CHARS))
     )
 }
 
-fn tiles(run: &FinishedRun<'_>) -> String {
+fn render_tiles(run: &FinishedRun<'_>) -> String {
     let measurements = run.measurements;
-    let all = measurements.all_operations;
+    let totals = measurements.all_operations;
     let mut html = String::from("<div class=\"tiles\">");
-    let rate = format!("{} a second in the workload", three_digits(run.rate_per_s()));
-    tile(&mut html, "operations", &count(all.sum()), &rate);
-    tile(
+    let rate = format!("{}/s during the workload", format_three_digits(run.rate_per_s()));
+    push_tile(&mut html, "operations", &format_count(totals.total()), &rate);
+    push_tile(
         &mut html,
         "ok",
-        &measurements.ok_fraction.map_or("none".to_owned(), percent),
-        &format!("{} fail, {} info", count(all.fail), count(all.info)),
+        &measurements.ok_fraction.map_or("none".to_owned(), format_percent),
+        &format!("{} fail, {} info", format_count(totals.fail), format_count(totals.info)),
     );
-    if let Some(Loss { acknowledged, lost }) = measurements.loss {
-        let all = format!("of {}", plural(acknowledged, "acknowledged message"));
-        tile(&mut html, "lost", &count(lost), &all);
+    if let Some(MessageLoss { acknowledged, lost }) = measurements.loss {
+        let note = format!("of {}", pluralize(acknowledged, "acknowledged message"));
+        push_tile(&mut html, "lost", &format_count(lost), &note);
     }
-    lag_tile(&mut html, run);
-    message_tile(&mut html, run);
-    compaction_tile(&mut html, run);
-    let nodes = plural(run.node_count as u64, "node");
-    tile(&mut html, "faults", &count(run.history.faults.len() as u64), &fault_words(run, &nodes));
+    push_lag_tile(&mut html, run);
+    push_message_tile(&mut html, run);
+    push_compaction_tile(&mut html, run);
+    let nodes = pluralize(run.node_count as u64, "node");
+    push_tile(
+        &mut html,
+        "faults",
+        &format_count(run.history.faults.len() as u64),
+        &fault_tile_note(run, &nodes),
+    );
     html + "</div>\n"
 }
 
-fn fault_words(run: &FinishedRun<'_>, nodes: &str) -> String {
-    if run.history.faults.is_empty() { nodes.to_owned() } else { faults(run) }
+fn fault_tile_note(run: &FinishedRun<'_>, nodes: &str) -> String {
+    if run.history.faults.is_empty() { nodes.to_owned() } else { format_fault_counts(run) }
 }
 
-fn tile(html: &mut String, name: &str, figure: &str, note: &str) {
+fn push_tile(html: &mut String, name: &str, value: &str, note: &str) {
     let _ = write!(
         html,
         "<div class=\"tile\"><span>{}</span><b>{}</b><small>{}</small></div>",
         escape(name),
-        escape(figure),
+        escape(value),
         escape(note)
     );
 }
 
-fn lag_tile(html: &mut String, run: &FinishedRun<'_>) {
+fn push_lag_tile(html: &mut String, run: &FinishedRun<'_>) {
     match &run.measurements.worst_lag {
         Some(lag) => {
-            let note = format!("operation {}, key {}", lag.operation, shorten(&lag.key, 16));
-            tile(html, "worst lag", &span_ms(lag.lag_ms), &note);
+            let note = format!("operation {}, key {}", lag.operation, truncate(&lag.key, 16));
+            push_tile(html, "worst lag", &format_duration_ms(lag.lag_ms), &note);
         }
-        None => tile(html, "worst lag", "0", "every poll was up to date"),
+        None => push_tile(html, "worst lag", "0", "every poll was up to date"),
     }
 }
 
-fn compaction_tile(html: &mut String, run: &FinishedRun<'_>) {
-    if let (Some(figures), Some(text)) = (run.measurements.compaction, compaction(run)) {
-        tile(html, "compaction", &count(figures.removed), &text);
+fn push_compaction_tile(html: &mut String, run: &FinishedRun<'_>) {
+    if let (Some(stats), Some(text)) = (run.measurements.compaction, describe_compaction(run)) {
+        push_tile(html, "compaction", &format_count(stats.removed), &text);
     }
 }
 
-fn message_tile(html: &mut String, run: &FinishedRun<'_>) {
+fn push_message_tile(html: &mut String, run: &FinishedRun<'_>) {
     let counts = run.counts;
-    let per = |count| run.per_operation(count).map(three_digits);
-    if let (Some(all), Some(servers)) = (per(counts.all), per(counts.servers)) {
-        let note = format!("{servers} among servers");
-        tile(html, "messages per op", &all, &note);
+    let per_operation = |count| run.messages_per_operation(count).map(format_three_digits);
+    if let (Some(all), Some(servers)) = (per_operation(counts.all), per_operation(counts.servers)) {
+        let note = format!("{servers} between servers");
+        push_tile(html, "messages per op", &all, &note);
     }
 }
 
-fn charts(run: &FinishedRun<'_>) -> String {
+fn render_charts(run: &FinishedRun<'_>) -> String {
     format!(
-        "<section><h2>Over time</h2>{}<div class=\"grid\">{}{}{}</div></section>\n",
-        fault_legend(run),
-        charts::rate::figure_of(run),
-        charts::lag::figure_of(run),
-        charts::latency::figures(run)
+        "<section><h2>Timeline</h2>{}<div class=\"grid\">{}{}{}</div></section>\n",
+        render_fault_legend(run),
+        charts::rate::render_chart(run),
+        charts::lag::render_chart(run),
+        charts::latency::render_charts(run)
     )
 }
 
-/// The legend of the shades. Empty without faults.
-fn fault_legend(run: &FinishedRun<'_>) -> String {
+/// Renders the legend for the fault bands, or nothing if there were no faults.
+fn render_fault_legend(run: &FinishedRun<'_>) -> String {
     let mut kinds: Vec<&str> = run.history.faults.iter().map(|fault| fault.kind.as_str()).collect();
     kinds.sort_unstable();
     kinds.dedup();
@@ -173,10 +182,13 @@ fn fault_legend(run: &FinishedRun<'_>) -> String {
         .collect();
     let entries: Vec<(&str, &str)> =
         entries.iter().map(|(class, kind)| (class.as_str(), *kind)).collect();
-    format!("<div class=\"note\">Shaded while active: {}</div>", super::html::legend(&entries))
+    format!(
+        "<div class=\"note\">Active faults are shaded: {}</div>",
+        super::html::render_legend(&entries)
+    )
 }
 
-fn operations(run: &FinishedRun<'_>) -> String {
+fn render_operations_table(run: &FinishedRun<'_>) -> String {
     let measurements = run.measurements;
     let mut rows = String::new();
     for kind in OperationKind::ALL {
@@ -184,11 +196,12 @@ fn operations(run: &FinishedRun<'_>) -> String {
         let latency = measurements.latencies.get(&kind);
         let _ = write!(rows, "<tr><th scope=\"row\">{}</th>", kind.name());
         for number in [outcomes.ok, outcomes.fail, outcomes.info] {
-            let _ = write!(rows, "<td>{}</td>", count(number));
+            let _ = write!(rows, "<td>{}</td>", format_count(number));
         }
-        let spans = latency.map(|l| [l.p50_ms, l.p95_ms, l.p99_ms, l.max_ms].map(span_ms));
-        for span in spans.unwrap_or_default() {
-            let _ = write!(rows, "<td>{span}</td>");
+        let cells =
+            latency.map(|l| [l.p50_ms, l.p95_ms, l.p99_ms, l.max_ms].map(format_duration_ms));
+        for cell in cells.unwrap_or_default() {
+            let _ = write!(rows, "<td>{cell}</td>");
         }
         rows.push_str("</tr>");
     }
@@ -197,82 +210,95 @@ fn operations(run: &FinishedRun<'_>) -> String {
          <th>p50</th><th>p95</th><th>p99</th><th>max</th></tr></thead><tbody>{rows}</tbody></table>"
     );
     format!(
-        "<section><h2>In sum</h2>{}</section>\n",
-        super::html::figure("Operations and their latencies", "", &table)
+        "<section><h2>Summary</h2>{}</section>\n",
+        super::html::render_figure("Outcomes and latency by operation", "", &table)
     )
 }
 
-fn violations(run: &FinishedRun<'_>) -> String {
+fn render_violations(run: &FinishedRun<'_>) -> String {
     let violations = &run.history.violations;
-    let rows: String = violations.iter().take(LISTED).map(violation).collect();
-    let head = "<th>at</th><th>node</th><th>line</th><th>rule</th><th>what is wrong</th>\
-                <th>the line</th>";
-    listed("Lines that broke the protocol", violations.len(), head, &rows, "open")
+    let rows: String = violations.iter().take(MAX_LISTED).map(render_violation_row).collect();
+    let head = "<th>time</th><th>node</th><th>line</th><th>rule</th><th>problem</th>\
+                <th>output</th>";
+    render_collapsible_table("Protocol violations", violations.len(), head, &rows, "open")
 }
 
-fn violation(violation: &Violation) -> String {
+fn render_violation_row(violation: &ProtocolViolation) -> String {
     format!(
         "<tr><td>{}</td><td>n{}</td><td>{}</td><td>{}</td><td>{}</td><td><code>{}</code></td></tr>",
-        moment(violation.at_ns),
+        format_timestamp(violation.at_ns),
         violation.node,
-        count(violation.line_number),
+        format_count(violation.line_number),
         violation.rule.name(),
-        escape(&shorten(&violation.text, 300)),
-        escape(&shorten(&violation.line, 200))
+        escape(&truncate(&violation.text, 300)),
+        escape(&truncate(&violation.line, 200))
     )
 }
 
-fn fault_list(run: &FinishedRun<'_>) -> String {
+fn render_faults(run: &FinishedRun<'_>) -> String {
     let faults = &run.history.faults;
     let mut rows = String::new();
-    for fault in faults.iter().take(LISTED) {
-        let length = fault
-            .until_ns
-            .map_or("to the end".to_owned(), |until| span(until.saturating_sub(fault.from_ns)));
+    for fault in faults.iter().take(MAX_LISTED) {
+        let length = fault.until_ns.map_or("until the end".to_owned(), |until| {
+            format_duration(until.saturating_sub(fault.from_ns))
+        });
         let _ = write!(
             rows,
             "<tr><td>{}</td><td>{length}</td><td>{}</td><td>{}</td></tr>",
-            moment(fault.from_ns),
+            format_timestamp(fault.from_ns),
             escape(&fault.kind),
-            escape(&shorten(&fault.detail, 200))
+            escape(&truncate(&fault.detail, 200))
         );
     }
-    listed("Faults", faults.len(), "<th>at</th><th>for</th><th>kind</th><th>whom</th>", &rows, "")
+    render_collapsible_table(
+        "Faults",
+        faults.len(),
+        "<th>start</th><th>duration</th><th>kind</th><th>target</th>",
+        &rows,
+        "",
+    )
 }
 
-/// A table that can be folded. Empty without rows.
-fn listed(title: &str, number: usize, head: &str, rows: &str, open: &str) -> String {
-    if number == 0 {
+/// Renders a collapsible table, or nothing if there are no rows.
+fn render_collapsible_table(
+    title: &str,
+    total: usize,
+    head: &str,
+    rows: &str,
+    open: &str,
+) -> String {
+    if total == 0 {
         return String::new();
     }
-    let omitted = match number.saturating_sub(LISTED) {
+    let omitted = match total.saturating_sub(MAX_LISTED) {
         0 => String::new(),
-        omitted => format!("<p class=\"note\">… and {} more</p>", count(omitted as u64)),
+        omitted => format!("<p class=\"note\">… and {} more</p>", format_count(omitted as u64)),
     };
     format!(
         "<section><details {open}><summary><b>{title}</b> <span class=\"times\">{}</span></summary>\
          <div class=\"scroll\"><table class=\"evidence\"><thead><tr>{head}</tr></thead><tbody>{rows}\
          </tbody></table></div>{omitted}</details></section>\n",
-        count(number as u64)
+        format_count(total as u64)
     )
 }
 
-fn stderr(run: &FinishedRun<'_>) -> String {
+fn render_stderr_tails(run: &FinishedRun<'_>) -> String {
     let mut html = String::new();
-    for (node, tail) in run.stderr_tails.iter().enumerate().take(LISTED) {
+    for (node, tail) in run.stderr_tails.iter().enumerate().take(MAX_LISTED) {
         if !tail.trim().is_empty() {
             let _ = write!(
                 html,
-                "<section><details><summary><b>The last lines that n{node} wrote to stderr</b></summary>\
+                "<section><details><summary><b>Last lines of n{node}'s stderr</b></summary>\
                  <pre><code>{}</code></pre></details></section>",
-                escape(last_chars(tail.trim_end(), STDERR_CHARS))
+                escape(last_chars(tail.trim_end(), MAX_STDERR_CHARS))
             );
         }
     }
     html
 }
 
-fn last_chars(text: &str, most: usize) -> &str {
-    let start = text.char_indices().rev().nth(most.saturating_sub(1)).map_or(0, |(start, _)| start);
+fn last_chars(text: &str, max_chars: usize) -> &str {
+    let start =
+        text.char_indices().rev().nth(max_chars.saturating_sub(1)).map_or(0, |(start, _)| start);
     &text[start..]
 }

@@ -1,50 +1,52 @@
-//! The progress of a run on the terminal.
+//! Live progress output on the terminal.
 
 use std::io::{self, IsTerminal, Stderr, Write};
 
-use super::figures::{count, shorten};
-use crate::measure::float;
+use super::formatting::{format_count, truncate};
+use crate::measure::to_f64;
 use crate::run::RunProgress;
-use crate::time::{MILLISECOND, Nanos, SECOND, seconds};
+use crate::time::{MILLISECOND, Nanos, SECOND, to_seconds};
 
-/// `  12.0 s of 20 s   1,003/s   ok 12,034   fail 0   info 3   now: kill n1`. Outside the workload there is no limit
-/// and no rate: `  15.1 s   final polls   ok 12,034 …`.
-fn progress_line(now: &RunProgress, rate_per_s: f64) -> String {
-    let faults = if now.faults.is_empty() {
+/// Formats a progress line: `  12.0 s of 20 s   1,003/s   ok 12,034   fail 0   info 3   nemesis:
+/// kill n1`. Outside the workload, the phase replaces the limit and rate: `  15.1 s   final polls
+/// ok 12,034 …`.
+fn format_progress_line(progress: &RunProgress, rate_per_s: f64) -> String {
+    let faults = if progress.faults.is_empty() {
         String::new()
     } else {
-        format!("   now: {}", now.faults.join(", "))
+        format!("   nemesis: {}", progress.faults.join(", "))
     };
-    let how_far = if now.phase == "workload" {
-        let rate = super::figures::three_digits(rate_per_s);
-        format!("of {:.0} s   {rate:>7}/s", seconds(now.limit))
+    let position = if progress.phase == "workload" {
+        let rate = super::formatting::format_three_digits(rate_per_s);
+        format!("of {:.0} s   {rate:>7}/s", to_seconds(progress.time_limit_ns))
     } else {
-        format!("  {}", now.phase)
+        format!("  {}", progress.phase)
     };
     format!(
-        "{:6.1} s {how_far}   ok {}   fail {}   info {}{faults}",
-        seconds(now.elapsed_ns),
-        count(now.outcomes.ok),
-        count(now.outcomes.fail),
-        count(now.outcomes.info),
+        "{:6.1} s {position}   ok {}   fail {}   info {}{faults}",
+        to_seconds(progress.elapsed_ns),
+        format_count(progress.outcomes.ok),
+        format_count(progress.outcomes.fail),
+        format_count(progress.outcomes.info),
     )
 }
 
-/// Shows progress: in one line that is redrawn on a terminal, in a line every few seconds elsewhere.
+/// A progress display that redraws one line on a terminal, and otherwise prints a line every few
+/// seconds.
 #[derive(Debug)]
 pub struct ProgressPrinter<W> {
     writer: W,
     redraws: bool,
-    /// The snapshot that was shown last.
-    shown: RunProgress,
+    /// The most recently printed snapshot.
+    last_printed: RunProgress,
 }
 
-/// The width of a line, in characters. A line that wraps could not be redrawn.
+/// Maximum line width, in characters. A wrapped line cannot be redrawn.
 const WIDTH_CHARS: usize = 79;
 
 impl ProgressPrinter<Stderr> {
-    /// Progress on stderr.
-    pub fn on_stderr() -> Self {
+    /// Creates a printer for stderr.
+    pub fn for_stderr() -> Self {
         let stderr = io::stderr();
         let redraws = stderr.is_terminal();
         Self::new(stderr, redraws)
@@ -52,35 +54,37 @@ impl ProgressPrinter<Stderr> {
 }
 
 impl<W: Write> ProgressPrinter<W> {
-    /// Progress on `writer`, which understands `\r` if `redraws`.
+    /// Creates a printer for `writer`. Set `redraws` only if it handles `\r`.
     pub fn new(writer: W, redraws: bool) -> Self {
-        Self { writer, redraws, shown: RunProgress::default() }
+        Self { writer, redraws, last_printed: RunProgress::default() }
     }
 
-    /// The time of the next line. [`show`](Self::show) does nothing before.
-    fn due(&self) -> Nanos {
-        self.shown.elapsed_ns + if self.redraws { 200 * MILLISECOND } else { 5 * SECOND }
+    /// Returns the time of the next line. [`print`](Self::print) does nothing until then.
+    fn next_print_time(&self) -> Nanos {
+        self.last_printed.elapsed_ns + if self.redraws { 200 * MILLISECOND } else { 5 * SECOND }
     }
 
-    /// Shows the progress if a line is due. Errors of the writer are ignored.
-    pub fn show(&mut self, now: &RunProgress) {
-        if now.elapsed_ns < self.shown.elapsed_ns {
-            // The workload has begun, and time counts from there.
-            self.shown = RunProgress::default();
+    /// Prints a line if one is due. Write errors are ignored.
+    pub fn print(&mut self, progress: &RunProgress) {
+        if progress.elapsed_ns < self.last_printed.elapsed_ns {
+            // Elapsed time restarts from 0 when the workload starts.
+            self.last_printed = RunProgress::default();
         }
-        if now.elapsed_ns < self.due() {
+        if progress.elapsed_ns < self.next_print_time() {
             return;
         }
-        let done = now.outcomes.sum().saturating_sub(self.shown.outcomes.sum());
-        let rate_per_s = float(done) / seconds(now.elapsed_ns - self.shown.elapsed_ns);
-        let line = progress_line(now, rate_per_s);
+        let completed =
+            progress.outcomes.total().saturating_sub(self.last_printed.outcomes.total());
+        let rate_per_s =
+            to_f64(completed) / to_seconds(progress.elapsed_ns - self.last_printed.elapsed_ns);
+        let line = format_progress_line(progress, rate_per_s);
         let _ = if self.redraws {
-            write!(self.writer, "\r\x1b[K{}", shorten(&line, WIDTH_CHARS))
+            write!(self.writer, "\r\x1b[K{}", truncate(&line, WIDTH_CHARS))
         } else {
             writeln!(self.writer, "{line}")
         };
         let _ = self.writer.flush();
-        self.shown = now.clone();
+        self.last_printed = progress.clone();
     }
 
     /// Clears the line.
@@ -97,10 +101,10 @@ mod tests {
     use super::*;
     use crate::measure::OutcomeCounts;
 
-    fn snapshot(at_s: Nanos, ok: u64) -> RunProgress {
+    fn progress_at(at_s: Nanos, ok: u64) -> RunProgress {
         RunProgress {
             elapsed_ns: at_s * SECOND,
-            limit: 20 * SECOND,
+            time_limit_ns: 20 * SECOND,
             phase: "workload",
             outcomes: OutcomeCounts { ok, ..OutcomeCounts::default() },
             ..RunProgress::default()
@@ -108,39 +112,42 @@ mod tests {
     }
 
     #[test]
-    fn a_line_tells_the_rate_and_the_faults() {
-        let mut now = snapshot(12, 12_034);
-        now.faults = vec!["partition n0 | n1 n2".to_owned(), "pause n1".to_owned()];
+    fn line_shows_rate_and_faults() {
+        let mut current = progress_at(12, 12_034);
+        current.faults = vec!["partition n0 | n1 n2".to_owned(), "pause n1".to_owned()];
         assert_eq!(
-            progress_line(&now, 1_003.4),
+            format_progress_line(&current, 1_003.4),
             "  12.0 s of 20 s     1,003/s   ok 12,034   fail 0   info 0   \
-             now: partition n0 | n1 n2, pause n1"
+             nemesis: partition n0 | n1 n2, pause n1"
         );
     }
 
     #[test]
-    fn outside_the_workload_the_phase_is_told_and_no_limit() {
-        let mut now = snapshot(25, 7);
-        now.phase = "final polls";
-        assert_eq!(progress_line(&now, 0.599), "  25.0 s   final polls   ok 7   fail 0   info 0");
+    fn line_shows_phase_outside_workload() {
+        let mut current = progress_at(25, 7);
+        current.phase = "final polls";
+        assert_eq!(
+            format_progress_line(&current, 0.599),
+            "  25.0 s   final polls   ok 7   fail 0   info 0"
+        );
     }
 
     #[test]
-    fn a_long_start_does_not_hide_the_workload() {
+    fn slow_startup_does_not_suppress_workload_progress() {
         let mut progress = ProgressPrinter::new(Vec::new(), false);
-        progress.show(&RunProgress { phase: "starting", ..snapshot(9, 0) });
+        progress.print(&RunProgress { phase: "starting", ..progress_at(9, 0) });
         for second in 1..=6 {
-            progress.show(&snapshot(second, second * 100));
+            progress.print(&progress_at(second, second * 100));
         }
         let text = String::from_utf8(progress.writer).unwrap();
         assert!(text.contains("starting") && text.contains("5.0 s of 20 s       100/s"), "{text}");
     }
 
     #[test]
-    fn without_a_terminal_there_is_a_line_every_five_seconds() {
+    fn non_terminal_prints_every_five_seconds() {
         let mut progress = ProgressPrinter::new(Vec::new(), false);
         for second in 1..=11 {
-            progress.show(&snapshot(second, second * 100));
+            progress.print(&progress_at(second, second * 100));
         }
         let text = String::from_utf8(progress.writer).unwrap();
         assert_eq!(text.lines().count(), 2, "{text}");
@@ -148,11 +155,11 @@ mod tests {
     }
 
     #[test]
-    fn on_a_terminal_a_line_is_redrawn_and_never_wraps() {
+    fn terminal_line_is_redrawn_without_wrapping() {
         let mut progress = ProgressPrinter::new(Vec::new(), true);
-        let mut now = snapshot(1, 7);
-        now.faults = vec!["kill n1".to_owned(); 20];
-        progress.show(&now);
+        let mut current = progress_at(1, 7);
+        current.faults = vec!["kill n1".to_owned(); 20];
+        progress.print(&current);
         let text = String::from_utf8(progress.writer).unwrap();
         let line = text.strip_prefix("\r\x1b[K").unwrap();
         assert!(!line.contains('\n') && line.chars().count() == 79, "{line}");

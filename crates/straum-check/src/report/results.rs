@@ -1,4 +1,4 @@
-//! `results.json`: the run for programs. `docs/results.md` documents its names.
+//! The machine-readable `results.json`. `docs/checker/results.md` documents its fields.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,18 +7,20 @@ use serde::Serialize;
 
 use super::FinishedRun;
 use crate::checker::{Finding, Validity};
-use crate::history::{Crash, Fault, Violation};
-use crate::measure::{Compaction, Lag, Latency, OperationKind, OutcomeCounts, Series};
-use crate::time::{Nanos, seconds};
+use crate::history::{Fault, NodeCrash, ProtocolViolation};
+use crate::measure::{
+    CompactionStats, LatencyStats, OperationKind, OutcomeCounts, TimeSeries, WorstLag,
+};
+use crate::time::{Nanos, to_seconds};
 
-/// The version of the format. It goes up when a name goes or changes its meaning.
-const FORMAT: u32 = 1;
+/// The format version. Incremented when a field is removed or changes its meaning.
+const FORMAT_VERSION: u32 = 1;
 
-/// The largest number of violations.
-const VIOLATIONS: usize = 20;
+/// Maximum number of violations included.
+const MAX_VIOLATIONS: usize = 20;
 
 #[derive(Serialize)]
-struct Results<'a> {
+struct RunResults<'a> {
     format: u32,
     verdict: Validity,
     findings: Vec<ReportedFinding<'a>>,
@@ -31,19 +33,19 @@ struct Results<'a> {
     node_count: usize,
     options: BTreeMap<&'a str, &'a str>,
     finished: bool,
-    crash: Option<&'a Crash>,
+    crash: Option<&'a NodeCrash>,
     operations: &'a BTreeMap<OperationKind, OutcomeCounts>,
     all_operations: OutcomeCounts,
     workload_operations: u64,
     ok_fraction: Option<f64>,
-    latencies: &'a BTreeMap<OperationKind, Latency>,
-    worst_lag: Option<&'a Lag>,
-    compaction: Option<Compaction>,
-    messages: Messages<'a>,
+    latencies: &'a BTreeMap<OperationKind, LatencyStats>,
+    worst_lag: Option<&'a WorstLag>,
+    compaction: Option<CompactionStats>,
+    messages: MessageStats<'a>,
     faults: &'a [Fault],
     violation_count: usize,
-    violations: &'a [Violation],
-    series: &'a Series,
+    violations: &'a [ProtocolViolation],
+    series: &'a TimeSeries,
 }
 
 #[derive(Serialize)]
@@ -51,11 +53,11 @@ struct ReportedFinding<'a> {
     name: &'a str,
     meaning: &'a str,
     count: u64,
-    examples: Vec<Example<'a>>,
+    examples: Vec<ReportedAnomaly<'a>>,
 }
 
 #[derive(Serialize)]
-struct Example<'a> {
+struct ReportedAnomaly<'a> {
     text: &'a str,
     key: Option<&'a str>,
     at_ns: Nanos,
@@ -63,7 +65,7 @@ struct Example<'a> {
 }
 
 #[derive(Serialize)]
-struct Messages<'a> {
+struct MessageStats<'a> {
     all: u64,
     clients: u64,
     servers: u64,
@@ -73,27 +75,32 @@ struct Messages<'a> {
     by_kind: &'a BTreeMap<String, u64>,
 }
 
-/// Writes `results.json`.
+/// Returns the contents of `results.json`.
 ///
 /// # Errors
-/// When serialization fails, which no known run causes.
-pub fn json(run: &FinishedRun<'_>) -> io::Result<String> {
-    let mut text = serde_json::to_string(&results(run))?;
+/// Returns an error if serialization fails, which is not expected for any run.
+pub fn to_json(run: &FinishedRun<'_>) -> io::Result<String> {
+    let mut text = serde_json::to_string(&build_results(run))?;
     text.push('\n');
     Ok(text)
 }
 
-fn results<'a>(run: &FinishedRun<'a>) -> Results<'a> {
+fn build_results<'a>(run: &FinishedRun<'a>) -> RunResults<'a> {
     let (history, measurements) = (run.history, run.measurements);
-    Results {
-        format: FORMAT,
+    RunResults {
+        format: FORMAT_VERSION,
         verdict: run.verdict.validity,
-        findings: run.verdict.findings.iter().map(|finding| reported(run, finding)).collect(),
+        findings: run
+            .verdict
+            .findings
+            .iter()
+            .map(|finding| to_reported_finding(run, finding))
+            .collect(),
         command: run.command,
-        command_again: run.command_again(),
+        command_again: run.rerun_command(),
         seed: run.seed,
         started: run.started,
-        elapsed_s: seconds(run.elapsed_ns),
+        elapsed_s: to_seconds(run.elapsed_ns),
         operations_per_s: run.rate_per_s(),
         node_count: run.node_count,
         options: run.options.iter().map(|(name, value)| (*name, value.as_str())).collect(),
@@ -106,17 +113,17 @@ fn results<'a>(run: &FinishedRun<'a>) -> Results<'a> {
         latencies: &measurements.latencies,
         worst_lag: measurements.worst_lag.as_ref(),
         compaction: measurements.compaction,
-        messages: messages(run),
+        messages: message_stats(run),
         faults: &history.faults,
         violation_count: history.violations.len(),
-        violations: &history.violations[..history.violations.len().min(VIOLATIONS)],
+        violations: &history.violations[..history.violations.len().min(MAX_VIOLATIONS)],
         series: &measurements.series,
     }
 }
 
-fn reported<'a>(run: &FinishedRun<'a>, finding: &'a Finding) -> ReportedFinding<'a> {
+fn to_reported_finding<'a>(run: &FinishedRun<'a>, finding: &'a Finding) -> ReportedFinding<'a> {
     let key_name = |key: u32| run.history.keys.get(key as usize).map(String::as_str);
-    let examples = finding.examples.iter().map(|anomaly| Example {
+    let examples = finding.examples.iter().map(|anomaly| ReportedAnomaly {
         text: &anomaly.text,
         key: anomaly.key.and_then(key_name),
         at_ns: anomaly.at_ns,
@@ -130,15 +137,15 @@ fn reported<'a>(run: &FinishedRun<'a>, finding: &'a Finding) -> ReportedFinding<
     }
 }
 
-fn messages<'a>(run: &FinishedRun<'a>) -> Messages<'a> {
+fn message_stats<'a>(run: &FinishedRun<'a>) -> MessageStats<'a> {
     let counts = run.counts;
-    Messages {
+    MessageStats {
         all: counts.all,
         clients: counts.clients,
         servers: counts.servers,
-        all_per_operation: run.per_operation(counts.all),
-        clients_per_operation: run.per_operation(counts.clients),
-        servers_per_operation: run.per_operation(counts.servers),
+        all_per_operation: run.messages_per_operation(counts.all),
+        clients_per_operation: run.messages_per_operation(counts.clients),
+        servers_per_operation: run.messages_per_operation(counts.servers),
         by_kind: &counts.by_kind,
     }
 }

@@ -1,20 +1,20 @@
-//! The faults of a run: the schedule of the next ones, and a record of the last ones.
+//! The nemesis: the schedule of upcoming faults and the record of past ones.
 
-use crate::fault::{Schedule, Step};
+use crate::fault::{FaultSchedule, NemesisAction};
 use crate::history::Fault;
 use crate::time::Nanos;
 
 pub(super) struct Nemesis {
-    pub(super) schedule: Schedule,
-    /// The faults so far, for the history.
+    pub(super) schedule: FaultSchedule,
+    /// The faults injected so far, for the history.
     pub(super) faults: Vec<Fault>,
 }
 
 impl Nemesis {
-    /// Notes the beginning or the end of a fault. One without a target is no fault.
-    pub(super) fn note(&mut self, now: Nanos, step: &Step) {
-        let (kind, detail) = (step.kind().name(), step.to_string());
-        if step.heals() {
+    /// Records that a fault started or was healed. A fault without a target is ignored.
+    pub(super) fn record_action(&mut self, now: Nanos, action: &NemesisAction) {
+        let (kind, detail) = (action.kind().name(), action.to_string());
+        if action.is_heal() {
             let open = |fault: &&mut Fault| fault.kind == kind && fault.until_ns.is_none();
             if let Some(fault) = self.faults.iter_mut().find(open) {
                 fault.until_ns = Some(now);
@@ -25,8 +25,8 @@ impl Nemesis {
         }
     }
 
-    /// The active faults in words.
-    pub(super) fn active(&self) -> Vec<String> {
+    /// Returns a description of each active fault.
+    pub(super) fn active_faults(&self) -> Vec<String> {
         let active = self.faults.iter().filter(|fault| fault.until_ns.is_none());
         active.map(|fault| format!("{} {}", fault.kind, fault.detail)).collect()
     }

@@ -1,192 +1,208 @@
-//! The state of the nodes, and their violations of the protocol.
+//! Tracks each node's lifecycle and protocol violations.
 
-use crate::fault::Step;
-use crate::history::{Crash, Rule, Violation};
-use crate::network::{Address, Envelope, read_line};
-use crate::run::number;
+use crate::fault::NemesisAction;
+use crate::history::{NodeCrash, ProtocolRule, ProtocolViolation};
+use crate::network::{Address, Envelope, parse_line};
+use crate::run::index_to_id;
 use crate::time::{Nanos, SECOND};
 use crate::workload::reply::{self, Reply, RequestKind};
 use crate::workload::request;
 
-/// The time in which a node must respond to its `init`.
+/// Time limit for a node to reply to `init`.
 const INIT_TIMEOUT: Nanos = 10 * SECOND;
 
-/// The number of bytes that are kept of a line that breaks a rule.
-const LINE_BYTES: usize = 300;
+/// Maximum number of bytes retained from an offending line.
+const MAX_LINE_BYTES: usize = 300;
 
-/// The largest number of violations that are kept: a node that writes only nonsense must not fill the memory.
+/// Maximum number of violations retained, so that a node that writes only garbage cannot exhaust
+/// memory.
 const MAX_VIOLATIONS: usize = 10_000;
 
-pub(super) struct Nodes {
-    all: Vec<Node>,
-    /// The node that crashed, which ends the run.
-    pub(super) crash: Option<Crash>,
+pub(super) struct NodeTracker {
+    nodes: Vec<TrackedNode>,
+    /// The node crash that aborts the run, if any.
+    pub(super) crash: Option<NodeCrash>,
     /// The violations so far, for the history.
-    pub(super) violations: Vec<Violation>,
+    pub(super) violations: Vec<ProtocolViolation>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Node {
-    state: State,
+struct TrackedNode {
+    state: NodeState,
     paused: bool,
-    /// The time at which it was last resumed.
+    /// The time at which the node was last resumed.
     resumed_at: Nanos,
-    /// The number of lines since its last start.
+    /// The number of lines written since its last start.
     lines: u64,
-    /// The number of its starts.
-    instance: u32,
+    /// The number of times it has been started.
+    incarnation: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum NodeState {
     #[default]
     Down,
-    /// The node must respond to its `init` by then.
+    /// The node must reply to `init` by this deadline.
     Starting(Nanos),
     Up,
 }
 
-impl Nodes {
-    /// `count` nodes, all down.
+impl NodeTracker {
+    /// Creates `count` nodes, all down.
     pub(super) fn new(count: usize) -> Self {
-        Self { all: vec![Node::default(); count], crash: None, violations: Vec::new() }
+        Self { nodes: vec![TrackedNode::default(); count], crash: None, violations: Vec::new() }
     }
 
     pub(super) fn count(&self) -> usize {
-        self.all.len()
+        self.nodes.len()
     }
 
     pub(super) fn is_up(&self, node: usize) -> bool {
-        self.all[node].state == State::Up
+        self.nodes[node].state == NodeState::Up
     }
 
     pub(super) fn all_up(&self) -> bool {
-        self.all.iter().all(|node| node.state == State::Up)
+        self.nodes.iter().all(|node| node.state == NodeState::Up)
     }
 
-    pub(super) fn down(&self) -> Vec<usize> {
-        (0..self.count()).filter(|&node| self.all[node].state == State::Down).collect()
+    pub(super) fn down_nodes(&self) -> Vec<usize> {
+        (0..self.count()).filter(|&node| self.nodes[node].state == NodeState::Down).collect()
     }
 
-    /// The time at which the node was last resumed.
+    /// Returns the time at which the node was last resumed.
     pub(super) fn resumed_at(&self, node: usize) -> Nanos {
-        self.all[node].resumed_at
+        self.nodes[node].resumed_at
     }
 
-    pub(super) fn failed(&mut self, node: usize, text: String) {
-        self.crash = Some(Crash { node: number(node), text });
+    pub(super) fn record_crash(&mut self, node: usize, text: String) {
+        self.crash = Some(NodeCrash { node: index_to_id(node), text });
     }
 
-    /// Notes that a node was started, and returns its `init`.
-    pub(super) fn started(&mut self, now: Nanos, node: usize) -> Envelope {
-        let instance = self.all[node].instance + 1;
-        self.all[node] =
-            Node { state: State::Starting(now + INIT_TIMEOUT), instance, ..Node::default() };
+    /// Marks a node as starting and returns its `init` request.
+    pub(super) fn mark_starting(&mut self, now: Nanos, node: usize) -> Envelope {
+        let incarnation = self.nodes[node].incarnation + 1;
+        self.nodes[node] = TrackedNode {
+            state: NodeState::Starting(now + INIT_TIMEOUT),
+            incarnation,
+            ..TrackedNode::default()
+        };
         Envelope {
             src: Address::Client(0),
-            dest: Address::Node(number(node)),
-            body: request::init(u64::from(instance), node, self.count()).into(),
-            instance,
+            dest: Address::Node(index_to_id(node)),
+            body: request::init(u64::from(incarnation), node, self.count()).into(),
+            incarnation,
         }
     }
 
-    /// Takes the reply to an `init`.
-    pub(super) fn take_init_reply(&mut self, src: Address, body: &str) {
+    /// Handles the reply to an `init`.
+    pub(super) fn handle_init_reply(&mut self, src: Address, body: &str) {
         let Address::Node(number) = src else { return };
         let node = number as usize;
-        if reply::in_reply_to(body) != Some(u64::from(self.all[node].instance)) {
+        if reply::in_reply_to(body) != Some(u64::from(self.nodes[node].incarnation)) {
             return;
         }
-        match reply::read(RequestKind::Init, body) {
+        match reply::parse_reply(RequestKind::Init, body) {
             Ok(Reply::Error(error)) => {
-                self.failed(
+                self.record_crash(
                     node,
-                    format!("refused its init: error {}: {}", error.code, error.text),
+                    format!("rejected init with error {}: {}", error.code, error.text),
                 );
             }
-            Ok(_) => self.all[node].state = State::Up,
-            Err(text) => self.failed(node, format!("answered its init wrongly: {text}")),
+            Ok(_) => self.nodes[node].state = NodeState::Up,
+            Err(text) => self.record_crash(node, format!("sent an invalid init reply: {text}")),
         }
     }
 
-    /// The time at which the next node must have responded to its `init`.
+    /// Returns the earliest deadline for a pending `init` reply.
     pub(super) fn init_deadline(&self) -> Option<Nanos> {
-        let deadlines = self.all.iter().filter_map(|node| match node.state {
-            State::Starting(deadline) => Some(deadline),
-            State::Down | State::Up => None,
+        let deadlines = self.nodes.iter().filter_map(|node| match node.state {
+            NodeState::Starting(deadline) => Some(deadline),
+            NodeState::Down | NodeState::Up => None,
         });
         deadlines.min()
     }
 
-    pub(super) fn give_up_silent(&mut self, now: Nanos) {
-        let silent = |node: &Node| matches!(node.state, State::Starting(at) if at <= now);
-        if let Some(node) = self.all.iter().position(silent) {
-            self.failed(node, format!("did not answer its init in {} s", INIT_TIMEOUT / SECOND));
+    pub(super) fn check_init_timeouts(&mut self, now: Nanos) {
+        let timed_out =
+            |node: &TrackedNode| matches!(node.state, NodeState::Starting(at) if at <= now);
+        if let Some(node) = self.nodes.iter().position(timed_out) {
+            self.record_crash(
+                node,
+                format!("did not reply to init within {} s", INIT_TIMEOUT / SECOND),
+            );
         }
     }
 
-    /// Removes the nodes from a fault that it cannot affect.
-    pub(super) fn befallen(&self, mut step: Step) -> Step {
-        match &mut step {
-            Step::Kill(nodes) => nodes.retain(|&node| self.all[node].state != State::Down),
-            // A node that is starting could not respond to its `init` in time.
-            Step::Pause(nodes) => nodes.retain(|&node| self.is_up(node)),
+    /// Removes from an action the nodes that it cannot affect.
+    pub(super) fn filter_fault_targets(&self, mut action: NemesisAction) -> NemesisAction {
+        match &mut action {
+            NemesisAction::Kill(nodes) => {
+                nodes.retain(|&node| self.nodes[node].state != NodeState::Down);
+            }
+            // Pausing a starting node would make it miss its `init` deadline.
+            NemesisAction::Pause(nodes) => nodes.retain(|&node| self.is_up(node)),
             _ => {}
         }
-        step
+        action
     }
 
-    pub(super) fn killed(&mut self, node: usize) {
-        self.all[node].state = State::Down;
-        self.all[node].paused = false;
+    pub(super) fn mark_killed(&mut self, node: usize) {
+        self.nodes[node].state = NodeState::Down;
+        self.nodes[node].paused = false;
     }
 
-    pub(super) fn paused(&mut self, node: usize) {
-        self.all[node].paused = true;
+    pub(super) fn mark_paused(&mut self, node: usize) {
+        self.nodes[node].paused = true;
     }
 
-    /// Notes that the halted nodes are resumed, and returns them.
-    pub(super) fn resume(&mut self, now: Nanos) -> Vec<usize> {
-        let halted: Vec<usize> = (0..self.count()).filter(|&node| self.all[node].paused).collect();
-        for &node in &halted {
-            self.all[node].paused = false;
-            self.all[node].resumed_at = now;
+    /// Marks all paused nodes as resumed and returns them.
+    pub(super) fn resume_all(&mut self, now: Nanos) -> Vec<usize> {
+        let paused: Vec<usize> =
+            (0..self.count()).filter(|&node| self.nodes[node].paused).collect();
+        for &node in &paused {
+            self.nodes[node].paused = false;
+            self.nodes[node].resumed_at = now;
         }
-        halted
+        paused
     }
 
-    /// Whether a message is for this instance of the node. Responses of services to requests from before it was killed
-    /// are not.
-    pub(super) fn waits_for(&self, node: usize, envelope: &Envelope) -> bool {
-        !matches!(envelope.src, Address::Service(_)) || envelope.instance == self.all[node].instance
+    /// Returns whether a message is meant for the node's current incarnation. Service replies to a
+    /// killed incarnation are not.
+    pub(super) fn is_for_current_incarnation(&self, node: usize, envelope: &Envelope) -> bool {
+        !matches!(envelope.src, Address::Service(_))
+            || envelope.incarnation == self.nodes[node].incarnation
     }
 
-    /// Reads a line of a node.
+    /// Parses a line of a node's output.
     ///
     /// # Errors
-    /// The rule that the line breaks, and how.
-    pub(super) fn read(&mut self, node: usize, line: &[u8]) -> Result<Envelope, (Rule, String)> {
-        self.all[node].lines += 1;
-        read_line(number(node), line)
-            .map(|envelope| Envelope { instance: self.all[node].instance, ..envelope })
+    /// Returns the violated rule and a description.
+    pub(super) fn parse_line(
+        &mut self,
+        node: usize,
+        line: &[u8],
+    ) -> Result<Envelope, (ProtocolRule, String)> {
+        self.nodes[node].lines += 1;
+        parse_line(index_to_id(node), line)
+            .map(|envelope| Envelope { incarnation: self.nodes[node].incarnation, ..envelope })
     }
 
-    /// Notes that the last line of a node breaks a rule.
-    pub(super) fn violated(
+    /// Records a protocol violation in the node's most recent line.
+    pub(super) fn record_protocol_violation(
         &mut self,
         now: Nanos,
         node: usize,
-        (rule, text): (Rule, String),
+        (rule, text): (ProtocolRule, String),
         line: &[u8],
     ) {
         if self.violations.len() < MAX_VIOLATIONS {
-            self.violations.push(Violation {
+            self.violations.push(ProtocolViolation {
                 at_ns: now,
-                node: number(node),
-                line_number: self.all[node].lines,
+                node: index_to_id(node),
+                line_number: self.nodes[node].lines,
                 rule,
                 text,
-                line: String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)]).into_owned(),
+                line: String::from_utf8_lossy(&line[..line.len().min(MAX_LINE_BYTES)]).into_owned(),
             });
         }
     }

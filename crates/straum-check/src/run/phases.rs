@@ -4,27 +4,27 @@ use crate::time::Nanos;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The nodes respond to their `init`.
+    /// Waiting for the nodes to reply to `init`.
     Starting,
-    /// Clients work, and faults are injected.
+    /// Clients run operations while faults are injected.
     Workload {
         until: Nanos,
     },
-    /// The faults are over. Operations end, and nodes recover.
+    /// All faults are healed. Pending operations complete and nodes recover.
     Recovery {
         until: Nanos,
     },
-    /// This many workers poll all messages once more, from the beginning.
+    /// `pollers` workers read all messages again from the beginning.
     FinalPolls {
         until: Nanos,
         pollers: usize,
     },
-    /// One node after the other is asked for the committed offsets.
-    FinalList {
+    /// Each node in turn is queried for its committed offsets.
+    FinalOffsetFetch {
         node: usize,
     },
-    /// Replies that clients no longer wait for may still come. They are too late.
-    Listening {
+    /// Waiting to detect late replies to requests that timed out.
+    AwaitingLateReplies {
         until: Nanos,
     },
     Done,
@@ -36,8 +36,8 @@ impl Phase {
             Self::Starting => "starting",
             Self::Workload { .. } => "workload",
             Self::Recovery { .. } => "recovery",
-            Self::FinalPolls { .. } | Self::FinalList { .. } => "final polls",
-            Self::Listening { .. } => "listening",
+            Self::FinalPolls { .. } | Self::FinalOffsetFetch { .. } => "final polls",
+            Self::AwaitingLateReplies { .. } => "awaiting late replies",
             Self::Done => "done",
         }
     }
@@ -46,19 +46,19 @@ impl Phase {
         matches!(self, Self::Workload { .. })
     }
 
-    /// Whether the final polls and requests are over.
-    pub(super) fn is_finished(self) -> bool {
-        matches!(self, Self::Listening { .. } | Self::Done)
+    /// Returns whether the final polls and offset fetches have completed.
+    pub(super) fn final_reads_completed(self) -> bool {
+        matches!(self, Self::AwaitingLateReplies { .. } | Self::Done)
     }
 
-    /// The time at which the phase may end.
-    pub(super) fn until(self) -> Option<Nanos> {
+    /// Returns the phase's deadline, if it has one.
+    pub(super) fn deadline(self) -> Option<Nanos> {
         match self {
             Self::Workload { until }
             | Self::Recovery { until }
             | Self::FinalPolls { until, .. }
-            | Self::Listening { until } => Some(until),
-            Self::Starting | Self::FinalList { .. } | Self::Done => None,
+            | Self::AwaitingLateReplies { until } => Some(until),
+            Self::Starting | Self::FinalOffsetFetch { .. } | Self::Done => None,
         }
     }
 }

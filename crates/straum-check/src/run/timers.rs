@@ -1,4 +1,4 @@
-//! The times at which the next operation is due, and at which workers continue.
+//! Timers for the next operation and for worker wake-ups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,23 +6,23 @@ use fastrand::Rng;
 
 use crate::time::{Nanos, SECOND, from_seconds};
 
-/// The time by which operations may lag behind their schedule. Beyond that the schedule is moved.
+/// Maximum time that operations may fall behind schedule before the schedule is shifted.
 const MAX_BACKLOG: Nanos = SECOND;
 
 pub(super) struct Timers {
     rng: Rng,
-    /// Operations a second, on average.
+    /// Average operations per second.
     rate: f64,
-    /// The time of the next operation, if a worker is free for it.
+    /// The time of the next operation, provided that a worker is idle.
     pub(super) next_operation: Nanos,
-    /// The wake-ups, in the order of time.
+    /// Pending wake-ups, in time order.
     wakeups: BTreeSet<(Nanos, usize)>,
-    /// The wake-up of each worker that has one.
+    /// The pending wake-up of each worker that has one.
     by_worker: BTreeMap<usize, Nanos>,
 }
 
 impl Timers {
-    /// Takes the mean number of operations a second.
+    /// Creates timers for an average of `rate` operations per second.
     pub(super) fn new(rate: f64, seed: u64) -> Self {
         Self {
             rng: Rng::with_seed(seed),
@@ -33,22 +33,22 @@ impl Timers {
         }
     }
 
-    /// Whether an operation is due.
-    pub(super) fn is_due(&mut self, now: Nanos) -> bool {
+    /// Returns whether an operation is due.
+    pub(super) fn is_operation_due(&mut self, now: Nanos) -> bool {
         self.next_operation = self.next_operation.max(now.saturating_sub(MAX_BACKLOG));
         self.next_operation <= now
     }
 
-    /// Plans the next operation after one has begun.
-    pub(super) fn plan_next(&mut self) {
+    /// Schedules the next operation after one has started.
+    pub(super) fn schedule_next_operation(&mut self) {
         let gap = from_seconds(2.0 * self.rng.f64() / self.rate);
         self.next_operation = self.next_operation.saturating_add(gap);
     }
 
-    /// Wakes the worker at this time, and at no other.
+    /// Schedules a wake-up for the worker, replacing any pending one.
     pub(super) fn wake_at(&mut self, at: Nanos, worker: usize) {
-        if let Some(before) = self.by_worker.insert(worker, at) {
-            self.wakeups.remove(&(before, worker));
+        if let Some(previous) = self.by_worker.insert(worker, at) {
+            self.wakeups.remove(&(previous, worker));
         }
         self.wakeups.insert((at, worker));
     }
@@ -57,8 +57,8 @@ impl Timers {
         self.wakeups.first().map(|(at, _)| *at)
     }
 
-    /// The next worker whose time has come.
-    pub(super) fn take_due(&mut self, now: Nanos) -> Option<usize> {
+    /// Removes and returns the next worker whose wake-up is due.
+    pub(super) fn take_due_worker(&mut self, now: Nanos) -> Option<usize> {
         self.next_wakeup().filter(|at| *at <= now)?;
         let (_, worker) = self.wakeups.pop_first()?;
         self.by_worker.remove(&worker);

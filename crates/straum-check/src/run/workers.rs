@@ -1,53 +1,53 @@
-//! Workers, and the requests of their clients. A worker gets a new client when its client crashes or gives up. Source:
-//! Jepsen, whose clients are processes.
+//! Workers and their clients' pending requests. As with Jepsen's processes, a worker gets a new
+//! client whenever its client crashes or times out.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 
-use crate::history::{ABANDONED, Action, Error, Operation, Outcome, Rule};
+use crate::history::{ABANDONED, Action, Operation, OperationError, Outcome, ProtocolRule};
 use crate::measure::OutcomeCounts;
 use crate::network::{Address, Envelope};
 use crate::run::offsets::HighestOffsets;
-use crate::run::{REQUEST_TIMEOUT, number};
+use crate::run::{REQUEST_TIMEOUT, index_to_id};
 use crate::time::{MILLISECOND, Nanos, SECOND};
-use crate::workload::client::{Client, LastReadOffsets, Request};
-use crate::workload::reply::{self, DEFINITE_CODES, Reply, RequestKind};
+use crate::workload::client::{Client, ClientRequest, LastReadOffsets};
+use crate::workload::reply::{self, DEFINITE_ERROR_CODES, Reply, RequestKind};
 
-/// The time by which a reply may come after the client's time-out, since it also takes time to carry.
-const SLACK: Nanos = 100 * MILLISECOND;
+/// Grace period after a client's timeout, to allow for the reply's delivery time.
+const LATE_REPLY_GRACE: Nanos = 100 * MILLISECOND;
 
-pub(super) struct Workers {
-    all: Vec<Worker>,
-    /// The state of each client, by number.
+pub(super) struct WorkerPool {
+    workers: Vec<Worker>,
+    /// The state of each client, indexed by client number.
     clients: Vec<ClientState>,
-    /// The time-outs in order: deadline, client, number of the request.
+    /// Pending timeouts in deadline order: deadline, client, message ID.
     timeouts: VecDeque<(Nanos, u32, u64)>,
-    /// The time of the last time-out.
+    /// The time of the most recent timeout.
     pub(super) last_timeout: Option<Nanos>,
     /// The operations so far, for the history.
     pub(super) operations: Vec<Operation>,
-    /// Whether the operations belong to the final polls.
-    pub(super) last: bool,
-    /// The outcomes of the operations so far.
+    /// Whether new operations are part of the final polls.
+    pub(super) in_final_polls: bool,
+    /// Operation counts so far.
     pub(super) outcomes: OutcomeCounts,
     pub(super) highest_offsets: HighestOffsets,
 }
 
 pub(super) struct Worker {
-    pub(super) role: Role,
+    pub(super) role: WorkerRole,
     pub(super) client: Client,
-    waiting: Option<PendingRequest>,
+    pending: Option<PendingRequest>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
-    /// Invokes the operations of the generator.
+pub(super) enum WorkerRole {
+    /// Invokes the generator's operations.
     Workload,
     /// Consumes for this group, and resumes from its committed offsets.
     Consumer(u32),
 }
 
-/// A request without a response yet.
+/// A request that is awaiting its reply.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     operation: usize,
@@ -58,122 +58,123 @@ struct PendingRequest {
 /// The state of a client.
 #[derive(Clone, Copy, Debug)]
 enum ClientState {
-    /// `c0`, which starts the nodes.
-    Starter,
-    /// It belongs to this worker.
+    /// `c0`, which sends `init` to the nodes.
+    Initializer,
+    /// The client belongs to this worker.
     Active(usize),
-    /// It crashed or gave up.
-    Gone {
+    /// The client crashed or timed out.
+    Retired {
         /// The time of its last request.
         requested_at: Nanos,
     },
 }
 
-/// The completion of a request.
-pub(super) enum Completion {
-    /// It succeeded. The client read these offsets.
+/// The result of a request.
+pub(super) enum RequestCompletion {
+    /// The request succeeded, and the client read these offsets.
     Ok(RequestKind, LastReadOffsets),
-    /// It certainly did not take effect.
+    /// The request definitely did not take effect.
     Fail,
-    /// Nobody knows whether it took effect. The client must go.
+    /// The outcome is indeterminate, so the client must be replaced.
     Info,
-    /// The same, because the reply is malformed.
+    /// Like `Info`, but caused by a malformed reply.
     Malformed(String),
 }
 
 impl Worker {
     pub(super) fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
+        self.pending.is_some()
     }
 }
 
-impl Index<usize> for Workers {
+impl Index<usize> for WorkerPool {
     type Output = Worker;
 
     fn index(&self, worker: usize) -> &Worker {
-        &self.all[worker]
+        &self.workers[worker]
     }
 }
 
-impl IndexMut<usize> for Workers {
+impl IndexMut<usize> for WorkerPool {
     fn index_mut(&mut self, worker: usize) -> &mut Worker {
-        &mut self.all[worker]
+        &mut self.workers[worker]
     }
 }
 
-impl Workers {
+impl WorkerPool {
     pub(super) fn new() -> Self {
         Self {
-            all: Vec::new(),
-            clients: vec![ClientState::Starter],
+            workers: Vec::new(),
+            clients: vec![ClientState::Initializer],
             timeouts: VecDeque::new(),
             last_timeout: None,
             operations: Vec::new(),
-            last: false,
+            in_final_polls: false,
             outcomes: OutcomeCounts::default(),
             highest_offsets: HighestOffsets::default(),
         }
     }
 
     pub(super) fn count(&self) -> usize {
-        self.all.len()
+        self.workers.len()
     }
 
-    /// Adds a worker with a client for this node.
-    pub(super) fn add(&mut self, role: Role, node: usize) {
-        let client = self.new_client(self.all.len(), node);
-        self.all.push(Worker { role, client, waiting: None });
+    /// Adds a worker with a client bound to `node`.
+    pub(super) fn add(&mut self, role: WorkerRole, node: usize) {
+        let client = self.new_client(self.workers.len(), node);
+        self.workers.push(Worker { role, client, pending: None });
     }
 
     fn new_client(&mut self, worker: usize, node: usize) -> Client {
         self.clients.push(ClientState::Active(worker));
-        Client::new(number(self.clients.len() - 1), node)
+        Client::new(index_to_id(self.clients.len() - 1), node)
     }
 
-    fn worker_of(&self, client: u32) -> Option<usize> {
+    fn worker_for_client(&self, client: u32) -> Option<usize> {
         match self.clients.get(client as usize)? {
             ClientState::Active(worker) => Some(*worker),
-            ClientState::Starter | ClientState::Gone { .. } => None,
+            ClientState::Initializer | ClientState::Retired { .. } => None,
         }
     }
 
-    /// Replaces the client of a worker, whose last request was at `asked_at`.
-    pub(super) fn replace(&mut self, worker: usize, node: usize, requested_at: Nanos) {
-        let old = self.all[worker].client.number as usize;
-        self.clients[old] = ClientState::Gone { requested_at };
+    /// Replaces a worker's client. `requested_at` is the time of the old client's last request.
+    pub(super) fn replace_client(&mut self, worker: usize, node: usize, requested_at: Nanos) {
+        let old = self.workers[worker].client.number as usize;
+        self.clients[old] = ClientState::Retired { requested_at };
         let client = self.new_client(worker, node);
-        self.all[worker] = Worker { role: self.all[worker].role, client, waiting: None };
+        self.workers[worker] = Worker { role: self.workers[worker].role, client, pending: None };
     }
 
-    /// Records a request, and returns its message.
-    pub(super) fn invoke(&mut self, now: Nanos, worker: usize, request: Request) -> Envelope {
-        let operation = self.record(now, worker, request.action);
-        let Worker { client, waiting, .. } = &mut self.all[worker];
-        *waiting = Some(PendingRequest { operation, msg_id: request.msg_id, kind: request.kind });
+    /// Records an invocation and returns the message to send.
+    pub(super) fn invoke(&mut self, now: Nanos, worker: usize, request: ClientRequest) -> Envelope {
+        let operation = self.record_operation(now, worker, request.action);
+        let Worker { client, pending, .. } = &mut self.workers[worker];
+        *pending = Some(PendingRequest { operation, msg_id: request.msg_id, kind: request.kind });
         self.timeouts.push_back((now + REQUEST_TIMEOUT, client.number, request.msg_id));
         Envelope {
             src: Address::Client(client.number),
-            dest: Address::Node(number(client.node)),
+            dest: Address::Node(index_to_id(client.node)),
             body: request.body.into(),
-            instance: 0,
+            incarnation: 0,
         }
     }
 
-    /// Records an operation that has succeeded, unless a response to it follows.
-    pub(super) fn record(&mut self, now: Nanos, worker: usize, action: Action) -> usize {
-        let Worker { role, client, .. } = &self.all[worker];
-        let group = if let Role::Consumer(group) = role { Some(*group) } else { None };
+    /// Appends an operation to the history and returns its index. Its outcome is `Ok` until a
+    /// completion overwrites it.
+    pub(super) fn record_operation(&mut self, now: Nanos, worker: usize, action: Action) -> usize {
+        let Worker { role, client, .. } = &self.workers[worker];
+        let group = if let WorkerRole::Consumer(group) = role { Some(*group) } else { None };
         self.operations.push(Operation {
             process: client.number,
-            node: number(client.node),
+            node: index_to_id(client.node),
             group,
             generation: None,
-            own_epoch: false,
+            uses_member_epoch: false,
             sequence: None,
             transaction: None,
             copy_of: None,
-            committed: false,
-            last: self.last,
+            read_committed: false,
+            is_final: self.in_final_polls,
             invoked_ns: now,
             completed_ns: now,
             outcome: Outcome::Ok,
@@ -182,112 +183,119 @@ impl Workers {
         self.operations.len() - 1
     }
 
-    /// Whether a client takes a message from a node. One that is gone does not. The node cannot know that, unless the
-    /// client would have given up by now; nor can it know how long it was halted, until `resumed_at`.
+    /// Returns whether a client accepts a message from a node. A retired client does not. That is a
+    /// violation only if the client's timeout has passed, counted from the request or from
+    /// `resumed_at`, since a node cannot know how long it was paused.
     ///
     /// # Errors
-    /// The rule that the message breaks.
-    pub(super) fn accepts(
+    /// Returns the violated rule and a description.
+    pub(super) fn client_accepts(
         &self,
         now: Nanos,
         client: u32,
         resumed_at: Nanos,
-    ) -> Result<bool, (Rule, String)> {
+    ) -> Result<bool, (ProtocolRule, String)> {
         match self.clients.get(client as usize) {
-            None => Err((Rule::UnknownDestination, format!("there is no c{client}"))),
-            Some(ClientState::Starter | ClientState::Active(_)) => Ok(true),
-            Some(&ClientState::Gone { requested_at }) => {
-                if now <= requested_at.max(resumed_at) + REQUEST_TIMEOUT + SLACK {
+            None => Err((ProtocolRule::UnknownDestination, format!("unknown client c{client}"))),
+            Some(ClientState::Initializer | ClientState::Active(_)) => Ok(true),
+            Some(&ClientState::Retired { requested_at }) => {
+                if now <= requested_at.max(resumed_at) + REQUEST_TIMEOUT + LATE_REPLY_GRACE {
                     return Ok(false);
                 }
                 let waited_s = (now - requested_at) / SECOND;
                 let text =
-                    format!("c{client} asked {waited_s} s ago, gave up after 5 s and is gone");
-                Err((Rule::LateReply, text))
+                    format!("c{client} sent its request {waited_s} s ago and timed out after 5 s");
+                Err((ProtocolRule::LateReply, text))
             }
         }
     }
 
-    /// Takes a message to a client, and returns its worker and the completion of its request. None if the client is
-    /// gone.
+    /// Handles a reply to a client, and returns the worker and the request's completion. Returns
+    /// `None` if the client is retired.
     ///
     /// # Errors
-    /// A description, if the client does not wait for this message.
-    pub(super) fn take_reply(
+    /// Returns a description if the client is not waiting for this reply.
+    pub(super) fn handle_reply(
         &mut self,
         now: Nanos,
         client: u32,
         body: &str,
-    ) -> Result<Option<(usize, Completion)>, String> {
-        let Some(worker) = self.worker_of(client) else { return Ok(None) };
-        let reply_to = reply::in_reply_to(body).ok_or("in_reply_to is missing or no integer")?;
-        let waiting = self.all[worker].waiting.take_if(|waiting| waiting.msg_id == reply_to);
-        let Some(PendingRequest { operation, kind, .. }) = waiting else {
-            return Err(format!("c{client} does not wait for an answer to {reply_to}"));
+    ) -> Result<Option<(usize, RequestCompletion)>, String> {
+        let Some(worker) = self.worker_for_client(client) else { return Ok(None) };
+        let reply_to =
+            reply::in_reply_to(body).ok_or("in_reply_to is missing or not an integer")?;
+        let pending = self.workers[worker].pending.take_if(|pending| pending.msg_id == reply_to);
+        let Some(PendingRequest { operation, kind, .. }) = pending else {
+            return Err(format!("c{client} has no pending request with msg_id {reply_to}"));
         };
-        let reply = reply::read(kind, body).and_then(|reply| match reply {
+        let reply = reply::parse_reply(kind, body).and_then(|reply| match reply {
             Reply::Error(error) => Ok(Err(error)),
-            reply => {
-                self.all[worker].client.take(&mut self.operations[operation].action, reply).map(Ok)
-            }
+            reply => self.workers[worker]
+                .client
+                .apply_reply(&mut self.operations[operation].action, reply)
+                .map(Ok),
         });
         let (outcome, completion) = match reply {
             Ok(Ok(read)) => {
-                self.highest_offsets.learn(&self.operations[operation].action);
-                (Outcome::Ok, Completion::Ok(kind, read))
+                self.highest_offsets.observe(&self.operations[operation].action);
+                (Outcome::Ok, RequestCompletion::Ok(kind, read))
             }
-            Ok(Err(error)) if DEFINITE_CODES.contains(&error.code) => {
-                (Outcome::Fail(error), Completion::Fail)
+            Ok(Err(error)) if DEFINITE_ERROR_CODES.contains(&error.code) => {
+                (Outcome::Fail(error), RequestCompletion::Fail)
             }
-            Ok(Err(error)) => (Outcome::Info(error), Completion::Info),
+            Ok(Err(error)) => (Outcome::Info(error), RequestCompletion::Info),
             Err(text) => {
-                let error = Error { code: 0, text: format!("malformed reply: {text}") };
-                (Outcome::Info(error), Completion::Malformed(text))
+                let error = OperationError { code: 0, text: format!("malformed reply: {text}") };
+                (Outcome::Info(error), RequestCompletion::Malformed(text))
             }
         };
-        self.end(now, operation, outcome);
+        self.complete_operation(now, operation, outcome);
         Ok(Some((worker, completion)))
     }
 
-    fn end(&mut self, now: Nanos, operation: usize, outcome: Outcome) {
+    fn complete_operation(&mut self, now: Nanos, operation: usize, outcome: Outcome) {
         self.outcomes.add(&outcome);
         let operation = &mut self.operations[operation];
         operation.completed_ns = now;
         operation.outcome = outcome;
     }
 
-    /// Ends the request of a worker, if it has one. Its client will not see the response.
-    pub(super) fn abandon(&mut self, now: Nanos, worker: usize, text: &str) {
-        self.end_unknown(now, worker, ABANDONED, text);
+    /// Abandons a worker's pending request, if any. Its client will not see the reply.
+    pub(super) fn abandon_request(&mut self, now: Nanos, worker: usize, text: &str) {
+        self.complete_as_info(now, worker, ABANDONED, text);
     }
 
-    /// Ends all requests at the end of a run.
+    /// Abandons all pending requests at the end of a run.
     pub(super) fn abandon_all(&mut self, now: Nanos) {
-        (0..self.count()).for_each(|worker| self.abandon(now, worker, "the run ended"));
+        (0..self.count()).for_each(|worker| self.abandon_request(now, worker, "the run ended"));
     }
 
-    fn end_unknown(&mut self, now: Nanos, worker: usize, code: i64, text: &str) {
-        if let Some(PendingRequest { operation, .. }) = self.all[worker].waiting.take() {
-            self.end(now, operation, Outcome::Info(Error { code, text: text.into() }));
+    fn complete_as_info(&mut self, now: Nanos, worker: usize, code: i64, text: &str) {
+        if let Some(PendingRequest { operation, .. }) = self.workers[worker].pending.take() {
+            self.complete_operation(
+                now,
+                operation,
+                Outcome::Info(OperationError { code, text: text.into() }),
+            );
         }
     }
 
-    /// The time of the next time-out, if its request is still open then.
+    /// Returns the next timeout deadline. Its request may already have completed.
     pub(super) fn next_timeout(&self) -> Option<Nanos> {
         self.timeouts.front().map(|(deadline, ..)| *deadline)
     }
 
-    /// Ends a request that has timed out, and returns its worker and the time of the request.
-    pub(super) fn expire(&mut self, now: Nanos) -> Option<(usize, Nanos)> {
+    /// Completes the next timed-out request as `info`, and returns its worker and invocation time.
+    pub(super) fn expire_next_request(&mut self, now: Nanos) -> Option<(usize, Nanos)> {
         while let Some((deadline, client, msg_id)) =
             self.timeouts.pop_front_if(|next| next.0 <= now)
         {
-            let waits = |worker: &usize| {
-                self.all[*worker].waiting.is_some_and(|waiting| waiting.msg_id == msg_id)
+            let is_pending = |worker: &usize| {
+                self.workers[*worker].pending.is_some_and(|pending| pending.msg_id == msg_id)
             };
-            if let Some(worker) = self.worker_of(client).filter(waits) {
+            if let Some(worker) = self.worker_for_client(client).filter(is_pending) {
                 self.last_timeout = Some(deadline);
-                self.end_unknown(now, worker, 0, "no answer in 5 s");
+                self.complete_as_info(now, worker, 0, "timed out after 5 s");
                 return Some((worker, deadline - REQUEST_TIMEOUT));
             }
         }

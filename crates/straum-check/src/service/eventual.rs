@@ -1,20 +1,20 @@
-//! `lww-kv`: an eventually consistent store of several replicas. The last write wins.
+//! `lww-kv`: an eventually consistent, replicated, last-write-wins key-value store.
 //!
-//! As in Maelstrom's `service.clj`, each request goes to a random replica, after one random replica was merged into
-//! another. Writes get timestamps of their replica's Lamport clock.
+//! As in Maelstrom's `service.clj`, each request first merges one random replica into another, then
+//! executes on a random replica. Writes are timestamped by the replica's Lamport clock.
 
 use std::array;
 use std::collections::{HashMap, VecDeque};
 
 use fastrand::Rng;
 
-use super::json::{Key, Value};
-use super::request::{Operation, Reply};
+use super::json::{CanonicalKey, JsonValue};
+use super::request::{KvOperation, ServiceReply};
 
 const REPLICAS: usize = 5;
 
 #[derive(Debug)]
-pub(super) struct Eventual {
+pub(super) struct LastWriteWinsStore {
     rng: Rng,
     replicas: [Replica; REPLICAS],
 }
@@ -23,99 +23,101 @@ pub(super) struct Eventual {
 struct Replica {
     /// The timestamp of the next write.
     clock: u64,
-    values: HashMap<Key, Stamped>,
-    /// The keys that changed, in order, except those that all other replicas have merged.
-    changed: VecDeque<Key>,
-    /// The number of changes that were dropped from `changed`.
-    forgotten: u64,
+    values: HashMap<CanonicalKey, TimestampedValue>,
+    /// The changed keys in order, excluding changes that all other replicas have merged.
+    changelog: VecDeque<CanonicalKey>,
+    /// The number of entries trimmed from the front of `changelog`.
+    trimmed: u64,
     /// The number of changes that each other replica has merged.
     merged_by: [u64; REPLICAS],
 }
 
 #[derive(Clone, Debug)]
-struct Stamped {
+struct TimestampedValue {
     timestamp: u64,
-    value: Value,
+    value: JsonValue,
 }
 
-impl Eventual {
+impl LastWriteWinsStore {
     pub(super) fn new(seed: u64) -> Self {
         Self { rng: Rng::with_seed(seed), replicas: array::from_fn(|_| Replica::default()) }
     }
 
-    pub(super) fn apply(&mut self, key: Key, operation: &Operation) -> Reply {
-        let (from, into) = (self.draw(), self.draw());
+    pub(super) fn apply(&mut self, key: CanonicalKey, operation: &KvOperation) -> ServiceReply {
+        let (from, into) = (self.random_replica(), self.random_replica());
         self.merge(from, into);
-        let replica = self.draw();
+        let replica = self.random_replica();
         self.replicas[replica].apply(key, operation)
     }
 
-    fn draw(&mut self) -> usize {
+    fn random_replica(&mut self) -> usize {
         self.rng.usize(..REPLICAS)
     }
 
-    /// Merges one replica into another. Only the changes since the last time matter.
+    /// Merges one replica into another, transferring only the changes since their last merge.
     fn merge(&mut self, from: usize, into: usize) {
         if from == into {
             return;
         }
-        let (clock, changes) = self.replicas[from].changes_for(into);
-        self.replicas[from].forget(from);
+        let (clock, changes) = self.replicas[from].take_changes_for(into);
+        self.replicas[from].trim_changelog(from);
         let into = &mut self.replicas[into];
         into.clock = into.clock.max(clock);
         for (key, stamped) in changes {
-            into.take(key, stamped);
+            into.merge_entry(key, stamped);
         }
     }
 }
 
 impl Replica {
-    fn apply(&mut self, key: Key, operation: &Operation) -> Reply {
+    fn apply(&mut self, key: CanonicalKey, operation: &KvOperation) -> ServiceReply {
         let (reply, written) =
-            operation.decide(self.values.get(&key).map(|stamped| &stamped.value));
+            operation.evaluate(self.values.get(&key).map(|stamped| &stamped.value));
         if let Some(value) = written {
             let timestamp = self.clock;
             self.clock += 1;
-            self.set(key, Stamped { timestamp, value });
+            self.set(key, TimestampedValue { timestamp, value });
         }
         reply
     }
 
-    fn set(&mut self, key: Key, stamped: Stamped) {
-        self.changed.push_back(key.clone());
+    fn set(&mut self, key: CanonicalKey, stamped: TimestampedValue) {
+        self.changelog.push_back(key.clone());
         self.values.insert(key, stamped);
     }
 
-    fn take(&mut self, key: Key, stamped: Stamped) {
-        if self.values.get(&key).is_none_or(|mine| stamped.wins_over(mine)) {
+    fn merge_entry(&mut self, key: CanonicalKey, stamped: TimestampedValue) {
+        if self.values.get(&key).is_none_or(|local| stamped.supersedes(local)) {
             self.set(key, stamped);
         }
     }
 
-    /// Returns the clock, and the changes since the last request of `peer`.
-    fn changes_for(&mut self, peer: usize) -> (u64, Vec<(Key, Stamped)>) {
-        let known = usize::try_from(self.merged_by[peer] - self.forgotten).unwrap_or(usize::MAX);
-        let keys = self.changed.iter().skip(known);
+    /// Returns the clock and the changes that `peer` has not merged yet, and marks them as merged.
+    fn take_changes_for(&mut self, peer: usize) -> (u64, Vec<(CanonicalKey, TimestampedValue)>) {
+        let already_merged =
+            usize::try_from(self.merged_by[peer] - self.trimmed).unwrap_or(usize::MAX);
+        let keys = self.changelog.iter().skip(already_merged);
         let changes =
             keys.filter_map(|key| Some((key.clone(), self.values.get(key)?.clone()))).collect();
-        self.merged_by[peer] = self.forgotten + self.changed.len() as u64;
+        self.merged_by[peer] = self.trimmed + self.changelog.len() as u64;
         (self.clock, changes)
     }
 
-    /// Drops the changes that all other replicas have merged.
-    fn forget(&mut self, own: usize) {
-        let others = self.merged_by.iter().enumerate().filter(|(peer, _)| *peer != own);
+    /// Trims the changes that all other replicas have merged.
+    fn trim_changelog(&mut self, own_index: usize) {
+        let others = self.merged_by.iter().enumerate().filter(|(peer, _)| *peer != own_index);
         let merged = others.map(|(_, merged)| *merged).min().unwrap_or(0);
-        while self.forgotten < merged {
-            self.changed.pop_front();
-            self.forgotten += 1;
+        while self.trimmed < merged {
+            self.changelog.pop_front();
+            self.trimmed += 1;
         }
     }
 }
 
-impl Stamped {
-    /// Of two writes with the same timestamp, the greater text wins on all replicas.
-    fn wins_over(&self, other: &Self) -> bool {
+impl TimestampedValue {
+    /// Returns whether this write supersedes `other`. Ties are broken by comparing the JSON text,
+    /// so all replicas agree.
+    fn supersedes(&self, other: &Self) -> bool {
         (self.timestamp, self.value.text()) > (other.timestamp, other.value.text())
     }
 }
@@ -124,30 +126,30 @@ impl Stamped {
 mod tests {
     use super::*;
 
-    fn key() -> Key {
+    fn key() -> CanonicalKey {
         "\"x\"".into()
     }
 
-    fn write(store: &mut Eventual, value: u64) {
-        store.apply(key(), &Operation::Write(Value::new(&value.to_string())));
+    fn write(store: &mut LastWriteWinsStore, value: u64) {
+        store.apply(key(), &KvOperation::Write(JsonValue::new(&value.to_string())));
     }
 
-    fn read(store: &mut Eventual) -> Option<u64> {
-        match store.apply(key(), &Operation::Read) {
-            Reply::Read(value) => value.text().parse().ok(),
+    fn read(store: &mut LastWriteWinsStore) -> Option<u64> {
+        match store.apply(key(), &KvOperation::Read) {
+            ServiceReply::ReadOk(value) => value.text().parse().ok(),
             _ => None,
         }
     }
 
-    fn gossip(store: &mut Eventual) {
+    fn gossip(store: &mut LastWriteWinsStore) {
         (0..1000).for_each(|_| {
             read(store);
         });
     }
 
     #[test]
-    fn a_write_is_seen_by_all_after_a_while_but_not_at_once() {
-        let mut store = Eventual::new(1);
+    fn write_becomes_visible_eventually() {
+        let mut store = LastWriteWinsStore::new(1);
         write(&mut store, 1);
         let early: Vec<_> = (0..5).map(|_| read(&mut store)).collect();
         assert!(early.contains(&None), "{early:?}");
@@ -156,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn replicas_agree_on_one_of_the_writes_in_the_end() {
+    fn replicas_converge() {
         for seed in 0..50 {
-            let mut store = Eventual::new(seed);
+            let mut store = LastWriteWinsStore::new(seed);
             (0..10).for_each(|value| write(&mut store, value));
             gossip(&mut store);
             let agreed = read(&mut store);
@@ -168,9 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn a_write_can_be_lost_to_an_older_one() {
+    fn newer_write_can_lose_to_older_write() {
         let lost = |seed| {
-            let mut store = Eventual::new(seed);
+            let mut store = LastWriteWinsStore::new(seed);
             (0..10).for_each(|value| write(&mut store, value));
             gossip(&mut store);
             read(&mut store) != Some(9)
@@ -179,8 +181,8 @@ mod tests {
     }
 
     #[test]
-    fn a_write_wins_over_what_its_replica_knew() {
-        let mut store = Eventual::new(1);
+    fn write_supersedes_values_seen_by_its_replica() {
+        let mut store = LastWriteWinsStore::new(1);
         for value in 0..50 {
             write(&mut store, value);
             gossip(&mut store);
@@ -189,10 +191,10 @@ mod tests {
     }
 
     #[test]
-    fn what_all_replicas_know_is_not_told_again() {
-        let mut store = Eventual::new(1);
+    fn fully_merged_changes_are_trimmed() {
+        let mut store = LastWriteWinsStore::new(1);
         (0..10_000).for_each(|value| write(&mut store, value));
         gossip(&mut store);
-        assert!(store.replicas.iter().all(|replica| replica.changed.is_empty()));
+        assert!(store.replicas.iter().all(|replica| replica.changelog.is_empty()));
     }
 }

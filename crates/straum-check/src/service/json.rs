@@ -1,18 +1,18 @@
-//! JSON values of the services: kept as text, compared by value.
+//! JSON values held by the services, stored as text and compared by value.
 
 use std::sync::Arc;
 
-/// A JSON value as it came. Clones share the text.
+/// A JSON value in its original text form. Clones share the text.
 #[derive(Clone, Debug)]
-pub(super) struct Value(Arc<str>);
+pub(super) struct JsonValue(Arc<str>);
 
-/// A key: JSON in a canonical form.
-pub(super) type Key = Arc<str>;
+/// A key, as canonical JSON.
+pub(super) type CanonicalKey = Arc<str>;
 
-/// The number of characters of a value in the text of an error.
-const SHOWN_CHARS: usize = 100;
+/// The maximum number of characters of a value to include in an error message.
+const PREVIEW_CHARS: usize = 100;
 
-impl Value {
+impl JsonValue {
     pub(super) fn new(json: &str) -> Self {
         Self(json.into())
     }
@@ -21,46 +21,46 @@ impl Value {
         &self.0
     }
 
-    /// Compares two values. The order of fields and the escapes in strings do not matter; 1 and 1.0 differ, as in
-    /// Maelstrom. Parses only if the texts do not decide it.
+    /// Compares two values structurally. Field order and string escapes are ignored, but `1` and
+    /// `1.0` differ, as in Maelstrom. Parses the values only if their text is inconclusive.
     pub(super) fn equals(&self, other: &Self) -> bool {
-        if self.is_written_as(other) {
+        if self.has_same_text(other) {
             return true;
         }
-        kind(&self.0) == kind(&other.0)
-            && parsed(&self.0).is_some_and(|value| parsed(&other.0) == Some(value))
+        type_tag(&self.0) == type_tag(&other.0)
+            && parse(&self.0).is_some_and(|value| parse(&other.0) == Some(value))
     }
 
-    pub(super) fn is_written_as(&self, other: &Self) -> bool {
+    pub(super) fn has_same_text(&self, other: &Self) -> bool {
         self.0 == other.0
     }
 
-    /// The beginning of the value.
-    pub(super) fn shown(&self) -> String {
-        match self.0.char_indices().nth(SHOWN_CHARS) {
+    /// Returns the text, truncated for an error message.
+    pub(super) fn preview(&self) -> String {
+        match self.0.char_indices().nth(PREVIEW_CHARS) {
             Some((end, _)) => format!("{}…", &self.0[..end]),
             None => self.0.to_string(),
         }
     }
 }
 
-/// The type of a value, by its first character.
-fn kind(json: &str) -> Option<u8> {
+/// Returns a byte that identifies a value's JSON type, based on its first character.
+fn type_tag(json: &str) -> Option<u8> {
     let first = json.bytes().next()?;
     Some(if first.is_ascii_digit() { b'-' } else { first })
 }
 
-/// Parses a value. None if it is nested too deeply.
-fn parsed(json: &str) -> Option<serde_json::Value> {
+/// Parses a value. Returns `None` if it is nested too deeply.
+fn parse(json: &str) -> Option<serde_json::Value> {
     serde_json::from_str(json).ok()
 }
 
-/// Makes a key of a value. None if it is nested too deeply.
-pub(super) fn key(json: &str) -> Option<Key> {
+/// Converts a JSON value to a key. Returns `None` if it is nested too deeply.
+pub(super) fn canonical_key(json: &str) -> Option<CanonicalKey> {
     if json.starts_with('"') && !json.contains('\\') {
         return Some(json.into());
     }
-    let value = parsed(json)?;
+    let value = parse(json)?;
     Some(value.to_string().into())
 }
 
@@ -69,8 +69,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_equal_if_they_mean_the_same() {
-        for (one, other, same) in [
+    fn equality_is_structural() {
+        for (left, right, expected) in [
             ("1", "1", true),
             ("[1,2]", "[1, 2]", true),
             (r#"{"a":1,"b":2}"#, r#"{"b":2,"a":1}"#, true),
@@ -81,22 +81,26 @@ mod tests {
             ("[1,2]", "[2,1]", false),
             ("null", "false", false),
         ] {
-            assert_eq!(Value::new(one).equals(&Value::new(other)), same, "{one} {other}");
+            assert_eq!(
+                JsonValue::new(left).equals(&JsonValue::new(right)),
+                expected,
+                "{left} {right}"
+            );
         }
     }
 
     #[test]
-    fn what_is_nested_too_deeply_to_compare_is_equal_to_its_own_text_only() {
-        let nested = |space: &str| Value::new(&("[".repeat(500) + space + &"]".repeat(500)));
+    fn deeply_nested_values_are_compared_as_text() {
+        let nested = |space: &str| JsonValue::new(&("[".repeat(500) + space + &"]".repeat(500)));
         assert!(nested("").equals(&nested("")));
         assert!(!nested("").equals(&nested(" ")));
-        assert_eq!(key(nested("").text()), None);
+        assert_eq!(canonical_key(nested("").text()), None);
     }
 
     #[test]
-    fn a_long_value_is_shown_by_its_beginning() {
-        let long = Value::new(&"é".repeat(1000));
-        assert_eq!(long.shown().chars().count(), SHOWN_CHARS + 1);
-        assert_eq!(Value::new("[1]").shown(), "[1]");
+    fn preview_truncates_long_value() {
+        let long = JsonValue::new(&"é".repeat(1000));
+        assert_eq!(long.preview().chars().count(), PREVIEW_CHARS + 1);
+        assert_eq!(JsonValue::new("[1]").preview(), "[1]");
     }
 }

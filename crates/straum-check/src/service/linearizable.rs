@@ -1,18 +1,18 @@
-//! `lin-kv`: a linearizable store.
+//! `lin-kv`: a linearizable key-value store.
 
 use std::collections::HashMap;
 
-use super::json::{Key, Value};
-use super::request::{Operation, Reply};
+use super::json::{CanonicalKey, JsonValue};
+use super::request::{KvOperation, ServiceReply};
 
 #[derive(Debug, Default)]
-pub(super) struct Linearizable {
-    values: HashMap<Key, Value>,
+pub(super) struct LinearizableStore {
+    values: HashMap<CanonicalKey, JsonValue>,
 }
 
-impl Linearizable {
-    pub(super) fn apply(&mut self, key: Key, operation: &Operation) -> Reply {
-        let (reply, written) = operation.decide(self.values.get(&key));
+impl LinearizableStore {
+    pub(super) fn apply(&mut self, key: CanonicalKey, operation: &KvOperation) -> ServiceReply {
+        let (reply, written) = operation.evaluate(self.values.get(&key));
         if let Some(value) = written {
             self.values.insert(key, value);
         }

@@ -1,72 +1,74 @@
-//! Requests to services, and their replies. Source: Maelstrom's `doc/services.md` and `doc/protocol.md`.
+//! Service requests and replies. Source: Maelstrom's `doc/services.md` and `doc/protocol.md`.
 
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::json::{self, Key, Value};
+use super::json::{self, CanonicalKey, JsonValue};
 use crate::network::{Service, is_integer};
 
 #[derive(Debug)]
-pub(super) enum Request {
-    KeyValue { key: Key, operation: Operation },
+pub(super) enum ServiceRequest {
+    KeyValue { key: CanonicalKey, operation: KvOperation },
     Timestamp,
 }
 
-/// An operation on the value of a key.
+/// An operation on one key.
 #[derive(Debug)]
-pub(super) enum Operation {
+pub(super) enum KvOperation {
     Read,
-    Write(Value),
-    Cas { from: Value, to: Value, create: bool },
+    Write(JsonValue),
+    Cas { from: JsonValue, to: JsonValue, create_if_not_exists: bool },
 }
 
 #[derive(Debug)]
-pub(super) enum Reply {
-    Read(Value),
-    Written,
-    Exchanged,
+pub(super) enum ServiceReply {
+    ReadOk(JsonValue),
+    WriteOk,
+    CasOk,
     Timestamp(u64),
     Error(ServiceError),
 }
 
-/// A definite error.
+/// An error reply, with a Maelstrom error code.
 #[derive(Debug)]
 pub(super) struct ServiceError {
     code: u32,
     text: String,
 }
 
-/// The fields of all requests. Other fields are allowed.
+/// The union of the fields of all request types. Unknown fields are ignored.
 #[derive(Deserialize)]
-struct Fields<'a> {
-    #[serde(borrow, default, deserialize_with = "present", rename = "type")]
+struct RequestFields<'a> {
+    #[serde(borrow, default, deserialize_with = "deserialize_present", rename = "type")]
     kind: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "present")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     key: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "present")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     value: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "present")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     from: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "present")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     to: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "present")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     create_if_not_exists: Option<&'a RawValue>,
 }
 
 #[derive(Deserialize)]
-struct MsgId<'a> {
+struct MsgIdField<'a> {
     #[serde(borrow, default)]
     msg_id: Option<&'a RawValue>,
 }
 
-/// Reads a field. One that is `null` is there, unlike one that is missing.
-fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
+/// Deserializes a field as `Some` even if it is `null`, to distinguish it from a missing field.
+fn deserialize_present<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<&'de RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
-/// Reads a request. Also returns its `msg_id`, if that is an integer.
-pub(super) fn read(body: &str) -> (Option<&str>, Result<Request, ServiceError>) {
-    let msg_id = serde_json::from_str(body).ok().and_then(|MsgId { msg_id }| msg_id);
+/// Parses a request body. Also returns its `msg_id` if that is an integer.
+pub(super) fn parse(body: &str) -> (Option<&str>, Result<ServiceRequest, ServiceError>) {
+    let msg_id = serde_json::from_str(body).ok().and_then(|MsgIdField { msg_id }| msg_id);
     let request = match serde_json::from_str(body) {
         Ok(fields) => to_request(&fields),
         Err(error) => Err(ServiceError::malformed(&error.to_string())),
@@ -74,35 +76,38 @@ pub(super) fn read(body: &str) -> (Option<&str>, Result<Request, ServiceError>) 
     (msg_id.map(RawValue::get).filter(|id| is_integer(id)), request)
 }
 
-fn to_request(fields: &Fields) -> Result<Request, ServiceError> {
-    let kind = required(fields.kind, "type")?;
+fn to_request(fields: &RequestFields) -> Result<ServiceRequest, ServiceError> {
+    let kind = required_field(fields.kind, "type")?;
     let operation = match kind.get() {
-        "\"ts\"" => return Ok(Request::Timestamp),
-        "\"read\"" => Operation::Read,
-        "\"write\"" => Operation::Write(value(fields.value, "value")?),
-        "\"cas\"" => Operation::Cas {
-            from: value(fields.from, "from")?,
-            to: value(fields.to, "to")?,
-            create: flag(fields.create_if_not_exists)?,
+        "\"ts\"" => return Ok(ServiceRequest::Timestamp),
+        "\"read\"" => KvOperation::Read,
+        "\"write\"" => KvOperation::Write(required_value(fields.value, "value")?),
+        "\"cas\"" => KvOperation::Cas {
+            from: required_value(fields.from, "from")?,
+            to: required_value(fields.to, "to")?,
+            create_if_not_exists: parse_create_flag(fields.create_if_not_exists)?,
         },
-        kind if kind.starts_with('"') => return Err(ServiceError::unknown(kind)),
+        kind if kind.starts_with('"') => return Err(ServiceError::unknown_type(kind)),
         _ => return Err(ServiceError::malformed("type is not a string")),
     };
-    let key = required(fields.key, "key")?;
-    let key =
-        json::key(key.get()).ok_or_else(|| ServiceError::malformed("key is nested too deeply"))?;
-    Ok(Request::KeyValue { key, operation })
+    let key = required_field(fields.key, "key")?;
+    let key = json::canonical_key(key.get())
+        .ok_or_else(|| ServiceError::malformed("key is nested too deeply"))?;
+    Ok(ServiceRequest::KeyValue { key, operation })
 }
 
-fn required<'a>(field: Option<&'a RawValue>, name: &str) -> Result<&'a RawValue, ServiceError> {
+fn required_field<'a>(
+    field: Option<&'a RawValue>,
+    name: &str,
+) -> Result<&'a RawValue, ServiceError> {
     field.ok_or_else(|| ServiceError::malformed(&format!("missing field `{name}`")))
 }
 
-fn value(field: Option<&RawValue>, name: &str) -> Result<Value, ServiceError> {
-    required(field, name).map(|json| Value::new(json.get()))
+fn required_value(field: Option<&RawValue>, name: &str) -> Result<JsonValue, ServiceError> {
+    required_field(field, name).map(|json| JsonValue::new(json.get()))
 }
 
-fn flag(field: Option<&RawValue>) -> Result<bool, ServiceError> {
+fn parse_create_flag(field: Option<&RawValue>) -> Result<bool, ServiceError> {
     match field.map(RawValue::get) {
         None | Some("false" | "null") => Ok(false),
         Some("true") => Ok(true),
@@ -110,31 +115,37 @@ fn flag(field: Option<&RawValue>) -> Result<bool, ServiceError> {
     }
 }
 
-impl Operation {
-    /// Carries out the operation on the current value of a key. Returns the reply, and the new value if there is one.
-    pub(super) fn decide(&self, current: Option<&Value>) -> (Reply, Option<Value>) {
+impl KvOperation {
+    /// Evaluates the operation against a key's current value. Returns the reply and the value to
+    /// write, if any.
+    pub(super) fn evaluate(
+        &self,
+        current: Option<&JsonValue>,
+    ) -> (ServiceReply, Option<JsonValue>) {
         match (self, current) {
-            (Self::Write(value), _) => (Reply::Written, Some(value.clone())),
-            (Self::Cas { to, create: true, .. }, None) => (Reply::Exchanged, Some(to.clone())),
-            (_, None) => (Reply::Error(ServiceError::missing_key()), None),
-            (Self::Read, Some(current)) => (Reply::Read(current.clone()), None),
+            (Self::Write(value), _) => (ServiceReply::WriteOk, Some(value.clone())),
+            (Self::Cas { to, create_if_not_exists: true, .. }, None) => {
+                (ServiceReply::CasOk, Some(to.clone()))
+            }
+            (_, None) => (ServiceReply::Error(ServiceError::missing_key()), None),
+            (Self::Read, Some(current)) => (ServiceReply::ReadOk(current.clone()), None),
             (Self::Cas { from, to, .. }, Some(current)) if current.equals(from) => {
-                (Reply::Exchanged, Some(to.clone()))
+                (ServiceReply::CasOk, Some(to.clone()))
             }
             (Self::Cas { from, .. }, Some(current)) => {
-                (Reply::Error(ServiceError::mismatch(current, from)), None)
+                (ServiceReply::Error(ServiceError::cas_mismatch(current, from)), None)
             }
         }
     }
 }
 
-impl Reply {
-    /// The body of the reply, as JSON.
+impl ServiceReply {
+    /// Serializes the reply as a JSON body.
     pub(super) fn to_body(&self, msg_id: &str) -> String {
         let reply = match self {
-            Self::Read(value) => format!("\"read_ok\",\"value\":{}", value.text()),
-            Self::Written => "\"write_ok\"".to_owned(),
-            Self::Exchanged => "\"cas_ok\"".to_owned(),
+            Self::ReadOk(value) => format!("\"read_ok\",\"value\":{}", value.text()),
+            Self::WriteOk => "\"write_ok\"".to_owned(),
+            Self::CasOk => "\"cas_ok\"".to_owned(),
             Self::Timestamp(timestamp) => format!("\"ts_ok\",\"ts\":{timestamp}"),
             Self::Error(ServiceError { code, text }) => {
                 let text = serde_json::Value::from(text.as_str());
@@ -150,12 +161,12 @@ impl ServiceError {
         Self { code, text: text.to_owned() }
     }
 
-    fn unknown(kind: &str) -> Self {
-        Self { code: 10, text: format!("no service knows the type {}", Value::new(kind).shown()) }
+    fn unknown_type(kind: &str) -> Self {
+        Self { code: 10, text: format!("unknown request type {}", JsonValue::new(kind).preview()) }
     }
 
     pub(super) fn not_supported(service: Service) -> Self {
-        Self { code: 10, text: format!("{} has no such request", service.name()) }
+        Self { code: 10, text: format!("{} does not support this request type", service.name()) }
     }
 
     fn malformed(text: &str) -> Self {
@@ -166,8 +177,8 @@ impl ServiceError {
         Self { code: 20, text: "key does not exist".to_owned() }
     }
 
-    fn mismatch(current: &Value, from: &Value) -> Self {
-        let text = format!("current value {} is not {}", current.shown(), from.shown());
+    fn cas_mismatch(current: &JsonValue, from: &JsonValue) -> Self {
+        let text = format!("current value {} is not {}", current.preview(), from.preview());
         Self { code: 22, text }
     }
 }

@@ -1,88 +1,96 @@
-//! `seq-kv`: a sequentially consistent store. Clients may see old states, but never go back.
+//! `seq-kv`: a sequentially consistent key-value store. A client may see stale states, but never
+//! one older than it has already seen.
 //!
-//! As in Maelstrom's `service.clj`, an operation is tried on a random one of the last states. If it changes nothing
-//! there, it took place there; else it takes place on the newest state.
+//! As in Maelstrom's `service.clj`, an operation is first evaluated against a random recent state.
+//! If it changes nothing there, it is ordered at that state. Otherwise it is applied to the latest
+//! state.
 
 use std::collections::{HashMap, VecDeque};
 
 use fastrand::Rng;
 
-use super::json::{Key, Value};
-use super::request::{Operation, Reply};
+use super::json::{CanonicalKey, JsonValue};
+use super::request::{KvOperation, ServiceReply};
 use crate::network::Address;
 
-/// The number of states that may be read, including the newest.
-const STATES: u64 = 32;
+/// The number of readable states, including the latest.
+const RETAINED_VERSIONS: u64 = 32;
 
 #[derive(Debug)]
-pub(super) struct Sequential {
+pub(super) struct SequentialStore {
     rng: Rng,
-    newest: HashMap<Key, Value>,
-    /// The number of changes up to the newest state.
-    changes: u64,
-    /// The values that the last changes replaced, the latest at the end: undoing changes gives the older states.
-    /// Invariant: shorter than `STATES`.
-    replaced: VecDeque<(Key, Option<Value>)>,
-    /// The state that each client saw last, as a number of changes.
-    seen: HashMap<Address, u64>,
+    latest: HashMap<CanonicalKey, JsonValue>,
+    /// The version of the latest state, which is the number of writes so far.
+    version: u64,
+    /// The values that recent writes replaced, oldest first. Undoing writes reconstructs older
+    /// states. Invariant: shorter than `RETAINED_VERSIONS`.
+    undo_log: VecDeque<(CanonicalKey, Option<JsonValue>)>,
+    /// The version that each client last observed.
+    last_seen: HashMap<Address, u64>,
 }
 
-impl Sequential {
+impl SequentialStore {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             rng: Rng::with_seed(seed),
-            newest: HashMap::new(),
-            changes: 0,
-            replaced: VecDeque::new(),
-            seen: HashMap::new(),
+            latest: HashMap::new(),
+            version: 0,
+            undo_log: VecDeque::new(),
+            last_seen: HashMap::new(),
         }
     }
 
-    pub(super) fn apply(&mut self, client: Address, key: Key, operation: &Operation) -> Reply {
-        let state = self.choose(client);
-        let current = self.value_at(state, &key);
-        let (reply, written) = operation.decide(current);
-        if is_same(written.as_ref(), current) {
-            self.seen.insert(client, state);
+    pub(super) fn apply(
+        &mut self,
+        client: Address,
+        key: CanonicalKey,
+        operation: &KvOperation,
+    ) -> ServiceReply {
+        let version = self.choose_version(client);
+        let current = self.value_at(version, &key);
+        let (reply, written) = operation.evaluate(current);
+        if is_no_op(written.as_ref(), current) {
+            self.last_seen.insert(client, version);
             return reply;
         }
-        let (reply, written) = operation.decide(self.newest.get(&key));
+        let (reply, written) = operation.evaluate(self.latest.get(&key));
         if let Some(value) = written {
-            self.change(key, value);
+            self.write(key, value);
         }
-        self.seen.insert(client, self.changes);
+        self.last_seen.insert(client, self.version);
         reply
     }
 
-    /// Chooses a state for a client. As in Maelstrom it is the newest one only for a client that has seen it: one that
-    /// only reads may stay a change behind for ever.
-    fn choose(&mut self, client: Address) -> u64 {
-        let seen = self.seen.get(&client).copied().unwrap_or(0);
-        let oldest = seen.max(self.changes.saturating_sub(STATES - 1));
-        if oldest == self.changes { oldest } else { self.rng.u64(oldest..self.changes) }
+    /// Chooses the version that a client observes. As in Maelstrom, it is the latest only if the
+    /// client has already seen that version, so a read-only client can stay one write behind
+    /// forever.
+    fn choose_version(&mut self, client: Address) -> u64 {
+        let seen = self.last_seen.get(&client).copied().unwrap_or(0);
+        let oldest = seen.max(self.version.saturating_sub(RETAINED_VERSIONS - 1));
+        if oldest == self.version { oldest } else { self.rng.u64(oldest..self.version) }
     }
 
-    fn value_at(&self, state: u64, key: &Key) -> Option<&Value> {
-        let undone = usize::try_from(self.changes - state).unwrap_or(usize::MAX);
-        let kept = self.replaced.len().saturating_sub(undone);
-        let replaced = self.replaced.range(kept..).find(|(changed, _)| changed == key);
-        replaced.map_or_else(|| self.newest.get(key), |(_, value)| value.as_ref())
+    fn value_at(&self, version: u64, key: &CanonicalKey) -> Option<&JsonValue> {
+        let undone = usize::try_from(self.version - version).unwrap_or(usize::MAX);
+        let first_undone = self.undo_log.len().saturating_sub(undone);
+        let replaced = self.undo_log.range(first_undone..).find(|(changed, _)| changed == key);
+        replaced.map_or_else(|| self.latest.get(key), |(_, value)| value.as_ref())
     }
 
-    fn change(&mut self, key: Key, value: Value) {
-        let replaced = self.newest.insert(key.clone(), value);
-        self.changes += 1;
-        self.replaced.push_back((key, replaced));
-        if self.replaced.len() as u64 >= STATES {
-            self.replaced.pop_front();
+    fn write(&mut self, key: CanonicalKey, value: JsonValue) {
+        let replaced = self.latest.insert(key.clone(), value);
+        self.version += 1;
+        self.undo_log.push_back((key, replaced));
+        if self.undo_log.len() as u64 >= RETAINED_VERSIONS {
+            self.undo_log.pop_front();
         }
     }
 }
 
-fn is_same(written: Option<&Value>, current: Option<&Value>) -> bool {
+fn is_no_op(written: Option<&JsonValue>, current: Option<&JsonValue>) -> bool {
     match (written, current) {
         (None, _) => true,
-        (Some(written), Some(current)) => written.is_written_as(current),
+        (Some(written), Some(current)) => written.has_same_text(current),
         (Some(_), None) => false,
     }
 }
@@ -94,28 +102,28 @@ mod tests {
     const WRITER: Address = Address::Node(0);
     const READER: Address = Address::Node(1);
 
-    fn key() -> Key {
+    fn key() -> CanonicalKey {
         "\"x\"".into()
     }
 
-    fn write(store: &mut Sequential, client: Address, value: u64) {
-        store.apply(client, key(), &Operation::Write(Value::new(&value.to_string())));
+    fn write(store: &mut SequentialStore, client: Address, value: u64) {
+        store.apply(client, key(), &KvOperation::Write(JsonValue::new(&value.to_string())));
     }
 
-    fn read(store: &mut Sequential, client: Address) -> Option<u64> {
-        match store.apply(client, key(), &Operation::Read) {
-            Reply::Read(value) => value.text().parse().ok(),
+    fn read(store: &mut SequentialStore, client: Address) -> Option<u64> {
+        match store.apply(client, key(), &KvOperation::Read) {
+            ServiceReply::ReadOk(value) => value.text().parse().ok(),
             _ => None,
         }
     }
 
     #[test]
-    fn a_reader_sees_stale_states_but_never_goes_back() {
-        let mut store = Sequential::new(1);
+    fn reads_are_stale_but_monotonic() {
+        let mut store = SequentialStore::new(1);
         let (mut last, mut stale) = (None, 0);
         for value in 0..1000 {
             write(&mut store, WRITER, value);
-            assert_eq!(read(&mut store, WRITER), Some(value), "its own write");
+            assert_eq!(read(&mut store, WRITER), Some(value), "client should read its own write");
             let seen = read(&mut store, READER);
             assert!(seen >= last, "{seen:?} after {last:?}");
             stale += u32::from(seen < Some(value));
@@ -125,52 +133,58 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_slept_sees_one_of_the_last_states() {
+    fn idle_client_sees_recent_version() {
         for seed in 0..100 {
-            let mut store = Sequential::new(seed);
+            let mut store = SequentialStore::new(seed);
             (0..1000).for_each(|value| write(&mut store, WRITER, value));
-            assert!(read(&mut store, READER) >= Some(1000 - STATES));
+            assert!(read(&mut store, READER) >= Some(1000 - RETAINED_VERSIONS));
         }
     }
 
     #[test]
-    fn who_changes_something_else_sees_all_changes_before_it() {
-        let mut store = Sequential::new(1);
+    fn write_to_any_key_makes_earlier_writes_visible() {
+        let mut store = SequentialStore::new(1);
         (0..10).for_each(|value| write(&mut store, WRITER, value));
-        store.apply(READER, "\"mine\"".into(), &Operation::Write(Value::new("1")));
+        store.apply(READER, "\"mine\"".into(), &KvOperation::Write(JsonValue::new("1")));
         assert_eq!(read(&mut store, READER), Some(9));
     }
 
-    /// The example of Maelstrom's `doc/services.md`: the second write of 1 takes place in the past.
+    /// The example from Maelstrom's `doc/services.md`: the second write of 1 is ordered in the
+    /// past.
     #[test]
-    fn a_write_that_changes_nothing_takes_place_in_the_past() {
-        let mut store = Sequential::new(1);
+    fn no_op_write_is_ordered_in_the_past() {
+        let mut store = SequentialStore::new(1);
         write(&mut store, WRITER, 1);
-        store.apply(READER, "\"mine\"".into(), &Operation::Write(Value::new("1")));
-        let (from, to) = (Value::new("1"), Value::new("2"));
-        store.apply(READER, key(), &Operation::Cas { from, to, create: false });
+        store.apply(READER, "\"mine\"".into(), &KvOperation::Write(JsonValue::new("1")));
+        let (from, to) = (JsonValue::new("1"), JsonValue::new("2"));
+        store.apply(READER, key(), &KvOperation::Cas { from, to, create_if_not_exists: false });
         write(&mut store, WRITER, 1);
         assert_eq!(read(&mut store, READER), Some(2));
     }
 
     #[test]
-    fn an_exchange_takes_place_on_the_newest_state_if_at_all() {
-        let mut store = Sequential::new(1);
+    fn cas_succeeds_only_on_latest_version() {
+        let mut store = SequentialStore::new(1);
         for value in 0..200 {
             let client = Address::Node(u32::try_from(value % 3).unwrap());
-            let (from, to) = (Value::new(&value.to_string()), Value::new(&(value + 1).to_string()));
+            let (from, to) =
+                (JsonValue::new(&value.to_string()), JsonValue::new(&(value + 1).to_string()));
             while !matches!(
                 store.apply(
                     client,
                     key(),
-                    &Operation::Cas { from: from.clone(), to: to.clone(), create: true }
+                    &KvOperation::Cas {
+                        from: from.clone(),
+                        to: to.clone(),
+                        create_if_not_exists: true
+                    }
                 ),
-                Reply::Exchanged
+                ServiceReply::CasOk
             ) {
-                store.apply(client, "\"latest\"".into(), &Operation::Write(to.clone()));
-                store.apply(client, "\"latest\"".into(), &Operation::Write(from.clone()));
+                store.apply(client, "\"latest\"".into(), &KvOperation::Write(to.clone()));
+                store.apply(client, "\"latest\"".into(), &KvOperation::Write(from.clone()));
             }
         }
-        assert_eq!(store.newest[&key()].text(), "200");
+        assert_eq!(store.latest[&key()].text(), "200");
     }
 }

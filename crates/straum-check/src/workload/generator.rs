@@ -1,91 +1,96 @@
-//! Generates the operations of clients. They are a function of the seed, and do not depend on what came of earlier
-//! ones.
+//! Generates client operations. The sequence depends only on the seed, not on the outcomes of
+//! earlier operations.
 //!
-//! The mix follows Jepsen's `kafka` workload as Maelstrom runs it: sends and polls in equal parts, an assign in place
-//! of every 64th operation, about ten active keys at a time, chosen unevenly, each retired after a number of writes,
-//! and a crash of each client every 30 s.
+//! The mix follows Jepsen's `kafka` workload as Maelstrom runs it. Sends and polls are equally
+//! likely, and one operation in 64 is an assign. About ten keys are active at a time; they are
+//! chosen with a skewed distribution and retired after a fixed number of writes. Each client
+//! crashes about every 30 s.
 
 use fastrand::Rng;
 
 use crate::history::KeyId;
 
-/// One operation in so many is an assign.
+/// The mean number of operations per assign.
 const OPERATIONS_PER_ASSIGN: u32 = 64;
 
-/// One assign in so many also includes all keys with messages that nobody has polled.
+/// The mean number of assigns per catch-up assign, which adds every key that has unpolled messages.
 const ASSIGNS_PER_CATCH_UP: u32 = 3;
 
-/// The time between two crashes of a client, in seconds.
+/// The mean time between crashes of one client.
 const CRASH_INTERVAL_S: f64 = 30.0;
 
-/// One send in so many goes to the key of a consumer group.
+/// One send in this many goes to a consumer group's key, on average.
 const SENDS_PER_GROUP_SEND: u32 = 10;
 
-/// The largest number of active keys in an assign.
-const KEYS_PER_ASSIGN: usize = 4;
+/// The maximum number of active keys in an assign.
+const MAX_KEYS_PER_ASSIGN: usize = 4;
 
-/// Settings of the workload.
+/// The settings of the workload generator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WorkloadSettings {
-    /// The number of keys that are written to at a time, at least 1 (`--key-count`).
+    /// The number of active keys, at least 1 (`--key-count`).
     pub key_count: usize,
-    /// The number of messages that a key gets before another takes its place (`--max-writes-per-key`).
+    /// The number of sends after which a key is retired and replaced (`--max-writes-per-key`).
     pub max_writes_per_key: u64,
-    /// The number of consumer groups. Each has one active key of its own.
+    /// The number of consumer groups. Each has its own active key.
     pub groups: u32,
-    /// The number of clients. It decides how often one of them crashes.
+    /// The number of clients, which determines the total crash rate.
     pub concurrency: usize,
-    /// Operations a second.
+    /// The number of operations per second.
     pub rate: f64,
 }
 
 /// An operation for a client to invoke.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Invocation {
-    /// Send a message.
+    /// Sends a message.
     Send {
-        /// The log.
+        /// The log to append to.
         key: KeyId,
-        /// The message, unique within the run, so that no node can guess it from an offset or mistake the log.
+        /// The message. It is unique within the run, so a node cannot infer it from the offset, and
+        /// a message in the wrong log is detected.
         value: u64,
     },
-    /// Poll the assigned keys.
+    /// Polls the assigned keys.
     Poll,
-    /// Assign these keys.
+    /// Replaces the client's assigned keys.
     Assign {
-        /// Some of the active keys.
+        /// A subset of the active keys.
         keys: Vec<KeyId>,
-        /// Whether to add every key with messages that nobody has polled.
+        /// Whether to add every key that has unpolled messages.
         catch_up: bool,
     },
-    /// Begin an operation, and crash before its response.
+    /// Invokes an operation and crashes before its reply.
     Crash(Box<Invocation>),
 }
 
-/// The generator.
+/// A seeded generator of client operations.
 #[derive(Debug)]
-pub(crate) struct Generator {
+pub(crate) struct WorkloadGenerator {
     settings: WorkloadSettings,
     rng: Rng,
-    /// The keys, by number.
-    keys: Vec<Key>,
+    /// Every key so far, indexed by `KeyId`.
+    keys: Vec<KeyState>,
     active: Vec<KeyId>,
     /// The active key of each group.
     group_active: Vec<KeyId>,
     next_value: u64,
-    crash_share: f64,
+    crash_probability: f64,
 }
 
 #[derive(Debug)]
-struct Key {
+struct KeyState {
     writes: u64,
     group: Option<u32>,
 }
 
-impl Generator {
-    /// A generator with this seed.
+impl WorkloadGenerator {
+    /// Creates a generator with the given seed.
     pub(crate) fn new(settings: WorkloadSettings, seed: u64) -> Self {
-        #[expect(clippy::cast_precision_loss, reason = "a share needs no more than 53 bits")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "53 bits of precision suffice for a probability"
+        )]
         let crashes_per_s = settings.concurrency as f64 / CRASH_INTERVAL_S;
         let mut generator = Self {
             settings,
@@ -94,7 +99,7 @@ impl Generator {
             active: Vec::new(),
             group_active: Vec::new(),
             next_value: 1,
-            crash_share: (crashes_per_s / settings.rate.max(1e-9)).min(0.1),
+            crash_probability: (crashes_per_s / settings.rate.max(1e-9)).min(0.1),
         };
         for _ in 0..settings.key_count.max(1) {
             let key = generator.new_key(None);
@@ -109,43 +114,43 @@ impl Generator {
 
     /// Generates the next operation.
     pub(crate) fn next_invocation(&mut self) -> Invocation {
-        if self.rng.f64() < self.crash_share {
-            return Invocation::Crash(Box::new(self.next_request()));
+        if self.rng.f64() < self.crash_probability {
+            return Invocation::Crash(Box::new(self.next_send_or_poll()));
         }
         if self.rng.u32(..OPERATIONS_PER_ASSIGN) == 0 {
             let mut rng = self.rng.fork();
-            let keys = self.some_keys(&mut rng);
+            let keys = self.sample_active_keys(&mut rng);
             return Invocation::Assign { keys, catch_up: rng.u32(..ASSIGNS_PER_CATCH_UP) == 0 };
         }
-        self.next_request()
+        self.next_send_or_poll()
     }
 
-    /// Chooses some active keys, unevenly.
-    pub(crate) fn some_keys(&self, rng: &mut Rng) -> Vec<KeyId> {
-        let count = 1 + rng.usize(..KEYS_PER_ASSIGN);
+    /// Samples a few active keys from a skewed distribution.
+    pub(crate) fn sample_active_keys(&self, rng: &mut Rng) -> Vec<KeyId> {
+        let count = 1 + rng.usize(..MAX_KEYS_PER_ASSIGN);
         let mut keys: Vec<KeyId> =
-            (0..count).map(|_| self.active[uneven(rng, self.active.len())]).collect();
+            (0..count).map(|_| self.active[skewed_index(rng, self.active.len())]).collect();
         keys.sort_unstable();
         keys.dedup();
         keys
     }
 
-    /// The number of keys so far. They are numbered from 0.
+    /// Returns the number of keys created so far. Keys are numbered from 0.
     pub(crate) fn key_count(&self) -> KeyId {
         KeyId::try_from(self.keys.len()).unwrap_or(KeyId::MAX)
     }
 
-    /// The group that reads a key.
+    /// Returns the group that consumes `key`, if any.
     pub(crate) fn group_of(&self, key: KeyId) -> Option<u32> {
         self.keys.get(key as usize)?.group
     }
 
-    /// The keys of a group so far.
+    /// Returns every key created so far for `group`.
     pub(crate) fn group_keys(&self, group: u32) -> impl Iterator<Item = KeyId> {
         (0..).zip(&self.keys).filter(move |(_, key)| key.group == Some(group)).map(|(id, _)| id)
     }
 
-    fn next_request(&mut self) -> Invocation {
+    fn next_send_or_poll(&mut self) -> Invocation {
         if self.rng.bool() {
             return Invocation::Poll;
         }
@@ -154,23 +159,23 @@ impl Generator {
         if to_group {
             let slot = self.rng.usize(..groups);
             let key = self.group_active[slot];
-            let (value, retired) = self.write(key);
+            let (value, retired) = self.allocate_value(key);
             if retired {
                 self.group_active[slot] = self.new_key(self.group_of(key));
             }
             return Invocation::Send { key, value };
         }
-        let slot = uneven(&mut self.rng, self.active.len());
+        let slot = skewed_index(&mut self.rng, self.active.len());
         let key = self.active[slot];
-        let (value, retired) = self.write(key);
+        let (value, retired) = self.allocate_value(key);
         if retired {
             self.active[slot] = self.new_key(None);
         }
         Invocation::Send { key, value }
     }
 
-    /// Makes a value for a key. Also returns whether it is the key's last.
-    fn write(&mut self, key: KeyId) -> (u64, bool) {
+    /// Allocates a value to send to `key`. Also returns whether the key must now be retired.
+    fn allocate_value(&mut self, key: KeyId) -> (u64, bool) {
         let writes = &mut self.keys[key as usize].writes;
         *writes += 1;
         self.next_value += 1;
@@ -178,13 +183,13 @@ impl Generator {
     }
 
     fn new_key(&mut self, group: Option<u32>) -> KeyId {
-        self.keys.push(Key { writes: 0, group });
+        self.keys.push(KeyState { writes: 0, group });
         self.key_count() - 1
     }
 }
 
-/// Chooses an index below `count`. Each is half as likely as the one before it.
-fn uneven(rng: &mut Rng, count: usize) -> usize {
+/// Samples an index below `count`. Each index is about half as likely as the previous one.
+fn skewed_index(rng: &mut Rng, count: usize) -> usize {
     let halvings = rng.u64(..).trailing_zeros() as usize;
     if halvings < count { halvings } else { rng.usize(..count) }
 }
@@ -203,23 +208,24 @@ mod tests {
         rate: 1_000.0,
     };
 
-    fn plans(seed: u64, count: usize) -> Vec<Invocation> {
-        let mut generator = Generator::new(SETTINGS, seed);
+    fn generate(seed: u64, count: usize) -> Vec<Invocation> {
+        let mut generator = WorkloadGenerator::new(SETTINGS, seed);
         (0..count).map(|_| generator.next_invocation()).collect()
     }
 
     #[test]
-    fn the_same_seed_makes_the_same_plans() {
-        assert_eq!(plans(7, 1_000), plans(7, 1_000));
-        assert_ne!(plans(7, 1_000), plans(8, 1_000));
+    fn invocations_are_determined_by_seed() {
+        assert_eq!(generate(7, 1_000), generate(7, 1_000));
+        assert_ne!(generate(7, 1_000), generate(8, 1_000));
     }
 
     #[test]
     fn values_are_unique_and_keys_retire() {
         let mut values: BTreeMap<KeyId, Vec<u64>> = BTreeMap::new();
-        for plan in plans(1, 10_000) {
-            let plan = if let Invocation::Crash(begun) = plan { *begun } else { plan };
-            if let Invocation::Send { key, value } = plan {
+        for invocation in generate(1, 10_000) {
+            let invocation =
+                if let Invocation::Crash(inner) = invocation { *inner } else { invocation };
+            if let Invocation::Send { key, value } = invocation {
                 values.entry(key).or_default().push(value);
             }
         }
@@ -230,18 +236,28 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_plan_comes_up_in_its_share() {
-        let plans = plans(2, 64_000);
-        let share = |is: fn(&Invocation) -> bool| plans.iter().filter(|plan| is(plan)).count();
-        assert!((30_000..33_000).contains(&share(|plan| matches!(plan, Invocation::Poll))));
-        assert!((30_000..33_000).contains(&share(|plan| matches!(plan, Invocation::Send { .. }))));
-        assert!((800..1_200).contains(&share(|plan| matches!(plan, Invocation::Assign { .. }))));
-        assert!((5..60).contains(&share(|plan| matches!(plan, Invocation::Crash(_)))));
+    fn operation_mix_matches_expected_proportions() {
+        let invocations = generate(2, 64_000);
+        let count = |predicate: fn(&Invocation) -> bool| {
+            invocations.iter().filter(|invocation| predicate(invocation)).count()
+        };
+        assert!(
+            (30_000..33_000).contains(&count(|invocation| matches!(invocation, Invocation::Poll)))
+        );
+        assert!(
+            (30_000..33_000)
+                .contains(&count(|invocation| matches!(invocation, Invocation::Send { .. })))
+        );
+        assert!(
+            (800..1_200)
+                .contains(&count(|invocation| matches!(invocation, Invocation::Assign { .. })))
+        );
+        assert!((5..60).contains(&count(|invocation| matches!(invocation, Invocation::Crash(_)))));
     }
 
     #[test]
-    fn groups_have_keys_of_their_own_that_no_assign_names() {
-        let mut generator = Generator::new(SETTINGS, 3);
+    fn assigns_exclude_group_keys() {
+        let mut generator = WorkloadGenerator::new(SETTINGS, 3);
         for _ in 0..20_000 {
             if let Invocation::Assign { keys, .. } = generator.next_invocation() {
                 assert!(keys.iter().all(|&key| generator.group_of(key).is_none()));

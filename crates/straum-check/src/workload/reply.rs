@@ -1,5 +1,5 @@
-//! Reads replies as strictly as Maelstrom: a body has exactly the fields of its type, `in_reply_to`, and at most a
-//! `msg_id`.
+//! Parses replies as strictly as Maelstrom does: a body must have exactly the fields of its type,
+//! plus `in_reply_to` and an optional `msg_id`.
 //!
 //! Source: the schemas in Maelstrom's `src/maelstrom/workload/kafka.clj` and `client.clj`.
 
@@ -8,9 +8,9 @@ use std::fmt;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
-use crate::history::{Error, KeyId, Message, Offset};
+use crate::history::{KeyId, Message, Offset, OperationError};
 
-/// A kind of request.
+/// The type of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) enum RequestKind {
     /// `init`.
@@ -25,7 +25,7 @@ pub(crate) enum RequestKind {
     List,
 }
 
-/// A good reply.
+/// A well-formed reply.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Reply {
     /// `init_ok`.
@@ -39,53 +39,59 @@ pub(crate) enum Reply {
     /// `list_committed_offsets_ok`.
     List(Vec<(KeyId, Offset)>),
     /// `error`.
-    Error(Error),
+    Error(OperationError),
 }
 
-/// The error codes that say that an operation did not take effect and never will. All others leave that open.
+/// The definite error codes, which mean that an operation did not and never will take effect
+/// (`fail`). All other codes are indeterminate (`info`).
 ///
 /// Source: Maelstrom's `resources/errors.edn`.
-pub(crate) const DEFINITE_CODES: [i64; 9] = [1, 10, 11, 12, 14, 20, 21, 22, 30];
+pub(crate) const DEFINITE_ERROR_CODES: [i64; 9] = [1, 10, 11, 12, 14, 20, 21, 22, 30];
 
-/// The number of the request that a body replies to. None if it is no reply.
+/// Returns a body's `in_reply_to` field, or `None` if the body is not a reply.
 pub(crate) fn in_reply_to(body: &str) -> Option<u64> {
     #[derive(Deserialize)]
-    struct Head {
+    struct InReplyToField {
         in_reply_to: u64,
     }
-    serde_json::from_str::<Head>(body).ok().map(|head| head.in_reply_to)
+    serde_json::from_str::<InReplyToField>(body).ok().map(|head| head.in_reply_to)
 }
 
-/// Reads the body of a reply to this kind of request.
+/// Parses the body of a reply to a request of the given kind.
 ///
 /// # Errors
-/// A description for the developer of the node.
-pub(crate) fn read(kind: RequestKind, body: &str) -> Result<Reply, String> {
+/// Returns a description of the problem, written for the node's developer.
+pub(crate) fn parse_reply(kind: RequestKind, body: &str) -> Result<Reply, String> {
     #[derive(Deserialize)]
-    struct Head<'a> {
+    struct TypeField<'a> {
         #[serde(borrow, rename = "type")]
         kind: std::borrow::Cow<'a, str>,
     }
-    let head: Head = parse(body)?;
+    let head: TypeField = parse_json(body)?;
     if head.kind == "error" {
-        let error: ErrorBody = parse(body)?;
-        return Ok(Reply::Error(Error { code: error.code, text: error.text.unwrap_or_default() }));
+        let error: ErrorBody = parse_json(body)?;
+        return Ok(Reply::Error(OperationError {
+            code: error.code,
+            text: error.text.unwrap_or_default(),
+        }));
     }
-    let expected = kind.ok_type();
+    let expected = kind.ok_reply_type();
     if head.kind != expected {
         return Err(format!("type is {:?}, expected {expected:?} or \"error\"", head.kind));
     }
     match kind {
-        RequestKind::Init => parse::<Empty>(body).map(|_| Reply::Init),
-        RequestKind::Send => parse::<SendOk>(body).map(|ok| Reply::Send(ok.offset)),
-        RequestKind::Poll => parse::<PollOk>(body).map(|ok| Reply::Poll(ok.msgs.0)),
-        RequestKind::Commit => parse::<Empty>(body).map(|_| Reply::Commit),
-        RequestKind::List => parse::<ListOk>(body).map(|ok| Reply::List(ok.offsets.0)),
+        RequestKind::Init => parse_json::<EmptyOk>(body).map(|_| Reply::Init),
+        RequestKind::Send => parse_json::<SendOk>(body).map(|ok| Reply::Send(ok.offset)),
+        RequestKind::Poll => parse_json::<PollOk>(body).map(|ok| Reply::Poll(ok.msgs.0)),
+        RequestKind::Commit => parse_json::<EmptyOk>(body).map(|_| Reply::Commit),
+        RequestKind::List => {
+            parse_json::<ListCommittedOffsetsOk>(body).map(|ok| Reply::List(ok.offsets.0))
+        }
     }
 }
 
 impl RequestKind {
-    fn ok_type(self) -> &'static str {
+    fn ok_reply_type(self) -> &'static str {
         match self {
             Self::Init => "init_ok",
             Self::Send => "send_ok",
@@ -96,11 +102,11 @@ impl RequestKind {
     }
 }
 
-fn parse<'a, T: Deserialize<'a>>(body: &'a str) -> Result<T, String> {
+fn parse_json<'a, T: Deserialize<'a>>(body: &'a str) -> Result<T, String> {
     serde_json::from_str(body).map_err(|error| error.to_string())
 }
 
-/// An error. More fields than these are allowed.
+/// The body of an error reply. Unknown fields are allowed.
 #[derive(Deserialize)]
 struct ErrorBody {
     code: i64,
@@ -109,8 +115,8 @@ struct ErrorBody {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "the fields are there to be allowed, and to be of their type")]
-struct Empty {
+#[expect(dead_code, reason = "the fields exist only to be accepted and type-checked")]
+struct EmptyOk {
     r#type: String,
     in_reply_to: i64,
     msg_id: Option<i64>,
@@ -118,7 +124,7 @@ struct Empty {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "as for Empty")]
+#[expect(dead_code, reason = "see `EmptyOk`")]
 struct SendOk {
     r#type: String,
     in_reply_to: i64,
@@ -128,7 +134,7 @@ struct SendOk {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "as for Empty")]
+#[expect(dead_code, reason = "see `EmptyOk`")]
 struct PollOk {
     r#type: String,
     in_reply_to: i64,
@@ -138,21 +144,22 @@ struct PollOk {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[expect(dead_code, reason = "as for Empty")]
-struct ListOk {
+#[expect(dead_code, reason = "see `EmptyOk`")]
+struct ListCommittedOffsetsOk {
     r#type: String,
     in_reply_to: i64,
     msg_id: Option<i64>,
     offsets: KeyMap<Offset>,
 }
 
-/// An object whose fields are keys. Our keys are numbers, so any other name is an error.
+/// A JSON object indexed by key. The workload's keys are numeric, so any other field name is an
+/// error.
 struct KeyMap<T>(Vec<(KeyId, T)>);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for KeyMap<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Pairs<T>(std::marker::PhantomData<T>);
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Pairs<T> {
+        struct KeyMapVisitor<T>(std::marker::PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for KeyMapVisitor<T> {
             type Value = KeyMap<T>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -167,7 +174,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for KeyMap<T> {
                 Ok(KeyMap(pairs))
             }
         }
-        deserializer.deserialize_map(Pairs(std::marker::PhantomData))
+        deserializer.deserialize_map(KeyMapVisitor(std::marker::PhantomData))
     }
 }
 
@@ -176,28 +183,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_replies_are_read() {
+    fn well_formed_replies_parse() {
         let poll = r#"{"type":"poll_ok","in_reply_to":1,"msg_id":9,"msgs":{"7":[[0,3],[2,"x"]]}}"#;
         let messages = vec![(0, Message::Value(3)), (2, Message::Foreign("\"x\"".into()))];
-        assert_eq!(read(RequestKind::Poll, poll), Ok(Reply::Poll(vec![(7, messages)])));
+        assert_eq!(parse_reply(RequestKind::Poll, poll), Ok(Reply::Poll(vec![(7, messages)])));
         let send = r#"{"type":"send_ok","in_reply_to":1,"offset":12}"#;
-        assert_eq!(read(RequestKind::Send, send), Ok(Reply::Send(12)));
+        assert_eq!(parse_reply(RequestKind::Send, send), Ok(Reply::Send(12)));
         let list = r#"{"type":"list_committed_offsets_ok","in_reply_to":1,"offsets":{"4":2}}"#;
-        assert_eq!(read(RequestKind::List, list), Ok(Reply::List(vec![(4, 2)])));
+        assert_eq!(parse_reply(RequestKind::List, list), Ok(Reply::List(vec![(4, 2)])));
         let commit = r#"{"in_reply_to":1,"type":"commit_offsets_ok"}"#;
-        assert_eq!(read(RequestKind::Commit, commit), Ok(Reply::Commit));
+        assert_eq!(parse_reply(RequestKind::Commit, commit), Ok(Reply::Commit));
     }
 
     #[test]
-    fn errors_may_carry_more() {
-        let error = r#"{"type":"error","in_reply_to":1,"code":11,"text":"not now","hint":[1]}"#;
-        let expected = Error { code: 11, text: "not now".into() };
-        assert_eq!(read(RequestKind::Send, error), Ok(Reply::Error(expected)));
+    fn error_reply_allows_unknown_fields() {
+        let error = r#"{"type":"error","in_reply_to":1,"code":11,"text":"unavailable","hint":[1]}"#;
+        let expected = OperationError { code: 11, text: "unavailable".into() };
+        assert_eq!(parse_reply(RequestKind::Send, error), Ok(Reply::Error(expected)));
     }
 
     #[test]
-    fn what_is_too_much_too_little_or_of_another_type_is_told() {
-        for (kind, body, says) in [
+    fn extra_missing_and_mistyped_fields_are_reported() {
+        for (kind, body, expected) in [
             (
                 RequestKind::Send,
                 r#"{"type":"send_ok","in_reply_to":1,"offset":1,"key":"k"}"#,
@@ -229,8 +236,8 @@ mod tests {
             (RequestKind::Commit, r#"{"in_reply_to":1}"#, "missing field `type`"),
             (RequestKind::List, r#"{"type":"error","in_reply_to":1,"code":"x"}"#, "invalid type"),
         ] {
-            let error = read(kind, body).unwrap_err();
-            assert!(error.contains(says), "{body}: {error}");
+            let error = parse_reply(kind, body).unwrap_err();
+            assert!(error.contains(expected), "{body}: {error}");
         }
     }
 }

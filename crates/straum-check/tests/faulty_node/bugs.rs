@@ -1,13 +1,13 @@
-//! The bugs that can be planted, and when each strikes.
+//! The bugs that can be injected into the node, and when each one triggers.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fmt::Write as _;
 use std::str::FromStr;
 
-use super::request::Kind;
+use super::request::RequestKind;
 
-/// A bug of a node.
+/// A bug that can be injected. `BUG_TABLE` describes each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
     DropSend,
@@ -18,179 +18,181 @@ pub(crate) enum Bug {
     SkipInPoll,
     PollFromBeginning,
     ReorderInPoll,
-    InventMessage,
-    ForgetCommits,
+    PhantomMessage,
+    DropCommits,
     CommitBackwards,
-    CommitUnasked,
+    PhantomCommit,
     CommitAhead,
     LoseOnRestart,
-    LateAnswer,
+    DelayReply,
     ExtraField,
     StringOffset,
     GarbageOnStdout,
     BlankLine,
     WrongDestination,
-    NeverAnswer,
+    DropReply,
     ExitAfter,
 }
 
-/// A bug strikes once in so many occasions by default.
-const EVERY: u64 = 10;
+/// The default period: a bug triggers once in this many opportunities.
+const DEFAULT_PERIOD: u64 = 10;
 
-/// The parameter of a bug.
+/// The kind of value that a bug takes on the command line.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Parameter {
-    Nothing,
-    Number,
-    Request,
+enum ParameterKind {
+    NoValue,
+    Period,
+    RequestKind,
 }
 
-/// Each bug with its name, its parameter and a description.
+/// The name, parameter kind and description of each bug.
 #[rustfmt::skip]
-const TABLE: [(Bug, &str, Parameter, &str); 22] = [
-    (Bug::DropSend, "drop-send", Parameter::Number, "every Nth send is acknowledged with its own offset, where no message is stored"),
-    (Bug::ReuseOffsetKeepOld, "reuse-offset-keep-old", Parameter::Number, "every Nth send gets the offset of its log's last message, which stays"),
-    (Bug::ReuseOffsetKeepNew, "reuse-offset-keep-new", Parameter::Number, "every Nth send gets the offset of its log's last message, which it replaces"),
-    (Bug::FailStoredSend, "fail-stored-send", Parameter::Number, "every Nth send is stored, but answered with the definite error 11"),
-    (Bug::DuplicateMessage, "duplicate-message", Parameter::Number, "every Nth send is stored at two offsets, the first of which is answered"),
-    (Bug::SkipInPoll, "skip-in-poll", Parameter::Number, "every Nth poll with 3 or more messages of a key leaves out one in their middle"),
-    (Bug::PollFromBeginning, "poll-from-beginning", Parameter::Number, "every Nth poll that asks for a later offset is answered from offset 0"),
-    (Bug::ReorderInPoll, "reorder-in-poll", Parameter::Number, "every Nth poll with 2 or more messages of a key swaps two neighbours"),
-    (Bug::InventMessage, "invent-message", Parameter::Number, "every Nth poll appends a message that nobody sent to the first log it reads"),
-    (Bug::ForgetCommits, "forget-commits", Parameter::Nothing, "commits are acknowledged, but never stored"),
-    (Bug::CommitBackwards, "commit-backwards", Parameter::Number, "every Nth committed offset that would be listed is the first one the node saw, if that is lower"),
-    (Bug::CommitUnasked, "commit-unasked", Parameter::Number, "every Nth committed offset that is listed is 1000000 too high: nobody asked for it"),
-    (Bug::CommitAhead, "commit-ahead", Parameter::Nothing, "commits are stored 5 too high, so that a consumer that resumes there skips messages"),
-    (Bug::LoseOnRestart, "lose-on-restart", Parameter::Nothing, "the state is kept in memory in spite of --storage lin-kv"),
-    (Bug::LateAnswer, "late-answer", Parameter::Number, "every Nth answer leaves 6 s late"),
-    (Bug::ExtraField, "extra-field", Parameter::Number, "every Nth good answer has a field that does not belong there"),
-    (Bug::StringOffset, "string-offset", Parameter::Number, "every Nth send_ok has its offset as a string"),
-    (Bug::GarbageOnStdout, "garbage-on-stdout", Parameter::Number, "at every Nth request a log line goes to stdout"),
-    (Bug::BlankLine, "blank-line", Parameter::Number, "at every Nth request a blank line goes to stdout"),
-    (Bug::WrongDestination, "wrong-destination", Parameter::Number, "every Nth answer goes to c99999 too, who does not exist"),
-    (Bug::NeverAnswer, "never-answer", Parameter::Request, "requests of this kind take effect, but are never answered"),
-    (Bug::ExitAfter, "exit-after", Parameter::Number, "after N requests the node exits with status 3"),
+const BUG_TABLE: [(Bug, &str, ParameterKind, &str); 22] = [
+    (Bug::DropSend, "drop-send", ParameterKind::Period, "every Nth send is assigned an offset and acknowledged, but not stored"),
+    (Bug::ReuseOffsetKeepOld, "reuse-offset-keep-old", ParameterKind::Period, "every Nth send reuses the last offset of its log and is discarded"),
+    (Bug::ReuseOffsetKeepNew, "reuse-offset-keep-new", ParameterKind::Period, "every Nth send reuses the last offset of its log and overwrites that message"),
+    (Bug::FailStoredSend, "fail-stored-send", ParameterKind::Period, "every Nth send is stored, but fails with definite error 11"),
+    (Bug::DuplicateMessage, "duplicate-message", ParameterKind::Period, "every Nth send is stored at two offsets, and acknowledged with the first"),
+    (Bug::SkipInPoll, "skip-in-poll", ParameterKind::Period, "every Nth poll with 3 or more messages for a key omits the middle one"),
+    (Bug::PollFromBeginning, "poll-from-beginning", ParameterKind::Period, "every Nth poll from a nonzero offset reads from offset 0"),
+    (Bug::ReorderInPoll, "reorder-in-poll", ParameterKind::Period, "every Nth poll with 2 or more messages for a key swaps two adjacent ones"),
+    (Bug::PhantomMessage, "phantom-message", ParameterKind::Period, "every Nth poll appends a message that was never sent to the first log it reads"),
+    (Bug::DropCommits, "drop-commits", ParameterKind::NoValue, "offset commits are acknowledged, but never stored"),
+    (Bug::CommitBackwards, "commit-backwards", ParameterKind::Period, "every Nth listed offset reverts to the key's first committed offset, if that is lower"),
+    (Bug::PhantomCommit, "phantom-commit", ParameterKind::Period, "every Nth listed offset is 1000000 too high, a value that no client committed"),
+    (Bug::CommitAhead, "commit-ahead", ParameterKind::NoValue, "committed offsets are stored 5 too high, so a resuming consumer skips messages"),
+    (Bug::LoseOnRestart, "lose-on-restart", ParameterKind::NoValue, "state is kept in memory despite --storage lin-kv"),
+    (Bug::DelayReply, "delay-reply", ParameterKind::Period, "every Nth reply is delayed by 6 s"),
+    (Bug::ExtraField, "extra-field", ParameterKind::Period, "every Nth successful reply has an unknown field"),
+    (Bug::StringOffset, "string-offset", ParameterKind::Period, "every Nth send_ok encodes its offset as a string"),
+    (Bug::GarbageOnStdout, "garbage-on-stdout", ParameterKind::Period, "every Nth request prints a log line to stdout"),
+    (Bug::BlankLine, "blank-line", ParameterKind::Period, "every Nth request prints a blank line to stdout"),
+    (Bug::WrongDestination, "wrong-destination", ParameterKind::Period, "every Nth reply is also sent to the nonexistent client c99999"),
+    (Bug::DropReply, "drop-reply", ParameterKind::RequestKind, "requests of this type take effect, but get no reply"),
+    (Bug::ExitAfter, "exit-after", ParameterKind::Period, "the node exits with code 3 after N requests"),
 ];
 
-/// The name on the command line.
+/// Formats the bug's command-line name.
 impl fmt::Display for Bug {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let row = TABLE.iter().find(|row| row.0 == *self);
+        let row = BUG_TABLE.iter().find(|row| row.0 == *self);
         f.write_str(row.map_or("", |row| row.1))
     }
 }
 
 impl Bug {
-    /// All bugs.
-    pub(crate) fn all() -> impl Iterator<Item = Self> {
-        TABLE.iter().map(|row| row.0)
+    /// Returns all bugs.
+    pub(crate) fn iter() -> impl Iterator<Item = Self> {
+        BUG_TABLE.iter().map(|row| row.0)
     }
 }
 
-/// The table of bugs, for `--help`.
-pub(crate) fn help() -> String {
-    let mut text = String::from("Bugs (N is 10 if it is left out):\n");
-    for (_, name, parameter, breaks) in TABLE {
+/// Returns the table of bugs for `--help`.
+pub(crate) fn help_text() -> String {
+    let mut text = String::from("Bugs (N defaults to 10):\n");
+    for (_, name, parameter, description) in BUG_TABLE {
         let name = match parameter {
-            Parameter::Nothing => name.to_owned(),
-            Parameter::Number => format!("{name}=N"),
-            Parameter::Request => format!("{name}=REQUEST"),
+            ParameterKind::NoValue => name.to_owned(),
+            ParameterKind::Period => format!("{name}=N"),
+            ParameterKind::RequestKind => format!("{name}=REQUEST"),
         };
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "  {name:<25} {breaks}");
+        let _ = writeln!(text, "  {name:<25} {description}");
     }
-    let kinds = Kind::ALL.map(Kind::name).join(", ");
+    let kinds = RequestKind::ALL.map(RequestKind::name).join(", ");
     let _ = writeln!(text, "\nREQUEST is one of: {kinds}.");
-    text.push_str("With two or more nodes, --storage memory is a bug of its own: split brain.");
+    text.push_str("With two or more nodes, --storage memory is itself a bug: split brain.");
     text
 }
 
-/// A planted bug, written as `drop-send`, `drop-send=5` or `never-answer=poll`.
+/// An injected bug, written as `drop-send`, `drop-send=5` or `drop-reply=poll`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Planted {
+pub(crate) struct BugSpec {
     bug: Bug,
-    /// The bug strikes once in so many occasions. At least 1.
-    every: u64,
-    request: Option<Kind>,
+    /// The bug triggers once in this many opportunities. At least 1.
+    period: u64,
+    request: Option<RequestKind>,
 }
 
-impl FromStr for Planted {
+impl FromStr for BugSpec {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, value) =
             text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
-        let Some(&(bug, _, parameter, _)) = TABLE.iter().find(|row| row.1 == name) else {
-            return Err(format!("there is no bug {name}: see --help"));
+        let Some(&(bug, _, parameter, _)) = BUG_TABLE.iter().find(|row| row.1 == name) else {
+            return Err(format!("unknown bug {name}; see --help"));
         };
-        let planted = Self { bug, every: EVERY, request: None };
+        let spec = Self { bug, period: DEFAULT_PERIOD, request: None };
         match (parameter, value) {
-            (Parameter::Nothing | Parameter::Number, None) => Ok(planted),
-            (Parameter::Number, Some(value)) => Ok(Self { every: number(value)?, ..planted }),
-            (Parameter::Request, Some(value)) => {
-                Ok(Self { request: Some(value.parse()?), ..planted })
+            (ParameterKind::NoValue | ParameterKind::Period, None) => Ok(spec),
+            (ParameterKind::Period, Some(value)) => {
+                Ok(Self { period: parse_period(value)?, ..spec })
             }
-            (Parameter::Nothing, Some(_)) => Err(format!("{name} takes no value")),
-            (Parameter::Request, None) => Err(format!("{name} needs a kind of request")),
+            (ParameterKind::RequestKind, Some(value)) => {
+                Ok(Self { request: Some(value.parse()?), ..spec })
+            }
+            (ParameterKind::NoValue, Some(_)) => Err(format!("{name} takes no value")),
+            (ParameterKind::RequestKind, None) => Err(format!("{name} requires a request type")),
         }
     }
 }
 
-fn number(text: &str) -> Result<u64, String> {
+fn parse_period(text: &str) -> Result<u64, String> {
     match text.parse() {
         Ok(number) if number > 0 => Ok(number),
-        _ => Err(format!("{text} is not a number from 1")),
+        _ => Err(format!("{text} is not a positive integer")),
     }
 }
 
-/// The planted bugs of a node, each with its count of occasions.
-pub(crate) struct Bugs {
-    planted: Vec<(Planted, u64)>,
+/// The bugs injected into a node, each with a count of its opportunities so far.
+pub(crate) struct BugInjector {
+    injected: Vec<(BugSpec, u64)>,
     /// The first committed offset of each key, for `commit-backwards`.
     first_commits: BTreeMap<String, i64>,
 }
 
-impl Bugs {
-    pub(crate) fn new(bugs: Vec<Planted>) -> Self {
-        let planted = bugs.into_iter().map(|bug| (bug, 0)).collect();
-        Self { planted, first_commits: BTreeMap::new() }
+impl BugInjector {
+    pub(crate) fn new(bugs: Vec<BugSpec>) -> Self {
+        let injected = bugs.into_iter().map(|bug| (bug, 0)).collect();
+        Self { injected, first_commits: BTreeMap::new() }
     }
 
-    /// Whether the bug is planted.
-    pub(crate) fn has(&self, bug: Bug) -> bool {
-        self.planted.iter().any(|(planted, _)| planted.bug == bug)
+    /// Returns whether the bug is injected.
+    pub(crate) fn is_enabled(&self, bug: Bug) -> bool {
+        self.injected.iter().any(|(spec, _)| spec.bug == bug)
     }
 
-    /// Counts an occasion for the bug. True if the bug strikes.
-    pub(crate) fn strikes(&mut self, bug: Bug) -> bool {
-        let mut strikes = false;
-        for (planted, occasions) in &mut self.planted {
-            if planted.bug == bug {
-                *occasions += 1;
-                strikes |= occasions.is_multiple_of(planted.every);
+    /// Counts an opportunity for the bug, and returns whether it triggers.
+    pub(crate) fn should_trigger(&mut self, bug: Bug) -> bool {
+        let mut triggers = false;
+        for (spec, opportunities) in &mut self.injected {
+            if spec.bug == bug {
+                *opportunities += 1;
+                triggers |= opportunities.is_multiple_of(spec.period);
             }
         }
-        strikes
+        triggers
     }
 
-    /// The first of `bugs` that strikes.
-    pub(crate) fn first_to_strike(&mut self, bugs: &[Bug]) -> Option<Bug> {
-        bugs.iter().copied().find(|&bug| self.strikes(bug))
+    /// Returns the first of `bugs` that triggers.
+    pub(crate) fn first_triggered(&mut self, bugs: &[Bug]) -> Option<Bug> {
+        bugs.iter().copied().find(|&bug| self.should_trigger(bug))
     }
 
-    /// Whether requests of this kind get no response.
-    pub(crate) fn never_answers(&self, kind: Kind) -> bool {
-        self.planted.iter().any(|(planted, _)| planted.request == Some(kind))
+    /// Returns whether requests of this kind get no reply.
+    pub(crate) fn drops_replies_to(&self, kind: RequestKind) -> bool {
+        self.injected.iter().any(|(spec, _)| spec.request == Some(kind))
     }
 
-    /// Notes a committed offset for `commit-backwards`.
-    pub(crate) fn saw_commit(&mut self, key: &str, offset: i64) {
-        if self.has(Bug::CommitBackwards) && !self.first_commits.contains_key(key) {
+    /// Records a committed offset for `commit-backwards`.
+    pub(crate) fn record_commit(&mut self, key: &str, offset: i64) {
+        if self.is_enabled(Bug::CommitBackwards) && !self.first_commits.contains_key(key) {
             self.first_commits.insert(key.to_owned(), offset);
         }
     }
 
-    /// The first committed offset of a key.
+    /// Returns the first committed offset of a key.
     pub(crate) fn first_commit(&self, key: &str) -> Option<i64> {
         self.first_commits.get(key).copied()
     }
@@ -201,23 +203,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_bug_stands_once_in_the_table() {
-        for bug in Bug::all() {
-            assert_eq!(TABLE.iter().filter(|row| row.0 == bug).count(), 1, "{bug:?}");
+    fn table_lists_each_bug_once() {
+        for bug in Bug::iter() {
+            assert_eq!(BUG_TABLE.iter().filter(|row| row.0 == bug).count(), 1, "{bug:?}");
         }
     }
 
     #[test]
-    fn a_name_may_carry_what_its_bug_takes() {
-        let planted = |text: &str| text.parse::<Planted>().unwrap();
-        assert_eq!(planted("drop-send").every, 10);
-        assert_eq!(planted("drop-send=3").every, 3);
-        assert_eq!(planted("forget-commits").bug, Bug::ForgetCommits);
-        assert_eq!(planted("never-answer=commit_offsets").request, Some(Kind::Commit));
+    fn bug_spec_parses_name_and_parameter() {
+        let parse = |text: &str| text.parse::<BugSpec>().unwrap();
+        assert_eq!(parse("drop-send").period, 10);
+        assert_eq!(parse("drop-send=3").period, 3);
+        assert_eq!(parse("drop-commits").bug, Bug::DropCommits);
+        assert_eq!(parse("drop-reply=commit_offsets").request, Some(RequestKind::Commit));
     }
 
     #[test]
-    fn what_a_bug_does_not_take_is_refused() {
+    fn invalid_bug_spec_is_rejected() {
         for text in [
             "no-such-bug",
             "",
@@ -225,19 +227,19 @@ mod tests {
             "drop-send=0",
             "drop-send=-1",
             "drop-send=two",
-            "forget-commits=3",
-            "never-answer",
-            "never-answer=init",
+            "drop-commits=3",
+            "drop-reply",
+            "drop-reply=init",
         ] {
-            assert!(text.parse::<Planted>().is_err(), "{text}");
+            assert!(text.parse::<BugSpec>().is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_bug_strikes_at_every_nth_occasion() {
-        let mut bugs = Bugs::new(vec!["drop-send=3".parse().unwrap()]);
-        let struck: Vec<bool> = (0..7).map(|_| bugs.strikes(Bug::DropSend)).collect();
-        assert_eq!(struck, [false, false, true, false, false, true, false]);
-        assert!(!bugs.strikes(Bug::BlankLine));
+    fn bug_triggers_at_every_nth_opportunity() {
+        let mut bugs = BugInjector::new(vec!["drop-send=3".parse().unwrap()]);
+        let triggered: Vec<bool> = (0..7).map(|_| bugs.should_trigger(Bug::DropSend)).collect();
+        assert_eq!(triggered, [false, false, true, false, false, true, false]);
+        assert!(!bugs.should_trigger(Bug::BlankLine));
     }
 }

@@ -1,21 +1,21 @@
-//! Documents in the memory of the process.
+//! In-memory document storage.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::task::Job;
+use super::task::DocumentJob;
 
-/// The documents, by name.
+/// An in-memory map from names to documents.
 #[derive(Default)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryStore {
     documents: BTreeMap<String, Value>,
 }
 
-impl Memory {
+impl MemoryStore {
     /// Runs a job on its document.
-    pub(crate) fn run(&mut self, job: &mut Job) {
-        let name = job.document();
+    pub(crate) fn run_job(&mut self, job: &mut DocumentJob) {
+        let name = job.document_name();
         if let Some(document) = self.documents.get_mut(&name) {
             job.run(document);
             return;

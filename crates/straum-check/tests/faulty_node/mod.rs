@@ -1,12 +1,13 @@
-//! A plain, correct node for Maelstrom's `kafka` workload with bugs to plant, to show that the judge finds them.
+//! A simple, correct node for Maelstrom's `kafka` workload, with injectable bugs that show that the
+//! checker detects them.
 //!
-//! A log and a committed offset are each one JSON document. With `Storage::Memory` they live in the process, so several
-//! nodes of one cluster each have logs of their own: split brain, a bug without a switch. With `Storage::LinKv` nodes
-//! keep nothing, so they may be killed at any time.
+//! Each log and each committed offset is one JSON document. With `Storage::Memory`, documents live
+//! in the process, so a cluster of several nodes has a split brain even without an injected bug.
+//! With `Storage::LinKv`, nodes are stateless and can be killed at any time.
 //!
-//! It does no I/O, reads no clock and shares no code with the judge.
+//! The node performs no I/O, reads no clock and shares no code with the checker.
 
-#![allow(dead_code, reason = "the program and the tests each need a part")]
+#![allow(dead_code, reason = "the binary and the tests each use only a part")]
 
 pub(crate) mod bugs;
 mod lin_kv;

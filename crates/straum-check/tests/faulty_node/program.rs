@@ -1,4 +1,4 @@
-//! The program `faulty-node`: the node between stdin and stdout.
+//! The `faulty-node` binary, which connects the node to stdin and stdout.
 
 use std::io::{self, BufRead, Write};
 use std::process::ExitCode;
@@ -10,48 +10,48 @@ use std::time::{Duration, Instant, SystemTime};
 mod faulty_node;
 
 use clap::Parser;
-use faulty_node::bugs::{Planted, help};
-use faulty_node::node::{FaultyNode, Storage};
+use faulty_node::bugs::{BugSpec, help_text};
+use faulty_node::node::{FaultyNode, StorageMode};
 
-/// A plain, correct node for Maelstrom's kafka workload, with bugs to plant.
+/// A simple, correct node for Maelstrom's kafka workload, with injectable bugs.
 ///
-/// It proves that a judge finds them.
+/// Use it to verify that a checker detects them.
 #[derive(Parser)]
-#[command(version, after_help = help(), term_width = 0)] // a bug is one row, however long
+#[command(version, after_help = help_text(), term_width = 0)] // Do not wrap the table of bugs.
 struct Arguments {
-    /// Where the state is kept
+    /// Where to store logs and committed offsets
     #[arg(long, value_enum, default_value_t)]
-    storage: Storage,
-    /// A bug to plant; may be given several times
+    storage: StorageMode,
+    /// Bug to inject; can be repeated
     #[arg(long = "bug", value_name = "NAME[=N]")]
-    bugs: Vec<Planted>,
+    bugs: Vec<BugSpec>,
 }
 
-/// The exit status of `exit-after`.
-const EXIT_AFTER: u8 = 3;
+/// The exit code for `exit-after`.
+const EXIT_AFTER_CODE: u8 = 3;
 
-/// The largest number of lines that wait to be handled.
-const WAITING_LINES: usize = 1024;
+/// The maximum number of queued input lines.
+const MAX_QUEUED_LINES: usize = 1024;
 
 fn main() -> ExitCode {
     let Arguments { storage, bugs } = Arguments::parse();
-    let (lines, incoming) = mpsc::sync_channel(WAITING_LINES);
-    thread::spawn(move || read_lines(&lines));
+    let (lines, incoming) = mpsc::sync_channel(MAX_QUEUED_LINES);
+    thread::spawn(move || forward_stdin_lines(&lines));
     match run(FaultyNode::new(storage, bugs), &Clock::new(), &incoming) {
         Ok(None) => ExitCode::SUCCESS,
-        Ok(Some(reason)) => end(EXIT_AFTER, &reason),
-        Err(error) => end(1, &format!("cannot write to stdout: {error}")),
+        Ok(Some(reason)) => exit_with(EXIT_AFTER_CODE, &reason),
+        Err(error) => exit_with(1, &format!("cannot write to stdout: {error}")),
     }
 }
 
-fn end(status: u8, text: &str) -> ExitCode {
-    // The status must do if stderr is closed.
+fn exit_with(status: u8, text: &str) -> ExitCode {
+    // If stderr is closed, the exit code has to suffice.
     let _ = writeln!(io::stderr(), "faulty-node: {text}");
     ExitCode::from(status)
 }
 
-/// Passes on the lines of stdin without their line feeds.
-fn read_lines(lines: &SyncSender<Vec<u8>>) {
+/// Forwards the lines of stdin, without their newlines.
+fn forward_stdin_lines(lines: &SyncSender<Vec<u8>>) {
     for line in io::stdin().lock().split(b'\n') {
         if !line.is_ok_and(|line| lines.send(line).is_ok()) {
             return;
@@ -59,7 +59,7 @@ fn read_lines(lines: &SyncSender<Vec<u8>>) {
     }
 }
 
-/// Runs the node until its input ends or it ends by itself. Returns the reason in the latter case.
+/// Runs the node until stdin closes or the node exits. Returns the exit reason in the latter case.
 fn run(
     mut node: FaultyNode,
     clock: &Clock,
@@ -73,7 +73,7 @@ fn run(
             Err(RecvTimeoutError::Disconnected) => return Ok(None),
         }
         write_lines(&mut out)?;
-        if let Some(reason) = node.exit() {
+        if let Some(reason) = node.exit_reason() {
             return Ok(Some(reason.to_owned()));
         }
     }
@@ -87,11 +87,11 @@ fn next_line(
     match timer_ns {
         None => incoming.recv().map_err(|_| RecvTimeoutError::Disconnected),
         Some(at_ns) => {
-            let left = Duration::from_nanos(at_ns.saturating_sub(clock.now_ns()));
-            if left.is_zero() {
+            let remaining = Duration::from_nanos(at_ns.saturating_sub(clock.now_ns()));
+            if remaining.is_zero() {
                 Err(RecvTimeoutError::Timeout)
             } else {
-                incoming.recv_timeout(left)
+                incoming.recv_timeout(remaining)
             }
         }
     }
@@ -111,23 +111,27 @@ fn write_lines(out: &mut Vec<Vec<u8>>) -> io::Result<()> {
     stdout.flush()
 }
 
-/// A clock in nanoseconds since 1970. It is steady, and does not go back when the node is restarted.
+/// A monotonic clock in nanoseconds since the Unix epoch. It starts from the wall clock, so it does
+/// not go backward across restarts.
 struct Clock {
-    started: Instant,
+    started_at: Instant,
     started_ns: u64,
 }
 
 impl Clock {
     fn new() -> Self {
-        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        Self { started: Instant::now(), started_ns: nanoseconds(since_1970.unwrap_or_default()) }
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        Self {
+            started_at: Instant::now(),
+            started_ns: saturating_nanos(since_epoch.unwrap_or_default()),
+        }
     }
 
     fn now_ns(&self) -> u64 {
-        self.started_ns.saturating_add(nanoseconds(self.started.elapsed()))
+        self.started_ns.saturating_add(saturating_nanos(self.started_at.elapsed()))
     }
 }
 
-fn nanoseconds(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+fn saturating_nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! The requests of clients, and error responses.
+//! Client requests and error replies.
 //!
 //! Source: Maelstrom's `doc/workloads.md`, "Workload: Kafka", and `doc/protocol.md`, "Errors".
 
@@ -9,18 +9,18 @@ use serde_json::Value;
 
 use super::message::{self, Body};
 
-/// Code 10: the type of request is unknown.
+/// Code 10: the request type is unknown.
 pub(crate) const NOT_SUPPORTED: i64 = 10;
-/// Code 11: the request cannot take effect now, and did not.
+/// Code 11: the request cannot be served now, and had no effect.
 pub(crate) const TEMPORARILY_UNAVAILABLE: i64 = 11;
-/// Code 12: a field is missing or wrong.
+/// Code 12: a field is missing or invalid.
 pub(crate) const MALFORMED_REQUEST: i64 = 12;
-/// Code 13: nobody knows whether the request took effect.
+/// Code 13: the request may or may not have taken effect.
 pub(crate) const CRASH: i64 = 13;
 
-/// A kind of request.
+/// The type of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum RequestKind {
     /// `send`
     Send,
     /// `poll`
@@ -31,11 +31,11 @@ pub(crate) enum Kind {
     List,
 }
 
-impl Kind {
+impl RequestKind {
     /// All kinds.
     pub(crate) const ALL: [Self; 4] = [Self::Send, Self::Poll, Self::Commit, Self::List];
 
-    /// The `type` of the request.
+    /// Returns the value of the request's `type` field.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Send => "send",
@@ -46,16 +46,16 @@ impl Kind {
     }
 }
 
-impl FromStr for Kind {
+impl FromStr for RequestKind {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let unknown = || format!("{name} is not a kind of request");
+        let unknown = || format!("unknown request type {name}");
         Self::ALL.into_iter().find(|kind| kind.name() == name).ok_or_else(unknown)
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for RequestKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -71,33 +71,37 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Reads the body of a request.
-    pub(crate) fn parse(mut body: Body) -> Result<Self, Error> {
-        let kind = take(&mut body, "type", "a string", string)?;
+    /// Parses a request body.
+    pub(crate) fn parse(mut body: Body) -> Result<Self, ErrorReply> {
+        let kind = take_field(&mut body, "type", "a string", into_string)?;
         Ok(match kind.as_str() {
-            "init" => Self::Init { node_id: take(&mut body, "node_id", "a string", string)? },
+            "init" => {
+                Self::Init { node_id: take_field(&mut body, "node_id", "a string", into_string)? }
+            }
             "send" => Self::Send {
-                key: take(&mut body, "key", "a string", string)?,
-                msg: take(&mut body, "msg", "a value", Some)?,
+                key: take_field(&mut body, "key", "a string", into_string)?,
+                msg: take_field(&mut body, "msg", "a value", Some)?,
             },
             "poll" => Self::Poll { offsets: take_offsets(&mut body)? },
             "commit_offsets" => Self::Commit { offsets: take_offsets(&mut body)? },
-            "list_committed_offsets" => {
-                Self::List { keys: take(&mut body, "keys", "an array of strings", strings)? }
+            "list_committed_offsets" => Self::List {
+                keys: take_field(&mut body, "keys", "an array of strings", into_strings)?,
+            },
+            _ => {
+                return Err(ErrorReply::new(NOT_SUPPORTED, format!("unknown request type {kind}")));
             }
-            _ => return Err(Error::new(NOT_SUPPORTED, format!("there is no request {kind}"))),
         })
     }
 }
 
 /// An error reply.
 #[derive(Debug)]
-pub(crate) struct Error {
+pub(crate) struct ErrorReply {
     code: i64,
     text: String,
 }
 
-impl Error {
+impl ErrorReply {
     pub(crate) fn new(code: i64, text: impl Into<String>) -> Self {
         Self { code, text: text.into() }
     }
@@ -107,33 +111,33 @@ impl Error {
     }
 }
 
-fn take<T>(
+fn take_field<T>(
     body: &mut Body,
     field: &str,
     expected: &str,
     read: impl FnOnce(Value) -> Option<T>,
-) -> Result<T, Error> {
-    let malformed = || Error::new(MALFORMED_REQUEST, format!("{field}: expected {expected}"));
+) -> Result<T, ErrorReply> {
+    let malformed = || ErrorReply::new(MALFORMED_REQUEST, format!("{field}: expected {expected}"));
     body.remove(field).and_then(read).ok_or_else(malformed)
 }
 
-fn take_offsets(body: &mut Body) -> Result<Vec<(String, i64)>, Error> {
-    take(body, "offsets", "an object of integers", |value| {
+fn take_offsets(body: &mut Body) -> Result<Vec<(String, i64)>, ErrorReply> {
+    take_field(body, "offsets", "an object of integers", |value| {
         let Value::Object(offsets) = value else { return None };
         offsets.into_iter().map(|(key, offset)| Some((key, offset.as_i64()?))).collect()
     })
 }
 
-fn string(value: Value) -> Option<String> {
+fn into_string(value: Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text),
         _ => None,
     }
 }
 
-fn strings(value: Value) -> Option<Vec<String>> {
+fn into_strings(value: Value) -> Option<Vec<String>> {
     match value {
-        Value::Array(values) => values.into_iter().map(string).collect(),
+        Value::Array(values) => values.into_iter().map(into_string).collect(),
         _ => None,
     }
 }

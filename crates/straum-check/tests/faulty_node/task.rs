@@ -1,22 +1,22 @@
-//! The work for a request: a job for each document, and the response.
+//! Request execution: one job per document, then the reply.
 //!
-//! A log is an array of `[offset, message]`. An element `[offset]` is an offset without a message, which only a bug
-//! leaves behind. A committed offset is an integer.
+//! A log is an array of `[offset, message]` pairs. An `[offset]` element is an offset without a
+//! message, which only a bug creates. A committed offset is an integer.
 
 use serde_json::{Map, Value, json};
 
-use super::bugs::{Bug, Bugs};
+use super::bugs::{Bug, BugInjector};
 use super::message::{self, Body};
-use super::request::{Error, Kind, Request, TEMPORARILY_UNAVAILABLE};
+use super::request::{ErrorReply, Request, RequestKind, TEMPORARILY_UNAVAILABLE};
 
-/// The amount by which `commit-unasked` lists too high offsets: no log of a run grows that long.
-const UNASKED: i64 = 1_000_000;
-/// The amount by which `commit-ahead` stores too high offsets.
-const AHEAD: i64 = 5;
-/// The first invented message, higher than any that clients send.
-const INVENTED: i64 = 900_000_000_000;
+/// The amount that `phantom-commit` adds to a listed offset. No log in a run grows this long.
+const PHANTOM_COMMIT_DELTA: i64 = 1_000_000;
+/// The amount that `commit-ahead` adds to a stored offset.
+const COMMIT_AHEAD_DELTA: i64 = 5;
+/// The base value of phantom messages, higher than any value that clients send.
+const PHANTOM_MESSAGE_BASE: i64 = 900_000_000_000;
 
-/// The bugs of sends.
+/// The bugs that affect `send`.
 const SEND_BUGS: [Bug; 5] = [
     Bug::DropSend,
     Bug::ReuseOffsetKeepOld,
@@ -25,174 +25,191 @@ const SEND_BUGS: [Bug; 5] = [
     Bug::DuplicateMessage,
 ];
 
-/// The work for a request.
-pub(crate) struct Task {
-    pub(crate) kind: Kind,
-    pub(crate) jobs: Vec<Job>,
-    /// The bug that strikes this request.
-    flaw: Option<Bug>,
+/// The jobs that execute one request.
+pub(crate) struct RequestTask {
+    pub(crate) kind: RequestKind,
+    pub(crate) jobs: Vec<DocumentJob>,
+    /// The bug that this request triggered.
+    bug: Option<Bug>,
 }
 
-/// The work on one document.
-pub(crate) struct Job {
+/// An operation on one document.
+pub(crate) struct DocumentJob {
     key: String,
-    work: Work,
-    /// The result for the response; null if there is none.
-    found: Value,
+    operation: JobOperation,
+    /// The result to include in the reply, or null.
+    result: Value,
 }
 
-enum Work {
-    Append { msg: Value, flaw: Option<Bug> },
-    Read { from: i64, invent: bool },
-    Raise { offset: i64 },
-    Look,
+enum JobOperation {
+    Append { msg: Value, bug: Option<Bug> },
+    Read { from: i64, add_phantom: bool },
+    Commit { offset: i64 },
+    ListCommitted,
 }
 
-impl Task {
-    /// The work for a request. None for `init`.
-    pub(crate) fn new(request: Request, bugs: &mut Bugs) -> Option<Self> {
+impl RequestTask {
+    /// Creates the task for a request. Returns `None` for `init`.
+    pub(crate) fn new(request: Request, bugs: &mut BugInjector) -> Option<Self> {
         match request {
             Request::Init { .. } => None,
             Request::Send { key, msg } => Some(Self::send(key, msg, bugs)),
             Request::Poll { offsets } => Some(Self::poll(offsets, bugs)),
             Request::Commit { offsets } => Some(Self::commit(offsets, bugs)),
             Request::List { keys } => {
-                let jobs = keys.into_iter().map(|key| Job::new(key, Work::Look)).collect();
-                Some(Self { kind: Kind::List, jobs, flaw: None })
+                let jobs = keys
+                    .into_iter()
+                    .map(|key| DocumentJob::new(key, JobOperation::ListCommitted))
+                    .collect();
+                Some(Self { kind: RequestKind::List, jobs, bug: None })
             }
         }
     }
 
-    fn send(key: String, msg: Value, bugs: &mut Bugs) -> Self {
-        let flaw = bugs.first_to_strike(&SEND_BUGS);
-        Self { kind: Kind::Send, jobs: vec![Job::new(key, Work::Append { msg, flaw })], flaw }
+    fn send(key: String, msg: Value, bugs: &mut BugInjector) -> Self {
+        let bug = bugs.first_triggered(&SEND_BUGS);
+        Self {
+            kind: RequestKind::Send,
+            jobs: vec![DocumentJob::new(key, JobOperation::Append { msg, bug })],
+            bug,
+        }
     }
 
-    fn poll(offsets: Vec<(String, i64)>, bugs: &mut Bugs) -> Self {
+    fn poll(offsets: Vec<(String, i64)>, bugs: &mut BugInjector) -> Self {
         let resumes = offsets.iter().any(|(_, from)| *from > 0);
-        let from_beginning = resumes && bugs.strikes(Bug::PollFromBeginning);
-        let mut invent = !offsets.is_empty() && bugs.strikes(Bug::InventMessage);
+        let from_beginning = resumes && bugs.should_trigger(Bug::PollFromBeginning);
+        let mut add_phantom = !offsets.is_empty() && bugs.should_trigger(Bug::PhantomMessage);
         let read = |(key, from)| {
             let from = if from_beginning { 0 } else { from };
-            Job::new(key, Work::Read { from, invent: std::mem::take(&mut invent) })
+            DocumentJob::new(
+                key,
+                JobOperation::Read { from, add_phantom: std::mem::take(&mut add_phantom) },
+            )
         };
-        Self { kind: Kind::Poll, jobs: offsets.into_iter().map(read).collect(), flaw: None }
+        Self { kind: RequestKind::Poll, jobs: offsets.into_iter().map(read).collect(), bug: None }
     }
 
-    /// A commit. Negative offsets are acknowledged and not stored: no message was processed.
-    fn commit(offsets: Vec<(String, i64)>, bugs: &mut Bugs) -> Self {
-        let ahead = if bugs.has(Bug::CommitAhead) { AHEAD } else { 0 };
-        let stored = |(_, offset): &(String, i64)| *offset >= 0 && !bugs.has(Bug::ForgetCommits);
-        let raise = |(key, offset): (String, i64)| {
-            Job::new(key, Work::Raise { offset: offset.saturating_add(ahead) })
+    /// Creates an offset commit. Negative offsets mean that no message was processed, so they are
+    /// acknowledged but not stored.
+    fn commit(offsets: Vec<(String, i64)>, bugs: &mut BugInjector) -> Self {
+        let ahead = if bugs.is_enabled(Bug::CommitAhead) { COMMIT_AHEAD_DELTA } else { 0 };
+        let should_store =
+            |(_, offset): &(String, i64)| *offset >= 0 && !bugs.is_enabled(Bug::DropCommits);
+        let commit_job = |(key, offset): (String, i64)| {
+            DocumentJob::new(key, JobOperation::Commit { offset: offset.saturating_add(ahead) })
         };
-        let jobs = offsets.into_iter().filter(stored).map(raise).collect();
-        Self { kind: Kind::Commit, jobs, flaw: None }
+        let jobs = offsets.into_iter().filter(should_store).map(commit_job).collect();
+        Self { kind: RequestKind::Commit, jobs, bug: None }
     }
 
-    /// The response, once all jobs have run.
-    pub(crate) fn response(self, bugs: &mut Bugs) -> Body {
+    /// Builds the reply after all jobs have run.
+    pub(crate) fn into_reply(self, bugs: &mut BugInjector) -> Body {
         match self.kind {
-            Kind::Send if self.flaw == Some(Bug::FailStoredSend) => {
-                Error::new(TEMPORARILY_UNAVAILABLE, "not now").into_body()
+            RequestKind::Send if self.bug == Some(Bug::FailStoredSend) => {
+                ErrorReply::new(TEMPORARILY_UNAVAILABLE, "temporarily unavailable").into_body()
             }
-            Kind::Send => {
-                let offset = self.jobs.into_iter().next().map(|job| job.found);
+            RequestKind::Send => {
+                let offset = self.jobs.into_iter().next().map(|job| job.result);
                 message::body("send_ok", [("offset", offset.unwrap_or_default())])
             }
-            Kind::Poll => {
-                let mut msgs = found(self.jobs);
-                break_poll(&mut msgs, bugs);
+            RequestKind::Poll => {
+                let mut msgs = results_by_key(self.jobs);
+                inject_poll_bugs(&mut msgs, bugs);
                 message::body("poll_ok", [("msgs", msgs.into())])
             }
-            Kind::Commit => {
-                for (key, offset) in found(self.jobs) {
-                    bugs.saw_commit(&key, offset.as_i64().unwrap_or_default());
+            RequestKind::Commit => {
+                for (key, offset) in results_by_key(self.jobs) {
+                    bugs.record_commit(&key, offset.as_i64().unwrap_or_default());
                 }
                 message::body("commit_offsets_ok", [])
             }
-            Kind::List => {
-                let mut offsets = found(self.jobs);
-                break_list(&mut offsets, bugs);
+            RequestKind::List => {
+                let mut offsets = results_by_key(self.jobs);
+                inject_list_bugs(&mut offsets, bugs);
                 message::body("list_committed_offsets_ok", [("offsets", offsets.into())])
             }
         }
     }
 }
 
-/// The results by key. Keys without any are left out.
-fn found(jobs: Vec<Job>) -> Map<String, Value> {
-    jobs.into_iter().filter(|job| !job.found.is_null()).map(|job| (job.key, job.found)).collect()
+/// Returns the results by key, omitting keys without a result.
+fn results_by_key(jobs: Vec<DocumentJob>) -> Map<String, Value> {
+    jobs.into_iter().filter(|job| !job.result.is_null()).map(|job| (job.key, job.result)).collect()
 }
 
-fn break_poll(msgs: &mut Map<String, Value>, bugs: &mut Bugs) {
-    if let Some(messages) = longer_than(msgs, 2)
-        && bugs.strikes(Bug::SkipInPoll)
+fn inject_poll_bugs(msgs: &mut Map<String, Value>, bugs: &mut BugInjector) {
+    if let Some(messages) = first_messages_longer_than(msgs, 2)
+        && bugs.should_trigger(Bug::SkipInPoll)
     {
         messages.remove(messages.len() / 2);
     }
-    if let Some(messages) = longer_than(msgs, 1)
-        && bugs.strikes(Bug::ReorderInPoll)
+    if let Some(messages) = first_messages_longer_than(msgs, 1)
+        && bugs.should_trigger(Bug::ReorderInPoll)
     {
         let middle = messages.len() / 2;
         messages.swap(middle - 1, middle);
     }
 }
 
-/// The messages of the first key that has more than `count`.
-fn longer_than(msgs: &mut Map<String, Value>, count: usize) -> Option<&mut Vec<Value>> {
+/// Returns the messages of the first key that has more than `count` of them.
+fn first_messages_longer_than(
+    msgs: &mut Map<String, Value>,
+    count: usize,
+) -> Option<&mut Vec<Value>> {
     msgs.values_mut().filter_map(Value::as_array_mut).find(|messages| messages.len() > count)
 }
 
-fn break_list(offsets: &mut Map<String, Value>, bugs: &mut Bugs) {
+fn inject_list_bugs(offsets: &mut Map<String, Value>, bugs: &mut BugInjector) {
     for (key, value) in offsets {
         let Some(offset) = value.as_i64() else { continue };
         if let Some(first) = bugs.first_commit(key)
             && first < offset
-            && bugs.strikes(Bug::CommitBackwards)
+            && bugs.should_trigger(Bug::CommitBackwards)
         {
             *value = first.into();
         }
-        if bugs.strikes(Bug::CommitUnasked) {
-            *value = offset.saturating_add(UNASKED).into();
+        if bugs.should_trigger(Bug::PhantomCommit) {
+            *value = offset.saturating_add(PHANTOM_COMMIT_DELTA).into();
         }
     }
 }
 
-impl Job {
-    fn new(key: String, work: Work) -> Self {
-        Self { key, work, found: Value::Null }
+impl DocumentJob {
+    fn new(key: String, operation: JobOperation) -> Self {
+        Self { key, operation, result: Value::Null }
     }
 
-    /// The name of the document.
-    pub(crate) fn document(&self) -> String {
-        match self.work {
-            Work::Append { .. } | Work::Read { .. } => format!("log {}", self.key),
-            Work::Raise { .. } | Work::Look => format!("committed {}", self.key),
+    /// Returns the name of the job's document.
+    pub(crate) fn document_name(&self) -> String {
+        match self.operation {
+            JobOperation::Append { .. } | JobOperation::Read { .. } => format!("log {}", self.key),
+            JobOperation::Commit { .. } | JobOperation::ListCommitted => {
+                format!("committed {}", self.key)
+            }
         }
     }
 
-    /// Runs the job on the document, which is null if it does not exist. True if the document changed. If the change
-    /// cannot be stored, the job runs again on the new document.
+    /// Runs the job on the document, which is null if it does not exist. Returns whether the
+    /// document changed. After a write conflict, the job runs again on the new document.
     pub(crate) fn run(&mut self, document: &mut Value) -> bool {
-        match &self.work {
-            Work::Append { msg, flaw } => {
-                self.found = append(document, msg, *flaw).into();
+        match &self.operation {
+            JobOperation::Append { msg, bug } => {
+                self.result = append(document, msg, *bug).into();
                 true
             }
-            Work::Read { from, invent } => {
-                if *invent {
-                    append(document, &(INVENTED + next_offset(document)).into(), None);
+            JobOperation::Read { from, add_phantom } => {
+                if *add_phantom {
+                    append(document, &(PHANTOM_MESSAGE_BASE + next_offset(document)).into(), None);
                 }
-                self.found = read(document, *from);
-                *invent
+                self.result = read(document, *from);
+                *add_phantom
             }
-            Work::Raise { offset } => {
-                self.found = (*offset).into();
-                raise(document, *offset)
+            JobOperation::Commit { offset } => {
+                self.result = (*offset).into();
+                advance_commit(document, *offset)
             }
-            Work::Look => {
-                self.found = document.clone();
+            JobOperation::ListCommitted => {
+                self.result = document.clone();
                 false
             }
         }
@@ -200,17 +217,17 @@ impl Job {
 }
 
 /// Appends a message to a log, and returns its offset.
-fn append(log: &mut Value, msg: &Value, flaw: Option<Bug>) -> i64 {
+fn append(log: &mut Value, msg: &Value, bug: Option<Bug>) -> i64 {
     let next = next_offset(log);
     let mut entries = match log.take() {
         Value::Array(entries) => entries,
         _ => Vec::new(),
     };
-    let offset = match flaw {
+    let offset = match bug {
         Some(Bug::ReuseOffsetKeepOld | Bug::ReuseOffsetKeepNew) if next > 0 => next - 1,
         _ => next,
     };
-    match flaw {
+    match bug {
         Some(Bug::DropSend) => entries.push(json!([offset])),
         Some(Bug::ReuseOffsetKeepOld) if offset < next => {}
         Some(Bug::ReuseOffsetKeepNew) if offset < next => {
@@ -227,12 +244,12 @@ fn append(log: &mut Value, msg: &Value, flaw: Option<Bug>) -> i64 {
     offset
 }
 
-/// The messages of a log from an offset on. Null if there are none.
+/// Returns the messages of a log from an offset on, or null if there are none.
 fn read(log: &Value, from: i64) -> Value {
     let Value::Array(entries) = log else { return Value::Null };
-    let begin = entries.partition_point(|entry| offset_of(entry) < from);
+    let start = entries.partition_point(|entry| offset_of(entry) < from);
     let has_message = |entry: &&Value| entry.get(1).is_some();
-    let messages: Vec<Value> = entries.iter().skip(begin).filter(has_message).cloned().collect();
+    let messages: Vec<Value> = entries.iter().skip(start).filter(has_message).cloned().collect();
     if messages.is_empty() { Value::Null } else { messages.into() }
 }
 
@@ -244,11 +261,11 @@ fn offset_of(entry: &Value) -> i64 {
     entry.get(0).and_then(Value::as_i64).unwrap_or_default()
 }
 
-/// Raises a committed offset. False if it is not lower.
-fn raise(committed: &mut Value, offset: i64) -> bool {
-    let raises = committed.as_i64().is_none_or(|before| before < offset);
-    if raises {
+/// Advances a committed offset. Returns `false` if it is already at or past `offset`.
+fn advance_commit(committed: &mut Value, offset: i64) -> bool {
+    let advances = committed.as_i64().is_none_or(|before| before < offset);
+    if advances {
         *committed = offset.into();
     }
-    raises
+    advances
 }

@@ -1,59 +1,59 @@
-//! Requests and replies of a node, with a service and a clock of the test.
+//! Test harness for the node, with a fake `lin-kv` service and a manual clock.
 
-mod planted;
+mod injected_bugs;
+mod lin_kv_storage;
 mod process;
 mod protocol;
-mod through_lin_kv;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde_json::{Value, json};
 
-use super::node::{FaultyNode, Storage};
-use super::request::Kind;
+use super::node::{FaultyNode, StorageMode};
+use super::request::RequestKind;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// A node that was initialized as `n0`, with its clock.
-struct Bench {
+/// An initialized node, `n0` by default, and its clock.
+struct NodeHarness {
     node: FaultyNode,
     now_ns: u64,
     msg_id: i64,
 }
 
-impl Bench {
-    fn new(storage: Storage, bugs: &[&str]) -> Self {
-        Self::named("n0", storage, bugs, 0)
+impl NodeHarness {
+    fn new(storage: StorageMode, bugs: &[&str]) -> Self {
+        Self::with_id("n0", storage, bugs, 0)
     }
 
-    fn named(id: &str, storage: Storage, bugs: &[&str], now_ns: u64) -> Self {
+    fn with_id(id: &str, storage: StorageMode, bugs: &[&str], now_ns: u64) -> Self {
         let bugs = bugs.iter().map(|bug| bug.parse().unwrap()).collect();
-        let mut bench = Self { node: FaultyNode::new(storage, bugs), now_ns, msg_id: 0 };
+        let mut harness = Self { node: FaultyNode::new(storage, bugs), now_ns, msg_id: 0 };
         let init = json!({"type": "init", "node_id": id, "node_ids": ["n0", "n1"]});
-        let replies = bench.give(init);
-        assert_eq!(messages(&replies)[0]["body"]["type"], "init_ok");
-        bench
+        let replies = harness.deliver(init);
+        assert_eq!(parse_messages(&replies)[0]["body"]["type"], "init_ok");
+        harness
     }
 
-    fn memory(bugs: &[&str]) -> Self {
-        Self::new(Storage::Memory, bugs)
+    fn in_memory(bugs: &[&str]) -> Self {
+        Self::new(StorageMode::Memory, bugs)
     }
 
-    /// Sends a request of a client. Returns the lines that the node writes at once.
-    fn give(&mut self, mut body: Value) -> Vec<Vec<u8>> {
+    /// Sends a client request. Returns the lines that the node writes immediately.
+    fn deliver(&mut self, mut body: Value) -> Vec<Vec<u8>> {
         self.msg_id += 1;
         body["msg_id"] = self.msg_id.into();
-        self.give_line(&json!({"id": 7, "src": "c1", "dest": "n0", "body": body}).to_string())
+        self.deliver_line(&json!({"id": 7, "src": "c1", "dest": "n0", "body": body}).to_string())
     }
 
-    fn give_line(&mut self, line: &str) -> Vec<Vec<u8>> {
+    fn deliver_line(&mut self, line: &str) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
         self.node.receive(self.now_ns, line.as_bytes(), &mut out);
         out
     }
 
-    /// Moves the clock on. Returns the lines that the node writes.
-    fn wait_until(&mut self, now_ns: u64) -> Vec<Vec<u8>> {
+    /// Advances the clock. Returns the lines that the node writes.
+    fn advance_to(&mut self, now_ns: u64) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
         while let Some(at_ns) = self.node.next_timer().filter(|at_ns| *at_ns <= now_ns) {
             self.node.on_timer(at_ns, &mut out);
@@ -64,34 +64,35 @@ impl Bench {
 
     /// Sends a request. Returns the body of the only reply, without `in_reply_to`.
     fn request(&mut self, body: Value) -> Value {
-        let lines = self.give(body);
-        assert_eq!(lines.len(), 1, "{:?}", messages(&lines));
-        self.reply(&lines[0])
+        let lines = self.deliver(body);
+        assert_eq!(lines.len(), 1, "{:?}", parse_messages(&lines));
+        self.reply_body(&lines[0])
     }
 
-    /// As [`request`](Self::request), with a service that responds at once.
-    fn request_with(&mut self, kv: &mut FakeLinKv, body: Value) -> Value {
-        let lines = self.give(body);
-        let replies = self.settle(kv, lines);
-        assert_eq!(replies.len(), 1, "{:?}", messages(&replies));
-        self.reply(&replies[0])
+    /// Like [`request`](Self::request), with a `lin-kv` service that replies immediately.
+    fn request_with_kv(&mut self, kv: &mut FakeLinKv, body: Value) -> Value {
+        let lines = self.deliver(body);
+        let replies = self.relay_kv(kv, lines);
+        assert_eq!(replies.len(), 1, "{:?}", parse_messages(&replies));
+        self.reply_body(&replies[0])
     }
 
-    /// Carries lines between the node and the service. Returns the lines for others.
-    fn settle(&mut self, kv: &mut FakeLinKv, lines: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    /// Relays lines between the node and the service until neither has any left. Returns the lines
+    /// for other destinations.
+    fn relay_kv(&mut self, kv: &mut FakeLinKv, lines: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         let mut rest = Vec::new();
         let mut lines = VecDeque::from(lines);
         while let Some(line) = lines.pop_front() {
-            match kv.answer(&line) {
-                Some(answer) => lines.extend(self.give_line(&answer)),
+            match kv.handle_line(&line) {
+                Some(response) => lines.extend(self.deliver_line(&response)),
                 None => rest.push(line),
             }
         }
         rest
     }
 
-    fn reply(&self, line: &[u8]) -> Value {
-        let mut message = message(line);
+    fn reply_body(&self, line: &[u8]) -> Value {
+        let mut message = parse_message(line);
         assert_eq!(message["dest"], "c1");
         let in_reply_to = message["body"].as_object_mut().unwrap().remove("in_reply_to");
         assert_eq!(in_reply_to, Some(self.msg_id.into()));
@@ -99,17 +100,17 @@ impl Bench {
     }
 
     fn send(&mut self, key: &str, msg: i64) -> Value {
-        self.request(send(key, msg))
+        self.request(send_request(key, msg))
     }
 
-    /// Sends 0, 1, … to a key.
+    /// Sends the messages `0..count` to a key.
     fn send_many(&mut self, key: &str, count: i64) {
         (0..count).for_each(|msg| {
             self.send(key, msg);
         });
     }
 
-    /// The messages of a key from an offset on.
+    /// Returns the messages of a key from an offset on.
     fn poll(&mut self, key: &str, from: i64) -> Value {
         self.request(json!({"type": "poll", "offsets": {key: from}}))["msgs"][key].take()
     }
@@ -119,26 +120,26 @@ impl Bench {
         assert_eq!(ok, json!({"type": "commit_offsets_ok"}));
     }
 
-    /// The committed offset of a key; null if there is none.
-    fn committed(&mut self, key: &str) -> Value {
+    /// Returns the committed offset of a key, or null.
+    fn committed_offset(&mut self, key: &str) -> Value {
         let list = json!({"type": "list_committed_offsets", "keys": [key]});
         self.request(list)["offsets"][key].take()
     }
 }
 
-fn send(key: &str, msg: i64) -> Value {
+fn send_request(key: &str, msg: i64) -> Value {
     json!({"type": "send", "key": key, "msg": msg})
 }
 
-fn message(line: &[u8]) -> Value {
+fn parse_message(line: &[u8]) -> Value {
     serde_json::from_slice(line).unwrap()
 }
 
-fn messages(lines: &[Vec<u8>]) -> Vec<Value> {
-    lines.iter().map(|line| message(line)).collect()
+fn parse_messages(lines: &[Vec<u8>]) -> Vec<Value> {
+    lines.iter().map(|line| parse_message(line)).collect()
 }
 
-/// A small `lin-kv`.
+/// A minimal in-memory `lin-kv` service.
 #[derive(Default)]
 struct FakeLinKv {
     values: BTreeMap<String, Value>,
@@ -146,9 +147,10 @@ struct FakeLinKv {
 }
 
 impl FakeLinKv {
-    /// Executes a request. None if the line is not for the service.
-    fn answer(&mut self, line: &[u8]) -> Option<String> {
-        let call = message(line);
+    /// Executes a request and returns the reply. Returns `None` if the line is not addressed to the
+    /// service.
+    fn handle_line(&mut self, line: &[u8]) -> Option<String> {
+        let call = parse_message(line);
         if call["dest"] != "lin-kv" {
             return None;
         }

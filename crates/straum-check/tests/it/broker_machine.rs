@@ -1,5 +1,5 @@
-//! Faults of a broker's machine. The broker is this program, started again: it keeps no records, but writes to its disk
-//! at each request.
+//! Tests fault injection into a `BrokerMachine`. The broker is this test binary, re-executed: it
+//! stores no records, but writes to its disk on every request.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::{env, process};
 
 use rustix::process::geteuid;
-use straum_check::kafka::fault::{Kind, Step};
-use straum_check::kafka::machine::Machine;
+use straum_check::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
+use straum_check::kafka::machine::BrokerMachine;
 
-/// The broker of the other tests.
+/// The fake broker that the other tests spawn.
 #[test]
-#[ignore = "it is started by other tests"]
-fn broker() {
+#[ignore = "spawned as a subprocess by other tests"]
+fn fake_broker() {
     let args: Vec<String> = env::args().collect();
     let [.., port, dir] = &args[..] else { return };
     let Ok(port) = port.parse::<u16>() else { return };
@@ -30,98 +30,106 @@ fn broker() {
     }
 }
 
-fn machine(name: &str, kinds: &[Kind]) -> (Machine, PathBuf) {
-    let folder = env::temp_dir().join(format!("straum-machine-{name}-{}", process::id()));
-    fs::create_dir_all(&folder).unwrap();
-    let args = ["broker_machine::broker", "--exact", "--ignored", "--nocapture", "{port}", "{dir}"];
+fn start_machine(name: &str, kinds: &[BrokerFaultKind]) -> (BrokerMachine, PathBuf) {
+    let dir = env::temp_dir().join(format!("straum-machine-{name}-{}", process::id()));
+    fs::create_dir_all(&dir).unwrap();
+    let args =
+        ["broker_machine::fake_broker", "--exact", "--ignored", "--nocapture", "{port}", "{dir}"];
     let args = args.map(str::to_owned);
-    let mut machine = Machine::new(env::current_exe().unwrap(), &args, &folder, kinds, 1).unwrap();
+    let mut machine =
+        BrokerMachine::new(env::current_exe().unwrap(), &args, &dir, kinds, 1).unwrap();
     machine.wait_until_ready(|| false).unwrap();
-    (machine, folder)
+    (machine, dir)
 }
 
-fn may_mount() -> bool {
-    let may = geteuid().is_root() && Path::new("/dev/loop-control").exists();
-    if !may {
-        let _ = writeln!(io::stderr(), "skipped: a disk needs root and a loop device");
+fn can_mount() -> bool {
+    let supported = geteuid().is_root() && Path::new("/dev/loop-control").exists();
+    if !supported {
+        let _ = writeln!(io::stderr(), "skipped: requires root and a loop device");
     }
-    may
+    supported
 }
 
 #[test]
-fn a_broker_is_away_during_a_fault_and_back_after_it() {
-    let kinds = [Kind::Kill, Kind::Pause, Kind::Restart];
-    let (mut machine, folder) = machine("faults", &kinds);
+fn broker_is_unavailable_during_fault_and_recovers() {
+    let kinds = [BrokerFaultKind::Kill, BrokerFaultKind::Pause, BrokerFaultKind::Restart];
+    let (mut machine, dir) = start_machine("faults", &kinds);
     for kind in kinds {
-        assert!(machine.apply(Step::Begin(kind)).unwrap());
+        assert!(machine.apply_fault_step(BrokerFaultStep::Inject(kind)).unwrap());
         assert!(!machine.is_ready(), "{kind:?}");
-        assert_eq!(machine.ended().unwrap(), None, "it did not end by itself");
-        machine.apply(Step::End(kind)).unwrap();
+        assert_eq!(
+            machine.poll_unexpected_exit().unwrap(),
+            None,
+            "injected fault should not count as an unexpected exit"
+        );
+        machine.apply_fault_step(BrokerFaultStep::Heal(kind)).unwrap();
         machine.wait_until_ready(|| false).unwrap();
     }
     drop(machine);
-    fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]
-fn a_broker_that_is_down_stays_so_until_the_fault_ends_that_took_it_down() {
-    let (mut machine, folder) = machine("overlap", &[Kind::Kill, Kind::Restart]);
-    assert!(machine.apply(Step::Begin(Kind::Restart)).unwrap());
-    assert!(!machine.apply(Step::Begin(Kind::Kill)).unwrap());
-    machine.apply(Step::End(Kind::Kill)).unwrap();
+fn broker_stays_down_until_original_fault_heals() {
+    let (mut machine, dir) =
+        start_machine("overlap", &[BrokerFaultKind::Kill, BrokerFaultKind::Restart]);
+    assert!(machine.apply_fault_step(BrokerFaultStep::Inject(BrokerFaultKind::Restart)).unwrap());
+    assert!(!machine.apply_fault_step(BrokerFaultStep::Inject(BrokerFaultKind::Kill)).unwrap());
+    machine.apply_fault_step(BrokerFaultStep::Heal(BrokerFaultKind::Kill)).unwrap();
     assert!(!machine.is_ready());
     machine.heal_all().unwrap();
     machine.wait_until_ready(|| false).unwrap();
     drop(machine);
-    fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]
-fn a_broker_loses_by_a_power_cut_what_it_keeps_when_it_is_killed() {
-    if !may_mount() {
+fn unsynced_data_survives_kill_but_not_power_failure() {
+    if !can_mount() {
         return;
     }
-    let (mut machine, folder) = machine("power", &[Kind::Kill, Kind::Power]);
-    let length = |name| fs::metadata(folder.join("disk/data").join(name)).map_or(0, |m| m.len());
-    for kind in [Kind::Kill, Kind::Power] {
+    let (mut machine, dir) =
+        start_machine("power", &[BrokerFaultKind::Kill, BrokerFaultKind::Power]);
+    let length = |name| fs::metadata(dir.join("disk/data").join(name)).map_or(0, |m| m.len());
+    for kind in [BrokerFaultKind::Kill, BrokerFaultKind::Power] {
         let before = (length("synced"), length("unsynced"));
-        assert!(machine.apply(Step::Begin(kind)).unwrap());
+        assert!(machine.apply_fault_step(BrokerFaultStep::Inject(kind)).unwrap());
         assert_eq!(length("synced"), before.0);
-        assert_eq!(length("unsynced") < before.1, kind == Kind::Power);
-        machine.apply(Step::End(kind)).unwrap();
+        assert_eq!(length("unsynced") < before.1, kind == BrokerFaultKind::Power);
+        machine.apply_fault_step(BrokerFaultStep::Heal(kind)).unwrap();
         machine.wait_until_ready(|| false).unwrap();
     }
     drop(machine);
-    fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]
-fn a_broker_may_end_when_its_disk_is_full_and_is_started_again() {
-    if !may_mount() {
+fn broker_is_restarted_after_exit_on_full_disk() {
+    if !can_mount() {
         return;
     }
-    let (mut machine, folder) = machine("full", &[Kind::FullDisk]);
-    machine.apply(Step::Begin(Kind::FullDisk)).unwrap();
+    let (mut machine, dir) = start_machine("full", &[BrokerFaultKind::FullDisk]);
+    machine.apply_fault_step(BrokerFaultStep::Inject(BrokerFaultKind::FullDisk)).unwrap();
     while machine.is_ready() {}
-    assert_eq!(machine.ended().unwrap(), None);
-    machine.apply(Step::End(Kind::FullDisk)).unwrap();
+    assert_eq!(machine.poll_unexpected_exit().unwrap(), None);
+    machine.apply_fault_step(BrokerFaultStep::Heal(BrokerFaultKind::FullDisk)).unwrap();
     machine.wait_until_ready(|| false).unwrap();
-    assert!(fs::read_to_string(folder.join("broker.log")).unwrap().contains("StorageFull"));
+    assert!(fs::read_to_string(dir.join("broker.log")).unwrap().contains("StorageFull"));
     drop(machine);
-    fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(dir).unwrap();
 }
 
 #[test]
-fn a_broker_that_ends_by_itself_is_told_of_with_its_last_words() {
-    let folder = env::temp_dir().join(format!("straum-machine-end-{}", process::id()));
-    fs::create_dir_all(&folder).unwrap();
+fn unexpected_exit_is_reported_with_log_tail() {
+    let dir = env::temp_dir().join(format!("straum-machine-end-{}", process::id()));
+    fs::create_dir_all(&dir).unwrap();
     let args = ["-c", "echo I cannot listen at {port}; exit 3"].map(str::to_owned);
-    let mut machine = Machine::new("/bin/sh".into(), &args, &folder, &[], 1).unwrap();
+    let mut machine = BrokerMachine::new("/bin/sh".into(), &args, &dir, &[], 1).unwrap();
     let error = machine.wait_until_ready(|| false).unwrap_err();
     assert!(error.to_string().ends_with("exit status: 3"), "{error}");
     assert!(machine.stderr_tail().concat().contains("I cannot listen at"));
-    let _taken = TcpListener::bind("127.0.0.1:9092"); // if not by us, by another program
-    let error = Machine::new("/bin/sh".into(), &[], &folder, &[], 1).unwrap_err();
+    let _taken = TcpListener::bind("127.0.0.1:9092"); // if this fails, another process already holds the port
+    let error = BrokerMachine::new("/bin/sh".into(), &[], &dir, &[], 1).unwrap_err();
     assert!(error.to_string().contains("9092") && error.to_string().contains("{port}"), "{error}");
-    fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(dir).unwrap();
 }

@@ -1,32 +1,32 @@
-//! Hand-written histories with their verdicts: those of `docs/anomalies.md`, an example and a near miss of each
-//! anomaly, and the finer points.
+//! Hand-written histories and their verdicts: the example and near miss of each anomaly in
+//! `docs/checker/anomalies.md`, followed by edge cases.
 
 mod notation;
 
 use straum_check::checker::{Finding, Validity, Verdict, check};
 
-use crate::simulation::names;
+use crate::simulation::finding_names;
 
-fn verdict(text: &str) -> Verdict {
+fn check_history(text: &str) -> Verdict {
     let (history, availability) = notation::parse(text);
     check(&history, availability)
 }
 
-fn found(text: &str) -> Vec<&'static str> {
-    names(&verdict(text))
+fn anomaly_names(text: &str) -> Vec<&'static str> {
+    finding_names(&check_history(text))
 }
 
-/// The only finding, which has one anomaly.
-fn only(text: &str) -> Finding {
-    let [finding] = verdict(text).findings.try_into().unwrap();
+/// Returns the history's only finding, which must have exactly one anomaly.
+fn single_finding(text: &str) -> Finding {
+    let [finding] = check_history(text).findings.try_into().unwrap();
     assert_eq!(finding.count, 1);
     assert_eq!(finding.examples.len(), 1);
     finding
 }
 
-/// The name of each anomaly in `docs/anomalies.md`, with its example and, if it has one, its near miss.
-fn defined() -> Vec<(&'static str, Vec<&'static str>)> {
-    let page = include_str!("../../../../docs/anomalies.md");
+/// Returns each anomaly in `docs/checker/anomalies.md`, with its example and its near miss, if any.
+fn documented_examples() -> Vec<(&'static str, Vec<&'static str>)> {
+    let page = include_str!("../../../../docs/checker/anomalies.md");
     let sections = page.split("\n## `").skip(1);
     let sections = sections.map(|section| {
         let (name, text) = section.split_once('`').unwrap();
@@ -37,23 +37,23 @@ fn defined() -> Vec<(&'static str, Vec<&'static str>)> {
 }
 
 #[test]
-fn every_example_of_the_page_has_its_anomaly() {
-    for (name, histories) in defined() {
-        let verdict = verdict(histories[0]);
-        assert!(names(&verdict).contains(&name), "{name}: {verdict:#?}");
+fn documented_examples_have_their_anomaly() {
+    for (name, histories) in documented_examples() {
+        let verdict = check_history(histories[0]);
+        assert!(finding_names(&verdict).contains(&name), "{name}: {verdict:#?}");
         assert_eq!(verdict.validity, Validity::Invalid, "{name}");
     }
 }
 
 #[test]
-fn no_near_miss_of_the_page_has_any() {
-    let near_misses = defined().into_iter().filter_map(|(name, histories)| {
+fn documented_near_misses_are_valid() {
+    let near_misses = documented_examples().into_iter().filter_map(|(name, histories)| {
         let near_miss = *histories.get(1)?;
         Some((name, near_miss))
     });
     let mut count = 0;
     for (name, near_miss) in near_misses {
-        let verdict = verdict(near_miss);
+        let verdict = check_history(near_miss);
         assert_eq!(verdict.findings, [], "{name}");
         assert_eq!(verdict.validity, Validity::Valid, "{name}");
         count += 1;
@@ -62,8 +62,8 @@ fn no_near_miss_of_the_page_has_any() {
 }
 
 #[test]
-fn a_lost_write_is_told_with_names_and_numbers() {
-    let finding = only(
+fn lost_write_report_names_key_offset_and_operations() {
+    let finding = single_finding(
         "p0@n0 send 7 1 -> ok 0
          p0@n0 send 7 42 -> ok 1
          p3@n1 poll 7:2 -> ok
@@ -75,7 +75,7 @@ fn a_lost_write_is_told_with_names_and_numbers() {
     assert_eq!(
         anomaly.text,
         "key \"7\": message 42 was acknowledged at offset 1 (op 1, process 0 on n0), but no poll \
-         returned it, though one returned offset 5 (op 5, process 2 on n1)"
+         returned it, although a poll reached offset 5 (op 5, process 2 on n1)"
     );
     assert_eq!(anomaly.evidence, [1, 5]);
     assert_eq!(anomaly.at_ns, 55);
@@ -83,8 +83,8 @@ fn a_lost_write_is_told_with_names_and_numbers() {
 }
 
 #[test]
-fn the_first_poll_that_got_past_a_lost_write_proves_it() {
-    let finding = only(
+fn lost_write_evidence_is_first_poll_past_it() {
+    let finding = single_finding(
         "p0@n0 send k 1 -> ok 0
          p0@n0 send k 2 -> ok 5
          p0@n0 send k 3 -> ok 9
@@ -96,8 +96,8 @@ fn the_first_poll_that_got_past_a_lost_write_proves_it() {
 }
 
 #[test]
-fn a_value_that_failed_once_and_was_acknowledged_when_sent_again_may_be_there() {
-    let names = found(
+fn failed_send_that_succeeds_on_retry_is_valid() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> fail
          p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 0=1",
@@ -106,8 +106,8 @@ fn a_value_that_failed_once_and_was_acknowledged_when_sent_again_may_be_there() 
 }
 
 #[test]
-fn an_acknowledged_message_is_lost_when_another_is_at_its_offset() {
-    let names = found(
+fn overwritten_acknowledged_message_is_lost_write() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 send k 2 -> ok 0
          p2@n0 poll k:0 -> ok k 0=2",
@@ -116,15 +116,15 @@ fn an_acknowledged_message_is_lost_when_another_is_at_its_offset() {
 }
 
 #[test]
-fn a_lost_write_shows_even_if_the_run_was_cut_off_but_an_unseen_one_does_not() {
-    let names = found(
+fn unfinished_run_reports_lost_writes_but_not_unseen_ones() {
+    let names = anomaly_names(
         "unfinished
          p0@n0 send k 1 -> ok 0
          p0@n0 send k 2 -> ok 1
          p1@n0 poll k:1 -> ok k 1=2",
     );
     assert_eq!(names, ["lost-write"]);
-    let verdict = verdict(
+    let verdict = check_history(
         "unfinished
          p0@n0 send k 1 -> ok 0
          p0@n0 send k 2 -> ok 1
@@ -134,12 +134,12 @@ fn a_lost_write_shows_even_if_the_run_was_cut_off_but_an_unseen_one_does_not() {
 }
 
 fn names_and_validity(verdict: &Verdict) -> (Vec<&'static str>, Validity) {
-    (names(verdict), verdict.validity)
+    (finding_names(verdict), verdict.validity)
 }
 
 #[test]
-fn a_message_read_at_another_offset_than_acknowledged_is_a_duplicate_not_lost() {
-    let names = found(
+fn message_read_at_different_offset_is_duplicate_not_lost() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 4=1
          p1@n0 poll k:5 -> ok",
@@ -148,8 +148,8 @@ fn a_message_read_at_another_offset_than_acknowledged_is_a_duplicate_not_lost() 
 }
 
 #[test]
-fn what_a_poll_without_a_good_answer_returned_counts_for_nothing() {
-    let verdict = verdict(
+fn messages_from_indefinite_poll_are_ignored() {
+    let verdict = check_history(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> info k 0=99
          p2@n0 poll k:0 -> ok k 0=1",
@@ -158,19 +158,19 @@ fn what_a_poll_without_a_good_answer_returned_counts_for_nothing() {
 }
 
 #[test]
-fn a_value_of_another_key_is_invented_here() {
-    let finding = only(
+fn value_sent_to_another_key_is_garbage_read() {
+    let finding = single_finding(
         "p0@n0 send k 1 -> ok 0
          p0@n0 send l 2 -> ok 0
          p1@n0 poll k:0 l:0 -> ok k 0=1 1=2 l 0=2",
     );
-    assert_eq!(finding.name, "invented");
+    assert_eq!(finding.name, "garbage-read");
 }
 
 #[test]
-fn a_deleted_log_stays_gone_and_the_next_one_begins_empty() {
+fn deleted_log_must_stay_deleted_and_recreated_log_start_empty() {
     let after = |operation: &str| {
-        found(&format!(
+        anomaly_names(&format!(
             "p0@n0 send k 1 -> ok 0
              p1@n0 poll k:0 -> ok k 0=1
              p1@n0 delete k -> ok +1
@@ -178,16 +178,16 @@ fn a_deleted_log_stays_gone_and_the_next_one_begins_empty() {
              {operation}"
         ))
     };
-    assert_eq!(after("p1@n0 latest -k -> ok -k:1"), ["undeleted"]);
+    assert_eq!(after("p1@n0 latest -k -> ok -k:1"), ["resurrected-topic"]);
     assert_eq!(after("p1@n0 latest -k -> fail\np1@n0 latest k -> ok k:0"), [""; 0]);
-    assert_eq!(after("p1@n0 latest k -> ok k:1"), ["undeleted"]);
+    assert_eq!(after("p1@n0 latest k -> ok k:1"), ["resurrected-topic"]);
     assert_eq!(after("p0@n0 send k 2 -> ok 0\np1@n0 latest k -> ok k:1"), ["unseen"]);
-    assert_eq!(after("p1@n0 assign k -> ok k:0"), ["commit-never-asked"]);
+    assert_eq!(after("p1@n0 assign k -> ok k:0"), ["phantom-commit"]);
 }
 
 #[test]
-fn what_nobody_read_before_the_deletion_is_not_missing() {
-    let names = found(
+fn unread_message_in_deleted_log_is_not_lost() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 delete k -> ok
          p0@n0 send l 2 -> ok 0
@@ -197,27 +197,27 @@ fn what_nobody_read_before_the_deletion_is_not_missing() {
 }
 
 #[test]
-fn a_value_that_is_read_before_it_is_sent_is_invented() {
-    let finding = only(
+fn value_read_before_send_is_garbage_read() {
+    let finding = single_finding(
         "p1@n0 poll k:0 -> ok k 0=1
          p0@n0 send k 1 -> ok 0",
     );
-    assert_eq!(finding.name, "invented");
+    assert_eq!(finding.name, "garbage-read");
 }
 
 #[test]
-fn json_that_no_client_sends_is_invented_and_has_its_place_in_the_log() {
-    let names = found(
+fn foreign_json_is_garbage_read_and_occupies_its_offset() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 0=1 1=\"x\"
          p2@n0 poll k:0 -> ok k 0=\"x\" 1=1",
     );
-    assert_eq!(names, ["invented", "inconsistent-offsets", "duplicate"]);
+    assert_eq!(names, ["garbage-read", "inconsistent-offsets", "duplicate"]);
 }
 
 #[test]
-fn a_skip_does_not_depend_on_when_the_skipped_message_was_written() {
-    let names = found(
+fn poll_skip_is_reported_regardless_of_write_time() {
+    let names = anomaly_names(
         "p0@n0 send k 2 -> ok 1
          p1@n0 poll k:0 -> ok k 1=2
          p0@n0 send l 9 -> ok 0
@@ -228,7 +228,7 @@ fn a_skip_does_not_depend_on_when_the_skipped_message_was_written() {
 }
 
 #[test]
-fn a_poll_that_did_not_name_a_key_is_held_to_the_clients_last_one() {
+fn poll_without_offset_is_checked_against_previous_position() {
     let before = "p0@n0 send k 1 -> ok 0
                   p0@n0 send k 2 -> ok 1
                   p0@n0 send k 3 -> ok 2
@@ -243,9 +243,9 @@ fn a_poll_that_did_not_name_a_key_is_held_to_the_clients_last_one() {
         ("p3@n0 poll -> ok k 2=3", vec![]),
     ];
     for (after, expected) in verdicts {
-        assert_eq!(found(&format!("{before}{after}")), expected, "{after}");
+        assert_eq!(anomaly_names(&format!("{before}{after}")), expected, "{after}");
     }
-    let names = found(
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p0@n0 send k 2 -> ok 1
          p0@n0 send k 3 -> ok 2
@@ -257,8 +257,8 @@ fn a_poll_that_did_not_name_a_key_is_held_to_the_clients_last_one() {
 }
 
 #[test]
-fn what_the_client_asked_for_outweighs_what_it_had_before() {
-    let names = found(
+fn requested_offset_overrides_previous_position() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p0@n0 send k 2 -> ok 1
          p1@n0 poll k:0 -> ok k 0=1 1=2
@@ -268,8 +268,8 @@ fn what_the_client_asked_for_outweighs_what_it_had_before() {
 }
 
 #[test]
-fn the_same_offset_twice_in_an_answer_goes_back() {
-    let names = found(
+fn repeated_offset_within_poll_is_nonmonotonic() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 0=1 0=1",
     );
@@ -277,8 +277,8 @@ fn the_same_offset_twice_in_an_answer_goes_back() {
 }
 
 #[test]
-fn each_gap_of_an_answer_counts() {
-    let verdict = verdict(
+fn each_gap_within_poll_is_counted() {
+    let verdict = check_history(
         "p0@n0 send k 1 -> ok 0
          p0@n0 send k 2 -> ok 1
          p0@n0 send k 3 -> ok 2
@@ -287,25 +287,25 @@ fn each_gap_of_an_answer_counts() {
          p1@n0 poll k:0 -> ok k 0=1 2=3 4=5
          p2@n0 poll k:0 -> ok k 0=1 1=2 2=3 3=4 4=5",
     );
-    assert_eq!(names(&verdict), ["int-poll-skip"]);
+    assert_eq!(finding_names(&verdict), ["int-poll-skip"]);
     assert_eq!(verdict.findings[0].count, 2);
     assert_eq!(verdict.findings[0].examples[1].evidence, [3, 5]);
 }
 
 #[test]
-fn a_commit_that_is_asked_for_only_later_was_not_asked_for() {
-    let names = found(
+fn offset_fetched_before_its_commit_is_phantom_commit() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 0=1
          p2@n0 assign k -> ok k:0
          p1@n0 commit k:0 -> ok",
     );
-    assert_eq!(names, ["commit-never-asked"]);
+    assert_eq!(names, ["phantom-commit"]);
 }
 
 #[test]
-fn a_commit_whose_outcome_is_unknown_or_bad_was_asked_for() {
-    let names = found(
+fn indefinite_commit_may_be_visible() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 0=1
          p1@n0 commit k:0 -> info
@@ -316,21 +316,21 @@ fn a_commit_whose_outcome_is_unknown_or_bad_was_asked_for() {
 }
 
 #[test]
-fn a_list_that_names_nothing_after_one_that_did_went_back() {
-    let finding = only(
+fn disappearing_committed_offset_is_regression() {
+    let finding = single_finding(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 0=1
          p1@n0 commit k:0 -> ok
          p2@n0 assign k -> ok k:0
          p2@n0 assign k -> ok",
     );
-    assert_eq!(finding.name, "commit-went-back");
+    assert_eq!(finding.name, "nonmonotonic-commit");
     assert_eq!(finding.examples[0].evidence, [3, 4]);
 }
 
 #[test]
-fn a_list_that_was_not_asked_for_a_key_may_leave_it_out() {
-    let names = found(
+fn offset_fetch_may_omit_unrequested_keys() {
+    let names = anomaly_names(
         "p0@n0 send k 1 -> ok 0
          p1@n0 poll k:0 -> ok k 0=1
          p1@n0 commit k:0 -> ok
@@ -341,43 +341,46 @@ fn a_list_that_was_not_asked_for_a_key_may_leave_it_out() {
 }
 
 #[test]
-fn a_lower_commit_after_a_higher_one_changes_nothing() {
+fn lower_commit_must_not_rewind_offset() {
     let before = "p0@n0 send k 1 -> ok 0
                   p0@n0 send k 2 -> ok 1
                   p1@n0 poll k:0 -> ok k 0=1 1=2
                   p1@n0 commit k:1 -> ok
                   p1@n0 commit k:0 -> ok\n";
-    assert_eq!(found(&format!("{before} p1@n0 assign k -> ok k:1")), [""; 0]);
-    assert_eq!(found(&format!("{before} p1@n0 assign k -> ok k:0")), ["commit-went-back"]);
+    assert_eq!(anomaly_names(&format!("{before} p1@n0 assign k -> ok k:1")), [""; 0]);
+    assert_eq!(
+        anomaly_names(&format!("{before} p1@n0 assign k -> ok k:0")),
+        ["nonmonotonic-commit"]
+    );
 }
 
 #[test]
-fn only_the_last_list_of_each_node_must_have_the_commits_and_only_those_before_it() {
+fn final_offset_fetch_of_each_node_must_include_earlier_commits() {
     let before = "p0@n0 send k 1 -> ok 0
                   p1@n0 poll k:0 -> ok k 0=1
                   p1@n0 commit k:0 -> ok
                   p2@n0 assign k -> ok
                   last p3@n1 assign k -> ok\n";
-    assert_eq!(found(before), ["commit-missing"]);
-    assert_eq!(found(&format!("{before} last p4@n1 assign k -> ok k:0")), [""; 0]);
-    assert_eq!(found(&format!("{before} last p4@n1 assign k -> info")), ["commit-missing"]);
-    assert_eq!(found(&format!("{before} last p4@n0 assign k -> ok k:0")), ["commit-missing"]);
+    assert_eq!(anomaly_names(before), ["lost-commit"]);
+    assert_eq!(anomaly_names(&format!("{before} last p4@n1 assign k -> ok k:0")), [""; 0]);
+    assert_eq!(anomaly_names(&format!("{before} last p4@n1 assign k -> info")), ["lost-commit"]);
+    assert_eq!(anomaly_names(&format!("{before} last p4@n0 assign k -> ok k:0")), ["lost-commit"]);
     let during = "p0@n0 send k 1 -> ok 0
                   p1@n0 poll k:0 -> ok k 0=1
                   last p3@n1 assign k -> ok +3
                   p1@n0 commit k:0 -> ok";
-    assert_eq!(found(during), [""; 0]);
+    assert_eq!(anomaly_names(during), [""; 0]);
     let in_flight = "p0@n0 send k 1 -> ok 0
                      p1@n0 poll k:0 -> ok k 0=1
                      p1@n0 commit k:0 -> ok +3
                      last p3@n1 assign k -> ok";
-    assert_eq!(found(in_flight), [""; 0]);
+    assert_eq!(anomaly_names(in_flight), [""; 0]);
 }
 
 #[test]
-fn a_record_whose_fate_is_unknown_may_have_replaced_another_where_there_is_room_for_it() {
+fn indefinite_send_may_supersede_record_if_offset_gap_allows() {
     let history = |offset: i64| {
-        found(&format!(
+        anomaly_names(&format!(
             "p0@n0 send k 1 for 7 -> ok 0
              p1@n0 send k 2 for 7 -> info
              p0@n0 send k 3 for 8 -> ok {offset}
@@ -385,13 +388,13 @@ fn a_record_whose_fate_is_unknown_may_have_replaced_another_where_there_is_room_
         ))
     };
     assert_eq!(history(2), [""; 0]);
-    assert_eq!(history(1), ["lost-write", "newest-gone"]);
+    assert_eq!(history(1), ["lost-write", "lost-latest-record"]);
 }
 
 #[test]
-fn the_time_of_a_tombstone_begins_when_an_older_record_of_its_key_is_last_read() {
+fn tombstone_retention_starts_at_last_read_of_older_record() {
     let history = |between: &str| {
-        found(&format!(
+        anomaly_names(&format!(
             "p0@n0 send k 1 for 7 -> ok 0
              p0@n0 send k 2 deletes 7 -> ok 1
              p0@n0 send k 3 for 8 -> ok 2
@@ -401,15 +404,15 @@ fn the_time_of_a_tombstone_begins_when_an_older_record_of_its_key_is_last_read()
              p1@n0 poll k:1 -> ok k 2=3"
         ))
     };
-    assert_eq!(history("4s later"), ["newest-gone"]);
+    assert_eq!(history("4s later"), ["lost-latest-record"]);
     assert_eq!(history("6s later"), [""; 0]);
-    assert_eq!(history("p1@n0 poll k:1 -> ok k 1=2 2=3\n4s later"), ["newest-gone"]);
+    assert_eq!(history("p1@n0 poll k:1 -> ok k 1=2 2=3\n4s later"), ["lost-latest-record"]);
 }
 
 #[test]
-fn a_fault_may_delay_a_compaction_and_what_brokers_know_of_it() {
+fn fault_may_delay_compaction_and_its_propagation() {
     let history = |fault: &str| {
-        found(&format!(
+        anomaly_names(&format!(
             "p0@n0 send k 1 for 7 -> ok 0
              p0@n0 send k 2 for 7 -> ok 1
              p1@n0 poll k:0 -> ok k 1=2
@@ -422,43 +425,46 @@ fn a_fault_may_delay_a_compaction_and_what_brokers_know_of_it() {
              p1@n0 poll k:2 -> ok k 3=4"
         ))
     };
-    assert_eq!(history(""), ["newest-gone", "came-back"]);
-    assert_eq!(history("fault of g0 for 3s"), ["newest-gone", "came-back"]);
+    assert_eq!(history(""), ["lost-latest-record", "resurrected-record"]);
+    assert_eq!(history("fault of g0 for 3s"), ["lost-latest-record", "resurrected-record"]);
     assert_eq!(history("fault for 3s"), [""; 0]);
 }
 
 #[test]
-fn what_befalls_a_group_excuses_nobody_else() {
-    let waits = |who: &str| {
-        found(&format!(
+fn group_fault_excuses_only_that_group() {
+    let slow_poll_by = |client: &str| {
+        anomaly_names(&format!(
             "fault of g0 for 12s
              p0@n0 send k 1 -> ok 0
-             {who} poll k:0 -> ok k 0=1 +12s"
+             {client} poll k:0 -> ok k 0=1 +12s"
         ))
     };
-    assert_eq!(waits("p1@n0"), ["stuck"]);
-    assert_eq!(waits("p1@n0/g1"), ["stuck"]);
-    assert_eq!(waits("p1@n0/g0"), [""; 0]);
+    assert_eq!(slow_poll_by("p1@n0"), ["stuck"]);
+    assert_eq!(slow_poll_by("p1@n0/g1"), ["stuck"]);
+    assert_eq!(slow_poll_by("p1@n0/g0"), [""; 0]);
 }
 
 #[test]
-fn a_group_that_was_forgotten_may_count_its_generations_from_the_beginning_again() {
+fn expired_group_may_restart_generation_numbers() {
     let before = "p0@n0 send k 1 -> ok 0
                   p1@n0/g0:1 assign k -> ok
                   p2@n0/g0:2 assign k -> ok
                   p3@n0/g0:1 assign k -> ok
                   p3@n0/g0:1 poll k:0 -> ok k 0=1
                   p3@n0/g0:1 commit k:0 -> ok\n";
-    assert_eq!(found(before), [""; 0]);
+    assert_eq!(anomaly_names(before), [""; 0]);
     let zombie = "p1@n0/g0:1 poll k:0 -> ok k 0=1
                   p1@n0/g0:1 commit k:0 -> ok";
-    assert_eq!(found(&format!("{before} {zombie}")), ["owned-twice", "commit-of-old-generation"]);
+    assert_eq!(
+        anomaly_names(&format!("{before} {zombie}")),
+        ["double-assignment", "stale-generation-commit"]
+    );
 }
 
 #[test]
-fn where_members_have_their_own_epochs_only_the_same_partition_counts() {
+fn member_epochs_are_compared_per_partition() {
     let after = |first: &str, other: &str, commit: &str| {
-        found(&format!(
+        anomaly_names(&format!(
             "p0@n0 send k 1 -> ok 0
              p1@n0/g0:{first} assign k -> ok
              p1@n0/g0:{first} poll k:0 -> ok k 0=1
@@ -466,15 +472,15 @@ fn where_members_have_their_own_epochs_only_the_same_partition_counts() {
              p1@n0/g0:{commit} commit k:0 -> ok"
         ))
     };
-    assert_eq!(after("e1", "e2 assign k", "e1"), ["commit-of-old-generation"]);
-    assert_eq!(after("e1", "e2 assign k", "e2"), ["owned-twice"]);
+    assert_eq!(after("e1", "e2 assign k", "e1"), ["stale-generation-commit"]);
+    assert_eq!(after("e1", "e2 assign k", "e2"), ["double-assignment"]);
     assert_eq!(after("e1", "e2 assign l", "e1"), [""; 0]);
-    // The other one had it before, and only heard of that late.
+    // The other member owned the partition earlier, but learned of that late.
     assert_eq!(after("e2", "e1 assign k", "e2"), [""; 0]);
 }
 
 #[test]
-fn a_member_goes_on_where_another_one_committed_unless_that_was_too_late() {
+fn member_resumes_from_committed_offset_unless_commit_was_concurrent() {
     let history = |during, committed| {
         format!(
             "p0@n0 send k 1 -> ok 0
@@ -485,14 +491,14 @@ fn a_member_goes_on_where_another_one_committed_unless_that_was_too_late() {
              p2@n0/g0:2 poll k:0 -> ok k 0=1"
         )
     };
-    assert_eq!(found(&history("", "")), ["commit-went-back"]);
-    assert_eq!(found(&history("", "k:0")), [""; 0]);
-    assert_eq!(found(&history("+2", "")), [""; 0]);
+    assert_eq!(anomaly_names(&history("", "")), ["nonmonotonic-commit"]);
+    assert_eq!(anomaly_names(&history("", "k:0")), [""; 0]);
+    assert_eq!(anomaly_names(&history("+2", "")), [""; 0]);
 }
 
 #[test]
-fn a_group_is_told_by_which_assign_it_passed_a_message_over() {
-    let finding = only(
+fn unprocessed_report_names_assign_that_skipped_message() {
+    let finding = single_finding(
         "p0@n0 send k 1 -> ok 0
          p2@n0 poll k:0 -> ok k 0=1
          p2@n0 commit k:0 -> ok
@@ -505,8 +511,8 @@ fn a_group_is_told_by_which_assign_it_passed_a_message_over() {
 }
 
 #[test]
-fn a_group_need_not_process_what_was_not_acknowledged_or_keys_it_does_not_read() {
-    let names = found(
+fn group_need_not_process_unacknowledged_messages_or_unassigned_keys() {
+    let names = anomaly_names(
         "p0@n0 send l 1 -> ok 0
          p0@n0 send k 2 -> info
          p0@n0 send k 3 -> fail
@@ -518,17 +524,17 @@ fn a_group_need_not_process_what_was_not_acknowledged_or_keys_it_does_not_read()
 }
 
 #[test]
-fn what_a_group_did_not_process_before_a_run_was_cut_off_is_not_held_against_it() {
+fn unfinished_run_does_not_report_unprocessed_messages() {
     let text = "p0@n0 send k 1 -> ok 0
                 p2@n0 poll k:0 -> ok k 0=1
                 p1@n0/g3 assign k -> ok\n";
-    assert_eq!(found(text), ["unprocessed"]);
-    assert_eq!(found(&format!("{text} unfinished")), [""; 0]);
+    assert_eq!(anomaly_names(text), ["unprocessed"]);
+    assert_eq!(anomaly_names(&format!("{text} unfinished")), [""; 0]);
 }
 
 #[test]
-fn crashes_and_assigns_that_ask_nobody_are_no_successes() {
-    let verdict = verdict(
+fn crashes_and_local_assigns_do_not_count_as_successes() {
+    let verdict = check_history(
         "demand availability 0.1
          p0@n0 send k 1 -> info
          p1@n0 crash
@@ -536,47 +542,47 @@ fn crashes_and_assigns_that_ask_nobody_are_no_successes() {
          p2@n0 assign k -> info
          p3@n0 assign k -> info",
     );
-    assert_eq!(names(&verdict), ["never-succeeds", "availability"]);
+    assert_eq!(finding_names(&verdict), ["never-succeeds", "availability"]);
     assert_eq!(verdict.findings[0].count, 2);
     assert_eq!(
         verdict.findings[0].examples[1].text,
-        "assign was tried 2 times and never succeeded, first in op 3, last in op 4, process 3 on n0: \
-         error 0: no answer in 5 s"
+        "all 2 assign attempts failed; the first was op 3 and the last (op 4, process 3 on n0) \
+         ended with error 0: timed out after 5 s"
     );
 }
 
-/// A client that crashed in the middle of a request says nothing about the node.
+/// A client that crashed in the middle of a request says nothing about the node's availability.
 #[test]
-fn availability_counts_those_who_waited_for_the_answer() {
+fn availability_ignores_abandoned_requests() {
     let text = "demand availability 1
          p0@n0 send k 1 -> ok 0
          p0@n0 send k 2 -> abandoned
          p1@n0 poll k:0 -> ok k 0=1";
-    assert_eq!(found(text), [""; 0]);
-    assert_eq!(found(&text.replace("abandoned", "info")), ["availability"]);
+    assert_eq!(anomaly_names(text), [""; 0]);
+    assert_eq!(anomaly_names(&text.replace("abandoned", "info")), ["availability"]);
 }
 
 #[test]
-fn a_run_in_which_nothing_was_seen_is_unknown() {
+fn run_without_observed_messages_is_unknown() {
     for text in ["", "p0@n0 send k 1 -> ok 0\nunfinished", "p0@n0 poll k:0 -> ok"] {
-        let verdict = verdict(text);
-        let unseen = names(&verdict);
-        assert_eq!((unseen, verdict.validity), (vec![], Validity::Unknown), "{text}");
+        let verdict = check_history(text);
+        let names = finding_names(&verdict);
+        assert_eq!((names, verdict.validity), (vec![], Validity::Unknown), "{text}");
     }
 }
 
 #[test]
-fn a_broken_rule_is_told_with_its_line() {
-    let finding = only("n2 breaks late-reply");
-    assert_eq!(finding.examples[0].text, "n2, line 3: it is wrong: oops");
+fn protocol_violation_is_reported_with_its_line() {
+    let finding = single_finding("n2 breaks late-reply");
+    assert_eq!(finding.examples[0].text, "n2, line 3: invalid line: oops");
     assert_eq!(finding.examples[0].at_ns, 7);
     assert_eq!(finding.examples[0].evidence, [0; 0]);
 }
 
 #[test]
-fn offsets_at_the_ends_of_their_range_are_judged_like_others() {
+fn extreme_offsets_are_checked_normally() {
     let max = i64::MAX;
-    let names = found(&format!(
+    let names = anomaly_names(&format!(
         "p0@n0 send k 1 -> ok -5
          p0@n0 send k 2 -> ok {max}
          p1@n0 poll k:-9 -> ok k -5=1 {max}=2",
@@ -584,17 +590,18 @@ fn offsets_at_the_ends_of_their_range_are_judged_like_others() {
     assert_eq!(names, [""; 0]);
 }
 
-/// The findings in requests for one topic, which are separated by `;`. It was created with one partition before them.
-fn found_in_topic(requests: &str) -> Vec<&'static str> {
+/// Returns the anomalies in a `;`-separated list of requests for a topic that was created with one
+/// partition.
+fn topic_anomalies(requests: &str) -> Vec<&'static str> {
     let line = |request: &str| {
         if request.contains("->") { format!("p0@n0 topic t {request}") } else { request.to_owned() }
     };
     let lines: Vec<_> = requests.split(';').map(line).collect();
-    found(&format!("p0@n0 topic t create 1 -> ok\n{}", lines.join("\n")))
+    anomaly_names(&format!("p0@n0 topic t create 1 -> ok\n{}", lines.join("\n")))
 }
 
 #[test]
-fn topic_changes_that_are_undone_or_invented_are_not_linearizable() {
+fn lost_or_invented_topic_changes_are_not_linearizable() {
     for requests in [
         "create 1 -> ok",
         "grow 4 -> ok; grow 3 -> ok",
@@ -604,10 +611,10 @@ fn topic_changes_that_are_undone_or_invented_are_not_linearizable() {
         "delete -> ok +1; delete -> ok",
         "set a=1 -> unknown-topic",
         "set a=1 -> ok; delete -> ok; create 1 -> ok; set b=2 -> ok; configs -> ok a=1 b=2",
-        // A stale read is still a state that the topic had, and never one of the future.
+        // A stale read must return a past state of the topic, never a future or impossible one.
         "fault for 9s; set a=1 -> ok; set b=2 -> ok; configs -> ok b=2",
         "metadata -> ok 4; grow 4 -> ok",
-        // Reads catch up.
+        // Reads must eventually catch up.
         "grow 4 -> ok; 6s later; metadata -> ok 1",
         "delete -> ok; 6s later; configs -> ok",
         "fault of g0 for 9s; set a=1 -> ok; 6s later; configs -> ok",
@@ -615,7 +622,7 @@ fn topic_changes_that_are_undone_or_invented_are_not_linearizable() {
         "delete -> info; create 1 -> ok; create 1 -> ok",
         "create 1 -> ok; delete -> info",
     ] {
-        assert_eq!(found_in_topic(requests), ["nonlinearizable-topic"], "{requests}");
+        assert_eq!(topic_anomalies(requests), ["nonlinearizable-topic"], "{requests}");
     }
 }
 
@@ -631,13 +638,13 @@ fn concurrent_changes_indefinite_outcomes_and_stale_reads_are_linearizable() {
         "grow 4 -> ok; fault for 9s; 12s later; metadata -> ok 1",
         "6s later; metadata -> info",
     ] {
-        assert_eq!(found_in_topic(requests), [""; 0], "{requests}");
+        assert_eq!(topic_anomalies(requests), [""; 0], "{requests}");
     }
 }
 
 #[test]
-fn a_nonlinearizable_topic_names_the_first_response_that_no_order_explains() {
-    let finding = only(
+fn nonlinearizable_topic_report_names_first_inconsistent_response() {
+    let finding = single_finding(
         "p0@n0 topic t create 1 -> ok
          p0@n0 topic u create 1 -> ok
          p0@n0 topic t delete -> ok
@@ -649,9 +656,9 @@ fn a_nonlinearizable_topic_names_the_first_response_that_no_order_explains() {
 }
 
 #[test]
-fn a_search_that_reaches_its_limit_makes_the_verdict_unknown() {
+fn exhausted_linearizability_search_yields_unknown_verdict() {
     let indefinite = "p1@n0 topic t delete -> info\np1@n0 topic t create 1 -> info\n".repeat(12);
-    let verdict = verdict(&format!(
+    let verdict = check_history(&format!(
         "p0@n0 send k 1 -> ok 0
          p0@n0 poll k:0 -> ok k 0=1
          {indefinite}
@@ -661,9 +668,9 @@ fn a_search_that_reaches_its_limit_makes_the_verdict_unknown() {
 }
 
 #[test]
-fn a_zombie_commit_that_takes_effect_counts_whatever_the_response_was() {
+fn applied_zombie_commit_is_reported_regardless_of_response() {
     for outcome in ["ok", "fail", "info"] {
-        let names = found(&format!("p1@n0 zombie commit -> {outcome} took-effect"));
+        let names = anomaly_names(&format!("p1@n0 zombie commit -> {outcome} took-effect"));
         assert_eq!(names, ["zombie-commit"], "{outcome}");
     }
 }

@@ -1,5 +1,6 @@
-//! Random histories of a correct model are valid. With one fault they are invalid, under the right names, or nobody can
-//! notice the fault by a definition that does not rest on the checker.
+//! Property tests of the checker. Random histories of a correct model must be valid. With one
+//! injected fault, the checker must report the right anomalies, unless an independent oracle says
+//! that the fault is unobservable.
 
 mod faults;
 mod model;
@@ -8,19 +9,19 @@ use proptest::prelude::*;
 use straum_check::checker::{Validity, check};
 use straum_check::history::{Action, History, Message, Offset, Outcome};
 
-use crate::simulation::names;
+use crate::simulation::finding_names;
 
-use model::Forget;
+use model::MessageLoss;
 
-fn expect(history: &History, expected: &[&str]) -> Result<(), TestCaseError> {
+fn assert_anomalies(history: &History, expected: &[&str]) -> Result<(), TestCaseError> {
     let verdict = check(history, None);
-    let names = names(&verdict);
+    let names = finding_names(&verdict);
     if expected.is_empty() {
-        prop_assert_eq!(&names, &[""; 0], "nobody can notice: {:#?}", verdict);
+        prop_assert_eq!(&names, &[""; 0], "the fault is unobservable: {:#?}", verdict);
         prop_assert_eq!(verdict.validity, Validity::Valid);
     } else {
-        let fitting = expected.iter().all(|name| names.contains(name));
-        prop_assert!(fitting, "{:?} expected, {:#?}", expected, verdict);
+        let has_expected = expected.iter().all(|name| names.contains(name));
+        prop_assert!(has_expected, "{:?} expected, {:#?}", expected, verdict);
         prop_assert_eq!(verdict.validity, Validity::Invalid);
     }
     for finding in verdict.findings {
@@ -30,14 +31,14 @@ fn expect(history: &History, expected: &[&str]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// The names that must be found when a log forgot a message.
-fn expected_when_forgotten(history: &History, whole: &History, key: u32) -> Vec<&'static str> {
-    let Some((offset, message)) = forgotten(history, whole, key) else { return Vec::new() };
+/// Returns the anomalies that must be reported after a log lost a message.
+fn expected_after_loss(history: &History, baseline: &History, key: u32) -> Vec<&'static str> {
+    let Some((offset, message)) = lost_message(history, baseline, key) else { return Vec::new() };
     let polls = || {
         history.operations.iter().filter_map(|operation| match &operation.action {
             Action::Poll { from, messages } if operation.outcome == Outcome::Ok => {
-                let from = from.iter().find(|(of, _)| *of == key);
-                let response = messages.iter().find(|(of, _)| *of == key);
+                let from = from.iter().find(|(other_key, _)| *other_key == key);
+                let response = messages.iter().find(|(other_key, _)| *other_key == key);
                 from.zip(response).map(|((_, from), (_, response))| (*from, response))
             }
             _ => None,
@@ -45,19 +46,22 @@ fn expected_when_forgotten(history: &History, whole: &History, key: u32) -> Vec<
     };
     let returned = polls().any(|(_, response)| response.contains(&(offset, message.clone())));
     let acknowledged = history.operations.iter().any(|operation| match operation.action {
-        Action::Send { key: of, offset: Some(at), .. } => of == key && at == offset,
+        Action::Send { key: other_key, offset: Some(acked_offset), .. } => {
+            other_key == key && acked_offset == offset
+        }
         _ => false,
     });
-    let past = polls().any(|(_, response)| response.iter().any(|(at, _)| *at > offset));
+    let was_read_past = polls()
+        .any(|(_, response)| response.iter().any(|(other_offset, _)| *other_offset > offset));
     let mut expected = Vec::new();
     if acknowledged && !returned {
-        expected.push(if past { "lost-write" } else { "unseen" });
+        expected.push(if was_read_past { "lost-write" } else { "unseen" });
     }
     let found_empty = history.operations.iter().any(|operation| match &operation.action {
         Action::Poll { from, messages } => {
-            operation.last
+            operation.is_final
                 && operation.outcome == Outcome::Ok
-                && from.iter().any(|(of, from)| *of == key && *from <= offset)
+                && from.iter().any(|(other_key, from)| *other_key == key && *from <= offset)
                 && messages.iter().all(|(_, response)| response.is_empty())
         }
         _ => false,
@@ -67,7 +71,7 @@ fn expected_when_forgotten(history: &History, whole: &History, key: u32) -> Vec<
     }
     for (from, response) in polls().filter(|_| returned || acknowledged) {
         let first = response[0].0;
-        let missing = response.iter().all(|(at, _)| *at != offset);
+        let missing = response.iter().all(|(other_offset, _)| *other_offset != offset);
         if from <= offset && offset < first {
             expected.push("poll-skip");
         } else if missing && first < offset && offset < response.last().unwrap().0 {
@@ -77,20 +81,21 @@ fn expected_when_forgotten(history: &History, whole: &History, key: u32) -> Vec<
     expected
 }
 
-/// The message that the log forgot: the only one that is read at the end of the whole run but not here.
-fn forgotten(history: &History, whole: &History, key: u32) -> Option<(Offset, Message)> {
-    let last = |history: &History| -> Vec<(Offset, Message)> {
-        let polls = history.operations.iter().filter(|operation| operation.last);
+/// Returns the lost message: the only one that the final polls read in `baseline` but not in
+/// `history`.
+fn lost_message(history: &History, baseline: &History, key: u32) -> Option<(Offset, Message)> {
+    let final_reads = |history: &History| -> Vec<(Offset, Message)> {
+        let polls = history.operations.iter().filter(|operation| operation.is_final);
         let polls = polls.filter(|operation| operation.group.is_none());
         let responses = polls.filter_map(|operation| match &operation.action {
             Action::Poll { messages, .. } => Some(messages.clone()),
             _ => None,
         });
-        let responses = responses.flatten().filter(|(of, _)| *of == key);
+        let responses = responses.flatten().filter(|(other_key, _)| *other_key == key);
         responses.flat_map(|(_, response)| response).collect()
     };
-    let here = last(history);
-    last(whole).into_iter().find(|message| !here.contains(message))
+    let remaining = final_reads(history);
+    final_reads(baseline).into_iter().find(|message| !remaining.contains(message))
 }
 
 proptest! {
@@ -101,34 +106,34 @@ proptest! {
     })]
 
     #[test]
-    fn a_correct_history_is_valid(steps in model::steps()) {
-        expect(&model::run(&steps, None), &[])?;
+    fn correct_history_is_valid(steps in model::steps_strategy()) {
+        assert_anomalies(&model::generate_history(&steps, None), &[])?;
     }
 
     #[test]
-    fn one_fault_is_found_unless_it_is_invisible(
-        steps in model::steps(),
-        fault in faults::fault(),
+    fn observable_fault_is_detected(
+        steps in model::steps_strategy(),
+        fault in faults::fault_strategy(),
     ) {
-        let mut history = model::run(&steps, None);
-        let expected = faults::falsify(&mut history, &fault);
+        let mut history = model::generate_history(&steps, None);
+        let expected = faults::inject(&mut history, &fault);
         prop_assume!(expected.is_some());
-        expect(&history, &expected.unwrap())?;
+        assert_anomalies(&history, &expected.unwrap())?;
     }
 
     #[test]
-    fn a_message_that_a_log_forgets_is_missed_unless_it_is_invisible(
-        steps in model::steps(),
+    fn observable_message_loss_is_detected(
+        steps in model::steps_strategy(),
         at in any::<prop::sample::Index>(),
         key in 0..4_u32,
-        which in 0..50_usize,
+        message_index in 0..50_usize,
     ) {
-        let at = at.index(steps.len() + 1);
-        let history = model::run(&steps, Some(Forget { at, key, which }));
-        // The group may have committed an offset that it could not read later.
-        let mut names = names(&check(&history, None));
+        let step_index = at.index(steps.len() + 1);
+        let history = model::generate_history(&steps, Some(MessageLoss { step_index, key, message_index }));
+        // The group may have committed an offset that it could no longer read afterwards.
+        let mut names = finding_names(&check(&history, None));
         names.retain(|name| *name != "unprocessed");
-        let mut expected = expected_when_forgotten(&history, &model::run(&steps, None), key);
+        let mut expected = expected_after_loss(&history, &model::generate_history(&steps, None), key);
         expected.sort_unstable();
         expected.dedup();
         names.sort_unstable();

@@ -1,17 +1,18 @@
-//! Tests of the judge: of its parts and its programs.
+//! Integration tests of the checker library and its binaries.
 
-#![allow(clippy::panic, clippy::unwrap_used, reason = "a test may fail")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod broker_machine;
 mod checker_histories;
 mod checker_property;
-mod endings;
+mod cli;
 #[path = "../faulty_node/mod.rs"]
 mod faulty_node;
+mod injected_bugs;
 mod measure;
-mod odd_nodes;
-mod planted_bugs;
+mod misbehaving_nodes;
+#[cfg(target_os = "linux")]
+mod process_cleanup;
 mod processes;
-mod program;
 mod report;
 mod simulation;

@@ -1,6 +1,6 @@
-//! Measurements of histories of a few lines.
+//! Tests of the latency, rate and lag measurements on short histories.
 
-use straum_check::history::{Action, Error, History, Message, Operation, Outcome};
+use straum_check::history::{Action, History, Message, Operation, OperationError, Outcome};
 use straum_check::measure::{Measurements, OperationKind, OutcomeCounts, measure};
 use straum_check::time::{MILLISECOND, Nanos};
 
@@ -10,12 +10,12 @@ fn operation(invoked_ms: Nanos, completed_ms: Nanos, action: Action) -> Operatio
         node: 0,
         group: None,
         generation: None,
-        own_epoch: false,
+        uses_member_epoch: false,
         sequence: None,
         transaction: None,
         copy_of: None,
-        committed: false,
-        last: false,
+        read_committed: false,
+        is_final: false,
         invoked_ns: invoked_ms * MILLISECOND,
         completed_ns: completed_ms * MILLISECOND,
         outcome: Outcome::Ok,
@@ -37,21 +37,21 @@ fn assign(from_beginning: bool) -> Action {
 }
 
 fn timed_out(mut operation: Operation) -> Operation {
-    operation.outcome = Outcome::Info(Error { code: 0, text: "no answer".to_owned() });
+    operation.outcome = Outcome::Info(OperationError { code: 0, text: "timed out".to_owned() });
     operation
 }
 
-fn measured(operations: Vec<Operation>) -> Measurements {
+fn measure_operations(operations: Vec<Operation>) -> Measurements {
     measure(&History { keys: vec!["a".to_owned()], operations, ..History::default() })
 }
 
 fn worst_lag_ms(operations: Vec<Operation>) -> Option<f64> {
-    measured(operations).worst_lag.map(|lag| lag.lag_ms)
+    measure_operations(operations).worst_lag.map(|lag| lag.lag_ms)
 }
 
 #[test]
-fn without_operations_there_is_nothing_to_tell() {
-    let measurements = measured(vec![]);
+fn empty_history_has_no_measurements() {
+    let measurements = measure_operations(vec![]);
     assert_eq!(measurements.ok_fraction, None);
     assert!(measurements.latencies.is_empty());
     assert_eq!(measurements.worst_lag, None);
@@ -59,12 +59,13 @@ fn without_operations_there_is_nothing_to_tell() {
 }
 
 #[test]
-fn what_asks_no_node_counts_for_itself_only() {
-    let mut refused = operation(1, 2, send(0));
-    refused.outcome = Outcome::Fail(Error { code: 11, text: "not now".to_owned() });
-    let measurements = measured(vec![
+fn local_operations_are_excluded_from_totals() {
+    let mut rejected = operation(1, 2, send(0));
+    rejected.outcome =
+        Outcome::Fail(OperationError { code: 11, text: "temporarily unavailable".to_owned() });
+    let measurements = measure_operations(vec![
         operation(0, 1, send(0)),
-        refused,
+        rejected,
         timed_out(operation(2, 5_002, poll(0, &[]))),
         operation(3, 3, Action::Crash),
         operation(3, 3, assign(true)),
@@ -88,24 +89,24 @@ fn what_asks_no_node_counts_for_itself_only() {
 }
 
 #[test]
-fn percentiles_are_measured_values_of_good_answers() {
+fn percentiles_are_exact_samples_of_successful_operations() {
     let mut operations: Vec<Operation> =
-        (1..=200).map(|took| operation(0, took, send(0))).collect();
+        (1..=200).map(|latency_ms| operation(0, latency_ms, send(0))).collect();
     operations.push(timed_out(operation(0, 5_000, send(0))));
-    let latency = measured(operations).latencies[&OperationKind::Send];
+    let latency = measure_operations(operations).latencies[&OperationKind::Send];
     assert_eq!(latency.count, 200);
-    let told = [latency.p50_ms, latency.p95_ms, latency.p99_ms, latency.max_ms];
-    assert_eq!(told.map(Some), [100.0, 190.0, 198.0, 200.0].map(Some));
+    let percentiles = [latency.p50_ms, latency.p95_ms, latency.p99_ms, latency.max_ms];
+    assert_eq!(percentiles.map(Some), [100.0, 190.0, 198.0, 200.0].map(Some));
 }
 
 #[test]
-fn a_poll_that_sees_the_last_message_has_no_lag() {
+fn caught_up_poll_has_no_lag() {
     assert_eq!(worst_lag_ms(vec![operation(0, 1, send(0)), operation(2, 3, poll(0, &[0]))]), None);
 }
 
-/// The example in the definition of Jepsen's `realtime-lag`.
+/// The example from the definition of Jepsen's `realtime-lag`.
 #[test]
-fn lag_counts_from_the_acknowledgement_to_the_request() {
+fn lag_runs_from_acknowledgment_to_poll_invocation() {
     let lag_ms = worst_lag_ms(vec![
         operation(0, 1, send(0)),
         operation(1, 2, poll(0, &[0])),
@@ -116,7 +117,7 @@ fn lag_counts_from_the_acknowledgement_to_the_request() {
 }
 
 #[test]
-fn what_another_poll_saw_is_known_too() {
+fn message_seen_by_another_poll_counts_toward_lag() {
     let lag_ms = worst_lag_ms(vec![
         timed_out(operation(0, 5_000, send(3))),
         operation(1, 2, poll(3, &[3])),
@@ -126,7 +127,7 @@ fn what_another_poll_saw_is_known_too() {
 }
 
 #[test]
-fn an_unknown_send_and_one_acknowledged_after_the_request_make_no_lag() {
+fn indefinite_and_concurrent_sends_cause_no_lag() {
     let lag_ms = worst_lag_ms(vec![
         timed_out(operation(0, 1, send(0))),
         operation(2, 9, send(1)),
@@ -136,7 +137,7 @@ fn an_unknown_send_and_one_acknowledged_after_the_request_make_no_lag() {
 }
 
 #[test]
-fn lag_counts_from_the_first_of_several_later_offsets() {
+fn lag_runs_from_earliest_unread_message() {
     let lag_ms = worst_lag_ms(vec![
         operation(0, 1, send(0)),
         operation(0, 4, send(1)),
@@ -147,7 +148,7 @@ fn lag_counts_from_the_first_of_several_later_offsets() {
 }
 
 #[test]
-fn a_poll_that_gets_the_first_messages_has_yet_to_catch_up() {
+fn poll_that_is_catching_up_has_no_lag() {
     let sends = || vec![operation(0, 1, send(0)), operation(0, 2, send(1))];
     let polled = |offsets: &[i64]| [sends(), vec![operation(12, 13, poll(0, offsets))]].concat();
     assert_eq!(worst_lag_ms(polled(&[0])), None);
@@ -155,18 +156,18 @@ fn a_poll_that_gets_the_first_messages_has_yet_to_catch_up() {
 }
 
 #[test]
-fn final_polls_start_over_and_do_not_lag() {
-    let mut last = operation(1_000, 1_001, poll(0, &[0]));
-    last.last = true;
-    let operations = vec![operation(0, 1, send(0)), operation(1, 2, send(1)), last];
+fn final_polls_are_excluded_from_lag() {
+    let mut final_poll = operation(1_000, 1_001, poll(0, &[0]));
+    final_poll.is_final = true;
+    let operations = vec![operation(0, 1, send(0)), operation(1, 2, send(1)), final_poll];
     assert_eq!(worst_lag_ms(operations), None);
 }
 
 #[test]
-fn a_series_has_every_operation_once_and_no_more_than_200_elements() {
+fn series_counts_each_operation_once_in_at_most_200_buckets() {
     let operations: Vec<Operation> =
         (0..1_000).map(|i| operation(i * 61, i * 61 + 5, send(0))).collect();
-    let series = measured(operations).series;
+    let series = measure_operations(operations).series;
     assert_eq!(series.bucket_ms, 500);
     assert_eq!(series.worst_lag_ms.len(), 121);
     let whole: f64 = series.rates.ok_per_s[..120].iter().map(|rate| rate * 0.5).sum();
@@ -176,12 +177,15 @@ fn a_series_has_every_operation_once_and_no_more_than_200_elements() {
 }
 
 #[test]
-fn the_final_polls_are_no_part_of_a_rate() {
-    let mut last = operation(1_500, 1_501, poll(0, &[0]));
-    last.last = true;
-    let measurements =
-        measured(vec![operation(0, 1, send(0)), operation(1, 2, assign(true)), last]);
-    assert_eq!(measurements.all_operations.sum(), 2);
+fn final_polls_are_excluded_from_rates() {
+    let mut final_poll = operation(1_500, 1_501, poll(0, &[0]));
+    final_poll.is_final = true;
+    let measurements = measure_operations(vec![
+        operation(0, 1, send(0)),
+        operation(1, 2, assign(true)),
+        final_poll,
+    ]);
+    assert_eq!(measurements.all_operations.total(), 2);
     assert_eq!(measurements.workload_operations, 1);
     let series = measurements.series;
     assert_eq!(series.rates.ok_per_s.iter().filter(|rate| **rate > 0.0).count(), 1);
@@ -189,8 +193,9 @@ fn the_final_polls_are_no_part_of_a_rate() {
 }
 
 #[test]
-fn a_span_without_answers_has_no_latency() {
-    let series = measured(vec![operation(0, 1, send(0)), operation(1_900, 2_000, send(1))]).series;
+fn bucket_without_replies_has_no_latency() {
+    let series =
+        measure_operations(vec![operation(0, 1, send(0)), operation(1_900, 2_000, send(1))]).series;
     let latencies = &series.latencies[&OperationKind::Send].p50_ms;
     assert_eq!(latencies.iter().flatten().count(), 2);
     assert!(latencies.len() > 100);

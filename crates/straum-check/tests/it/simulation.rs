@@ -1,19 +1,19 @@
-//! Runs of the faulty node on a virtual clock.
+//! Helpers that run the faulty node on a virtual clock.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use straum_check::checker::{Verdict, check};
-use straum_check::cluster::simulated::{Node, Simulated};
-use straum_check::network::{Distribution, NetworkSettings};
-use straum_check::run::{Observer, Recording, Settings, run};
+use straum_check::cluster::simulated::{Node, SimulatedCluster};
+use straum_check::network::{LatencyDistribution, NetworkSettings};
+use straum_check::run::{RunObserver, RunRecording, Settings, run};
 use straum_check::time::{MILLISECOND, Nanos, SECOND};
 
-use crate::faulty_node::bugs::Planted;
-use crate::faulty_node::node::{FaultyNode, Storage};
+use crate::faulty_node::bugs::BugSpec;
+use crate::faulty_node::node::{FaultyNode, StorageMode};
 
-/// Settings of a run with one node, a few hundred operations and no faults.
-pub(crate) fn settings(seed: u64) -> Settings {
+/// Returns settings for a run with one node, a few hundred operations and no faults.
+pub(crate) fn default_settings(seed: u64) -> Settings {
     Settings {
         node_count: 1,
         concurrency: 4,
@@ -21,7 +21,7 @@ pub(crate) fn settings(seed: u64) -> Settings {
         rate: 100.0,
         network: NetworkSettings {
             latency: 0,
-            distribution: Distribution::Constant,
+            distribution: LatencyDistribution::Constant,
             loss: 0.0,
             duplication: 0.0,
             trace_limit: 0,
@@ -34,43 +34,43 @@ pub(crate) fn settings(seed: u64) -> Settings {
     }
 }
 
-/// Sets an exponential latency.
-pub(crate) fn latency(settings: &mut Settings, mean_ms: u64) {
+/// Sets an exponentially distributed network latency.
+pub(crate) fn set_latency(settings: &mut Settings, mean_ms: u64) {
     settings.network.latency = mean_ms * MILLISECOND;
-    settings.network.distribution = Distribution::Exponential;
+    settings.network.distribution = LatencyDistribution::Exponential;
 }
 
-/// Runs faulty nodes. A node that exits ends the run, as a process does.
-pub(crate) fn simulate(settings: &Settings, storage: Storage, bugs: &[&str]) -> Recording {
-    let bugs: Vec<Planted> = bugs.iter().map(|bug| bug.parse().unwrap()).collect();
+/// Runs a cluster of faulty nodes. As with real processes, the run ends if a node exits.
+pub(crate) fn simulate(settings: &Settings, storage: StorageMode, bugs: &[&str]) -> RunRecording {
+    let bugs: Vec<BugSpec> = bugs.iter().map(|bug| bug.parse().unwrap()).collect();
     let exited = Rc::new(Cell::new(false));
     let shared = Rc::clone(&exited);
-    let mut cluster = Simulated::new(settings.node_count, move |_| {
+    let mut cluster = SimulatedCluster::new(settings.node_count, move |_| {
         let node = FaultyNode::new(storage, bugs.clone());
-        Box::new(Adapter { node, exited: Rc::clone(&shared) })
+        Box::new(NodeAdapter { node, exited: Rc::clone(&shared) })
     });
-    run(settings, &mut cluster, &mut StopAtExit(exited)).unwrap()
+    run(settings, &mut cluster, &mut StopOnExitObserver(exited)).unwrap()
 }
 
 /// Checks the history of a recording.
-pub(crate) fn verdict(recording: &Recording) -> Verdict {
+pub(crate) fn check_recording(recording: &RunRecording) -> Verdict {
     check(&recording.history, None)
 }
 
-/// The names of the findings, in their order.
-pub(crate) fn names(verdict: &Verdict) -> Vec<&'static str> {
+/// Returns the names of the findings, in order.
+pub(crate) fn finding_names(verdict: &Verdict) -> Vec<&'static str> {
     verdict.findings.iter().map(|finding| finding.name).collect()
 }
 
-struct Adapter {
+struct NodeAdapter {
     node: FaultyNode,
     exited: Rc<Cell<bool>>,
 }
 
-impl Node for Adapter {
+impl Node for NodeAdapter {
     fn receive(&mut self, now: Nanos, line: &[u8], out: &mut Vec<Vec<u8>>) {
         self.node.receive(now, line, out);
-        self.exited.set(self.exited.get() || self.node.exit().is_some());
+        self.exited.set(self.exited.get() || self.node.exit_reason().is_some());
     }
 
     fn next_timer(&self) -> Option<Nanos> {
@@ -82,10 +82,10 @@ impl Node for Adapter {
     }
 }
 
-struct StopAtExit(Rc<Cell<bool>>);
+struct StopOnExitObserver(Rc<Cell<bool>>);
 
-impl Observer for StopAtExit {
-    fn stop(&mut self) -> bool {
+impl RunObserver for StopOnExitObserver {
+    fn should_stop(&mut self) -> bool {
         self.0.get()
     }
 }

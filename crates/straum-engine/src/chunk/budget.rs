@@ -1,109 +1,114 @@
-//! The number of bytes that may still be read, by a request and of one log.
+//! Byte budgets for reads, per request and per log.
 
-/// The number of bytes that a request may still read, over all its logs.
+/// The number of bytes that a request may still read, across all of its logs.
 ///
-/// A record costs its own bytes and those that its reader adds to it. Only the first record of all may cost more than
-/// is left; nothing is left after it.
+/// Each payload costs its size plus a fixed overhead. Only the very first payload may exceed the
+/// budget, and doing so exhausts it.
 #[derive(Clone, Debug)]
-pub struct Budget {
-    left_bytes: u64,
+pub struct ReadBudget {
+    remaining_bytes: u64,
     overhead_bytes: u64,
     /// Whether nothing has been read yet.
-    is_untouched: bool,
+    is_unused: bool,
 }
 
-impl Budget {
-    /// A budget of `max_bytes`, for a reader that adds `overhead_bytes` to each record.
+impl ReadBudget {
+    /// Creates a budget of `max_bytes` that charges `overhead_bytes` extra for each payload.
     pub fn new(max_bytes: u64, overhead_bytes: u64) -> Self {
-        Self { left_bytes: max_bytes, overhead_bytes, is_untouched: true }
+        Self { remaining_bytes: max_bytes, overhead_bytes, is_unused: true }
     }
 
-    /// The bytes that are left.
-    pub fn left_bytes(&self) -> u64 {
-        self.left_bytes
+    /// Returns the remaining budget.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.remaining_bytes
     }
 
-    /// The part of the budget that one log may use.
+    /// Returns the share of the budget that one log may use.
     pub(crate) fn for_log(&self, max_bytes: u64) -> LogBudget {
         LogBudget {
-            left_bytes: self.left_bytes.min(max_bytes),
+            remaining_bytes: self.remaining_bytes.min(max_bytes),
             spent_bytes: 0,
             overhead_bytes: self.overhead_bytes,
-            first: self.is_untouched,
+            allows_oversized: self.is_unused,
         }
     }
 
-    /// Takes bytes that were read off the budget.
+    /// Deducts bytes that were read.
     pub(crate) fn spend(&mut self, bytes: u64) {
-        self.left_bytes = self.left_bytes.saturating_sub(bytes);
-        self.is_untouched = false;
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
+        self.is_unused = false;
     }
 }
 
-/// The number of bytes that may still be read of one log.
+/// The number of bytes that may still be read from one log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogBudget {
-    /// 0 once a record was not allowed.
-    left_bytes: u64,
-    /// The cost of all records that were allowed.
+    /// Drops to 0 as soon as a payload does not fit.
+    remaining_bytes: u64,
+    /// The total cost of the admitted payloads.
     spent_bytes: u64,
     overhead_bytes: u64,
-    /// Whether the next record is allowed whatever it costs.
-    first: bool,
+    /// Whether the next payload is admitted regardless of its cost.
+    allows_oversized: bool,
 }
 
 impl LogBudget {
-    /// A budget that allows all records.
+    /// Creates a budget that admits every payload.
     pub(crate) fn unlimited() -> Self {
-        Self { left_bytes: u64::MAX, spent_bytes: 0, overhead_bytes: 0, first: true }
+        Self {
+            remaining_bytes: u64::MAX,
+            spent_bytes: 0,
+            overhead_bytes: 0,
+            allows_oversized: true,
+        }
     }
 
     #[cfg(test)]
-    pub(crate) fn with_first(max_bytes: u64, overhead_bytes: u64) -> Self {
-        Self { left_bytes: max_bytes, spent_bytes: 0, overhead_bytes, first: true }
+    pub(crate) fn lenient(max_bytes: u64, overhead_bytes: u64) -> Self {
+        Self { remaining_bytes: max_bytes, spent_bytes: 0, overhead_bytes, allows_oversized: true }
     }
 
     #[cfg(test)]
     pub(crate) fn strict(max_bytes: u64, overhead_bytes: u64) -> Self {
-        Self { left_bytes: max_bytes, spent_bytes: 0, overhead_bytes, first: false }
+        Self { remaining_bytes: max_bytes, spent_bytes: 0, overhead_bytes, allows_oversized: false }
     }
 
-    pub(crate) fn left_bytes(&self) -> u64 {
-        self.left_bytes
+    pub(crate) fn remaining_bytes(&self) -> u64 {
+        self.remaining_bytes
     }
 
     pub(crate) fn spent_bytes(&self) -> u64 {
         self.spent_bytes
     }
 
-    /// The largest cost of this many records and bytes, as far as the budget allows it.
-    pub(crate) fn at_most(&self, records: u64, bytes: u64) -> u64 {
-        self.left_bytes.min(bytes.saturating_add(records.saturating_mul(self.overhead_bytes)))
+    /// Returns the cost of `payloads` payloads that total `bytes`, capped at the remaining budget.
+    pub(crate) fn capped_cost(&self, payloads: u64, bytes: u64) -> u64 {
+        self.remaining_bytes.min(bytes.saturating_add(payloads.saturating_mul(self.overhead_bytes)))
     }
 
-    /// Whether no record is allowed any more, however small.
-    pub(crate) fn is_spent(&self) -> bool {
-        !self.first && self.left_bytes < self.overhead_bytes.max(1)
+    /// Returns whether no further payload fits, however small.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        !self.allows_oversized && self.remaining_bytes < self.overhead_bytes.max(1)
     }
 
-    /// Pays for a record, if the budget allows it. If not, nothing is allowed any more.
-    pub(crate) fn take(&mut self, bytes: u64) -> bool {
+    /// Charges for one payload if it fits. Otherwise, exhausts the budget and returns `false`.
+    pub(crate) fn try_charge(&mut self, bytes: u64) -> bool {
         let cost = bytes + self.overhead_bytes;
-        let allowed = cost <= self.left_bytes || self.first;
-        self.first = false;
-        self.left_bytes = if allowed { self.left_bytes.saturating_sub(cost) } else { 0 };
+        let allowed = cost <= self.remaining_bytes || self.allows_oversized;
+        self.allows_oversized = false;
+        self.remaining_bytes = if allowed { self.remaining_bytes.saturating_sub(cost) } else { 0 };
         self.spent_bytes += if allowed { cost } else { 0 };
         allowed
     }
 
-    /// Pays for several records, if the budget allows all of them.
-    pub(crate) fn takes_all(&mut self, records: u64, bytes: u64) -> bool {
-        let cost = bytes + records * self.overhead_bytes;
-        if cost > self.left_bytes || records == 0 {
+    /// Charges for several payloads if all of them fit.
+    pub(crate) fn try_charge_all(&mut self, payloads: u64, bytes: u64) -> bool {
+        let cost = bytes + payloads * self.overhead_bytes;
+        if cost > self.remaining_bytes || payloads == 0 {
             return false;
         }
-        self.first = false;
-        self.left_bytes -= cost;
+        self.allows_oversized = false;
+        self.remaining_bytes -= cost;
         self.spent_bytes += cost;
         true
     }

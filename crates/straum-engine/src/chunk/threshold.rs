@@ -1,31 +1,32 @@
-//! The condition that ends a search for a record, and the record.
+//! The stop condition and the result of a payload search.
 
 use crate::offset::Offset;
 
-/// A record that a search has found.
+/// The payload that a search found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FoundRecord {
-    /// The first offset of the record.
+pub struct PayloadMatch {
+    /// The payload's first offset.
     pub offset: Offset,
-    /// The time of the record, in milliseconds since 1970.
+    /// The payload's timestamp, in Unix milliseconds.
     pub time_ms: u64,
 }
 
-/// A search ends at the first record that reaches this.
+/// A search condition. The search stops at the first payload that satisfies it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Threshold {
-    /// The record's time is at least this, in milliseconds since 1970.
+pub(crate) enum SearchThreshold {
+    /// The payload's timestamp is at least this value, in Unix milliseconds.
     Time(u64),
-    /// The record and all before it have more bytes than this.
-    BytesThrough(u64),
+    /// The log's size up to and including the payload exceeds this many bytes.
+    CumulativeBytes(u64),
 }
 
-impl Threshold {
-    /// Whether a record reaches this. `bytes_through` is the size of all records of the log up to and with it.
-    pub(crate) fn is_reached(self, bytes_through: u64, time_ms: u64) -> bool {
+impl SearchThreshold {
+    /// Returns whether a payload reaches the threshold. `cumulative_bytes` is the log's size up to
+    /// and including that payload.
+    pub(crate) fn is_reached(self, cumulative_bytes: u64, time_ms: u64) -> bool {
         match self {
-            Self::Time(wanted_ms) => time_ms >= wanted_ms,
-            Self::BytesThrough(bytes) => bytes_through > bytes,
+            Self::Time(min_time_ms) => time_ms >= min_time_ms,
+            Self::CumulativeBytes(bytes) => cumulative_bytes > bytes,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The reserved names of the logs of partitions.
+//! Reserved log names for topic partitions.
 //!
 //! ```text
 //! name     = "\0" topic-id partition hidden?
@@ -6,11 +6,13 @@
 //! hidden   = "\0" any text
 //! ```
 //!
-//! The partition is decimal, without leading zeros. So each partition has exactly one name, with one `\0`.
+//! The partition is written in decimal without leading zeros, so each partition has exactly one
+//! name, and that name contains exactly one `\0`.
 
 const ID_DIGITS: usize = 22;
 
-/// The name of the log of a topic's partition: 24 bytes, and one more for each further digit of the partition.
+/// Returns the log name of a topic partition. It is 24 bytes long, plus one byte for each
+/// additional digit of the partition number.
 pub fn partition_log(topic_id: u128, partition: u32) -> String {
     let mut log = String::with_capacity(1 + ID_DIGITS + 6);
     log.push('\0');
@@ -19,25 +21,27 @@ pub fn partition_log(topic_id: u128, partition: u32) -> String {
     log + &partition.to_string()
 }
 
-/// The inverse of [`partition_log`]. None for any other name, including those of a partition's hidden logs.
+/// Parses a name produced by [`partition_log`]. Returns `None` for any other name, including those
+/// of hidden logs.
 pub fn split_partition_log(log: &str) -> Option<(u128, u32)> {
-    let (partition, hidden) = parse(log)?;
+    let (partition, hidden) = parse_partition_log_name(log)?;
     hidden.is_empty().then_some(partition)
 }
 
-/// The topic id and the partition that own a log: the partition's own log, or one of its hidden logs.
+/// Returns the topic id and partition that own a log, which may be the partition's main log or a
+/// hidden log.
 #[inline]
-pub(crate) fn owner(log: &str) -> Option<(u128, u32)> {
-    parse(log).map(|(partition, _)| partition)
+pub(crate) fn owning_partition(log: &str) -> Option<(u128, u32)> {
+    parse_partition_log_name(log).map(|(partition, _)| partition)
 }
 
 #[inline]
-fn parse(log: &str) -> Option<((u128, u32), &[u8])> {
+fn parse_partition_log_name(log: &str) -> Option<((u128, u32), &[u8])> {
     let (id, rest) = log.as_bytes().strip_prefix(b"\0")?.split_first_chunk::<ID_DIGITS>()?;
     let (number, hidden) =
         rest.split_at(rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len()));
     let digit = |byte: &u8, base: u8| Some(byte.wrapping_sub(b'0')).filter(|digit| *digit < base);
-    digit(&id[0], 4)?; // 22 digits have four bits more than an id.
+    digit(&id[0], 4)?; // 22 digits hold four more bits than an id.
     let id = id.iter().try_fold(0, |id, byte| Some(id << 6 | u128::from(digit(byte, 64)?)))?;
     if matches!(number, [] | [b'0', _, ..]) {
         return None;
@@ -51,7 +55,7 @@ fn parse(log: &str) -> Option<((u128, u32), &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{ABORTED, COPIES};
+    use crate::command::{ABORTED_INDEX_SUFFIX, COMPACTED_PREFIX};
 
     #[test]
     fn names_round_trip_and_hidden_logs_have_the_same_owner() {
@@ -59,9 +63,11 @@ mod tests {
             for partition in [0, 9, 10, 10_000, u32::MAX] {
                 let log = partition_log(id, partition);
                 assert_eq!(split_partition_log(&log), Some((id, partition)));
-                for hidden in [format!("{log}{ABORTED}"), format!("{log}{COPIES}1")] {
+                for hidden in
+                    [format!("{log}{ABORTED_INDEX_SUFFIX}"), format!("{log}{COMPACTED_PREFIX}1")]
+                {
                     assert_eq!(split_partition_log(&hidden), None);
-                    assert_eq!(owner(&hidden), Some((id, partition)));
+                    assert_eq!(owning_partition(&hidden), Some((id, partition)));
                 }
             }
         }
@@ -76,7 +82,7 @@ mod tests {
         let ids = [format!("\x004{zeros}1"), format!("\0{zeros}p1"), format!("\0{zeros}é1")];
         let others = [String::new(), "\0".into(), "\0k".into(), format!("0{zeros}01")];
         for log in partitions.iter().chain(&ids).chain(&others) {
-            assert_eq!(owner(log), None, "{log:?}");
+            assert_eq!(owning_partition(log), None, "{log:?}");
         }
     }
 }

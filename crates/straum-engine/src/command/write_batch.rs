@@ -4,15 +4,16 @@
 //! write-batch = (9 conditions (register version){conditions} commands)? command{commands}
 //! ```
 //!
-//! A write batch without conditions is just its commands: nothing depends on where it ends.
+//! A write batch without conditions is encoded as just its commands, because its boundaries do not
+//! affect the outcome.
 
 use ::bytes::Bytes;
 
-use super::bytes::{CONDITIONS, command_bytes, name, put_command, take_command};
-use super::limits::check;
+use super::encoding::{CONDITIONS, encoded_len, put_command, read_command, read_name};
+use super::validation::validate_command;
 use super::{Append, Command, MAX_NAME_BYTES, RegisterVersion};
 use crate::bytes::{ByteReader, put_bytes, put_varint};
-use crate::errors::Refused;
+use crate::errors::Rejection;
 
 /// A precondition of a [`WriteBatch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,48 +24,57 @@ pub struct Condition {
     pub version: RegisterVersion,
 }
 
-/// Commands that commit together, with the conditions under which they run.
+/// Commands that are applied atomically, and the conditions under which they are applied.
 ///
-/// The conditions are evaluated when the batch is applied, before its first command. If one fails, no command runs, and
-/// the outcome of each is [`Outcome::Conflict`](super::Outcome::Conflict). Otherwise all run in order, each with its own
-/// outcome.
+/// The conditions are evaluated before the first command. If any fails, no command runs and every
+/// outcome is [`Outcome::Conflict`](super::Outcome::Conflict). Otherwise the commands run in order,
+/// each with its own outcome.
 ///
-/// Building a batch cannot fail. If a command or a condition is beyond the limits, writing the batch fails with
-/// [`Refused`].
+/// Building a write batch never fails. If a command or a condition violates a limit, writing it
+/// fails with a [`Rejection`].
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     conditions: Vec<Condition>,
-    /// The commands. Appends whose payloads are in `payloads` are encoded with an empty one.
+    /// The encoded commands. An append whose payload is in `payloads` is encoded with an empty
+    /// payload.
     encoded: Vec<u8>,
     /// Payloads held by reference, each with the index of its command, in order.
     payloads: Vec<(usize, Bytes)>,
     len: usize,
     max_bytes: Option<usize>,
-    names_registers: bool,
-    /// The first violation of a limit. Commands that violate one are not encoded.
-    refused: Option<Refused>,
+    has_register_commands: bool,
+    /// The first limit violation. Commands that violate a limit are not encoded.
+    rejection: Option<Rejection>,
 }
 
 impl WriteBatch {
-    /// An empty batch that is refused, and stops growing, if the commands pushed to it exceed `max_bytes` when encoded.
+    /// Creates an empty write batch with a limit on the encoded size of its commands. Once the
+    /// limit is exceeded, the write batch stops growing and will be rejected.
     pub fn with_limit(max_bytes: usize) -> Self {
         Self { max_bytes: Some(max_bytes), ..Self::default() }
     }
 
     /// Adds the condition that a register has this version, or does not exist if the version is 0.
-    pub fn require(&mut self, register: &str, version: RegisterVersion) {
-        self.admit(Refused::at_most("name", register.len(), MAX_NAME_BYTES));
+    pub fn require_version(&mut self, register: &str, version: RegisterVersion) {
+        self.record_validation_result(Rejection::check_size(
+            "name",
+            register.len(),
+            MAX_NAME_BYTES,
+        ));
         self.conditions.push(Condition { register: register.into(), version });
     }
 
-    /// Adds a command, and copies all that it borrows.
+    /// Adds a command, copying all data that it borrows.
     pub fn push(&mut self, command: &Command<'_>) {
-        let bytes = command_bytes(command);
-        let fits =
-            |max_bytes| Refused::at_most("write batch", self.encoded.len() + bytes, max_bytes);
-        if self.admit(check(command).and(self.max_bytes.map_or(Ok(()), fits))) {
-            self.encoded.reserve(bytes);
-            self.names_registers |= command.register().is_some();
+        let size_bytes = encoded_len(command);
+        let check_limit = |max_bytes| {
+            Rejection::check_size("write batch", self.encoded.len() + size_bytes, max_bytes)
+        };
+        if self.record_validation_result(
+            validate_command(command).and(self.max_bytes.map_or(Ok(()), check_limit)),
+        ) {
+            self.encoded.reserve(size_bytes);
+            self.has_register_commands |= command.target_register().is_some();
             put_command(command, &mut self.encoded);
         }
         self.len += 1;
@@ -73,10 +83,13 @@ impl WriteBatch {
     /// Adds an append of `payload` without copying it.
     ///
     /// # Panics
-    /// If `append.record` is not empty.
+    /// Panics if `append.payload` is not empty.
     pub fn push_append(&mut self, append: &Append<'_>, payload: Bytes) {
-        assert!(append.record.is_empty(), "the payload takes the place of the record");
-        if self.admit(check(&Command::Append(Append { record: &payload, ..*append }))) {
+        assert!(append.payload.is_empty(), "`append.payload` must be empty");
+        if self.record_validation_result(validate_command(&Command::Append(Append {
+            payload: &payload,
+            ..*append
+        }))) {
             self.encoded.reserve(append.log.len() + APPEND_FIELDS_BYTES);
             put_command(&Command::Append(*append), &mut self.encoded);
             self.payloads.push((self.len, payload));
@@ -84,30 +97,31 @@ impl WriteBatch {
         self.len += 1;
     }
 
-    fn admit(&mut self, checked: Result<(), Refused>) -> bool {
-        checked.map_err(|refused| _ = self.refused.get_or_insert(refused)).is_ok()
+    fn record_validation_result(&mut self, result: Result<(), Rejection>) -> bool {
+        result.map_err(|rejection| _ = self.rejection.get_or_insert(rejection)).is_ok()
     }
 
-    /// The number of commands.
+    /// Returns the number of commands.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no command. There may be conditions.
+    /// Returns whether there are no commands. There may still be conditions.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The registers that its [`Set`](Command::Set), [`PutTopic`](Command::PutTopic) and
-    /// [`DeleteTopic`](Command::DeleteTopic) commands name, in order. Decodes nothing if there is no such command.
-    pub fn registers(&self) -> impl Iterator<Item = &str> {
-        let decoded = if self.names_registers { self.len } else { 0 };
-        self.commands().take(decoded).filter_map(|command| command.register())
+    /// Returns the registers named by the [`SetRegister`](Command::SetRegister),
+    /// [`PutTopic`](Command::PutTopic) and [`DeleteTopic`](Command::DeleteTopic) commands, in
+    /// order. Decodes nothing if there are no such commands.
+    pub fn target_registers(&self) -> impl Iterator<Item = &str> {
+        let commands_to_decode = if self.has_register_commands { self.len } else { 0 };
+        self.commands().take(commands_to_decode).filter_map(|command| command.target_register())
     }
 
-    /// Fails if a command or a condition is beyond the limits.
-    pub(crate) fn check(&self) -> Result<(), Refused> {
-        self.refused.clone().map_or(Ok(()), Err)
+    /// Fails if a command or a condition violates a limit.
+    pub(crate) fn validate(&self) -> Result<(), Rejection> {
+        self.rejection.clone().map_or(Ok(()), Err)
     }
 
     pub(crate) fn conditions(&self) -> &[Condition] {
@@ -118,17 +132,18 @@ impl WriteBatch {
         let mut reader = ByteReader(&self.encoded);
         let mut payloads = self.payloads.iter().peekable();
         (0..self.len).map_while(move |index| {
-            let mut command = take_command(&mut reader)?;
+            let mut command = read_command(&mut reader)?;
             if let Command::Append(append) = &mut command
-                && let Some((_, payload)) = payloads.next_if(|(of, _)| *of == index)
+                && let Some((_, payload)) =
+                    payloads.next_if(|(command_index, _)| *command_index == index)
             {
-                append.record = payload;
+                append.payload = payload;
             }
             Some(command)
         })
     }
 
-    /// Appends the encoding of a batch that has passed [`check`](Self::check).
+    /// Encodes a write batch that has passed [`validate`](Self::validate).
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_conditions(&self.conditions, self.len, out);
         if self.payloads.is_empty() {
@@ -139,7 +154,7 @@ impl WriteBatch {
     }
 }
 
-/// The usual size of an encoded append without its log name and its payload, in bytes, rounded up.
+/// The typical size of an encoded append, excluding the log name and the payload, rounded up.
 const APPEND_FIELDS_BYTES: usize = 40;
 
 impl From<Command<'_>> for WriteBatch {
@@ -156,14 +171,15 @@ impl<'a> Extend<Command<'a>> for WriteBatch {
 
 impl<'a> FromIterator<Command<'a>> for WriteBatch {
     fn from_iter<I: IntoIterator<Item = Command<'a>>>(commands: I) -> Self {
-        let mut batch = Self::default();
-        batch.extend(commands);
-        batch
+        let mut write_batch = Self::default();
+        write_batch.extend(commands);
+        write_batch
     }
 }
 
-/// Appends the conditions of a write batch, which its `commands` commands must follow.
-pub(crate) fn put_conditions(conditions: &[Condition], commands: usize, out: &mut Vec<u8>) {
+/// Encodes the conditions of a write batch. The caller must then encode exactly `command_count`
+/// commands.
+pub(crate) fn put_conditions(conditions: &[Condition], command_count: usize, out: &mut Vec<u8>) {
     if conditions.is_empty() {
         return;
     }
@@ -173,41 +189,42 @@ pub(crate) fn put_conditions(conditions: &[Condition], commands: usize, out: &mu
         put_bytes(register.as_bytes(), out);
         put_varint(*version, out);
     }
-    put_varint(commands as u64, out);
+    put_varint(command_count as u64, out);
 }
 
-/// A decoded write batch, with at least one command. Adjacent batches without conditions are decoded as one.
+/// A decoded write batch with at least one command. Adjacent unconditional write batches decode as
+/// one.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct DecodedBatch<'a> {
+pub(crate) struct DecodedWriteBatch<'a> {
     pub(crate) conditions: Vec<Condition>,
     pub(crate) commands: Vec<Command<'a>>,
 }
 
-impl<'a> DecodedBatch<'a> {
-    /// Takes a write batch; none if these bytes do not begin with one.
-    pub(crate) fn take(reader: &mut ByteReader<'a>) -> Option<Self> {
-        let mut batch = Self::default();
+impl<'a> DecodedWriteBatch<'a> {
+    /// Decodes a write batch, or returns `None` if the input does not start with a valid one.
+    pub(crate) fn decode(reader: &mut ByteReader<'a>) -> Option<Self> {
+        let mut write_batch = Self::default();
         if let Some(rest) = reader.0.strip_prefix(&[CONDITIONS]) {
             reader.0 = rest;
             for _ in 0..reader.varint().filter(|conditions| *conditions > 0)? {
-                let (register, version) = (name(reader)?.into(), reader.varint()?);
-                batch.conditions.push(Condition { register, version });
+                let (register, version) = (read_name(reader)?.into(), reader.varint()?);
+                write_batch.conditions.push(Condition { register, version });
             }
             for _ in 0..reader.varint()? {
-                batch.commands.push(take_command(reader)?);
+                write_batch.commands.push(read_command(reader)?);
             }
         } else {
             while reader.0.first().is_some_and(|kind| *kind != CONDITIONS) {
-                batch.commands.push(take_command(reader)?);
+                write_batch.commands.push(read_command(reader)?);
             }
         }
-        (!batch.commands.is_empty()).then_some(batch)
+        (!write_batch.commands.is_empty()).then_some(write_batch)
     }
 
-    /// The write batches with which these bytes begin.
-    pub(crate) fn all(bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+    /// Decodes write batches up to the end of the input or the first invalid one.
+    pub(crate) fn decode_all(bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         let mut reader = ByteReader(bytes);
-        std::iter::from_fn(move || Self::take(&mut reader))
+        std::iter::from_fn(move || Self::decode(&mut reader))
     }
 }
 
@@ -215,24 +232,24 @@ impl<'a> DecodedBatch<'a> {
 mod tests {
     use super::*;
 
-    const APPEND: Command<'_> = Command::Append(Append::record("k", b"payload"));
-    const SET: Command<'_> = Command::Set { name: "r", value: Some(b"v") };
+    const APPEND: Command<'_> = Command::Append(Append::new("k", b"payload"));
+    const SET: Command<'_> = Command::SetRegister { name: "r", value: Some(b"v") };
     const DELETE: Command<'_> = Command::DeleteTopic { register: "topic/t" };
 
-    fn conditional() -> WriteBatch {
-        let mut batch = WriteBatch::from(SET);
-        batch.require("a", 0);
-        batch.push_append(&Append::record("k", b""), Bytes::from_static(b"payload"));
-        batch.extend([APPEND, DELETE]);
-        batch.require("b", 300);
-        batch
+    fn conditional_write_batch() -> WriteBatch {
+        let mut write_batch = WriteBatch::from(SET);
+        write_batch.require_version("a", 0);
+        write_batch.push_append(&Append::new("k", b""), Bytes::from_static(b"payload"));
+        write_batch.extend([APPEND, DELETE]);
+        write_batch.require_version("b", 300);
+        write_batch
     }
 
     #[test]
-    fn conditions_cover_exactly_the_commands_of_their_batch() {
+    fn conditions_apply_only_to_their_own_write_batch() {
         let mut bytes = Vec::new();
-        for batch in [APPEND.into(), SET.into(), conditional(), APPEND.into()] {
-            WriteBatch::encode(&batch, &mut bytes);
+        for write_batch in [APPEND.into(), SET.into(), conditional_write_batch(), APPEND.into()] {
+            WriteBatch::encode(&write_batch, &mut bytes);
         }
         let conditions = [("a", 0), ("b", 300)]
             .map(|(register, version)| Condition { register: register.into(), version });
@@ -241,31 +258,35 @@ mod tests {
             (conditions.into(), vec![SET, APPEND, APPEND, DELETE]),
             (vec![], vec![APPEND]),
         ];
-        let expected = expected.map(|(conditions, commands)| DecodedBatch { conditions, commands });
-        assert_eq!(DecodedBatch::all(&bytes).collect::<Vec<_>>(), expected);
+        let expected =
+            expected.map(|(conditions, commands)| DecodedWriteBatch { conditions, commands });
+        assert_eq!(DecodedWriteBatch::decode_all(&bytes).collect::<Vec<_>>(), expected);
     }
 
-    /// The example in `docs/format.md`.
+    /// Checks the example in `docs/internals/formats.md`.
     #[test]
-    fn the_encoding_is_the_documented_one() {
-        let (mut batch, mut bytes) = (WriteBatch::from(SET), Vec::new());
-        batch.require("r", 7);
-        batch.encode(&mut bytes);
+    fn encoding_matches_documentation() {
+        let (mut write_batch, mut bytes) = (WriteBatch::from(SET), Vec::new());
+        write_batch.require_version("r", 7);
+        write_batch.encode(&mut bytes);
         assert_eq!(bytes, [9, 1, 1, b'r', 7, 1, 5, 1, b'r', 2, b'v']);
     }
 
     #[test]
-    fn a_truncated_conditional_batch_is_rejected() {
+    fn truncated_conditional_write_batch_is_rejected() {
         let mut bytes = Vec::new();
-        conditional().encode(&mut bytes);
+        conditional_write_batch().encode(&mut bytes);
         for length in 0..bytes.len() {
-            assert_eq!(DecodedBatch::take(&mut ByteReader(&bytes[..length])), None);
+            assert_eq!(DecodedWriteBatch::decode(&mut ByteReader(&bytes[..length])), None);
         }
     }
 
     #[test]
-    fn registers_are_those_of_commands_and_not_of_conditions() {
-        assert_eq!(conditional().registers().collect::<Vec<_>>(), ["r", "topic/t"]);
-        assert_eq!(WriteBatch::from(APPEND).registers().count(), 0);
+    fn registers_excludes_condition_registers() {
+        assert_eq!(
+            conditional_write_batch().target_registers().collect::<Vec<_>>(),
+            ["r", "topic/t"]
+        );
+        assert_eq!(WriteBatch::from(APPEND).target_registers().count(), 0);
     }
 }

@@ -1,14 +1,17 @@
-//! The memory of an entry on its way to the disk. It begins at a page, as direct I/O needs it. It lies in huge pages if the system has
-//! them: a disk takes one piece of memory up to twice as fast as hundreds.
+//! The write buffer for WAL entries. It is page-aligned, as direct I/O requires. It uses huge pages
+//! where available, because a disk accepts one contiguous region up to twice as fast as hundreds of
+//! separate pages.
 
 use std::alloc::{Layout, handle_alloc_error};
 
-use memmap2::{Advice, MmapMut};
+use memmap2::MmapMut;
 
-/// The size of a huge page on most processors, in bytes.
+use crate::platform;
+
+/// The size of a huge page on most CPUs.
 pub(super) const HUGE_PAGE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Bytes that grow at their end.
+/// A growable, page-aligned byte buffer.
 #[derive(Debug)]
 pub(super) struct EntryBuffer {
     memory: MmapMut,
@@ -16,12 +19,12 @@ pub(super) struct EntryBuffer {
 }
 
 impl EntryBuffer {
-    /// An empty buffer. If there is no memory, the process ends, as for a `Vec`.
+    /// Creates an empty buffer. Like `Vec`, it aborts the process if allocation fails.
     pub(super) fn with_capacity(bytes: usize) -> Self {
         let Ok(memory) = MmapMut::map_anon(bytes.next_power_of_two()) else {
             handle_alloc_error(Layout::array::<u8>(bytes).unwrap_or(Layout::new::<u8>()))
         };
-        memory.advise(Advice::HugePage).ok(); // Writes are only slower.
+        platform::advise_huge_pages(&memory);
         Self { memory, size_bytes: 0 }
     }
 
@@ -45,12 +48,12 @@ impl EntryBuffer {
         self.grow(bytes.len()).copy_from_slice(bytes);
     }
 
-    /// Appends zeros until it has this size, in bytes.
+    /// Pads the buffer with zeros up to `size_bytes`.
     pub(super) fn pad(&mut self, size_bytes: usize) {
         self.grow(size_bytes.saturating_sub(self.size_bytes)).fill(0);
     }
 
-    /// Appends so many bytes of any value, and returns them.
+    /// Extends the buffer by `added_bytes` with unspecified contents, and returns the new part.
     fn grow(&mut self, added_bytes: usize) -> &mut [u8] {
         let (start, end) = (self.size_bytes, self.size_bytes + added_bytes);
         if end > self.capacity() {
@@ -68,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_keeps_its_bytes_as_it_grows_and_pads_with_zeros_whatever_it_had_before() {
+    fn growth_preserves_contents_and_padding_zeroes_stale_bytes() {
         let mut buffer = EntryBuffer::with_capacity(4);
         buffer.push(b"abc");
         buffer.push(b"defgh");

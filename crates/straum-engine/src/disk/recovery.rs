@@ -1,187 +1,207 @@
-//! Recovers a journal that was left in the middle of anything. No file is changed before it is certain that the whole
-//! journal can be used.
+//! Crash recovery. No file is modified until the whole journal is known to be usable.
 //!
-//! The table in `docs/format.md`, "Recovery", says what is done about which file. Its rows that remove or overwrite
-//! take effect only if no row refuses.
+//! The table in `docs/internals/formats.md`, "Recovery", lists the action for each kind of file.
+//! Deletions and overwrites happen only if no file causes recovery to fail.
 //!
-//! Bytes that can be read need not be on the disk: the process that wrote them may have died, or a sync may have
-//! failed, while they stayed in the page cache. Only the last entry can be in that state, since each is synced before
-//! the next is written. So it is written and synced once more before it is acknowledged.
+//! Readable bytes are not necessarily durable: they may exist only in the page cache, because the
+//! writing process died or an fsync failed. Only the last entry can be in that state, since each
+//! entry is fsynced before the next is written. Recovery therefore rewrites and fsyncs the last
+//! entry before it is acknowledged.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use super::DiskSettings;
-use super::sorting::Sorting;
+use super::sorting::SortJob;
 use super::wal::ActiveSegment;
-use super::wal_format::{ENTRY_HEADER_BYTES, Entry, SegmentHeader, read_entry};
+use super::wal_format::{ENTRY_HEADER_BYTES, WalEntry, WalSegmentHeader, read_entry};
 use crate::bytes::ByteReader;
-use crate::command::bytes::take_command;
+use crate::command::encoding::read_command;
 use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES};
-use crate::files::names::{FileKind, segment_name, sorted_name};
+use crate::files::names::{FileKind, sorted_segment_name, wal_segment_name};
 use crate::files::open_error::OpenError;
-use crate::files::{File, Files, ReadFile};
-use crate::identity::Identity;
+use crate::files::{File, FileSystem, ReadFile};
+use crate::identity::JournalId;
 use crate::offset::Position;
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
-use crate::sorted::format::Header;
+use crate::sorted::format::SortedHeader;
 use crate::state::State;
 
-/// Zeros, which overwrite a torn end, and follow the last entry.
+/// A block of zeros, used to overwrite a torn tail and to check the space after the last entry.
 static ZEROS: [u8; 4096] = [0; 4096];
 
 #[derive(Debug)]
-pub(crate) struct RecoveredJournal<F: Files> {
+pub(crate) struct RecoveredJournal<F: FileSystem> {
     pub(crate) state: State,
-    pub(crate) identity: Identity,
+    pub(crate) journal_id: JournalId,
     pub(crate) sorted: SortedSegments<F>,
-    pub(crate) sorting: Option<Sorting<F::File>>,
+    pub(crate) sort_job: Option<SortJob<F::File>>,
     pub(crate) active: Option<(ActiveSegment, F::File)>,
     pub(crate) next_position: Position,
-    /// The file and the byte from which on a torn end was cut off, if there was one.
-    pub(crate) cut: Option<(String, u64)>,
-    pub(crate) remarks: Vec<String>,
+    /// The file and byte position at which a torn tail was truncated, if any.
+    pub(crate) torn_tail: Option<(String, u64)>,
+    pub(crate) warnings: Vec<String>,
 }
 
-/// Recovers the journal in a folder. An empty folder becomes a journal if the settings have an identity for it.
-pub(crate) fn recover<F: Files>(
+/// Recovers the journal in a directory. An empty directory becomes a new journal if the settings
+/// provide an id for it.
+pub(crate) fn recover<F: FileSystem>(
     files: &Arc<F>,
     settings: DiskSettings,
 ) -> Result<RecoveredJournal<F>, OpenError> {
-    let names = FileNames::read(&**files)?;
-    let mut plan = RecoveryPlan::of(files, &names)?;
-    let Some(identity) = plan.identity.or(settings.create) else {
+    let listing = DirectoryListing::read(&**files)?;
+    let mut plan = RecoveryPlan::build(files, &listing)?;
+    let Some(journal_id) = plan.journal_id.or(settings.create_with_id) else {
         return Err(OpenError::NoJournal);
     };
-    let mut replay = Replay::begin(&**files, &plan, identity, settings)?;
-    let last = match plan.segments.split_last() {
-        Some((last, full)) => {
-            full.iter().try_for_each(|name| replay.full_segment(&**files, name))?;
-            Some(replay.last_segment(&**files, last)?)
+    let mut replay = WalReplay::new(&**files, &plan, journal_id, settings)?;
+    let last = match plan.wal_segments.split_last() {
+        Some((last, full_segments)) => {
+            full_segments
+                .iter()
+                .try_for_each(|name| replay.replay_closed_segment(&**files, name))?;
+            Some(replay.replay_last_segment(&**files, last)?)
         }
         None => None,
     };
-    let cut = last.as_ref().and_then(Segment::cut);
+    let torn_tail = last.as_ref().and_then(LoadedSegment::torn_tail);
     let active = match last {
         Some(last) => {
-            let name = segment_name(last.header.first_position);
-            Some(make_active(last).map_err(OpenError::at(&name))?)
+            let name = wal_segment_name(last.header.first_position);
+            Some(activate_segment(last).map_err(OpenError::io_error_mapper(&name))?)
         }
         None => None,
     };
-    // New names are durable before the files go that they replace.
-    files.sync_names().map_err(OpenError::at_folder)?;
-    for name in plan.useless.iter().chain(&names.unfinished) {
-        files.remove(name).map_err(OpenError::at(name))?;
+    // New names must be durable before the files that they replace are deleted.
+    files.sync_dir().map_err(OpenError::from_dir_io_error)?;
+    for name in plan.obsolete.iter().chain(&listing.unfinished) {
+        files.remove(name).map_err(OpenError::io_error_mapper(name))?;
     }
-    files.sync_names().map_err(OpenError::at_folder)?;
-    let Replay { mut state, next_position, sorting, .. } = replay;
+    files.sync_dir().map_err(OpenError::from_dir_io_error)?;
+    let WalReplay { mut state, next_position, sort_job, .. } = replay;
     let sync = state.logs.begin_sync();
     state.logs.finish_sync(sync);
     let sorted = std::mem::replace(&mut plan.sorted, SortedSegments::new(Arc::clone(files)));
-    let remarks = plan.remarks;
-    Ok(RecoveredJournal { state, identity, sorted, sorting, active, next_position, cut, remarks })
+    let warnings = plan.warnings;
+    Ok(RecoveredJournal {
+        state,
+        journal_id,
+        sorted,
+        sort_job,
+        active,
+        next_position,
+        torn_tail,
+        warnings,
+    })
 }
 
-/// The names in the folder, by kind and in order.
+/// The directory's files, grouped by kind and sorted.
 #[derive(Debug, Default)]
-struct FileNames {
-    segments: Vec<Position>,
+struct DirectoryListing {
+    wal_segments: Vec<Position>,
     sorted: Vec<(Position, u32)>,
     unfinished: Vec<String>,
 }
 
-impl FileNames {
-    fn read(files: &impl Files) -> Result<Self, OpenError> {
-        let mut names = Self::default();
-        for file in files.names().map_err(OpenError::at_folder)? {
-            match FileKind::of(&file) {
-                FileKind::Segment(position) => names.segments.push(position),
-                FileKind::Sorted(position, generation) => names.sorted.push((position, generation)),
-                FileKind::Unfinished => names.unfinished.push(file),
-                FileKind::Old => return Err(OpenError::Version { file, version: 1 }),
-                FileKind::Foreign => return Err(OpenError::Foreign { file }),
+impl DirectoryListing {
+    fn read(files: &impl FileSystem) -> Result<Self, OpenError> {
+        let mut listing = Self::default();
+        for file in files.list_files().map_err(OpenError::from_dir_io_error)? {
+            match FileKind::from_name(&file) {
+                FileKind::Wal(position) => listing.wal_segments.push(position),
+                FileKind::Sorted(position, generation) => {
+                    listing.sorted.push((position, generation));
+                }
+                FileKind::Unfinished => listing.unfinished.push(file),
+                FileKind::Legacy => return Err(OpenError::UnsupportedVersion { file, version: 1 }),
+                FileKind::Foreign => return Err(OpenError::ForeignFile { file }),
             }
         }
-        names.segments.sort_unstable();
-        names.sorted.sort_unstable();
-        Ok(names)
+        listing.wal_segments.sort_unstable();
+        listing.sorted.sort_unstable();
+        Ok(listing)
     }
 }
 
-/// The files that count, and those that do not.
+/// The files to recover from and the files to delete.
 #[derive(Debug)]
-struct RecoveryPlan<F: Files> {
-    identity: Option<Identity>,
+struct RecoveryPlan<F: FileSystem> {
+    journal_id: Option<JournalId>,
     sorted: SortedSegments<F>,
-    segments: Vec<String>,
-    /// Files that others have replaced.
-    useless: Vec<String>,
-    remarks: Vec<String>,
+    wal_segments: Vec<String>,
+    /// Files that have been superseded.
+    obsolete: Vec<String>,
+    warnings: Vec<String>,
 }
 
-impl<F: Files> RecoveryPlan<F> {
-    fn of(files: &Arc<F>, names: &FileNames) -> Result<Self, OpenError> {
+impl<F: FileSystem> RecoveryPlan<F> {
+    fn build(files: &Arc<F>, listing: &DirectoryListing) -> Result<Self, OpenError> {
         let sorted = SortedSegments::new(Arc::clone(files));
-        let (segments, useless) = (Vec::new(), Vec::new());
-        let mut plan = Self { identity: None, sorted, segments, useless, remarks: Vec::new() };
-        plan.choose_sorted(&**files, &names.sorted)?;
-        plan.choose_segments(&**files, &names.segments)?;
+        let (wal_segments, obsolete) = (Vec::new(), Vec::new());
+        let mut plan =
+            Self { journal_id: None, sorted, wal_segments, obsolete, warnings: Vec::new() };
+        plan.choose_sorted_segments(&**files, &listing.sorted)?;
+        plan.choose_wal_segments(&**files, &listing.wal_segments)?;
         Ok(plan)
     }
 
-    /// Chooses the sorted segments, which follow each other. Of those with the same entries, the newest generation
-    /// counts, if it is whole.
-    fn choose_sorted(
+    /// Chooses a contiguous sequence of sorted segments. Where several cover the same entries, the
+    /// newest intact generation wins.
+    fn choose_sorted_segments(
         &mut self,
-        files: &impl Files,
+        files: &impl FileSystem,
         names: &[(Position, u32)],
     ) -> Result<(), OpenError> {
-        let mut left = names;
-        while let Some((first_position, _)) = left.first() {
-            let here = left.partition_point(|(position, _)| position == first_position);
-            let (candidates, after) = left.split_at(here);
+        let mut remaining = names;
+        while let Some((first_position, _)) = remaining.first() {
+            let candidate_count =
+                remaining.partition_point(|(position, _)| position == first_position);
+            let (candidates, after) = remaining.split_at(candidate_count);
             let expected = self.sorted.end_position().unwrap_or(0);
             if expected != *first_position {
-                return Err(missing(expected));
+                return Err(missing_segment_error(expected));
             }
             let chosen = self.choose_generation(files, candidates, after)?;
             let end = chosen.trailer.end_position;
             let covered = after.partition_point(|(position, _)| *position < end);
             let (covered, after) = after.split_at(covered);
             let replaced = candidates.iter().chain(covered);
-            let names = replaced.map(|(position, generation)| sorted_name(*position, *generation));
-            self.useless.extend(names.filter(|name| *name != chosen.name()));
+            let names =
+                replaced.map(|(position, generation)| sorted_segment_name(*position, *generation));
+            self.obsolete.extend(names.filter(|name| *name != chosen.name()));
             self.sorted.push(chosen);
-            left = after;
+            remaining = after;
         }
         Ok(())
     }
 
-    /// Chooses one of the files that begin at the same position.
+    /// Chooses among the sorted segments that start at the same position.
     fn choose_generation(
         &mut self,
-        files: &impl Files,
+        files: &impl FileSystem,
         candidates: &[(Position, u32)],
         after: &[(Position, u32)],
     ) -> Result<SortedSegment, OpenError> {
         let mut first_error = None;
         for (position, generation) in candidates.iter().rev() {
-            let name = sorted_name(*position, *generation);
-            let read = self.read_sorted(files, &name).and_then(|sorted| {
+            let name = sorted_segment_name(*position, *generation);
+            let result = self.read_sorted_segment(files, &name).and_then(|sorted| {
                 let end = sorted.trailer.end_position;
-                let replaces = candidates.len() > 1 || after.iter().any(|(other, _)| *other < end);
-                if replaces && !sorted.open_rows(files)?.is_whole()? {
-                    return Err(OpenError::damaged(&name, 0));
+                let replaces_others =
+                    candidates.len() > 1 || after.iter().any(|(other, _)| *other < end);
+                if replaces_others && !sorted.open_without_wal(files)?.verify_checksum()? {
+                    return Err(OpenError::corrupt(&name, 0));
                 }
                 Ok(sorted)
             });
-            match read {
+            match result {
                 Ok(sorted) => return Ok(sorted),
-                Err(error @ OpenError::Damaged { .. }) if candidates.len() > 1 => {
-                    self.remarks.push(format!("{error}; what it was made of is still there"));
+                Err(error @ OpenError::Corrupt { .. }) if candidates.len() > 1 => {
+                    self.warnings.push(format!(
+                        "{error}; recovering from the segments that it was built from"
+                    ));
                     first_error.get_or_insert(error);
                 }
                 Err(error) => return Err(first_error.unwrap_or(error)),
@@ -190,266 +210,311 @@ impl<F: Files> RecoveryPlan<F> {
         Err(first_error.unwrap_or(OpenError::NoJournal))
     }
 
-    fn read_sorted(&mut self, files: &impl Files, name: &str) -> Result<SortedSegment, OpenError> {
+    fn read_sorted_segment(
+        &mut self,
+        files: &impl FileSystem,
+        name: &str,
+    ) -> Result<SortedSegment, OpenError> {
         let sorted = SortedSegment::read(files, name)?;
-        self.belongs(name, sorted.header.identity)?;
+        self.check_journal_id(name, sorted.header.journal_id)?;
         Ok(sorted)
     }
 
-    fn belongs(&mut self, name: &str, identity: Identity) -> Result<(), OpenError> {
-        if *self.identity.get_or_insert(identity) != identity {
-            return Err(OpenError::OtherJournal { file: name.into() });
+    fn check_journal_id(&mut self, name: &str, journal_id: JournalId) -> Result<(), OpenError> {
+        if *self.journal_id.get_or_insert(journal_id) != journal_id {
+            return Err(OpenError::JournalIdMismatch { file: name.into() });
         }
         Ok(())
     }
 
-    /// The positions without those of segments that sorted ones refer to. These must be there, with the size that they
-    /// had.
-    fn without_kept(
+    /// Returns `positions` without the WAL segments that sorted segments refer to. Those WAL
+    /// segments must exist and have their original size.
+    fn exclude_retained_wal_segments(
         &self,
-        files: &impl Files,
+        files: &impl FileSystem,
         positions: &[Position],
     ) -> Result<Vec<Position>, OpenError> {
-        let mut left = positions.to_vec();
-        for Header { identity, kept_bytes, first_position, .. } in self.sorted.kept() {
-            let name = segment_name(first_position);
-            let Ok(index) = left.binary_search(&first_position) else {
+        let mut remaining = positions.to_vec();
+        for SortedHeader { journal_id, retained_wal_bytes, first_position, .. } in
+            self.sorted.headers_with_retained_wal()
+        {
+            let name = wal_segment_name(first_position);
+            let Ok(index) = remaining.binary_search(&first_position) else {
                 return Err(OpenError::Missing { file: name });
             };
-            left.remove(index);
-            let (header, _) = open_segment(files, &name, first_position, identity)?;
-            if header.size_bytes != kept_bytes {
-                return Err(OpenError::damaged(&name, 0));
+            remaining.remove(index);
+            let (header, _) = open_segment(files, &name, first_position, journal_id)?;
+            if header.size_bytes != retained_wal_bytes {
+                return Err(OpenError::corrupt(&name, 0));
             }
         }
-        Ok(left)
+        Ok(remaining)
     }
 
-    /// Chooses the segments of the write-ahead log, which follow the sorted ones. Older ones were not removed when the
-    /// newest sorted segment replaced them: they go if that is whole. Otherwise the sorted one goes, if they are all
-    /// there.
-    fn choose_segments(
+    /// Chooses the WAL segments that follow the sorted segments.
+    ///
+    /// Older WAL segments remain if a crash interrupted their deletion after a sort. If the newest
+    /// sorted segment is intact, they are obsolete. If it is corrupt and they are all present, it
+    /// is discarded instead.
+    fn choose_wal_segments(
         &mut self,
-        files: &impl Files,
+        files: &impl FileSystem,
         positions: &[Position],
     ) -> Result<(), OpenError> {
-        let positions = &self.without_kept(files, positions)?[..];
+        let positions = &self.exclude_retained_wal_segments(files, positions)?[..];
         let mut end = self.sorted.end_position().unwrap_or(0);
         if positions.first().is_some_and(|first| *first < end)
-            && let Some(newest) = self.sorted.all().last().cloned()
-            && !newest.open_rows(files)?.is_whole()?
+            && let Some(newest) = self.sorted.segments().last().cloned()
+            && !newest.open_without_wal(files)?.verify_checksum()?
         {
-            let error = OpenError::damaged(&newest.name(), 0);
+            let error = OpenError::corrupt(&newest.name(), 0);
             if positions.first() != Some(&newest.header.first_position) {
                 return Err(error);
             }
-            self.remarks.push(format!("{error}; what it was made of is still there"));
-            let newest_index = self.sorted.all().len() - 1;
+            self.warnings
+                .push(format!("{error}; recovering from the segments that it was built from"));
+            let newest_index = self.sorted.segments().len() - 1;
             self.sorted.replace(newest_index..newest_index + 1, None);
-            self.useless.push(newest.name());
+            self.obsolete.push(newest.name());
             end = newest.header.first_position;
         }
         let replaced = positions.partition_point(|position| *position < end);
         let (replaced, segments) = positions.split_at(replaced);
-        self.useless.extend(replaced.iter().map(|position| segment_name(*position)));
-        self.segments = segments.iter().map(|position| segment_name(*position)).collect();
-        if self.segments.is_empty() && end > 0 {
-            return Err(OpenError::Missing { file: segment_name(end) });
+        self.obsolete.extend(replaced.iter().map(|position| wal_segment_name(*position)));
+        self.wal_segments = segments.iter().map(|position| wal_segment_name(*position)).collect();
+        if self.wal_segments.is_empty() && end > 0 {
+            return Err(OpenError::Missing { file: wal_segment_name(end) });
         }
-        if let Some(name) = self.segments.first().cloned() {
+        if let Some(name) = self.wal_segments.first().cloned() {
             let (header, _) = read_header(files, &name)?;
-            self.belongs(&name, header.identity)?;
+            self.check_journal_id(&name, header.journal_id)?;
         }
         Ok(())
     }
 }
 
-fn missing(position: Position) -> OpenError {
-    OpenError::Missing { file: format!("the sorted segment that begins with {position:020}") }
+fn missing_segment_error(position: Position) -> OpenError {
+    OpenError::Missing {
+        file: format!("the sorted segment that starts at position {position:020}"),
+    }
 }
 
-/// The state, as it comes of one file after the other.
-struct Replay<T> {
+/// The state that is rebuilt by replaying the files in order.
+struct WalReplay<T> {
     state: State,
-    identity: Identity,
+    journal_id: JournalId,
     settings: DiskSettings,
     next_position: Position,
-    /// The headers of the segments so far.
-    segments: Vec<SegmentHeader>,
-    sorting: Option<Sorting<T>>,
+    /// The headers of the segments replayed so far.
+    segments: Vec<WalSegmentHeader>,
+    sort_job: Option<SortJob<T>>,
 }
 
-impl<T: File> Replay<T> {
-    /// Begins with the state of the newest sorted segment, and the producers of its base.
-    fn begin<F: Files<File = T>>(
+impl<T: File> WalReplay<T> {
+    /// Loads the state from the newest sorted segment, and the producers from its base segment.
+    fn new<F: FileSystem<File = T>>(
         files: &F,
         plan: &RecoveryPlan<F>,
-        identity: Identity,
+        journal_id: JournalId,
         settings: DiskSettings,
     ) -> Result<Self, OpenError> {
         let mut state = State::default();
-        if let Some(newest) = plan.sorted.all().last() {
+        if let Some(newest) = plan.sorted.segments().last() {
             if let Some(position) = newest.header.base {
-                let base = plan.sorted.all().iter().rfind(|older| older.is_base_of(newest));
+                let base = plan.sorted.segments().iter().rfind(|older| older.is_base_of(newest));
                 let mut older = State::default();
-                base.ok_or_else(|| missing(position))?.open_rows(files)?.restore(&mut older)?;
+                base.ok_or_else(|| missing_segment_error(position))?
+                    .open_without_wal(files)?
+                    .restore(&mut older)?;
                 state.producers = older.producers;
             }
-            newest.open_rows(files)?.restore(&mut state)?;
+            newest.open_without_wal(files)?.restore(&mut state)?;
         }
         let next_position = plan.sorted.end_position().unwrap_or(0);
-        Ok(Self { state, identity, settings, next_position, segments: Vec::new(), sorting: None })
+        Ok(Self {
+            state,
+            journal_id,
+            settings,
+            next_position,
+            segments: Vec::new(),
+            sort_job: None,
+        })
     }
 
-    /// Applies a segment that another one follows.
-    fn full_segment<F: Files<File = T>>(&mut self, files: &F, name: &str) -> Result<(), OpenError> {
-        let segment = self.read(files, name)?;
-        let segment = self.apply(segment, name)?;
-        if segment.has_rest() {
-            return Err(OpenError::damaged(name, segment.end));
+    /// Replays a segment that is not the last one.
+    fn replay_closed_segment<F: FileSystem<File = T>>(
+        &mut self,
+        files: &F,
+        name: &str,
+    ) -> Result<(), OpenError> {
+        let segment = self.read_segment(files, name)?;
+        let segment = self.apply_segment(segment, name)?;
+        if segment.has_trailing_data() {
+            return Err(OpenError::corrupt(name, segment.end));
         }
         Ok(())
     }
 
-    /// Applies the last segment, to which more will be appended. The segments before it are sorted from now on, as
-    /// they would have been since this one was begun.
-    fn last_segment<F: Files<File = T>>(
+    /// Replays the last segment, which becomes the active one. First restarts the sort of the
+    /// preceding segments, which originally started when this segment was created.
+    fn replay_last_segment<F: FileSystem<File = T>>(
         &mut self,
         files: &F,
         name: &str,
-    ) -> Result<Segment<T>, OpenError> {
-        let segment = self.read(files, name)?;
-        let full = std::mem::take(&mut self.segments);
-        if let Some(first) = full.first() {
-            let header = Header {
-                identity: self.identity,
-                kept_bytes: 0,
+    ) -> Result<LoadedSegment<T>, OpenError> {
+        let segment = self.read_segment(files, name)?;
+        let full_segments = std::mem::take(&mut self.segments);
+        if let Some(first) = full_segments.first() {
+            let header = SortedHeader {
+                journal_id: self.journal_id,
+                retained_wal_bytes: 0,
                 base: None,
                 first_position: first.first_position,
-                base_time_ms: first.begun_at_ms,
+                base_time_ms: first.created_at_ms,
             };
-            let segments =
-                full.iter().map(|one| (one.first_position, u64::from(one.size_bytes))).collect();
-            self.sorting =
-                Some(Sorting::begin(&mut self.state, header, segments, self.next_position, false));
+            let segments = full_segments
+                .iter()
+                .map(|header| (header.first_position, u64::from(header.size_bytes)))
+                .collect();
+            self.sort_job =
+                Some(SortJob::start(&mut self.state, header, segments, self.next_position, false));
         }
-        let segment = self.apply(segment, name)?;
-        if segment.has_rest()
-            && has_entry_beyond(&segment.bytes[segment.end..], &self.identity, self.next_position)
+        let segment = self.apply_segment(segment, name)?;
+        if segment.has_trailing_data()
+            && has_valid_entry_after(
+                &segment.bytes[segment.end..],
+                &self.journal_id,
+                self.next_position,
+            )
         {
-            return Err(OpenError::damaged(name, segment.end));
+            return Err(OpenError::corrupt(name, segment.end));
         }
         Ok(segment)
     }
 
-    /// Reads a segment, and checks its name, its header and its size.
-    fn read<F: Files<File = T>>(&self, files: &F, name: &str) -> Result<Segment<T>, OpenError> {
-        let expected = segment_name(self.next_position);
+    /// Reads a segment and validates its name, header and size.
+    fn read_segment<F: FileSystem<File = T>>(
+        &self,
+        files: &F,
+        name: &str,
+    ) -> Result<LoadedSegment<T>, OpenError> {
+        let expected = wal_segment_name(self.next_position);
         if name != expected {
             return Err(OpenError::Missing { file: expected });
         }
-        let (header, file) = open_segment(files, name, self.next_position, self.identity)?;
+        let (header, file) = open_segment(files, name, self.next_position, self.journal_id)?;
         let mut bytes = vec![0; header.size_bytes as usize];
-        file.read_at(0, &mut bytes).map_err(OpenError::at(name))?;
-        let (last, end) = (SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES);
-        Ok(Segment { file, header, bytes, last, end })
+        file.read_at(0, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
+        let (last_entry_pos, end) = (SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES);
+        Ok(LoadedSegment { file, header, bytes, last_entry_pos, end })
     }
 
     /// Applies the entries of a segment.
-    fn apply(&mut self, mut segment: Segment<T>, name: &str) -> Result<Segment<T>, OpenError> {
-        while let Some(entry) = read_entry(&segment.bytes[segment.end..], &self.identity)
+    fn apply_segment(
+        &mut self,
+        mut segment: LoadedSegment<T>,
+        name: &str,
+    ) -> Result<LoadedSegment<T>, OpenError> {
+        while let Some(entry) = read_entry(&segment.bytes[segment.end..], &self.journal_id)
             && entry.position == self.next_position
         {
             self.apply_entry(&entry, segment.end)
-                .ok_or_else(|| OpenError::damaged(name, segment.end))?;
-            segment.last = segment.end;
-            segment.end += ENTRY_HEADER_BYTES + entry.payload.len();
+                .ok_or_else(|| OpenError::corrupt(name, segment.end))?;
+            segment.last_entry_pos = segment.end;
+            segment.end += ENTRY_HEADER_BYTES + entry.body.len();
             self.next_position += 1;
         }
         self.segments.push(segment.header);
         Ok(segment)
     }
 
-    /// Applies an entry that begins at a byte of its segment. None if it holds anything but commands.
-    fn apply_entry(&mut self, entry: &Entry<'_>, at: usize) -> Option<()> {
+    /// Applies the entry that starts at byte `pos` of its segment. Returns `None` if its body is
+    /// not a sequence of valid commands.
+    fn apply_entry(&mut self, entry: &WalEntry<'_>, pos: usize) -> Option<()> {
         self.state.set_time(entry.time_ms);
-        let end = at + ENTRY_HEADER_BYTES + entry.payload.len();
-        let mut reader = ByteReader(entry.payload);
+        let end = pos + ENTRY_HEADER_BYTES + entry.body.len();
+        let mut reader = ByteReader(entry.body);
         while !reader.is_empty() {
-            let command = take_command(&mut reader)?;
+            let command = read_command(&mut reader)?;
             let end = (end - reader.0.len()) as u64;
-            self.state.apply(&command, self.settings.location(&command, end, &self.identity));
+            self.state
+                .apply(&command, self.settings.payload_location(&command, end, &self.journal_id));
         }
         Some(())
     }
 }
 
-/// Opens a segment, and checks its header and its size.
-fn open_segment<F: Files>(
+/// Opens a segment and validates its header and size.
+fn open_segment<F: FileSystem>(
     files: &F,
     name: &str,
     first_position: Position,
-    identity: Identity,
-) -> Result<(SegmentHeader, F::File), OpenError> {
+    journal_id: JournalId,
+) -> Result<(WalSegmentHeader, F::File), OpenError> {
     let (header, file) = read_header(files, name)?;
-    if header.identity != identity {
-        return Err(OpenError::OtherJournal { file: name.into() });
+    if header.journal_id != journal_id {
+        return Err(OpenError::JournalIdMismatch { file: name.into() });
     }
     if header.first_position != first_position {
-        return Err(OpenError::damaged(name, 0));
+        return Err(OpenError::corrupt(name, 0));
     }
-    let file_bytes = file.size_bytes().map_err(OpenError::at(name))?;
+    let file_bytes = file.size_bytes().map_err(OpenError::io_error_mapper(name))?;
     let size_bytes = u64::from(header.size_bytes);
     if file_bytes != size_bytes {
         let byte = file_bytes.min(size_bytes);
-        return Err(OpenError::Damaged { file: name.into(), byte });
+        return Err(OpenError::Corrupt { file: name.into(), byte });
     }
     Ok((header, file))
 }
 
-/// Reads the header of a segment, and returns the open file, too.
-fn read_header<F: Files>(files: &F, name: &str) -> Result<(SegmentHeader, F::File), OpenError> {
-    let file = files.open(name).map_err(OpenError::at(name))?;
-    let file_bytes = file.size_bytes().map_err(OpenError::at(name))?;
+/// Opens a segment and reads its header.
+fn read_header<F: FileSystem>(
+    files: &F,
+    name: &str,
+) -> Result<(WalSegmentHeader, F::File), OpenError> {
+    let file = files.open(name).map_err(OpenError::io_error_mapper(name))?;
+    let file_bytes = file.size_bytes().map_err(OpenError::io_error_mapper(name))?;
     if file_bytes < SEGMENT_HEADER_BYTES as u64 {
-        return Err(OpenError::damaged(name, 0));
+        return Err(OpenError::corrupt(name, 0));
     }
     let mut bytes = [0; SEGMENT_HEADER_BYTES];
-    file.read_at(0, &mut bytes).map_err(OpenError::at(name))?;
-    match SegmentHeader::read(&bytes) {
+    file.read_at(0, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
+    match WalSegmentHeader::decode(&bytes) {
         Ok(header) => Ok((header, file)),
-        Err(HeaderError::Version(version)) => {
-            Err(OpenError::Version { file: name.into(), version })
+        Err(HeaderError::UnsupportedVersion(version)) => {
+            Err(OpenError::UnsupportedVersion { file: name.into(), version })
         }
-        Err(HeaderError::Damaged) => Err(OpenError::damaged(name, 0)),
+        Err(HeaderError::Corrupt) => Err(OpenError::corrupt(name, 0)),
     }
 }
 
-struct Segment<T> {
+struct LoadedSegment<T> {
     file: T,
-    header: SegmentHeader,
+    header: WalSegmentHeader,
     bytes: Vec<u8>,
-    /// The beginning of the last entry that was applied.
-    last: usize,
+    /// The byte position of the last applied entry.
+    last_entry_pos: usize,
     end: usize,
 }
 
-impl<T> Segment<T> {
-    /// Whether there is anything but zeros behind the last entry.
-    fn has_rest(&self) -> bool {
+impl<T> LoadedSegment<T> {
+    /// Returns whether there are nonzero bytes after the last entry.
+    fn has_trailing_data(&self) -> bool {
         !is_zero(&self.bytes[self.end..])
     }
 
-    /// The place at which its torn end is cut off, if it has one.
-    fn cut(&self) -> Option<(String, u64)> {
-        self.has_rest().then(|| (segment_name(self.header.first_position), self.end as u64))
+    /// Returns the file name and byte position of the torn tail, if there is one.
+    fn torn_tail(&self) -> Option<(String, u64)> {
+        self.has_trailing_data()
+            .then(|| (wal_segment_name(self.header.first_position), self.end as u64))
     }
 }
 
-/// Prepares the last segment for appends: makes its last entry durable, and the bytes behind it zero.
-fn make_active<T: File>(segment: Segment<T>) -> io::Result<(ActiveSegment, T)> {
-    let Segment { file, header, bytes, last, end } = segment;
-    file.write_at(last as u64, &bytes[last..end])?;
+/// Prepares the last segment for appends: makes its last entry durable and zeroes the bytes after
+/// it.
+fn activate_segment<T: File>(segment: LoadedSegment<T>) -> io::Result<(ActiveSegment, T)> {
+    let LoadedSegment { file, header, bytes, last_entry_pos, end } = segment;
+    file.write_at(last_entry_pos as u64, &bytes[last_entry_pos..end])?;
     for range in torn_ranges(&bytes, end) {
         file.write_at(range.start as u64, &ZEROS[..range.len()])?;
     }
@@ -457,60 +522,63 @@ fn make_active<T: File>(segment: Segment<T>) -> io::Result<(ActiveSegment, T)> {
     Ok((ActiveSegment { header, end: end as u64 }, file))
 }
 
-/// Whether there may be a whole entry of a later position behind a broken one. A crash cannot have left that, since an
-/// entry is written only after the one before it was synced.
+/// Returns whether an intact entry with a later position may follow a corrupt entry. A crash cannot
+/// cause that, because an entry is written only after the previous one was fsynced.
 ///
-/// Bytes that look like entries again and again would take forever to check. After 16 times the size of the segment
-/// the answer is yes.
-fn has_entry_beyond(bytes: &[u8], identity: &Identity, broken: Position) -> bool {
-    let mut left_bytes = 16 * bytes.len();
-    for at in 0..bytes.len() {
-        // As many entries as have room between the broken one and this.
-        let positions = broken + 1..=broken + (at / (ENTRY_HEADER_BYTES + 1)) as u64;
-        let Some(payload) = plausible_payload(&bytes[at..], positions) else { continue };
-        let size_bytes = commands_bytes(payload);
-        let is_plausible = size_bytes == payload.len();
-        if size_bytes > left_bytes || is_plausible && read_entry(&bytes[at..], identity).is_some() {
+/// Data that repeatedly resembles entries could make this scan very slow, so it gives up and
+/// returns `true` after examining 16 times the size of the input.
+fn has_valid_entry_after(bytes: &[u8], journal_id: &JournalId, corrupt_position: Position) -> bool {
+    let mut remaining_bytes = 16 * bytes.len();
+    for pos in 0..bytes.len() {
+        // The position is bounded by the number of entries that fit since the corrupt one.
+        let positions =
+            corrupt_position + 1..=corrupt_position + (pos / (ENTRY_HEADER_BYTES + 1)) as u64;
+        let Some(body) = plausible_entry_body(&bytes[pos..], positions) else { continue };
+        let size_bytes = decodable_prefix_len(body);
+        let is_plausible = size_bytes == body.len();
+        if size_bytes > remaining_bytes
+            || is_plausible && read_entry(&bytes[pos..], journal_id).is_some()
+        {
             return true;
         }
-        left_bytes -= size_bytes;
+        remaining_bytes -= size_bytes;
     }
     false
 }
 
-/// The payload of bytes that look like an entry with one of these positions at first sight.
-fn plausible_payload(bytes: &[u8], positions: RangeInclusive<Position>) -> Option<&[u8]> {
+/// Returns the entry body if `bytes` start with a plausible entry header whose position is in
+/// `positions`.
+fn plausible_entry_body(bytes: &[u8], positions: RangeInclusive<Position>) -> Option<&[u8]> {
     let mut reader = ByteReader(bytes);
     let size_bytes = reader.u32()? as usize;
     reader.u32()?;
     let position = reader.u64()?;
     reader.u64()?;
-    reader
-        .0
-        .get(..size_bytes)
-        .filter(|payload| positions.contains(&position) && !payload.is_empty())
+    reader.0.get(..size_bytes).filter(|body| positions.contains(&position) && !body.is_empty())
 }
 
-/// The size of the commands with which a payload begins, in bytes. Numbers in a record may look like a header again and again,
-/// but hardly ever like commands up to the end: that is known long before their checksum would be.
-fn commands_bytes(payload: &[u8]) -> usize {
-    let mut reader = ByteReader(payload);
-    let mut left_bytes = payload.len();
-    while take_command(&mut reader).is_some() {
-        left_bytes = reader.0.len();
+/// Returns the length of the prefix of `body` that decodes as commands. Payload data often
+/// resembles an entry header but rarely decodes as commands to the end, so this rules out false
+/// matches much faster than a checksum.
+fn decodable_prefix_len(body: &[u8]) -> usize {
+    let mut reader = ByteReader(body);
+    let mut remaining_bytes = body.len();
+    while read_command(&mut reader).is_some() {
+        remaining_bytes = reader.0.len();
     }
-    payload.len() - left_bytes
+    body.len() - remaining_bytes
 }
 
-/// The ranges behind the last entry that are not zero. The others stay untouched, so that this never needs room on the
-/// disk.
+/// Returns the nonzero ranges after the last entry. Only these are overwritten, so that recovery
+/// never allocates disk space.
 fn torn_ranges(bytes: &[u8], end: usize) -> Vec<Range<usize>> {
     let starts = (end..bytes.len()).step_by(ZEROS.len());
     let ranges = starts.map(|start| start..bytes.len().min(start + ZEROS.len()));
     ranges.filter(|range| !is_zero(&bytes[range.clone()])).collect()
 }
 
-/// Compares blocks, not bytes: most of a segment may be empty, and each start looks at all of it.
+/// Compares whole blocks for speed: most of a segment may be empty, and every startup scans all of
+/// it.
 fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|block| *block == ZEROS[..block.len()])
 }

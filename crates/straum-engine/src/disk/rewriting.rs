@@ -1,162 +1,169 @@
-//! Rewrites sorted segments without their dead records, if half or more are dead, and merges small neighbours. Dead
-//! records were cut off, or belong to dropped logs. The newest sorted segment stays as it is, and so does its base.
+//! Garbage collection for sorted segments. Rewrites a segment if at least half of it is dead, and
+//! merges small adjacent segments. A payload is dead if it was truncated or its log was deleted.
+//! The newest sorted segment and its base are never rewritten.
 //!
-//! First it looks through all segments, to see how much of each is left. Then it rewrites one run of neighbours after
-//! the other, reads the new file back, and replaces the old files by it. All of it is done in slices. The state does
-//! not change.
+//! A pass first scans all segments to measure their live bytes. Then, for each run of adjacent
+//! segments, it writes a new file, verifies it by reading it back, and swaps it in. All work is
+//! done in slices, and the state is never modified.
 
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::sorting::put_in_place;
+use super::sorting::install_segment;
 use crate::command::Command;
 use crate::errors::ReadError;
-use crate::files::{File, Files};
+use crate::files::{File, FileSystem};
 use crate::sorted::file::{LogInSegment, SortedSegment};
-use crate::sorted::format::Trailer;
-use crate::sorted::merging::{SegmentMerge, starts};
-use crate::sorted::writer::{ReadBack, SegmentWriter, new_name};
+use crate::sorted::format::SortedTrailer;
+use crate::sorted::merging::{SegmentMerge, log_start_lookup};
+use crate::sorted::writer::{ReadBackVerifier, SegmentWriter, temp_name};
 use crate::state::State;
 
-/// The cost of looking at a block of rows, in bytes of work.
-const LOOK_BYTES: usize = 4096;
+/// The cost of scanning one row block, in bytes of work.
+const SCAN_COST_BYTES: usize = 4096;
 
-/// Looks for dead records, and rewrites segments without them.
+/// Finds dead payloads and rewrites segments without them.
 #[derive(Debug)]
-pub(crate) struct Rewriter<T> {
-    /// The approximate size of what has died since the last look through all segments, in bytes: records that were cut
-    /// off or dropped, and the state in segments that are no longer the newest.
+pub(crate) struct SegmentRewriter<T> {
+    /// An estimate of the garbage created since the last scan: truncated or deleted payloads, and
+    /// the state sections of segments that are no longer the newest.
     dead_bytes: u64,
-    /// Whether little was left of a base. It takes another look when that is needed no more.
-    has_spared_base: bool,
+    /// Whether the last pass skipped a mostly dead base segment. If so, another scan is due once
+    /// that base is no longer needed.
+    has_skipped_base: bool,
     pass: RewritePass<T>,
-    /// A file that was begun and will not be finished.
-    abandoned: Option<String>,
-    remark: Option<String>,
+    /// A partially written file that has to be deleted.
+    abandoned_file: Option<String>,
+    warning: Option<String>,
 }
 
 #[derive(Debug)]
 enum RewritePass<T> {
-    None,
-    /// Looks through all segments: next at this block of this segment.
-    Look {
+    Idle,
+    /// Scanning all segments; `index` and `block` identify the next row block.
+    Scan {
         index: usize,
         block: u32,
-        left_bytes: u64,
-        left: Vec<u64>,
+        live_bytes: u64,
+        live_sizes: Vec<u64>,
     },
-    /// Chooses the next run of segments, from this one on. `left` has the bytes that are left of each.
+    /// Choosing the next run of segments, starting at `index`. `live_sizes` holds each segment's
+    /// live bytes.
     Choose {
         index: usize,
-        left: Vec<u64>,
+        live_sizes: Vec<u64>,
     },
     Rewrite {
-        rewrite: Box<Rewrite<T>>,
-        left: Vec<u64>,
+        rewrite: Box<RewriteJob<T>>,
+        live_sizes: Vec<u64>,
     },
 }
 
-impl<T> Default for Rewriter<T> {
-    /// Before the first look, the number of dead records is not known.
+impl<T> Default for SegmentRewriter<T> {
+    /// The amount of garbage is unknown until the first scan, so one is due immediately.
     fn default() -> Self {
         Self {
             dead_bytes: u64::MAX,
-            has_spared_base: false,
-            pass: RewritePass::None,
-            abandoned: None,
-            remark: None,
+            has_skipped_base: false,
+            pass: RewritePass::Idle,
+            abandoned_file: None,
+            warning: None,
         }
     }
 }
 
-/// The sizes of segments and slices, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RewriteSizes {
     pub(crate) segment_bytes: u32,
     pub(crate) slice_bytes: usize,
 }
 
-/// Segments, by their indices, and the one that replaces them.
-type Replacement = (Range<usize>, SortedSegment);
+/// A range of segment indexes, and the segment that replaces them.
+type SegmentReplacement = (Range<usize>, SortedSegment);
 
-impl<T: File> Rewriter<T> {
-    /// Notes a command that is about to be applied.
+impl<T: File> SegmentRewriter<T> {
+    /// Accounts for the garbage that a command will create. Call this before applying the command.
     #[expect(clippy::expect_used, reason = "a fraction of a u64 fits into one")]
-    pub(crate) fn note(&mut self, command: &Command<'_>, state: &State) {
-        let (key, before) = match *command {
-            Command::Cut { log, before } => (log, before),
-            Command::Drop { log } => (log, u64::MAX),
+    pub(crate) fn track_command(&mut self, command: &Command<'_>, state: &State) {
+        let (log_name, before) = match *command {
+            Command::Truncate { log, before } => (log, before),
+            Command::DeleteLog { log } => (log, u64::MAX),
             Command::Compact { log, end, .. } => (log, end),
             Command::DeleteTopic { register } => {
                 let logs = state
                     .topic(register)
                     .into_iter()
-                    .flat_map(|topic| state.logs.of_topic(topic.id));
-                return self.note_dead(logs.map(|(_, log)| log.size_bytes()).sum());
+                    .flat_map(|topic| state.logs.topic_logs(topic.id));
+                return self.add_dead_bytes(logs.map(|(_, log)| log.size_bytes()).sum());
             }
             _ => return,
         };
-        let Some(log) = state.logs.get(key) else { return };
-        let copies = state.copies(log.id).map(|(_, _, copies)| copies);
-        let dead_bytes = copies.into_iter().chain([log]).map(|log| {
+        let Some(log) = state.logs.get(log_name) else { return };
+        let prefix = state.compacted_prefix(log.id).map(|(_, _, prefix)| prefix);
+        let dead_bytes = prefix.into_iter().chain([log]).map(|log| {
             let (start, next) = (log.start_offset(), log.next_offset());
-            let cut = u128::from(before.clamp(start, next) - start) * u128::from(log.size_bytes());
-            u64::try_from(cut / u128::from((next - start).max(1))).expect("at most the log's size")
+            let truncated =
+                u128::from(before.clamp(start, next) - start) * u128::from(log.size_bytes());
+            u64::try_from(truncated / u128::from((next - start).max(1)))
+                .expect("at most the log's size")
         });
-        self.note_dead(dead_bytes.sum());
+        self.add_dead_bytes(dead_bytes.sum());
     }
 
-    /// Notes that a segment is no longer the newest, so that its state is dead. That counts if it is small enough to be merged.
-    pub(crate) fn note_older(
+    /// Accounts for the state section of a segment that is no longer the newest. It counts as
+    /// garbage only if the segment is small enough to be merged.
+    pub(crate) fn track_superseded_segment(
         &mut self,
         segment: &SortedSegment,
         newest: &SortedSegment,
         segment_bytes: u32,
     ) {
-        if newest.header.base.is_none() && std::mem::take(&mut self.has_spared_base) {
-            self.note_dead(u64::MAX);
+        if newest.header.base.is_none() && std::mem::take(&mut self.has_skipped_base) {
+            self.add_dead_bytes(u64::MAX);
         }
-        if segment.records_bytes() <= u64::from(segment_bytes) / 2 {
-            self.note_dead(segment.size_bytes().saturating_sub(segment.records_bytes()));
+        if segment.payload_section_bytes() <= u64::from(segment_bytes) / 2 {
+            self.add_dead_bytes(
+                segment.size_bytes().saturating_sub(segment.payload_section_bytes()),
+            );
         }
     }
 
-    /// Whether the next slice may put a file in the place of segments. All commands must be durable then: the file leaves out
-    /// records that they have cut off.
-    pub(crate) fn may_replace(&self) -> bool {
-        matches!(&self.pass, RewritePass::Rewrite { rewrite, .. } if rewrite.check.is_some())
+    /// Returns whether the next slice may swap in a new file. If so, all commands must be durable
+    /// first, because the file omits the payloads that they truncated.
+    pub(crate) fn may_install_segment(&self) -> bool {
+        matches!(&self.pass, RewritePass::Rewrite { rewrite, .. } if rewrite.verifier.is_some())
     }
 
-    fn note_dead(&mut self, bytes: u64) {
+    fn add_dead_bytes(&mut self, bytes: u64) {
         self.dead_bytes = self.dead_bytes.saturating_add(bytes);
     }
 
-    /// Whether there is work, or enough is dead to begin.
+    /// Returns whether a pass is in progress or there is enough garbage to start one.
     pub(crate) fn has_work(&self, segment_bytes: u32) -> bool {
-        !matches!(self.pass, RewritePass::None)
-            || self.abandoned.is_some()
-            || self.is_worth_it(segment_bytes)
+        !matches!(self.pass, RewritePass::Idle)
+            || self.abandoned_file.is_some()
+            || self.has_enough_garbage(segment_bytes)
     }
 
-    /// A message for the operator, if there is one.
-    pub(crate) fn remark(&mut self) -> Option<String> {
-        self.remark.take()
+    /// Takes the pending warning for the operator, if any.
+    pub(crate) fn take_warning(&mut self) -> Option<String> {
+        self.warning.take()
     }
 
     /// Does about `slice_bytes` of work, if there is any.
     ///
     /// # Errors
-    /// Errors of the file system while a file is removed or renamed. The journal must not go on then.
-    pub(crate) fn slice<F: Files<File = T>>(
+    /// Fails if a file cannot be deleted or renamed. This is fatal for the journal.
+    pub(crate) fn run_slice<F: FileSystem<File = T>>(
         &mut self,
         files: &Arc<F>,
-        all: &[Arc<SortedSegment>],
+        segments: &[Arc<SortedSegment>],
         state: &State,
         sizes: RewriteSizes,
-    ) -> io::Result<Option<Replacement>> {
+    ) -> io::Result<Option<SegmentReplacement>> {
         let RewriteSizes { segment_bytes, slice_bytes } = sizes;
-        if let Some(name) = self.abandoned.take() {
+        if let Some(name) = self.abandoned_file.take() {
             match files.remove(&name) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -164,46 +171,53 @@ impl<T: File> Rewriter<T> {
         }
         let mut worked_bytes = 0;
         while worked_bytes < slice_bytes {
-            worked_bytes += LOOK_BYTES;
-            self.pass = match std::mem::replace(&mut self.pass, RewritePass::None) {
-                RewritePass::None if all.len() > 1 && self.is_worth_it(segment_bytes) => {
+            worked_bytes += SCAN_COST_BYTES;
+            self.pass = match std::mem::replace(&mut self.pass, RewritePass::Idle) {
+                RewritePass::Idle
+                    if segments.len() > 1 && self.has_enough_garbage(segment_bytes) =>
+                {
                     self.dead_bytes = 0;
-                    RewritePass::Look { index: 0, block: 0, left_bytes: 0, left: Vec::new() }
+                    RewritePass::Scan { index: 0, block: 0, live_bytes: 0, live_sizes: Vec::new() }
                 }
-                RewritePass::None => return Ok(None),
-                RewritePass::Look { index, left, .. } if index + 1 >= all.len() => {
-                    self.has_spared_base |= has_small_base(all, &left, segment_bytes);
-                    RewritePass::Choose { index: 0, left }
+                RewritePass::Idle => return Ok(None),
+                RewritePass::Scan { index, live_sizes, .. } if index + 1 >= segments.len() => {
+                    self.has_skipped_base |= has_small_base(segments, &live_sizes, segment_bytes);
+                    RewritePass::Choose { index: 0, live_sizes }
                 }
-                RewritePass::Look { index, block, left_bytes, left } => {
-                    self.look(&**files, all, state, (index, block), left_bytes, left)
-                }
-                RewritePass::Choose { index, left } => {
-                    match choose(index, &left, all, segment_bytes) {
-                        None => RewritePass::None,
-                        Some(run) => self.begin(&**files, run, all, left),
+                RewritePass::Scan { index, block, live_bytes, live_sizes } => self.scan_next_block(
+                    &**files,
+                    segments,
+                    state,
+                    (index, block),
+                    live_bytes,
+                    live_sizes,
+                ),
+                RewritePass::Choose { index, live_sizes } => {
+                    match choose_segments_to_rewrite(index, &live_sizes, segments, segment_bytes) {
+                        None => RewritePass::Idle,
+                        Some(run) => self.start_rewrite(&**files, run, segments, live_sizes),
                     }
                 }
-                RewritePass::Rewrite { mut rewrite, left } => {
-                    match rewrite.slice(&**files, state, slice_bytes) {
+                RewritePass::Rewrite { mut rewrite, live_sizes } => {
+                    match rewrite.run_slice(&**files, state, slice_bytes) {
                         Ok(None) => {
-                            self.pass = RewritePass::Rewrite { rewrite, left };
+                            self.pass = RewritePass::Rewrite { rewrite, live_sizes };
                             return Ok(None);
                         }
                         Ok(Some(sorted)) => {
-                            put_in_place(&**files, &sorted)?;
+                            install_segment(&**files, &sorted)?;
                             let run = rewrite.run;
                             let index = run.start + 1;
-                            let mut left = left;
-                            let sum = left[run.clone()].iter().sum();
-                            left.splice(run.clone(), [sum]);
-                            self.pass = RewritePass::Choose { index, left };
+                            let mut live_sizes = live_sizes;
+                            let sum = live_sizes[run.clone()].iter().sum();
+                            live_sizes.splice(run.clone(), [sum]);
+                            self.pass = RewritePass::Choose { index, live_sizes };
                             return Ok(Some((run, sorted)));
                         }
                         Err(error) => {
-                            self.give_up(&error);
-                            self.abandoned = Some(rewrite.new_name());
-                            RewritePass::None
+                            self.warn_failure(&error);
+                            self.abandoned_file = Some(rewrite.temp_name());
+                            RewritePass::Idle
                         }
                     }
                 }
@@ -212,160 +226,165 @@ impl<T: File> Rewriter<T> {
         Ok(None)
     }
 
-    fn is_worth_it(&self, segment_bytes: u32) -> bool {
+    fn has_enough_garbage(&self, segment_bytes: u32) -> bool {
         self.dead_bytes >= u64::from(segment_bytes) / 2
     }
 
-    fn give_up(&mut self, error: &dyn std::fmt::Display) {
-        self.remark = Some(format!("dead records take up room that could not be freed: {error}"));
+    fn warn_failure(&mut self, error: &dyn std::fmt::Display) {
+        self.warning = Some(format!("failed to reclaim the disk space of deleted data: {error}"));
     }
 
-    fn look(
+    fn scan_next_block(
         &mut self,
-        files: &impl Files<File = T>,
-        all: &[Arc<SortedSegment>],
+        files: &impl FileSystem<File = T>,
+        segments: &[Arc<SortedSegment>],
         state: &State,
         (index, block): (usize, u32),
-        left_bytes: u64,
-        mut left: Vec<u64>,
+        live_bytes: u64,
+        mut live_sizes: Vec<u64>,
     ) -> RewritePass<T> {
-        match left_in_block(files, &all[index], block, state) {
-            Ok(Some(more_bytes)) => {
-                let left_bytes = left_bytes + more_bytes;
-                RewritePass::Look { index, block: block + 1, left_bytes, left }
+        match live_bytes_in_block(files, &segments[index], block, state) {
+            Ok(Some(block_bytes)) => {
+                let live_bytes = live_bytes + block_bytes;
+                RewritePass::Scan { index, block: block + 1, live_bytes, live_sizes }
             }
             Ok(None) => {
-                left.push(left_bytes);
-                RewritePass::Look { index: index + 1, block: 0, left_bytes: 0, left }
+                live_sizes.push(live_bytes);
+                RewritePass::Scan { index: index + 1, block: 0, live_bytes: 0, live_sizes }
             }
             Err(error) => {
-                self.give_up(&error);
-                RewritePass::None
+                self.warn_failure(&error);
+                RewritePass::Idle
             }
         }
     }
 
-    fn begin(
+    fn start_rewrite(
         &mut self,
-        files: &impl Files<File = T>,
+        files: &impl FileSystem<File = T>,
         run: Range<usize>,
-        all: &[Arc<SortedSegment>],
-        left: Vec<u64>,
+        segments: &[Arc<SortedSegment>],
+        live_sizes: Vec<u64>,
     ) -> RewritePass<T> {
-        match Rewrite::begin(files, run.clone(), &all[run]) {
-            Ok(rewrite) => RewritePass::Rewrite { rewrite: Box::new(rewrite), left },
+        match RewriteJob::new(files, run.clone(), &segments[run]) {
+            Ok(rewrite) => RewritePass::Rewrite { rewrite: Box::new(rewrite), live_sizes },
             Err(error) => {
-                self.give_up(&error);
-                RewritePass::None
+                self.warn_failure(&error);
+                RewritePass::Idle
             }
         }
     }
 }
 
-/// Whether so little is left of the newest segment's base that it might be rewritten, if it were none.
-fn has_small_base(all: &[Arc<SortedSegment>], left: &[u64], segment_bytes: u32) -> bool {
-    let Some(newest) = all.last() else { return false };
-    all.iter().zip(left).any(|(sorted, left_bytes)| {
+/// Returns whether the newest segment's base has so few live bytes that it would be a rewrite
+/// candidate if it were not a base.
+fn has_small_base(segments: &[Arc<SortedSegment>], live_sizes: &[u64], segment_bytes: u32) -> bool {
+    let Some(newest) = segments.last() else { return false };
+    segments.iter().zip(live_sizes).any(|(sorted, live_bytes)| {
         sorted.is_base_of(newest)
-            && *left_bytes <= sorted.records_bytes().max(segment_bytes.into()) / 2
+            && *live_bytes <= sorted.payload_section_bytes().max(segment_bytes.into()) / 2
     })
 }
 
-/// Chooses the next run of neighbours to rewrite, from a segment on: one that is at least half dead, or several that
-/// together fill no more than half a segment. The run begins as far to the left, and is as long, as possible.
-fn choose(
+/// Chooses the next run of adjacent segments to rewrite, starting at index `from`. A run is one
+/// segment that is at least half dead, or several whose live bytes total at most half a segment.
+/// The leftmost, longest run wins.
+fn choose_segments_to_rewrite(
     from: usize,
-    left: &[u64],
-    all: &[Arc<SortedSegment>],
+    live_sizes: &[u64],
+    segments: &[Arc<SortedSegment>],
     segment_bytes: u32,
 ) -> Option<Range<usize>> {
     let half = u64::from(segment_bytes) / 2;
-    let newest = all.last()?;
-    let is_free = |index: usize| all.get(index).is_some_and(|sorted| !sorted.is_base_of(newest));
-    (from..left.len()).filter(|start| is_free(*start)).find_map(|start| {
-        let mut sum = left[start];
+    let newest = segments.last()?;
+    let is_eligible =
+        |index: usize| segments.get(index).is_some_and(|sorted| !sorted.is_base_of(newest));
+    (from..live_sizes.len()).filter(|start| is_eligible(*start)).find_map(|start| {
+        let mut sum = live_sizes[start];
         let mut end = start + 1;
-        while end < left.len() && is_free(end) && sum + left[end] <= half {
-            sum += left[end];
+        while end < live_sizes.len() && is_eligible(end) && sum + live_sizes[end] <= half {
+            sum += live_sizes[end];
             end += 1;
         }
-        let records_bytes = all.get(start)?.records_bytes();
-        let is_dead = left[start] <= records_bytes / 2;
-        let has_records = records_bytes > 0;
-        (end > start + 1 || (is_dead && has_records)).then_some(start..end)
+        let payload_section_bytes = segments.get(start)?.payload_section_bytes();
+        let is_dead = live_sizes[start] <= payload_section_bytes / 2;
+        let has_payloads = payload_section_bytes > 0;
+        (end > start + 1 || (is_dead && has_payloads)).then_some(start..end)
     })
 }
 
-/// The size of the records that are left of the logs of a block, in bytes. None if there is no such block.
-fn left_in_block(
-    files: &impl Files,
+/// Returns the live payload bytes of the logs in a row block, or `None` if the block does not
+/// exist.
+fn live_bytes_in_block(
+    files: &impl FileSystem,
     sorted: &SortedSegment,
     number: u32,
     state: &State,
 ) -> Result<Option<u64>, ReadError> {
-    let open = sorted.open_rows(files)?;
-    let Some(block) = open.block(number)? else { return Ok(None) };
-    let starts = starts(state);
-    let left = |(_, slot, located): &(String, u32, LogInSegment)| {
-        let (start, _) = starts(*slot, located.summary.id)?;
-        let all_bytes = located.size_bytes();
-        Some(all_bytes - located.bytes_before(start).min(all_bytes))
+    let reader = sorted.open_without_wal(files)?;
+    let Some(block) = reader.read_row_block(number)? else { return Ok(None) };
+    let starts = log_start_lookup(state);
+    let live_bytes = |(_, slot, log_in_segment): &(String, u32, LogInSegment)| {
+        let (start, _) = starts(*slot, log_in_segment.summary.id)?;
+        let total_bytes = log_in_segment.size_bytes();
+        Some(total_bytes - log_in_segment.bytes_before(start).min(total_bytes))
     };
-    Ok(Some(open.rows(&block)?.iter().filter_map(left).sum()))
+    Ok(Some(reader.decode_rows(&block)?.iter().filter_map(live_bytes).sum()))
 }
 
-/// A run of sorted segments that is being rewritten as one.
+/// An in-progress rewrite of a run of sorted segments into one.
 #[derive(Debug)]
-struct Rewrite<T> {
+struct RewriteJob<T> {
     run: Range<usize>,
-    merging: SegmentMerge<T>,
+    merge: SegmentMerge<T>,
     writer: Option<SegmentWriter<T>>,
-    check: Option<(ReadBack<T>, Trailer)>,
+    verifier: Option<(ReadBackVerifier<T>, SortedTrailer)>,
 }
 
-impl<T: File> Rewrite<T> {
-    fn begin(
-        files: &impl Files<File = T>,
+impl<T: File> RewriteJob<T> {
+    fn new(
+        files: &impl FileSystem<File = T>,
         run: Range<usize>,
         segments: &[Arc<SortedSegment>],
     ) -> Result<Self, ReadError> {
-        let merging = SegmentMerge::begin(files, segments)?;
-        Ok(Self { run, merging, writer: None, check: None })
+        let merge = SegmentMerge::new(files, segments)?;
+        Ok(Self { run, merge, writer: None, verifier: None })
     }
 
-    fn new_name(&self) -> String {
-        new_name(&self.merging.header, self.merging.generation)
+    fn temp_name(&self) -> String {
+        temp_name(&self.merge.header, self.merge.generation)
     }
 
-    /// Does about `slice_bytes` of work. Returns the new segment when it is whole.
-    fn slice(
+    /// Does about `slice_bytes` of work. Returns the new segment once it is complete and verified.
+    fn run_slice(
         &mut self,
-        files: &impl Files<File = T>,
+        files: &impl FileSystem<File = T>,
         state: &State,
         slice_bytes: usize,
     ) -> Result<Option<SortedSegment>, ReadError> {
-        let name = self.new_name();
-        let at_new = |error| ReadError::Io { file: name.clone(), error };
-        let SegmentMerge { header, generation, .. } = self.merging;
-        if let Some((check, trailer)) = &mut self.check {
-            let is_whole = check.read_slice(slice_bytes).map_err(at_new)?;
-            return Ok(is_whole.then_some(SortedSegment { header, trailer: *trailer }));
+        let name = self.temp_name();
+        let map_io_error = |error| ReadError::Io { file: name.clone(), error };
+        let SegmentMerge { header, generation, .. } = self.merge;
+        if let Some((verifier, trailer)) = &mut self.verifier {
+            let is_verified = verifier.verify_slice(slice_bytes).map_err(map_io_error)?;
+            return Ok(is_verified.then_some(SortedSegment { header, trailer: *trailer }));
         }
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
-            None => SegmentWriter::begin(files, header, generation).map_err(at_new)?,
+            None => SegmentWriter::create(files, header, generation).map_err(map_io_error)?,
         };
-        let before_bytes = writer.waiting_bytes();
-        let mut looked_bytes = 0;
-        while writer.waiting_bytes() - before_bytes + looked_bytes < slice_bytes {
-            looked_bytes += LOOK_BYTES;
-            if let Some(trailer) = self.merging.put_next(&starts(state), &mut writer)? {
-                writer.flush().map_err(&at_new)?;
-                self.check = Some((writer.check().map_err(&at_new)?, trailer));
+        let before_bytes = writer.buffered_bytes();
+        let mut scanned_bytes = 0;
+        while writer.buffered_bytes() - before_bytes + scanned_bytes < slice_bytes {
+            scanned_bytes += SCAN_COST_BYTES;
+            if let Some(trailer) = self.merge.write_next(&log_start_lookup(state), &mut writer)? {
+                writer.flush().map_err(&map_io_error)?;
+                self.verifier =
+                    Some((writer.start_verification().map_err(&map_io_error)?, trailer));
                 return Ok(None);
             }
         }
-        writer.flush().map_err(at_new)?;
+        writer.flush().map_err(map_io_error)?;
         self.writer = Some(writer);
         Ok(None)
     }

@@ -1,221 +1,229 @@
-//! Sorts full segments of the write-ahead log: writes the frozen records of the state to a sorted segment, a slice at
-//! a time, so that nobody has to wait for all of it. The segments of the write-ahead log are removed when the sorted
-//! one was read back and has its name. A segment of large records stays, and they are not copied.
+//! Converts full WAL segments into a sorted segment. The frozen payloads are written one slice at a
+//! time, so that no sync waits for the whole file. The WAL segments are deleted once the sorted
+//! segment has been verified and renamed into place. A WAL segment of mostly large payloads is
+//! retained instead, and those payloads are not copied.
 
 use std::io;
 
-use crate::files::names::{segment_name, sorted_name};
-use crate::files::{File, Files};
+use crate::files::names::{sorted_segment_name, wal_segment_name};
+use crate::files::{File, FileSystem};
 use crate::offset::Position;
 use crate::sorted::file::SortedSegment;
-use crate::sorted::format::{Header, Trailer};
-use crate::sorted::state_writer::{LOOK_BYTES, StateWriter};
-use crate::sorted::writer::{ReadBack, SegmentWriter, new_name};
+use crate::sorted::format::{SortedHeader, SortedTrailer};
+use crate::sorted::state_writer::{StateWriter, VISIT_COST_BYTES};
+use crate::sorted::writer::{ReadBackVerifier, SegmentWriter, temp_name};
 use crate::state::State;
 use crate::state::changed_producers::ChangedProducers;
 
-/// The cost of writing a byte, compared with reading it.
-const CHEAPER: usize = 4;
+/// The cost of writing a byte relative to reading one.
+const WRITE_TO_READ_COST_RATIO: usize = 4;
 
 #[derive(Debug)]
-pub(crate) struct Sorting<T> {
-    header: Header,
-    contents: StateWriter,
-    /// The first positions and the sizes of the segments that are being replaced.
+pub(crate) struct SortJob<T> {
+    header: SortedHeader,
+    state_writer: StateWriter,
+    /// The first position and size of each WAL segment that is being replaced.
     segments: Vec<(Position, u64)>,
-    step: SortingStep,
-    /// The new file. None before there was room for it, and when it is whole.
+    phase: SortPhase,
+    /// The writer of the new file. `None` until the file has been created, and again once it is
+    /// complete.
     writer: Option<SegmentWriter<T>>,
-    /// The whole file, while it is read back.
-    check: Option<(ReadBack<T>, Trailer)>,
-    /// The number of steps of the write-ahead log that make all commands durable by which the whole file was written. It says where
-    /// logs begin, and commands of later segments may have moved that.
-    pub(crate) needed_steps: Option<u64>,
+    /// The complete file, while it is being verified.
+    verifier: Option<(ReadBackVerifier<T>, SortedTrailer)>,
+    /// The number of WAL operations that must be durable before the file is swapped in. The file
+    /// stores start offsets, which commands in later segments may have advanced.
+    pub(crate) required_ops: Option<u64>,
 }
 
-/// The next step. They are done in this order.
+/// The phases of a sort, in order.
 #[derive(Clone, Copy, Debug)]
-enum SortingStep {
+enum SortPhase {
     Write,
-    /// Flush the writer, which has everything. This is the trailer.
-    End(Trailer),
-    Check,
-    /// Give the file its name, when all commands are durable by which it was written.
-    Replace,
-    /// Remove the records from memory, next those of the log in this slot. The new file counts now.
+    /// Flush the writer, which has received everything up to this trailer.
+    Flush(SortedTrailer),
+    Verify,
+    /// Rename the file into place, once all commands that it reflects are durable.
+    Install,
+    /// Evict the frozen payloads from memory, continuing at this slot. The new file is now live.
     Release(u32),
-    /// Nothing is frozen any more.
+    /// Nothing is frozen anymore.
     Done,
 }
 
 #[derive(Debug)]
-pub(crate) struct SliceResult {
+pub(crate) struct SortProgress {
     pub(crate) worked_bytes: usize,
-    /// The new sorted segment, which counts from now on.
-    pub(crate) replaced: Option<SortedSegment>,
+    /// The new sorted segment, if this slice made it live.
+    pub(crate) installed: Option<SortedSegment>,
 }
 
-impl<T: File> Sorting<T> {
-    /// Freezes the state, whose records in memory are all in these segments, and begins to sort it. If half or more of
-    /// the only segment is large records, the segment stays, and they stay in it. With `wants_base`, this segment
-    /// has a base, or becomes one.
+impl<T: File> SortJob<T> {
+    /// Freezes the state and starts the sort. All in-memory payloads must be in `segments`.
+    ///
+    /// If there is a single segment and large payloads make up at least half of it, it is retained
+    /// and they stay in it. With `use_incremental_producers`, the new segment either has a base or
+    /// becomes one.
     #[expect(clippy::cast_possible_truncation, reason = "a segment has at most 1 GiB")]
-    pub(crate) fn begin(
+    pub(crate) fn start(
         state: &mut State,
-        header: Header,
+        header: SortedHeader,
         segments: Vec<(Position, u64)>,
         end_position: Position,
-        wants_base: bool,
+        use_incremental_producers: bool,
     ) -> Self {
         let large_bytes = state.freeze();
-        let kept_bytes = match segments[..] {
+        let retained_wal_bytes = match segments[..] {
             [(_, size_bytes)] if large_bytes >= size_bytes / 2 => size_bytes as u32,
             _ => 0,
         };
-        let mut contents = StateWriter::of(state, end_position);
-        let all = state.producers.count();
+        let mut state_writer = StateWriter::new(state, end_position);
+        let producer_count = state.producers.approx_len();
         let changed = state
             .changed_producers
             .as_mut()
-            .filter(|_| wants_base)
-            .and_then(|changed| changed.for_segment(all));
+            .filter(|_| use_incremental_producers)
+            .and_then(|changed| changed.for_next_segment(producer_count));
         if changed.is_none() {
             state.changed_producers =
-                wants_base.then(|| ChangedProducers::since(header.first_position));
+                use_incremental_producers.then(|| ChangedProducers::since(header.first_position));
         }
-        let header = Header { kept_bytes, base: changed.as_ref().map(|it| it.base), ..header };
-        contents.producers = changed.map(|changed| changed.keys);
+        let header = SortedHeader {
+            retained_wal_bytes,
+            base: changed.as_ref().map(|changed| changed.base),
+            ..header
+        };
+        state_writer.producers = changed.map(|changed| changed.keys);
         Self {
             header,
-            contents,
+            state_writer,
             segments,
-            step: SortingStep::Write,
+            phase: SortPhase::Write,
             writer: None,
-            check: None,
-            needed_steps: None,
+            verifier: None,
+            required_ops: None,
         }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        matches!(self.step, SortingStep::Done)
+        matches!(self.phase, SortPhase::Done)
     }
 
-    /// Whether the whole file is written, and does not count yet.
+    /// Returns whether the file is completely written but not yet live.
     pub(crate) fn is_written(&self) -> bool {
-        self.check.is_some()
+        self.verifier.is_some()
     }
 
-    /// Whether the next slice puts a file in the place of the segments. Its `needed_steps` must be done then.
-    pub(crate) fn replaces_next(&self) -> bool {
-        matches!(self.step, SortingStep::Replace)
+    /// Returns whether the next slice swaps the file in. If so, `required_ops` must be durable
+    /// first.
+    pub(crate) fn is_ready_to_install(&self) -> bool {
+        matches!(self.phase, SortPhase::Install)
     }
 
-    /// Does about `slice_bytes` of work, and at least something.
+    /// Does about `slice_bytes` of work, and always makes progress.
     ///
     /// # Errors
-    /// Errors of the file system. If there is no room, the same slice can be tried again.
-    pub(crate) fn slice(
+    /// Returns any file system error. If the disk is full, the same slice can be retried.
+    pub(crate) fn run_slice(
         &mut self,
-        files: &impl Files<File = T>,
+        files: &impl FileSystem<File = T>,
         state: &mut State,
         slice_bytes: usize,
-    ) -> io::Result<SliceResult> {
+    ) -> io::Result<SortProgress> {
         let mut worked_bytes = 0;
         while worked_bytes < slice_bytes {
-            match &mut self.step {
-                SortingStep::Check => {
-                    worked_bytes += slice_bytes / CHEAPER + 1;
-                    if let Some((check, _)) = &mut self.check
-                        && check.read_slice(slice_bytes)?
+            match &mut self.phase {
+                SortPhase::Verify => {
+                    worked_bytes += slice_bytes / WRITE_TO_READ_COST_RATIO + 1;
+                    if let Some((verifier, _)) = &mut self.verifier
+                        && verifier.verify_slice(slice_bytes)?
                     {
-                        self.step = SortingStep::Replace;
+                        self.phase = SortPhase::Install;
                         break;
                     }
                 }
-                SortingStep::Replace => {
-                    return Ok(SliceResult { worked_bytes, replaced: self.replace(files)? });
+                SortPhase::Install => {
+                    return Ok(SortProgress { worked_bytes, installed: self.install(files)? });
                 }
-                SortingStep::Release(slot) => {
-                    worked_bytes += LOOK_BYTES;
-                    self.step = release(state, *slot);
+                SortPhase::Release(slot) => {
+                    worked_bytes += VISIT_COST_BYTES;
+                    self.phase = release_frozen_log(state, *slot);
                 }
-                SortingStep::Done => break,
-                _ => worked_bytes += LOOK_BYTES + self.write(files, state, slice_bytes)?,
+                SortPhase::Done => break,
+                _ => {
+                    worked_bytes +=
+                        VISIT_COST_BYTES + self.write_next(files, state, slice_bytes)?;
+                }
             }
         }
-        Ok(SliceResult { worked_bytes, replaced: None })
+        Ok(SortProgress { worked_bytes, installed: None })
     }
 
-    /// Writes another log, chunk or item, and returns the work in bytes.
-    fn write(
+    /// Writes the next log, chunk or state item, and returns the work done in bytes.
+    fn write_next(
         &mut self,
-        files: &impl Files<File = T>,
+        files: &impl FileSystem<File = T>,
         state: &State,
         slice_bytes: usize,
     ) -> io::Result<usize> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
-            None => SegmentWriter::begin(files, self.header, 0)?,
+            None => SegmentWriter::create(files, self.header, 0)?,
         };
-        let before_bytes = writer.waiting_bytes();
-        if let SortingStep::Write = self.step
-            && let Some(trailer) = self.contents.put_next(state, &mut writer)
+        let before_bytes = writer.buffered_bytes();
+        if let SortPhase::Write = self.phase
+            && let Some(trailer) = self.state_writer.write_next(state, &mut writer)
         {
-            self.step = SortingStep::End(trailer);
+            self.phase = SortPhase::Flush(trailer);
         }
-        let worked_bytes = writer.waiting_bytes() - before_bytes;
-        let is_end = matches!(self.step, SortingStep::End(_));
-        if (writer.waiting_bytes() >= slice_bytes || is_end)
+        let worked_bytes = writer.buffered_bytes() - before_bytes;
+        let is_end = matches!(self.phase, SortPhase::Flush(_));
+        if (writer.buffered_bytes() >= slice_bytes || is_end)
             && let Err(error) = writer.flush()
         {
             self.writer = Some(writer);
             return Err(error);
         }
-        if let SortingStep::End(trailer) = &self.step {
-            self.check = Some((writer.check()?, *trailer));
-            self.step = SortingStep::Check;
+        if let SortPhase::Flush(trailer) = &self.phase {
+            self.verifier = Some((writer.start_verification()?, *trailer));
+            self.phase = SortPhase::Verify;
         } else {
             self.writer = Some(writer);
         }
         Ok(worked_bytes)
     }
 
-    /// Puts the whole file, of which all is right, in the place of the segments.
-    fn replace(&mut self, files: &impl Files) -> io::Result<Option<SortedSegment>> {
-        let Some((_, trailer)) = &self.check else { return Ok(None) };
+    /// Replaces the WAL segments with the complete, verified file.
+    fn install(&mut self, files: &impl FileSystem) -> io::Result<Option<SortedSegment>> {
+        let Some((_, trailer)) = &self.verifier else { return Ok(None) };
         let sorted = SortedSegment { header: self.header, trailer: *trailer };
-        put_in_place(files, &sorted)?;
+        install_segment(files, &sorted)?;
         let segments = std::mem::take(&mut self.segments);
-        if self.header.kept_bytes == 0 {
-            segments.iter().try_for_each(|(first, _)| files.remove(&segment_name(*first)))?;
-            files.sync_names()?;
+        if self.header.retained_wal_bytes == 0 {
+            segments.iter().try_for_each(|(first, _)| files.remove(&wal_segment_name(*first)))?;
+            files.sync_dir()?;
         }
-        self.check = None;
-        self.step = SortingStep::Release(0);
+        self.verifier = None;
+        self.phase = SortPhase::Release(0);
         Ok(Some(sorted))
     }
 }
 
-/// Gives a whole file its name.
-pub(crate) fn put_in_place(files: &impl Files, sorted: &SortedSegment) -> io::Result<()> {
+/// Durably renames a complete file to its final name.
+pub(crate) fn install_segment(files: &impl FileSystem, sorted: &SortedSegment) -> io::Result<()> {
     let SortedSegment { header, trailer } = sorted;
-    let name = sorted_name(header.first_position, trailer.generation);
-    let renamed = files.rename(&new_name(header, trailer.generation), &name);
-    // No error here is a lack of room for records.
-    renamed.and_then(|()| files.sync_names()).map_err(io::Error::other)
+    let name = sorted_segment_name(header.first_position, trailer.generation);
+    let renamed = files.rename(&temp_name(header, trailer.generation), &name);
+    // Hide the error kind, so that a failure here is never treated as a recoverable full disk.
+    renamed.and_then(|()| files.sync_dir()).map_err(io::Error::other)
 }
 
-fn release(state: &mut State, slot: u32) -> SortingStep {
-    if slot as usize >= state.logs.slots() {
-        return if state.release_snapshots(1) {
-            SortingStep::Done
-        } else {
-            SortingStep::Release(slot)
-        };
+fn release_frozen_log(state: &mut State, slot: u32) -> SortPhase {
+    if slot as usize >= state.logs.slot_count() {
+        return if state.release_snapshots(1) { SortPhase::Done } else { SortPhase::Release(slot) };
     }
     let epoch = state.logs.epoch();
-    if let Some(log) = state.logs.at_mut(slot) {
+    if let Some(log) = state.logs.get_by_slot_mut(slot) {
         log.release_frozen(epoch);
     }
-    SortingStep::Release(slot + 1)
+    SortPhase::Release(slot + 1)
 }

@@ -1,15 +1,15 @@
-//! The write-ahead log: the commands of all logs in order, batch by batch. Each batch is durable before its outcomes
-//! are shown.
+//! The write-ahead log: the commands of all logs in order, one commit group per entry. A commit
+//! group is durable before its outcomes are acknowledged.
 //!
-//! The steps on the disk are queued here, and run by the first thread that needs them: another one that runs a
-//! [`Flush`], or this one. Each step is durable before the next one begins, so a crash leaves at most one entry torn,
-//! and no other follows it.
+//! Disk operations are queued here and run by whichever thread needs them first: the engine's
+//! thread, or one that runs a [`WalFlush`]. Each operation is durable before the next starts, so a
+//! crash tears at most one entry, and no entry follows a torn one.
 //!
-//! Writes that bypass the page cache are of whole blocks. So they repeat the bytes before an entry in its first block, and have zeros
-//! behind it, just as the system would write them from its cache.
+//! Direct I/O writes whole blocks. Such a write repeats the bytes that precede the entry in its
+//! first block and pads its last block with zeros, just as page cache writeback would.
 //!
-//! The room of a segment is reserved when it is created, so that a full disk shows there and not in the middle of a
-//! batch.
+//! A segment is preallocated when it is created, so that a full disk is detected then and not in
+//! the middle of a commit group.
 
 use std::io;
 use std::mem;
@@ -18,147 +18,153 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 
 use super::entry_buffer::{EntryBuffer, HUGE_PAGE_BYTES};
-use super::wal_format::{ENTRY_HEADER_BYTES, SegmentHeader, finish_entry};
-use super::zeros_ahead::ZerosAhead;
+use super::wal_format::{ENTRY_HEADER_BYTES, WalSegmentHeader, write_entry_header};
+use super::zero_fill::ZeroFillTracker;
 use crate::command::Command;
-use crate::command::bytes::put_command_head;
+use crate::command::encoding::put_command_header;
 use crate::files::header::SEGMENT_HEADER_BYTES;
-use crate::files::names::{NEW_SUFFIX, segment_name};
-use crate::files::real::RealFiles;
-use crate::files::{File, Files};
-use crate::identity::Identity;
+use crate::files::names::{TEMP_SUFFIX, wal_segment_name};
+use crate::files::real::RealFileSystem;
+use crate::files::{File, FileSystem};
+use crate::identity::JournalId;
 use crate::lock::lock;
 use crate::offset::Position;
 
-/// The largest number of buffers that are kept for later entries.
-const MOST_SPARES: usize = 4;
+/// The maximum number of entry buffers that are pooled for reuse.
+const MAX_POOLED_BUFFERS: usize = 4;
 
-/// The segment that is appended to, and the open batch.
+/// The write-ahead log's active segment and open commit group.
 #[derive(Debug)]
-pub(crate) struct Wal<F: Files> {
-    pub(crate) identity: Identity,
+pub(crate) struct Wal<F: FileSystem> {
+    pub(crate) journal_id: JournalId,
     active: Option<ActiveSegment>,
     next_position: Position,
-    /// Writes to the active segment are of whole blocks of this size. It is 1 if they go through the page cache.
+    /// The write alignment of the active segment, or 1 if writes go through the page cache.
     block_bytes: usize,
-    /// The next write: `lead_bytes` that are before the open batch in its first block, room for its header, then its commands.
-    batch: EntryBuffer,
+    /// The next write: the `lead_bytes` that precede the entry in its first block, space for the
+    /// entry header, and the commands of the open commit group.
+    commit_group: EntryBuffer,
     lead_bytes: usize,
-    zeros: ZerosAhead,
-    /// Memory for a command without its record.
-    head: Vec<u8>,
-    /// The time when the commands of the open batch were applied, in milliseconds since 1970.
-    batch_time_ms: u64,
-    steps: Sender<DiskStep<F::File>>,
-    /// The number of all steps that were queued.
-    queued: u64,
-    output: Arc<SharedWalOutput<F>>,
+    zero_fill: ZeroFillTracker,
+    /// A scratch buffer for encoding a command without its payload.
+    command_header: Vec<u8>,
+    /// The time at which the open commit group's commands were applied, in Unix milliseconds.
+    commit_group_time_ms: u64,
+    ops: Sender<WalOp<F::File>>,
+    /// The total number of operations queued so far.
+    queued_ops: u64,
+    writer: Arc<SharedWalWriter<F>>,
 }
 
 /// The segment that entries are appended to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActiveSegment {
-    pub(crate) header: SegmentHeader,
-    /// The place of the next entry, in bytes.
+    pub(crate) header: WalSegmentHeader,
+    /// The byte position of the next entry.
     pub(crate) end: u64,
 }
 
 #[derive(Debug)]
-enum DiskStep<T> {
-    /// Give a segment, whose room is reserved, its header and its name. The entries that follow go there.
-    Begin { file: T, name: String, header: EntryBuffer },
-    /// Write an entry from a byte of the segment on, and sync it.
-    Write(u64, EntryBuffer),
+enum WalOp<T> {
+    /// Write the header of a preallocated segment and rename it into place. Later entries go to
+    /// this segment.
+    ActivateSegment { file: T, name: String, header: EntryBuffer },
+    /// Write an entry at this byte position and fsync it.
+    WriteEntry(u64, EntryBuffer),
 }
 
 #[derive(Debug)]
-struct SharedWalOutput<F: Files> {
-    /// The output, for the thread that comes first. None when the journal has ended.
-    output: Mutex<Option<WalOutput<F>>>,
-    /// The number of steps that are durable. It can be read while another thread has the output for later ones.
-    done: AtomicU64,
-    /// Memory of entries that are written. The processor is most likely to have the last one in its cache.
-    spare: Mutex<Vec<EntryBuffer>>,
+struct SharedWalWriter<F: FileSystem> {
+    /// The writer, used by whichever thread locks it first. `None` once the journal is closed.
+    writer: Mutex<Option<WalWriter<F>>>,
+    /// The number of durable operations. It can be read while another thread holds the writer.
+    completed_ops: AtomicU64,
+    /// Buffers of written entries, for reuse. The last one is the most likely to be in the CPU
+    /// cache.
+    pooled: Mutex<Vec<EntryBuffer>>,
 }
 
 #[derive(Debug)]
-struct WalOutput<F: Files> {
+struct WalWriter<F: FileSystem> {
     files: Arc<F>,
-    /// The segment that entries go to.
+    /// The active segment's file.
     file: Option<F::File>,
-    steps: Receiver<DiskStep<F::File>>,
-    /// The error after which nothing more is done.
+    ops: Receiver<WalOp<F::File>>,
+    /// The error that stopped all further operations.
     failure: Option<io::Error>,
 }
 
-impl<F: Files> SharedWalOutput<F> {
-    fn has_done(&self, steps: u64) -> bool {
-        self.done.load(Ordering::Acquire) >= steps
+impl<F: FileSystem> SharedWalWriter<F> {
+    fn has_completed(&self, ops: u64) -> bool {
+        self.completed_ops.load(Ordering::Acquire) >= ops
     }
 
-    /// Runs steps until so many are done in all, or one fails.
-    fn run(&self, steps: u64) {
-        if self.has_done(steps) {
+    /// Runs queued operations until `ops` have completed in total, or one fails.
+    fn run_queued_ops(&self, ops: u64) {
+        if self.has_completed(ops) {
             return;
         }
-        let Some(output) = &mut *lock(&self.output) else { return };
-        while output.failure.is_none()
-            && !self.has_done(steps)
-            && let Ok(step) = output.steps.try_recv()
+        let Some(writer) = &mut *lock(&self.writer) else { return };
+        while writer.failure.is_none()
+            && !self.has_completed(ops)
+            && let Ok(op) = writer.ops.try_recv()
         {
-            let done = match step {
-                DiskStep::Begin { file, name, header } => output.begin(file, &name, header.bytes()),
-                DiskStep::Write(at, entry) => {
-                    output.write(at, entry.bytes()).map(|()| self.reuse(entry))
+            let result = match op {
+                WalOp::ActivateSegment { file, name, header } => {
+                    writer.activate_segment(file, &name, header.bytes())
+                }
+                WalOp::WriteEntry(pos, entry) => {
+                    writer.write(pos, entry.bytes()).map(|()| self.recycle_buffer(entry))
                 }
             };
-            match done {
-                Ok(()) => _ = self.done.fetch_add(1, Ordering::Release),
-                Err(error) => output.failure = Some(error),
+            match result {
+                Ok(()) => _ = self.completed_ops.fetch_add(1, Ordering::Release),
+                Err(error) => writer.failure = Some(error),
             }
         }
     }
 
-    fn reuse(&self, entry: EntryBuffer) {
-        let mut spare = lock(&self.spare);
-        if spare.len() < MOST_SPARES && entry.capacity() <= 2 * HUGE_PAGE_BYTES {
-            spare.push(entry);
+    fn recycle_buffer(&self, entry: EntryBuffer) {
+        let mut pooled = lock(&self.pooled);
+        if pooled.len() < MAX_POOLED_BUFFERS && entry.capacity() <= 2 * HUGE_PAGE_BYTES {
+            pooled.push(entry);
         }
     }
 }
 
-impl<F: Files> WalOutput<F> {
-    fn begin(&mut self, file: F::File, name: &str, header: &[u8]) -> io::Result<()> {
+impl<F: FileSystem> WalWriter<F> {
+    fn activate_segment(&mut self, file: F::File, name: &str, header: &[u8]) -> io::Result<()> {
         file.write_at(0, header)?;
         file.sync()?;
-        self.files.rename(&format!("{name}{NEW_SUFFIX}"), name)?;
-        self.files.sync_names()?;
+        self.files.rename(&format!("{name}{TEMP_SUFFIX}"), name)?;
+        self.files.sync_dir()?;
         self.file = Some(file);
         Ok(())
     }
 
-    fn write(&self, at: u64, entry: &[u8]) -> io::Result<()> {
+    fn write(&self, pos: u64, entry: &[u8]) -> io::Result<()> {
         let Some(file) = &self.file else {
-            return Err(io::Error::other("an entry without a segment"));
+            return Err(io::Error::other("there is no active segment"));
         };
-        file.write_at(at, entry)?;
+        file.write_at(pos, entry)?;
         file.sync()
     }
 }
 
-/// The steps on the disk before a sync is finished. It does no harm to drop this, since finishing the sync runs them,
-/// too.
+/// The pending disk writes of a sync. It is safe to drop this, because finishing the sync also runs
+/// them.
 #[derive(Debug)]
-pub struct Flush<F: Files = RealFiles> {
-    output: Arc<SharedWalOutput<F>>,
-    /// The number of all steps of the journal, up to the last one of this sync.
-    pub(crate) steps: u64,
+pub struct WalFlush<F: FileSystem = RealFileSystem> {
+    writer: Arc<SharedWalWriter<F>>,
+    /// The total number of WAL operations up to and including this sync's last one.
+    pub(crate) ops: u64,
 }
 
-impl<F: Files> Flush<F> {
-    /// Runs the steps, and waits for the disk. Errors are returned where the sync is finished.
+impl<F: FileSystem> WalFlush<F> {
+    /// Runs the writes and blocks until they are fsynced. Errors are reported when the sync is
+    /// finished.
     pub fn run(self) {
-        self.output.run(self.steps);
+        self.writer.run_queued_ops(self.ops);
     }
 }
 
@@ -172,43 +178,47 @@ impl ActiveSegment {
     }
 }
 
-/// No thread writes after this, and the files are closed: the journal can be opened again.
-impl<F: Files> Drop for Wal<F> {
+/// Stops all writes and closes the files, so that the journal can be reopened.
+impl<F: FileSystem> Drop for Wal<F> {
     fn drop(&mut self) {
         self.close();
     }
 }
 
-impl<F: Files> Wal<F> {
-    /// Goes on with a log whose last segment is `active`. The bytes behind its end are zero.
+impl<F: FileSystem> Wal<F> {
+    /// Resumes a WAL whose last segment is `active`. The bytes after its last entry must be zero.
     pub(crate) fn new(
         files: Arc<F>,
-        identity: Identity,
+        journal_id: JournalId,
         active: Option<(ActiveSegment, F::File)>,
         next_position: Position,
     ) -> Self {
         let (active, file) = active.unzip();
-        let mut batch = EntryBuffer::with_capacity(ENTRY_HEADER_BYTES);
-        batch.push(&[0; ENTRY_HEADER_BYTES]);
-        let (steps, to_do) = mpsc::channel();
-        let output = Mutex::new(Some(WalOutput { files, file, steps: to_do, failure: None }));
+        let mut commit_group = EntryBuffer::with_capacity(ENTRY_HEADER_BYTES);
+        commit_group.push(&[0; ENTRY_HEADER_BYTES]);
+        let (ops, receiver) = mpsc::channel();
+        let writer = Mutex::new(Some(WalWriter { files, file, ops: receiver, failure: None }));
         Self {
-            identity,
+            journal_id,
             active,
             next_position,
             block_bytes: 1,
-            batch,
+            commit_group,
             lead_bytes: 0,
-            zeros: ZerosAhead::default(),
-            head: Vec::new(),
-            batch_time_ms: 0,
-            steps,
-            queued: 0,
-            output: Arc::new(SharedWalOutput { output, done: 0.into(), spare: Mutex::default() }),
+            zero_fill: ZeroFillTracker::default(),
+            command_header: Vec::new(),
+            commit_group_time_ms: 0,
+            ops,
+            queued_ops: 0,
+            writer: Arc::new(SharedWalWriter {
+                writer,
+                completed_ops: 0.into(),
+                pooled: Mutex::default(),
+            }),
         }
     }
 
-    pub(crate) fn active(&self) -> Option<&ActiveSegment> {
+    pub(crate) fn active_segment(&self) -> Option<&ActiveSegment> {
         self.active.as_ref()
     }
 
@@ -216,135 +226,139 @@ impl<F: Files> Wal<F> {
         self.next_position
     }
 
-    pub(crate) fn has_open_batch(&self) -> bool {
-        self.batch_bytes() > 0
+    pub(crate) fn has_open_commit_group(&self) -> bool {
+        self.commit_group_bytes() > 0
     }
 
-    /// The size of the commands of the open batch, in bytes.
-    pub(crate) fn batch_bytes(&self) -> usize {
-        self.batch.bytes().len() - self.lead_bytes - ENTRY_HEADER_BYTES
+    /// Returns the encoded size of the commands in the open commit group.
+    pub(crate) fn commit_group_bytes(&self) -> usize {
+        self.commit_group.bytes().len() - self.lead_bytes - ENTRY_HEADER_BYTES
     }
 
-    /// Whether commands of this size fit into the open batch and its segment.
-    pub(crate) fn has_room(&self, size_bytes: usize) -> bool {
-        let wanted = (ENTRY_HEADER_BYTES + self.batch_bytes() + size_bytes) as u64;
-        self.active.is_some_and(|active| active.end + wanted <= active.size_bytes())
+    /// Returns whether the open commit group still fits into the active segment with `size_bytes`
+    /// more.
+    pub(crate) fn can_fit(&self, size_bytes: usize) -> bool {
+        let required = (ENTRY_HEADER_BYTES + self.commit_group_bytes() + size_bytes) as u64;
+        self.active.is_some_and(|active| active.end + required <= active.size_bytes())
     }
 
-    /// Whether the active segment and the open batch are empty.
+    /// Returns whether both the active segment and the open commit group are empty.
     pub(crate) fn is_empty(&self) -> bool {
-        !self.has_open_batch() && self.active.as_ref().is_none_or(ActiveSegment::is_empty)
+        !self.has_open_commit_group() && self.active.as_ref().is_none_or(ActiveSegment::is_empty)
     }
 
-    /// Adds a command, for which there must be room. Returns its end in the segment, in bytes.
+    /// Adds a command, which must fit. Returns the byte position of its end in the segment.
     pub(crate) fn push(&mut self, command: &Command<'_>, time_ms: u64) -> u64 {
-        debug_assert!(!self.has_open_batch() || self.batch_time_ms == time_ms);
-        self.batch_time_ms = time_ms;
-        self.head.clear();
-        let record = put_command_head(command, &mut self.head);
-        self.batch.push(&self.head);
-        self.batch.push(record);
+        debug_assert!(!self.has_open_commit_group() || self.commit_group_time_ms == time_ms);
+        self.commit_group_time_ms = time_ms;
+        self.command_header.clear();
+        let payload = put_command_header(command, &mut self.command_header);
+        self.commit_group.push(&self.command_header);
+        self.commit_group.push(payload);
         self.active.map_or(0, |active| active.end)
-            + (ENTRY_HEADER_BYTES + self.batch_bytes()) as u64
+            + (ENTRY_HEADER_BYTES + self.commit_group_bytes()) as u64
     }
 
-    /// Ends the open batch, unless it is empty. It becomes an entry of the active segment, which must have room for
-    /// it.
-    pub(crate) fn end_batch(&mut self) {
-        if !self.has_open_batch() {
+    /// Seals the open commit group, unless it is empty, and queues it as an entry of the active
+    /// segment. It must fit.
+    pub(crate) fn seal_commit_group(&mut self) {
+        if !self.has_open_commit_group() {
             return;
         }
-        let size_bytes = (ENTRY_HEADER_BYTES + self.batch_bytes()) as u64;
+        let size_bytes = (ENTRY_HEADER_BYTES + self.commit_group_bytes()) as u64;
         let Some(active) = &mut self.active else { return };
-        let at = active.end - self.lead_bytes as u64;
+        let pos = active.end - self.lead_bytes as u64;
         active.end += size_bytes;
-        assert!(active.end <= active.size_bytes(), "a batch fits into its segment");
-        let zeros_end = self.zeros.behind(active.end - size_bytes..active.end, active.size_bytes());
+        assert!(active.end <= active.size_bytes(), "a commit group must fit into its segment");
+        let zeros_end =
+            self.zero_fill.padding_end(active.end - size_bytes..active.end, active.size_bytes());
         let capacity = HUGE_PAGE_BYTES.min(active.header.size_bytes as usize);
-        let spare = lock(&self.output.spare).pop().filter(|spare| spare.capacity() >= capacity);
-        let next = spare.unwrap_or_else(|| EntryBuffer::with_capacity(capacity));
-        let mut write = mem::replace(&mut self.batch, next);
+        let pooled = lock(&self.writer.pooled).pop().filter(|pooled| pooled.capacity() >= capacity);
+        let next = pooled.unwrap_or_else(|| EntryBuffer::with_capacity(capacity));
+        let mut write = mem::replace(&mut self.commit_group, next);
         let entry = &mut write.bytes_mut()[self.lead_bytes..];
-        finish_entry(entry, &self.identity, self.next_position, self.batch_time_ms);
+        write_entry_header(entry, &self.journal_id, self.next_position, self.commit_group_time_ms);
         self.next_position += 1;
-        self.open_batch_behind(&mut write);
-        if let Some(size_bytes) = zeros_end.and_then(|end| usize::try_from(end - at).ok()) {
+        self.open_commit_group_after(&mut write);
+        if let Some(size_bytes) = zeros_end.and_then(|end| usize::try_from(end - pos).ok()) {
             write.pad(size_bytes);
         }
-        self.queue(DiskStep::Write(at, write));
+        self.enqueue(WalOp::WriteEntry(pos, write));
     }
 
-    /// Begins the open batch behind the bytes of a write, and fills up the last block of that.
-    fn open_batch_behind(&mut self, write: &mut EntryBuffer) {
+    /// Opens a new commit group directly after `write`, and pads `write` to a whole number of
+    /// blocks.
+    fn open_commit_group_after(&mut self, write: &mut EntryBuffer) {
         let lead = write.bytes().chunks_exact(self.block_bytes).remainder();
         self.lead_bytes = lead.len();
-        self.batch.clear();
-        self.batch.push(lead);
-        self.batch.push(&[0; ENTRY_HEADER_BYTES]);
+        self.commit_group.clear();
+        self.commit_group.push(lead);
+        self.commit_group.push(&[0; ENTRY_HEADER_BYTES]);
         write.pad(write.bytes().len().next_multiple_of(self.block_bytes));
     }
 
-    fn queue(&mut self, step: DiskStep<F::File>) {
-        self.queued += 1;
-        self.steps.send(step).ok(); // Or nothing is written any more.
+    fn enqueue(&mut self, op: WalOp<F::File>) {
+        self.queued_ops += 1;
+        self.ops.send(op).ok(); // Fails only if the WAL is closed.
     }
 
-    /// The number of all steps so far. When they are done, everything is durable but the open batch.
-    pub(crate) fn steps(&self) -> u64 {
-        self.queued
+    /// Returns the number of operations queued so far. Once they complete, everything except the
+    /// open commit group is durable.
+    pub(crate) fn queued_op_count(&self) -> u64 {
+        self.queued_ops
     }
 
-    /// The number of steps that are done.
-    pub(crate) fn done(&self) -> u64 {
-        self.output.done.load(Ordering::Acquire)
+    /// Returns the number of completed operations.
+    pub(crate) fn completed_op_count(&self) -> u64 {
+        self.writer.completed_ops.load(Ordering::Acquire)
     }
 
-    /// The steps on the disk that are left.
-    pub(crate) fn flush(&self) -> Flush<F> {
-        Flush { output: Arc::clone(&self.output), steps: self.queued }
+    /// Returns a handle that runs all operations queued so far.
+    pub(crate) fn pending_flush(&self) -> WalFlush<F> {
+        WalFlush { writer: Arc::clone(&self.writer), ops: self.queued_ops }
     }
 
-    /// Ends all writes, also those that other threads have begun or are still to begin.
+    /// Stops all further writes, including flushes that other threads hold.
     pub(crate) fn close(&mut self) {
-        *lock(&self.output.output) = None;
+        *lock(&self.writer.writer) = None;
     }
 
-    /// Makes the first so many steps durable.
+    /// Makes the first `ops` operations durable.
     ///
     /// # Errors
-    /// Errors of the file system. Nothing is written after that.
-    pub(crate) fn finish(&mut self, steps: u64) -> io::Result<()> {
-        self.output.run(steps);
-        if self.output.has_done(steps) {
+    /// Returns any file system error. Nothing is written afterward.
+    pub(crate) fn wait_until_durable(&mut self, ops: u64) -> io::Result<()> {
+        self.writer.run_queued_ops(ops);
+        if self.writer.has_completed(ops) {
             return Ok(());
         }
-        let failure = lock(&self.output.output).take().and_then(|output| output.failure);
-        Err(failure.unwrap_or_else(|| io::Error::other("the journal has ended")))
+        let failure = lock(&self.writer.writer).take().and_then(|writer| writer.failure);
+        Err(failure.unwrap_or_else(|| io::Error::other("the write-ahead log is closed")))
     }
 
-    /// Begins another segment, and returns the one before. The open batch must be empty. With `is_direct`, its writes bypass the page
-    /// cache if they can.
+    /// Creates a new active segment and returns the previous one. The open commit group must be
+    /// empty. With `is_direct`, the segment uses direct I/O if possible.
     ///
     /// # Errors
-    /// Errors of the file system. Nothing has changed.
-    pub(crate) fn begin_segment(
+    /// Returns any file system error. Nothing has changed in that case.
+    pub(crate) fn roll_segment(
         &mut self,
         files: &F,
         size_bytes: u32,
-        begun_at_ms: u64,
+        created_at_ms: u64,
         is_direct: bool,
     ) -> io::Result<Option<ActiveSegment>> {
-        assert!(!self.has_open_batch(), "a segment is begun between batches");
-        let (identity, first_position) = (self.identity, self.next_position);
-        let header = SegmentHeader { identity, first_position, size_bytes, begun_at_ms };
-        let name = segment_name(first_position);
-        let mut file = files.create(&format!("{name}{NEW_SUFFIX}"), size_bytes.into())?;
-        self.block_bytes = if is_direct { file.bypass_cache().unwrap_or(1) } else { 1 };
+        assert!(!self.has_open_commit_group(), "cannot roll a segment with an open commit group");
+        let (journal_id, first_position) = (self.journal_id, self.next_position);
+        let header = WalSegmentHeader { journal_id, first_position, size_bytes, created_at_ms };
+        let name = wal_segment_name(first_position);
+        let mut file = files.create(&format!("{name}{TEMP_SUFFIX}"), size_bytes.into())?;
+        self.block_bytes = if is_direct { file.enable_direct_io().unwrap_or(1) } else { 1 };
         let mut write = EntryBuffer::with_capacity(SEGMENT_HEADER_BYTES + self.block_bytes);
-        write.push(&header.write());
-        self.open_batch_behind(&mut write);
-        self.zeros = ZerosAhead::default();
-        self.queue(DiskStep::Begin { file, name, header: write });
+        write.push(&header.encode());
+        self.open_commit_group_after(&mut write);
+        self.zero_fill = ZeroFillTracker::default();
+        self.enqueue(WalOp::ActivateSegment { file, name, header: write });
         Ok(self.active.replace(ActiveSegment { header, end: SEGMENT_HEADER_BYTES as u64 }))
     }
 }

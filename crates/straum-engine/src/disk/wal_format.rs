@@ -1,17 +1,18 @@
-//! The bytes of a segment of the write-ahead log, as `docs/format.md` draws them.
+//! The encoding of WAL segments. See `docs/internals/formats.md`.
 //!
 //! All numbers are little-endian.
 //!
 //! ```text
 //! segment = header entry* zero*
-//! header  = magic (8) version (4) segment size (4) identity (16) first position (8) begun at (8) zero (12) crc (4)
-//! entry   = payload length (4) crc (4) position (8) time (8) payload
-//! payload = command+
+//! header  = magic (8) version (4) segment size (4) journal id (16) first position (8)
+//!           created at (8) zero (12) crc (4)
+//! entry   = body length (4) crc (4) position (8) time (8) body
+//! body    = command+
 //! ```
 
 use crate::bytes::ByteReader;
-use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES, VERSION, checked_header};
-use crate::identity::{IDENTITY_BYTES, Identity};
+use crate::files::header::{FORMAT_VERSION, HeaderError, SEGMENT_HEADER_BYTES, validate_header};
+use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::Position;
 
 /// The first bytes of every segment.
@@ -20,58 +21,58 @@ const MAGIC: [u8; 8] = *b"STRAUMW\n";
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SegmentHeader {
-    pub(crate) identity: Identity,
+pub(crate) struct WalSegmentHeader {
+    pub(crate) journal_id: JournalId,
     pub(crate) first_position: Position,
-    /// The size of the segment, header included, in bytes. A shorter file has lost its end.
+    /// The size of the segment, including this header. A shorter file has been truncated.
     pub(crate) size_bytes: u32,
-    /// The time when it was begun, in milliseconds since 1970. No entry in it is older.
-    pub(crate) begun_at_ms: u64,
+    /// The creation time, in Unix milliseconds. No entry in the segment is older.
+    pub(crate) created_at_ms: u64,
 }
 
-impl SegmentHeader {
-    pub(crate) fn write(&self) -> [u8; SEGMENT_HEADER_BYTES] {
+impl WalSegmentHeader {
+    pub(crate) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&u32::from(VERSION).to_le_bytes());
+        bytes[8..12].copy_from_slice(&u32::from(FORMAT_VERSION).to_le_bytes());
         bytes[12..16].copy_from_slice(&self.size_bytes.to_le_bytes());
-        bytes[16..32].copy_from_slice(self.identity.bytes());
+        bytes[16..32].copy_from_slice(self.journal_id.bytes());
         bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
-        bytes[40..48].copy_from_slice(&self.begun_at_ms.to_le_bytes());
+        bytes[40..48].copy_from_slice(&self.created_at_ms.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..60]);
         bytes[60..].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
 
     /// # Errors
-    /// [`HeaderError`].
-    pub(crate) fn read(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> Result<Self, HeaderError> {
-        let mut reader = checked_header(bytes, MAGIC)?;
-        let mut header = || {
+    /// Returns [`HeaderError`] if the header is corrupt or has an unsupported version.
+    pub(crate) fn decode(bytes: &[u8; SEGMENT_HEADER_BYTES]) -> Result<Self, HeaderError> {
+        let mut reader = validate_header(bytes, MAGIC)?;
+        let mut decode_fields = || {
             Some(Self {
                 size_bytes: reader.u32()?,
-                identity: Identity::new(reader.array::<IDENTITY_BYTES>()?),
+                journal_id: JournalId::new(reader.array::<JOURNAL_ID_BYTES>()?),
                 first_position: reader.u64()?,
-                begun_at_ms: reader.u64()?,
+                created_at_ms: reader.u64()?,
             })
         };
-        header().ok_or(HeaderError::Damaged)
+        decode_fields().ok_or(HeaderError::Corrupt)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Entry<'a> {
+pub(crate) struct WalEntry<'a> {
     pub(crate) position: Position,
-    /// The time when its commands were applied, in milliseconds since 1970.
+    /// The time at which the entry's commands were applied, in Unix milliseconds.
     pub(crate) time_ms: u64,
-    pub(crate) payload: &'a [u8],
+    pub(crate) body: &'a [u8],
 }
 
-/// Fills in the header of an entry: its first [`ENTRY_HEADER_BYTES`], before the payload.
+/// Fills in the entry header, which occupies the first [`ENTRY_HEADER_BYTES`] of `entry`.
 #[expect(clippy::cast_possible_truncation, reason = "an entry fits into a segment")]
-pub(crate) fn finish_entry(
+pub(crate) fn write_entry_header(
     entry: &mut [u8],
-    identity: &Identity,
+    journal_id: &JournalId,
     position: Position,
     time_ms: u64,
 ) {
@@ -79,28 +80,30 @@ pub(crate) fn finish_entry(
     entry[..4].copy_from_slice(&length.to_le_bytes());
     entry[8..16].copy_from_slice(&position.to_le_bytes());
     entry[16..24].copy_from_slice(&time_ms.to_le_bytes());
-    let crc = entry_crc(identity, length, &entry[8..]);
+    let crc = entry_crc(journal_id, length, &entry[8..]);
     entry[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Reads the entry at the beginning of these bytes, whatever its position. None if there is no whole one.
-pub(crate) fn read_entry<'a>(bytes: &'a [u8], identity: &Identity) -> Option<Entry<'a>> {
+/// Decodes the entry at the start of `bytes`, regardless of its position. Returns `None` if it is
+/// incomplete or corrupt.
+pub(crate) fn read_entry<'a>(bytes: &'a [u8], journal_id: &JournalId) -> Option<WalEntry<'a>> {
     let mut reader = ByteReader(bytes);
     let (length, crc) = (reader.u32()?, reader.u32()?);
     let end = ENTRY_HEADER_BYTES.checked_add(usize::try_from(length).ok()?)?;
-    let checked = bytes.get(8..end)?;
-    let entry = Entry {
+    let checksummed = bytes.get(8..end)?;
+    let entry = WalEntry {
         position: reader.u64()?,
         time_ms: reader.u64()?,
-        payload: bytes.get(ENTRY_HEADER_BYTES..end)?,
+        body: bytes.get(ENTRY_HEADER_BYTES..end)?,
     };
-    let is_whole = length > 0 && crc == entry_crc(identity, length, checked);
-    is_whole.then_some(entry)
+    let is_intact = length > 0 && crc == entry_crc(journal_id, length, checksummed);
+    is_intact.then_some(entry)
 }
 
-/// The checksum of an entry: of the identity, the payload length, and all that follows the checksum.
-fn entry_crc(identity: &Identity, length: u32, rest: &[u8]) -> u32 {
-    let mut hasher = identity.hasher();
+/// Computes an entry's checksum over the journal id, the body length, and everything after the
+/// checksum field.
+fn entry_crc(journal_id: &JournalId, length: u32, rest: &[u8]) -> u32 {
+    let mut hasher = journal_id.hasher();
     hasher.update(&length.to_le_bytes());
     hasher.update(rest);
     hasher.finalize()
@@ -110,53 +113,53 @@ fn entry_crc(identity: &Identity, length: u32, rest: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    fn header() -> SegmentHeader {
-        let identity = Identity::new(*b"0123456789abcdef");
-        let (first_position, size_bytes, begun_at_ms) = (9, 512, 1_000);
-        SegmentHeader { identity, first_position, size_bytes, begun_at_ms }
+    fn sample_header() -> WalSegmentHeader {
+        let journal_id = JournalId::new(*b"0123456789abcdef");
+        let (first_position, size_bytes, created_at_ms) = (9, 512, 1_000);
+        WalSegmentHeader { journal_id, first_position, size_bytes, created_at_ms }
     }
 
-    fn entry(position: Position) -> Vec<u8> {
+    fn sample_entry(position: Position) -> Vec<u8> {
         let mut entry = vec![0; ENTRY_HEADER_BYTES];
         entry.extend_from_slice(b"payload");
-        finish_entry(&mut entry, &header().identity, position, 77);
+        write_entry_header(&mut entry, &sample_header().journal_id, position, 77);
         entry
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        let expected = Entry { position: 5, time_ms: 77, payload: b"payload" };
-        let mut bytes = entry(5);
+    fn entry_and_header_round_trip() {
+        let expected = WalEntry { position: 5, time_ms: 77, body: b"payload" };
+        let mut bytes = sample_entry(5);
         bytes.push(1);
-        assert_eq!(read_entry(&bytes, &header().identity), Some(expected));
-        assert_eq!(SegmentHeader::read(&header().write()), Ok(header()));
+        assert_eq!(read_entry(&bytes, &sample_header().journal_id), Some(expected));
+        assert_eq!(WalSegmentHeader::decode(&sample_header().encode()), Ok(sample_header()));
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_of_an_entry_is_noticed() {
-        let (good, identity) = (entry(5), header().identity);
+    fn entry_bit_flips_and_truncations_are_detected() {
+        let (good, journal_id) = (sample_entry(5), sample_header().journal_id);
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(read_entry(&bad, &identity), None, "bit {bit}");
+            assert_eq!(read_entry(&bad, &journal_id), None, "bit {bit}");
         }
         for length in 0..good.len() {
-            assert_eq!(read_entry(&good[..length], &identity), None, "{length} bytes");
+            assert_eq!(read_entry(&good[..length], &journal_id), None, "{length} bytes");
         }
     }
 
     #[test]
-    fn an_entry_of_another_journal_is_none() {
-        assert_eq!(read_entry(&entry(5), &Identity::new([0; 16])), None);
+    fn entry_from_another_journal_is_rejected() {
+        assert_eq!(read_entry(&sample_entry(5), &JournalId::new([0; 16])), None);
     }
 
     #[test]
-    fn every_flipped_bit_of_a_segment_header_is_noticed() {
-        let good = header().write();
+    fn segment_header_bit_flips_are_detected() {
+        let good = sample_header().encode();
         for bit in 0..good.len() * 8 {
             let mut bad = good;
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(SegmentHeader::read(&bad).is_err(), "bit {bit}");
+            assert!(WalSegmentHeader::decode(&bad).is_err(), "bit {bit}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The errors of opening a journal, each with a way out. None says that something was lost.
+//! Errors from opening a journal. Each message suggests a remedy, and none claims that data was
+//! lost.
 
 use std::fmt;
 use std::io;
@@ -6,48 +7,51 @@ use std::io;
 use crate::errors::ReadError;
 use crate::files::header::UnsupportedVersion;
 
-/// A journal cannot be opened. Nothing was lost, and nothing was changed unless it says so.
+/// The reason why a journal could not be opened. The attempt loses no data, and modifies nothing
+/// unless the variant says so.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The options are invalid, as said here.
-    Options(String),
-    /// There is no journal, and none was to be created.
+    /// The options are invalid for the given reason.
+    InvalidOptions(String),
+    /// No journal exists, and creating one was not requested.
     NoJournal,
-    /// The file system failed; a later try may succeed. A torn end may have been cut off already.
+    /// The file system returned an error, and a retry may succeed. A torn tail may already have
+    /// been truncated.
     Io {
-        /// The file's name, or "the folder".
+        /// The file name, or "the data directory".
         file: String,
-        /// The system's error.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// A file is there that is no part of a journal.
-    Foreign {
-        /// Its name.
+    /// The directory contains a file that is not part of a journal.
+    ForeignFile {
+        /// The file name.
         file: String,
     },
-    /// A file is part of another journal than those before it.
-    OtherJournal {
-        /// Its name.
+    /// A file belongs to a different journal than the files before it.
+    JournalIdMismatch {
+        /// The file name.
         file: String,
     },
-    /// A file has a format version that this build does not read.
-    Version {
-        /// Its name.
+    /// A file has a format version that this build cannot read.
+    UnsupportedVersion {
+        /// The file name.
         file: String,
-        /// The version.
+        /// The file's format version.
         version: u32,
     },
-    /// A file is not there, though one before or after it is.
+    /// A file is missing from the sequence of segments.
     Missing {
-        /// Its name, or what it begins with.
+        /// The file name, or a description with the segment's first position.
         file: String,
     },
-    /// A file is damaged, and no crash does that. Entries after the damage may have been acknowledged.
-    Damaged {
-        /// The file's name.
+    /// A file is corrupt in a way that a crash cannot explain. Entries after the corruption may
+    /// have been acknowledged.
+    Corrupt {
+        /// The file name.
         file: String,
-        /// The first damaged place, in bytes from the beginning of the file.
+        /// The byte position in the file at which corruption was first detected.
         byte: u64,
     },
 }
@@ -55,26 +59,26 @@ pub enum OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Options(reason) => f.write_str(reason),
+            Self::InvalidOptions(reason) => f.write_str(reason),
             Self::NoJournal => f.write_str(
-                "there is no journal, and none was to be created: is the disk mounted that has it?",
+                "no existing data was found and creation is disabled; check that the disk is mounted",
             ),
             Self::Io { file, error } => write!(f, "cannot read or write {file}: {error}"),
-            Self::Foreign { file } => {
-                write!(f, "{file} does not belong to a journal: move it out of the folder")
+            Self::ForeignFile { file } => {
+                write!(f, "unexpected file {file}; move it out of the data directory")
             }
-            Self::OtherJournal { file } => {
-                write!(f, "{file} belongs to another journal: put the right one back from a copy")
+            Self::JournalIdMismatch { file } => {
+                write!(f, "{file} belongs to a different data directory; restore the correct file from a backup")
             }
-            Self::Version { file, version } => write!(f, "{file} {}", UnsupportedVersion(*version)),
+            Self::UnsupportedVersion { file, version } => write!(f, "{file} {}", UnsupportedVersion(*version)),
             Self::Missing { file } => write!(
                 f,
-                "{file} is missing, though files before or after it are there: put it back from a copy"
+                "{file} is missing from the sequence of segments; restore it from a backup"
             ),
-            Self::Damaged { file, byte } => write!(
+            Self::Corrupt { file, byte } => write!(
                 f,
-                "{file} is damaged at byte {byte}, as no crash leaves it; nothing was changed. Work on a \
-                 copy of the folder: docs/format.md, \"Recovery\""
+                "{file} is corrupt at byte {byte}, and a crash cannot have caused this; no file was modified; back up \
+                 the data directory, then see docs/internals/formats.md, \"Recovery\""
             ),
         }
     }
@@ -86,23 +90,23 @@ impl From<ReadError> for OpenError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Io { file, error } => Self::Io { file, error },
-            ReadError::Damaged { file, byte } => Self::Damaged { file, byte },
+            ReadError::Corrupt { file, byte } => Self::Corrupt { file, byte },
         }
     }
 }
 
 impl OpenError {
-    /// Turns an error of the file system into one that names the file.
-    pub(crate) fn at(file: &str) -> impl Fn(io::Error) -> Self {
+    /// Returns a function that wraps an I/O error with the name of the file.
+    pub(crate) fn io_error_mapper(file: &str) -> impl Fn(io::Error) -> Self {
         move |error| Self::Io { file: file.into(), error }
     }
 
-    /// Turns an error of the file system into one that names the folder.
-    pub(crate) fn at_folder(error: io::Error) -> Self {
-        Self::Io { file: "the folder".into(), error }
+    /// Wraps an I/O error that concerns the directory itself.
+    pub(crate) fn from_dir_io_error(error: io::Error) -> Self {
+        Self::Io { file: "the data directory".into(), error }
     }
 
-    pub(crate) fn damaged(file: &str, byte: usize) -> Self {
-        Self::Damaged { file: file.into(), byte: byte as u64 }
+    pub(crate) fn corrupt(file: &str, byte: usize) -> Self {
+        Self::Corrupt { file: file.into(), byte: byte as u64 }
     }
 }

@@ -1,106 +1,113 @@
-//! The transactions that were aborted in a part of a log. Their records are there like others, and whoever reads only what was
-//! committed leaves them out. As with a read, making the plan never touches a disk.
+//! Lookup of the aborted transactions in a range of a log. Their payloads stay in the log, and
+//! `read_committed` consumers filter them out. As with a read, creating the plan does no I/O.
 
 use std::sync::Arc;
 
-use super::{ColdLogId, ColdStorage, Records};
+use super::{ColdLogId, ColdStorage, Payloads};
 use crate::bytes::ByteReader;
-use crate::chunk::budget::{Budget, LogBudget};
-use crate::chunk::threshold::Threshold;
+use crate::chunk::budget::{LogBudget, ReadBudget};
+use crate::chunk::threshold::SearchThreshold;
 use crate::errors::ReadError;
 use crate::offset::Offset;
 
-/// The size of a read of older entries, in bytes.
-const READ_BYTES: u64 = 256 * 1024;
+/// The size of each read of index entries from cold storage.
+const INDEX_READ_BYTES: u64 = 256 * 1024;
 
 /// A transaction that was aborted in a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// The producer's id. All its records belong to it from the first offset to the next control record.
+    /// The producer id. All of this producer's payloads from `first_offset` to its next control
+    /// record belong to the transaction.
     pub producer: u64,
-    /// The offset of the transaction's first record in the log.
+    /// The offset of the transaction's first payload in the log.
     pub first_offset: Offset,
 }
 
-/// A plan to list the transactions that were aborted in a part of a log. It stays valid, whatever becomes of the engine, the log and
-/// the files.
+/// A plan to list the aborted transactions in a range of a log. It remains valid regardless of
+/// later changes to the engine, the log or the files.
 #[derive(Debug)]
-pub struct AbortedSearch {
+pub struct AbortedTransactionSearch {
     pub(crate) from: Offset,
-    /// The storage of older entries of the log's transaction index, if there are any.
+    /// The cold storage that holds the older index entries, if there are any.
     pub(crate) cold: Option<(Arc<dyn ColdStorage>, ColdLogId)>,
-    /// The entries in memory, which follow those.
-    pub(crate) recent: Records,
-    /// The offset in the index of the first of these.
+    /// The in-memory index entries, which follow the cold ones.
+    pub(crate) recent: Payloads,
+    /// The index offset of the first in-memory entry.
     pub(crate) recent_from: Offset,
 }
 
-/// An entry of the index.
-struct Entry {
+/// An entry of the aborted-transaction index.
+struct AbortedIndexEntry {
     transaction: AbortedTransaction,
-    /// The last stable offset of the log after the transaction's end.
-    stable: Offset,
+    /// The log's last stable offset after the abort.
+    last_stable_offset: Offset,
 }
 
-impl Entry {
-    fn read(bytes: &[u8]) -> Option<Self> {
+impl AbortedIndexEntry {
+    fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(bytes);
         let (producer, first_offset) = (reader.varint()?, reader.varint()?);
         let transaction = AbortedTransaction { producer, first_offset };
-        Some(Self { transaction, stable: reader.varint()? })
+        Some(Self { transaction, last_stable_offset: reader.varint()? })
     }
 }
 
-impl AbortedSearch {
-    /// Whether [`find`](Self::find) may have to read from files, which takes time.
-    pub fn is_on_disk(&self) -> bool {
+impl AbortedTransactionSearch {
+    /// Returns whether [`execute`](Self::execute) may have to do I/O, and may therefore block.
+    pub fn needs_io(&self) -> bool {
         self.cold.is_some()
     }
 
-    /// Whether [`find`](Self::find) may have to read from object storage. Then [`is_on_disk`](Self::is_on_disk) is true, too.
+    /// Returns whether [`execute`](Self::execute) may have to read from object storage. Implies
+    /// [`needs_io`](Self::needs_io).
     pub fn is_remote(&self) -> bool {
         self.cold.as_ref().is_some_and(|(storage, _)| storage.is_remote())
     }
 
-    /// Lists the transactions that were aborted and have records before `to`. Any thread can do this, at any time.
+    /// Lists the aborted transactions that have payloads before offset `to`. May be called on any
+    /// thread at any time.
     ///
     /// # Errors
-    /// [`ReadError`]; another try may succeed.
-    pub fn find(self, to: Offset) -> Result<Vec<AbortedTransaction>, ReadError> {
+    /// Returns [`ReadError`] if a read fails. A retry may succeed.
+    pub fn execute(self, to: Offset) -> Result<Vec<AbortedTransaction>, ReadError> {
         let mut found = Vec::new();
         if let Some((storage, index)) = &self.cold
-            && let Some(first) = storage.search(index, Threshold::Time(self.from))?
+            && let Some(first) = storage.search(index, SearchThreshold::Time(self.from))?
         {
             let mut next = first.offset;
             while next < self.recent_from {
-                let entries = storage.locate(index, next, older_budget())?.read()?;
+                let entries = storage.locate(index, next, cold_read_budget())?.read_all()?;
                 let Some(end) = entries.next_offset().filter(|end| *end > next) else { break };
-                if self.take(&entries, next..self.recent_from, to, &mut found) {
+                if self.collect_matches(&entries, next..self.recent_from, to, &mut found) {
                     return Ok(found);
                 }
                 next = end;
             }
         }
-        self.take(&self.recent, self.recent_from..Offset::MAX, to, &mut found);
+        self.collect_matches(&self.recent, self.recent_from..Offset::MAX, to, &mut found);
         Ok(found)
     }
 
-    /// Takes those of some entries that are wanted. Returns whether no later one is.
-    fn take(
+    /// Adds the matching transactions in `entries` to `found`. Returns `true` if no later entry can
+    /// match.
+    fn collect_matches(
         &self,
-        entries: &Records,
-        places: std::ops::Range<Offset>,
+        entries: &Payloads,
+        index_range: std::ops::Range<Offset>,
         to: Offset,
         found: &mut Vec<AbortedTransaction>,
     ) -> bool {
-        // An entry has the offset of the control record as its time.
-        let wanted =
-            entries.iter().filter(|it| places.contains(&it.offset) && it.time_ms >= self.from);
-        for Entry { transaction, stable } in wanted.filter_map(|entry| Entry::read(entry.bytes)) {
+        // An entry's timestamp field holds the offset of the control record.
+        let candidates = entries
+            .iter()
+            .filter(|entry| index_range.contains(&entry.offset) && entry.time_ms >= self.from);
+        for AbortedIndexEntry { transaction, last_stable_offset } in
+            candidates.filter_map(|entry| AbortedIndexEntry::decode(entry.bytes))
+        {
             if transaction.first_offset < to {
                 found.push(transaction);
             }
-            if stable >= to {
+            if last_stable_offset >= to {
                 return true;
             }
         }
@@ -108,6 +115,6 @@ impl AbortedSearch {
     }
 }
 
-fn older_budget() -> LogBudget {
-    Budget::new(READ_BYTES, 0).for_log(READ_BYTES)
+fn cold_read_budget() -> LogBudget {
+    ReadBudget::new(INDEX_READ_BYTES, 0).for_log(INDEX_READ_BYTES)
 }

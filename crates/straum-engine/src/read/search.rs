@@ -1,84 +1,86 @@
-//! Searching for a record by its time, or by how many bytes follow it. As with a read, making the plan never touches a
-//! disk, and carrying it out needs nothing of the engine.
+//! Searches for a payload by timestamp or by distance from the log's end. As with a read, creating
+//! the plan does no I/O, and executing it does not need the engine.
 
 use std::sync::Arc;
 
-use super::{ColdLogId, ColdStorage, Records};
-use crate::chunk::threshold::{FoundRecord, Threshold};
+use super::{ColdLogId, ColdStorage, Payloads};
+use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::ReadError;
 
-/// The record that a search looks for.
+/// The payload that a search looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SearchTarget {
-    /// The first record of this time or a later one, in milliseconds since 1970. Times need not be in order.
+    /// The first payload whose timestamp is at least this value, in Unix milliseconds. Timestamps
+    /// need not be ordered.
     Time(u64),
-    /// The last record that has this many bytes of records from its beginning to the end of the log. The first record,
-    /// if the log is smaller.
-    LastBytes(u64),
+    /// The last payload that starts at least this many bytes before the end of the log, or the
+    /// first payload if the log is smaller.
+    BytesFromEnd(u64),
 }
 
-/// A plan to find a record. It stays valid, whatever becomes of the engine, the log and the files.
+/// A plan to find a payload. It remains valid regardless of later changes to the engine, the log or
+/// the files.
 #[derive(Debug)]
-pub struct Search {
-    /// The search in the copies that come before the log's own records, if there are any.
-    pub(crate) in_copies: Option<LogSearch>,
-    pub(crate) own: LogSearch,
+pub struct SearchPlan {
+    /// The search in the compacted prefix, if the log has one.
+    pub(crate) in_prefix: Option<LogSearch>,
+    pub(crate) in_log: LogSearch,
 }
 
-/// A plan to find a record in one log.
+/// A plan to find a payload in a single log.
 #[derive(Debug)]
 pub(crate) struct LogSearch {
-    pub(crate) threshold: Threshold,
-    /// The storage of older records, if there are any.
+    pub(crate) threshold: SearchThreshold,
+    /// The cold storage that holds the older payloads, if there are any.
     pub(crate) cold: Option<(Arc<dyn ColdStorage>, ColdLogId)>,
-    /// The records in memory, which follow those.
-    pub(crate) recent: Records,
-    /// The size of all records before the recent ones, in bytes.
+    /// The in-memory payloads, which follow the cold ones.
+    pub(crate) recent: Payloads,
+    /// The total size of the payloads before `recent`.
     pub(crate) bytes_before: u64,
 }
 
-impl Search {
-    /// Whether [`find`](Self::find) has to read from files, which takes time.
-    pub fn is_on_disk(&self) -> bool {
-        self.in_copies.iter().chain([&self.own]).any(|search| search.cold.is_some())
+impl SearchPlan {
+    /// Returns whether [`execute`](Self::execute) has to do I/O, and may therefore block.
+    pub fn needs_io(&self) -> bool {
+        self.in_prefix.iter().chain([&self.in_log]).any(|search| search.cold.is_some())
     }
 
-    /// The same search, but only for records that no copies have replaced.
+    /// Restricts the search to the payloads after the compacted prefix.
     #[must_use]
-    pub fn behind_copies(self) -> Self {
-        Self { in_copies: None, ..self }
+    pub fn skip_compacted_prefix(self) -> Self {
+        Self { in_prefix: None, ..self }
     }
 
-    /// The record. None if no record below the high watermark is wanted. Any thread can do this,
-    /// at any time.
+    /// Runs the search. Returns `None` if no payload below the high watermark matches. May be
+    /// called on any thread at any time.
     ///
     /// # Errors
-    /// [`ReadError`]; another try may succeed.
-    pub fn find(self) -> Result<Option<FoundRecord>, ReadError> {
-        if let Some(in_copies) = self.in_copies
-            && let Some(found) = in_copies.find()?
+    /// Returns [`ReadError`] if a read fails. A retry may succeed.
+    pub fn execute(self) -> Result<Option<PayloadMatch>, ReadError> {
+        if let Some(in_prefix) = self.in_prefix
+            && let Some(found) = in_prefix.execute()?
         {
             return Ok(Some(found));
         }
-        self.own.find()
+        self.in_log.execute()
     }
 }
 
 impl LogSearch {
-    fn find(self) -> Result<Option<FoundRecord>, ReadError> {
+    fn execute(self) -> Result<Option<PayloadMatch>, ReadError> {
         if let Some((storage, log)) = &self.cold
             && let Some(found) = storage.search(log, self.threshold)?
         {
             return Ok(Some(found));
         }
-        let mut bytes_through = self.bytes_before;
-        for piece in self.recent.into_pieces() {
-            let mut records = piece.records();
-            while let Some((record, in_object)) = records.next_with_size() {
-                bytes_through += in_object.map_or(record.bytes.len() as u64, u64::from);
-                if self.threshold.is_reached(bytes_through, record.time_ms) {
-                    let (offset, time_ms) = (record.offset, record.time_ms);
-                    return Ok(Some(FoundRecord { offset, time_ms }));
+        let mut cumulative_bytes = self.bytes_before;
+        for slice in self.recent.into_chunk_slices() {
+            let mut payloads = slice.payloads();
+            while let Some((payload, object_size)) = payloads.next_with_object_size() {
+                cumulative_bytes += object_size.map_or(payload.bytes.len() as u64, u64::from);
+                if self.threshold.is_reached(cumulative_bytes, payload.time_ms) {
+                    let (offset, time_ms) = (payload.offset, payload.time_ms);
+                    return Ok(Some(PayloadMatch { offset, time_ms }));
                 }
             }
         }

@@ -1,51 +1,59 @@
-//! Applies the entries of the journal in order.
+//! Applies journal entries in order.
 
 use std::sync::Arc;
 
-use super::format::Batch;
-use super::segments::{FreezeLimits, Segments};
-use crate::command::write_batch::DecodedBatch;
-use crate::command::{Command, Outcome, RecordReference};
+use super::format::CommitGroup;
+use super::segments::{FreezeThresholds, SegmentTracker};
+use crate::command::write_batch::DecodedWriteBatch;
+use crate::command::{Command, Outcome, PayloadRef};
 use crate::engine::Engine;
-use crate::errors::Refused;
-use crate::identity::Identity;
-use crate::objects::{ObjectStorage, Objects, RecordPlace};
+use crate::errors::Rejection;
+use crate::identity::JournalId;
+use crate::objects::{BlockingObjectStore, ObjectColdStorage, PayloadPointer};
 use crate::offset::Position;
 use crate::state::State;
 use crate::time::Now;
 
-/// A prefix of the journal, applied.
+/// The state after applying a prefix of the journal.
 #[derive(Debug, Default)]
-pub(super) struct AppliedEntries {
+pub(super) struct AppliedState {
     engine: Engine,
-    /// The first position that is not applied.
-    next: Position,
-    /// The sorted segments, with older records. None if all records stay in memory.
-    segments: Option<Segments>,
-    /// The changes since they were taken last.
+    /// The first position that is not yet applied.
+    next_position: Position,
+    /// The sorted segments, which hold older payloads. `None` if all payloads stay in memory.
+    segments: Option<SegmentTracker>,
+    /// The changes since the last call to `take_changes`.
     changes: AppliedChanges,
 }
 
-/// The changes by entries that were applied.
+/// The logs and registers that applied entries have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AppliedChanges {
-    /// The keys of the logs that grew. One may be there more than once.
+    /// The names of the logs that grew. May contain duplicates.
     pub logs: Vec<Box<str>>,
-    /// The names of the registers that were set or removed, those of topics included. One may be there more than once.
+    /// The names of the registers that were set or deleted, including topic registers. May contain
+    /// duplicates.
     pub registers: Vec<Box<str>>,
 }
 
-impl AppliedEntries {
-    /// Begins with an empty state, for a journal whose older records are in objects.
-    pub(super) fn with_objects(objects: Arc<dyn Objects>, limits: FreezeLimits) -> Self {
-        let stored = ObjectStorage::new(Arc::clone(&objects));
-        let engine = Engine::shared(State::default(), stored);
-        Self::restored(engine, 0, Segments::new(objects, limits))
+impl AppliedState {
+    /// Creates the empty state of a journal that keeps older payloads in object storage.
+    pub(super) fn new_with_object_store(
+        object_store: Arc<dyn BlockingObjectStore>,
+        limits: FreezeThresholds,
+    ) -> Self {
+        let cold_storage = ObjectColdStorage::new(Arc::clone(&object_store));
+        let engine = Engine::shared(State::default(), cold_storage);
+        Self::from_snapshot(engine, 0, SegmentTracker::new(object_store, limits))
     }
 
-    /// Begins with a snapshot of everything before a position.
-    pub(super) fn restored(engine: Engine, next: Position, segments: Segments) -> Self {
-        Self { engine, next, segments: Some(segments), changes: AppliedChanges::default() }
+    /// Creates the state from a snapshot of all entries before `next_position`.
+    pub(super) fn from_snapshot(
+        engine: Engine,
+        next_position: Position,
+        segments: SegmentTracker,
+    ) -> Self {
+        Self { engine, next_position, segments: Some(segments), changes: AppliedChanges::default() }
     }
 
     pub(super) fn engine(&self) -> &Engine {
@@ -56,17 +64,20 @@ impl AppliedEntries {
         self.engine.state()
     }
 
-    pub(super) fn next(&self) -> Position {
-        self.next
+    pub(super) fn next_position(&self) -> Position {
+        self.next_position
     }
 
-    pub(super) fn segments(&self) -> Option<&Segments> {
+    pub(super) fn segment_tracker(&self) -> Option<&SegmentTracker> {
         self.segments.as_ref()
     }
 
-    /// The number of entries that are in no listed segment. 0 without segments.
-    pub(super) fn unsorted_entries(&self) -> u64 {
-        self.segments.as_ref().map_or(0, |segments| segments.unsorted_entries(self.next))
+    /// Returns the number of entries that are not in a listed segment, or 0 if segments are not
+    /// used.
+    pub(super) fn unsorted_entry_count(&self) -> u64 {
+        self.segments
+            .as_ref()
+            .map_or(0, |segments| segments.unsorted_entry_count(self.next_position))
     }
 
     /// Takes the changes since the last call.
@@ -74,68 +85,76 @@ impl AppliedEntries {
         std::mem::take(&mut self.changes)
     }
 
-    /// Whether a batch has taken effect, or never will.
-    pub(super) fn has(&self, instance: u64, number: u64) -> bool {
-        self.state().instances.has(instance, number)
+    /// Returns whether a commit group has taken effect or never can.
+    pub(super) fn is_commit_group_settled(&self, instance: u64, number: u64) -> bool {
+        self.state().instances.is_applied(instance, number)
     }
 
-    /// Applies the batches of the entry at [`next`](Self::next). Gives each batch that takes effect to `decided`, with
-    /// the outcomes of its commands.
+    /// Applies the commit groups of the entry at [`next_position`](Self::next_position). Calls
+    /// `on_applied` with each group that takes effect and the outcomes of its commands.
     ///
     /// # Errors
-    /// [`Refused`] if the engine refuses a command. This entry was made by a program with other limits then, and
-    /// nothing may be applied after it.
+    /// [`Rejection`] if the engine rejects a command. That means a build with different limits
+    /// wrote the entry, and no later entry may be applied.
     pub(super) fn apply(
         &mut self,
-        identity: &Identity,
+        identity: &JournalId,
         time_ms: u64,
-        batches: &[Batch<'_>],
-        mut decided: impl FnMut(&Batch<'_>, &[Outcome]),
-    ) -> Result<(), Refused> {
+        groups: &[CommitGroup<'_>],
+        mut on_applied: impl FnMut(&CommitGroup<'_>, &[Outcome]),
+    ) -> Result<(), Rejection> {
         let now = Now { time_ms, elapsed_ms: 0 };
         self.engine.set_time(now);
         let mut bytes = 0;
-        for batch in batches {
-            if self.has(batch.instance, batch.number) {
+        for group in groups {
+            if self.is_commit_group_settled(group.instance, group.number) {
                 continue;
             }
-            bytes += batch.payload.len();
-            let results = self.carry_out(batch)?;
-            decided(batch, &results);
+            bytes += group.body.len();
+            let results = self.apply_commit_group(group)?;
+            on_applied(group, &results);
         }
         let grown = self.engine.sync(now)?;
-        self.next += 1;
+        self.next_position += 1;
         let Some(segments) = &mut self.segments else { return Ok(()) };
-        self.changes.logs.extend(grown.map(|(key, _)| key.into()));
-        let changed = segments.applied(self.engine.state_mut(), identity, self.next, bytes);
-        let unreadable = Refused::Malformed("the list of segments cannot be read");
-        if let Some(stored) = changed.map_err(|()| unreadable)? {
-            self.engine.store_at(stored);
+        self.changes.logs.extend(grown.map(|(log_name, _)| log_name.into()));
+        let changed =
+            segments.handle_applied(self.engine.state_mut(), identity, self.next_position, bytes);
+        let unreadable = Rejection::Invalid("the segment list is corrupt");
+        if let Some(cold_storage) = changed.map_err(|()| unreadable)? {
+            self.engine.set_object_storage(cold_storage);
         }
         Ok(())
     }
 
-    fn carry_out(&mut self, batch: &Batch<'_>) -> Result<Vec<Outcome>, Refused> {
-        let (mut results, mut data) = (Vec::new(), None);
-        for DecodedBatch { conditions, commands } in batch.write_batches() {
-            let runs = self.state().satisfies(&conditions);
+    fn apply_commit_group(&mut self, group: &CommitGroup<'_>) -> Result<Vec<Outcome>, Rejection> {
+        let (mut results, mut object_range) = (Vec::new(), None);
+        for DecodedWriteBatch { conditions, commands } in group.write_batches() {
+            let conditions_hold = self.state().satisfies_conditions(&conditions);
             for command in &commands {
-                let result =
-                    if runs { self.engine.apply_from_entry(command)? } else { Outcome::Conflict };
-                // Also after a conflict: an object is garbage collected only once its instance has referred to it.
-                if let Command::AppendReference(RecordReference { append, .. }) = command
-                    && let Some(RecordPlace { number, .. }) = RecordPlace::read(append.record)
+                let result = if conditions_hold {
+                    self.engine.apply_from_entry(command)?
+                } else {
+                    Outcome::Conflict
+                };
+                // Also on a conflict: an object is garbage collected only after its instance has
+                // referenced it.
+                if let Command::AppendRef(PayloadRef { append, .. }) = command
+                    && let Some(PayloadPointer { number, .. }) =
+                        PayloadPointer::decode(append.payload)
                 {
-                    let (first, last) = data.unwrap_or((number, number));
-                    data = Some((number.min(first), number.max(last)));
+                    let (first, last) = object_range.unwrap_or((number, number));
+                    object_range = Some((number.min(first), number.max(last)));
                 }
-                if matches!(result, Outcome::Set(_) | Outcome::Done) && self.segments.is_some() {
-                    self.changes.registers.extend(command.register().map(Box::from));
+                if matches!(result, Outcome::RegisterSet(_) | Outcome::Done)
+                    && self.segments.is_some()
+                {
+                    self.changes.registers.extend(command.target_register().map(Box::from));
                 }
                 results.push(result);
             }
         }
-        self.engine.state_mut().instances.note(batch.instance, batch.number, data);
+        self.engine.state_mut().instances.mark_applied(group.instance, group.number, object_range);
         Ok(results)
     }
 }

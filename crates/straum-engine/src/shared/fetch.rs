@@ -1,7 +1,7 @@
-//! Reads missing entries from the store, one by one or by runs.
+//! Fetches missing entries from the store, individually or as runs.
 //!
-//! There are three reasons to read an entry. It is known to exist, and no message brought it in time. Or a read
-//! barrier is pending. Or the own proposal needs to know the entry at its position.
+//! An entry is fetched if it is known to exist but was not announced in time, if a read barrier is
+//! pending, or if the local proposal needs to know which entry is at its position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,45 +9,45 @@ use std::sync::Arc;
 use super::Effect;
 use super::read_barriers::{BarrierReason, ReadBarriers};
 use super::runs::RUN_ENTRIES;
-use super::store_latency::{OpenRequest, StoreLatency};
-use crate::objects::place::StorePlace;
+use super::store_latency::{InFlightRequest, StoreLatency};
+use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 
-/// The largest number of entries that are requested at once.
-const MOST_ENTRIES: u64 = 64;
+/// The maximum number of concurrent requests for entries.
+const MAX_ENTRY_WINDOW: u64 = 64;
 
-/// The largest number of runs that are requested at once.
-const MOST_RUNS: u64 = 16;
+/// The maximum number of concurrent requests for runs.
+const MAX_RUN_WINDOW: u64 = 16;
 
-/// The largest size of entries that wait for earlier ones, in bytes (16 MiB). Others are read again when it is their
-/// turn.
-const KEPT_BYTES: usize = 16 << 20;
+/// The maximum total size of buffered out-of-order entries, in bytes (16 MiB). Entries that do not
+/// fit are fetched again later.
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
 
 #[derive(Debug)]
 pub(super) struct EntryFetcher {
-    /// Entries that wait for earlier ones.
-    learnt: BTreeMap<Position, Arc<[u8]>>,
-    /// Their total size, in bytes.
-    learnt_bytes: usize,
-    /// All entries before this position exist, as far as is known, and since this time.
+    /// Entries that are waiting for earlier entries.
+    buffered: BTreeMap<Position, Arc<[u8]>>,
+    /// The total size of the buffered entries.
+    buffered_bytes: usize,
+    /// All entries before this position are believed to exist, as of `known_since_ns`.
     known_end: Position,
     known_since_ns: u64,
-    /// The time since which the next entry is known to exist, and is missing.
+    /// When the next entry was first known to exist without having been received.
     behind_since_ns: Option<u64>,
-    asked: BTreeMap<StorePlace, OpenRequest>,
+    in_flight: BTreeMap<ObjectLocation, InFlightRequest>,
     pub(super) barriers: ReadBarriers,
-    /// The numbers of entries and of runs that are requested at once: more after some were found, and fewer entries
-    /// after one was absent.
-    entries_at_once: u64,
-    runs_at_once: u64,
+    /// The number of entries and runs to request concurrently. A window grows on a hit, and the
+    /// entry window shrinks on a miss.
+    entry_window: u64,
+    run_window: u64,
     has_runs: bool,
     /// The first run that was not found.
     missing_run: Option<u64>,
-    /// Whether the own proposal needs the entry at the next position.
-    pub(super) look: bool,
+    /// Whether the local proposal needs the entry at the next position.
+    pub(super) probe_next: bool,
 }
 
-fn bytes_of(entries: &BTreeMap<Position, Arc<[u8]>>) -> usize {
+fn total_bytes(entries: &BTreeMap<Position, Arc<[u8]>>) -> usize {
     entries.values().map(|entry| entry.len()).sum()
 }
 
@@ -55,230 +55,247 @@ impl EntryFetcher {
     pub(super) fn new(has_runs: bool) -> Self {
         Self {
             has_runs,
-            learnt: BTreeMap::new(),
-            learnt_bytes: 0,
+            buffered: BTreeMap::new(),
+            buffered_bytes: 0,
             known_end: 0,
             known_since_ns: 0,
             behind_since_ns: None,
-            asked: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             barriers: ReadBarriers::default(),
-            entries_at_once: 1,
-            runs_at_once: 1,
+            entry_window: 1,
+            run_window: 1,
             missing_run: None,
-            look: false,
+            probe_next: false,
         }
     }
 
     /// Removes and returns the read barriers that have completed.
-    pub(super) fn take_completed(&mut self, next: Position) -> Vec<BarrierReason> {
+    pub(super) fn take_completed_barriers(&mut self, next: Position) -> Vec<BarrierReason> {
         let completed = self.barriers.take_completed(next);
         if self.barriers.is_empty() {
-            self.entries_at_once = 1;
-            self.runs_at_once = 1;
+            self.entry_window = 1;
+            self.run_window = 1;
             self.missing_run = None;
         }
         completed
     }
 
-    pub(super) fn exists(&mut self, position: Position, now_ns: u64) {
+    pub(super) fn mark_exists(&mut self, position: Position, now_ns: u64) {
         if self.known_end <= position {
             self.known_end = position.saturating_add(1);
             self.known_since_ns = now_ns;
         }
     }
 
-    /// Notes that a position is absent. If the read began after a report of later entries, that report was wrong.
-    fn does_not_exist(&mut self, position: Position, asked_at_ns: u64) {
-        if self.known_end > position && self.known_since_ns <= asked_at_ns {
+    /// Records that a position is absent. If the read started after a later entry was announced,
+    /// that announcement was wrong and is discarded.
+    fn mark_absent(&mut self, position: Position, requested_at_ns: u64) {
+        if self.known_end > position && self.known_since_ns <= requested_at_ns {
             self.known_end = position;
-            let wrong = self.learnt.split_off(&position);
-            self.learnt_bytes -= bytes_of(&wrong);
+            let discarded = self.buffered.split_off(&position);
+            self.buffered_bytes -= total_bytes(&discarded);
         }
     }
 
-    pub(super) fn learn(&mut self, position: Position, next: Position, entry: &[u8], now_ns: u64) {
-        self.exists(position, now_ns);
-        let has_room = self.learnt_bytes + entry.len() <= KEPT_BYTES;
-        if (position == next || (position > next && has_room))
-            && !self.learnt.contains_key(&position)
+    pub(super) fn insert_entry(
+        &mut self,
+        position: Position,
+        next: Position,
+        entry: &[u8],
+        now_ns: u64,
+    ) {
+        self.mark_exists(position, now_ns);
+        let fits = self.buffered_bytes + entry.len() <= MAX_BUFFERED_BYTES;
+        if (position == next || (position > next && fits)) && !self.buffered.contains_key(&position)
         {
-            self.learnt_bytes += entry.len();
-            self.learnt.insert(position, entry.into());
+            self.buffered_bytes += entry.len();
+            self.buffered.insert(position, entry.into());
         }
     }
 
-    pub(super) fn take(&mut self, position: Position) -> Option<Arc<[u8]>> {
-        let taken = self.learnt.remove(&position)?;
-        self.learnt_bytes -= taken.len();
+    pub(super) fn take_entry(&mut self, position: Position) -> Option<Arc<[u8]>> {
+        let entry = self.buffered.remove(&position)?;
+        self.buffered_bytes -= entry.len();
         self.behind_since_ns = None;
-        Some(taken)
+        Some(entry)
     }
 
     pub(super) fn is_behind(&self, next: Position) -> bool {
         self.known_end > next
     }
 
-    /// The number of entries that are known to exist and are not applied.
-    pub(super) fn behind_by(&self, next: Position) -> u64 {
+    /// Returns the number of entries that are known to exist but are not yet applied.
+    pub(super) fn lag(&self, next: Position) -> u64 {
         self.known_end.saturating_sub(next)
     }
 
-    /// Ends a request that was answered. None if there was none.
-    fn close(
+    /// Completes a request that received a response. Returns `None` if it was not in flight.
+    fn complete_request(
         &mut self,
-        place: StorePlace,
+        location: ObjectLocation,
         now_ns: u64,
-        store: &mut StoreLatency,
-    ) -> Option<OpenRequest> {
-        let asked = self.asked.remove(&place)?;
-        store.answered(&asked, now_ns);
-        Some(asked)
+        latency: &mut StoreLatency,
+    ) -> Option<InFlightRequest> {
+        let request = self.in_flight.remove(&location)?;
+        latency.record_response(&request, now_ns);
+        Some(request)
     }
 
-    /// Notes that an entry was found. It counts even if a message brought the entry before, here and in
-    /// [`absent`](Self::absent): otherwise a replica far from the store would never reach the end while others write.
-    pub(super) fn found_entry(&mut self, at: Position, now_ns: u64, store: &mut StoreLatency) {
-        self.close(StorePlace::Entry(at), now_ns, store);
-        self.entries_at_once = (2 * self.entries_at_once).min(MOST_ENTRIES);
+    /// Handles a read that found an entry. As in [`handle_not_found`](Self::handle_not_found), the
+    /// response counts even if a peer already announced the entry. Otherwise a replica with high
+    /// storage latency would never catch up while others write.
+    pub(super) fn handle_entry_found(
+        &mut self,
+        position: Position,
+        now_ns: u64,
+        latency: &mut StoreLatency,
+    ) {
+        self.complete_request(ObjectLocation::Entry(position), now_ns, latency);
+        self.entry_window = (2 * self.entry_window).min(MAX_ENTRY_WINDOW);
     }
 
-    pub(super) fn found_run(&mut self, run: u64, now_ns: u64, store: &mut StoreLatency) {
-        if self.close(StorePlace::Run(run), now_ns, store).is_some() {
-            self.runs_at_once = (2 * self.runs_at_once).min(MOST_RUNS);
+    pub(super) fn handle_run_found(&mut self, run: u64, now_ns: u64, latency: &mut StoreLatency) {
+        if self.complete_request(ObjectLocation::Run(run), now_ns, latency).is_some() {
+            self.run_window = (2 * self.run_window).min(MAX_RUN_WINDOW);
         }
     }
 
-    pub(super) fn absent(
+    pub(super) fn handle_not_found(
         &mut self,
-        place: StorePlace,
-        asked_at_ns: u64,
+        location: ObjectLocation,
+        requested_at_ns: u64,
         now_ns: u64,
-        store: &mut StoreLatency,
+        latency: &mut StoreLatency,
     ) {
-        let was_open = self.close(place, now_ns, store).is_some();
-        match place {
-            StorePlace::Run(run) if was_open => {
+        let was_in_flight = self.complete_request(location, now_ns, latency).is_some();
+        match location {
+            ObjectLocation::Run(run) if was_in_flight => {
                 self.missing_run = Some(self.missing_run.map_or(run, |other| other.min(run)));
             }
-            StorePlace::Entry(position) => {
-                if was_open {
-                    self.does_not_exist(position, asked_at_ns);
+            ObjectLocation::Entry(position) => {
+                if was_in_flight {
+                    self.mark_absent(position, requested_at_ns);
                 }
-                self.entries_at_once = (self.entries_at_once / 2).max(1);
-                self.barriers.absent(asked_at_ns, position);
+                self.entry_window = (self.entry_window / 2).max(1);
+                self.barriers.record_absent(requested_at_ns, position);
             }
             _ => {}
         }
     }
 
-    pub(super) fn failed(&mut self, place: StorePlace, now_ns: u64, store: &mut StoreLatency) {
-        if let Some(asked) = self.asked.get_mut(&place) {
-            store.failed(asked, now_ns);
+    pub(super) fn handle_failure(
+        &mut self,
+        location: ObjectLocation,
+        now_ns: u64,
+        latency: &mut StoreLatency,
+    ) {
+        if let Some(request) = self.in_flight.get_mut(&location) {
+            latency.record_failure(request, now_ns);
         }
     }
 
-    /// Whether this run is the first one that was not found.
+    /// Returns whether `run` is the first run that was not found.
     pub(super) fn is_missing_run(&self, run: u64) -> bool {
         self.missing_run == Some(run)
     }
 
-    /// Requests missing entries, and repeats requests without an answer.
+    /// Requests missing entries and retries requests that timed out.
     pub(super) fn request_missing(
         &mut self,
         next: Position,
-        courtesy_ns: u64,
+        grace_ns: u64,
         now_ns: u64,
-        store: &mut StoreLatency,
+        latency: &mut StoreLatency,
         effects: &mut Vec<Effect>,
     ) {
-        self.drop_useless(next);
-        for (place, asked) in &mut self.asked {
-            if asked.until_ns <= now_ns {
-                store.ask_again(asked, now_ns);
-                effects.push(Effect::Get { place: *place });
+        self.discard_applied(next);
+        for (location, request) in &mut self.in_flight {
+            if request.deadline_ns <= now_ns {
+                latency.retry_request(request, now_ns);
+                effects.push(Effect::Get { location: *location });
             }
         }
-        self.notice_gap(next, now_ns);
-        let gap = self.read_gap_at_ns(courtesy_ns).is_some_and(|at_ns| at_ns <= now_ns);
-        for place in self.wanted(next, gap) {
-            self.asked.insert(place, store.ask(now_ns));
-            effects.push(Effect::Get { place });
+        self.update_gap(next, now_ns);
+        let gap = self.gap_fetch_at_ns(grace_ns).is_some_and(|at_ns| at_ns <= now_ns);
+        for location in self.locations_to_fetch(next, gap) {
+            self.in_flight.insert(location, latency.start_request(now_ns));
+            effects.push(Effect::Get { location });
         }
     }
 
-    fn drop_useless(&mut self, next: Position) {
-        let needed = self.learnt.split_off(&next);
-        self.learnt_bytes -= bytes_of(&self.learnt);
-        self.learnt = needed;
-        debug_assert_eq!(self.learnt_bytes, bytes_of(&self.learnt));
-        self.asked.retain(|place, _| match place {
-            StorePlace::Entry(position) => *position >= next,
-            StorePlace::Run(run) => (run + 1) * RUN_ENTRIES > next,
+    fn discard_applied(&mut self, next: Position) {
+        let needed = self.buffered.split_off(&next);
+        self.buffered_bytes -= total_bytes(&self.buffered);
+        self.buffered = needed;
+        debug_assert_eq!(self.buffered_bytes, total_bytes(&self.buffered));
+        self.in_flight.retain(|location, _| match location {
+            ObjectLocation::Entry(position) => *position >= next,
+            ObjectLocation::Run(run) => (run + 1) * RUN_ENTRIES > next,
             _ => false,
         });
         self.missing_run = self.missing_run.filter(|run| (run + 1) * RUN_ENTRIES > next);
     }
 
-    fn notice_gap(&mut self, next: Position, now_ns: u64) {
-        let gap = self.is_behind(next) && !self.learnt.contains_key(&next);
+    fn update_gap(&mut self, next: Position, now_ns: u64) {
+        let gap = self.is_behind(next) && !self.buffered.contains_key(&next);
         self.behind_since_ns = gap.then(|| self.behind_since_ns.unwrap_or(now_ns));
     }
 
-    fn read_gap_at_ns(&self, courtesy_ns: u64) -> Option<u64> {
-        self.behind_since_ns.map(|since_ns| since_ns + courtesy_ns)
+    fn gap_fetch_at_ns(&self, grace_ns: u64) -> Option<u64> {
+        self.behind_since_ns.map(|since_ns| since_ns + grace_ns)
     }
 
-    /// The entries and runs to request now.
-    fn wanted(&mut self, next: Position, gap: bool) -> Vec<StorePlace> {
-        let mut wanted = self.wanted_runs(next);
-        let gap_end = if gap { self.known_end.min(next + MOST_ENTRIES) } else { next };
-        let look_end = next + u64::from(std::mem::take(&mut self.look));
-        let end = gap_end.max(look_end).max(self.barrier_end(next));
+    /// Returns the entries and runs to request now.
+    fn locations_to_fetch(&mut self, next: Position, gap: bool) -> Vec<ObjectLocation> {
+        let mut locations = self.runs_to_fetch(next);
+        let gap_end = if gap { self.known_end.min(next + MAX_ENTRY_WINDOW) } else { next };
+        let probe_end = next + u64::from(std::mem::take(&mut self.probe_next));
+        let end = gap_end.max(probe_end).max(self.read_barrier_end_position(next));
         let in_run = |position: &Position| {
-            if *position < look_end {
-                return false; // The proposal waits for it, and reads it once.
+            if *position < probe_end {
+                return false; // The proposal is waiting for this entry and requests it only once.
             }
-            let run = StorePlace::Run(position / RUN_ENTRIES);
-            wanted.contains(&run) || self.asked.contains_key(&run)
+            let run = ObjectLocation::Run(position / RUN_ENTRIES);
+            locations.contains(&run) || self.in_flight.contains_key(&run)
         };
         let entries = (next..end)
-            .filter(|position| !self.learnt.contains_key(position) && !in_run(position))
-            .map(StorePlace::Entry)
-            .filter(|place| !self.asked.contains_key(place));
+            .filter(|position| !self.buffered.contains_key(position) && !in_run(position))
+            .map(ObjectLocation::Entry)
+            .filter(|location| !self.in_flight.contains_key(location));
         let entries: Vec<_> = entries.collect();
-        wanted.extend(entries);
-        wanted
+        locations.extend(entries);
+        locations
     }
 
-    /// The position up to which the read barriers require reads.
-    fn barrier_end(&self, next: Position) -> Position {
-        self.barriers.end().map_or(next, |end| end.min(next + self.entries_at_once))
+    /// Returns the position up to which pending read barriers require reads.
+    fn read_barrier_end_position(&self, next: Position) -> Position {
+        self.barriers.end_position().map_or(next, |end| end.min(next + self.entry_window))
     }
 
-    fn wanted_runs(&self, next: Position) -> Vec<StorePlace> {
-        let far = self.barriers.is_pending(BarrierReason::Start)
+    fn runs_to_fetch(&self, next: Position) -> Vec<ObjectLocation> {
+        let is_far_behind = self.barriers.is_pending(BarrierReason::Startup)
             || (!self.barriers.is_empty()
-                && (self.entries_at_once == MOST_ENTRIES || self.behind_by(next) > RUN_ENTRIES));
-        if !far || !self.has_runs {
+                && (self.entry_window == MAX_ENTRY_WINDOW || self.lag(next) > RUN_ENTRIES));
+        if !is_far_behind || !self.has_runs {
             return Vec::new();
         }
         let first = next / RUN_ENTRIES;
-        let end = self.missing_run.unwrap_or(u64::MAX).min(first + self.runs_at_once);
-        let known = |run: u64| {
+        let end = self.missing_run.unwrap_or(u64::MAX).min(first + self.run_window);
+        let is_buffered = |run: u64| {
             let positions = (run * RUN_ENTRIES).max(next)..(run + 1) * RUN_ENTRIES;
-            self.learnt.range(positions.clone()).count() as u64 == positions.end - positions.start
+            self.buffered.range(positions.clone()).count() as u64 == positions.end - positions.start
         };
         (first..end)
-            .filter(|run| !known(*run))
-            .map(StorePlace::Run)
-            .filter(|place| !self.asked.contains_key(place))
+            .filter(|run| !is_buffered(*run))
+            .map(ObjectLocation::Run)
+            .filter(|location| !self.in_flight.contains_key(location))
             .collect()
     }
 
-    /// The time to go on, if nothing happens before.
-    pub(super) fn wake_at_ns(&self, courtesy_ns: u64) -> Option<u64> {
-        let again = self.asked.values().map(|asked| asked.until_ns);
-        let gap = self.read_gap_at_ns(courtesy_ns).filter(|_| self.asked.is_empty());
-        again.chain(gap).min()
+    /// Returns the time of the next retry or gap fetch.
+    pub(super) fn next_timeout_ns(&self, grace_ns: u64) -> Option<u64> {
+        let retries = self.in_flight.values().map(|request| request.deadline_ns);
+        let gap = self.gap_fetch_at_ns(grace_ns).filter(|_| self.in_flight.is_empty());
+        retries.chain(gap).min()
     }
 }

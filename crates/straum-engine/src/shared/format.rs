@@ -1,42 +1,43 @@
-//! The bytes of the shared journal: values in the store, and messages between replicas. Reading never panics: bytes of
-//! another form are a [`FormatError`].
+//! The encoding of the shared journal's objects and peer messages. Decoding never panics: invalid
+//! input yields a [`FormatError`].
 //!
 //! ```text
-//! value     = version (1) kind (1) identity (16) crc (4) body
-//! body      = time batch+                kind 1, an entry
-//!           | entry+                     kind 2, a run; each entry, a value, behind its length
-//!           | position entry             kind 4, a tell; the entry, a value, to the end
-//!           | batch                      kind 5, a forward
-//!           |                            kind 6, alive
-//! batch     = instance (8) number write-batch+, behind their length
+//! envelope = version (1) kind (1) identity (16) crc (4) body
+//! body     = time group+        kind 1, entry
+//!          | entry+             kind 2, run; each entry is a length-prefixed envelope
+//!          | position entry     kind 4, announcement; the entry's envelope runs to the end
+//!          | group              kind 5, forward
+//!          |                    kind 6, heartbeat
+//! group    = instance (8) number length write-batch+
 //! ```
 //!
-//! Numbers are varints but for the instance. The crc is of the identity, the kind, the place (the position of an entry
-//! or the number of a run; 0 for messages) in 8 bytes each, and the body. `docs/format.md` draws it.
+//! Numbers other than the instance are varints. The CRC covers the identity, the kind and the index
+//! (8 bytes each), and the body. The index is an entry's position, a run's number, or 0 for a
+//! message. `docs/internals/formats.md` has diagrams.
 
 use std::fmt;
 
 use crate::bytes::{ByteReader, put_bytes, put_varint};
-use crate::command::write_batch::DecodedBatch;
-use crate::files::header::{UnsupportedVersion, VERSION};
-use crate::identity::{IDENTITY_BYTES, Identity};
+use crate::command::write_batch::DecodedWriteBatch;
+use crate::files::header::{FORMAT_VERSION, UnsupportedVersion};
+use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::Position;
 
 const ENTRY: u8 = 1;
 const RUN: u8 = 2;
-const TELL: u8 = 4;
+const ANNOUNCE: u8 = 4;
 const FORWARD: u8 = 5;
-const ALIVE: u8 = 6;
+const HEARTBEAT: u8 = 6;
 
-/// Bytes are not of this format.
+/// An error decoding a journal object or a peer message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FormatError {
-    /// They have a format version that this build does not read.
+    /// This build does not support the data's format version.
     Version(u8),
-    /// They are of another journal.
-    OtherJournal,
-    /// Their form or their checksum is wrong.
+    /// The data belongs to a different journal.
+    IdentityMismatch,
+    /// The structure or the checksum is invalid.
     Malformed,
 }
 
@@ -44,7 +45,7 @@ impl fmt::Display for FormatError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Version(version) => write!(f, "it {}", UnsupportedVersion((*version).into())),
-            Self::OtherJournal => f.write_str("it is of another journal"),
+            Self::IdentityMismatch => f.write_str("it belongs to a different journal"),
             Self::Malformed => f.write_str("it is malformed"),
         }
     }
@@ -52,208 +53,210 @@ impl fmt::Display for FormatError {
 
 impl std::error::Error for FormatError {}
 
-/// A value whose checksum is right.
-struct Value<'a> {
+/// A decoded envelope with a valid checksum.
+struct VerifiedEnvelope<'a> {
     kind: u8,
-    identity: Identity,
+    identity: JournalId,
     body: &'a [u8],
 }
 
-fn write_value(kind: u8, identity: &Identity, place: u64, body: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(2 + IDENTITY_BYTES + 4 + body.len());
-    bytes.extend_from_slice(&[VERSION, kind]);
+fn encode_envelope(kind: u8, identity: &JournalId, index: u64, body: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(2 + JOURNAL_ID_BYTES + 4 + body.len());
+    bytes.extend_from_slice(&[FORMAT_VERSION, kind]);
     bytes.extend_from_slice(identity.bytes());
-    let crc = identity.checksum(&[kind.into(), place], body);
+    let crc = identity.checksum(&[kind.into(), index], body);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes.extend_from_slice(body);
     bytes
 }
 
-/// Checks the format version of an entry or a peer message, given at least its first byte. A driver can call this on
-/// any stored entry before it writes to the store.
+/// Checks the format version of an entry or a peer message, given at least its first byte. A driver
+/// can call this on any stored entry before it writes to the store.
 ///
 /// # Errors
 /// [`FormatError::Version`], or [`FormatError::Malformed`] if `bytes` is empty.
 pub fn check_version(bytes: &[u8]) -> Result<(), FormatError> {
     match bytes.first() {
-        Some(&VERSION) => Ok(()),
+        Some(&FORMAT_VERSION) => Ok(()),
         Some(&version) => Err(FormatError::Version(version)),
         None => Err(FormatError::Malformed),
     }
 }
 
-fn read_value(bytes: &[u8], place: u64) -> Result<Value<'_>, FormatError> {
+fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, FormatError> {
     check_version(bytes)?;
     let mut reader = ByteReader(&bytes[1..]);
-    let mut value = || {
-        let (kind, identity) = (reader.byte()?, Identity::new(reader.array()?));
+    let mut decode = || {
+        let (kind, identity) = (reader.byte()?, JournalId::new(reader.array()?));
         let crc = reader.u32()?;
         let body = reader.0;
-        let is_whole = crc == identity.checksum(&[kind.into(), place], body);
-        is_whole.then_some(Value { kind, identity, body })
+        let is_valid = crc == identity.checksum(&[kind.into(), index], body);
+        is_valid.then_some(VerifiedEnvelope { kind, identity, body })
     };
-    value().ok_or(FormatError::Malformed)
+    decode().ok_or(FormatError::Malformed)
 }
 
-/// Commands under an identity. A batch takes effect once, however often and wherever it is put.
+/// Write batches that become durable together, under a unique id. A commit group takes effect once,
+/// no matter how often or where it is put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Batch<'a> {
-    /// The instance of the replica that made it.
+pub(crate) struct CommitGroup<'a> {
+    /// The instance of the replica that created it.
     pub(crate) instance: u64,
-    /// Its number among the batches of that instance, from 1.
+    /// Its sequence number within that instance, starting at 1.
     pub(crate) number: u64,
-    pub(crate) payload: &'a [u8],
+    /// The encoded write batches.
+    pub(crate) body: &'a [u8],
 }
 
-impl<'a> Batch<'a> {
-    pub(crate) fn write_batches(&self) -> impl Iterator<Item = DecodedBatch<'a>> + use<'a> {
-        DecodedBatch::all(self.payload)
+impl<'a> CommitGroup<'a> {
+    pub(crate) fn write_batches(&self) -> impl Iterator<Item = DecodedWriteBatch<'a>> + use<'a> {
+        DecodedWriteBatch::decode_all(self.body)
     }
 
     pub(crate) fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(24 + self.payload.len());
+        let mut bytes = Vec::with_capacity(24 + self.body.len());
         bytes.extend_from_slice(&self.instance.to_le_bytes());
         put_varint(self.number, &mut bytes);
-        put_bytes(self.payload, &mut bytes);
+        put_bytes(self.body, &mut bytes);
         bytes
     }
 
-    pub(super) fn take(reader: &mut ByteReader<'a>) -> Option<Self> {
+    pub(super) fn decode(reader: &mut ByteReader<'a>) -> Option<Self> {
         let (instance, number) = (reader.u64()?, reader.varint()?);
-        let payload = reader.bytes()?;
-        let mut writes = ByteReader(payload);
-        while !writes.is_empty() {
-            DecodedBatch::take(&mut writes)?;
+        let body = reader.length_prefixed_bytes()?;
+        let mut body_reader = ByteReader(body);
+        while !body_reader.is_empty() {
+            DecodedWriteBatch::decode(&mut body_reader)?;
         }
-        (!payload.is_empty() && number > 0).then_some(Self { instance, number, payload })
+        (!body.is_empty() && number > 0).then_some(Self { instance, number, body })
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
-    /// The time at which it takes effect, in milliseconds since 1970.
+    /// The time at which it takes effect, in milliseconds since the Unix epoch.
     pub(crate) time_ms: u64,
-    /// The batches, at least one.
-    pub(crate) batches: Vec<Batch<'a>>,
+    /// The commit groups. Never empty.
+    pub(crate) groups: Vec<CommitGroup<'a>>,
 }
 
-/// Encodes an entry of batches, which are given as bytes.
-pub(crate) fn write_entry<'a>(
-    identity: &Identity,
+/// Encodes an entry from already encoded commit groups.
+pub(crate) fn encode_entry<'a>(
+    identity: &JournalId,
     position: Position,
     time_ms: u64,
-    batches: impl IntoIterator<Item = &'a [u8]>,
+    groups: impl IntoIterator<Item = &'a [u8]>,
 ) -> Vec<u8> {
     let mut body = Vec::new();
     put_varint(time_ms, &mut body);
-    batches.into_iter().for_each(|batch| body.extend_from_slice(batch));
-    write_value(ENTRY, identity, position, &body)
+    groups.into_iter().for_each(|group| body.extend_from_slice(group));
+    encode_envelope(ENTRY, identity, position, &body)
 }
 
-/// Decodes the entry at a position, and returns the journal's identity, too.
+/// Decodes the entry at `position` and returns it with the journal's identity.
 ///
 /// # Errors
 /// [`FormatError`].
-pub(crate) fn read_entry(
+pub(crate) fn decode_entry(
     bytes: &[u8],
     position: Position,
-) -> Result<(Identity, Entry<'_>), FormatError> {
-    let value = read_value(bytes, position)?;
-    let mut reader = ByteReader(value.body);
-    let mut read = || {
+) -> Result<(JournalId, Entry<'_>), FormatError> {
+    let envelope = decode_envelope(bytes, position)?;
+    let mut reader = ByteReader(envelope.body);
+    let mut decode = || {
         let time_ms = reader.varint()?;
-        let mut batches = vec![Batch::take(&mut reader)?];
+        let mut groups = vec![CommitGroup::decode(&mut reader)?];
         while !reader.is_empty() {
-            batches.push(Batch::take(&mut reader)?);
+            groups.push(CommitGroup::decode(&mut reader)?);
         }
-        (value.kind == ENTRY).then_some(Entry { time_ms, batches })
+        (envelope.kind == ENTRY).then_some(Entry { time_ms, groups })
     };
-    let read = read();
-    Ok((value.identity, read.ok_or(FormatError::Malformed)?))
+    let entry = decode();
+    Ok((envelope.identity, entry.ok_or(FormatError::Malformed)?))
 }
 
-/// Encodes a run of entries, which are given as bytes.
-pub(crate) fn write_run<'a>(
-    identity: &Identity,
+/// Encodes a run from already encoded entries.
+pub(crate) fn encode_run<'a>(
+    identity: &JournalId,
     run: u64,
     entries: impl IntoIterator<Item = &'a [u8]>,
 ) -> Vec<u8> {
     let mut body = Vec::new();
     entries.into_iter().for_each(|entry| put_bytes(entry, &mut body));
-    write_value(RUN, identity, run, &body)
+    encode_envelope(RUN, identity, run, &body)
 }
 
 /// Decodes a run into the bytes of its entries, in order.
 ///
 /// # Errors
 /// [`FormatError`].
-pub(crate) fn read_run(bytes: &[u8], run: u64) -> Result<Vec<&[u8]>, FormatError> {
-    let value = read_value(bytes, run)?;
-    let mut reader = ByteReader(value.body);
+pub(crate) fn decode_run(bytes: &[u8], run: u64) -> Result<Vec<&[u8]>, FormatError> {
+    let envelope = decode_envelope(bytes, run)?;
+    let mut reader = ByteReader(envelope.body);
     let mut entries = Vec::new();
     while !reader.is_empty() {
-        entries.push(reader.bytes().ok_or(FormatError::Malformed)?);
+        entries.push(reader.length_prefixed_bytes().ok_or(FormatError::Malformed)?);
     }
-    if value.kind == RUN { Ok(entries) } else { Err(FormatError::Malformed) }
+    if envelope.kind == RUN { Ok(entries) } else { Err(FormatError::Malformed) }
 }
 
 /// A message between replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerMessage<'a> {
-    /// The sender has created this entry.
-    Tell { position: Position, entry: &'a [u8] },
-    /// The receiver is to put this batch into its next entry.
-    Forward(Batch<'a>),
-    /// The sender lives, and has nothing else to say.
-    Alive,
+    /// The sender created this entry.
+    Announce { position: Position, entry: &'a [u8] },
+    /// The receiver should include this commit group in its next entry.
+    Forward(CommitGroup<'a>),
+    /// The sender is alive and has nothing else to send.
+    Heartbeat,
 }
 
 impl<'a> PeerMessage<'a> {
-    pub(crate) fn to_bytes(self, identity: &Identity) -> Vec<u8> {
+    pub(crate) fn to_bytes(self, identity: &JournalId) -> Vec<u8> {
         let mut body = Vec::new();
         let kind = match self {
-            Self::Tell { position, entry } => {
+            Self::Announce { position, entry } => {
                 put_varint(position, &mut body);
                 body.extend_from_slice(entry);
-                TELL
+                ANNOUNCE
             }
-            Self::Forward(batch) => {
-                body = batch.to_bytes();
+            Self::Forward(group) => {
+                body = group.to_bytes();
                 FORWARD
             }
-            Self::Alive => ALIVE,
+            Self::Heartbeat => HEARTBEAT,
         };
-        write_value(kind, identity, 0, &body)
+        encode_envelope(kind, identity, 0, &body)
     }
 
-    /// Decodes a message, and returns the journal's identity, too.
+    /// Decodes a message and returns it with the journal's identity.
     ///
     /// # Errors
     /// [`FormatError`].
-    pub(crate) fn read(bytes: &'a [u8]) -> Result<(Identity, Self), FormatError> {
-        let value = read_value(bytes, 0)?;
-        let mut reader = ByteReader(value.body);
-        let mut read = || match value.kind {
-            TELL => Some(Self::Tell { position: reader.varint()?, entry: reader.0 }),
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<(JournalId, Self), FormatError> {
+        let envelope = decode_envelope(bytes, 0)?;
+        let mut reader = ByteReader(envelope.body);
+        let mut decode = || match envelope.kind {
+            ANNOUNCE => Some(Self::Announce { position: reader.varint()?, entry: reader.0 }),
             FORWARD => {
-                let batch = Batch::take(&mut reader)?;
-                reader.is_empty().then_some(Self::Forward(batch))
+                let group = CommitGroup::decode(&mut reader)?;
+                reader.is_empty().then_some(Self::Forward(group))
             }
-            ALIVE => reader.is_empty().then_some(Self::Alive),
+            HEARTBEAT => reader.is_empty().then_some(Self::Heartbeat),
             _ => None,
         };
-        let read = read();
-        Ok((value.identity, read.ok_or(FormatError::Malformed)?))
+        let message = decode();
+        Ok((envelope.identity, message.ok_or(FormatError::Malformed)?))
     }
 }
 
-/// The kind of a message between replicas, in a word, for tools that watch the network. None if the bytes are no
-/// message.
-pub fn kind_of(bytes: &[u8]) -> Option<&'static str> {
+/// Returns a one-word name for the type of a peer message, for network tracing. Returns `None` if
+/// `bytes` is not a peer message.
+pub fn peer_message_type(bytes: &[u8]) -> Option<&'static str> {
     match bytes.get(..2)? {
-        [VERSION, TELL] => Some("tell"),
-        [VERSION, FORWARD] => Some("forward"),
-        [VERSION, ALIVE] => Some("alive"),
+        [FORMAT_VERSION, ANNOUNCE] => Some("tell"),
+        [FORMAT_VERSION, FORWARD] => Some("forward"),
+        [FORMAT_VERSION, HEARTBEAT] => Some("alive"),
         _ => None,
     }
 }
@@ -261,48 +264,48 @@ pub fn kind_of(bytes: &[u8]) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::bytes::put_command;
+    use crate::command::encoding::put_command;
     use crate::command::{Append, Command};
 
     const IDENTITY: [u8; 16] = *b"identity of test";
 
-    fn payload() -> Vec<u8> {
-        let mut payload = Vec::new();
-        put_command(&Command::Append(Append::record("k", b"m")), &mut payload);
-        payload
+    fn encoded_append() -> Vec<u8> {
+        let mut body = Vec::new();
+        put_command(&Command::Append(Append::new("k", b"m")), &mut body);
+        body
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        let (identity, payload) = (Identity::new(IDENTITY), payload());
-        let batch = Batch { instance: 7, number: 300, payload: &payload };
-        let bytes = batch.to_bytes();
-        let entry = write_entry(&identity, 5, 90, [&*bytes, &*bytes]);
-        let at_5 = Entry { time_ms: 90, batches: vec![batch, batch] };
-        assert_eq!(read_entry(&entry, 5), Ok((identity, at_5)));
-        let run = write_run(&identity, 3, [&*entry, b"second"]);
-        assert_eq!(read_run(&run, 3), Ok(vec![&*entry, b"second"]));
+    fn encoding_round_trips() {
+        let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
+        let group = CommitGroup { instance: 7, number: 300, body: &body };
+        let bytes = group.to_bytes();
+        let entry = encode_entry(&identity, 5, 90, [&*bytes, &*bytes]);
+        let expected = Entry { time_ms: 90, groups: vec![group, group] };
+        assert_eq!(decode_entry(&entry, 5), Ok((identity, expected)));
+        let run = encode_run(&identity, 3, [&*entry, b"second"]);
+        assert_eq!(decode_run(&run, 3), Ok(vec![&*entry, b"second"]));
         for message in [
-            PeerMessage::Tell { position: 5, entry: &entry },
-            PeerMessage::Forward(batch),
-            PeerMessage::Alive,
+            PeerMessage::Announce { position: 5, entry: &entry },
+            PeerMessage::Forward(group),
+            PeerMessage::Heartbeat,
         ] {
-            assert_eq!(PeerMessage::read(&message.to_bytes(&identity)), Ok((identity, message)));
+            assert_eq!(PeerMessage::decode(&message.to_bytes(&identity)), Ok((identity, message)));
         }
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_is_noticed() {
-        let (identity, payload) = (Identity::new(IDENTITY), payload());
-        let bytes = Batch { instance: 7, number: 3, payload: &payload }.to_bytes();
-        let good = write_entry(&identity, 5, 90, [&*bytes]);
+    fn bit_flips_and_truncation_are_detected() {
+        let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
+        let bytes = CommitGroup { instance: 7, number: 3, body: &body }.to_bytes();
+        let good = encode_entry(&identity, 5, 90, [&*bytes]);
         for bit in 0..8 * good.len() {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(read_entry(&bad, 5).is_err(), "bit {bit}");
+            assert!(decode_entry(&bad, 5).is_err(), "bit {bit}");
         }
-        assert!((0..good.len()).all(|length| read_entry(&good[..length], 5).is_err()));
-        assert_eq!(read_entry(&good, 6), Err(FormatError::Malformed), "another position");
-        assert_eq!(read_entry(b"\x09", 5), Err(FormatError::Version(9)));
+        assert!((0..good.len()).all(|length| decode_entry(&good[..length], 5).is_err()));
+        assert_eq!(decode_entry(&good, 6), Err(FormatError::Malformed), "wrong position");
+        assert_eq!(decode_entry(b"\x09", 5), Err(FormatError::Version(9)));
     }
 }

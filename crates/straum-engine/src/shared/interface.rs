@@ -1,93 +1,101 @@
-//! The types that pass between a replica and its driver: effects out, answers in, outcomes out. They are bytes and
-//! numbers, independent of the store.
+//! The types exchanged between a replica and its driver: effects and outcomes out, responses in.
+//! They hold only bytes and numbers, and are independent of the store.
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::applied::AppliedChanges;
-use super::pace::Pacing;
+use super::pacing::PacingSettings;
 use crate::command::Outcome;
-use crate::identity::Identity;
-use crate::objects::Objects;
-use crate::objects::place::StorePlace;
+use crate::identity::JournalId;
+use crate::objects::BlockingObjectStore;
+use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 
-/// The caller's name for a request, which comes back with its outcomes.
-pub type Token = u64;
+/// A caller-chosen request id, which is returned with the request's outcomes.
+pub type RequestToken = u64;
 
-/// Another replica, by a small number.
+/// The index of another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer(pub u32);
 
-/// The settings for objects, which hold records that are too large or too old for the entries of the journal.
+/// Settings for data objects and sorted segments, which hold payloads that are too large or too old
+/// for journal entries.
 #[derive(Clone, Debug)]
-pub struct ObjectSettings {
-    /// Reads and creates the objects.
-    pub objects: Arc<dyn Objects>,
-    /// The time for which commands are gathered before they go on, in nanoseconds. After a pause they go at once.
+pub struct ObjectStorageSettings {
+    /// The object store.
+    pub object_store: Arc<dyn BlockingObjectStore>,
+    /// How long commands are buffered under load, in nanoseconds. After an idle period they are
+    /// flushed immediately.
     pub linger_ns: u64,
-    /// The number of entries that the store keeps, at least 64. Each entry takes the place of the one this many before
-    /// it.
-    pub kept_entries: u64,
-    /// The approximate size of the commands that stay in memory, in bytes; twice as much while they are being sorted.
+    /// The number of entries that the store retains, at least 64. Each entry overwrites the entry
+    /// this many positions before it.
+    pub retained_entries: u64,
+    /// The approximate size of the commands held in memory, in bytes. Memory use doubles while they
+    /// are being sorted.
     pub segment_bytes: u64,
 }
 
 /// The settings of a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaSettings {
-    /// The instance: a number that no other start of any replica has had.
+    /// The instance id, which must be unique across all starts of all replicas.
     pub instance: u64,
-    /// The identity that the journal gets if there is none yet.
-    pub identity: Identity,
+    /// The identity that the journal gets if it does not exist yet.
+    pub identity: JournalId,
     /// The number of other replicas.
-    pub peers: u32,
-    /// The seed of the jitter of retries.
+    pub peer_count: u32,
+    /// The random seed for retry jitter.
     pub seed: u64,
     /// The pacing of entries under load.
-    pub pacing: Pacing,
-    /// The settings for objects. Without them, everything stays in the journal, and in memory.
-    pub objects: Option<ObjectSettings>,
+    pub pacing: PacingSettings,
+    /// The object settings. If `None`, everything stays in the journal and in memory.
+    pub objects: Option<ObjectStorageSettings>,
 }
 
-/// The outputs of a replica since the previous [`Replica::poll`](super::Replica::poll). Each effect, outcome, barrier
-/// and change is returned once; the timeout and the failure are current state, and are returned by every call.
+/// The outputs of a replica since the previous [`Replica::poll`](super::Replica::poll). Each
+/// effect, outcome, barrier and change is returned once; the timeout and the failure are current
+/// state, and are returned by every call.
 #[derive(Debug, Default)]
 #[must_use = "effects and outcomes are returned only once"]
-pub struct Ready {
+pub struct ReplicaOutput {
     /// The I/O to start, in order.
     pub effects: Vec<Effect>,
-    /// The outcomes of proposed commands that are durable and applied, in order. Those of one write batch are adjacent.
-    pub outcomes: Vec<(Token, Outcome)>,
+    /// The outcomes of proposed commands that are durable and applied, in order. Those of one write
+    /// batch are adjacent.
+    pub outcomes: Vec<(RequestToken, Outcome)>,
     /// The tokens of completed [read barriers](super::Replica::read_barrier).
-    pub read_barriers: Vec<Token>,
-    /// The logs and registers that applied entries have changed. Always empty without [`ObjectSettings`].
+    pub read_barriers: Vec<RequestToken>,
+    /// The logs and registers that applied entries have changed. Always empty without
+    /// [`ObjectStorageSettings`].
     pub applied: AppliedChanges,
-    /// When to call [`Replica::handle_timeout`](super::Replica::handle_timeout), in nanoseconds. It replaces any
-    /// earlier timeout.
+    /// When to call [`Replica::handle_timeout`](super::Replica::handle_timeout), in nanoseconds. It
+    /// replaces any earlier timeout.
     pub timeout_at_ns: Option<u64>,
-    /// Why the replica has stopped for good, if it has.
+    /// The reason why the replica has stopped permanently, if it has.
     pub failure: Option<ReplicaFailure>,
 }
 
-/// An effect for the driver to carry out. It may fail, be late, or happen twice.
+/// An I/O operation for the driver to perform. It may fail, be delayed, or be duplicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Create a value in the store if there is none, and answer with
+    /// Create an object if it does not exist, and report the result with
     /// [`Replica::handle_put`](super::Replica::handle_put).
     Put {
-        /// The place of the value.
-        place: StorePlace,
-        /// The value.
+        /// The location of the object.
+        location: ObjectLocation,
+        /// The contents of the object.
         bytes: Arc<[u8]>,
     },
-    /// Read a value, and answer with [`Replica::handle_get`](super::Replica::handle_get).
+    /// Read an object, and report the result with
+    /// [`Replica::handle_get`](super::Replica::handle_get).
     Get {
-        /// The place of the value.
-        place: StorePlace,
+        /// The location of the object.
+        location: ObjectLocation,
     },
-    /// Send a message to a peer, which gets it as [`Replica::handle_message`](super::Replica::handle_message).
-    Tell {
+    /// Send a message to a peer, which passes it to
+    /// [`Replica::handle_message`](super::Replica::handle_message).
+    SendMessage {
         /// The receiver.
         peer: Peer,
         /// The message.
@@ -95,55 +103,58 @@ pub enum Effect {
     },
 }
 
-/// The answer to [`Effect::Put`].
+/// The response to [`Effect::Put`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PutAnswer {
-    /// There was no value, and now there is this one.
+pub enum PutResponse {
+    /// The put created the object.
     Created,
-    /// There was a value already.
-    Taken,
-    /// The store did not answer, or refused.
+    /// The object already existed.
+    AlreadyExists,
+    /// The request failed or timed out. The object may or may not exist.
     Unknown,
 }
 
-/// The answer to [`Effect::Get`].
+/// The response to [`Effect::Get`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GetAnswer<'a> {
-    /// The value.
+pub enum GetResponse<'a> {
+    /// The contents of the object.
     Found(&'a [u8]),
-    /// There is no value, and never was one.
-    Absent,
-    /// There was a value, which has made room for a later one.
-    Gone,
-    /// The store did not answer.
+    /// The object does not exist and never did.
+    NotFound,
+    /// The entry existed but was overwritten by a later one.
+    Overwritten,
+    /// The request failed or timed out.
     Unknown,
 }
 
-/// A replica has failed, and does nothing any more. Everything that was acknowledged is in the store.
+/// A fatal error that stops a replica. All acknowledged writes are durable in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaFailure {
-    /// The store holds something that this program cannot read, as said here.
+    /// The store holds data that this build cannot decode. The string has the details.
     Unreadable(String),
-    /// The entry that comes next has made room for a later one while this replica was away.
-    CutOff {
-        /// Its position.
+    /// The replica fell so far behind that the next entry it needs was overwritten.
+    EntryOverwritten {
+        /// The position of that entry.
         position: Position,
     },
-    /// This replica was away for so long that others have taken it for dead.
-    TakenForDead,
+    /// The replica was unresponsive for so long that its peers declared it dead.
+    DeclaredDead,
 }
 
 impl fmt::Display for ReplicaFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreadable(what) => f.write_str(what),
-            Self::CutOff { position } => {
-                write!(f, "entry {position} of the journal was removed while this replica was away")
+            Self::Unreadable(message) => f.write_str(message),
+            Self::EntryOverwritten { position } => {
+                write!(
+                    f,
+                    "this replica fell too far behind: journal entry {position} was already overwritten"
+                )
             }
-            Self::TakenForDead => {
-                f.write_str("this replica was away for so long that others have taken it for dead")
-            }
+            Self::DeclaredDead => f.write_str(
+                "this replica was unresponsive for too long and its peers declared it dead",
+            ),
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Packs the records of each log together. A replica puts the records of a moment into one object, for all logs, so the
-//! records of one log lie in many objects, and reading them takes a request for each. Packing makes one object of
-//! many, in which the records of each log lie together. Only the places of the records change in the segment. It also
-//! moves records out of objects of which most is dead, so that these can go.
+//! Repacks data objects so that the payloads of each log are contiguous. A replica uploads recent
+//! payloads of all logs as one object, so one log is spread over many objects and reading it takes
+//! one request per object. Packing merges many objects into one, grouped by log. In the segment,
+//! only the pointers change. Packing also moves live payloads out of mostly dead objects, so that
+//! those can be deleted.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,222 +10,239 @@ use std::sync::Arc;
 
 use crate::chunk::Chunk;
 use crate::errors::ReadError;
-use crate::objects::place::StorePlace;
-use crate::objects::{Objects, RecordPlace, SegmentInMemory, read_records};
-use crate::shared::segments::DataObjects;
+use crate::objects::location::ObjectLocation;
+use crate::objects::{BlockingObjectStore, InMemorySegment, PayloadPointer, read_payloads};
+use crate::shared::segments::DataObjectRange;
 use crate::sorted::file::{SegmentReader, SortedSegment};
-use crate::sorted::merging::{LogStarts, SegmentMerge};
+use crate::sorted::merging::{LogStartLookup, SegmentMerge};
 use crate::sorted::writer::SegmentWriter;
 
-/// The mean size of a log's records in an object that is good enough for reads, in bytes.
-const TOGETHER_BYTES: u64 = 256 * 1024;
+/// The mean bytes per log in an object above which reads are efficient enough without packing.
+const MIN_CONTIGUOUS_BYTES: u64 = 256 * 1024;
 
-/// The largest number of objects that become one. Each has the logs in the same order, so it is enough to have a block
-/// of each in memory.
-const SOURCES: usize = 64;
+/// The maximum number of objects merged into one. All have their logs in the same order, so only
+/// one block of each needs to be in memory.
+const MAX_SOURCE_OBJECTS: usize = 64;
 
-/// The largest number of ranges of objects to which a segment refers for long, since the list has to name them all.
-pub(super) const MOST_RANGES: usize = 64;
+/// The maximum number of object ranges that a long-lived segment references. The segment list must
+/// name them all.
+pub(super) const MAX_OBJECT_RANGES: usize = 64;
 
-/// The largest size of packed objects, in bytes.
-const TARGET_BYTES: u64 = 512 << 20;
+/// The maximum size of a packed object, in bytes.
+const MAX_PACKED_OBJECT_BYTES: u64 = 512 << 20;
 
-/// The size of the records that are read or moved at once, in bytes.
+/// The number of payload bytes read or moved per step.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// A segment whose records lie together, with the objects that it refers to.
+/// A packed segment and the data objects that it references.
 #[derive(Debug)]
 pub(super) struct PackedSegment {
-    pub(super) segment: SegmentInMemory,
-    pub(super) data: Vec<DataObjects>,
+    pub(super) segment: InMemorySegment,
+    pub(super) data_objects: Vec<DataObjectRange>,
 }
 
-/// An object to which a segment refers.
+/// A data object that the segment references.
 #[derive(Clone, Copy, Debug, Default)]
 struct SourceObject {
-    /// The size of the records to which the segment refers, in bytes.
-    left_bytes: u64,
-    /// The number of logs that these are of.
+    /// The total size of the referenced payloads, in bytes.
+    live_bytes: u64,
+    /// The number of logs that these payloads belong to.
     logs: u64,
-    /// The index of the object that takes its place.
-    packed: usize,
+    /// The index of the packed object that replaces it.
+    target_index: usize,
 }
 
-/// The objects to which a segment refers, by instance and number.
+/// The data objects that a segment references, keyed by instance and number.
 type SourceObjects = BTreeMap<(u64, u64), SourceObject>;
 
-/// An object that takes the place of others. It returns the places of its records in order.
+/// A packed object that replaces several source objects. It yields the pointers to its payloads in
+/// order.
 #[derive(Debug)]
 struct TargetObject {
     instance: u64,
     number: u64,
-    at: u64,
+    byte_offset: u64,
     crcs: std::vec::IntoIter<u32>,
 }
 
 impl TargetObject {
-    fn next(&mut self, size_bytes: u32) -> Option<RecordPlace> {
-        let Self { instance, number, at, .. } = *self;
-        self.at += u64::from(size_bytes);
-        Some(RecordPlace { instance, number, at, crc: self.crcs.next()? })
+    fn next_pointer(&mut self, size_bytes: u32) -> Option<PayloadPointer> {
+        let Self { instance, number, byte_offset, .. } = *self;
+        self.byte_offset += u64::from(size_bytes);
+        Some(PayloadPointer { instance, number, byte_offset, crc: self.crcs.next()? })
     }
 }
 
-/// Packs the records of a segment into objects of a new instance, and returns the segment with their new places. None
-/// if all can stay where they are. It waits for the store.
-pub(super) fn pack(
-    segment: &SegmentInMemory,
-    starts: &LogStarts<'_>,
+/// Packs the payloads of a segment into objects of a new instance, and returns the segment with
+/// updated pointers. Returns `None` if nothing needs to move. Blocks on object storage.
+pub(super) fn pack_segment(
+    segment: &InMemorySegment,
+    starts: &LogStartLookup<'_>,
     instance: u64,
-    objects: &dyn Objects,
+    object_store: &dyn BlockingObjectStore,
 ) -> Result<Option<PackedSegment>, ReadError> {
-    let open = segment.sorted.open_rows(segment)?;
-    let (sources, mut data) = sources(&open, objects)?;
+    let reader = segment.sorted.open_without_wal(segment)?;
+    let (sources, mut data_objects) = select_objects_to_pack(&reader, object_store)?;
     if sources.is_empty() {
         return Ok(None);
     }
     let mut targets = Vec::new();
-    while sources.values().any(|source| source.packed == targets.len()) {
-        targets.push(put_together(&open, &sources, (instance, targets.len()), objects)?);
+    while sources.values().any(|source| source.target_index == targets.len()) {
+        targets.push(write_packed_object(
+            &reader,
+            &sources,
+            (instance, targets.len()),
+            object_store,
+        )?);
     }
-    let mut is_whole = true;
-    let mut change = |chunk: Chunk| {
-        rewrite(&chunk, |place, size_bytes| {
-            let Some(source) = sources.get(&(place.instance, place.number)) else { return place };
-            let new = targets.get_mut(source.packed).and_then(|target| target.next(size_bytes));
-            is_whole &= new.is_some();
-            new.unwrap_or(place)
+    let mut is_complete = true;
+    let mut relocate = |chunk: Chunk| {
+        rewrite_pointers(&chunk, |pointer, size_bytes| {
+            let Some(source) = sources.get(&(pointer.instance, pointer.number)) else {
+                return pointer;
+            };
+            let new_pointer = targets
+                .get_mut(source.target_index)
+                .and_then(|target| target.next_pointer(size_bytes));
+            is_complete &= new_pointer.is_some();
+            new_pointer.unwrap_or(pointer)
         })
     };
-    let mut merging = SegmentMerge::begin(segment, &[Arc::new(segment.sorted)])?;
-    let mut writer = SegmentWriter::in_memory(merging.header, segment.sorted.trailer.generation);
+    let mut merge = SegmentMerge::new(segment, &[Arc::new(segment.sorted)])?;
+    let mut writer = SegmentWriter::in_memory(merge.header, segment.sorted.trailer.generation);
     let trailer = loop {
-        if let Some(trailer) = merging.put_next_as(starts, &mut writer, &mut change)? {
+        if let Some(trailer) = merge.write_next_with(starts, &mut writer, &mut relocate)? {
             break trailer;
         }
     };
-    if !is_whole || targets.iter().any(|target| target.crcs.len() > 0) {
-        return Err(ReadError::Damaged { file: segment.sorted.name(), byte: 0 });
+    if !is_complete || targets.iter().any(|target| target.crcs.len() > 0) {
+        return Err(ReadError::Corrupt { file: segment.sorted.name(), byte: 0 });
     }
-    let sorted = SortedSegment { header: merging.header, trailer };
-    let segment = SegmentInMemory { sorted, bytes: Arc::new(writer.into_bytes()) };
-    data.push(DataObjects { instance, first: 1, last: targets.len() as u64 });
-    Ok(Some(PackedSegment { segment, data }))
+    let sorted = SortedSegment { header: merge.header, trailer };
+    let segment = InMemorySegment { sorted, bytes: Arc::new(writer.into_bytes()) };
+    data_objects.push(DataObjectRange { instance, first: 1, last: targets.len() as u64 });
+    Ok(Some(PackedSegment { segment, data_objects }))
 }
 
-/// The objects whose records move, and those that stay.
-fn sources(
-    open: &SegmentReader<SegmentInMemory>,
-    objects: &dyn Objects,
-) -> Result<(SourceObjects, Vec<DataObjects>), ReadError> {
+/// Returns the objects whose payloads will move, and the ranges of objects that are retained.
+fn select_objects_to_pack(
+    reader: &SegmentReader<InMemorySegment>,
+    object_store: &dyn BlockingObjectStore,
+) -> Result<(SourceObjects, Vec<DataObjectRange>), ReadError> {
     let (mut sources, mut last) = (SourceObjects::new(), None);
-    each_place(open, |slot, place, size_bytes| {
-        let object = (place.instance, place.number);
+    for_each_pointer(reader, |slot, pointer, size_bytes| {
+        let object = (pointer.instance, pointer.number);
         let source = sources.entry(object).or_default();
-        source.left_bytes += u64::from(size_bytes);
+        source.live_bytes += u64::from(size_bytes);
         source.logs += u64::from(last.replace((slot, object)) != Some((slot, object)));
     })?;
-    let are_together = |bytes: u64, logs: u64| bytes / TOGETHER_BYTES >= logs;
-    let all = sources
+    let is_contiguous = |bytes: u64, logs: u64| bytes / MIN_CONTIGUOUS_BYTES >= logs;
+    let totals = sources
         .values()
-        .fold((0, 0), |(bytes, logs), source| (bytes + source.left_bytes, logs + source.logs));
-    let all_stay = are_together(all.0, all.1) || sources.len() == 1;
-    let together = sources
+        .fold((0, 0), |(bytes, logs), source| (bytes + source.live_bytes, logs + source.logs));
+    let retain_all = is_contiguous(totals.0, totals.1) || sources.len() == 1;
+    let contiguous = sources
         .iter()
-        .filter(|(_, source)| all_stay || are_together(source.left_bytes, source.logs));
-    let staying = named(&half_alive(&together.collect::<Vec<_>>(), objects)?);
-    sources.retain(|(instance, number), _| !staying.iter().any(|it| it.has(*instance, *number)));
-    let (mut packed, mut count, mut bytes) = (0, 0, 0);
+        .filter(|(_, source)| retain_all || is_contiguous(source.live_bytes, source.logs));
+    let retained =
+        retained_ranges(&mostly_live_objects(&contiguous.collect::<Vec<_>>(), object_store)?);
+    sources.retain(|(instance, number), _| {
+        !retained.iter().any(|range| range.contains(*instance, *number))
+    });
+    let (mut target_index, mut count, mut bytes) = (0, 0, 0);
     for source in sources.values_mut() {
-        if count == SOURCES || (count > 0 && bytes + source.left_bytes > TARGET_BYTES) {
-            (packed, count, bytes) = (packed + 1, 0, 0);
+        if count == MAX_SOURCE_OBJECTS
+            || (count > 0 && bytes + source.live_bytes > MAX_PACKED_OBJECT_BYTES)
+        {
+            (target_index, count, bytes) = (target_index + 1, 0, 0);
         }
-        (count, bytes) = (count + 1, bytes + source.left_bytes);
-        source.packed = packed;
+        (count, bytes) = (count + 1, bytes + source.live_bytes);
+        source.target_index = target_index;
     }
-    Ok((sources, staying))
+    Ok((sources, retained))
 }
 
-/// The ranges of objects that stay: all of these, with a few between them if there are many gaps. If there are too many
-/// between them, only the longest ranges stay.
-fn named(objects: &BTreeSet<(u64, u64)>) -> Vec<DataObjects> {
-    let ranges = DataObjects::ranges(objects, MOST_RANGES - 1);
+/// Returns ranges that cover the objects to retain. To limit their number, ranges may bridge gaps
+/// and so include a few other objects. If they would include too many, only the longest gap-free
+/// ranges are returned.
+fn retained_ranges(objects: &BTreeSet<(u64, u64)>) -> Vec<DataObjectRange> {
+    let ranges = DataObjectRange::covering(objects, MAX_OBJECT_RANGES - 1);
     let count: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
-    if ranges.len() < MOST_RANGES && count - objects.len() as u64 <= count / 4 {
+    if ranges.len() < MAX_OBJECT_RANGES && count - objects.len() as u64 <= count / 4 {
         return ranges;
     }
-    let mut ranges = DataObjects::ranges(objects, usize::MAX);
+    let mut ranges = DataObjectRange::covering(objects, usize::MAX);
     ranges.sort_by_key(|range| Reverse(range.last - range.first));
-    ranges.truncate(MOST_RANGES - 1);
+    ranges.truncate(MAX_OBJECT_RANGES - 1);
     ranges
 }
 
-/// The objects to at least half of which a segment refers.
-fn half_alive(
+/// Returns the objects in which at least half of the bytes are referenced.
+fn mostly_live_objects(
     sources: &[(&(u64, u64), &SourceObject)],
-    objects: &dyn Objects,
+    object_store: &dyn BlockingObjectStore,
 ) -> Result<BTreeSet<(u64, u64)>, ReadError> {
-    let place = |(instance, number): (u64, u64)| StorePlace::Data { instance, number };
-    let places: Vec<_> = sources.iter().map(|(object, _)| place(**object)).collect();
-    let sizes = objects.sizes(&places);
+    let to_location = |(instance, number): (u64, u64)| ObjectLocation::Data { instance, number };
+    let locations: Vec<_> = sources.iter().map(|(object, _)| to_location(**object)).collect();
+    let sizes = object_store.sizes(&locations);
     let sizes = sizes.map_err(|error| ReadError::Io { file: "data".into(), error })?;
-    let all = sources.iter().zip(sizes);
-    let alive = all.filter(|((_, source), size_bytes)| source.left_bytes >= size_bytes / 2);
-    Ok(alive.map(|((object, _), _)| **object).collect())
+    let with_sizes = sources.iter().zip(sizes);
+    let live = with_sizes.filter(|((_, source), size_bytes)| source.live_bytes >= size_bytes / 2);
+    Ok(live.map(|((object, _), _)| **object).collect())
 }
 
-fn put_together(
-    open: &SegmentReader<SegmentInMemory>,
+fn write_packed_object(
+    reader: &SegmentReader<InMemorySegment>,
     sources: &SourceObjects,
-    (instance, packed): (u64, usize),
-    objects: &dyn Objects,
+    (instance, target_index): (u64, usize),
+    object_store: &dyn BlockingObjectStore,
 ) -> Result<TargetObject, ReadError> {
-    let mut wanted = Vec::new();
-    each_place(open, |_, place, size_bytes| {
-        let source = sources.get(&(place.instance, place.number));
-        if source.is_some_and(|source| source.packed == packed) {
-            wanted.push((place, size_bytes));
+    let mut remaining = Vec::new();
+    for_each_pointer(reader, |_, pointer, size_bytes| {
+        let source = sources.get(&(pointer.instance, pointer.number));
+        if source.is_some_and(|source| source.target_index == target_index) {
+            remaining.push((pointer, size_bytes));
         }
     })?;
-    let number = packed as u64 + 1;
-    let (mut wanted, mut at, mut crcs) = (&wanted[..], 0, Vec::new());
-    objects.create(StorePlace::Data { instance, number }, &mut || {
+    let number = target_index as u64 + 1;
+    let (mut remaining, mut byte_offset, mut crcs) = (&remaining[..], 0, Vec::new());
+    object_store.create(ObjectLocation::Data { instance, number }, &mut || {
         let mut step_bytes = 0;
-        let count = wanted.iter().take_while(|(_, size_bytes)| {
+        let count = remaining.iter().take_while(|(_, size_bytes)| {
             let is_first = step_bytes == 0;
             step_bytes += u64::from(*size_bytes);
             is_first || step_bytes <= STEP_BYTES
         });
-        let (step, rest) = wanted.split_at(count.count());
-        wanted = rest;
+        let (step, rest) = remaining.split_at(count.count());
+        remaining = rest;
         let mut bytes = Vec::new();
-        read_records(objects, step, &mut |record| {
-            crcs.push(RecordPlace::of(instance, number, at, record).crc);
-            at += record.len() as u64;
-            bytes.extend_from_slice(record);
+        read_payloads(object_store, step, &mut |payload| {
+            crcs.push(PayloadPointer::new(instance, number, byte_offset, payload).crc);
+            byte_offset += payload.len() as u64;
+            bytes.extend_from_slice(payload);
         })?;
         Ok((!step.is_empty()).then_some(bytes))
     })?;
-    Ok(TargetObject { instance, number, at: 0, crcs: crcs.into_iter() })
+    Ok(TargetObject { instance, number, byte_offset: 0, crcs: crcs.into_iter() })
 }
 
-/// Visits every place that a segment refers to, with the slot of the log and the size of the record in bytes, always
-/// in the same order.
-fn each_place(
-    open: &SegmentReader<SegmentInMemory>,
-    mut visit: impl FnMut(u32, RecordPlace, u32),
+/// Calls `visit` with the log's slot, the pointer and the size in bytes of every referenced
+/// payload, always in the same order.
+fn for_each_pointer(
+    reader: &SegmentReader<InMemorySegment>,
+    mut visit: impl FnMut(u32, PayloadPointer, u32),
 ) -> Result<(), ReadError> {
-    for number in 0..open.sorted.trailer.blocks() {
-        let Some(block) = open.block(number)? else { break };
-        for (_, slot, located) in open.rows(&block)? {
-            let mut from = located.first_offset;
+    for block_index in 0..reader.sorted.trailer.block_count() {
+        let Some(block) = reader.read_row_block(block_index)? else { break };
+        for (_, slot, row) in reader.decode_rows(&block)? {
+            let mut from = row.first_offset;
             loop {
-                let chunks = open.chunks(&located, from, STEP_BYTES)?;
-                for (place, size_bytes) in chunks.iter().flat_map(places) {
-                    visit(slot, place, size_bytes);
+                let chunks = reader.read_chunks(&row, from, STEP_BYTES)?;
+                for (pointer, size_bytes) in chunks.iter().flat_map(payload_pointers) {
+                    visit(slot, pointer, size_bytes);
                 }
                 match chunks.last().map(Chunk::next_offset) {
-                    Some(next) if next > from && next < located.summary.next_offset => from = next,
+                    Some(next) if next > from && next < row.summary.next_offset => from = next,
                     _ => break,
                 }
             }
@@ -233,37 +251,40 @@ fn each_place(
     Ok(())
 }
 
-/// The places of a chunk's records that lie in objects, with their sizes in bytes.
-pub(super) fn places(chunk: &Chunk) -> impl Iterator<Item = (RecordPlace, u32)> {
-    let mut records = chunk.records(&chunk.start(), &chunk.end());
-    let all = std::iter::from_fn(move || records.next_with_size());
-    all.filter_map(|(record, in_object)| Some((RecordPlace::read(record.bytes)?, in_object?)))
+/// Returns the pointer and size in bytes of each payload of `chunk` that is stored in a data
+/// object.
+pub(super) fn payload_pointers(chunk: &Chunk) -> impl Iterator<Item = (PayloadPointer, u32)> {
+    let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
+    let frames = std::iter::from_fn(move || payloads.next_with_object_size());
+    frames.filter_map(|(payload, object_size)| {
+        Some((PayloadPointer::decode(payload.bytes)?, object_size?))
+    })
 }
 
-/// The same records, with other places.
-fn rewrite(
+/// Returns the payloads of `chunk` with each pointer mapped through `relocate`.
+fn rewrite_pointers(
     chunk: &Chunk,
-    mut place_now: impl FnMut(RecordPlace, u32) -> RecordPlace,
+    mut relocate: impl FnMut(PayloadPointer, u32) -> PayloadPointer,
 ) -> Vec<Chunk> {
-    let mut chunks = vec![Chunk::new(chunk.first_offset(), chunk.log_bytes().start)];
-    let mut records = chunk.records(&chunk.start(), &chunk.end());
-    let mut moved = Vec::new();
-    while let Some((record, in_object)) = records.next_with_size() {
-        let mut bytes = record.bytes;
-        if let Some(size_bytes) = in_object
-            && let Some(place) = RecordPlace::read(record.bytes)
+    let mut chunks = vec![Chunk::new(chunk.first_offset(), chunk.log_byte_range().start)];
+    let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
+    let mut encoded_pointer = Vec::new();
+    while let Some((payload, object_size)) = payloads.next_with_object_size() {
+        let mut bytes = payload.bytes;
+        if let Some(size_bytes) = object_size
+            && let Some(pointer) = PayloadPointer::decode(payload.bytes)
         {
-            moved.clear();
-            place_now(place, size_bytes).put(&mut moved);
-            bytes = &moved;
+            encoded_pointer.clear();
+            relocate(pointer, size_bytes).encode(&mut encoded_pointer);
+            bytes = &encoded_pointer;
         }
         if let Some(last) = chunks.last()
-            && !last.has_room(bytes.len(), record.count)
+            && !last.can_fit(bytes.len(), payload.count)
         {
-            chunks.push(Chunk::new(last.next_offset(), last.log_bytes().end));
+            chunks.push(Chunk::new(last.next_offset(), last.log_byte_range().end));
         }
         if let Some(last) = chunks.last_mut() {
-            last.push(bytes, in_object, record.count, record.time_ms);
+            last.push(bytes, object_size, payload.count, payload.time_ms);
         }
     }
     chunks
@@ -272,110 +293,122 @@ fn rewrite(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chunk::RecordLocation;
+    use crate::chunk::PayloadLocation;
     use crate::chunk::budget::LogBudget;
-    use crate::command::{Append, Command, RecordReference};
-    use crate::identity::Identity;
-    use crate::objects::{ObjectStorage, ObjectsInMemory};
+    use crate::command::{Append, Command, PayloadRef};
+    use crate::identity::JournalId;
+    use crate::objects::{InMemoryObjectStore, ObjectColdStorage};
     use crate::read::{ColdLogId, ColdStorage};
-    use crate::shared::segments::write;
-    use crate::sorted::format::Header;
-    use crate::sorted::merging::starts;
+    use crate::shared::segments::encode_segment;
+    use crate::sorted::format::SortedHeader;
+    use crate::sorted::merging::log_start_lookup;
     use crate::state::State;
 
     const LOGS: [&str; 3] = ["a", "b", "c"];
 
-    fn record(log: &str, object: u64) -> Vec<u8> {
+    fn test_payload(log: &str, object: u64) -> Vec<u8> {
         format!("{log} {object} ").repeat(50).into_bytes()
     }
 
-    /// A segment whose logs have one record in each of many objects.
-    fn scattered(objects: u64, store: &ObjectsInMemory) -> (State, SegmentInMemory) {
-        let all = (1..=objects).map(|object| LOGS.map(|log| (log, record(log, object))).to_vec());
-        segment_of(&all.collect::<Vec<_>>(), store)
+    /// Builds a segment whose logs have one payload in each of many objects.
+    fn scattered_segment(objects: u64, store: &InMemoryObjectStore) -> (State, InMemorySegment) {
+        let contents =
+            (1..=objects).map(|object| LOGS.map(|log| (log, test_payload(log, object))).to_vec());
+        build_segment(&contents.collect::<Vec<_>>(), store)
     }
 
-    /// A segment with the records of these objects, each with its log.
-    fn segment_of(
+    /// Builds a segment from data objects, each given as a list of log names and payloads.
+    fn build_segment(
         objects: &[Vec<(&str, Vec<u8>)>],
-        store: &ObjectsInMemory,
-    ) -> (State, SegmentInMemory) {
+        store: &InMemoryObjectStore,
+    ) -> (State, InMemorySegment) {
         let mut state = State::default();
-        for (number, records) in (1..).zip(objects) {
+        for (number, payloads) in (1..).zip(objects) {
             let mut object = Vec::new();
-            for (log, record) in records {
-                let mut place = Vec::new();
-                RecordPlace::of(1, number, object.len() as u64, record).put(&mut place);
-                let append = Append::record(log, &place);
-                let size_bytes = u32::try_from(record.len()).unwrap();
+            for (log, payload) in payloads {
+                let mut pointer = Vec::new();
+                PayloadPointer::new(1, number, object.len() as u64, payload).encode(&mut pointer);
+                let append = Append::new(log, &pointer);
+                let size_bytes = u32::try_from(payload.len()).unwrap();
                 state.apply(
-                    &Command::AppendReference(RecordReference { append, size_bytes }),
-                    RecordLocation::Memory,
+                    &Command::AppendRef(PayloadRef { append, size_bytes }),
+                    PayloadLocation::Memory,
                 );
-                object.extend(record);
+                object.extend(payload);
             }
-            store.0.lock().unwrap().insert(StorePlace::Data { instance: 1, number }, object);
+            store.0.lock().unwrap().insert(ObjectLocation::Data { instance: 1, number }, object);
         }
         let sync = state.logs.begin_sync();
         state.logs.finish_sync(sync);
         state.freeze();
-        let identity = Identity::new([1; 16]);
-        let header =
-            Header { identity, kept_bytes: 0, base: None, first_position: 0, base_time_ms: 0 };
-        let (sorted, bytes) = write(&state, header, objects.len() as u64);
-        (state, SegmentInMemory { sorted, bytes: Arc::new(bytes) })
+        let journal_id = JournalId::new([1; 16]);
+        let header = SortedHeader {
+            journal_id,
+            retained_wal_bytes: 0,
+            base: None,
+            first_position: 0,
+            base_time_ms: 0,
+        };
+        let (sorted, bytes) = encode_segment(&state, header, objects.len() as u64);
+        (state, InMemorySegment { sorted, bytes: Arc::new(bytes) })
     }
 
     #[test]
-    fn records_in_many_objects_come_together_in_few_and_are_what_they_were() {
-        let store = Arc::new(ObjectsInMemory::default());
-        let (state, segment) = scattered(200, &store);
-        let packed = pack(&segment, &starts(&state), 7, &*store).unwrap().unwrap();
-        let last = 200_u64.div_ceil(SOURCES as u64);
-        assert_eq!(packed.data, [DataObjects { instance: 7, first: 1, last }]);
+    fn packing_merges_objects_and_preserves_payloads() {
+        let store = Arc::new(InMemoryObjectStore::default());
+        let (state, segment) = scattered_segment(200, &store);
+        let packed =
+            pack_segment(&segment, &log_start_lookup(&state), 7, &*store).unwrap().unwrap();
+        let last = 200_u64.div_ceil(MAX_SOURCE_OBJECTS as u64);
+        assert_eq!(packed.data_objects, [DataObjectRange { instance: 7, first: 1, last }]);
 
         store
             .0
             .lock()
             .unwrap()
-            .retain(|place, _| !matches!(place, StorePlace::Data { instance: 1, .. }));
-        let SegmentInMemory { sorted, bytes } = packed.segment;
+            .retain(|location, _| !matches!(location, ObjectLocation::Data { instance: 1, .. }));
+        let InMemorySegment { sorted, bytes } = packed.segment;
         let (first_position, generation) = (0, sorted.trailer.generation);
-        let place = StorePlace::Segment { first_position, generation };
-        store.0.lock().unwrap().insert(place, Arc::unwrap_or_clone(bytes));
-        let mut stored = ObjectStorage::new(store);
-        stored.sorted.push(sorted);
+        let location = ObjectLocation::Segment { first_position, generation };
+        store.0.lock().unwrap().insert(location, Arc::unwrap_or_clone(bytes));
+        let mut cold_storage = ObjectColdStorage::new(store);
+        cold_storage.sorted.push(sorted);
         for log in LOGS {
-            let (slot, known) = state.logs.find(log).unwrap();
-            let cold = ColdLogId { slot, id: known.id, start_offset: 0 };
-            let records = stored.locate(&cold, 0, LogBudget::unlimited()).unwrap().read().unwrap();
-            let read = records.iter().map(|record| record.bytes.to_vec());
-            assert!(read.eq((1..=200).map(|object| record(log, object))));
+            let (slot, log_state) = state.logs.find(log).unwrap();
+            let cold = ColdLogId { slot, id: log_state.id, start_offset: 0 };
+            let payloads =
+                cold_storage.locate(&cold, 0, LogBudget::unlimited()).unwrap().read_all().unwrap();
+            let read = payloads.iter().map(|payload| payload.bytes.to_vec());
+            assert!(read.eq((1..=200).map(|object| test_payload(log, object))));
         }
     }
 
     #[test]
-    fn a_record_that_is_not_what_was_put_there_is_not_moved() {
-        let store = ObjectsInMemory::default();
-        let (state, segment) = scattered(10, &store);
-        store.0.lock().unwrap().get_mut(&StorePlace::Data { instance: 1, number: 5 }).unwrap()
-            [9] ^= 1;
-        let damaged = pack(&segment, &starts(&state), 7, &store).unwrap_err();
-        assert!(matches!(damaged, ReadError::Damaged { .. }), "{damaged}");
+    fn corrupt_payload_fails_packing() {
+        let store = InMemoryObjectStore::default();
+        let (state, segment) = scattered_segment(10, &store);
+        store
+            .0
+            .lock()
+            .unwrap()
+            .get_mut(&ObjectLocation::Data { instance: 1, number: 5 })
+            .unwrap()[9] ^= 1;
+        let error = pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap_err();
+        assert!(matches!(error, ReadError::Corrupt { .. }), "{error}");
     }
 
     #[test]
-    fn what_lies_in_one_object_stays_there() {
-        let store = ObjectsInMemory::default();
-        let (state, segment) = scattered(1, &store);
-        assert!(pack(&segment, &starts(&state), 7, &store).unwrap().is_none());
+    fn single_object_is_not_repacked() {
+        let store = InMemoryObjectStore::default();
+        let (state, segment) = scattered_segment(1, &store);
+        assert!(pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap().is_none());
     }
     #[test]
-    fn all_objects_stay_that_the_list_can_name_with_few_others_and_else_the_longest_ranges() {
-        let count = |is_there: fn(u64) -> bool| {
-            let objects = (1..=1_000).filter(|number| is_there(*number)).map(|number| (1, number));
-            let ranges = named(&objects.collect());
-            assert!(ranges.len() < MOST_RANGES);
+    fn retained_ranges_bridge_small_gaps_or_keep_longest() {
+        let count = |exists: fn(u64) -> bool| {
+            let objects = (1..=1_000).filter(|number| exists(*number)).map(|number| (1, number));
+            let ranges = retained_ranges(&objects.collect());
+            assert!(ranges.len() < MAX_OBJECT_RANGES);
             ranges.iter().map(|range| range.last - range.first + 1).sum::<u64>()
         };
         assert_eq!(count(|number| number != 500), 999);
@@ -385,26 +418,27 @@ mod tests {
     }
 
     #[test]
-    fn an_object_with_much_of_one_log_stays_unless_most_of_it_is_dead() {
-        let store = ObjectsInMemory::default();
-        let (much, little) = (vec![1; 300_000], vec![2; 1_000]);
+    fn contiguous_object_is_retained_unless_mostly_dead() {
+        let store = InMemoryObjectStore::default();
+        let (large, small) = (vec![1; 300_000], vec![2; 1_000]);
         let objects: Vec<_> = (1..=9)
             .map(|number| match number % 3 {
-                0 => vec![("a", much.clone())],
-                1 => vec![("b", much.clone())],
-                _ => vec![("b", little.clone()), ("c", little.clone())],
+                0 => vec![("a", large.clone())],
+                1 => vec![("b", large.clone())],
+                _ => vec![("b", small.clone()), ("c", small.clone())],
             })
             .collect();
-        let (state, segment) = segment_of(&objects, &store);
-        let dead = StorePlace::Data { instance: 1, number: 4 };
+        let (state, segment) = build_segment(&objects, &store);
+        let dead = ObjectLocation::Data { instance: 1, number: 4 };
         store.0.lock().unwrap().get_mut(&dead).unwrap().extend(vec![3; 400_000]);
-        let mut packed = pack(&segment, &starts(&state), 7, &store).unwrap().unwrap();
-        packed.data.sort_by_key(|range| (range.instance, range.first));
-        let range = |instance, first, last| DataObjects { instance, first, last };
+        let mut packed =
+            pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap().unwrap();
+        packed.data_objects.sort_by_key(|range| (range.instance, range.first));
+        let range = |instance, first, last| DataObjectRange { instance, first, last };
         let expected = [range(1, 1, 1), range(1, 3, 3), range(1, 6, 7), range(1, 9, 9)];
-        assert_eq!(packed.data[..4], expected);
-        assert_eq!(packed.data[4..], [range(7, 1, 1)]);
-        let moved = store.0.lock().unwrap()[&StorePlace::Data { instance: 7, number: 1 }].len();
-        assert_eq!(moved, much.len() + 6 * little.len());
+        assert_eq!(packed.data_objects[..4], expected);
+        assert_eq!(packed.data_objects[4..], [range(7, 1, 1)]);
+        let moved = store.0.lock().unwrap()[&ObjectLocation::Data { instance: 7, number: 1 }].len();
+        assert_eq!(moved, large.len() + 6 * small.len());
     }
 }

@@ -1,106 +1,113 @@
-//! The own entry for the next position, until that position is applied. It never changes: a replica always puts the
-//! same entry at a position.
+//! This replica's entry for the next position, held until that position is applied. It is
+//! immutable: a replica always puts the same entry at a given position.
 
 use std::sync::Arc;
 
 use super::Effect;
-use super::store_latency::{OpenRequest, StoreLatency};
-use crate::objects::place::StorePlace;
+use super::store_latency::{InFlightRequest, StoreLatency};
+use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 
 #[derive(Debug)]
 pub(super) struct Proposal {
     pub(super) position: Position,
     pub(super) entry: Arc<[u8]>,
-    asked: OpenRequest,
+    request: InFlightRequest,
     stage: ProposalStage,
 }
 
 /// The stage of a proposal.
 ///
-/// | stage | what comes | then |
+/// | Stage | Event | Result |
 /// |---|---|---|
-/// | `Asked` | created | the entry is ours: it is applied |
-/// | `Asked` | taken | `Taken` |
-/// | `Asked` | failed | `Failed` |
-/// | `Asked`, `Failed` | the time is over | `Unknown`: the position is read |
-/// | `Unknown` | the entry at the position | it is applied, whoever's it is |
-/// | `Unknown` | absent | put again: `Asked` |
-/// | `Taken` | the entry at the position | it is applied, whoever's it is |
+/// | `InFlight` | created | the proposed entry is applied |
+/// | `InFlight` | already exists | `AlreadyExists` |
+/// | `InFlight` | error | `Failed` |
+/// | `InFlight`, `Failed` | timeout | `Unknown`: the position is read |
+/// | `Unknown` | entry found | it is applied, no matter which replica created it |
+/// | `Unknown` | not found | the put is retried: `InFlight` |
+/// | `AlreadyExists` | entry found | it is applied, no matter which replica created it |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProposalStage {
-    Asked,
+    InFlight,
     Failed,
     Unknown,
-    Taken,
+    AlreadyExists,
 }
 
 impl Proposal {
-    /// Puts an entry.
+    /// Creates a proposal and starts its put.
     pub(super) fn new(
         position: Position,
         entry: Vec<u8>,
         now_ns: u64,
-        store: &mut StoreLatency,
+        latency: &mut StoreLatency,
         effects: &mut Vec<Effect>,
     ) -> Self {
         let entry: Arc<[u8]> = entry.into();
-        let proposal =
-            Self { position, entry, asked: store.ask(now_ns), stage: ProposalStage::Asked };
-        proposal.put(effects);
+        let proposal = Self {
+            position,
+            entry,
+            request: latency.start_request(now_ns),
+            stage: ProposalStage::InFlight,
+        };
+        proposal.emit_put(effects);
         proposal
     }
 
-    fn put(&self, effects: &mut Vec<Effect>) {
-        let place = StorePlace::Entry(self.position);
-        effects.push(Effect::Put { place, bytes: Arc::clone(&self.entry) });
+    fn emit_put(&self, effects: &mut Vec<Effect>) {
+        let location = ObjectLocation::Entry(self.position);
+        effects.push(Effect::Put { location, bytes: Arc::clone(&self.entry) });
     }
 
-    pub(super) fn created(&self, now_ns: u64, store: &mut StoreLatency) {
-        store.answered(&self.asked, now_ns);
+    pub(super) fn handle_created(&self, now_ns: u64, latency: &mut StoreLatency) {
+        latency.record_response(&self.request, now_ns);
     }
 
-    pub(super) fn taken(&mut self, now_ns: u64, store: &mut StoreLatency) {
-        if self.stage == ProposalStage::Asked {
-            store.answered(&self.asked, now_ns);
+    pub(super) fn handle_already_exists(&mut self, now_ns: u64, latency: &mut StoreLatency) {
+        if self.stage == ProposalStage::InFlight {
+            latency.record_response(&self.request, now_ns);
         }
-        self.stage = ProposalStage::Taken;
+        self.stage = ProposalStage::AlreadyExists;
     }
 
-    /// The store could not answer. The position is read a while later.
-    pub(super) fn failed(&mut self, now_ns: u64, store: &mut StoreLatency) {
-        if self.stage == ProposalStage::Asked {
+    /// Handles a failed put. The position is read after a backoff.
+    pub(super) fn handle_failure(&mut self, now_ns: u64, latency: &mut StoreLatency) {
+        if self.stage == ProposalStage::InFlight {
             self.stage = ProposalStage::Failed;
-            store.failed(&mut self.asked, now_ns);
+            latency.record_failure(&mut self.request, now_ns);
         }
     }
 
-    /// Whether no answer came in time, so that the position has to be read now.
-    pub(super) fn becomes_unknown(&mut self, now_ns: u64) -> bool {
-        let due = self.asked.until_ns <= now_ns;
-        let becomes = due && matches!(self.stage, ProposalStage::Asked | ProposalStage::Failed);
-        if becomes {
+    /// Moves to `Unknown` if the put has timed out. Returns whether it did, in which case the
+    /// position must be read.
+    pub(super) fn check_timeout(&mut self, now_ns: u64) -> bool {
+        let due = self.request.deadline_ns <= now_ns;
+        let timed_out =
+            due && matches!(self.stage, ProposalStage::InFlight | ProposalStage::Failed);
+        if timed_out {
             self.stage = ProposalStage::Unknown;
         }
-        becomes
+        timed_out
     }
 
-    /// The position is empty. If it was read for this proposal, the same entry is put again.
-    pub(super) fn absent(
+    /// Handles a read that found the position empty. If the read was for this proposal, retries the
+    /// same put.
+    pub(super) fn handle_not_found(
         &mut self,
         now_ns: u64,
-        store: &mut StoreLatency,
+        latency: &mut StoreLatency,
         effects: &mut Vec<Effect>,
     ) {
         if self.stage == ProposalStage::Unknown {
-            self.stage = ProposalStage::Asked;
-            store.ask_again(&mut self.asked, now_ns);
-            self.put(effects);
+            self.stage = ProposalStage::InFlight;
+            latency.retry_request(&mut self.request, now_ns);
+            self.emit_put(effects);
         }
     }
 
-    pub(super) fn wake_at_ns(&self) -> Option<u64> {
-        matches!(self.stage, ProposalStage::Asked | ProposalStage::Failed)
-            .then_some(self.asked.until_ns)
+    pub(super) fn next_timeout_ns(&self) -> Option<u64> {
+        matches!(self.stage, ProposalStage::InFlight | ProposalStage::Failed)
+            .then_some(self.request.deadline_ns)
     }
 }

@@ -1,311 +1,332 @@
-//! The sorted segments of a shared journal, which have its older records, and from which a replica starts.
+//! The sorted segments of a shared journal, which hold its older payloads and serve as snapshots.
 //!
-//! All replicas freeze their state at the same positions, which follow from the journal alone, and make a segment of
-//! it. The first one puts it into the store, and then on the list of segments, which is a register. When that takes
-//! effect, all remove the frozen records from memory. So the journal says which segments there are, and it does no
-//! harm if two replicas put the same one.
+//! All replicas freeze their state at the same positions, determined by the journal alone, and
+//! build a segment from it. One replica uploads the segment and then adds it to the segment list,
+//! which is a register. When that update is applied, every replica releases the frozen payloads
+//! from memory. The journal thus defines which segments exist, and it is harmless if two replicas
+//! upload the same one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::bytes::{ByteReader, put_varint};
 use crate::command::RegisterVersion;
-use crate::identity::Identity;
-use crate::objects::{ObjectStorage, Objects};
+use crate::identity::JournalId;
+use crate::objects::{BlockingObjectStore, ObjectColdStorage};
 use crate::offset::Position;
 use crate::sorted::file::SortedSegment;
-use crate::sorted::format::{HEADER_BYTES, Header, TRAILER_BYTES, Trailer};
+use crate::sorted::format::{HEADER_BYTES, SortedHeader, SortedTrailer, TRAILER_BYTES};
 use crate::sorted::state_writer::StateWriter;
 use crate::sorted::writer::SegmentWriter;
 use crate::state::State;
-use crate::state::instances::Instance;
+use crate::state::instances::ReplicaInstance;
 
-/// The register with the list of segments.
-pub(crate) const SEGMENTS: &str = "segments";
+/// The name of the register that holds the segment list.
+pub(crate) const SEGMENT_LIST_REGISTER: &str = "segments";
 
-/// The limits at which the state is frozen: a start reads at most this many entries, and about this size of commands
-/// stays in memory.
+/// The thresholds at which the state is frozen. They bound the number of entries replayed at
+/// startup and the approximate size of the commands held in memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FreezeLimits {
+pub(crate) struct FreezeThresholds {
     pub(crate) entries: u64,
     pub(crate) bytes: u64,
 }
 
-/// Consecutive data objects of one instance, from the first to the last.
+/// An inclusive range of data objects of one instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DataObjects {
+pub(crate) struct DataObjectRange {
     pub(crate) instance: u64,
     pub(crate) first: u64,
     pub(crate) last: u64,
 }
 
-impl DataObjects {
-    pub(crate) fn has(&self, instance: u64, number: u64) -> bool {
+impl DataObjectRange {
+    pub(crate) fn contains(&self, instance: u64, number: u64) -> bool {
         self.instance == instance && (self.first..=self.last).contains(&number)
     }
 
-    /// Names objects, each by its instance and its number, with as few others as `most` ranges allow. There is at least
-    /// one range for each instance.
-    pub(crate) fn ranges(objects: &BTreeSet<(u64, u64)>, most: usize) -> Vec<Self> {
-        let mut most_apart = 1;
+    /// Covers `objects`, given by instance and number, with at most `max_ranges` ranges that
+    /// include as few other objects as possible. Each instance needs at least one range, even if
+    /// that exceeds the limit.
+    pub(crate) fn covering(objects: &BTreeSet<(u64, u64)>, max_ranges: usize) -> Vec<Self> {
+        let mut max_gap = 1;
         loop {
             let mut ranges: Vec<Self> = Vec::new();
             for &(instance, number) in objects {
                 match ranges.last_mut() {
-                    Some(range)
-                        if range.instance == instance && number - range.last <= most_apart =>
-                    {
+                    Some(range) if range.instance == instance && number - range.last <= max_gap => {
                         range.last = number;
                     }
                     _ => ranges.push(Self { instance, first: number, last: number }),
                 }
             }
-            if ranges.len() <= most || most_apart == u64::MAX {
+            if ranges.len() <= max_ranges || max_gap == u64::MAX {
                 return ranges;
             }
-            most_apart = most_apart.saturating_mul(2);
+            max_gap = max_gap.saturating_mul(2);
         }
     }
 }
 
-/// A segment on the list, with the objects that it may refer to.
+/// A segment in the segment list, with the data objects that it may reference.
 #[derive(Clone, Debug)]
 pub(crate) struct ListedSegment {
     pub(crate) sorted: SortedSegment,
-    pub(crate) data: Vec<DataObjects>,
-    /// Whether the records of each log lie together in the objects, as far as they ever will.
+    pub(crate) data_objects: Vec<DataObjectRange>,
+    /// Whether packing is finished, so that each log's payloads are as contiguous as they will get.
     pub(crate) is_packed: bool,
 }
 
 impl ListedSegment {
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>) {
         let SortedSegment { header, trailer } = &self.sorted;
-        out.extend_from_slice(&header.write());
-        out.extend_from_slice(&trailer.write(header));
+        out.extend_from_slice(&header.encode());
+        out.extend_from_slice(&trailer.encode(header));
         out.push(u8::from(self.is_packed));
-        put_varint(self.data.len() as u64, out);
-        for DataObjects { instance, first, last } in &self.data {
+        put_varint(self.data_objects.len() as u64, out);
+        for DataObjectRange { instance, first, last } in &self.data_objects {
             for number in [instance, first, last] {
                 put_varint(*number, out);
             }
         }
     }
 
-    fn take(reader: &mut ByteReader<'_>) -> Option<Self> {
-        let header = Header::read(&reader.array::<HEADER_BYTES>()?).ok()?;
-        let trailer = Trailer::read(&reader.array::<TRAILER_BYTES>()?, &header)?;
-        let (is_packed, mut data) = (reader.byte()? != 0, Vec::new());
+    fn decode(reader: &mut ByteReader<'_>) -> Option<Self> {
+        let header = SortedHeader::decode(&reader.array::<HEADER_BYTES>()?).ok()?;
+        let trailer = SortedTrailer::decode(&reader.array::<TRAILER_BYTES>()?, &header)?;
+        let (is_packed, mut data_objects) = (reader.byte()? != 0, Vec::new());
         for _ in 0..reader.varint()? {
             let (instance, first) = (reader.varint()?, reader.varint()?);
-            data.push(DataObjects { instance, first, last: reader.varint()? });
+            data_objects.push(DataObjectRange { instance, first, last: reader.varint()? });
         }
-        Some(Self { sorted: SortedSegment { header, trailer }, data, is_packed })
+        Some(Self { sorted: SortedSegment { header, trailer }, data_objects, is_packed })
     }
 }
 
-/// The list of all segments: the value of the register.
+/// The list of all segments, stored as the value of a register.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SegmentList {
-    /// The epoch. It rises before unlisted segments are removed, so that no replica lists one any more that it was
-    /// about to list.
+    /// Incremented before unlisted segments are deleted, so that a paused replica cannot list a
+    /// deleted segment afterwards.
     pub(crate) epoch: u64,
-    /// The segments. Each begins where the one before ends.
+    /// The segments. Each starts where the previous one ends.
     pub(crate) segments: Vec<ListedSegment>,
 }
 
 impl SegmentList {
-    pub(crate) fn write(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut value = Vec::new();
         put_varint(self.epoch, &mut value);
-        self.segments.iter().for_each(|segment| segment.put(&mut value));
+        self.segments.iter().for_each(|segment| segment.encode(&mut value));
         value
     }
 
-    /// Decodes a list. None if the value is no list.
-    fn read(value: &[u8]) -> Option<Self> {
+    /// Decodes a list. Returns `None` if `value` is malformed.
+    fn decode(value: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(value);
         let mut list = Self { epoch: reader.varint()?, segments: Vec::new() };
         while !reader.is_empty() {
-            let next = ListedSegment::take(&mut reader)?;
-            let follows =
-                list.segments.is_empty() || list.end() == next.sorted.header.first_position;
-            list.segments.push(Some(next).filter(|_| follows)?);
+            let next = ListedSegment::decode(&mut reader)?;
+            let is_contiguous = list.segments.is_empty()
+                || list.end_position() == next.sorted.header.first_position;
+            list.segments.push(Some(next).filter(|_| is_contiguous)?);
         }
         Some(list)
     }
 
-    /// The position after the last entry in a segment.
-    pub(crate) fn end(&self) -> Position {
+    /// Returns the position after the last entry covered by a segment.
+    pub(crate) fn end_position(&self) -> Position {
         self.segments.last().map_or(0, |last| last.sorted.trailer.end_position)
     }
 }
 
-/// The frozen state, as a segment that is not listed yet.
+/// The segment built from the frozen state, which is not yet listed.
 #[derive(Debug)]
 struct FrozenSegment {
     segment: ListedSegment,
-    /// The bytes of the segment. None if there is an object with them.
+    /// The encoded segment. `None` if it is already in the store.
     bytes: Option<Vec<u8>>,
 }
 
-/// The segments of a journal of which everything before a position is applied.
+/// Tracks the listed segments and the frozen state as entries are applied.
 #[derive(Debug)]
-pub(crate) struct Segments {
-    pub(crate) objects: Arc<dyn Objects>,
-    limits: FreezeLimits,
+pub(crate) struct SegmentTracker {
+    pub(crate) object_store: Arc<dyn BlockingObjectStore>,
+    limits: FreezeThresholds,
     pub(crate) list: SegmentList,
     version: RegisterVersion,
     frozen: Option<FrozenSegment>,
-    /// The position after the frozen entries, or after the sorted ones, if nothing is frozen.
+    /// The position after the frozen entries, or after the sorted entries if nothing is frozen.
     first_position: Position,
-    /// The time of the entry at that position, in milliseconds since 1970.
-    begun_at_ms: u64,
-    /// The size of the commands since that position, in bytes.
+    /// The time of the entry at `first_position`, in milliseconds since the Unix epoch.
+    first_time_ms: u64,
+    /// The size of the commands since `first_position`, in bytes.
     open_bytes: u64,
 }
 
-impl Segments {
-    pub(crate) fn new(objects: Arc<dyn Objects>, limits: FreezeLimits) -> Self {
+impl SegmentTracker {
+    pub(crate) fn new(
+        object_store: Arc<dyn BlockingObjectStore>,
+        limits: FreezeThresholds,
+    ) -> Self {
         Self {
-            objects,
+            object_store,
             limits,
             list: SegmentList::default(),
             version: 0,
             frozen: None,
             first_position: 0,
-            begun_at_ms: 0,
+            first_time_ms: 0,
             open_bytes: 0,
         }
     }
 
-    /// Goes on from a segment whose state was restored. It may not be listed yet.
-    pub(crate) fn restored(
+    /// Resumes from the segment that `state` was restored from. The segment may not be listed yet.
+    pub(crate) fn resume_from(
         &mut self,
         state: &mut State,
         sorted: SortedSegment,
-    ) -> Option<ObjectStorage> {
-        self.learn(state)?;
+    ) -> Option<ObjectColdStorage> {
+        self.reload_list(state)?;
         state.freeze();
-        self.is_frozen_as(state, sorted, None);
-        Some(self.stored())
+        self.set_frozen_segment(state, sorted, None);
+        Some(self.cold_storage())
     }
 
-    /// Notes that an entry was applied whose commands have this size, and freezes the state if it is time. Returns the
-    /// new storage of older records, if that has changed.
+    /// Handles an applied entry with `bytes` of commands, and freezes the state if a threshold is
+    /// reached. Returns the new cold storage if the segment list changed.
     ///
     /// # Errors
-    /// The list of segments cannot be read.
-    pub(crate) fn applied(
+    /// If the segment list is corrupt.
+    pub(crate) fn handle_applied(
         &mut self,
         state: &mut State,
-        identity: &Identity,
+        identity: &JournalId,
         next: Position,
         bytes: usize,
-    ) -> Result<Option<ObjectStorage>, ()> {
+    ) -> Result<Option<ObjectColdStorage>, ()> {
         if self.open_bytes == 0 {
-            self.begun_at_ms = state.time_ms;
+            self.first_time_ms = state.time_ms;
         }
-        self.open_bytes += bytes as u64 + std::mem::take(&mut state.added_bytes);
-        let is_new = state.registers.get(SEGMENTS).map_or(0, |list| list.version) != self.version;
-        if is_new {
-            self.learn(state).ok_or(())?;
+        self.open_bytes += bytes as u64 + std::mem::take(&mut state.marker_bytes);
+        let list_changed =
+            state.registers.get(SEGMENT_LIST_REGISTER).map_or(0, |list| list.version)
+                != self.version;
+        if list_changed {
+            self.reload_list(state).ok_or(())?;
         }
-        let FreezeLimits { entries, bytes } = self.limits;
+        let FreezeThresholds { entries, bytes } = self.limits;
         let is_full = next - self.first_position >= entries || self.open_bytes >= bytes;
         if is_full && self.frozen.is_none() {
-            let header = Header {
-                identity: *identity,
-                kept_bytes: 0,
+            let header = SortedHeader {
+                journal_id: *identity,
+                retained_wal_bytes: 0,
                 base: None,
                 first_position: self.first_position,
-                base_time_ms: self.begun_at_ms,
+                base_time_ms: self.first_time_ms,
             };
-            // The segment is written at once: logs that are dropped later must be in it, too, or slots would not be
-            // the same for all.
+            // Encode the segment immediately. It must include logs that are deleted later, or
+            // replicas would assign different slots.
             state.freeze();
-            let (sorted, bytes) = write(state, header, next);
-            self.is_frozen_as(state, sorted, Some(bytes));
+            let (sorted, bytes) = encode_segment(state, header, next);
+            self.set_frozen_segment(state, sorted, Some(bytes));
         }
-        Ok(is_new.then(|| self.stored()))
+        Ok(list_changed.then(|| self.cold_storage()))
     }
 
-    /// Reads the list. If the frozen state is in it, removes the frozen records from memory.
-    fn learn(&mut self, state: &mut State) -> Option<()> {
-        let Some(register) = state.registers.get(SEGMENTS) else { return Some(()) };
+    /// Reloads the segment list. If it now covers the frozen state, releases the frozen payloads
+    /// from memory.
+    fn reload_list(&mut self, state: &mut State) -> Option<()> {
+        let Some(register) = state.registers.get(SEGMENT_LIST_REGISTER) else { return Some(()) };
         self.version = register.version;
-        self.list = SegmentList::read(&register.value)?;
-        if self.frozen.take_if(|_| self.list.end() >= self.first_position).is_some() {
-            state.release_all();
+        self.list = SegmentList::decode(&register.value)?;
+        if self.frozen.take_if(|_| self.list.end_position() >= self.first_position).is_some() {
+            state.release_frozen();
         }
         Some(())
     }
 
-    fn is_frozen_as(&mut self, state: &mut State, sorted: SortedSegment, bytes: Option<Vec<u8>>) {
+    fn set_frozen_segment(
+        &mut self,
+        state: &mut State,
+        sorted: SortedSegment,
+        bytes: Option<Vec<u8>>,
+    ) {
         while !state.release_snapshots(usize::MAX) {}
-        let data = state.instances.frozen.iter().filter(|instance| instance.first_object > 0);
-        let data = data.map(|instance| {
-            let Instance { id: instance, first_object: first, last_object: last, .. } = *instance;
-            DataObjects { instance, first, last }
+        let data_objects =
+            state.instances.frozen.iter().filter(|instance| instance.first_object > 0);
+        let data_objects = data_objects.map(|instance| {
+            let ReplicaInstance { id: instance, first_object: first, last_object: last, .. } =
+                *instance;
+            DataObjectRange { instance, first, last }
         });
-        let data: Vec<_> = data.collect();
-        let segment = ListedSegment { sorted, is_packed: data.is_empty(), data };
+        let data_objects: Vec<_> = data_objects.collect();
+        let segment = ListedSegment { sorted, is_packed: data_objects.is_empty(), data_objects };
         self.frozen = Some(FrozenSegment { segment, bytes });
         self.first_position = sorted.trailer.end_position;
         self.open_bytes = 0;
     }
 
-    /// The storage of older records.
-    fn stored(&self) -> ObjectStorage {
-        let mut stored = ObjectStorage::new(Arc::clone(&self.objects));
-        let early = self.frozen.iter().filter(|frozen| frozen.bytes.is_none());
-        let early = early.map(|frozen| frozen.segment.sorted);
-        let all = self.list.segments.iter().map(|listed| listed.sorted).chain(early);
-        all.for_each(|sorted| stored.sorted.push(sorted));
-        stored
+    /// Returns the cold storage that serves older payloads.
+    fn cold_storage(&self) -> ObjectColdStorage {
+        let mut cold_storage = ObjectColdStorage::new(Arc::clone(&self.object_store));
+        let unlisted = self.frozen.iter().filter(|frozen| frozen.bytes.is_none());
+        let unlisted = unlisted.map(|frozen| frozen.segment.sorted);
+        let segments = self.list.segments.iter().map(|listed| listed.sorted).chain(unlisted);
+        segments.for_each(|sorted| cold_storage.sorted.push(sorted));
+        cold_storage
     }
 
-    /// The data objects that segments may refer to, the frozen one included.
-    pub(crate) fn data(&self) -> impl Iterator<Item = &DataObjects> {
+    /// Returns the data objects that the listed segments and the frozen segment may reference.
+    pub(crate) fn data_objects(&self) -> impl Iterator<Item = &DataObjectRange> {
         let frozen = self.frozen.iter().map(|frozen| &frozen.segment);
-        self.list.segments.iter().chain(frozen).flat_map(|segment| &segment.data)
+        self.list.segments.iter().chain(frozen).flat_map(|segment| &segment.data_objects)
     }
 
-    /// The first position of the frozen entries, if there are any.
-    pub(crate) fn frozen_from(&self) -> Option<Position> {
+    /// Returns the position of the first frozen entry, if any.
+    pub(crate) fn first_frozen_position(&self) -> Option<Position> {
         self.frozen.as_ref().map(|frozen| frozen.segment.sorted.header.first_position)
     }
 
-    /// The number of entries that are in no listed segment.
-    pub(crate) fn unsorted_entries(&self, next: Position) -> u64 {
-        next - self.list.end()
+    /// Returns the number of entries that are not in a listed segment.
+    pub(crate) fn unsorted_entry_count(&self, next: Position) -> u64 {
+        next - self.list.end_position()
     }
 
-    /// The segment of the frozen state in this generation, with its bytes, unless there is an object with them.
-    pub(crate) fn frozen(&self, generation: u32) -> Option<(SortedSegment, Option<Vec<u8>>)> {
+    /// Returns the frozen segment and its bytes, stamped with `generation`. If the segment is
+    /// already in the store, returns it unchanged and without bytes.
+    pub(crate) fn frozen_segment(
+        &self,
+        generation: u32,
+    ) -> Option<(SortedSegment, Option<Vec<u8>>)> {
         let FrozenSegment { segment, bytes } = self.frozen.as_ref()?;
         let Some(bytes) = bytes else { return Some((segment.sorted, None)) };
         let SortedSegment { header, trailer } = segment.sorted;
-        let trailer = Trailer { generation, ..trailer };
+        let trailer = SortedTrailer { generation, ..trailer };
         let mut bytes = bytes.clone();
         bytes.truncate(bytes.len() - TRAILER_BYTES);
-        bytes.extend_from_slice(&trailer.write(&header));
+        bytes.extend_from_slice(&trailer.encode(&header));
         Some((SortedSegment { header, trailer }, Some(bytes)))
     }
 
-    /// The list with the segment of the frozen state.
-    pub(crate) fn list_with(&self, sorted: SortedSegment) -> Option<SegmentList> {
+    /// Returns the segment list with the frozen segment appended.
+    pub(crate) fn list_with_frozen(&self, sorted: SortedSegment) -> Option<SegmentList> {
         let mut list = self.list.clone();
         list.segments.push(ListedSegment { sorted, ..self.frozen.as_ref()?.segment.clone() });
         Some(list)
     }
 }
 
-/// Makes a segment of the frozen state, with all entries before `end`.
-pub(super) fn write(state: &State, header: Header, end: Position) -> (SortedSegment, Vec<u8>) {
-    let mut contents = StateWriter::of(state, end);
+/// Encodes the frozen state, which covers all entries before `end`, as a segment.
+pub(super) fn encode_segment(
+    state: &State,
+    header: SortedHeader,
+    end: Position,
+) -> (SortedSegment, Vec<u8>) {
+    let mut contents = StateWriter::new(state, end);
     let mut writer = SegmentWriter::in_memory(header, 0);
     loop {
-        if let Some(trailer) = contents.put_next(state, &mut writer) {
+        if let Some(trailer) = contents.write_next(state, &mut writer) {
             return (SortedSegment { header, trailer }, writer.into_bytes());
         }
     }
@@ -316,11 +337,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_ranges_name_all_objects_and_no_more_others_than_they_must() {
+    fn covering_ranges_include_few_extra_objects() {
         let objects = [(1, 1), (1, 2), (1, 4), (1, 90), (2, 91)].into();
-        let ranges = |most| {
-            let ranges = DataObjects::ranges(&objects, most);
-            ranges.iter().map(|it| (it.instance, it.first, it.last)).collect::<Vec<_>>()
+        let ranges = |max_ranges| {
+            let ranges = DataObjectRange::covering(&objects, max_ranges);
+            ranges.iter().map(|range| (range.instance, range.first, range.last)).collect::<Vec<_>>()
         };
         assert_eq!(ranges(9), [(1, 1, 2), (1, 4, 4), (1, 90, 90), (2, 91, 91)]);
         assert_eq!(ranges(3), [(1, 1, 4), (1, 90, 90), (2, 91, 91)]);

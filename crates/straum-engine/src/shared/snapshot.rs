@@ -3,58 +3,61 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use super::ObjectSettings;
-use super::applied::AppliedEntries;
-use super::segments::{FreezeLimits, Segments};
+use super::ObjectStorageSettings;
+use super::applied::AppliedState;
+use super::segments::{FreezeThresholds, SegmentTracker};
 use crate::engine::Engine;
-use crate::files::Folder;
-use crate::files::names::sorted_name;
+use crate::files::Directory;
+use crate::files::names::sorted_segment_name;
 use crate::files::open_error::OpenError;
-use crate::identity::Identity;
-use crate::objects::ObjectFolder;
-use crate::objects::place::StorePlace;
+use crate::identity::JournalId;
+use crate::objects::SegmentObjectDirectory;
+use crate::objects::location::ObjectLocation;
 use crate::sorted::file::SortedSegment;
 use crate::state::State;
 
 /// The state of a shared journal at a position.
 #[derive(Debug)]
 pub struct Snapshot {
-    pub(super) identity: Identity,
-    pub(super) applied: AppliedEntries,
+    pub(super) identity: JournalId,
+    pub(super) applied: AppliedState,
 }
 
 impl Snapshot {
-    /// Reads the newest of the sorted segments in the store, each given with its size in bytes. None if there is none.
-    /// It waits for the store.
+    /// Loads the newest of `segments`, each given with its size in bytes. Returns `None` if there
+    /// are none. Blocks on object storage.
     ///
     /// # Errors
     /// [`OpenError`].
-    pub fn newest(
-        settings: &ObjectSettings,
-        segments: impl IntoIterator<Item = (StorePlace, u64)>,
+    pub fn load_newest(
+        settings: &ObjectStorageSettings,
+        segments: impl IntoIterator<Item = (ObjectLocation, u64)>,
     ) -> Result<Option<Self>, OpenError> {
-        let newest = segments.into_iter().max_by_key(|(place, _)| *place);
-        let Some((StorePlace::Segment { first_position, generation }, size_bytes)) = newest else {
+        let newest = segments.into_iter().max_by_key(|(location, _)| *location);
+        let Some((ObjectLocation::Segment { first_position, generation }, size_bytes)) = newest
+        else {
             return Ok(None);
         };
-        let objects = ObjectFolder(Arc::clone(&settings.objects));
-        let name = sorted_name(first_position, generation);
-        let file = objects.open(&name).map_err(OpenError::at(&name))?;
+        let dir = SegmentObjectDirectory(Arc::clone(&settings.object_store));
+        let name = sorted_segment_name(first_position, generation);
+        let file = dir.open(&name).map_err(OpenError::io_error_mapper(&name))?;
         let sorted = SortedSegment::read_from(&file, size_bytes, &name)?;
         let mut state = State::default();
-        sorted.open_rows(&objects)?.restore(&mut state)?;
-        let mut segments =
-            Segments::new(Arc::clone(&settings.objects), FreezeLimits::from(settings));
-        let stored = segments.restored(&mut state, sorted);
-        let stored = stored.ok_or(OpenError::Damaged { file: name, byte: 0 })?;
-        let engine = Engine::shared(state, stored);
-        let applied = AppliedEntries::restored(engine, sorted.trailer.end_position, segments);
-        Ok(Some(Self { identity: sorted.header.identity, applied }))
+        sorted.open_without_wal(&dir)?.restore(&mut state)?;
+        let mut segments = SegmentTracker::new(
+            Arc::clone(&settings.object_store),
+            FreezeThresholds::from(settings),
+        );
+        let cold_storage = segments.resume_from(&mut state, sorted);
+        let cold_storage = cold_storage.ok_or(OpenError::Corrupt { file: name, byte: 0 })?;
+        let engine = Engine::shared(state, cold_storage);
+        let applied = AppliedState::from_snapshot(engine, sorted.trailer.end_position, segments);
+        Ok(Some(Self { identity: sorted.header.journal_id, applied }))
     }
 }
 
-impl From<&ObjectSettings> for FreezeLimits {
-    fn from(settings: &ObjectSettings) -> Self {
-        Self { entries: settings.kept_entries / 64, bytes: settings.segment_bytes }
+impl From<&ObjectStorageSettings> for FreezeThresholds {
+    fn from(settings: &ObjectStorageSettings) -> Self {
+        Self { entries: settings.retained_entries / 64, bytes: settings.segment_bytes }
     }
 }

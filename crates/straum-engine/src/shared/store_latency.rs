@@ -1,101 +1,106 @@
-//! The latency of the store: a running mean and its deviation, and the request timeouts derived from them.
+//! Estimates store latency as a moving mean and deviation, and derives request timeouts from it.
 
 use super::{MILLISECOND_NS, SECOND_NS};
-use crate::random::Random;
+use crate::random::SplitMix64;
 
-/// The shortest and the longest time-out of a request, before jitter.
-const LEAST_TIMEOUT_NS: u64 = 200 * MILLISECOND_NS;
-const MOST_TIMEOUT_NS: u64 = SECOND_NS;
+/// The bounds of a request timeout, before jitter.
+const MIN_TIMEOUT_NS: u64 = 200 * MILLISECOND_NS;
+const MAX_TIMEOUT_NS: u64 = SECOND_NS;
 
-const FIRST_GUESS_NS: u64 = 20 * MILLISECOND_NS;
+const INITIAL_ESTIMATE_NS: u64 = 20 * MILLISECOND_NS;
 
-/// The measured times of the store's answers, and the randomness of time-outs.
+/// The store's round-trip estimate, and the random source for timeout jitter.
 #[derive(Debug)]
 pub(super) struct StoreLatency {
-    pub(super) trip: RoundTrip,
-    pub(super) random: Random,
+    pub(super) round_trip: RoundTripEstimator,
+    pub(super) rng: SplitMix64,
 }
 
-/// A request to the store that is not answered yet.
+/// A request to the store that has not received a response yet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OpenRequest {
-    pub(super) first_ns: u64,
-    /// The time of the next attempt, or of giving up, if no answer comes before.
-    pub(super) until_ns: u64,
+pub(super) struct InFlightRequest {
+    pub(super) started_at_ns: u64,
+    /// The time at which the current attempt times out.
+    pub(super) deadline_ns: u64,
     pub(super) attempts: u32,
 }
 
 impl StoreLatency {
     pub(super) fn new(seed: u64) -> Self {
-        Self { trip: RoundTrip::new(), random: Random::new(seed) }
+        Self { round_trip: RoundTripEstimator::new(), rng: SplitMix64::new(seed) }
     }
 
-    pub(super) fn ask(&mut self, now_ns: u64) -> OpenRequest {
-        let until_ns = now_ns + self.trip.timeout_ns(1, &mut self.random);
-        OpenRequest { first_ns: now_ns, until_ns, attempts: 1 }
+    pub(super) fn start_request(&mut self, now_ns: u64) -> InFlightRequest {
+        let deadline_ns = now_ns + self.round_trip.timeout_ns(1, &mut self.rng);
+        InFlightRequest { started_at_ns: now_ns, deadline_ns, attempts: 1 }
     }
 
-    pub(super) fn ask_again(&mut self, asked: &mut OpenRequest, now_ns: u64) {
-        asked.attempts += 1;
-        asked.until_ns = now_ns + self.trip.timeout_ns(asked.attempts, &mut self.random);
+    pub(super) fn retry_request(&mut self, request: &mut InFlightRequest, now_ns: u64) {
+        request.attempts += 1;
+        request.deadline_ns = now_ns + self.round_trip.timeout_ns(request.attempts, &mut self.rng);
     }
 
-    pub(super) fn answered(&mut self, asked: &OpenRequest, now_ns: u64) {
-        if asked.attempts == 1 {
-            self.trip.note(now_ns.saturating_sub(asked.first_ns));
+    pub(super) fn record_response(&mut self, request: &InFlightRequest, now_ns: u64) {
+        if request.attempts == 1 {
+            self.round_trip.add_sample(now_ns.saturating_sub(request.started_at_ns));
         }
     }
 
-    /// Notes that the store could not answer: it is left alone for a while.
-    pub(super) fn failed(&mut self, asked: &mut OpenRequest, now_ns: u64) {
-        asked.until_ns = now_ns + self.trip.timeout_ns(asked.attempts, &mut self.random);
+    /// Records a failed request and backs off before the next attempt.
+    pub(super) fn record_failure(&mut self, request: &mut InFlightRequest, now_ns: u64) {
+        request.deadline_ns = now_ns + self.round_trip.timeout_ns(request.attempts, &mut self.rng);
     }
 }
 
-/// The measured times from request to answer.
+/// A moving estimate of the time from request to response.
 #[derive(Debug)]
-pub(super) struct RoundTrip {
+pub(super) struct RoundTripEstimator {
     pub(super) mean_ns: u64,
     deviation_ns: u64,
-    measured: bool,
+    has_samples: bool,
 }
 
-impl RoundTrip {
+impl RoundTripEstimator {
     pub(super) fn new() -> Self {
-        Self { mean_ns: FIRST_GUESS_NS, deviation_ns: FIRST_GUESS_NS / 2, measured: false }
-    }
-
-    /// Adds a measured time. A time longer than any time-out comes from a halted replica or store, and counts as the
-    /// longest time-out. Requests with several attempts must be left out, since it is not known which of them was
-    /// answered.
-    pub(super) fn note(&mut self, sample_ns: u64) {
-        let sample_ns = sample_ns.min(MOST_TIMEOUT_NS);
-        if self.measured {
-            let off_ns = self.mean_ns.abs_diff(sample_ns);
-            self.deviation_ns = (3 * self.deviation_ns + off_ns) / 4;
-            self.mean_ns = (7 * self.mean_ns + sample_ns) / 8;
-        } else {
-            *self = Self { mean_ns: sample_ns, deviation_ns: sample_ns / 2, measured: true };
+        Self {
+            mean_ns: INITIAL_ESTIMATE_NS,
+            deviation_ns: INITIAL_ESTIMATE_NS / 2,
+            has_samples: false,
         }
     }
 
-    /// The time within which most answers come.
-    pub(super) fn mostly_ns(&self) -> u64 {
+    /// Adds a sample. Samples are capped at the maximum timeout, because longer ones come from a
+    /// paused replica or store. Retried requests must not be sampled, because it is unknown which
+    /// attempt the response belongs to.
+    pub(super) fn add_sample(&mut self, sample_ns: u64) {
+        let sample_ns = sample_ns.min(MAX_TIMEOUT_NS);
+        if self.has_samples {
+            let error_ns = self.mean_ns.abs_diff(sample_ns);
+            self.deviation_ns = (3 * self.deviation_ns + error_ns) / 4;
+            self.mean_ns = (7 * self.mean_ns + sample_ns) / 8;
+        } else {
+            *self = Self { mean_ns: sample_ns, deviation_ns: sample_ns / 2, has_samples: true };
+        }
+    }
+
+    /// Returns the time within which most responses arrive.
+    pub(super) fn typical_ns(&self) -> u64 {
         self.mean_ns + self.deviation_ns
     }
 
-    /// The time within which nearly all answers come.
-    pub(super) fn hardly_ever_ns(&self) -> u64 {
+    /// Returns the time within which nearly all responses arrive.
+    pub(super) fn tail_ns(&self) -> u64 {
         self.mean_ns + 4 * self.deviation_ns
     }
 
-    /// The time-out of the `attempts`th attempt, from 1: at least two round trips, longer with more attempts, and with
-    /// jitter, so that replicas do not act together.
-    pub(super) fn timeout_ns(&self, attempts: u32, random: &mut Random) -> u64 {
-        let first_ns = (2 * self.mean_ns).max(self.hardly_ever_ns()).max(LEAST_TIMEOUT_NS);
+    /// Returns the timeout for attempt number `attempts`, starting at 1. It is at least two round
+    /// trips, up to the maximum, and backs off with more attempts. Jitter keeps replicas from
+    /// retrying in lockstep.
+    pub(super) fn timeout_ns(&self, attempts: u32, rng: &mut SplitMix64) -> u64 {
+        let first_ns = (2 * self.mean_ns).max(self.tail_ns()).max(MIN_TIMEOUT_NS);
         let doublings = (attempts.saturating_sub(1) / 2).min(8);
-        let timeout_ns = (first_ns << doublings).min(MOST_TIMEOUT_NS);
-        timeout_ns + random.below(timeout_ns / 2)
+        let timeout_ns = (first_ns << doublings).min(MAX_TIMEOUT_NS);
+        timeout_ns + rng.below(timeout_ns / 2)
     }
 }
 
@@ -104,25 +109,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_always_takes_as_long_is_always_waited_for() {
+    fn timeout_exceeds_constant_latency() {
         for trip_ms in [1, 100, 200, 400] {
-            let mut trip = RoundTrip::new();
-            (0..100).for_each(|_| trip.note(trip_ms * MILLISECOND_NS));
-            let mut random = Random::new(1);
+            let mut round_trip = RoundTripEstimator::new();
+            (0..100).for_each(|_| round_trip.add_sample(trip_ms * MILLISECOND_NS));
+            let mut rng = SplitMix64::new(1);
             for attempts in 1..10 {
-                let timeout_ns = trip.timeout_ns(attempts, &mut random);
+                let timeout_ns = round_trip.timeout_ns(attempts, &mut rng);
                 assert!(timeout_ns >= 2 * trip_ms * MILLISECOND_NS, "{trip_ms} ms: {timeout_ns}");
-                assert!(timeout_ns <= 2 * MOST_TIMEOUT_NS);
+                assert!(timeout_ns <= 2 * MAX_TIMEOUT_NS);
             }
         }
     }
 
     #[test]
-    fn a_halt_does_not_make_later_waits_long() {
-        let mut trip = RoundTrip::new();
-        (0..100).for_each(|_| trip.note(MILLISECOND_NS));
-        trip.note(60 * SECOND_NS);
-        (0..40).for_each(|_| trip.note(MILLISECOND_NS));
-        assert!(trip.mostly_ns() < 20 * MILLISECOND_NS, "{trip:?}");
+    fn pause_does_not_inflate_later_estimates() {
+        let mut round_trip = RoundTripEstimator::new();
+        (0..100).for_each(|_| round_trip.add_sample(MILLISECOND_NS));
+        round_trip.add_sample(60 * SECOND_NS);
+        (0..40).for_each(|_| round_trip.add_sample(MILLISECOND_NS));
+        assert!(round_trip.typical_ns() < 20 * MILLISECOND_NS, "{round_trip:?}");
     }
 }

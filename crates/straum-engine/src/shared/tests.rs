@@ -1,6 +1,7 @@
-//! Stories of replicas and a store. Never a clock, and never another cause than the one that is told.
+//! Deterministic scenarios for replicas and a store. They use a virtual clock, and only the faults
+//! that a test injects.
 
-mod stories_of_catching_up;
-mod stories_of_loss;
-mod stories_of_pace;
-mod world;
+mod catch_up;
+mod message_loss;
+mod pacing;
+mod simulation;

@@ -1,85 +1,86 @@
-//! Puts runs and objects into the store, each until it is there. All replicas put the same bytes at a place, so it does
-//! not matter which one was first, or how often.
+//! Uploads runs, data objects and segments, retrying until each exists. All replicas put the same
+//! bytes at a given location, so the order and number of puts do not matter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::store_latency::StoreLatency;
-use super::{Effect, PutAnswer};
-use crate::objects::place::StorePlace;
+use super::{Effect, PutResponse};
+use crate::objects::location::ObjectLocation;
 
 #[derive(Debug, Default)]
-pub(super) struct Uploads {
-    under_way: BTreeMap<StorePlace, Upload>,
+pub(super) struct UploadTracker {
+    in_flight: BTreeMap<ObjectLocation, PendingUpload>,
 }
 
 #[derive(Debug)]
-struct Upload {
+struct PendingUpload {
     bytes: Arc<[u8]>,
-    /// The time at which it is put again, if that is due.
-    again_at_ns: Option<u64>,
+    /// The time of the next retry, if one is scheduled.
+    retry_at_ns: Option<u64>,
     attempts: u32,
 }
 
-/// The time at which a run is put again if no answer comes. For an object there is always an answer.
-fn patience_ns(
-    place: StorePlace,
+/// Returns the time at which a run upload is retried if there is no response. Other uploads always
+/// get a response.
+fn retry_deadline_ns(
+    location: ObjectLocation,
     attempts: u32,
     now_ns: u64,
-    store: &mut StoreLatency,
+    latency: &mut StoreLatency,
 ) -> Option<u64> {
-    let is_run = matches!(place, StorePlace::Run(_));
-    is_run.then(|| now_ns + store.trip.timeout_ns(attempts, &mut store.random))
+    let is_run = matches!(location, ObjectLocation::Run(_));
+    is_run.then(|| now_ns + latency.round_trip.timeout_ns(attempts, &mut latency.rng))
 }
 
-impl Uploads {
+impl UploadTracker {
     pub(super) fn put(
         &mut self,
-        place: StorePlace,
+        location: ObjectLocation,
         bytes: Arc<[u8]>,
         now_ns: u64,
-        store: &mut StoreLatency,
+        latency: &mut StoreLatency,
         effects: &mut Vec<Effect>,
     ) {
-        effects.push(Effect::Put { place, bytes: Arc::clone(&bytes) });
-        let again_at_ns = patience_ns(place, 1, now_ns, store);
-        self.under_way.insert(place, Upload { bytes, again_at_ns, attempts: 1 });
+        effects.push(Effect::Put { location, bytes: Arc::clone(&bytes) });
+        let retry_at_ns = retry_deadline_ns(location, 1, now_ns, latency);
+        self.in_flight.insert(location, PendingUpload { bytes, retry_at_ns, attempts: 1 });
     }
 
-    /// Notes an answer. Returns whether the upload is finished by it.
-    pub(super) fn answered(
+    /// Handles the response to a put. Returns whether it completed the upload.
+    pub(super) fn handle_response(
         &mut self,
-        place: StorePlace,
-        answer: PutAnswer,
+        location: ObjectLocation,
+        response: PutResponse,
         now_ns: u64,
-        store: &mut StoreLatency,
+        latency: &mut StoreLatency,
     ) -> bool {
-        if answer != PutAnswer::Unknown {
-            return self.under_way.remove(&place).is_some();
+        if response != PutResponse::Unknown {
+            return self.in_flight.remove(&location).is_some();
         }
-        if let Some(upload) = self.under_way.get_mut(&place) {
-            let pause_ns = store.trip.timeout_ns(upload.attempts, &mut store.random);
-            upload.again_at_ns = Some(now_ns + pause_ns);
+        if let Some(upload) = self.in_flight.get_mut(&location) {
+            let backoff_ns = latency.round_trip.timeout_ns(upload.attempts, &mut latency.rng);
+            upload.retry_at_ns = Some(now_ns + backoff_ns);
         }
         false
     }
 
-    pub(super) fn retry_due(
+    pub(super) fn retry_overdue(
         &mut self,
         now_ns: u64,
-        store: &mut StoreLatency,
+        latency: &mut StoreLatency,
         effects: &mut Vec<Effect>,
     ) {
-        for (place, upload) in &mut self.under_way {
-            if upload.again_at_ns.take_if(|at_ns| *at_ns <= now_ns).is_some() {
+        for (location, upload) in &mut self.in_flight {
+            if upload.retry_at_ns.take_if(|at_ns| *at_ns <= now_ns).is_some() {
                 upload.attempts += 1;
-                upload.again_at_ns = patience_ns(*place, upload.attempts, now_ns, store);
-                effects.push(Effect::Put { place: *place, bytes: Arc::clone(&upload.bytes) });
+                upload.retry_at_ns = retry_deadline_ns(*location, upload.attempts, now_ns, latency);
+                effects.push(Effect::Put { location: *location, bytes: Arc::clone(&upload.bytes) });
             }
         }
     }
 
-    pub(super) fn wake_at_ns(&self) -> Option<u64> {
-        self.under_way.values().filter_map(|upload| upload.again_at_ns).min()
+    pub(super) fn next_timeout_ns(&self) -> Option<u64> {
+        self.in_flight.values().filter_map(|upload| upload.retry_at_ns).min()
     }
 }

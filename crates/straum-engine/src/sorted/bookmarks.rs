@@ -1,4 +1,5 @@
-//! The sorted segments in which the last reads have ended. Most readers go on there, and need no search through all segments.
+//! A cache of the sorted segments in which recent reads ended. Most readers resume there, which
+//! avoids a search through all segments.
 
 use std::sync::Mutex;
 
@@ -8,24 +9,25 @@ use crate::lock::lock;
 use crate::offset::{Offset, Position};
 use crate::state::log::LogId;
 
-/// The number of bookmarks at which all are forgotten: readers that have ended leave theirs behind.
-const MOST_BOOKMARKS: usize = 14_000;
+/// The number of bookmarks at which the cache is cleared. Readers that stop leave stale bookmarks
+/// behind.
+const MAX_BOOKMARKS: usize = 14_000;
 
-/// For a log and an offset, a position before which the log has no record from that offset on. That stays true, however segments are
-/// merged and removed.
+/// Maps a log and an offset to a journal position before which the log has no payload at or after
+/// that offset. This stays true when segments are merged or deleted.
 #[derive(Debug, Default)]
-pub(super) struct Bookmarks(Mutex<HashMap<(LogId, Offset), Position>>);
+pub(super) struct ReadBookmarks(Mutex<HashMap<(LogId, Offset), Position>>);
 
-impl Bookmarks {
-    pub(super) fn take(&self, log: LogId, offset: Offset) -> Option<Position> {
-        lock(&self.0).remove(&(log, offset))
+impl ReadBookmarks {
+    pub(super) fn take(&self, log_id: LogId, offset: Offset) -> Option<Position> {
+        lock(&self.0).remove(&(log_id, offset))
     }
 
-    pub(super) fn put(&self, log: LogId, offset: Offset, position: Position) {
-        let mut all = lock(&self.0);
-        if all.len() >= MOST_BOOKMARKS {
-            all.clear();
+    pub(super) fn put(&self, log_id: LogId, offset: Offset, position: Position) {
+        let mut bookmarks = lock(&self.0);
+        if bookmarks.len() >= MAX_BOOKMARKS {
+            bookmarks.clear();
         }
-        all.insert((log, offset), position);
+        bookmarks.insert((log_id, offset), position);
     }
 }

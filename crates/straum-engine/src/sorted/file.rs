@@ -1,4 +1,5 @@
-//! Reads a sorted segment where it is. It never reads all of it, and checks all that it reads.
+//! Reads a sorted segment in place. It reads only the parts that it needs, and verifies their
+//! checksums.
 
 use std::io;
 use std::iter;
@@ -6,139 +7,147 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::format::{
-    BLOCK_SLOTS, CHUNK_ROW_BYTES, ChunkRow, HEADER_BYTES, Header, INDEX_ENTRY_BYTES, LogRow,
-    LogRows, StoredChunk, TRAILER_BYTES, Trailer, WalChunk, block_crc, read_chunk,
-    read_index_entry,
+    CHUNK_ROW_BYTES, ChunkRow, HEADER_BYTES, INDEX_ENTRY_BYTES, LogRow, LogRowIter,
+    SLOTS_PER_BLOCK, SortedHeader, SortedTrailer, StoredChunk, TRAILER_BYTES, WalChunk, block_crc,
+    read_chunk, read_index_entry,
 };
-use super::kept::KeptRecords;
+use super::retained_wal::RetainedWalSegment;
 use super::state_items::restore_items;
 use crate::chunk::Chunk;
-use crate::chunk::threshold::{FoundRecord, Threshold};
+use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::ReadError;
 use crate::files::header::HeaderError;
-use crate::files::names::{segment_name, sorted_name};
+use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::files::open_error::OpenError;
-use crate::files::{File, Files, Folder, ReadFile};
+use crate::files::{Directory, File, FileSystem, ReadFile};
 use crate::offset::Offset;
-use crate::read::located::StoredRecord;
+use crate::read::located::StoredPayload;
 use crate::state::State;
 use crate::state::log::LogSummary;
 
-/// The size of a read when a whole file is checked, in bytes.
-const CHECK_BYTES: u64 = 1024 * 1024;
+/// The read size used when verifying a whole file.
+const VERIFY_READ_BYTES: u64 = 1024 * 1024;
 
-/// The largest number of chunks that are read at once.
-const MOST_CHUNKS: u32 = 128;
+/// The maximum number of chunks per read.
+const MAX_CHUNKS_PER_READ: u32 = 128;
 
-/// A sorted segment: its header and its trailer.
+/// The metadata of a sorted segment: its header and trailer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SortedSegment {
-    pub(crate) header: Header,
-    pub(crate) trailer: Trailer,
+    pub(crate) header: SortedHeader,
+    pub(crate) trailer: SortedTrailer,
 }
 
 impl SortedSegment {
     pub(crate) fn name(&self) -> String {
-        sorted_name(self.header.first_position, self.trailer.generation)
+        sorted_segment_name(self.header.first_position, self.trailer.generation)
     }
 
-    /// The name of the write-ahead log's segment in which its large records stay, if there is one.
-    pub(super) fn kept_name(&self) -> Option<String> {
-        (self.header.kept_bytes > 0).then(|| segment_name(self.header.first_position))
+    /// Returns the name of the retained WAL segment that holds this segment's large payloads, if
+    /// there is one.
+    pub(super) fn retained_wal_name(&self) -> Option<String> {
+        (self.header.retained_wal_bytes > 0).then(|| wal_segment_name(self.header.first_position))
     }
 
-    /// Whether a start from another segment needs the producers of this one. A rewritten one has none.
+    /// Returns whether recovering from `other` needs this segment's producers. A rewritten segment
+    /// has no producers.
     pub(crate) fn is_base_of(&self, other: &Self) -> bool {
         other.header.base == Some(self.header.first_position) && self.trailer.generation == 0
     }
 
-    /// The names of its files, in the order in which they may be removed.
-    pub(crate) fn names(&self) -> impl Iterator<Item = String> {
-        iter::once(self.name()).chain(self.kept_name())
+    /// Returns the names of the segment's files, in a safe deletion order.
+    pub(crate) fn file_names(&self) -> impl Iterator<Item = String> {
+        iter::once(self.name()).chain(self.retained_wal_name())
     }
 
-    /// The least size of its records, wherever they are, removed ones included, in bytes.
-    pub(crate) fn records_bytes(&self) -> u64 {
-        self.trailer.records_bytes.max(self.header.kept_bytes.into())
+    /// Returns a lower bound on the size of the segment's payloads, including dead ones and those
+    /// in the retained WAL segment.
+    pub(crate) fn payload_section_bytes(&self) -> u64 {
+        self.trailer.payload_section_bytes.max(self.header.retained_wal_bytes.into())
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.trailer.size_bytes + u64::from(self.header.kept_bytes)
+        self.trailer.size_bytes + u64::from(self.header.retained_wal_bytes)
     }
 
-    pub(crate) fn open<F: Folder>(
+    pub(crate) fn open<F: Directory>(
         self: &Arc<Self>,
         files: &F,
     ) -> Result<SegmentReader<F::File>, ReadError> {
-        self.open_with(files, KeptRecords::open(files, self, &Arc::default())?)
+        self.open_with_wal(files, RetainedWalSegment::open(files, self, &Arc::default())?)
     }
 
-    /// Opens it for reading all but large records.
-    pub(crate) fn open_rows<F: Folder>(
+    /// Opens the segment without access to its large payloads.
+    pub(crate) fn open_without_wal<F: Directory>(
         &self,
         files: &F,
     ) -> Result<SegmentReader<F::File>, ReadError> {
-        self.open_with(files, None)
+        self.open_with_wal(files, None)
     }
 
-    /// Opens it, with its large records.
-    pub(super) fn open_with<F: Folder>(
+    /// Opens the segment with the given source of large payloads.
+    pub(super) fn open_with_wal<F: Directory>(
         &self,
         files: &F,
-        kept: Option<Arc<KeptRecords<F::File>>>,
+        retained_wal: Option<Arc<RetainedWalSegment<F::File>>>,
     ) -> Result<SegmentReader<F::File>, ReadError> {
-        Ok(SegmentReader { sorted: *self, file: NamedFile::open(files, self.name())?, kept })
+        Ok(SegmentReader {
+            sorted: *self,
+            file: NamedFile::open(files, self.name())?,
+            retained_wal,
+        })
     }
 
-    /// Reads the header and the trailer of a file, and checks its name and its size by them.
-    pub(crate) fn read(files: &impl Files, name: &str) -> Result<Self, OpenError> {
-        let file = files.open(name).map_err(OpenError::at(name))?;
-        let file_bytes = file.size_bytes().map_err(OpenError::at(name))?;
+    /// Reads the header and trailer of a file, and validates the file's name and size against them.
+    pub(crate) fn read(files: &impl FileSystem, name: &str) -> Result<Self, OpenError> {
+        let file = files.open(name).map_err(OpenError::io_error_mapper(name))?;
+        let file_bytes = file.size_bytes().map_err(OpenError::io_error_mapper(name))?;
         Self::read_from(&file, file_bytes, name)
     }
 
-    /// Reads the header and the trailer of an open file, like [`read`](Self::read).
+    /// Like [`read`](Self::read), but for a file that is already open.
     pub(crate) fn read_from(
         file: &impl ReadFile,
         file_bytes: u64,
         name: &str,
     ) -> Result<Self, OpenError> {
-        let damaged = |byte| OpenError::Damaged { file: name.into(), byte };
+        let corruption_error = |byte| OpenError::Corrupt { file: name.into(), byte };
         if file_bytes < (HEADER_BYTES + TRAILER_BYTES) as u64 {
-            return Err(damaged(file_bytes));
+            return Err(corruption_error(file_bytes));
         }
         let mut bytes = [0; HEADER_BYTES];
-        file.read_at(0, &mut bytes).map_err(OpenError::at(name))?;
-        let header = match Header::read(&bytes) {
+        file.read_at(0, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
+        let header = match SortedHeader::decode(&bytes) {
             Ok(header) => header,
-            Err(HeaderError::Version(version)) => {
-                return Err(OpenError::Version { file: name.into(), version });
+            Err(HeaderError::UnsupportedVersion(version)) => {
+                return Err(OpenError::UnsupportedVersion { file: name.into(), version });
             }
-            Err(HeaderError::Damaged) => return Err(damaged(0)),
+            Err(HeaderError::Corrupt) => return Err(corruption_error(0)),
         };
-        let trailer_at = file_bytes - TRAILER_BYTES as u64;
+        let trailer_pos = file_bytes - TRAILER_BYTES as u64;
         let mut bytes = [0; TRAILER_BYTES];
-        file.read_at(trailer_at, &mut bytes).map_err(OpenError::at(name))?;
-        let trailer = Trailer::read(&bytes, &header).ok_or_else(|| damaged(trailer_at))?;
+        file.read_at(trailer_pos, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
+        let trailer =
+            SortedTrailer::decode(&bytes, &header).ok_or_else(|| corruption_error(trailer_pos))?;
         let sorted = Self { header, trailer };
         match sorted.name() {
-            own if own != name => Err(damaged(0)),
-            _ if trailer.size_bytes != file_bytes => Err(damaged(trailer_at)),
+            expected if expected != name => Err(corruption_error(0)),
+            _ if trailer.size_bytes != file_bytes => Err(corruption_error(trailer_pos)),
             _ => Ok(sorted),
         }
     }
 }
 
-/// A log in a sorted segment, with the place of its records.
+/// A log's metadata in a sorted segment, and the location of its payloads.
 #[derive(Clone, Debug)]
 pub(crate) struct LogInSegment {
     pub(crate) summary: LogSummary,
     /// The log's next offset before this segment.
     pub(crate) first_offset: Offset,
-    pub(crate) records: Range<u64>,
-    pub(crate) chunks: u32,
-    /// The size of its records that stay in the write-ahead log.
-    kept_bytes: u64,
+    pub(crate) byte_range: Range<u64>,
+    pub(crate) chunk_count: u32,
+    /// The size of the log's payloads in the retained WAL segment.
+    retained_wal_bytes: u64,
 }
 
 /// A sorted segment that is open for reading.
@@ -146,8 +155,8 @@ pub(crate) struct LogInSegment {
 pub(crate) struct SegmentReader<T> {
     pub(crate) sorted: SortedSegment,
     file: NamedFile<T>,
-    /// Its large records, if it has any.
-    kept: Option<Arc<KeptRecords<T>>>,
+    /// The retained WAL segment with the large payloads, if any.
+    retained_wal: Option<Arc<RetainedWalSegment<T>>>,
 }
 
 #[derive(Debug)]
@@ -157,228 +166,234 @@ pub(super) struct NamedFile<T> {
 }
 
 impl<T: ReadFile> NamedFile<T> {
-    pub(super) fn open(files: &impl Folder<File = T>, name: String) -> Result<Self, ReadError> {
+    pub(super) fn open(files: &impl Directory<File = T>, name: String) -> Result<Self, ReadError> {
         match files.open(&name) {
             Ok(file) => Ok(Self { name, file }),
             Err(error) => Err(ReadError::Io { file: name, error }),
         }
     }
 
-    pub(super) fn fill(&self, at: u64, bytes: &mut [u8]) -> Result<(), ReadError> {
-        self.file.read_at(at, bytes).map_err(|error| self.io(error))
+    pub(super) fn read_at(&self, pos: u64, bytes: &mut [u8]) -> Result<(), ReadError> {
+        self.file.read_at(pos, bytes).map_err(|error| self.io_error(error))
     }
 
-    /// Like [`fill`](Self::fill), but returns false if the disk would have to be waited for.
-    pub(super) fn fill_from_cache(&self, at: u64, bytes: &mut [u8]) -> Result<bool, ReadError> {
-        self.file.read_cached_at(at, bytes).map_err(|error| self.io(error))
+    /// Like [`read_at`](Self::read_at), but returns `false` instead of blocking on the disk.
+    pub(super) fn read_cached_at(&self, pos: u64, bytes: &mut [u8]) -> Result<bool, ReadError> {
+        self.file.read_cached_at(pos, bytes).map_err(|error| self.io_error(error))
     }
 
-    pub(super) fn prefetch(&self, place: Range<u64>) {
-        self.file.prefetch(place);
+    pub(super) fn prefetch(&self, range: Range<u64>) {
+        self.file.prefetch(range);
     }
 
-    fn append(&self, at: u64, size_bytes: usize, bytes: &mut Vec<u8>) -> Result<(), ReadError> {
-        self.file.append_at(at, size_bytes, bytes).map_err(|error| self.io(error))
+    fn append_at(&self, pos: u64, size_bytes: usize, bytes: &mut Vec<u8>) -> Result<(), ReadError> {
+        self.file.append_at(pos, size_bytes, bytes).map_err(|error| self.io_error(error))
     }
 
-    pub(super) fn io(&self, error: io::Error) -> ReadError {
+    pub(super) fn io_error(&self, error: io::Error) -> ReadError {
         ReadError::Io { file: self.name.clone(), error }
     }
 
-    pub(super) fn damaged(&self, byte: u64) -> ReadError {
-        ReadError::Damaged { file: self.name.clone(), byte }
+    pub(super) fn corruption_error(&self, byte: u64) -> ReadError {
+        ReadError::Corrupt { file: self.name.clone(), byte }
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct RowBlock {
     number: u32,
-    at: u64,
+    pos: u64,
     bytes: Vec<u8>,
 }
 
 impl<T: ReadFile> SegmentReader<T> {
-    /// Reads a block of rows. None if there is no such block.
-    pub(crate) fn block(&self, number: u32) -> Result<Option<RowBlock>, ReadError> {
+    /// Reads a row block, or returns `None` if it does not exist.
+    pub(crate) fn read_row_block(&self, number: u32) -> Result<Option<RowBlock>, ReadError> {
         let SortedSegment { header, trailer } = &self.sorted;
-        if number >= trailer.blocks() {
+        if number >= trailer.block_count() {
             return Ok(None);
         }
-        let entry_at = trailer.index_at + u64::from(number) * INDEX_ENTRY_BYTES as u64;
+        let entry_pos = trailer.index_pos + u64::from(number) * INDEX_ENTRY_BYTES as u64;
         let mut entry = [0; INDEX_ENTRY_BYTES];
-        self.fill(entry_at, &mut entry)?;
-        let (at, size_bytes) = read_index_entry(&entry).ok_or_else(|| self.damaged(entry_at))?;
-        if size_bytes < 4 || at.saturating_add(size_bytes.into()) > trailer.state_at {
-            return Err(self.damaged(entry_at));
+        self.read_at(entry_pos, &mut entry)?;
+        let (pos, size_bytes) =
+            read_index_entry(&entry).ok_or_else(|| self.corruption_error(entry_pos))?;
+        if size_bytes < 4 || pos.saturating_add(size_bytes.into()) > trailer.state_pos {
+            return Err(self.corruption_error(entry_pos));
         }
-        let mut bytes = self.read(at..at + u64::from(size_bytes))?;
+        let mut bytes = self.read(pos..pos + u64::from(size_bytes))?;
         let rows = bytes.split_off(4);
         if bytes != block_crc(header, number, &rows).to_le_bytes() {
-            return Err(self.damaged(at));
+            return Err(self.corruption_error(pos));
         }
-        Ok(Some(RowBlock { number, at, bytes: rows }))
+        Ok(Some(RowBlock { number, pos, bytes: rows }))
     }
 
-    /// The rows of a block: the key, the slot and the records of each log.
-    pub(crate) fn rows(
+    /// Decodes a row block into the name, slot and location of each log.
+    pub(crate) fn decode_rows(
         &self,
         block: &RowBlock,
     ) -> Result<Vec<(String, u32, LogInSegment)>, ReadError> {
-        let broken = || self.damaged(block.at);
-        let rows: Vec<LogRow<'_>> = LogRows::new(block.number, &block.bytes, self.sorted.header)
+        let corruption_error = || self.corruption_error(block.pos);
+        let rows: Vec<LogRow<'_>> = LogRowIter::new(block.number, &block.bytes, self.sorted.header)
             .collect::<Option<_>>()
-            .ok_or_else(broken)?;
-        let all_bytes: u64 = rows.iter().map(|row| row.records_bytes).sum();
-        let mut at = block.at.checked_sub(all_bytes).ok_or_else(broken)?;
-        let located = |row: LogRow<'_>| {
-            let records = at..at + row.records_bytes;
-            at = records.end;
-            (row.key.to_owned(), row.slot, LogInSegment::of(&row, records))
+            .ok_or_else(corruption_error)?;
+        let total_bytes: u64 = rows.iter().map(|row| row.payload_section_bytes).sum();
+        let mut pos = block.pos.checked_sub(total_bytes).ok_or_else(corruption_error)?;
+        let locate_log = |row: LogRow<'_>| {
+            let byte_range = pos..pos + row.payload_section_bytes;
+            pos = byte_range.end;
+            (row.name.to_owned(), row.slot, LogInSegment::from_row(&row, byte_range))
         };
-        Ok(rows.into_iter().map(located).collect())
+        Ok(rows.into_iter().map(locate_log).collect())
     }
 
-    /// Finds a log. None if it began to exist later.
-    pub(crate) fn find(&self, slot: u32, id: u64) -> Result<Option<LogInSegment>, ReadError> {
-        let Some(block) = self.block(slot / BLOCK_SLOTS)? else { return Ok(None) };
+    /// Looks up a log. Returns `None` if it was created after this segment.
+    pub(crate) fn find_log(&self, slot: u32, id: u64) -> Result<Option<LogInSegment>, ReadError> {
+        let Some(block) = self.read_row_block(slot / SLOTS_PER_BLOCK)? else { return Ok(None) };
         let mut found = None;
-        let mut behind_bytes = 0;
-        for row in LogRows::new(block.number, &block.bytes, self.sorted.header) {
-            let row = row.ok_or_else(|| self.damaged(block.at))?;
-            behind_bytes += row.records_bytes;
+        let mut trailing_bytes = 0;
+        for row in LogRowIter::new(block.number, &block.bytes, self.sorted.header) {
+            let row = row.ok_or_else(|| self.corruption_error(block.pos))?;
+            trailing_bytes += row.payload_section_bytes;
             if row.slot == slot && row.summary.id == id {
-                behind_bytes = 0;
+                trailing_bytes = 0;
                 found = Some(row);
             }
         }
         let Some(row) = found else { return Ok(None) };
-        let end = block.at.checked_sub(behind_bytes);
-        let start = end.and_then(|end| end.checked_sub(row.records_bytes));
-        let records = start.zip(end).ok_or_else(|| self.damaged(block.at))?;
-        Ok(Some(LogInSegment::of(&row, records.0..records.1)))
+        let end = block.pos.checked_sub(trailing_bytes);
+        let start = end.and_then(|end| end.checked_sub(row.payload_section_bytes));
+        let byte_range = start.zip(end).ok_or_else(|| self.corruption_error(block.pos))?;
+        Ok(Some(LogInSegment::from_row(&row, byte_range.0..byte_range.1)))
     }
 
-    /// The chunks of a log, from the one that holds an offset on, or from the first after it. They have about
-    /// `most_bytes`, and there is at least one, if the log has one.
-    pub(crate) fn chunks(
+    /// Reads about `max_bytes` of a log's chunks, starting at the one that contains offset `from`,
+    /// or at the first one after it. Returns at least one chunk if there is any.
+    pub(crate) fn read_chunks(
         &self,
         log: &LogInSegment,
         from: Offset,
-        most_bytes: u64,
+        max_bytes: u64,
     ) -> Result<Vec<Chunk>, ReadError> {
-        let stored = self.stored_chunks(log, from, most_bytes)?.into_iter();
-        stored.map(|chunk| self.in_memory(chunk)).collect()
+        let stored = self.read_stored_chunks(log, from, max_bytes)?.into_iter();
+        stored.map(|chunk| self.load_chunk(chunk)).collect()
     }
 
-    /// The chunk, with its record if that is in the write-ahead log's segment.
-    pub(crate) fn in_memory(&self, chunk: StoredChunk) -> Result<Chunk, ReadError> {
+    /// Loads a chunk, reading its payload from the retained WAL segment if necessary.
+    pub(crate) fn load_chunk(&self, chunk: StoredChunk) -> Result<Chunk, ReadError> {
         match chunk {
-            StoredChunk::Here(chunk) => Ok(chunk),
-            StoredChunk::InWal(record) => self.stored(&record)?.chunk(),
+            StoredChunk::Inline(chunk) => Ok(chunk),
+            StoredChunk::InWal(payload) => self.stored_payload(&payload)?.read_chunk(),
         }
     }
 
-    /// Like [`chunks`](Self::chunks), but leaves large records where they are.
-    pub(crate) fn stored_chunks(
+    /// Like [`read_chunks`](Self::read_chunks), but does not read large payloads.
+    pub(crate) fn read_stored_chunks(
         &self,
         log: &LogInSegment,
         from: Offset,
-        most_bytes: u64,
+        max_bytes: u64,
     ) -> Result<Vec<StoredChunk>, ReadError> {
-        let places = self.chunk_places(log, from, most_bytes)?;
-        let (Some(first), Some(last)) = (places.first(), places.last()) else {
+        let ranges = self.chunk_ranges(log, from, max_bytes)?;
+        let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else {
             return Ok(Vec::new());
         };
         let bytes = self.read(first.start..last.end)?;
         let (mut chunks, mut read_bytes) = (Vec::new(), 0);
-        for place in &places {
-            let of = |at: u64| usize::try_from(at.checked_sub(first.start)?).ok();
-            let bytes = || bytes.get(of(place.start)?..of(place.end)?);
+        for range in &ranges {
+            let relative_pos = |pos: u64| usize::try_from(pos.checked_sub(first.start)?).ok();
+            let bytes = || bytes.get(relative_pos(range.start)?..relative_pos(range.end)?);
             let stored =
                 bytes().and_then(|bytes| read_chunk(bytes, &self.sorted.header, log.summary.id));
-            let chunk = stored.ok_or_else(|| self.damaged(place.start))?;
-            read_bytes += u64::from(chunk.record_bytes());
+            let chunk = stored.ok_or_else(|| self.corruption_error(range.start))?;
+            read_bytes += u64::from(chunk.payload_bytes());
             chunks.push(chunk);
-            if read_bytes >= most_bytes {
+            if read_bytes >= max_bytes {
                 break;
             }
         }
         Ok(chunks)
     }
 
-    /// The record of a chunk that is in the write-ahead log's segment.
-    pub(crate) fn stored(&self, chunk: &WalChunk) -> Result<StoredRecord, ReadError> {
-        let Some(kept) = &self.kept else { return Err(self.damaged(0)) };
-        let WalChunk { first_offset, start_bytes, time_ms, count, at, record_bytes, crc } = *chunk;
-        Ok(StoredRecord {
+    /// Returns a handle to a payload in the retained WAL segment.
+    pub(crate) fn stored_payload(&self, chunk: &WalChunk) -> Result<StoredPayload, ReadError> {
+        let Some(retained_wal) = &self.retained_wal else { return Err(self.corruption_error(0)) };
+        let WalChunk { first_offset, start_bytes, time_ms, count, pos, payload_bytes, crc } =
+            *chunk;
+        Ok(StoredPayload {
             first_offset,
             start_bytes,
             time_ms,
             count,
-            size_bytes: record_bytes,
-            at,
+            size_bytes: payload_bytes,
+            pos,
             crc,
-            file: Arc::clone(kept) as _,
+            file: Arc::clone(retained_wal) as _,
         })
     }
 
-    /// The places of the chunks that [`chunks`](Self::chunks) reads, [`MOST_CHUNKS`] at most.
-    fn chunk_places(
+    /// Returns the byte ranges of the chunks that [`read_chunks`](Self::read_chunks) reads, at most
+    /// [`MAX_CHUNKS_PER_READ`].
+    fn chunk_ranges(
         &self,
         log: &LogInSegment,
         from: Offset,
-        most_bytes: u64,
+        max_bytes: u64,
     ) -> Result<Vec<Range<u64>>, ReadError> {
-        let Some(rows_at) = log.chunk_rows_at() else {
-            let has_it = log.chunks == 1 && from < log.summary.next_offset;
-            return Ok(if has_it { vec![log.records.clone()] } else { Vec::new() });
+        let Some(rows_pos) = log.chunk_rows_pos() else {
+            let contains_offset = log.chunk_count == 1 && from < log.summary.next_offset;
+            return Ok(if contains_offset { vec![log.byte_range.clone()] } else { Vec::new() });
         };
-        let first = self.search_chunk(log, rows_at, from)?;
-        let end = log.chunks.min(first + MOST_CHUNKS);
-        let mut starts = self.chunk_rows(log, rows_at, first..log.chunks.min(end + 1))?;
-        if end == log.chunks {
-            starts.push(ChunkPlace { at: rows_at, ..ChunkPlace::default() });
+        let first = self.find_chunk_index(log, rows_pos, from)?;
+        let end = log.chunk_count.min(first + MAX_CHUNKS_PER_READ);
+        let mut starts =
+            self.read_chunk_locations(log, rows_pos, first..log.chunk_count.min(end + 1))?;
+        if end == log.chunk_count {
+            starts.push(ChunkLocation { pos: rows_pos, ..ChunkLocation::default() });
         }
-        let start = starts.first().map_or(0, |first| first.at);
-        let places = starts.windows(2).map(|pair| pair[0].at..pair[1].at);
-        Ok(places
-            .take_while(|place| place.start == start || place.start - start < most_bytes)
+        let start = starts.first().map_or(0, |first| first.pos);
+        let ranges = starts.windows(2).map(|pair| pair[0].pos..pair[1].pos);
+        Ok(ranges
+            .take_while(|range| range.start == start || range.start - start < max_bytes)
             .collect())
     }
 
-    /// The number of the last chunk that begins at or before an offset. The first one if none does.
-    fn search_chunk(
+    /// Returns the index of the last chunk that starts at or before offset `from`, or 0 if there is
+    /// none.
+    fn find_chunk_index(
         &self,
         log: &LogInSegment,
-        rows_at: u64,
+        rows_pos: u64,
         from: Offset,
     ) -> Result<u32, ReadError> {
         if from <= log.first_offset {
             return Ok(0);
         }
-        let begins = |number| Ok(self.chunk_row(log, rows_at, number)?.first_offset <= from);
-        Ok(first_without(log.chunks, begins)?.saturating_sub(1))
+        let starts_before =
+            |number| Ok(self.read_chunk_location(log, rows_pos, number)?.first_offset <= from);
+        Ok(partition_point(log.chunk_count, starts_before)?.saturating_sub(1))
     }
 
-    /// The first record of a log that reaches the threshold, from an offset on.
+    /// Returns the first payload of a log that reaches `threshold`, starting at offset `from`.
     pub(crate) fn search(
         &self,
         log: &LogInSegment,
         from: Offset,
-        threshold: Threshold,
-    ) -> Result<Option<FoundRecord>, ReadError> {
+        threshold: SearchThreshold,
+    ) -> Result<Option<PayloadMatch>, ReadError> {
         let mut from = from.max(log.first_offset);
-        if let Some(rows_at) = log.chunk_rows_at() {
-            let row = |number| self.chunk_row(log, rows_at, number);
+        if let Some(rows_pos) = log.chunk_rows_pos() {
+            let row = |number| self.read_chunk_location(log, rows_pos, number);
             let is_before = |number| match threshold {
-                Threshold::Time(time_ms) => Ok(row(number)?.max_time_ms < time_ms),
-                Threshold::BytesThrough(bytes) => {
+                SearchThreshold::Time(time_ms) => Ok(row(number)?.max_time_ms < time_ms),
+                SearchThreshold::CumulativeBytes(bytes) => {
                     let chunk = self.chunk_at(log, row(number)?.first_offset)?;
-                    Ok(chunk.is_some_and(|chunk| chunk.log_bytes().end <= bytes))
+                    Ok(chunk.is_some_and(|chunk| chunk.log_byte_range().end <= bytes))
                 }
             };
-            match first_without(log.chunks, is_before)? {
-                none if none == log.chunks => return Ok(None),
+            match partition_point(log.chunk_count, is_before)? {
+                index if index == log.chunk_count => return Ok(None),
                 first => from = from.max(row(first)?.first_offset),
             }
         }
@@ -394,132 +409,134 @@ impl<T: ReadFile> SegmentReader<T> {
         Ok(None)
     }
 
-    /// The chunk that holds an offset of a log, or the first one after it.
+    /// Returns the chunk that contains `offset`, or the first one after it.
     fn chunk_at(&self, log: &LogInSegment, offset: Offset) -> Result<Option<Chunk>, ReadError> {
         if offset >= log.summary.next_offset {
             return Ok(None);
         }
-        Ok(self.chunks(log, offset, 1)?.pop())
+        Ok(self.read_chunks(log, offset, 1)?.pop())
     }
 
-    fn chunk_row(
+    fn read_chunk_location(
         &self,
         log: &LogInSegment,
-        rows_at: u64,
+        rows_pos: u64,
         number: u32,
-    ) -> Result<ChunkPlace, ReadError> {
-        let mut rows = self.chunk_rows(log, rows_at, number..number + 1)?;
-        rows.pop().ok_or_else(|| self.damaged(rows_at))
+    ) -> Result<ChunkLocation, ReadError> {
+        let mut rows = self.read_chunk_locations(log, rows_pos, number..number + 1)?;
+        rows.pop().ok_or_else(|| self.corruption_error(rows_pos))
     }
 
-    fn chunk_rows(
+    fn read_chunk_locations(
         &self,
         log: &LogInSegment,
-        rows_at: u64,
+        rows_pos: u64,
         numbers: Range<u32>,
-    ) -> Result<Vec<ChunkPlace>, ReadError> {
-        let at = |number| rows_at + u64::from(number) * CHUNK_ROW_BYTES as u64;
-        let bytes = self.read(at(numbers.start)..at(numbers.end))?;
-        let place = |bytes| {
-            let row = ChunkRow::read(bytes, &self.sorted.header, log.summary.id)?;
+    ) -> Result<Vec<ChunkLocation>, ReadError> {
+        let pos = |number| rows_pos + u64::from(number) * CHUNK_ROW_BYTES as u64;
+        let bytes = self.read(pos(numbers.start)..pos(numbers.end))?;
+        let decode_row = |bytes| {
+            let row = ChunkRow::decode(bytes, &self.sorted.header, log.summary.id)?;
             let ChunkRow { first_offset, max_time_ms, .. } = row;
-            let at = log.records.start + u64::from(row.at);
-            (at < rows_at).then_some(ChunkPlace { first_offset, max_time_ms, at })
+            let pos = log.byte_range.start + u64::from(row.pos);
+            (pos < rows_pos).then_some(ChunkLocation { first_offset, max_time_ms, pos })
         };
-        let places = bytes.as_chunks().0.iter().map(place).collect::<Option<_>>();
-        places.ok_or_else(|| self.damaged(at(numbers.start)))
+        let locations = bytes.as_chunks().0.iter().map(decode_row).collect::<Option<_>>();
+        locations.ok_or_else(|| self.corruption_error(pos(numbers.start)))
     }
 
-    /// Restores the state at the end of this segment into an empty state.
+    /// Restores the state as of the end of this segment. `state` must be empty, except for the
+    /// producers of the base segment.
     pub(crate) fn restore(&self, state: &mut State) -> Result<(), ReadError> {
         let SortedSegment { header, trailer } = &self.sorted;
-        for number in 0..trailer.blocks() {
-            let Some(block) = self.block(number)? else { break };
-            for row in LogRows::new(number, &block.bytes, *header) {
+        for number in 0..trailer.block_count() {
+            let Some(block) = self.read_row_block(number)? else { break };
+            for row in LogRowIter::new(number, &block.bytes, *header) {
                 let row = row.filter(|row| {
-                    let is_known = row.summary.id < trailer.next_log_id && row.slot < trailer.slots;
-                    is_known && state.logs.restore(row.slot, row.key, row.summary)
+                    let is_in_range =
+                        row.summary.id < trailer.next_log_id && row.slot < trailer.slot_count;
+                    is_in_range && state.logs.restore(row.slot, row.name, row.summary)
                 });
-                row.ok_or_else(|| self.damaged(block.at))?;
+                row.ok_or_else(|| self.corruption_error(block.pos))?;
             }
         }
-        state.logs.restored(trailer.next_log_id);
+        state.logs.finish_restore(trailer.next_log_id);
         state.last_version = trailer.last_version;
         state.set_time(trailer.newest_time_ms);
-        self.restore_items(state)?;
-        state.transactions_restored();
-        state.topics_restored();
+        self.restore_state_items(state)?;
+        state.rebuild_transaction_indexes();
+        state.rebuild_topic_indexes();
         Ok(())
     }
 
-    fn restore_items(&self, state: &mut State) -> Result<(), ReadError> {
+    fn restore_state_items(&self, state: &mut State) -> Result<(), ReadError> {
         let SortedSegment { header, trailer } = &self.sorted;
-        let mut at = trailer.state_at;
-        while at < trailer.index_at {
-            let mut head = [0; 8];
-            self.fill(at, &mut head)?;
-            let (length, crc) = head.split_at(4);
+        let mut pos = trailer.state_pos;
+        while pos < trailer.index_pos {
+            let mut block_header = [0; 8];
+            self.read_at(pos, &mut block_header)?;
+            let (length, crc) = block_header.split_at(4);
             let length = length.first_chunk().copied().map_or(0, u32::from_le_bytes);
-            let end = (at + 8).saturating_add(length.into());
-            if end > trailer.index_at {
-                return Err(self.damaged(at));
+            let end = (pos + 8).saturating_add(length.into());
+            if end > trailer.index_pos {
+                return Err(self.corruption_error(pos));
             }
-            let items = self.read(at + 8..end)?;
-            let is_whole =
-                crc == header.identity.checksum(&[header.first_position], &items).to_le_bytes();
-            if !is_whole || restore_items(&items, header.base_time_ms, state).is_none() {
-                return Err(self.damaged(at));
+            let items = self.read(pos + 8..end)?;
+            let is_intact =
+                crc == header.journal_id.checksum(&[header.first_position], &items).to_le_bytes();
+            if !is_intact || restore_items(&items, header.base_time_ms, state).is_none() {
+                return Err(self.corruption_error(pos));
             }
-            at = end;
+            pos = end;
         }
         Ok(())
     }
 
-    /// Whether the file is as it was written, to the last byte.
-    pub(crate) fn is_whole(&self) -> Result<bool, ReadError> {
+    /// Verifies the checksum of the whole file.
+    pub(crate) fn verify_checksum(&self) -> Result<bool, ReadError> {
         let body_end = self.sorted.trailer.size_bytes - TRAILER_BYTES as u64;
         let mut crc = crc32fast::Hasher::new();
-        let mut at = 0;
-        while at < body_end {
-            let end = body_end.min(at + CHECK_BYTES);
-            crc.update(&self.read(at..end)?);
-            at = end;
+        let mut pos = 0;
+        while pos < body_end {
+            let end = body_end.min(pos + VERIFY_READ_BYTES);
+            crc.update(&self.read(pos..end)?);
+            pos = end;
         }
         Ok(crc.finalize() == self.sorted.trailer.body_crc)
     }
 
-    /// Reads bytes of the file, which are not checked yet. Never reserves memory for more than there is.
-    fn read(&self, place: Range<u64>) -> Result<Vec<u8>, ReadError> {
+    /// Reads a byte range without verifying it. Never allocates more than the file size.
+    fn read(&self, range: Range<u64>) -> Result<Vec<u8>, ReadError> {
         let size_bytes =
-            place.end.checked_sub(place.start).and_then(|size| usize::try_from(size).ok());
-        let within = place.end <= self.sorted.trailer.size_bytes;
-        let Some(size_bytes) = size_bytes.filter(|_| within) else {
-            return Err(self.damaged(place.start));
+            range.end.checked_sub(range.start).and_then(|size| usize::try_from(size).ok());
+        let is_in_bounds = range.end <= self.sorted.trailer.size_bytes;
+        let Some(size_bytes) = size_bytes.filter(|_| is_in_bounds) else {
+            return Err(self.corruption_error(range.start));
         };
         let mut bytes = Vec::new();
-        self.file.append(place.start, size_bytes, &mut bytes)?;
+        self.file.append_at(range.start, size_bytes, &mut bytes)?;
         Ok(bytes)
     }
 
-    fn fill(&self, at: u64, bytes: &mut [u8]) -> Result<(), ReadError> {
-        self.file.fill(at, bytes)
+    fn read_at(&self, pos: u64, bytes: &mut [u8]) -> Result<(), ReadError> {
+        self.file.read_at(pos, bytes)
     }
 
-    fn damaged(&self, byte: u64) -> ReadError {
-        self.file.damaged(byte)
+    fn corruption_error(&self, byte: u64) -> ReadError {
+        self.file.corruption_error(byte)
     }
 }
 
-/// The first number below `count` for which `is_so` is false. It must be true of all numbers before, and false of all
-/// after.
-fn first_without(
+/// Returns the first number below `count` for which `predicate` is false, or `count` if there is
+/// none. The predicate must be true for all lower numbers and false for all higher ones.
+fn partition_point(
     count: u32,
-    is_so: impl Fn(u32) -> Result<bool, ReadError>,
+    predicate: impl Fn(u32) -> Result<bool, ReadError>,
 ) -> Result<u32, ReadError> {
     let (mut low, mut high) = (0, count);
     while low < high {
         let middle = low.midpoint(high);
-        if is_so(middle)? {
+        if predicate(middle)? {
             low = middle + 1;
         } else {
             high = middle;
@@ -529,41 +546,43 @@ fn first_without(
 }
 
 #[derive(Default)]
-struct ChunkPlace {
+struct ChunkLocation {
     first_offset: Offset,
-    /// The latest time of the records in it and in the chunks before it in the file, in milliseconds since 1970.
+    /// The maximum timestamp in this chunk and the log's earlier chunks in the file, in Unix
+    /// milliseconds.
     max_time_ms: u64,
-    at: u64,
+    pos: u64,
 }
 
 impl LogInSegment {
-    fn of(row: &LogRow<'_>, records: Range<u64>) -> Self {
-        let first_offset = row.summary.next_offset.saturating_sub(row.offsets);
-        let LogRow { summary, chunks, kept_bytes, .. } = *row;
-        Self { summary, first_offset, records, chunks, kept_bytes }
+    fn from_row(row: &LogRow<'_>, byte_range: Range<u64>) -> Self {
+        let first_offset = row.summary.next_offset.saturating_sub(row.offset_count);
+        let LogRow { summary, chunk_count, retained_wal_bytes, .. } = *row;
+        Self { summary, first_offset, byte_range, chunk_count, retained_wal_bytes }
     }
 
-    /// The place of the rows of its chunks. None if it has one chunk or none, which needs no row.
-    fn chunk_rows_at(&self) -> Option<u64> {
-        let rows_bytes = u64::from(self.chunks) * CHUNK_ROW_BYTES as u64;
-        (self.chunks > 1).then(|| self.records.end.saturating_sub(rows_bytes))
+    /// Returns the byte position of the chunk rows. A log with fewer than two chunks has none.
+    fn chunk_rows_pos(&self) -> Option<u64> {
+        let rows_bytes = u64::from(self.chunk_count) * CHUNK_ROW_BYTES as u64;
+        (self.chunk_count > 1).then(|| self.byte_range.end.saturating_sub(rows_bytes))
     }
 
-    /// The approximate size of its records, in bytes. Some of them may lie in objects, and only their places here.
-    pub(crate) fn record_bytes(&self) -> u64 {
+    /// Estimates the logical size of the payloads, including those that are stored here only as
+    /// references to data objects.
+    pub(crate) fn estimated_payload_bytes(&self) -> u64 {
         let LogSummary { start_offset, start_bytes, next_offset, end_bytes, .. } = self.summary;
         let offsets = next_offset - self.first_offset.max(start_offset);
-        let left_bytes = u128::from(end_bytes - start_bytes) * u128::from(offsets);
-        let bytes = left_bytes / u128::from((next_offset - start_offset).max(1));
-        u64::try_from(bytes).unwrap_or(0).max(self.records.end - self.records.start)
+        let scaled_bytes = u128::from(end_bytes - start_bytes) * u128::from(offsets);
+        let bytes = scaled_bytes / u128::from((next_offset - start_offset).max(1));
+        u64::try_from(bytes).unwrap_or(0).max(self.byte_range.end - self.byte_range.start)
     }
 
-    /// The size of its records, wherever they are, in bytes.
+    /// Returns the stored size of the payloads, including those in the retained WAL segment.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.records.end - self.records.start + self.kept_bytes
+        self.byte_range.end - self.byte_range.start + self.retained_wal_bytes
     }
 
-    /// The approximate size of the records before an offset, in bytes.
+    /// Estimates the size of the payloads before `offset`.
     pub(crate) fn bytes_before(&self, offset: Offset) -> u64 {
         let offsets = self.summary.next_offset - self.first_offset;
         let before = offset.clamp(self.first_offset, self.summary.next_offset) - self.first_offset;

@@ -1,30 +1,34 @@
-//! The bytes of a sorted segment, as `docs/format.md` draws them.
+//! The encoding of sorted segments. See `docs/internals/formats.md`.
 //!
 //! ```text
 //! sorted segment = header  group*  state block*  index entry*  trailer
-//! header         = magic (8) version (4) kept size (4) identity (16) first position (8) base time (8) base + 1 (8)
-//!                  zero (4) crc (4)
-//! group          = records of 64 slots, in order; then their row block
-//! records        = chunk, or at least two chunks and a chunk row for each; nothing if there are none
-//! chunk          = crc (4) first offset, offsets, records, bytes, start bytes: varints; base time: signed varint;
-//!                  frame+, or 0 (1) place: varint, crc (4): a large record, kept in the write-ahead log
-//! chunk row      = first offset (8) at (4) max time (8) crc (4)
+//! header         = magic (8) version (4) retained WAL size (4) journal id (16) first position (8)
+//!                  base time (8) base + 1 (8) zero (4) crc (4)
+//! group          = the payloads of 64 slots, in order; then their row block
+//! payloads       = nothing, one chunk, or several chunks followed by a chunk row for each
+//! chunk          = crc (4)
+//!                  first offset, offsets, payloads, bytes, start bytes: varints
+//!                  base time: signed varint
+//!                  frame+, or if payloads is 0: position in the WAL segment: varint, crc (4)
+//! chunk row      = first offset (8) byte position (4) max time (8) crc (4)
 //! row block      = crc (4) row*
-//! row            = skipped slots: varint; id: signed varint; key; start offset, offsets left, offsets
-//!                  here, start bytes, bytes left: varints; max time: signed varint; records size, chunks: varints;
-//!                  only if a segment is kept, the size of the records there: varint
+//! row            = skipped slots: varint; id: signed varint; log name;
+//!                  start offset, live offsets, offsets in this segment, start bytes,
+//!                  live bytes: varints; max time: signed varint; payloads size, chunks: varints;
+//!                  if a WAL segment is retained, the size of the payloads in it: varint
 //! state block    = length (4) crc (4) item+
-//! index entry    = row block at (8) row block size (4)
-//! trailer        = 96 bytes, see `Trailer`
+//! index entry    = row block position (8) row block size (4)
+//! trailer        = 96 bytes, see `SortedTrailer`
 //! ```
 //!
-//! Numbers of a fixed width are little-endian. Signed varints of times are differences from the base time.
+//! Fixed-width integers are little-endian. Timestamps in signed varints are deltas from the base
+//! time.
 
-use crate::bytes::{ByteReader, put_bytes, put_difference, put_varint};
-use crate::chunk::{Chunk, ChunkCounts, WalPlace};
-use crate::command::MAX_RECORD_BYTES;
-use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES, VERSION, checked_header};
-use crate::identity::{IDENTITY_BYTES, Identity};
+use crate::bytes::{ByteReader, put_bytes, put_timestamp_delta, put_varint};
+use crate::chunk::{Chunk, ChunkCounts, WalLocation};
+use crate::command::MAX_PAYLOAD_BYTES;
+use crate::files::header::{FORMAT_VERSION, HeaderError, SEGMENT_HEADER_BYTES, validate_header};
+use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::{MAX_OFFSET, Offset, Position};
 use crate::state::log::LogSummary;
 
@@ -38,30 +42,31 @@ pub(crate) const CHUNK_ROW_BYTES: usize = 24;
 
 pub(crate) const INDEX_ENTRY_BYTES: usize = 12;
 
-/// The number of slots that have their rows in one block.
-pub(crate) const BLOCK_SLOTS: u32 = 64;
+/// The number of slots per row block.
+pub(crate) const SLOTS_PER_BLOCK: u32 = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) identity: Identity,
-    /// The size of the write-ahead log's segment with the same first position, if it is kept because large records lie
-    /// there; else 0. In bytes.
-    pub(crate) kept_bytes: u32,
-    /// The first position of an older sorted segment with all producers, if this one has only those that have changed since.
+pub(crate) struct SortedHeader {
+    pub(crate) journal_id: JournalId,
+    /// The size of the WAL segment with the same first position, if it is retained for its large
+    /// payloads. Otherwise 0.
+    pub(crate) retained_wal_bytes: u32,
+    /// The first position of the base segment, which has all producers. If set, this segment has
+    /// only the producers that changed since the base.
     pub(crate) base: Option<Position>,
-    /// The position of the first entry whose records are here.
+    /// The position of the first entry that this segment covers.
     pub(crate) first_position: Position,
-    /// The time that others are differences from, in milliseconds since 1970.
+    /// The reference time for timestamp deltas, in Unix milliseconds.
     pub(crate) base_time_ms: u64,
 }
 
-impl Header {
-    pub(crate) fn write(&self) -> [u8; HEADER_BYTES] {
+impl SortedHeader {
+    pub(crate) fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&u32::from(VERSION).to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.kept_bytes.to_le_bytes());
-        bytes[16..32].copy_from_slice(self.identity.bytes());
+        bytes[8..12].copy_from_slice(&u32::from(FORMAT_VERSION).to_le_bytes());
+        bytes[12..16].copy_from_slice(&self.retained_wal_bytes.to_le_bytes());
+        bytes[16..32].copy_from_slice(self.journal_id.bytes());
         bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.base_time_ms.to_le_bytes());
         bytes[48..56].copy_from_slice(&self.base.map_or(0, |base| base + 1).to_le_bytes());
@@ -71,237 +76,251 @@ impl Header {
     }
 
     /// # Errors
-    /// [`HeaderError`].
-    pub(crate) fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, HeaderError> {
-        let mut reader = checked_header(bytes, MAGIC)?;
-        let mut header = || {
+    /// Returns [`HeaderError`] if the header is corrupt or has an unsupported version.
+    pub(crate) fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, HeaderError> {
+        let mut reader = validate_header(bytes, MAGIC)?;
+        let mut decode_fields = || {
             Some(Self {
-                kept_bytes: reader.u32()?,
-                identity: Identity::new(reader.array::<IDENTITY_BYTES>()?),
+                retained_wal_bytes: reader.u32()?,
+                journal_id: JournalId::new(reader.array::<JOURNAL_ID_BYTES>()?),
                 first_position: reader.u64()?,
                 base_time_ms: reader.u64()?,
                 base: reader.u64()?.checked_sub(1),
             })
         };
-        header().ok_or(HeaderError::Damaged)
+        decode_fields().ok_or(HeaderError::Corrupt)
     }
 }
 
 /// The trailer of a sorted segment.
 ///
 /// ```text
-/// end position (8) file size (8) newest time (8) state at (8) index at (8) next log id (8) last version (8)
-/// records size (8) slots (4) crc of all before the trailer (4) generation (4) zero (16) crc (4)
+/// end position (8) file size (8) newest time (8) state position (8) index position (8)
+/// next log id (8) last version (8) payloads size (8) slots (4) body crc (4) generation (4)
+/// zero (16) crc (4)
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Trailer {
-    /// The position after the last entry whose records are here.
+pub(crate) struct SortedTrailer {
+    /// The position after the last entry that this segment covers.
     pub(crate) end_position: Position,
     pub(crate) size_bytes: u64,
-    /// The time of the last command, in milliseconds since 1970.
+    /// The time of the last command, in Unix milliseconds.
     pub(crate) newest_time_ms: u64,
-    /// The place of the state blocks, in bytes from the beginning of the file.
-    pub(crate) state_at: u64,
-    /// The place of the index, behind the state blocks.
-    pub(crate) index_at: u64,
+    /// The byte position of the state blocks.
+    pub(crate) state_pos: u64,
+    /// The byte position of the index, which follows the state blocks.
+    pub(crate) index_pos: u64,
     pub(crate) next_log_id: u64,
     pub(crate) last_version: u64,
-    /// The size of the records of all logs, with their chunk rows, and with the records that stay in the write-ahead
-    /// log.
-    pub(crate) records_bytes: u64,
-    /// The number of slots, free ones included.
-    pub(crate) slots: u32,
+    /// The size of the payloads of all logs, including chunk rows and payloads in the retained WAL
+    /// segment.
+    pub(crate) payload_section_bytes: u64,
+    /// The number of slots, including free ones.
+    pub(crate) slot_count: u32,
     /// The checksum of everything before the trailer.
     pub(crate) body_crc: u32,
-    /// The generation. Of two sorted segments with the same entries, the one with the higher generation counts.
+    /// The rewrite generation. If two sorted segments cover the same entries, the higher generation
+    /// wins.
     pub(crate) generation: u32,
 }
 
-impl Trailer {
-    pub(crate) fn write(&self, header: &Header) -> [u8; TRAILER_BYTES] {
+impl SortedTrailer {
+    pub(crate) fn encode(&self, header: &SortedHeader) -> [u8; TRAILER_BYTES] {
         let mut bytes = [0; TRAILER_BYTES];
         let numbers = [
             self.end_position,
             self.size_bytes,
             self.newest_time_ms,
-            self.state_at,
-            self.index_at,
+            self.state_pos,
+            self.index_pos,
             self.next_log_id,
             self.last_version,
-            self.records_bytes,
+            self.payload_section_bytes,
         ];
-        for (place, number) in bytes.chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (field, number) in bytes.chunks_exact_mut(8).zip(numbers) {
+            field.copy_from_slice(&number.to_le_bytes());
         }
-        bytes[64..68].copy_from_slice(&self.slots.to_le_bytes());
+        bytes[64..68].copy_from_slice(&self.slot_count.to_le_bytes());
         bytes[68..72].copy_from_slice(&self.body_crc.to_le_bytes());
         bytes[72..76].copy_from_slice(&self.generation.to_le_bytes());
-        let crc = header.identity.checksum(&[header.first_position], &bytes[..92]);
+        let crc = header.journal_id.checksum(&[header.first_position], &bytes[..92]);
         bytes[92..].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
 
-    /// None if the bytes are not the trailer of this file.
-    pub(crate) fn read(bytes: &[u8; TRAILER_BYTES], header: &Header) -> Option<Self> {
-        let crc = header.identity.checksum(&[header.first_position], &bytes[..92]);
+    /// Decodes a trailer. Returns `None` if it is corrupt or belongs to another file.
+    pub(crate) fn decode(bytes: &[u8; TRAILER_BYTES], header: &SortedHeader) -> Option<Self> {
+        let crc = header.journal_id.checksum(&[header.first_position], &bytes[..92]);
         let mut reader = ByteReader(bytes);
         let trailer = Self {
             end_position: reader.u64()?,
             size_bytes: reader.u64()?,
             newest_time_ms: reader.u64()?,
-            state_at: reader.u64()?,
-            index_at: reader.u64()?,
+            state_pos: reader.u64()?,
+            index_pos: reader.u64()?,
             next_log_id: reader.u64()?,
             last_version: reader.u64()?,
-            records_bytes: reader.u64()?,
-            slots: reader.u32()?,
+            payload_section_bytes: reader.u64()?,
+            slot_count: reader.u32()?,
             body_crc: reader.u32()?,
             generation: reader.u32()?,
         };
-        let index_bytes = u64::from(trailer.blocks()) * INDEX_ENTRY_BYTES as u64;
+        let index_bytes = u64::from(trailer.block_count()) * INDEX_ENTRY_BYTES as u64;
         let numbers = [
             trailer.end_position,
             trailer.size_bytes,
             trailer.next_log_id,
             trailer.last_version,
-            trailer.records_bytes,
+            trailer.payload_section_bytes,
         ];
-        let sane = header.first_position < trailer.end_position
+        let is_valid = header.first_position < trailer.end_position
             && numbers.iter().all(|number| *number < MAX_OFFSET)
             && trailer.generation < u32::MAX
-            && trailer.state_at >= HEADER_BYTES as u64
-            && trailer.state_at <= trailer.index_at
-            && trailer.index_at.checked_add(index_bytes + TRAILER_BYTES as u64)
+            && trailer.state_pos >= HEADER_BYTES as u64
+            && trailer.state_pos <= trailer.index_pos
+            && trailer.index_pos.checked_add(index_bytes + TRAILER_BYTES as u64)
                 == Some(trailer.size_bytes);
-        (bytes[92..] == crc.to_le_bytes() && sane).then_some(trailer)
+        (bytes[92..] == crc.to_le_bytes() && is_valid).then_some(trailer)
     }
 
-    pub(crate) fn blocks(&self) -> u32 {
-        self.slots.div_ceil(BLOCK_SLOTS)
+    pub(crate) fn block_count(&self) -> u32 {
+        self.slot_count.div_ceil(SLOTS_PER_BLOCK)
     }
 }
 
-/// A log at the end of a sorted segment, with the size of its records here.
+/// A log's metadata as of the end of a sorted segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LogRow<'a> {
     pub(crate) slot: u32,
-    pub(crate) key: &'a str,
+    pub(crate) name: &'a str,
     pub(crate) summary: LogSummary,
-    /// The number of offsets that were appended by the entries of this segment, whether they are left or not.
-    pub(crate) offsets: u64,
-    /// The size of its records in the file, with their chunk rows.
-    pub(crate) records_bytes: u64,
-    pub(crate) chunks: u32,
-    /// The size of its records that stay in the write-ahead log.
-    pub(crate) kept_bytes: u64,
+    /// The number of offsets that this segment's entries appended, including truncated ones.
+    pub(crate) offset_count: u64,
+    /// The size of the log's payloads in this file, including chunk rows.
+    pub(crate) payload_section_bytes: u64,
+    pub(crate) chunk_count: u32,
+    /// The size of the log's payloads in the retained WAL segment.
+    pub(crate) retained_wal_bytes: u64,
 }
 
-/// Appends a row to its block. `previous` are the slot and the id of the row before it.
+/// Appends a row to its block. `previous` is the slot and id of the preceding row.
 pub(crate) fn put_row(
     row: &LogRow<'_>,
     previous: Option<(u32, u64)>,
-    header: &Header,
+    header: &SortedHeader,
     out: &mut Vec<u8>,
 ) {
     let (next_slot, previous_id) = match previous {
         Some((slot, id)) => (slot + 1, id),
-        None => (row.slot - row.slot % BLOCK_SLOTS, 0),
+        None => (row.slot - row.slot % SLOTS_PER_BLOCK, 0),
     };
     let LogSummary { id, start_offset, start_bytes, next_offset, end_bytes, max_time_ms } =
         row.summary;
     put_varint((row.slot - next_slot).into(), out);
-    put_difference(previous_id, id, out);
-    put_bytes(row.key.as_bytes(), out);
+    put_timestamp_delta(previous_id, id, out);
+    put_bytes(row.name.as_bytes(), out);
     put_varint(start_offset, out);
     put_varint(next_offset - start_offset, out);
-    put_varint(row.offsets, out);
+    put_varint(row.offset_count, out);
     put_varint(start_bytes, out);
     put_varint(end_bytes - start_bytes, out);
-    put_difference(header.base_time_ms, max_time_ms, out);
-    put_varint(row.records_bytes, out);
-    put_varint(row.chunks.into(), out);
-    if header.kept_bytes > 0 {
-        put_varint(row.kept_bytes, out);
+    put_timestamp_delta(header.base_time_ms, max_time_ms, out);
+    put_varint(row.payload_section_bytes, out);
+    put_varint(row.chunk_count.into(), out);
+    if header.retained_wal_bytes > 0 {
+        put_varint(row.retained_wal_bytes, out);
     }
 }
 
-/// The rows of a block, in order. The last item is none if the block is damaged there.
+/// An iterator over the rows of a block. It yields a final `None` item if it hits corruption.
 #[derive(Debug)]
-pub(crate) struct LogRows<'a> {
+pub(crate) struct LogRowIter<'a> {
     reader: ByteReader<'a>,
     next_slot: u64,
     end_slot: u64,
     id: u64,
-    header: Header,
-    is_broken: bool,
+    header: SortedHeader,
+    is_corrupt: bool,
 }
 
-impl<'a> LogRows<'a> {
-    pub(crate) fn new(block: u32, rows: &'a [u8], header: Header) -> Self {
-        let next_slot = u64::from(block) * u64::from(BLOCK_SLOTS);
-        let end_slot = next_slot + u64::from(BLOCK_SLOTS);
-        Self { reader: ByteReader(rows), next_slot, end_slot, id: 0, header, is_broken: false }
+impl<'a> LogRowIter<'a> {
+    pub(crate) fn new(block: u32, rows: &'a [u8], header: SortedHeader) -> Self {
+        let next_slot = u64::from(block) * u64::from(SLOTS_PER_BLOCK);
+        let end_slot = next_slot + u64::from(SLOTS_PER_BLOCK);
+        Self { reader: ByteReader(rows), next_slot, end_slot, id: 0, header, is_corrupt: false }
     }
 
-    fn take(&mut self) -> Option<LogRow<'a>> {
+    fn decode_row(&mut self) -> Option<LogRow<'a>> {
         let reader = &mut self.reader;
         let slot =
             self.next_slot.checked_add(reader.varint()?).filter(|slot| *slot < self.end_slot)?;
-        let id = reader.difference(self.id)?;
-        let key = reader.text()?;
-        let (start_offset, left_offsets) = (reader.varint()?, reader.varint()?);
-        let offsets = reader.varint()?;
-        let (start_bytes, bytes) = (reader.varint()?, reader.varint()?);
-        let max_time_ms = reader.difference(self.header.base_time_ms)?;
-        let (records_bytes, chunks) = (reader.varint()?, reader.varint32()?);
-        let kept_bytes = if self.header.kept_bytes > 0 { reader.varint()? } else { 0 };
-        let limited = |number: u64| (number <= MAX_OFFSET).then_some(number);
+        let id = reader.timestamp_from_delta(self.id)?;
+        let name = reader.string()?;
+        let (start_offset, live_offsets) = (reader.varint()?, reader.varint()?);
+        let offset_count = reader.varint()?;
+        let (start_bytes, live_bytes) = (reader.varint()?, reader.varint()?);
+        let max_time_ms = reader.timestamp_from_delta(self.header.base_time_ms)?;
+        let (payload_section_bytes, chunk_count) = (reader.varint()?, reader.varint32()?);
+        let retained_wal_bytes =
+            if self.header.retained_wal_bytes > 0 { reader.varint()? } else { 0 };
+        let check_limit = |number: u64| (number <= MAX_OFFSET).then_some(number);
         let summary = LogSummary {
             id,
             start_offset,
             start_bytes,
-            next_offset: limited(start_offset.checked_add(left_offsets)?)?,
-            end_bytes: limited(start_bytes.checked_add(bytes)?)?,
+            next_offset: check_limit(start_offset.checked_add(live_offsets)?)?,
+            end_bytes: check_limit(start_bytes.checked_add(live_bytes)?)?,
             max_time_ms,
         };
-        let index_bytes = if chunks > 1 { u64::from(chunks) * CHUNK_ROW_BYTES as u64 } else { 0 };
-        if (records_bytes == 0) != (chunks == 0) || limited(records_bytes)? < index_bytes {
+        let index_bytes =
+            if chunk_count > 1 { u64::from(chunk_count) * CHUNK_ROW_BYTES as u64 } else { 0 };
+        if (payload_section_bytes == 0) != (chunk_count == 0)
+            || check_limit(payload_section_bytes)? < index_bytes
+        {
             return None;
         }
-        if kept_bytes > self.header.kept_bytes.into() {
+        if retained_wal_bytes > self.header.retained_wal_bytes.into() {
             return None;
         }
-        if offsets > summary.next_offset {
+        if offset_count > summary.next_offset {
             return None;
         }
         self.next_slot = slot + 1;
         self.id = id;
         let slot = u32::try_from(slot).ok()?;
-        Some(LogRow { slot, key, summary, offsets, records_bytes, chunks, kept_bytes })
+        Some(LogRow {
+            slot,
+            name,
+            summary,
+            offset_count,
+            payload_section_bytes,
+            chunk_count,
+            retained_wal_bytes,
+        })
     }
 }
 
-impl<'a> Iterator for LogRows<'a> {
+impl<'a> Iterator for LogRowIter<'a> {
     type Item = Option<LogRow<'a>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.is_broken || self.reader.is_empty() {
+        if self.is_corrupt || self.reader.is_empty() {
             return None;
         }
-        let row = self.take();
-        self.is_broken = row.is_none();
+        let row = self.decode_row();
+        self.is_corrupt = row.is_none();
         Some(row)
     }
 }
 
-/// The checksum of a row block.
-pub(crate) fn block_crc(header: &Header, block: u32, rows: &[u8]) -> u32 {
-    header.identity.checksum(&[header.first_position, block.into()], rows)
+/// Computes the checksum of a row block.
+pub(crate) fn block_crc(header: &SortedHeader, block: u32, rows: &[u8]) -> u32 {
+    header.journal_id.checksum(&[header.first_position, block.into()], rows)
 }
 
-/// Appends an entry of the index: the place and the size of a row block, in bytes.
-pub(crate) fn put_index_entry(at: u64, size_bytes: u32, out: &mut Vec<u8>) {
-    out.extend_from_slice(&at.to_le_bytes());
+/// Appends an index entry: the byte position and size of a row block.
+pub(crate) fn put_index_entry(pos: u64, size_bytes: u32, out: &mut Vec<u8>) {
+    out.extend_from_slice(&pos.to_le_bytes());
     out.extend_from_slice(&size_bytes.to_le_bytes());
 }
 
@@ -310,126 +329,127 @@ pub(crate) fn read_index_entry(bytes: &[u8; INDEX_ENTRY_BYTES]) -> Option<(u64, 
     Some((reader.u64()?, reader.u32()?))
 }
 
-/// The place of a chunk among the records of its log.
+/// An entry of a log's chunk index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkRow {
     pub(crate) first_offset: Offset,
-    /// The place, in bytes from the beginning of the log's records in this file.
-    pub(crate) at: u32,
-    /// The latest time of the records in this chunk and those before it in this file, in milliseconds since 1970.
+    /// The chunk's byte position, relative to the start of the log's payloads in this file.
+    pub(crate) pos: u32,
+    /// The maximum timestamp in this chunk and the log's earlier chunks in the file, in Unix
+    /// milliseconds.
     pub(crate) max_time_ms: u64,
 }
 
 impl ChunkRow {
-    pub(crate) fn put(&self, header: &Header, log_id: u64, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, header: &SortedHeader, log_id: u64, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&self.first_offset.to_le_bytes());
-        out.extend_from_slice(&self.at.to_le_bytes());
+        out.extend_from_slice(&self.pos.to_le_bytes());
         out.extend_from_slice(&self.max_time_ms.to_le_bytes());
-        let crc = header.identity.checksum(&[header.first_position, log_id], &out[start..]);
+        let crc = header.journal_id.checksum(&[header.first_position, log_id], &out[start..]);
         out.extend_from_slice(&crc.to_le_bytes());
     }
 
-    /// Reads a row. None if the bytes are no row of this log in this file.
-    pub(crate) fn read(
+    /// Decodes a row. Returns `None` if it is corrupt or belongs to another log or file.
+    pub(crate) fn decode(
         bytes: &[u8; CHUNK_ROW_BYTES],
-        header: &Header,
+        header: &SortedHeader,
         log_id: u64,
     ) -> Option<Self> {
-        let crc = header.identity.checksum(&[header.first_position, log_id], &bytes[..20]);
+        let crc = header.journal_id.checksum(&[header.first_position, log_id], &bytes[..20]);
         let mut reader = ByteReader(bytes);
         let row =
-            Self { first_offset: reader.u64()?, at: reader.u32()?, max_time_ms: reader.u64()? };
+            Self { first_offset: reader.u64()?, pos: reader.u32()?, max_time_ms: reader.u64()? };
         (bytes[20..] == crc.to_le_bytes()).then_some(row)
     }
 }
 
-/// Appends a chunk, or the place of its record, if that stays in the write-ahead log.
+/// Appends a chunk, or only the location of its payload if that stays in the retained WAL segment.
 pub(crate) fn put_chunk(
     chunk: &Chunk,
-    kept_at: Option<WalPlace>,
-    header: &Header,
+    wal_location: Option<WalLocation>,
+    header: &SortedHeader,
     log_id: u64,
     out: &mut Vec<u8>,
 ) {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
-    let ChunkCounts { offsets, records, bytes } = chunk.counts();
+    let ChunkCounts { offsets, payloads, bytes } = chunk.counts();
     put_varint(chunk.first_offset(), out);
     put_varint(offsets.into(), out);
-    put_varint(if kept_at.is_some() { 0 } else { records.into() }, out);
+    put_varint(if wal_location.is_some() { 0 } else { payloads.into() }, out);
     put_varint(bytes.into(), out);
-    put_varint(chunk.log_bytes().start, out);
-    put_difference(header.base_time_ms, chunk.base_time_ms(), out);
-    if let Some(WalPlace { at, crc }) = kept_at {
-        put_varint(at.into(), out);
+    put_varint(chunk.log_byte_range().start, out);
+    put_timestamp_delta(header.base_time_ms, chunk.base_time_ms(), out);
+    if let Some(WalLocation { pos, crc }) = wal_location {
+        put_varint(pos.into(), out);
         out.extend_from_slice(&crc.to_le_bytes());
     } else {
         out.extend_from_slice(chunk.frames());
     }
-    let crc = header.identity.checksum(&[log_id], &out[start + 4..]);
+    let crc = header.journal_id.checksum(&[log_id], &out[start + 4..]);
     out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
 #[derive(Debug)]
 pub(crate) enum StoredChunk {
-    Here(Chunk),
+    Inline(Chunk),
     InWal(WalChunk),
 }
 
-/// A chunk whose one record stays in the write-ahead log.
+/// A chunk whose single payload is in the retained WAL segment.
 #[derive(Debug)]
 pub(crate) struct WalChunk {
     pub(crate) first_offset: Offset,
     pub(crate) start_bytes: u64,
     pub(crate) time_ms: u64,
     pub(crate) count: u32,
-    /// The place of the record in the segment, in bytes.
-    pub(crate) at: u64,
-    pub(crate) record_bytes: u32,
+    /// The byte position of the payload in the WAL segment.
+    pub(crate) pos: u64,
+    pub(crate) payload_bytes: u32,
     pub(crate) crc: u32,
 }
 
 impl StoredChunk {
-    /// The size of its records, in bytes.
-    pub(crate) fn record_bytes(&self) -> u32 {
+    /// Returns the total size of the chunk's payloads.
+    pub(crate) fn payload_bytes(&self) -> u32 {
         match self {
-            Self::Here(chunk) => chunk.counts().bytes,
-            Self::InWal(record) => record.record_bytes,
+            Self::Inline(chunk) => chunk.counts().bytes,
+            Self::InWal(payload) => payload.payload_bytes,
         }
     }
 }
 
-/// Decodes a chunk of a log. None if the bytes are damaged or belong to another log.
-pub(crate) fn read_chunk(bytes: &[u8], header: &Header, log_id: u64) -> Option<StoredChunk> {
+/// Decodes a chunk. Returns `None` if it is corrupt or belongs to another log.
+pub(crate) fn read_chunk(bytes: &[u8], header: &SortedHeader, log_id: u64) -> Option<StoredChunk> {
     let (crc, content) = bytes.split_first_chunk()?;
-    if u32::from_le_bytes(*crc) != header.identity.checksum(&[log_id], content) {
+    if u32::from_le_bytes(*crc) != header.journal_id.checksum(&[log_id], content) {
         return None;
     }
     let mut reader = ByteReader(content);
     let first_offset = reader.varint().filter(|first| *first < MAX_OFFSET)?;
     let counts = ChunkCounts {
         offsets: reader.varint32()?,
-        records: reader.varint32()?,
+        payloads: reader.varint32()?,
         bytes: reader.varint32()?,
     };
     let start_bytes = reader.varint().filter(|start| *start < MAX_OFFSET)?;
-    let time_ms = reader.difference(header.base_time_ms)?;
-    let ChunkCounts { offsets: count, records, bytes: record_bytes } = counts;
-    if records > 0 {
-        return Chunk::of_frames(first_offset, start_bytes, time_ms, counts, reader.0)
-            .map(StoredChunk::Here);
+    let time_ms = reader.timestamp_from_delta(header.base_time_ms)?;
+    let ChunkCounts { offsets: count, payloads, bytes: payload_bytes } = counts;
+    if payloads > 0 {
+        return Chunk::from_frames(first_offset, start_bytes, time_ms, counts, reader.0)
+            .map(StoredChunk::Inline);
     }
-    let (at, crc) = (reader.varint32()?, reader.u32()?);
-    let end = at.checked_add(record_bytes).filter(|end| *end <= header.kept_bytes);
-    let is_valid = count > 0 && end.is_some() && record_bytes as usize <= MAX_RECORD_BYTES;
+    let (pos, crc) = (reader.varint32()?, reader.u32()?);
+    let end = pos.checked_add(payload_bytes).filter(|end| *end <= header.retained_wal_bytes);
+    let is_valid = count > 0 && end.is_some() && payload_bytes as usize <= MAX_PAYLOAD_BYTES;
     is_valid.then_some(StoredChunk::InWal(WalChunk {
         first_offset,
         start_bytes,
         time_ms,
         count,
-        at: at.into(),
-        record_bytes,
+        pos: pos.into(),
+        payload_bytes,
         crc,
     }))
 }
@@ -438,31 +458,39 @@ pub(crate) fn read_chunk(bytes: &[u8], header: &Header, log_id: u64) -> Option<S
 mod tests {
     use super::*;
 
-    /// The fuzzer gave a journal an id after which there is none.
+    /// Regression test: the fuzzer produced a trailer whose next log id overflowed when
+    /// incremented.
     #[test]
-    fn a_trailer_whose_numbers_leave_no_room_for_the_next_is_none() {
-        let identity = Identity::new(*b"0123456789abcdef");
-        let header =
-            Header { identity, kept_bytes: 0, base: None, first_position: 0, base_time_ms: 0 };
+    fn trailer_with_counters_at_maximum_is_rejected() {
+        let journal_id = JournalId::new(*b"0123456789abcdef");
+        let header = SortedHeader {
+            journal_id,
+            retained_wal_bytes: 0,
+            base: None,
+            first_position: 0,
+            base_time_ms: 0,
+        };
         let end = (HEADER_BYTES + TRAILER_BYTES) as u64;
-        let good = Trailer {
+        let good = SortedTrailer {
             end_position: 1,
             size_bytes: end,
             newest_time_ms: 0,
-            state_at: HEADER_BYTES as u64,
-            index_at: HEADER_BYTES as u64,
+            state_pos: HEADER_BYTES as u64,
+            index_pos: HEADER_BYTES as u64,
             next_log_id: 1,
             last_version: 1,
-            records_bytes: 0,
-            slots: 0,
+            payload_section_bytes: 0,
+            slot_count: 0,
             body_crc: 0,
             generation: 1,
         };
-        let is_read = |trailer: Trailer| Trailer::read(&trailer.write(&header), &header).is_some();
-        assert!(is_read(good));
-        assert!(!is_read(Trailer { next_log_id: u64::MAX, ..good }));
-        assert!(!is_read(Trailer { last_version: u64::MAX, ..good }));
-        assert!(!is_read(Trailer { end_position: u64::MAX, ..good }));
-        assert!(!is_read(Trailer { generation: u32::MAX, ..good }));
+        let is_accepted = |trailer: SortedTrailer| {
+            SortedTrailer::decode(&trailer.encode(&header), &header).is_some()
+        };
+        assert!(is_accepted(good));
+        assert!(!is_accepted(SortedTrailer { next_log_id: u64::MAX, ..good }));
+        assert!(!is_accepted(SortedTrailer { last_version: u64::MAX, ..good }));
+        assert!(!is_accepted(SortedTrailer { end_position: u64::MAX, ..good }));
+        assert!(!is_accepted(SortedTrailer { generation: u32::MAX, ..good }));
     }
 }

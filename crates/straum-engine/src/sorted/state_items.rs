@@ -1,39 +1,45 @@
-//! The items of a sorted segment's state section: committed offsets, registers, producers, instances of replicas, and the
-//! copies of logs.
+//! Encoding of the items in a sorted segment's state section: committed offsets, registers,
+//! producers, replica instances and compacted prefixes.
 //!
 //! ```text
-//! item     = 1 group-and-log offset metadata time                       commit
-//!          | 2 name version value                                       register
-//!          | 3 log-id producer-id epoch time count appended{count}      producer
-//!          | 4 instance last-batch last-object first-object               a replica's instance, in a shared journal
-//!          | 5 log-id key note                                            a log's copies
-//!          | 6 …                                                          a transaction, see transaction_item.rs
-//! appended = first-sequence count offset
+//! item     = 1 group-and-log offset metadata time                     committed offset
+//!          | 2 name version value                                     register
+//!          | 3 log-id producer-id epoch time count append{count}       producer
+//!          | 4 instance last-commit-group last-object first-object    replica instance
+//!          | 5 log-id prefix-name checkpoint                          compacted prefix
+//!          | 6 …                                                      see transaction_item.rs
+//! append   = first-sequence count offset
 //! ```
 //!
-//! Kinds are one byte, numbers varints; names and bytes stand behind their length; a time is a signed varint,
-//! after the base time. `group-and-log` is the group behind its length, and the log's key.
+//! The item kind is one byte, integers are varints, and names and byte strings are length-prefixed.
+//! A time is a signed varint relative to the base time. `group-and-log` is the length-prefixed
+//! group name followed by the log name.
 
 use super::transaction_item::{TRANSACTION, restore_transaction};
-use crate::bytes::{ByteReader, put_bytes, put_difference, put_varint};
-use crate::state::commits::{Commit, split_commit_key};
-use crate::state::copies::Copies;
-use crate::state::instances::Instance;
-use crate::state::producers::{AppendedRecord, ProducerState};
+use crate::bytes::{ByteReader, put_bytes, put_timestamp_delta, put_varint};
+use crate::state::committed_offsets::{StoredOffset, split_offset_key};
+use crate::state::compacted_prefix::CompactedPrefix;
+use crate::state::instances::ReplicaInstance;
+use crate::state::producers::{ProducerState, RecentAppend};
 use crate::state::{Register, State};
 
-const COMMIT: u8 = 1;
+const COMMITTED_OFFSET: u8 = 1;
 const REGISTER: u8 = 2;
 const PRODUCER: u8 = 3;
 const INSTANCE: u8 = 4;
-const COPIES: u8 = 5;
+const COMPACTED_PREFIX: u8 = 5;
 
-pub(crate) fn put_commit(key: &[u8], commit: &Commit, base_time_ms: u64, out: &mut Vec<u8>) {
-    out.push(COMMIT);
+pub(crate) fn put_committed_offset(
+    key: &[u8],
+    stored_offset: &StoredOffset,
+    base_time_ms: u64,
+    out: &mut Vec<u8>,
+) {
+    out.push(COMMITTED_OFFSET);
     put_bytes(key, out);
-    put_varint(commit.offset, out);
-    put_bytes(&commit.metadata, out);
-    put_difference(base_time_ms, commit.time_ms, out);
+    put_varint(stored_offset.offset, out);
+    put_bytes(&stored_offset.metadata, out);
+    put_timestamp_delta(base_time_ms, stored_offset.time_ms, out);
 }
 
 pub(crate) fn put_register(name: &str, register: &Register, out: &mut Vec<u8>) {
@@ -44,60 +50,64 @@ pub(crate) fn put_register(name: &str, register: &Register, out: &mut Vec<u8>) {
 }
 
 pub(crate) fn put_producer(
-    (log, id): (u64, u64),
+    (log_id, producer_id): (u64, u64),
     producer: &ProducerState,
     base_time_ms: u64,
     out: &mut Vec<u8>,
 ) {
     out.push(PRODUCER);
-    put_varint(log, out);
-    put_varint(id, out);
+    put_varint(log_id, out);
+    put_varint(producer_id, out);
     put_varint(producer.epoch.into(), out);
-    put_difference(base_time_ms, producer.time_ms, out);
-    put_varint(producer.last().len() as u64, out);
-    for appended in producer.last() {
-        put_varint(appended.first_sequence.into(), out);
-        put_varint(appended.count.into(), out);
-        put_varint(appended.offset, out);
+    put_timestamp_delta(base_time_ms, producer.time_ms, out);
+    put_varint(producer.recent_appends().len() as u64, out);
+    for append in producer.recent_appends() {
+        put_varint(append.first_sequence.into(), out);
+        put_varint(append.count.into(), out);
+        put_varint(append.offset, out);
     }
 }
 
-pub(crate) fn put_instance(instance: &Instance, out: &mut Vec<u8>) {
-    let Instance { id, last_batch, last_object, first_object } = *instance;
+pub(crate) fn put_instance(instance: &ReplicaInstance, out: &mut Vec<u8>) {
+    let ReplicaInstance { id, last_commit_group, last_object, first_object } = *instance;
     out.push(INSTANCE);
-    for number in [id, last_batch, last_object, first_object] {
+    for number in [id, last_commit_group, last_object, first_object] {
         put_varint(number, out);
     }
 }
 
-pub(crate) fn put_copies(log: u64, copies: &Copies, out: &mut Vec<u8>) {
-    out.push(COPIES);
-    put_varint(log, out);
-    put_bytes(copies.key.as_bytes(), out);
-    put_bytes(&copies.note, out);
+pub(crate) fn put_compacted_prefix(log_id: u64, prefix: &CompactedPrefix, out: &mut Vec<u8>) {
+    out.push(COMPACTED_PREFIX);
+    put_varint(log_id, out);
+    put_bytes(prefix.log_name.as_bytes(), out);
+    put_bytes(&prefix.checkpoint, out);
 }
 
-/// Restores all items of a block. None if it holds anything else.
+/// Restores all items of a state block. Returns `None` if the block is malformed.
 pub(crate) fn restore_items(items: &[u8], base_time_ms: u64, state: &mut State) -> Option<()> {
     let mut reader = ByteReader(items);
     while let Some(kind) = reader.byte() {
         match kind {
-            COMMIT => restore_commit(&mut reader, base_time_ms, state)?,
+            COMMITTED_OFFSET => restore_committed_offset(&mut reader, base_time_ms, state)?,
             REGISTER => {
-                let name = reader.text()?;
-                let (version, value) = (reader.varint()?, reader.bytes()?);
+                let name = reader.string()?;
+                let (version, value) = (reader.varint()?, reader.length_prefixed_bytes()?);
                 state.registers.insert(name.into(), Register { version, value: value.into() });
             }
             PRODUCER => restore_producer(&mut reader, base_time_ms, state)?,
-            INSTANCE => state.instances.restore(Instance {
+            INSTANCE => state.instances.restore(ReplicaInstance {
                 id: reader.varint()?,
-                last_batch: reader.varint()?,
+                last_commit_group: reader.varint()?,
                 last_object: reader.varint()?,
                 first_object: reader.varint()?,
             }),
-            COPIES => {
-                let (log, key, note) = (reader.varint()?, reader.text()?, reader.bytes()?);
-                state.copies.insert(log, Copies { key: key.into(), note: note.into() });
+            COMPACTED_PREFIX => {
+                let (log_id, log_name, checkpoint) =
+                    (reader.varint()?, reader.string()?, reader.length_prefixed_bytes()?);
+                state.compacted_prefixes.insert(
+                    log_id,
+                    CompactedPrefix { log_name: log_name.into(), checkpoint: checkpoint.into() },
+                );
             }
             TRANSACTION => restore_transaction(&mut reader, base_time_ms, state)?,
             _ => return None,
@@ -106,14 +116,18 @@ pub(crate) fn restore_items(items: &[u8], base_time_ms: u64, state: &mut State) 
     Some(())
 }
 
-fn restore_commit(reader: &mut ByteReader<'_>, base_time_ms: u64, state: &mut State) -> Option<()> {
-    let key = reader.bytes().filter(|key| split_commit_key(key).is_some())?;
-    let commit = Commit {
+fn restore_committed_offset(
+    reader: &mut ByteReader<'_>,
+    base_time_ms: u64,
+    state: &mut State,
+) -> Option<()> {
+    let key = reader.length_prefixed_bytes().filter(|key| split_offset_key(key).is_some())?;
+    let stored_offset = StoredOffset {
         offset: reader.varint()?,
-        metadata: reader.bytes()?.into(),
-        time_ms: reader.difference(base_time_ms)?,
+        metadata: reader.length_prefixed_bytes()?.into(),
+        time_ms: reader.timestamp_from_delta(base_time_ms)?,
     };
-    state.commits.insert(key.into(), commit);
+    state.committed_offsets.insert(key.into(), stored_offset);
     Some(())
 }
 
@@ -124,16 +138,16 @@ fn restore_producer(
 ) -> Option<()> {
     let key = (reader.varint()?, reader.varint()?);
     let epoch = u16::try_from(reader.varint()?).ok()?;
-    let (time_ms, count) = (reader.difference(base_time_ms)?, reader.varint()?);
-    let mut last = Vec::new();
+    let (time_ms, count) = (reader.timestamp_from_delta(base_time_ms)?, reader.varint()?);
+    let mut recent = Vec::new();
     for _ in 0..count {
-        last.push(AppendedRecord {
+        recent.push(RecentAppend {
             first_sequence: reader.varint32()?,
             count: reader.varint32()?,
             offset: reader.varint()?,
         });
     }
-    state.producers.insert(key, ProducerState::restored(epoch, time_ms, &last)?);
+    state.producers.insert(key, ProducerState::restore(epoch, time_ms, &recent)?);
     Some(())
 }
 
@@ -142,21 +156,22 @@ mod tests {
     use super::*;
     use crate::command::ProducerEpoch;
     use crate::sorted::transaction_item::put_transaction;
-    use crate::state::commits::commit_key;
+    use crate::state::committed_offsets::offset_key;
     use crate::state::transactions::Transaction;
 
     #[test]
-    fn what_is_written_is_restored_and_nothing_else() {
-        let commit = Commit { offset: 5, metadata: b"m"[..].into(), time_ms: 90 };
+    fn state_items_round_trip_and_trailing_bytes_are_rejected() {
+        let stored_offset = StoredOffset { offset: 5, metadata: b"m"[..].into(), time_ms: 90 };
         let register = Register { version: 7, value: b"v"[..].into() };
-        let appended = AppendedRecord { first_sequence: 3, count: 2, offset: 11 };
-        let producer = ProducerState::restored(1, 120, &[appended, appended]).unwrap();
+        let append = RecentAppend { first_sequence: 3, count: 2, offset: 11 };
+        let producer = ProducerState::restore(1, 120, &[append, append]).unwrap();
         let mut items = Vec::new();
-        put_commit(&commit_key("g", "k"), &commit, 100, &mut items);
+        put_committed_offset(&offset_key("g", "k"), &stored_offset, 100, &mut items);
         put_register("r", &register, &mut items);
         put_producer((4, 9), &producer, 100, &mut items);
-        let copies = Copies { key: "k\0copies/1".into(), note: b"n"[..].into() };
-        put_copies(4, &copies, &mut items);
+        let prefix =
+            CompactedPrefix { log_name: "k\0copies/1".into(), checkpoint: b"n"[..].into() };
+        put_compacted_prefix(4, &prefix, &mut items);
         let epoch = ProducerEpoch { id: 9, epoch: 3 };
         let transaction = Transaction {
             producer: epoch,
@@ -164,20 +179,20 @@ mod tests {
             timeout_ms: 60_000,
             number: 4,
             was_committed: Some(true),
-            changed_ms: 99,
-            begun_ms: Some(101),
-            joined: [(true, "g".into()), (false, "k".into())].into(),
+            updated_at_ms: 99,
+            started_at_ms: Some(101),
+            participants: [(true, "g".into()), (false, "k".into())].into(),
             logs: [(3, (4, 5))].into(),
-            staged: [(commit_key("g", "k").into(), (8, commit.clone()))].into(),
+            staged: [(offset_key("g", "k").into(), (8, stored_offset.clone()))].into(),
         };
         put_transaction("t", &transaction, 100, &mut items);
 
         let mut state = State::default();
         restore_items(&items, 100, &mut state).unwrap();
-        assert_eq!(state.commits.get(&*commit_key("g", "k")), Some(&commit));
+        assert_eq!(state.committed_offsets.get(&*offset_key("g", "k")), Some(&stored_offset));
         assert_eq!(state.registers.get("r"), Some(&register));
         assert_eq!(state.producers.get(&(4, 9)), Some(&producer));
-        assert_eq!(state.copies.get(&4), Some(&copies));
+        assert_eq!(state.compacted_prefixes.get(&4), Some(&prefix));
         assert_eq!(state.transactions.get("t"), Some(&transaction));
 
         items.push(4);

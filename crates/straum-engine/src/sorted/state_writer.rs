@@ -1,111 +1,130 @@
-//! Writes a frozen state to a sorted segment, a piece at a time, so that nobody has to wait for all of it.
+//! Writes a frozen state to a sorted segment. It works incrementally, so that it never blocks the
+//! caller for long.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
-use super::format::Trailer;
-use super::state_items::{put_commit, put_copies, put_instance, put_producer, put_register};
+use super::format::SortedTrailer;
+use super::state_items::{
+    put_committed_offset, put_compacted_prefix, put_instance, put_producer, put_register,
+};
 use super::transaction_item::put_transaction;
 use super::writer::{SegmentTotals, SegmentWriter};
 use crate::offset::Position;
 use crate::state::State;
 use crate::state::log::{ClosedChunk, LogId};
 
-/// The cost of looking at a log or an item, in bytes of work: a slice of many small ones takes as long as one of few
-/// large ones.
-pub(crate) const LOOK_BYTES: usize = 64;
+/// The fixed cost of visiting a log or an item, in bytes of work. It makes a slice of many small
+/// items take as long as a slice of a few large ones.
+pub(crate) const VISIT_COST_BYTES: usize = 64;
 
-/// A frozen state that is being written.
+/// An incremental writer of a frozen state.
 #[derive(Debug)]
 pub(crate) struct StateWriter {
     totals: SegmentTotals,
-    next: NextPiece,
-    /// The chunks of the current log that are still to be written.
+    cursor: WriteCursor,
+    /// The chunks of the current log that remain to be written.
     chunks: VecDeque<ClosedChunk>,
-    /// The producers that are written. None for all.
+    /// The producers to write, or `None` to write all of them.
     pub(crate) producers: Option<BTreeSet<(LogId, u64)>>,
 }
 
-/// The next piece. The pieces are written in this order.
+/// The writer's progress. Sections are written in this order.
 #[derive(Clone, Debug)]
-enum NextPiece {
+enum WriteCursor {
     /// The log in this slot.
     Logs(u32),
-    /// The committed offset behind this key, or the first one.
-    Commits(Option<Box<[u8]>>),
+    /// The committed offsets after this key, or from the start.
+    CommittedOffsets(Option<Box<[u8]>>),
     Registers(Option<Box<str>>),
     Producers(Option<(u64, u64)>),
-    /// The copies of the log behind this id, or of the first one.
-    Copies(Option<u64>),
+    /// The compacted prefixes after this log id, or from the start.
+    CompactedPrefixes(Option<u64>),
     Transactions(Option<Box<str>>),
     End,
 }
 
 impl StateWriter {
-    /// Begins to write a state that was frozen a moment ago. `end_position` is the position after the last entry that
-    /// was applied.
-    #[expect(clippy::cast_possible_truncation, reason = "4 G slots do not fit into memory")]
-    pub(crate) fn of(state: &State, end_position: Position) -> Self {
+    /// Creates a writer for a state that has just been frozen. `end_position` is the position after
+    /// the last applied entry.
+    #[expect(clippy::cast_possible_truncation, reason = "2^32 slots do not fit in memory")]
+    pub(crate) fn new(state: &State, end_position: Position) -> Self {
         let totals = SegmentTotals {
             end_position,
             newest_time_ms: state.time_ms,
             next_log_id: state.logs.next_id,
             last_version: state.last_version,
-            slots: state.logs.slots() as u32,
+            slot_count: state.logs.slot_count() as u32,
         };
-        Self { totals, next: NextPiece::Logs(0), chunks: VecDeque::new(), producers: None }
+        Self { totals, cursor: WriteCursor::Logs(0), chunks: VecDeque::new(), producers: None }
     }
 
-    /// Writes a log, a chunk or a block of items. At the end, writes the trailer and returns it.
-    pub(crate) fn put_next<T>(
+    /// Writes one log, chunk or block of items. At the end, writes the trailer and returns it.
+    pub(crate) fn write_next<T>(
         &mut self,
         state: &State,
         writer: &mut SegmentWriter<T>,
-    ) -> Option<Trailer> {
-        self.next = match &self.next {
-            NextPiece::Logs(slot) => self.put_log(*slot, state, writer),
-            NextPiece::Commits(after) => {
-                let commits = state.commits.snapshot(after.as_ref());
-                let last = put_block(writer, commits, |key, commit, base_time_ms, out| {
-                    put_commit(key, commit, base_time_ms, out);
-                });
-                last.map_or(NextPiece::Registers(None), |last| NextPiece::Commits(Some(last)))
+    ) -> Option<SortedTrailer> {
+        self.cursor = match &self.cursor {
+            WriteCursor::Logs(slot) => self.write_log(*slot, state, writer),
+            WriteCursor::CommittedOffsets(after) => {
+                let committed_offsets = state.committed_offsets.iter_snapshot(after.as_ref());
+                let last = write_state_block(
+                    writer,
+                    committed_offsets,
+                    |key, stored_offset, base_time_ms, out| {
+                        put_committed_offset(key, stored_offset, base_time_ms, out);
+                    },
+                );
+                last.map_or(WriteCursor::Registers(None), |last| {
+                    WriteCursor::CommittedOffsets(Some(last))
+                })
             }
-            NextPiece::Registers(after) => {
-                let registers = state.registers.snapshot(after.as_ref());
-                let last = put_block(writer, registers, |name, register, _, out| {
+            WriteCursor::Registers(after) => {
+                let registers = state.registers.iter_snapshot(after.as_ref());
+                let last = write_state_block(writer, registers, |name, register, _, out| {
                     put_register(name, register, out);
                 });
-                last.map_or(NextPiece::Producers(None), |last| NextPiece::Registers(Some(last)))
+                last.map_or(WriteCursor::Producers(None), |last| WriteCursor::Registers(Some(last)))
             }
-            NextPiece::Producers(after) => {
+            WriteCursor::Producers(after) => {
                 let producers: &mut dyn Iterator<Item = _> = match &self.producers {
                     Some(keys) => &mut keys
                         .range((after.map_or(Unbounded, Excluded), Unbounded))
-                        .filter_map(|key| state.producers.in_snapshot(key)),
-                    None => &mut state.producers.snapshot(after.as_ref()),
+                        .filter_map(|key| state.producers.get_in_snapshot(key)),
+                    None => &mut state.producers.iter_snapshot(after.as_ref()),
                 };
-                let last = put_block(writer, producers, |key, producer, base_time_ms, out| {
-                    put_producer(*key, producer, base_time_ms, out);
-                });
-                last.map_or(NextPiece::Copies(None), |last| NextPiece::Producers(Some(last)))
-            }
-            NextPiece::Copies(after) => {
-                let copies = state.copies.snapshot(after.as_ref());
                 let last =
-                    put_block(writer, copies, |log, copies, _, out| put_copies(*log, copies, out));
-                last.map_or(NextPiece::Transactions(None), |last| NextPiece::Copies(Some(last)))
+                    write_state_block(writer, producers, |key, producer, base_time_ms, out| {
+                        put_producer(*key, producer, base_time_ms, out);
+                    });
+                last.map_or(WriteCursor::CompactedPrefixes(None), |last| {
+                    WriteCursor::Producers(Some(last))
+                })
             }
-            NextPiece::Transactions(after) => {
-                let transactions = state.transactions.snapshot(after.as_ref());
-                let last = put_block(writer, transactions, |id, transaction, base_time_ms, out| {
-                    put_transaction(id, transaction, base_time_ms, out);
+            WriteCursor::CompactedPrefixes(after) => {
+                let prefixes = state.compacted_prefixes.iter_snapshot(after.as_ref());
+                let last = write_state_block(writer, prefixes, |log_id, prefix, _, out| {
+                    put_compacted_prefix(*log_id, prefix, out);
                 });
-                last.map_or(NextPiece::End, |last| NextPiece::Transactions(Some(last)))
+                last.map_or(WriteCursor::Transactions(None), |last| {
+                    WriteCursor::CompactedPrefixes(Some(last))
+                })
             }
-            NextPiece::End => {
+            WriteCursor::Transactions(after) => {
+                let transactions = state.transactions.iter_snapshot(after.as_ref());
+                let last = write_state_block(
+                    writer,
+                    transactions,
+                    |id, transaction, base_time_ms, out| {
+                        put_transaction(id, transaction, base_time_ms, out);
+                    },
+                );
+                last.map_or(WriteCursor::End, |last| WriteCursor::Transactions(Some(last)))
+            }
+            WriteCursor::End => {
                 for instance in &state.instances.frozen {
-                    writer.push_item(|_, out| put_instance(instance, out));
+                    writer.push_state_item(|_, out| put_instance(instance, out));
                 }
                 return Some(writer.finish(self.totals));
             }
@@ -113,36 +132,42 @@ impl StateWriter {
         None
     }
 
-    fn put_log<T>(&mut self, slot: u32, state: &State, writer: &mut SegmentWriter<T>) -> NextPiece {
-        if slot == self.totals.slots {
-            writer.end_logs(slot);
-            return NextPiece::Commits(None);
+    fn write_log<T>(
+        &mut self,
+        slot: u32,
+        state: &State,
+        writer: &mut SegmentWriter<T>,
+    ) -> WriteCursor {
+        if slot == self.totals.slot_count {
+            writer.end_log_section(slot);
+            return WriteCursor::CommittedOffsets(None);
         }
         if let Some(chunk) = self.chunks.pop_front() {
-            writer.push_chunk(&chunk, chunk.wal_at);
-        } else if let Some((key, log)) = state.logs.at(slot)
+            writer.push_chunk(&chunk, chunk.wal_location);
+        } else if let Some((log_name, log)) = state.logs.get_by_slot(slot)
             && log.id < self.totals.next_log_id
         {
             let epoch = state.logs.epoch();
-            self.chunks = log.frozen(epoch).into();
-            let summary = log.summary(epoch);
+            self.chunks = log.frozen_chunks(epoch).into();
+            let summary = log.frozen_summary(epoch);
             let first = self.chunks.front().map(|chunk| chunk.first_offset());
-            let offsets = summary.next_offset - first.unwrap_or(summary.next_offset);
-            writer.begin_log(slot, key, summary, offsets);
+            let offset_count = summary.next_offset - first.unwrap_or(summary.next_offset);
+            writer.begin_log(slot, log_name, summary, offset_count);
             self.chunks.retain(|chunk| chunk.next_offset() > summary.start_offset);
-        } else if let Some((key, summary)) = state.logs.dropped(slot) {
-            writer.begin_log(slot, key, summary, 0);
+        } else if let Some((log_name, summary)) = state.logs.deleted_since_freeze(slot) {
+            writer.begin_log(slot, log_name, summary, 0);
         }
         if self.chunks.is_empty() {
             writer.end_log();
-            return NextPiece::Logs(slot + 1);
+            return WriteCursor::Logs(slot + 1);
         }
-        NextPiece::Logs(slot)
+        WriteCursor::Logs(slot)
     }
 }
 
-/// Writes items until a block is full. Returns the key of the last one; none if there is no more.
-fn put_block<'a, T, K: Clone + 'a, V: 'a>(
+/// Writes items until a block is full. Returns the key of the last item written, or `None` if there
+/// were no items.
+fn write_state_block<'a, T, K: Clone + 'a, V: 'a>(
     writer: &mut SegmentWriter<T>,
     items: impl Iterator<Item = (&'a K, &'a V)>,
     put: impl Fn(&K, &V, u64, &mut Vec<u8>),
@@ -150,7 +175,7 @@ fn put_block<'a, T, K: Clone + 'a, V: 'a>(
     let mut last = None;
     for (key, value) in items {
         last = Some(key);
-        if writer.push_item(|base_time_ms, out| put(key, value, base_time_ms, out)) {
+        if writer.push_state_item(|base_time_ms, out| put(key, value, base_time_ms, out)) {
             break;
         }
     }

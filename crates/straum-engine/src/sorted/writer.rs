@@ -1,40 +1,41 @@
-//! Writes a sorted segment a slice at a time, and reads it back before it counts.
+//! Writes a sorted segment one slice at a time, and verifies it by reading it back before it goes
+//! live.
 //!
-//! Logs come in the order of their slots, each with its chunks, then the items of the state section. They are written
-//! to the disk by [`SegmentWriter::flush`], so that nobody has to wait for all of it.
+//! Logs are written in slot order, each with its chunks, followed by the state items. Output is
+//! buffered until [`SegmentWriter::flush`], which lets the caller spread the I/O over time.
 
 use std::io;
 
 use super::format::{
-    BLOCK_SLOTS, ChunkRow, Header, LogRow, TRAILER_BYTES, Trailer, block_crc, put_chunk,
-    put_index_entry, put_row,
+    ChunkRow, LogRow, SLOTS_PER_BLOCK, SortedHeader, SortedTrailer, TRAILER_BYTES, block_crc,
+    put_chunk, put_index_entry, put_row,
 };
-use crate::chunk::{Chunk, WalPlace};
-use crate::files::names::{NEW_SUFFIX, sorted_name};
-use crate::files::{File, Files};
+use crate::chunk::{Chunk, WalLocation};
+use crate::files::names::{TEMP_SUFFIX, sorted_segment_name};
+use crate::files::{File, FileSystem};
 use crate::state::log::LogSummary;
 
 const STATE_BLOCK_BYTES: usize = 32 * 1024;
 
-/// The size of a read when a file is read back, in bytes: small enough to stay in the processor's cache until it is
-/// checked.
-const READ_BYTES: usize = 64 * 1024;
+/// The read size for verification. It is small enough that the data stays in the CPU cache until it
+/// is checksummed.
+const VERIFY_READ_BYTES: usize = 64 * 1024;
 
-/// A sorted segment that is being written, to a file or to memory.
+/// A writer of a sorted segment, to a file or to memory.
 #[derive(Debug)]
 pub(crate) struct SegmentWriter<T> {
     file: T,
-    header: Header,
+    header: SortedHeader,
     pub(crate) generation: u32,
-    /// The size of the part that was written to the file, and its checksum.
+    /// The number of bytes written to the file so far. `body_crc` covers them.
     written_bytes: u64,
     body_crc: crc32fast::Hasher,
     buffer: Vec<u8>,
     log: Option<OpenLog>,
-    block: OpenBlock,
+    block: OpenRowBlock,
     index: Vec<u8>,
-    records_bytes: u64,
-    state_at: Option<u64>,
+    payload_section_bytes: u64,
+    state_pos: Option<u64>,
     state_block: Vec<u8>,
 }
 
@@ -42,111 +43,130 @@ pub(crate) struct SegmentWriter<T> {
 #[derive(Debug)]
 struct OpenLog {
     slot: u32,
-    key: Box<str>,
+    name: Box<str>,
     summary: LogSummary,
-    offsets: u64,
-    start_at: u64,
-    chunks: u32,
-    kept_bytes: u64,
+    offset_count: u64,
+    start_pos: u64,
+    chunk_count: u32,
+    retained_wal_bytes: u64,
     max_time_ms: u64,
     chunk_rows: Vec<u8>,
 }
 
 /// The rows of the current block.
 #[derive(Debug, Default)]
-struct OpenBlock {
+struct OpenRowBlock {
     number: u32,
     rows: Vec<u8>,
     /// The slot and the id of the last row.
     previous: Option<(u32, u64)>,
 }
 
-/// The numbers of a whole segment that go into its trailer.
+/// The segment-wide values that go into the trailer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentTotals {
     pub(crate) end_position: u64,
     pub(crate) newest_time_ms: u64,
     pub(crate) next_log_id: u64,
     pub(crate) last_version: u64,
-    pub(crate) slots: u32,
+    pub(crate) slot_count: u32,
 }
 
 impl<T> SegmentWriter<T> {
-    fn to(file: T, header: Header, generation: u32) -> Self {
+    fn new(file: T, header: SortedHeader, generation: u32) -> Self {
         Self {
             file,
             header,
             generation,
             written_bytes: 0,
             body_crc: crc32fast::Hasher::new(),
-            buffer: header.write().to_vec(),
+            buffer: header.encode().to_vec(),
             log: None,
-            block: OpenBlock::default(),
+            block: OpenRowBlock::default(),
             index: Vec::new(),
-            records_bytes: 0,
-            state_at: None,
+            payload_section_bytes: 0,
+            state_pos: None,
             state_block: Vec::new(),
         }
     }
 
-    /// The size of the bytes that wait for [`flush`](Self::flush).
-    pub(crate) fn waiting_bytes(&self) -> usize {
+    /// Returns the number of buffered bytes awaiting [`flush`](Self::flush).
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 
-    fn at(&self) -> u64 {
+    fn current_pos(&self) -> u64 {
         self.written_bytes + self.buffer.len() as u64
     }
 
-    /// Begins the next log, whose chunks follow. `offsets` is the number of offsets that the entries of this segment
-    /// appended.
-    pub(crate) fn begin_log(&mut self, slot: u32, key: &str, summary: LogSummary, offsets: u64) {
-        self.end_blocks_before(slot / BLOCK_SLOTS);
+    /// Starts the next log, whose chunks follow. `offset_count` is the number of offsets that this
+    /// segment's entries appended to it.
+    pub(crate) fn begin_log(
+        &mut self,
+        slot: u32,
+        name: &str,
+        summary: LogSummary,
+        offset_count: u64,
+    ) {
+        self.end_blocks_before(slot / SLOTS_PER_BLOCK);
         debug_assert!(self.block.previous.is_none_or(|(last, _)| last < slot));
         self.log = Some(OpenLog {
             slot,
-            key: key.into(),
+            name: name.into(),
             summary,
-            offsets,
-            start_at: self.at(),
-            chunks: 0,
-            kept_bytes: 0,
+            offset_count,
+            start_pos: self.current_pos(),
+            chunk_count: 0,
+            retained_wal_bytes: 0,
             max_time_ms: 0,
             chunk_rows: Vec::new(),
         });
     }
 
-    /// Adds a chunk of the log. Its record stays in the write-ahead log, if it lies in a segment that is kept.
-    #[expect(clippy::cast_possible_truncation, reason = "a segment has at most 1 GiB of records")]
-    pub(crate) fn push_chunk(&mut self, chunk: &Chunk, wal_at: Option<WalPlace>) {
-        let kept_at = wal_at.filter(|_| self.header.kept_bytes > 0);
-        let at = self.at();
+    /// Adds a chunk to the current log. If its payload is in a retained WAL segment, only the
+    /// location is written.
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "a segment holds at most 1 GiB of payloads"
+    )]
+    pub(crate) fn push_chunk(&mut self, chunk: &Chunk, wal_location: Option<WalLocation>) {
+        let retained_location = wal_location.filter(|_| self.header.retained_wal_bytes > 0);
+        let pos = self.current_pos();
         let Some(log) = &mut self.log else { return };
         log.max_time_ms = log.max_time_ms.max(chunk.max_time_ms());
-        log.chunks += 1;
+        log.chunk_count += 1;
         ChunkRow {
             first_offset: chunk.first_offset(),
-            at: (at - log.start_at) as u32,
+            pos: (pos - log.start_pos) as u32,
             max_time_ms: log.max_time_ms,
         }
-        .put(&self.header, log.summary.id, &mut log.chunk_rows);
-        if kept_at.is_some() {
-            log.kept_bytes += u64::from(chunk.counts().bytes);
+        .encode(&self.header, log.summary.id, &mut log.chunk_rows);
+        if retained_location.is_some() {
+            log.retained_wal_bytes += u64::from(chunk.counts().bytes);
         }
-        put_chunk(chunk, kept_at, &self.header, log.summary.id, &mut self.buffer);
+        put_chunk(chunk, retained_location, &self.header, log.summary.id, &mut self.buffer);
     }
 
     /// Ends the current log, if there is one.
     pub(crate) fn end_log(&mut self) {
         let Some(log) = self.log.take() else { return };
-        if log.chunks > 1 {
+        if log.chunk_count > 1 {
             self.buffer.extend_from_slice(&log.chunk_rows);
         }
-        let records_bytes = self.at() - log.start_at;
-        let OpenLog { slot, key, summary, offsets, chunks, kept_bytes, .. } = log;
-        self.records_bytes += records_bytes + kept_bytes;
-        let row = LogRow { slot, key: &key, summary, offsets, records_bytes, chunks, kept_bytes };
-        let OpenBlock { rows, previous, .. } = &mut self.block;
+        let payload_section_bytes = self.current_pos() - log.start_pos;
+        let OpenLog { slot, name, summary, offset_count, chunk_count, retained_wal_bytes, .. } =
+            log;
+        self.payload_section_bytes += payload_section_bytes + retained_wal_bytes;
+        let row = LogRow {
+            slot,
+            name: &name,
+            summary,
+            offset_count,
+            payload_section_bytes,
+            chunk_count,
+            retained_wal_bytes,
+        };
+        let OpenRowBlock { rows, previous, .. } = &mut self.block;
         put_row(&row, *previous, &self.header, rows);
         *previous = Some((slot, summary.id));
     }
@@ -158,8 +178,8 @@ impl<T> SegmentWriter<T> {
     }
 
     fn end_block(&mut self) {
-        let OpenBlock { number, rows, .. } = std::mem::take(&mut self.block);
-        let at = self.at();
+        let OpenRowBlock { number, rows, .. } = std::mem::take(&mut self.block);
+        let pos = self.current_pos();
         let crc = block_crc(&self.header, number, &rows);
         self.buffer.extend_from_slice(&crc.to_le_bytes());
         self.buffer.extend_from_slice(&rows);
@@ -167,18 +187,18 @@ impl<T> SegmentWriter<T> {
             clippy::cast_possible_truncation,
             reason = "64 rows of at most 64 KiB and 100 bytes"
         )]
-        put_index_entry(at, (self.at() - at) as u32, &mut self.index);
+        put_index_entry(pos, (self.current_pos() - pos) as u32, &mut self.index);
         self.block.number = number + 1;
     }
 
-    /// Ends the logs. `slots` is the number of all slots.
-    pub(crate) fn end_logs(&mut self, slots: u32) {
-        self.end_blocks_before(slots.div_ceil(BLOCK_SLOTS));
-        self.state_at = Some(self.at());
+    /// Ends the log section. `slot_count` includes free slots.
+    pub(crate) fn end_log_section(&mut self, slot_count: u32) {
+        self.end_blocks_before(slot_count.div_ceil(SLOTS_PER_BLOCK));
+        self.state_pos = Some(self.current_pos());
     }
 
-    /// Adds an item to the state section, which `put` appends. Returns whether a block is full.
-    pub(crate) fn push_item(&mut self, put: impl FnOnce(u64, &mut Vec<u8>)) -> bool {
+    /// Adds the item that `put` encodes to the state section. Returns whether that filled a block.
+    pub(crate) fn push_state_item(&mut self, put: impl FnOnce(u64, &mut Vec<u8>)) -> bool {
         put(self.header.base_time_ms, &mut self.state_block);
         let is_full = self.state_block.len() >= STATE_BLOCK_BYTES;
         if is_full {
@@ -190,43 +210,43 @@ impl<T> SegmentWriter<T> {
     #[expect(clippy::cast_possible_truncation, reason = "32 KiB and an item of at most 1 MiB")]
     fn end_state_block(&mut self) {
         let items = std::mem::take(&mut self.state_block);
-        let crc = self.header.identity.checksum(&[self.header.first_position], &items);
+        let crc = self.header.journal_id.checksum(&[self.header.first_position], &items);
         self.buffer.extend_from_slice(&(items.len() as u32).to_le_bytes());
         self.buffer.extend_from_slice(&crc.to_le_bytes());
         self.buffer.extend_from_slice(&items);
     }
 
-    pub(crate) fn finish(&mut self, totals: SegmentTotals) -> Trailer {
+    pub(crate) fn finish(&mut self, totals: SegmentTotals) -> SortedTrailer {
         if !self.state_block.is_empty() {
             self.end_state_block();
         }
-        let index_at = self.at();
+        let index_pos = self.current_pos();
         self.buffer.append(&mut self.index);
         let mut body_crc = self.body_crc.clone();
         body_crc.update(&self.buffer);
-        let SegmentTotals { end_position, newest_time_ms, next_log_id, last_version, slots } =
+        let SegmentTotals { end_position, newest_time_ms, next_log_id, last_version, slot_count } =
             totals;
-        let trailer = Trailer {
+        let trailer = SortedTrailer {
             end_position,
-            size_bytes: self.at() + TRAILER_BYTES as u64,
+            size_bytes: self.current_pos() + TRAILER_BYTES as u64,
             newest_time_ms,
-            state_at: self.state_at.unwrap_or(index_at),
-            index_at,
+            state_pos: self.state_pos.unwrap_or(index_pos),
+            index_pos,
             next_log_id,
             last_version,
-            records_bytes: self.records_bytes,
-            slots,
+            payload_section_bytes: self.payload_section_bytes,
+            slot_count,
             body_crc: body_crc.finalize(),
             generation: self.generation,
         };
-        self.buffer.extend_from_slice(&trailer.write(&self.header));
+        self.buffer.extend_from_slice(&trailer.encode(&self.header));
         trailer
     }
 }
 
 impl SegmentWriter<()> {
-    pub(crate) fn in_memory(header: Header, generation: u32) -> Self {
-        Self::to((), header, generation)
+    pub(crate) fn in_memory(header: SortedHeader, generation: u32) -> Self {
+        Self::new((), header, generation)
     }
 
     pub(crate) fn into_bytes(self) -> Vec<u8> {
@@ -234,99 +254,99 @@ impl SegmentWriter<()> {
     }
 
     /// Takes the bytes that were written since the last call.
-    pub(crate) fn take(&mut self) -> Vec<u8> {
+    pub(crate) fn take_buffered(&mut self) -> Vec<u8> {
         self.body_crc.update(&self.buffer);
-        self.written_bytes = self.at();
+        self.written_bytes = self.current_pos();
         std::mem::take(&mut self.buffer)
     }
 }
 
 impl<T: File> SegmentWriter<T> {
-    /// Begins a file, under the name of an unfinished one.
+    /// Creates the segment's file under a temporary name.
     ///
     /// # Errors
-    /// The errors of [`Files::create`].
-    pub(crate) fn begin<F: Files<File = T>>(
+    /// Same as [`FileSystem::create`].
+    pub(crate) fn create<F: FileSystem<File = T>>(
         files: &F,
-        header: Header,
+        header: SortedHeader,
         generation: u32,
     ) -> io::Result<Self> {
-        let name = new_name(&header, generation);
-        Ok(Self::to(files.create(&name, 0)?, header, generation))
+        let name = temp_name(&header, generation);
+        Ok(Self::new(files.create(&name, 0)?, header, generation))
     }
 
-    /// Writes the bytes that wait, which the system then brings to the disk. If there is no room for them, nothing has
-    /// changed.
+    /// Writes the buffered bytes and starts their writeback. Changes nothing if the disk is full.
     ///
     /// # Errors
-    /// Errors of the file system.
+    /// Returns any file system error.
     pub(crate) fn flush(&mut self) -> io::Result<usize> {
         let size_bytes = self.buffer.len();
-        self.file.extend(self.at())?;
+        self.file.extend(self.current_pos())?;
         let written = self.file.write_at(self.written_bytes, &self.buffer);
-        // No error here is a lack of room, since that was reserved.
-        written.and_then(|()| self.file.forget_cached()).map_err(io::Error::other)?;
+        // The space is preallocated, so hide the error kind: this is not a recoverable full disk.
+        written.and_then(|()| self.file.evict_from_cache()).map_err(io::Error::other)?;
         self.body_crc.update(&self.buffer);
-        self.written_bytes = self.at();
+        self.written_bytes = self.current_pos();
         self.buffer.clear();
         Ok(size_bytes)
     }
 
-    /// Syncs the whole file, and begins to read it back.
+    /// Fsyncs the file and starts reading it back.
     ///
     /// # Errors
-    /// Errors of the file system.
-    pub(crate) fn check(self) -> io::Result<ReadBack<T>> {
+    /// Returns any file system error.
+    pub(crate) fn start_verification(self) -> io::Result<ReadBackVerifier<T>> {
         debug_assert!(self.buffer.is_empty());
-        // No error here is a lack of room, either.
-        self.file.sync().and_then(|()| self.file.forget_cached()).map_err(io::Error::other)?;
-        Ok(ReadBack {
+        // As in `flush`, an error here is not a recoverable full disk.
+        self.file.sync().and_then(|()| self.file.evict_from_cache()).map_err(io::Error::other)?;
+        Ok(ReadBackVerifier {
             file: self.file,
             size_bytes: self.written_bytes,
-            expected: self.body_crc.finalize(),
+            expected_crc: self.body_crc.finalize(),
             read_bytes: 0,
             crc: crc32fast::Hasher::new(),
-            buffer: vec![0; READ_BYTES].into(),
+            buffer: vec![0; VERIFY_READ_BYTES].into(),
         })
     }
 }
 
-/// The name of a file that is not finished.
-pub(crate) fn new_name(header: &Header, generation: u32) -> String {
-    format!("{}{NEW_SUFFIX}", sorted_name(header.first_position, generation))
+/// Returns the temporary name of an unfinished sorted segment.
+pub(crate) fn temp_name(header: &SortedHeader, generation: u32) -> String {
+    format!("{}{TEMP_SUFFIX}", sorted_segment_name(header.first_position, generation))
 }
 
-/// A whole file that is being read back, to see whether the disk has what was written.
+/// A verifier that reads a complete file back, to check that the disk holds what was written.
 #[derive(Debug)]
-pub(crate) struct ReadBack<T> {
+pub(crate) struct ReadBackVerifier<T> {
     file: T,
     size_bytes: u64,
-    expected: u32,
+    expected_crc: u32,
     read_bytes: u64,
     crc: crc32fast::Hasher,
     buffer: Box<[u8]>,
 }
 
-impl<T: File> ReadBack<T> {
-    /// Reads about `slice_bytes` more. Returns whether all was read, and is right.
+impl<T: File> ReadBackVerifier<T> {
+    /// Reads about `slice_bytes` more. Returns `true` once the whole file has been read and its
+    /// checksum matches.
     ///
     /// # Errors
-    /// Errors of the file system. [`io::ErrorKind::InvalidData`] if the bytes are not those that were written.
+    /// Returns [`io::ErrorKind::InvalidData`] on a checksum mismatch, or any file system error.
     #[expect(clippy::cast_possible_truncation, reason = "at most the buffer's size")]
-    pub(crate) fn read_slice(&mut self, slice_bytes: usize) -> io::Result<bool> {
+    pub(crate) fn verify_slice(&mut self, slice_bytes: usize) -> io::Result<bool> {
         let end = self.size_bytes.min(self.read_bytes + slice_bytes as u64);
         while self.read_bytes < end {
-            let most_bytes = (end - self.read_bytes).min(self.buffer.len() as u64) as usize;
-            let buffer = &mut self.buffer[..most_bytes];
+            let max_bytes = (end - self.read_bytes).min(self.buffer.len() as u64) as usize;
+            let buffer = &mut self.buffer[..max_bytes];
             self.file.read_at(self.read_bytes, buffer)?;
             self.crc.update(buffer);
-            self.read_bytes += most_bytes as u64;
+            self.read_bytes += max_bytes as u64;
         }
         if self.read_bytes < self.size_bytes {
             return Ok(false);
         }
-        if self.crc.clone().finalize() != self.expected {
-            let reason = "the disk does not hold what was written to it";
+        if self.crc.clone().finalize() != self.expected_crc {
+            let reason = "checksum mismatch when reading the segment back from disk";
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         Ok(true)

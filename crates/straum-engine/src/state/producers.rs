@@ -1,198 +1,215 @@
-//! The state of idempotent producers in a log, by which retries are recognised.
+//! Per-log state of idempotent producers, used to deduplicate retries.
 //!
-//! The rules are those of Kafka: KIP-98, "Idempotent producer guarantees", and the five batches that a producer may
-//! have in flight.
+//! The semantics follow Kafka: see KIP-98, "Idempotent producer guarantees". A producer may have up
+//! to five record batches in flight.
 
-use crate::command::bytes::SEQUENCES;
-use crate::command::{Outcome, Producer, ProducerEpoch};
+use crate::command::encoding::SEQUENCE_MODULUS;
+use crate::command::{Outcome, ProducerEpoch, ProducerSequence};
 use crate::offset::Offset;
 
-/// The number of a producer's records that are remembered: as many as it may have in flight.
-const REMEMBERED: usize = 5;
+/// The number of appends tracked per producer, which equals the number that it may have in flight.
+const TRACKED_APPENDS: usize = 5;
 
-/// The time without a record after which a producer is forgotten, in milliseconds: a day, as in Kafka.
-pub(crate) const EXPIRES_MS: u64 = 24 * 60 * 60 * 1_000;
+/// The idle time after which a producer expires: one day, as in Kafka.
+pub(crate) const PRODUCER_EXPIRATION_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// A producer that has appended to a log and is not forgotten.
+/// A producer that has appended to a log and is still tracked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogProducer {
-    /// The producer, in the epoch of its last record.
+    /// The producer id, and the epoch of its last append.
     pub producer: ProducerEpoch,
-    /// The sequence number of its last offset.
+    /// The sequence number of the last offset that it appended.
     pub last_sequence: u32,
-    /// The time of its last record, in milliseconds since 1970.
+    /// The time of its last append, in Unix milliseconds.
     pub time_ms: u64,
-    /// The first offset of its transaction that is open in the log. None if there is none.
-    pub open_from: Option<Offset>,
+    /// The first offset of its open transaction in this log, if any.
+    pub transaction_start_offset: Option<Offset>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProducerState {
     pub(crate) epoch: u16,
-    /// The time of its last record, in milliseconds since 1970.
+    /// The time of the last append, in Unix milliseconds.
     pub(crate) time_ms: u64,
-    /// The last records, the oldest first. Records that take no offset stand before them, if there are fewer.
-    last: [AppendedRecord; REMEMBERED],
+    /// The most recent appends, oldest first. Unused leading slots have a count of 0.
+    recent_appends: [RecentAppend; TRACKED_APPENDS],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct AppendedRecord {
+pub(crate) struct RecentAppend {
     pub(crate) first_sequence: u32,
     pub(crate) count: u32,
     pub(crate) offset: Offset,
 }
 
 impl ProducerState {
-    /// A producer that was stored. None if the number of records is impossible.
-    pub(crate) fn restored(epoch: u16, time_ms: u64, last: &[AppendedRecord]) -> Option<Self> {
+    /// Rebuilds a stored producer. Returns `None` if the number of appends is invalid.
+    pub(crate) fn restore(
+        epoch: u16,
+        time_ms: u64,
+        recent_appends: &[RecentAppend],
+    ) -> Option<Self> {
         let mut restored = Self { epoch, time_ms, ..Self::default() };
-        let missing = REMEMBERED.checked_sub(last.len())?;
-        restored.last[missing..].copy_from_slice(last);
-        (restored.newest().count > 0).then_some(restored)
+        let unused_count = TRACKED_APPENDS.checked_sub(recent_appends.len())?;
+        restored.recent_appends[unused_count..].copy_from_slice(recent_appends);
+        (restored.newest_append().count > 0).then_some(restored)
     }
 
-    /// The last records, the oldest first.
-    pub(crate) fn last(&self) -> impl ExactSizeIterator<Item = &AppendedRecord> {
-        let missing = self.last.iter().take_while(|record| record.count == 0).count();
-        self.last[missing..].iter()
+    /// Returns the most recent appends, oldest first.
+    pub(crate) fn recent_appends(&self) -> impl ExactSizeIterator<Item = &RecentAppend> {
+        let unused_count =
+            self.recent_appends.iter().take_while(|append| append.count == 0).count();
+        self.recent_appends[unused_count..].iter()
     }
 
-    fn newest(&self) -> &AppendedRecord {
-        &self.last[REMEMBERED - 1]
+    fn newest_append(&self) -> &RecentAppend {
+        &self.recent_appends[TRACKED_APPENDS - 1]
     }
 
     pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.time_ms) >= EXPIRES_MS
+        now_ms.saturating_sub(self.time_ms) >= PRODUCER_EXPIRATION_MS
     }
 
-    /// The outcome of a record that must not be appended; none if it may be. A new producer may begin with any
-    /// sequence number.
-    pub(crate) fn refuses(&self, producer: Producer, count: u32) -> Option<Outcome> {
-        let Producer { epoch, first_sequence, .. } = producer;
+    /// Validates a payload's epoch and sequence number. Returns the outcome if the payload must not
+    /// be appended, or `None` if it may be. A new epoch must start at sequence number 0.
+    pub(crate) fn check_sequence(&self, producer: ProducerSequence, count: u32) -> Option<Outcome> {
+        let ProducerSequence { epoch, first_sequence, .. } = producer;
         if epoch < self.epoch {
             return Some(Outcome::Fenced);
         }
         if epoch > self.epoch {
             return (first_sequence != 0).then_some(Outcome::OutOfOrder);
         }
-        let is_same =
-            |one: &&AppendedRecord| (one.first_sequence, one.count) == (first_sequence, count);
-        if let Some(before) = self.last.iter().find(is_same) {
-            return Some(Outcome::Duplicate(before.offset));
+        let is_same = |append: &&RecentAppend| {
+            (append.first_sequence, append.count) == (first_sequence, count)
+        };
+        if let Some(duplicate) = self.recent_appends.iter().find(is_same) {
+            return Some(Outcome::Duplicate(duplicate.offset));
         }
-        let expected = after(self.newest().first_sequence, self.newest().count);
+        let expected =
+            advance_sequence(self.newest_append().first_sequence, self.newest_append().count);
         (first_sequence != expected).then_some(Outcome::OutOfOrder)
     }
 
-    /// The sequence number of its last offset.
+    /// Returns the sequence number of the last offset appended.
     pub(crate) fn last_sequence(&self) -> u32 {
-        after(self.newest().first_sequence, self.newest().count.saturating_sub(1))
+        advance_sequence(
+            self.newest_append().first_sequence,
+            self.newest_append().count.saturating_sub(1),
+        )
     }
 
-    /// Notes a record that was appended.
-    pub(crate) fn note(&mut self, producer: Producer, count: u32, offset: Offset, time_ms: u64) {
+    /// Tracks a successful append.
+    pub(crate) fn track_append(
+        &mut self,
+        producer: ProducerSequence,
+        count: u32,
+        offset: Offset,
+        time_ms: u64,
+    ) {
         if producer.epoch != self.epoch {
-            self.last = Default::default();
+            self.recent_appends = Default::default();
         }
-        self.last.rotate_left(1);
+        self.recent_appends.rotate_left(1);
         let first_sequence = producer.first_sequence;
-        self.last[REMEMBERED - 1] = AppendedRecord { first_sequence, count, offset };
+        self.recent_appends[TRACKED_APPENDS - 1] = RecentAppend { first_sequence, count, offset };
         self.epoch = producer.epoch;
         self.time_ms = time_ms;
     }
 }
 
-/// The sequence number after `count` numbers.
-fn after(first_sequence: u32, count: u32) -> u32 {
-    (first_sequence.wrapping_add(count)) % SEQUENCES
+/// Returns the sequence number `count` after `first_sequence`, with wraparound.
+fn advance_sequence(first_sequence: u32, count: u32) -> u32 {
+    (first_sequence.wrapping_add(count)) % SEQUENCE_MODULUS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chunk::RecordLocation;
+    use crate::chunk::PayloadLocation;
     use crate::command::{Append, Command};
     use crate::state::State;
 
-    fn producer(epoch: u16, first_sequence: u32) -> Producer {
-        Producer { id: 1, epoch, first_sequence }
+    fn producer(epoch: u16, first_sequence: u32) -> ProducerSequence {
+        ProducerSequence { id: 1, epoch, first_sequence }
     }
 
-    /// A producer that has appended records of two offsets, with sequence numbers from `first_sequence` on.
-    fn known(first_sequence: u32, records: u32) -> ProducerState {
-        let mut known = ProducerState { epoch: 3, ..ProducerState::default() };
-        for n in 0..records {
-            let first_sequence = after(first_sequence, 2 * n);
-            known.note(producer(3, first_sequence), 2, u64::from(100 + n), 5);
+    /// Builds a producer that has appended payloads of two offsets each, starting at
+    /// `first_sequence`.
+    fn producer_with_appends(first_sequence: u32, payloads: u32) -> ProducerState {
+        let mut state = ProducerState { epoch: 3, ..ProducerState::default() };
+        for n in 0..payloads {
+            let first_sequence = advance_sequence(first_sequence, 2 * n);
+            state.track_append(producer(3, first_sequence), 2, u64::from(100 + n), 5);
         }
-        known
+        state
     }
 
     #[test]
-    fn a_retry_is_told_where_the_first_try_went_for_as_long_as_it_may_be_in_flight() {
-        let known = known(10, 7);
+    fn retry_within_in_flight_window_returns_original_offset() {
+        let state = producer_with_appends(10, 7);
         for n in 2..7 {
-            let refused = known.refuses(producer(3, 10 + 2 * n), 2);
-            assert_eq!(refused, Some(Outcome::Duplicate(u64::from(100 + n))));
+            let outcome = state.check_sequence(producer(3, 10 + 2 * n), 2);
+            assert_eq!(outcome, Some(Outcome::Duplicate(u64::from(100 + n))));
         }
         for (first_sequence, count) in [(10, 2), (12, 2), (22, 1), (22, 3), (23, 1)] {
-            let refused = known.refuses(producer(3, first_sequence), count);
-            assert_eq!(refused, Some(Outcome::OutOfOrder), "{first_sequence} {count}");
+            let outcome = state.check_sequence(producer(3, first_sequence), count);
+            assert_eq!(outcome, Some(Outcome::OutOfOrder), "{first_sequence} {count}");
         }
     }
 
     #[test]
-    fn what_follows_is_taken_and_a_gap_is_not() {
-        let known = known(10, 7);
-        assert_eq!(known.refuses(producer(3, 24), 1), None);
-        assert_eq!(known.refuses(producer(3, 25), 1), Some(Outcome::OutOfOrder));
+    fn next_sequence_is_accepted_and_gap_is_rejected() {
+        let state = producer_with_appends(10, 7);
+        assert_eq!(state.check_sequence(producer(3, 24), 1), None);
+        assert_eq!(state.check_sequence(producer(3, 25), 1), Some(Outcome::OutOfOrder));
     }
 
     #[test]
-    fn the_numbers_begin_anew_after_the_last_one() {
-        let known = known(SEQUENCES - 3, 2);
-        assert_eq!(known.refuses(producer(3, 1), 2), None);
-        let across = known.refuses(producer(3, SEQUENCES - 1), 2);
-        assert_eq!(across, Some(Outcome::Duplicate(101)));
+    fn sequence_numbers_wrap_around() {
+        let state = producer_with_appends(SEQUENCE_MODULUS - 3, 2);
+        assert_eq!(state.check_sequence(producer(3, 1), 2), None);
+        let wrapped_retry = state.check_sequence(producer(3, SEQUENCE_MODULUS - 1), 2);
+        assert_eq!(wrapped_retry, Some(Outcome::Duplicate(101)));
     }
 
     #[test]
-    fn a_later_life_begins_at_0_and_fences_the_earlier_ones() {
-        let mut known = known(0, 2);
-        assert_eq!(known.refuses(producer(4, 1), 1), Some(Outcome::OutOfOrder));
-        assert_eq!(known.refuses(producer(4, 0), 1), None);
-        known.note(producer(4, 0), 1, 200, 6);
-        assert_eq!(known.refuses(producer(3, 4), 1), Some(Outcome::Fenced));
-        assert_eq!(known.refuses(producer(4, 0), 1), Some(Outcome::Duplicate(200)));
-        assert_eq!(known.last().len(), 1);
+    fn new_epoch_starts_at_zero_and_fences_old_epoch() {
+        let mut state = producer_with_appends(0, 2);
+        assert_eq!(state.check_sequence(producer(4, 1), 1), Some(Outcome::OutOfOrder));
+        assert_eq!(state.check_sequence(producer(4, 0), 1), None);
+        state.track_append(producer(4, 0), 1, 200, 6);
+        assert_eq!(state.check_sequence(producer(3, 4), 1), Some(Outcome::Fenced));
+        assert_eq!(state.check_sequence(producer(4, 0), 1), Some(Outcome::Duplicate(200)));
+        assert_eq!(state.recent_appends().len(), 1);
     }
 
-    /// Java's producers are idempotent by default, and each start of one has a new id.
+    /// Java producers are idempotent by default, and get a new id on every start.
     #[test]
-    fn the_memory_of_old_producers_comes_back_when_a_segment_is_sorted() {
+    fn freeze_removes_expired_producers() {
         let mut state = State::default();
         for day in 0..3 {
-            state.set_time(day * EXPIRES_MS);
-            let producer = Some(Producer { id: day, epoch: 0, first_sequence: 0 });
-            let append = Append { producer, ..Append::record("k", b"v") };
-            state.apply(&Command::Append(append), RecordLocation::Memory);
+            state.set_time(day * PRODUCER_EXPIRATION_MS);
+            let producer = Some(ProducerSequence { id: day, epoch: 0, first_sequence: 0 });
+            let append = Append { producer, ..Append::new("k", b"v") };
+            state.apply(&Command::Append(append), PayloadLocation::Memory);
         }
         state.freeze();
-        assert_eq!(state.producers.count(), 1);
+        assert_eq!(state.producers.approx_len(), 1);
     }
 
     #[test]
-    fn each_producer_goes_with_the_first_segment_after_its_day_also_if_the_clock_went_back() {
+    fn producers_expire_after_one_day_even_if_clock_goes_backward() {
         let mut state = State::default();
-        let hours_and_left = [(100, 1), (110, 2), (124, 2), (134, 2), (50, 3), (74, 3)];
-        for (hour, left) in hours_and_left {
-            state.set_time(hour * EXPIRES_MS / 24);
-            let producer = Some(Producer { id: hour, epoch: 0, first_sequence: 0 });
-            let append = Append { producer, ..Append::record("k", b"v") };
-            state.apply(&Command::Append(append), RecordLocation::Memory);
+        let cases = [(100, 1), (110, 2), (124, 2), (134, 2), (50, 3), (74, 3)];
+        for (hour, remaining) in cases {
+            state.set_time(hour * PRODUCER_EXPIRATION_MS / 24);
+            let producer = Some(ProducerSequence { id: hour, epoch: 0, first_sequence: 0 });
+            let append = Append { producer, ..Append::new("k", b"v") };
+            state.apply(&Command::Append(append), PayloadLocation::Memory);
             state.freeze();
-            state.release_all();
-            assert_eq!(state.producers.count(), left, "at hour {hour}");
+            state.release_frozen();
+            assert_eq!(state.producers.approx_len(), remaining, "at hour {hour}");
         }
     }
 }

@@ -1,18 +1,18 @@
-//! A map with snapshots. Taking one needs one step and copies nothing. It is written out a piece at a time while the
-//! map goes on to change.
+//! An ordered map with O(1) snapshots that copy nothing. A snapshot can be written out
+//! incrementally while the map keeps changing.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
 
-/// A map, and its changes since the snapshot.
+/// A map that keeps changes in an overlay while a snapshot exists.
 #[derive(Debug)]
 pub(crate) struct SnapshotMap<K, V> {
-    /// The map. While there is a snapshot, this is the snapshot.
+    /// The map's contents. While a snapshot exists, this is the snapshot.
     base: BTreeMap<K, V>,
-    /// The changes since then. None for a key that was removed.
+    /// The changes since the snapshot. `None` marks a removed key.
     ///
-    /// Invariant: empty without a snapshot.
+    /// Invariant: empty unless a snapshot exists.
     changes: BTreeMap<K, Option<V>>,
     has_snapshot: bool,
 }
@@ -34,7 +34,8 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
         }
     }
 
-    /// A value that may be changed. While there is a snapshot, it is copied with the first change.
+    /// Returns a mutable reference to a value. While a snapshot exists, the first access copies the
+    /// value.
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -57,7 +58,7 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
         }
     }
 
-    /// Removes a key. Returns whether it was there.
+    /// Removes a key, and returns whether it was present.
     pub(crate) fn remove(&mut self, key: &K) -> bool {
         if !self.has_snapshot {
             return self.base.remove(key).is_some();
@@ -69,23 +70,24 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
         true
     }
 
-    /// Removes all entries whose value is not wanted. There must be no snapshot.
-    pub(crate) fn retain(&mut self, mut is_wanted: impl FnMut(&V) -> bool) {
-        assert!(!self.has_snapshot, "a snapshot stays as it is");
-        self.base.retain(|_, value| is_wanted(value));
+    /// Retains only the entries whose value satisfies `keep`. There must be no snapshot.
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&V) -> bool) {
+        assert!(!self.has_snapshot, "cannot retain while a snapshot exists");
+        self.base.retain(|_, value| keep(value));
     }
 
-    /// The approximate number of keys.
-    pub(crate) fn count(&self) -> u64 {
+    /// Returns the approximate number of keys.
+    pub(crate) fn approx_len(&self) -> u64 {
         (self.base.len() + self.changes.len()) as u64
     }
 
-    /// All entries from a key on, in order.
-    pub(crate) fn from(&self, first: K) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
+    /// Returns all entries from key `first` on, in order.
+    pub(crate) fn iter_from(&self, first: K) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
         self.range(first..)
     }
 
-    /// The entries in a range, in order. Keys that were removed since the snapshot cost time only inside the range.
+    /// Returns the entries in a range, in order. Keys removed since the snapshot cost time only if
+    /// they are within the range.
     pub(crate) fn range<R: RangeBounds<K> + Clone>(
         &self,
         range: R,
@@ -113,26 +115,27 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
         self.has_snapshot
     }
 
-    /// Takes a snapshot. There may be only one.
+    /// Takes a snapshot. At most one may exist at a time.
     pub(crate) fn take_snapshot(&mut self) {
-        assert!(!self.has_snapshot, "there is a snapshot already");
+        assert!(!self.has_snapshot, "a snapshot already exists");
         self.has_snapshot = true;
     }
 
-    /// The entries of the snapshot behind a key, in order. All of them, if there is no key.
-    pub(crate) fn snapshot(&self, after: Option<&K>) -> impl Iterator<Item = (&K, &V)> {
+    /// Returns the snapshot's entries after key `after`, or all of them, in order.
+    pub(crate) fn iter_snapshot(&self, after: Option<&K>) -> impl Iterator<Item = (&K, &V)> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.base.range((start, Bound::Unbounded))
     }
 
-    /// An entry of the snapshot.
-    pub(crate) fn in_snapshot(&self, key: &K) -> Option<(&K, &V)> {
+    /// Looks up an entry in the snapshot.
+    pub(crate) fn get_in_snapshot(&self, key: &K) -> Option<(&K, &V)> {
         self.base.get_key_value(key)
     }
 
-    /// Releases the snapshot, about `most_changes` at a time. Returns whether it is gone.
-    pub(crate) fn release_snapshot(&mut self, most_changes: usize) -> bool {
-        for _ in 0..most_changes {
+    /// Releases the snapshot, merging up to `max_changes` changes per call. Returns `true` once it
+    /// is fully released.
+    pub(crate) fn release_snapshot(&mut self, max_changes: usize) -> bool {
+        for _ in 0..max_changes {
             let Some((key, value)) = self.changes.pop_first() else { break };
             match value {
                 Some(value) => _ = self.base.insert(key, value),
@@ -151,62 +154,62 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum MapOp {
         Insert(u8, u8),
         Remove(u8),
-        Change(u8, u8),
-        Take,
-        Release(usize),
+        Update(u8, u8),
+        TakeSnapshot,
+        ReleaseSnapshot(usize),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn map_op_strategy() -> impl Strategy<Value = MapOp> {
         prop_oneof![
-            6 => (0..20_u8, any::<u8>()).prop_map(|(key, value)| Step::Insert(key, value)),
-            2 => (0..20_u8, any::<u8>()).prop_map(|(key, value)| Step::Change(key, value)),
-            3 => (0..20_u8).prop_map(Step::Remove),
-            1 => Just(Step::Take),
-            1 => (0..5_usize).prop_map(Step::Release),
+            6 => (0..20_u8, any::<u8>()).prop_map(|(key, value)| MapOp::Insert(key, value)),
+            2 => (0..20_u8, any::<u8>()).prop_map(|(key, value)| MapOp::Update(key, value)),
+            3 => (0..20_u8).prop_map(MapOp::Remove),
+            1 => Just(MapOp::TakeSnapshot),
+            1 => (0..5_usize).prop_map(MapOp::ReleaseSnapshot),
         ]
     }
 
     proptest! {
-        /// Compares with a plain map, and with a copy of it while there is a snapshot. A snapshot that is being
-        /// released is not read.
+        /// Compares the map with a `BTreeMap` model, and the snapshot with a clone of that model. A
+        /// partially released snapshot is not read.
         #[test]
-        fn it_is_a_map_and_the_snapshot_stays_as_it_was(steps in proptest::collection::vec(step(), 0..200)) {
+        fn matches_model_and_snapshot_is_immutable(ops in proptest::collection::vec(map_op_strategy(), 0..200)) {
             let mut map = SnapshotMap::default();
             let mut model = BTreeMap::new();
-            let mut copy: Option<BTreeMap<u8, u8>> = None;
-            for step in steps {
-                match step {
-                    Step::Insert(key, value) => {
+            let mut snapshot: Option<BTreeMap<u8, u8>> = None;
+            for op in ops {
+                match op {
+                    MapOp::Insert(key, value) => {
                         map.insert(key, value);
                         model.insert(key, value);
                     }
-                    Step::Remove(key) => prop_assert_eq!(map.remove(&key), model.remove(&key).is_some()),
-                    Step::Change(key, value) => {
-                        let (changed, right) = (map.get_mut(&key), model.get_mut(&key));
-                        prop_assert_eq!(changed.is_some(), right.is_some());
-                        changed.into_iter().chain(right).for_each(|old| *old = value);
+                    MapOp::Remove(key) => prop_assert_eq!(map.remove(&key), model.remove(&key).is_some()),
+                    MapOp::Update(key, value) => {
+                        let (changed, expected) = (map.get_mut(&key), model.get_mut(&key));
+                        prop_assert_eq!(changed.is_some(), expected.is_some());
+                        changed.into_iter().chain(expected).for_each(|old| *old = value);
                     }
-                    Step::Take if !map.has_snapshot => {
+                    MapOp::TakeSnapshot if !map.has_snapshot => {
                         map.take_snapshot();
-                        copy = Some(model.clone());
+                        snapshot = Some(model.clone());
                     }
-                    Step::Take => {}
-                    Step::Release(most) => {
-                        copy = None;
-                        map.release_snapshot(most);
+                    MapOp::TakeSnapshot => {}
+                    MapOp::ReleaseSnapshot(max_changes) => {
+                        snapshot = None;
+                        map.release_snapshot(max_changes);
                     }
                 }
-                let all: Vec<_> = map.from(0).map(|(key, value)| (*key, *value)).collect();
+                let all: Vec<_> = map.iter_from(0).map(|(key, value)| (*key, *value)).collect();
                 prop_assert_eq!(all, model.clone().into_iter().collect::<Vec<_>>());
-                let from_7: Vec<_> = map.from(7).map(|(key, _)| *key).collect();
+                let from_7: Vec<_> = map.iter_from(7).map(|(key, _)| *key).collect();
                 prop_assert_eq!(from_7, model.range(7..).map(|(key, _)| *key).collect::<Vec<_>>());
                 prop_assert!((0..20).all(|key| map.get(&key) == model.get(&key)));
-                if let Some(copy) = &copy {
-                    let behind: Vec<_> = map.snapshot(Some(&3)).map(|(key, value)| (*key, *value)).collect();
-                    prop_assert_eq!(behind, copy.range(4..).map(|(key, value)| (*key, *value)).collect::<Vec<_>>());
+                if let Some(snapshot) = &snapshot {
+                    let after_3: Vec<_> = map.iter_snapshot(Some(&3)).map(|(key, value)| (*key, *value)).collect();
+                    prop_assert_eq!(after_3, snapshot.range(4..).map(|(key, value)| (*key, *value)).collect::<Vec<_>>());
                 }
             }
         }

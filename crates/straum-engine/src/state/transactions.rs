@@ -1,5 +1,6 @@
-//! Transactions. The state knows the last transaction of each transactional id, and one command ends it everywhere at once. The
-//! rules are those of Kafka 4.4: KIP-98, KIP-360 and KIP-588, and KIP-890 for producers that get a new epoch with each transaction.
+//! Transactions. The state holds the latest transaction of each transactional id, and a single
+//! command ends it atomically in all of its logs. The semantics follow Kafka 4.4: KIP-98, KIP-360
+//! and KIP-588, and KIP-890 for producers that get a new epoch with each transaction.
 
 #[cfg(test)]
 mod tests;
@@ -9,94 +10,102 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use super::State;
-use super::commits::{Commit, commit_key};
+use super::committed_offsets::{StoredOffset, offset_key};
 use super::log::LogId;
 use crate::bytes::put_varint;
-use crate::chunk::RecordLocation;
+use crate::chunk::PayloadLocation;
 use crate::command::{
-    ABORTED, Append, Outcome, ProducerEpoch, RegisterVersion, TransactionEnd, TransactionPart,
-    TransactionalProducer,
+    ABORTED_INDEX_SUFFIX, Append, Outcome, ProducerEpoch, RegisterVersion, TransactionEnd,
+    TransactionParticipant, TransactionalProducer,
 };
 use crate::offset::Offset;
 
-/// The last epoch of a producer. After it comes another producer.
-const LAST_EPOCH: u16 = 32_766;
+/// The highest producer epoch. Bumping it assigns a new producer id.
+const MAX_EPOCH: u16 = 32_766;
 
-/// The time without a change after which a transactional id is forgotten, in milliseconds: 7 days, as in Kafka.
-pub(crate) const EXPIRES_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+/// The idle time after which a transactional id expires: 7 days, as in Kafka.
+pub(crate) const TRANSACTIONAL_ID_EXPIRATION_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
-/// The last transaction of a transactional id, which may be open.
+/// The latest transaction of a transactional id. It may be open or ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Transaction {
-    /// The producer that may write now.
+    /// The producer that is currently allowed to write.
     pub(crate) producer: ProducerEpoch,
-    /// The producer before it, if that may ask again, since it missed the response that told of the new one.
+    /// The previous producer, if it may still retry because it missed the response with the new
+    /// epoch.
     pub(crate) previous: Option<ProducerEpoch>,
-    /// The time after which the broker aborts it, in milliseconds.
+    /// The timeout after which the broker aborts the transaction.
     pub(crate) timeout_ms: u32,
-    /// The number of the transaction that is open, or comes next. Never 0.
+    /// The number of the open transaction, or of the next one if none is open. Never 0.
     pub(crate) number: u64,
-    /// Whether the transaction before it was committed. None if there was none since the producer began.
+    /// Whether the previous transaction committed, or `None` if there has been none since the
+    /// producer was initialized.
     pub(crate) was_committed: Option<bool>,
-    pub(crate) changed_ms: u64,
-    /// The time at which it began, in milliseconds since 1970. None if none is open.
-    pub(crate) begun_ms: Option<u64>,
-    /// The logs and groups that its producer has announced. Producers whose epoch says which transaction is meant announce none.
-    pub(crate) joined: BTreeSet<(bool, Box<str>)>,
-    /// The logs with records of it, by slot: the log's id, and the offset of the first one.
+    pub(crate) updated_at_ms: u64,
+    /// The start time of the open transaction in Unix milliseconds, or `None` if none is open.
+    pub(crate) started_at_ms: Option<u64>,
+    /// The logs and groups that the producer has explicitly added. Producers that get a new epoch
+    /// with each transaction add none.
+    pub(crate) participants: BTreeSet<(bool, Box<str>)>,
+    /// The logs that the transaction has written to, by slot: the log id and the transaction's
+    /// first offset.
     pub(crate) logs: BTreeMap<u32, (LogId, Offset)>,
-    /// The offsets that are committed with it, by the keys of [`commit_key`]. The version says which of several was staged last.
-    pub(crate) staged: BTreeMap<Box<[u8]>, (RegisterVersion, Commit)>,
+    /// The offsets to commit with the transaction, keyed by [`offset_key`]. The version orders
+    /// offsets that different transactions staged for the same key.
+    pub(crate) staged: BTreeMap<Box<[u8]>, (RegisterVersion, StoredOffset)>,
 }
 
-fn joined(part: TransactionPart<'_>) -> (bool, Box<str>) {
-    let (is_group, name) = part.name();
+fn participant_key(participant: TransactionParticipant<'_>) -> (bool, Box<str>) {
+    let (is_group, name) = participant.kind_and_name();
     (is_group, name.into())
 }
 
 impl Transaction {
     pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
-        self.begun_ms.is_none() && now_ms.saturating_sub(self.changed_ms) >= EXPIRES_MS
+        self.started_at_ms.is_none()
+            && now_ms.saturating_sub(self.updated_at_ms) >= TRANSACTIONAL_ID_EXPIRATION_MS
     }
 
-    /// The outcome of a command for another transaction or by another producer; none if it is for this one.
-    fn refuses(&self, producer: ProducerEpoch, number: u64) -> Option<Outcome> {
+    /// Returns the rejection outcome if a command is for a different producer or transaction, or
+    /// `None` if it matches.
+    fn check_producer(&self, producer: ProducerEpoch, number: u64) -> Option<Outcome> {
         if producer.id != self.producer.id {
             return Some(Outcome::UnknownProducer);
         }
         if producer.epoch != self.producer.epoch {
             return Some(Outcome::Fenced);
         }
-        (number != 0 && number != self.number).then_some(Outcome::Outdated(self.number))
+        (number != 0 && number != self.number).then_some(Outcome::StaleTransaction(self.number))
     }
 
-    fn has_joined(&self, part: TransactionPart<'_>) -> bool {
-        self.joined.contains(&joined(part))
+    fn has_participant(&self, participant: TransactionParticipant<'_>) -> bool {
+        self.participants.contains(&participant_key(participant))
     }
 
-    /// Begins the next epoch, or that of another producer after the last one.
-    fn raise_epoch(&mut self, new_producer: u64) {
+    /// Bumps the epoch, or switches to `new_producer_id` if the epoch is exhausted.
+    fn bump_epoch(&mut self, new_producer_id: u64) {
         let before = self.producer;
         self.previous = Some(before);
         self.producer = match before.epoch {
-            LAST_EPOCH.. => ProducerEpoch { id: new_producer, epoch: 0 },
+            MAX_EPOCH.. => ProducerEpoch { id: new_producer_id, epoch: 0 },
             epoch => ProducerEpoch { epoch: epoch + 1, ..before },
         };
     }
 
-    /// The outcome of an end while no transaction is open. True if the epoch is to be raised for it (KAFKA-19367).
-    fn end_again(&self, end: &TransactionEnd<'_>) -> Result<(), Outcome> {
-        let producer = end.by.producer;
-        let done = Outcome::Producer(self.producer);
-        let is_same = self.was_committed == Some(end.commits);
+    /// Handles an end request while no transaction is open. Returns `Ok` if the epoch should be
+    /// bumped (KAFKA-19367), and otherwise the outcome.
+    fn check_end_retry(&self, end: &TransactionEnd<'_>) -> Result<(), Outcome> {
+        let producer = end.issuer.producer;
+        let done = Outcome::ProducerAssigned(self.producer);
+        let is_same_outcome = self.was_committed == Some(end.is_commit);
         match () {
-            () if producer == self.producer && end.raises_epoch && !end.commits => Ok(()),
-            () if producer == self.producer && !end.raises_epoch && is_same => Err(done),
+            () if producer == self.producer && end.bumps_epoch && !end.is_commit => Ok(()),
+            () if producer == self.producer && !end.bumps_epoch && is_same_outcome => Err(done),
             () if producer == self.producer => Err(Outcome::NotInTransaction),
-            () if end.raises_epoch && self.previous == Some(producer) => {
+            () if end.bumps_epoch && self.previous == Some(producer) => {
                 Err(match self.was_committed {
                     None => Outcome::Fenced,
-                    Some(_) if is_same => done,
+                    Some(_) if is_same_outcome => done,
                     Some(_) => Outcome::NotInTransaction,
                 })
             }
@@ -106,329 +115,371 @@ impl Transaction {
     }
 }
 
-/// The places from which on a log is not stable: the first offsets of transactions that are open, and of those whose end is not as
-/// durable as the journal promises. They are maps, since nearly all logs have none.
+/// The offsets that hold back each log's last stable offset: the first offsets of open
+/// transactions, and of transactions whose end is not durable yet. They are kept in shared maps,
+/// because almost all logs have none.
 #[derive(Debug, Default)]
-pub(crate) struct UnstablePlaces {
-    /// The transactional ids of open ones, by slot and first offset.
+pub(crate) struct UnstableOffsets {
+    /// The transactional ids of open transactions, by slot and first offset.
     open: BTreeMap<(u32, Offset), Box<str>>,
-    /// The numbers of the syncs before their ends, by slot and first offset.
+    /// For ended transactions, the number of the last sync that started before the end, by slot and
+    /// first offset.
     ended: BTreeMap<(u32, Offset), u32>,
 }
 
-impl UnstablePlaces {
-    /// The first offset that is not stable in the log of a slot.
-    pub(crate) fn first(&self, slot: u32) -> Option<Offset> {
-        let ended = self.ended.range((slot, 0)..).next().map(|(place, _)| *place);
-        let ended = ended.filter(|place| place.0 == slot).map(|(_, first)| first);
+impl UnstableOffsets {
+    /// Returns the first unstable offset of the log in `slot`.
+    pub(crate) fn first_unstable(&self, slot: u32) -> Option<Offset> {
+        let ended = self.ended.range((slot, 0)..).next().map(|(entry_key, _)| *entry_key);
+        let ended = ended.filter(|entry_key| entry_key.0 == slot).map(|(_, first)| first);
         self.first_open(slot).into_iter().chain(ended).min()
     }
 
     fn first_open(&self, slot: u32) -> Option<Offset> {
-        let (place, _) = self.open.range((slot, 0)..).next()?;
-        (place.0 == slot).then_some(place.1)
+        let (entry_key, _) = self.open.range((slot, 0)..).next()?;
+        (entry_key.0 == slot).then_some(entry_key.1)
     }
 
-    pub(crate) fn begin(&mut self, slot: u32, first: Offset, id: &str) {
-        self.open.insert((slot, first), id.into());
+    pub(crate) fn begin(&mut self, slot: u32, first_offset: Offset, id: &str) {
+        self.open.insert((slot, first_offset), id.into());
     }
 
-    /// Ends one before the next sync after this one.
-    pub(super) fn end(&mut self, slot: u32, first: Offset, sync: u32) {
-        self.open.remove(&(slot, first));
-        self.ended.insert((slot, first), sync);
+    /// Marks a transaction as ended. The end becomes durable with the first sync after `sync`.
+    pub(super) fn end(&mut self, slot: u32, first_offset: Offset, sync: u32) {
+        self.open.remove(&(slot, first_offset));
+        self.ended.insert((slot, first_offset), sync);
     }
 
-    /// Notes that all is durable that was applied before the sync of this number began.
+    /// Drops the ended transactions that the sync with this number has made durable.
     pub(crate) fn finish_sync(&mut self, sync: u32) {
         if !self.ended.is_empty() {
             self.ended.retain(|_, ended| ended.wrapping_sub(sync).cast_signed() >= 0);
         }
     }
 
-    /// Forgets the log of a slot, and returns the transactional ids of those that are open in it.
-    pub(crate) fn forget(&mut self, slot: u32) -> Vec<Box<str>> {
-        let places = (slot, 0)..=(slot, Offset::MAX);
-        let ended: Vec<_> = self.ended.range(places.clone()).map(|(place, _)| *place).collect();
-        for place in ended {
-            self.ended.remove(&place);
+    /// Removes the log in `slot`, and returns the transactional ids that have an open transaction
+    /// in it.
+    pub(crate) fn remove_log(&mut self, slot: u32) -> Vec<Box<str>> {
+        let slot_range = (slot, 0)..=(slot, Offset::MAX);
+        let ended: Vec<_> =
+            self.ended.range(slot_range.clone()).map(|(entry_key, _)| *entry_key).collect();
+        for entry_key in ended {
+            self.ended.remove(&entry_key);
         }
-        let open: Vec<_> = self.open.range(places).map(|(place, _)| *place).collect();
-        open.iter().filter_map(|place| self.open.remove(place)).collect()
+        let open: Vec<_> = self.open.range(slot_range).map(|(entry_key, _)| *entry_key).collect();
+        open.iter().filter_map(|entry_key| self.open.remove(entry_key)).collect()
     }
 }
 
 impl State {
-    /// The last transaction of a transactional id, unless that is forgotten.
+    /// Returns the latest transaction of a transactional id, unless the id has expired.
     pub(crate) fn transaction(&self, id: &str) -> Option<&Transaction> {
-        self.transactions.get(id).filter(|known| !known.is_expired(self.time_ms))
+        self.transactions.get(id).filter(|current| !current.is_expired(self.time_ms))
     }
 
-    /// The transactional id of a producer.
-    pub(super) fn transactional_id(&self, producer: u64) -> Option<&str> {
-        let id = self.transactional_ids.get(&producer)?;
+    /// Returns the transactional id of a producer.
+    pub(super) fn transactional_id(&self, producer_id: u64) -> Option<&str> {
+        let id = self.transactional_ids.get(&producer_id)?;
         self.transaction(id).map(|_| &**id)
     }
 
-    pub(super) fn initialize(
+    pub(super) fn init_producer(
         &mut self,
         id: &str,
         timeout_ms: u32,
-        new_producer: u64,
+        new_producer_id: u64,
         expected: Option<ProducerEpoch>,
-        seen: Option<(ProducerEpoch, u64)>,
+        observed: Option<(ProducerEpoch, u64)>,
     ) -> Outcome {
-        let known = self.transaction(id);
-        let number = known.map_or(0, |known| known.number);
-        let is_seen = known.map(|known| (known.producer, known.number)) == seen;
-        let open = known.filter(|known| known.begun_ms.is_some());
-        if is_seen && open.is_some_and(|open| expected.is_some_and(|it| it != open.producer)) {
+        let current = self.transaction(id);
+        let number = current.map_or(0, |current| current.number);
+        let is_view_current = current.map(|current| (current.producer, current.number)) == observed;
+        let open = current.filter(|current| current.started_at_ms.is_some());
+        if is_view_current
+            && open.is_some_and(|open| expected.is_some_and(|expected| expected != open.producer))
+        {
             return Outcome::Fenced;
         }
-        if !is_seen || open.is_some() {
-            return Outcome::Outdated(number);
+        if !is_view_current || open.is_some() {
+            return Outcome::StaleTransaction(number);
         }
-        let mut next = known.cloned().unwrap_or_else(|| Transaction {
-            producer: ProducerEpoch { id: new_producer, epoch: 0 },
+        let mut next = current.cloned().unwrap_or_else(|| Transaction {
+            producer: ProducerEpoch { id: new_producer_id, epoch: 0 },
             number: 1,
             ..Transaction::default()
         });
         match expected {
-            _ if known.is_none() => {}
+            _ if current.is_none() => {}
             None => {
-                next.raise_epoch(new_producer);
-                next.previous = None; // No earlier life goes on.
+                next.bump_epoch(new_producer_id);
+                next.previous = None; // A restart fences all earlier epochs.
             }
-            Some(expected) if expected == next.producer => next.raise_epoch(new_producer),
+            Some(expected) if expected == next.producer => next.bump_epoch(new_producer_id),
             Some(expected) if next.previous == Some(expected) => {
-                return Outcome::Producer(next.producer); // It asks again.
+                return Outcome::ProducerAssigned(next.producer); // This is a retry.
             }
             Some(_) => return Outcome::Fenced,
         }
         next.was_committed = None;
-        (next.timeout_ms, next.changed_ms) = (timeout_ms, self.time_ms);
+        (next.timeout_ms, next.updated_at_ms) = (timeout_ms, self.time_ms);
         let producer = next.producer;
         self.put_transaction(id, next);
-        Outcome::Producer(producer)
+        Outcome::ProducerAssigned(producer)
     }
 
-    /// Replaces what is known of a transactional id.
+    /// Replaces the state of a transactional id.
     fn put_transaction(&mut self, id: &str, next: Transaction) {
-        if let Some(known) = self.transactions.get(id)
-            && known.producer.id != next.producer.id
+        if let Some(current) = self.transactions.get(id)
+            && current.producer.id != next.producer.id
         {
-            self.transactional_ids.remove(&known.producer.id);
+            self.transactional_ids.remove(&current.producer.id);
         }
         self.transactional_ids.insert(next.producer.id, id.into());
         self.transactions.insert(id.into(), next);
     }
 
-    /// Forgets a transactional id.
-    pub(super) fn forget_transaction(&mut self, id: &str) {
-        if let Some(known) = self.transactions.get(id) {
-            self.transactional_ids.remove(&known.producer.id);
+    /// Removes a transactional id.
+    pub(super) fn remove_transaction(&mut self, id: &str) {
+        if let Some(current) = self.transactions.get(id) {
+            self.transactional_ids.remove(&current.producer.id);
         }
         self.transactions.remove(&id.into());
     }
 
-    pub(super) fn join(
+    pub(super) fn add_to_transaction(
         &mut self,
-        by: TransactionalProducer<'_>,
-        part: TransactionPart<'_>,
+        issuer: TransactionalProducer<'_>,
+        participant: TransactionParticipant<'_>,
     ) -> Outcome {
-        let Some(known) = self.transaction(by.transactional_id) else {
+        let Some(current) = self.transaction(issuer.transactional_id) else {
             return Outcome::UnknownProducer;
         };
-        if let Some(refused) = known.refuses(by.producer, by.transaction) {
-            return refused;
+        if let Some(rejection) = current.check_producer(issuer.producer, issuer.transaction) {
+            return rejection;
         }
-        if let Some(open) = self.open(by.transactional_id) {
-            open.joined.insert(joined(part));
-            if let TransactionPart::Log(log) = part {
-                self.topics.joined.insert(log, || (by.transactional_id.into(), log.into()));
+        if let Some(open) = self.get_or_open_transaction(issuer.transactional_id) {
+            open.participants.insert(participant_key(participant));
+            if let TransactionParticipant::Log(log) = participant {
+                self.topics
+                    .participants
+                    .insert(log, || (issuer.transactional_id.into(), log.into()));
             }
         }
         Outcome::Done
     }
 
-    /// The outcome of a record that must not be appended, by the rules of transactions; none if they allow it. `refused`
-    /// is the outcome by the rules for all producers: a record that is there already is told before a transaction that
-    /// has ended.
-    pub(super) fn refuses_in_transaction(
+    /// Applies the transaction rules to an append. Returns the outcome if it must not be appended,
+    /// or `None` if it may be.
+    ///
+    /// `sequence_outcome` is the result of the sequence number check. A duplicate is reported as
+    /// such even if its transaction has ended.
+    pub(super) fn check_transactional_append(
         &self,
         append: &Append<'_>,
-        refused: Option<Outcome>,
+        sequence_outcome: Option<Outcome>,
     ) -> Option<Outcome> {
         let producer = append.producer?;
         let id = self.transactional_id(producer.id);
         let Some(number) = append.transaction else {
             return id.map(|_| Outcome::NotInTransaction);
         };
-        let Some(open) = id.and_then(|id| self.transaction(id)) else {
+        let Some(current) = id.and_then(|id| self.transaction(id)) else {
             return Some(Outcome::UnknownProducer);
         };
         let epoch = ProducerEpoch { id: producer.id, epoch: producer.epoch };
-        let must_join = number != 0 && !open.has_joined(TransactionPart::Log(append.log));
-        match open.refuses(epoch, number) {
-            Some(Outcome::Outdated(_)) | None if matches!(refused, Some(Outcome::Duplicate(_))) => {
-                refused
+        let is_log_missing =
+            number != 0 && !current.has_participant(TransactionParticipant::Log(append.log));
+        match current.check_producer(epoch, number) {
+            Some(Outcome::StaleTransaction(_)) | None
+                if matches!(sequence_outcome, Some(Outcome::Duplicate(_))) =>
+            {
+                sequence_outcome
             }
-            None => must_join.then_some(Outcome::NotInTransaction),
-            outdated => outdated,
+            None => is_log_missing.then_some(Outcome::NotInTransaction),
+            rejection => rejection,
         }
     }
 
-    /// Notes a record that was appended in a transaction.
-    pub(super) fn note_record(&mut self, log: &str, producer: u64, offset: Offset) {
+    /// Tracks a payload that was appended in a transaction.
+    pub(super) fn track_transactional_append(
+        &mut self,
+        log: &str,
+        producer_id: u64,
+        offset: Offset,
+    ) {
         let Some((slot, log)) = self.logs.find(log) else { return };
         let log_id = log.id;
-        let Some(id) = self.transactional_ids.get(&producer).cloned() else { return };
-        let Some(open) = self.open(&id) else { return };
-        if let Entry::Vacant(first) = open.logs.entry(slot) {
-            first.insert((log_id, offset));
+        let Some(id) = self.transactional_ids.get(&producer_id).cloned() else { return };
+        let Some(open) = self.get_or_open_transaction(&id) else { return };
+        if let Entry::Vacant(entry) = open.logs.entry(slot) {
+            entry.insert((log_id, offset));
             self.logs.unstable.begin(slot, offset, &id);
         }
     }
 
-    /// The transaction of a transactional id, which begins now if none is open.
-    fn open(&mut self, id: &str) -> Option<&mut Transaction> {
+    /// Returns the open transaction of a transactional id, starting one if necessary.
+    fn get_or_open_transaction(&mut self, id: &str) -> Option<&mut Transaction> {
         let open = self.transactions.get_mut(id)?;
-        if open.begun_ms.is_none() {
-            open.begun_ms = Some(self.time_ms);
+        if open.started_at_ms.is_none() {
+            open.started_at_ms = Some(self.time_ms);
             self.open_transactions.insert(id.into());
         }
         Some(open)
     }
 
-    pub(super) fn stage(
+    pub(super) fn stage_offset(
         &mut self,
-        by: TransactionalProducer<'_>,
+        issuer: TransactionalProducer<'_>,
         group: &str,
         log: &str,
         offset: Offset,
         metadata: &[u8],
     ) -> Outcome {
-        let Some(known) = self.transaction(by.transactional_id) else {
+        let Some(current) = self.transaction(issuer.transactional_id) else {
             return Outcome::UnknownProducer;
         };
-        if let Some(refused) = known.refuses(by.producer, by.transaction) {
-            return refused;
+        if let Some(rejection) = current.check_producer(issuer.producer, issuer.transaction) {
+            return rejection;
         }
-        if by.transaction != 0 && !known.has_joined(TransactionPart::Group(group)) {
+        if issuer.transaction != 0 && !current.has_participant(TransactionParticipant::Group(group))
+        {
             return Outcome::NotInTransaction;
         }
         self.last_version += 1;
         let (now_ms, version) = (self.time_ms, self.last_version);
-        let key: Box<[u8]> = commit_key(group, log).into();
-        let commit = Commit { offset, metadata: metadata.into(), time_ms: now_ms };
-        if let Some(open) = self.open(by.transactional_id) {
-            open.staged.insert(key.clone(), (version, commit));
+        let key: Box<[u8]> = offset_key(group, log).into();
+        let stored_offset = StoredOffset { offset, metadata: metadata.into(), time_ms: now_ms };
+        if let Some(open) = self.get_or_open_transaction(issuer.transactional_id) {
+            open.staged.insert(key.clone(), (version, stored_offset));
             self.topics.staged.insert_key(&key);
-            self.staged.entry(key).or_default().insert(by.transactional_id.into());
+            self.staged.entry(key).or_default().insert(issuer.transactional_id.into());
         }
         Outcome::Done
     }
 
-    /// Whether an open transaction has staged an offset.
-    pub(crate) fn is_staged(&self, group: &str, log: &str) -> bool {
-        !self.staged.is_empty() && self.staged.contains_key(&*commit_key(group, log))
+    /// Returns whether an open transaction has staged an offset for this group and log.
+    pub(crate) fn has_staged_offset(&self, group: &str, log: &str) -> bool {
+        !self.staged.is_empty() && self.staged.contains_key(&*offset_key(group, log))
     }
 
-    /// Removes what transactions have staged for a group and a log before this version.
-    pub(super) fn unstage(&mut self, key: &[u8], before: RegisterVersion) {
+    /// Discards the offsets staged under `key` whose version is lower than `before`.
+    pub(super) fn discard_staged_offsets(&mut self, key: &[u8], before: RegisterVersion) {
         let Some(ids) = self.staged.remove(key) else { return };
-        let mut left = BTreeSet::new();
+        let mut remaining = BTreeSet::new();
         for id in ids {
             let Some(open) = self.transactions.get_mut(&*id) else { continue };
             if open.staged.get(key).is_some_and(|(version, _)| *version < before) {
                 open.staged.remove(key);
             } else {
-                left.insert(id);
+                remaining.insert(id);
             }
         }
-        if left.is_empty() {
+        if remaining.is_empty() {
             self.topics.staged.remove_key(key);
         } else {
-            self.staged.insert(key.into(), left);
+            self.staged.insert(key.into(), remaining);
         }
     }
 
-    pub(super) fn end(&mut self, end: &TransactionEnd<'_>) -> Outcome {
-        let id = end.by.transactional_id;
-        let Some(known) = self.transaction(id) else { return Outcome::UnknownProducer };
-        let TransactionalProducer { producer, transaction: number, .. } = end.by;
-        let asks_again = known.begun_ms.is_none()
-            && !end.raises_epoch
-            && known.number.checked_sub(1) == Some(number);
-        if ![0, known.number].contains(&number) && !asks_again {
-            return Outcome::Outdated(known.number);
+    pub(super) fn end_transaction(&mut self, end: &TransactionEnd<'_>) -> Outcome {
+        let id = end.issuer.transactional_id;
+        let Some(current) = self.transaction(id) else { return Outcome::UnknownProducer };
+        let TransactionalProducer { producer, transaction: number, .. } = end.issuer;
+        let is_retry = current.started_at_ms.is_none()
+            && !end.bumps_epoch
+            && current.number.checked_sub(1) == Some(number);
+        if ![0, current.number].contains(&number) && !is_retry {
+            return Outcome::StaleTransaction(current.number);
         }
-        let decided = match known.begun_ms {
-            Some(_) => known.refuses(producer, number).map_or(Ok(()), Err),
-            None => known.end_again(end),
+        let check = match current.started_at_ms {
+            Some(_) => current.check_producer(producer, number).map_or(Ok(()), Err),
+            None => current.check_end_retry(end),
         };
-        if let Err(outcome) = decided {
+        if let Err(outcome) = check {
             return outcome;
         }
-        let mut ended = known.clone();
-        if ended.begun_ms.take().is_some() {
+        let mut ended = current.clone();
+        if ended.started_at_ms.take().is_some() {
             self.open_transactions.remove(id);
             ended.number += 1;
-            ended.was_committed = Some(end.commits);
-            for (_, log) in mem::take(&mut ended.joined).iter().filter(|(is_group, _)| !is_group) {
-                self.topics.joined.remove(log, || (id.into(), log.clone()));
+            ended.was_committed = Some(end.is_commit);
+            for (_, log) in
+                mem::take(&mut ended.participants).iter().filter(|(is_group, _)| !is_group)
+            {
+                self.topics.participants.remove(log, || (id.into(), log.clone()));
             }
-            for (slot, (log, first)) in mem::take(&mut ended.logs) {
-                self.end_in_log(slot, log, first, end);
+            for (slot, (log_id, first_offset)) in mem::take(&mut ended.logs) {
+                self.write_transaction_marker(slot, log_id, first_offset, end);
             }
-            for (key, (version, commit)) in mem::take(&mut ended.staged) {
-                self.end_staged(id, &key, version, commit, end.commits);
+            for (key, (version, stored_offset)) in mem::take(&mut ended.staged) {
+                self.resolve_staged_offset(id, &key, version, stored_offset, end.is_commit);
             }
         } else {
             ended.was_committed = Some(false);
         }
-        ended.changed_ms = self.time_ms;
-        if end.raises_epoch {
-            ended.raise_epoch(end.new_producer);
+        ended.updated_at_ms = self.time_ms;
+        if end.bumps_epoch {
+            ended.bump_epoch(end.new_producer_id);
         }
         let producer = ended.producer;
         self.put_transaction(id, ended);
-        Outcome::Producer(producer)
+        Outcome::ProducerAssigned(producer)
     }
 
-    /// Appends the control record to a log with records of the transaction, and puts the transaction into the log's index if it is
-    /// aborted.
-    fn end_in_log(&mut self, slot: u32, log: LogId, first: Offset, end: &TransactionEnd<'_>) {
-        let Some((key, _)) = self.logs.at(slot).filter(|(_, it)| it.id == log) else { return };
-        let (key, now_ms) = (key.to_owned(), self.time_ms);
-        let at = self.logs.append(&key, end.control, 1, now_ms, RecordLocation::Memory);
-        self.logs.end_transaction(slot, first);
-        self.added_bytes += end.control.len() as u64;
-        if let Some(at) = at
-            && !end.commits
+    /// Appends the control record to a log that the transaction wrote to. On an abort, also adds
+    /// the transaction to the log's aborted-transaction index.
+    fn write_transaction_marker(
+        &mut self,
+        slot: u32,
+        log_id: LogId,
+        first_offset: Offset,
+        end: &TransactionEnd<'_>,
+    ) {
+        let Some((log_name, _)) =
+            self.logs.get_by_slot(slot).filter(|(_, candidate)| candidate.id == log_id)
+        else {
+            return;
+        };
+        let (log_name, now_ms) = (log_name.to_owned(), self.time_ms);
+        let control_offset =
+            self.logs.append(&log_name, end.control_record, 1, now_ms, PayloadLocation::Memory);
+        self.logs.end_transaction(slot, first_offset);
+        self.marker_bytes += end.control_record.len() as u64;
+        if let Some(control_offset) = control_offset
+            && !end.is_commit
         {
-            let stable = self.logs.unstable.first_open(slot).unwrap_or(at + 1);
+            let last_stable_offset =
+                self.logs.unstable.first_open(slot).unwrap_or(control_offset + 1);
             let mut entry = Vec::new();
-            for number in [end.by.producer.id, first, stable] {
+            for number in [end.issuer.producer.id, first_offset, last_stable_offset] {
                 put_varint(number, &mut entry);
             }
-            self.added_bytes += entry.len() as u64;
-            self.logs.append(&(key + ABORTED), &entry, 1, at, RecordLocation::Memory);
+            self.marker_bytes += entry.len() as u64;
+            self.logs.append(
+                &(log_name + ABORTED_INDEX_SUFFIX),
+                &entry,
+                1,
+                control_offset,
+                PayloadLocation::Memory,
+            );
         }
     }
 
-    /// Commits an offset that was staged, or forgets it.
-    fn end_staged(
+    /// Commits or discards a staged offset.
+    fn resolve_staged_offset(
         &mut self,
         id: &str,
         key: &[u8],
         version: RegisterVersion,
-        commit: Commit,
-        commits: bool,
+        stored_offset: StoredOffset,
+        is_commit: bool,
     ) {
-        if commits {
-            self.unstage(key, version);
-            self.put_commit(key.into(), Commit { time_ms: self.time_ms, ..commit });
+        if is_commit {
+            self.discard_staged_offsets(key, version);
+            self.put_committed_offset(
+                key.into(),
+                StoredOffset { time_ms: self.time_ms, ..stored_offset },
+            );
         }
         if let Some(ids) = self.staged.get_mut(key) {
             ids.remove(id);
@@ -439,39 +490,39 @@ impl State {
         }
     }
 
-    /// Drops the transaction index of a log if all of it is about records before an offset.
-    pub(super) fn cut_index(&mut self, log: &str, before: Offset) {
-        let index = format!("{log}{ABORTED}");
+    /// Deletes a log's aborted-transaction index if all of its entries precede offset `before`.
+    pub(super) fn truncate_aborted_index(&mut self, log: &str, before: Offset) {
+        let index = format!("{log}{ABORTED_INDEX_SUFFIX}");
         if self.logs.get(&index).is_some_and(|index| index.max_time_ms() < before) {
-            self.logs.drop_log(&index, self.written_epoch());
+            self.logs.delete_log(&index, self.flushing_epoch());
         }
     }
 
-    /// Removes a log from the open transactions that have records in it.
-    pub(super) fn leave_transactions(&mut self, slot: u32) {
-        for id in self.logs.unstable.forget(slot) {
+    /// Removes a log from the open transactions that have written to it.
+    pub(super) fn remove_log_from_transactions(&mut self, slot: u32) {
+        for id in self.logs.unstable.remove_log(slot) {
             if let Some(open) = self.transactions.get_mut(&*id) {
                 open.logs.remove(&slot);
             }
         }
     }
 
-    /// Derives what follows from the transactions, when all of them were restored.
-    pub(crate) fn transactions_restored(&mut self) {
-        for (id, known) in self.transactions.from(Box::default()) {
-            self.transactional_ids.insert(known.producer.id, id.clone());
-            if known.begun_ms.is_some() {
+    /// Rebuilds the indexes that are derived from the transactions after a restore.
+    pub(crate) fn rebuild_transaction_indexes(&mut self) {
+        for (id, current) in self.transactions.iter_from(Box::default()) {
+            self.transactional_ids.insert(current.producer.id, id.clone());
+            if current.started_at_ms.is_some() {
                 self.open_transactions.insert(id.clone());
             }
-            for (slot, (_, first)) in &known.logs {
-                self.logs.unstable.begin(*slot, *first, id);
+            for (slot, (_, first_offset)) in &current.logs {
+                self.logs.unstable.begin(*slot, *first_offset, id);
             }
-            for key in known.staged.keys() {
+            for key in current.staged.keys() {
                 self.staged.entry(key.clone()).or_default().insert(id.clone());
                 self.topics.staged.insert_key(key);
             }
-            for (_, log) in known.joined.iter().filter(|(is_group, _)| !is_group) {
-                self.topics.joined.insert(log, || (id.clone(), log.clone()));
+            for (_, log) in current.participants.iter().filter(|(is_group, _)| !is_group) {
+                self.topics.participants.insert(log, || (id.clone(), log.clone()));
             }
         }
     }

@@ -1,20 +1,22 @@
-//! Helpers for the tests of the engine on disk: simulated files, a time, and everything that an engine shows.
+//! Shared helpers for engine tests: simulated files, a fake clock, and a snapshot of an engine's
+//! observable state.
 
 use std::collections::BTreeMap;
 
-use straum_engine::files::Files;
-use straum_engine::files::simulated::SimulatedFiles;
+use straum_engine::files::FileSystem;
+use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::{
-    Append, Budget, Command, Engine, Identity, Now, Offset, OffsetCommitMode, OpenError,
-    OpenReport, Options, Producer, ProducerEpoch, ReadError, TransactionEnd, TransactionalProducer,
+    Append, Command, Engine, JournalId, Now, Offset, OffsetCommitMode, OpenError, OpenReport,
+    Options, ProducerEpoch, ProducerSequence, ReadBudget, ReadError, TransactionEnd,
+    TransactionalProducer,
 };
 
-pub(crate) type Disk = Engine<SimulatedFiles>;
+pub(crate) type SimulatedEngine = Engine<SimulatedFileSystem>;
 
 /// The identity of every journal in these tests.
 pub(crate) const IDENTITY: [u8; 16] = *b"identity of test";
 
-/// The register of the topic of [`PUT_TOPIC`].
+/// The register of the topic that [`PUT_TOPIC`] creates.
 pub(crate) const TOPIC: &str = "topic/t";
 
 pub(crate) const PUT_TOPIC: Command<'_> = Command::PutTopic {
@@ -27,116 +29,120 @@ pub(crate) const PUT_TOPIC: Command<'_> = Command::PutTopic {
 
 pub(crate) const DELETE_TOPIC: Command<'_> = Command::DeleteTopic { register: TOPIC };
 
-/// The logs of that topic.
+/// The log names of that topic's partitions.
 pub(crate) const PARTITIONS: [&str; 2] =
     ["\x0000000000000000000000010", "\x0000000000000000000000011"];
 
-/// A record as it is read.
-pub(crate) type Read = (Offset, u32, Vec<u8>);
+/// A payload as returned by a read: its offset, offset count and bytes.
+pub(crate) type ReadPayload = (Offset, u32, Vec<u8>);
 
-/// All that an engine shows.
+/// All state that is observable through an engine's public API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Shown {
-    pub(crate) logs: BTreeMap<String, (Offset, Offset, Vec<Read>)>,
-    pub(crate) commits: BTreeMap<(String, String), (Offset, Vec<u8>)>,
+pub(crate) struct ObservedState {
+    pub(crate) logs: BTreeMap<String, (Offset, Offset, Vec<ReadPayload>)>,
+    pub(crate) committed_offsets: BTreeMap<(String, String), (Offset, Vec<u8>)>,
     pub(crate) registers: BTreeMap<String, Vec<u8>>,
-    /// The producers and the numbers of transactions, and whether one is open.
+    /// Per transactional ID: the producer, the transaction number, and whether the transaction is
+    /// open.
     pub(crate) transactions: BTreeMap<String, (ProducerEpoch, u64, bool)>,
     /// The last stable offsets of logs with open transactions.
-    pub(crate) stable: BTreeMap<String, Offset>,
+    pub(crate) last_stable_offsets: BTreeMap<String, Offset>,
 }
 
 pub(crate) fn now(time_ms: u64) -> Now {
     Now { time_ms, elapsed_ms: time_ms }
 }
 
-/// Segments of so many bytes, in a folder that may be empty.
+/// Returns options with the given segment size that create the journal if it is missing.
 pub(crate) fn options(segment_bytes: u32) -> Options {
     Options::default().create(true).segment_bytes(segment_bytes)
 }
 
 pub(crate) fn try_open(
-    files: &SimulatedFiles,
+    files: &SimulatedFileSystem,
     options: Options,
-) -> Result<(Disk, OpenReport), OpenError> {
-    options.open_files(files.clone(), Identity::new(IDENTITY), now(1_000))
+) -> Result<(SimulatedEngine, OpenReport), OpenError> {
+    options.open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(1_000))
 }
 
-pub(crate) fn open(files: &SimulatedFiles, options: Options) -> Disk {
+pub(crate) fn open(files: &SimulatedFileSystem, options: Options) -> SimulatedEngine {
     try_open(files, options).unwrap().0
 }
 
-/// All records of a log from an offset on, read so many bytes at a time.
+/// Reads all payloads of a log starting at `from`, `max_bytes` at a time.
 ///
 /// # Errors
-/// [`ReadError`].
-pub(crate) fn read_from<F: Files>(
+/// Returns a [`ReadError`] if a fetch fails.
+pub(crate) fn read_from<F: FileSystem>(
     engine: &Engine<F>,
     log: &str,
     from: Offset,
     max_bytes: u64,
-) -> Result<Vec<Read>, ReadError> {
-    let mut all = Vec::new();
+) -> Result<Vec<ReadPayload>, ReadError> {
+    let mut payloads = Vec::new();
     let mut next = from;
-    while let Some(read) = engine.read(log, next, u64::MAX, &mut Budget::new(max_bytes, 7)) {
-        let before = all.len();
-        for record in &read.fetch()? {
-            all.push((record.offset, record.count, record.bytes.to_vec()));
+    while let Some(read) = engine.read(log, next, u64::MAX, &mut ReadBudget::new(max_bytes, 7)) {
+        let before = payloads.len();
+        for payload in &read.fetch()? {
+            payloads.push((payload.offset, payload.count, payload.bytes.to_vec()));
         }
-        let Some((offset, count, _)) = all[before..].last() else { break };
+        let Some((offset, count, _)) = payloads[before..].last() else { break };
         next = offset + u64::from(*count);
     }
-    Ok(all)
+    Ok(payloads)
 }
 
-/// Everything, with each log read so many bytes at a time.
+/// Captures the observable state, reading each log `max_bytes` at a time.
 ///
 /// # Errors
-/// [`ReadError`].
-pub(crate) fn try_shown<F: Files>(
+/// Returns a [`ReadError`] if a fetch fails.
+pub(crate) fn try_observe<F: FileSystem>(
     engine: &Engine<F>,
     groups: &[&str],
     max_bytes: u64,
-) -> Result<Shown, ReadError> {
-    let mut shown = Shown::default();
-    for key in engine.keys() {
-        let bounds = engine.bounds(key).unwrap();
-        let records = read_from(engine, key, 0, max_bytes)?;
-        if bounds.last_stable < bounds.high_watermark {
-            shown.stable.insert(key.into(), bounds.last_stable);
+) -> Result<ObservedState, ReadError> {
+    let mut state = ObservedState::default();
+    for log_name in engine.log_names() {
+        let bounds = engine.bounds(log_name).unwrap();
+        let payloads = read_from(engine, log_name, 0, max_bytes)?;
+        if bounds.last_stable_offset < bounds.high_watermark {
+            state.last_stable_offsets.insert(log_name.into(), bounds.last_stable_offset);
         }
-        shown.logs.insert(key.into(), (bounds.start_offset, bounds.high_watermark, records));
+        state.logs.insert(log_name.into(), (bounds.start_offset, bounds.high_watermark, payloads));
     }
     for group in groups {
-        for (log, committed) in engine.commits(group) {
+        for (log, committed) in engine.committed_offsets(group) {
             let committed = (committed.offset, committed.metadata.to_vec());
-            shown.commits.insert(((*group).into(), log.into()), committed);
+            state.committed_offsets.insert(((*group).into(), log.into()), committed);
         }
     }
-    for (id, it) in engine.transactions() {
-        shown.transactions.insert(id.into(), (it.producer, it.number, it.begun_ms.is_some()));
+    for (id, transaction) in engine.transactions() {
+        state.transactions.insert(
+            id.into(),
+            (transaction.producer, transaction.number, transaction.started_at_ms.is_some()),
+        );
     }
     for (name, _, value) in engine.registers("") {
-        shown.registers.insert(name.into(), value.into());
+        state.registers.insert(name.into(), value.into());
     }
-    Ok(shown)
+    Ok(state)
 }
 
-pub(crate) fn shown<F: Files>(engine: &Engine<F>, groups: &[&str]) -> Shown {
-    try_shown(engine, groups, u64::MAX).unwrap()
+pub(crate) fn observe<F: FileSystem>(engine: &Engine<F>, groups: &[&str]) -> ObservedState {
+    try_observe(engine, groups, u64::MAX).unwrap()
 }
 
-fn transactional(epoch: u16) -> TransactionalProducer<'static> {
+fn transactional_producer(epoch: u16) -> TransactionalProducer<'static> {
     let producer = ProducerEpoch { id: 9, epoch };
     TransactionalProducer { transactional_id: "t", producer, transaction: 0 }
 }
 
-/// A command that owns what it says.
+/// An owned counterpart of [`Command`].
 #[derive(Clone, Debug)]
-pub(crate) enum Owned {
+pub(crate) enum OwnedCommand {
     Append {
         log: String,
-        record: Vec<u8>,
+        payload: Vec<u8>,
         count: u32,
     },
     Produce {
@@ -144,117 +150,124 @@ pub(crate) enum Owned {
         id: u64,
         first_sequence: u32,
     },
-    Commit {
+    CommitOffset {
         log: String,
         offset: Offset,
     },
-    Raise {
+    AdvanceOffset {
         log: String,
         offset: Offset,
     },
-    Set {
+    SetRegister {
         name: String,
         value: Vec<u8>,
     },
-    Drop {
+    DeleteLog {
         log: String,
     },
-    Cut {
+    Truncate {
         log: String,
         before: Offset,
     },
     PutTopic,
     DeleteTopic,
-    Initialize,
-    /// A record of the producer's transaction.
-    Transact {
+    InitProducer,
+    /// Appends a payload within the producer's transaction.
+    TransactionalAppend {
         log: String,
         epoch: u16,
         first_sequence: u32,
     },
-    Stage {
+    StageOffset {
         log: String,
         epoch: u16,
         offset: Offset,
     },
-    End {
+    EndTransaction {
         epoch: u16,
-        commits: bool,
+        is_commit: bool,
     },
     Compact {
         log: String,
         id: u64,
-        copies: String,
+        prefix: String,
         end: Offset,
     },
 }
 
-impl Owned {
-    pub(crate) fn command(&self) -> Command<'_> {
+impl OwnedCommand {
+    pub(crate) fn as_command(&self) -> Command<'_> {
         match self {
-            Self::Append { log, record, count } => {
-                Command::Append(Append { count: *count, ..Append::record(log, record) })
+            Self::Append { log, payload, count } => {
+                Command::Append(Append { count: *count, ..Append::new(log, payload) })
             }
             Self::Produce { log, id, first_sequence } => {
                 let producer =
-                    Some(Producer { id: *id, epoch: 0, first_sequence: *first_sequence });
-                Command::Append(Append { producer, ..Append::record(log, b"produced") })
+                    Some(ProducerSequence { id: *id, epoch: 0, first_sequence: *first_sequence });
+                Command::Append(Append { producer, ..Append::new(log, b"produced") })
             }
-            Self::Commit { log, offset } => {
-                let (group, offset, mode) = ("g", *offset, OffsetCommitMode::Set);
-                Command::Commit { group, log, offset, metadata: b"meta", mode }
+            Self::CommitOffset { log, offset } => {
+                let (group, offset, mode) = ("g", *offset, OffsetCommitMode::Overwrite);
+                Command::CommitOffset { group, log, offset, metadata: b"meta", mode }
             }
-            Self::Raise { log, offset } => {
-                let (group, offset, mode) = ("", *offset, OffsetCommitMode::Raise);
-                Command::Commit { group, log, offset, metadata: b"", mode }
+            Self::AdvanceOffset { log, offset } => {
+                let (group, offset, mode) = ("", *offset, OffsetCommitMode::Advance);
+                Command::CommitOffset { group, log, offset, metadata: b"", mode }
             }
-            Self::Set { name, value } => Command::Set { name, value: Some(value) },
-            Self::Drop { log } => Command::Drop { log },
-            Self::Cut { log, before } => Command::Cut { log, before: *before },
+            Self::SetRegister { name, value } => Command::SetRegister { name, value: Some(value) },
+            Self::DeleteLog { log } => Command::DeleteLog { log },
+            Self::Truncate { log, before } => Command::Truncate { log, before: *before },
             Self::PutTopic => PUT_TOPIC,
             Self::DeleteTopic => DELETE_TOPIC,
-            Self::Initialize => Command::Initialize {
+            Self::InitProducer => Command::InitProducer {
                 transactional_id: "t",
                 timeout_ms: 60_000,
-                new_producer: 9,
+                new_producer_id: 9,
                 expected: None,
-                seen: None,
+                observed: None,
             },
-            Self::Transact { log, epoch, first_sequence } => {
+            Self::TransactionalAppend { log, epoch, first_sequence } => {
                 let (epoch, first_sequence) = (*epoch, *first_sequence);
-                let producer = Some(Producer { id: 9, epoch, first_sequence });
-                let append = Append::record(log, b"in a transaction");
+                let producer = Some(ProducerSequence { id: 9, epoch, first_sequence });
+                let append = Append::new(log, b"in a transaction");
                 Command::Append(Append { producer, transaction: Some(0), ..append })
             }
-            Self::Stage { log, epoch, offset } => {
+            Self::StageOffset { log, epoch, offset } => {
                 let (group, offset, metadata) = ("g", *offset, &b"staged"[..]);
-                Command::Stage { by: transactional(*epoch), group, log, offset, metadata }
+                Command::StageOffset {
+                    issuer: transactional_producer(*epoch),
+                    group,
+                    log,
+                    offset,
+                    metadata,
+                }
             }
-            Self::End { epoch, commits } => Command::End(TransactionEnd {
-                by: transactional(*epoch),
-                commits: *commits,
-                raises_epoch: true,
-                new_producer: 10,
-                control: b"the end",
+            Self::EndTransaction { epoch, is_commit } => Command::EndTransaction(TransactionEnd {
+                issuer: transactional_producer(*epoch),
+                is_commit: *is_commit,
+                bumps_epoch: true,
+                new_producer_id: 10,
+                control_record: b"the end",
             }),
-            Self::Compact { log, id, copies, end } => {
-                Command::Compact { log, id: *id, copies, end: *end, note: b"note" }
+            Self::Compact { log, id, prefix, end } => {
+                Command::Compact { log, id: *id, prefix, end: *end, checkpoint: b"note" }
             }
         }
     }
 }
 
-/// The groups of these commands.
+/// The consumer groups that [`OwnedCommand`] commits offsets for.
 pub(crate) const GROUPS: [&str; 2] = ["", "g"];
 
-/// The state after each number of commands, as the specification has it: the engine in memory.
-pub(crate) fn states(commands: &[Owned]) -> Vec<Shown> {
+/// Returns the expected state after each prefix of `commands`, using the in-memory engine as the
+/// oracle.
+pub(crate) fn expected_states(commands: &[OwnedCommand]) -> Vec<ObservedState> {
     let mut memory = Engine::in_memory();
-    let mut states = vec![Shown::default()];
+    let mut states = vec![ObservedState::default()];
     for command in commands {
-        memory.apply(&command.command()).unwrap();
+        memory.apply(&command.as_command()).unwrap();
         memory.sync(now(1_000)).unwrap();
-        states.push(shown(&memory, &GROUPS));
+        states.push(observe(&memory, &GROUPS));
     }
     states
 }

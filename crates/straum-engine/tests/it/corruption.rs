@@ -1,61 +1,62 @@
-//! Damage to the files of a journal, byte by byte: each start either recovers what was acknowledged before
-//! the damage, or refuses with an error that names file and byte. Never a panic, never a wrong record.
+//! Byte-by-byte corruption of journal files. Recovery either restores what was acknowledged before
+//! the corrupt byte, or fails with an error that names the file and byte offset. It never panics
+//! and never returns a wrong payload.
 
 use std::fs;
 use std::path::Path;
 
-use crate::common::{IDENTITY, Read, now, options, read_from};
-use straum_engine::files::real::RealFiles;
-use straum_engine::{Engine, Identity, OpenError, OpenReport, Options, ReadError};
+use crate::common::{IDENTITY, ReadPayload, now, options, read_from};
+use straum_engine::files::real::RealFileSystem;
+use straum_engine::{Engine, JournalId, OpenError, OpenReport, Options, ReadError};
 use tempfile::TempDir;
 
 const SEGMENT_BYTES: u32 = 512;
-const FIRST: &str = "00000000000000000000.wal";
+const FIRST_WAL: &str = "00000000000000000000.wal";
 const FIRST_SORTED: &str = "00000000000000000000-0000000000.sorted";
 
-type Opened = Result<(Engine, OpenReport), OpenError>;
+type OpenResult = Result<(Engine, OpenReport), OpenError>;
 
-fn open_with(folder: &Path, options: Options) -> Opened {
-    let files = RealFiles::open(folder).unwrap();
-    options.open_files(files, Identity::new(IDENTITY), now(1_000))
+fn open_with(dir: &Path, options: Options) -> OpenResult {
+    let files = RealFileSystem::open(dir).unwrap();
+    options.open_with_file_system(files, JournalId::new(IDENTITY), now(1_000))
 }
 
-fn open(folder: &Path) -> Opened {
-    open_with(folder, options(SEGMENT_BYTES))
+fn open(dir: &Path) -> OpenResult {
+    open_with(dir, options(SEGMENT_BYTES))
 }
 
-/// A journal of some entries, in one segment or more.
-fn journal(records: usize) -> TempDir {
-    journal_of((0..records).map(|n| format!("record {n}")))
+/// Creates a journal of small payloads, one per entry, spanning one or more segments.
+fn small_payload_journal(payload_count: usize) -> TempDir {
+    create_journal((0..payload_count).map(|n| format!("record {n}")))
 }
 
-/// A journal of large records, which stay in the write-ahead log's segments.
-fn kept_journal(records: usize) -> TempDir {
-    journal_of((0..records).map(large_record))
+/// Creates a journal of large payloads, which remain in retained WAL segments after sorting.
+fn large_payload_journal(payload_count: usize) -> TempDir {
+    create_journal((0..payload_count).map(large_payload))
 }
 
-fn large_record(n: usize) -> String {
+fn large_payload(n: usize) -> String {
     format!("record {n}, and {}", "more ".repeat(6))
 }
 
-fn journal_of(records: impl Iterator<Item = String>) -> TempDir {
-    let folder = TempDir::new().unwrap();
-    let (mut engine, found) = open(folder.path()).unwrap();
-    assert!(found.created);
-    for record in records {
-        engine.append("k", record.as_bytes()).unwrap();
+fn create_journal(payloads: impl Iterator<Item = String>) -> TempDir {
+    let dir = TempDir::new().unwrap();
+    let (mut engine, report) = open(dir.path()).unwrap();
+    assert!(report.created);
+    for payload in payloads {
+        engine.append("k", payload.as_bytes()).unwrap();
         engine.sync(now(1_000)).unwrap();
     }
-    folder
+    dir
 }
 
-fn log(engine: &Engine) -> Result<Vec<Read>, ReadError> {
+fn read_log(engine: &Engine) -> Result<Vec<ReadPayload>, ReadError> {
     read_from(engine, "k", 0, u64::MAX)
 }
 
-/// The names and contents of all files, in the order of their names.
-fn files(folder: &Path) -> Vec<(String, Vec<u8>)> {
-    let mut files: Vec<_> = fs::read_dir(folder)
+/// Returns the name and contents of every file, sorted by name.
+fn read_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
+    let mut files: Vec<_> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap())
         .map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()))
@@ -64,118 +65,133 @@ fn files(folder: &Path) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// Whether a file is of a kind.
-fn is(name: &str, suffix: &str) -> bool {
+fn has_suffix(name: &str, suffix: &str) -> bool {
     name.ends_with(suffix)
 }
 
-/// Puts all files back, and removes others.
-fn restore(folder: &Path, all: &[(String, Vec<u8>)]) {
-    for (name, _) in files(folder) {
-        fs::remove_file(folder.join(name)).unwrap();
+/// Replaces the contents of the directory with `saved`.
+fn restore_files(dir: &Path, saved: &[(String, Vec<u8>)]) {
+    for (name, _) in read_files(dir) {
+        fs::remove_file(dir.join(name)).unwrap();
     }
-    for (name, content) in all {
-        fs::write(folder.join(name), content).unwrap();
+    for (name, content) in saved {
+        fs::write(dir.join(name), content).unwrap();
     }
 }
 
-/// Starts with a damaged journal. Either the first part of the records is there, or the start refuses, or a read does, if the
-/// damage is where a start does not look.
-fn check(folder: &Path, records: &[Read], told: &str) -> Option<OpenError> {
-    let before = files(folder);
-    let (engine, found) = match open(folder) {
+/// Opens a corrupt journal and checks that it recovers a prefix of `payloads`. Returns the error if
+/// recovery fails, or if a read fails because the corruption is in data that recovery does not
+/// read.
+fn check_recovery(dir: &Path, payloads: &[ReadPayload], context: &str) -> Option<OpenError> {
+    let before = read_files(dir);
+    let (engine, report) = match open(dir) {
         Ok(opened) => opened,
         Err(error) => {
-            assert_eq!(files(folder), before, "{told}: changed though refused");
+            assert_eq!(read_files(dir), before, "{context}: failed recovery modified files");
             return Some(error);
         }
     };
-    let recovered = match log(&engine) {
+    let recovered = match read_log(&engine) {
         Ok(recovered) => recovered,
-        Err(ReadError::Damaged { file, byte }) => return Some(OpenError::Damaged { file, byte }),
-        Err(error) => panic!("{told}: {error}"),
+        Err(ReadError::Corrupt { file, byte }) => return Some(OpenError::Corrupt { file, byte }),
+        Err(error) => panic!("{context}: {error}"),
     };
-    assert!(records.starts_with(&recovered), "{told}: {recovered:?}");
-    let whole = recovered.len() == records.len();
-    assert!(whole || found.cut.is_some(), "{told}: lost without a word");
+    assert!(payloads.starts_with(&recovered), "{context}: {recovered:?}");
+    let is_complete = recovered.len() == payloads.len();
+    assert!(is_complete || report.torn_tail.is_some(), "{context}: data was lost silently");
     drop(engine);
-    let (again, found) = open(folder).unwrap();
-    assert_eq!((log(&again).unwrap(), found.cut), (recovered, None), "{told}: not the same again");
+    let (reopened, report) = open(dir).unwrap();
+    assert_eq!(
+        (read_log(&reopened).unwrap(), report.torn_tail),
+        (recovered, None),
+        "{context}: second recovery differs"
+    );
     None
 }
 
-/// A journal with sorted segments, a segment that is being sorted, and the active one.
-fn long_journal(journal: impl Fn(usize) -> TempDir) -> (TempDir, Vec<Read>) {
-    let is_sorting = |folder: &TempDir| {
-        let all = files(folder.path());
-        let newest = all.iter().rfind(|(name, _)| is(name, ".sorted")).map(|(name, _)| &name[..20]);
-        all.iter().filter(|(name, _)| is(name, ".wal") && Some(&name[..20]) > newest).count() == 2
+/// Creates a journal with sorted segments, a segment that is being sorted, and the active segment.
+fn journal_while_sorting(create: impl Fn(usize) -> TempDir) -> (TempDir, Vec<ReadPayload>) {
+    let is_sorting = |dir: &TempDir| {
+        let saved = read_files(dir.path());
+        let newest = saved
+            .iter()
+            .rfind(|(name, _)| has_suffix(name, ".sorted"))
+            .map(|(name, _)| &name[..20]);
+        saved
+            .iter()
+            .filter(|(name, _)| has_suffix(name, ".wal") && Some(&name[..20]) > newest)
+            .count()
+            == 2
     };
-    let folder = (60..90).map(journal).find(is_sorting).unwrap();
-    let all = files(folder.path());
-    let records = log(&open(folder.path()).unwrap().0).unwrap();
-    restore(folder.path(), &all);
-    (folder, records)
+    let dir = (60..90).map(create).find(is_sorting).unwrap();
+    let saved = read_files(dir.path());
+    let payloads = read_log(&open(dir.path()).unwrap().0).unwrap();
+    restore_files(dir.path(), &saved);
+    (dir, payloads)
 }
 
 #[test]
-fn every_flipped_byte_is_noticed() {
-    let (folder, records) = long_journal(journal);
-    let all = files(folder.path());
-    assert!(all.len() > 5, "{}", all.len());
-    for (index, (name, good)) in all.iter().enumerate() {
-        if is(name, ".new") {
-            continue; // It is begun anew.
+fn every_flipped_byte_is_detected() {
+    let (dir, payloads) = journal_while_sorting(small_payload_journal);
+    let saved = read_files(dir.path());
+    assert!(saved.len() > 5, "{}", saved.len());
+    for (index, (name, original)) in saved.iter().enumerate() {
+        if has_suffix(name, ".new") {
+            continue; // Recovery recreates this file.
         }
-        let mut unnoticed = Vec::new();
-        for byte in 0..good.len() {
-            restore(folder.path(), &all);
-            let mut bad = good.clone();
-            bad[byte] ^= 0x55;
-            fs::write(folder.path().join(name), &bad).unwrap();
-            match check(folder.path(), &records, &format!("{name}, byte {byte}")) {
-                Some(OpenError::Damaged { file, byte: at }) => {
-                    assert_eq!(file, *name, "byte {byte}: blamed {file} at {at}");
+        let mut undetected = Vec::new();
+        for byte in 0..original.len() {
+            restore_files(dir.path(), &saved);
+            let mut corrupt = original.clone();
+            corrupt[byte] ^= 0x55;
+            fs::write(dir.path().join(name), &corrupt).unwrap();
+            match check_recovery(dir.path(), &payloads, &format!("{name}, byte {byte}")) {
+                Some(OpenError::Corrupt { file, byte: reported_byte }) => {
+                    assert_eq!(file, *name, "byte {byte}: error names {file} at {reported_byte}");
                 }
-                None => unnoticed.push(byte),
+                None => undetected.push(byte),
                 Some(_) => {}
             }
         }
-        // Of the last segment, the torn end is cut off. Of an older sorted segment, nobody needs the state section.
-        let is_last = index + 1 == all.len();
-        assert!(is_last || unnoticed.is_empty(), "{name}: {unnoticed:?} not noticed");
+        // In the last segment, a flipped byte looks like a torn tail and is truncated. The state
+        // section of an older sorted segment is never read.
+        let is_last = index + 1 == saved.len();
+        assert!(is_last || undetected.is_empty(), "{name}: {undetected:?} not detected");
     }
 }
 
-/// Of a kept segment, only the header and the records matter.
+/// In a retained WAL segment, only the header and the payloads are read.
 #[test]
-fn every_flipped_byte_of_a_kept_record_is_noticed() {
-    let (folder, records) = long_journal(kept_journal);
-    let all = files(folder.path());
-    let (name, good) = &all[1];
-    assert_eq!((all[0].0.as_str(), name.as_str()), (FIRST_SORTED, FIRST));
-    let record = large_record(3);
-    let at = good.windows(record.len()).position(|bytes| bytes == record.as_bytes()).unwrap();
-    for byte in (0..64).chain(at..at + record.len()) {
-        restore(folder.path(), &all);
-        let mut bad = good.clone();
-        bad[byte] ^= 0x55;
-        fs::write(folder.path().join(name), &bad).unwrap();
-        let damage = check(folder.path(), &records, &format!("byte {byte}"));
-        assert!(matches!(damage, Some(OpenError::Damaged { file, .. }) if file == *name), "{byte}");
+fn every_flipped_byte_of_retained_payload_is_detected() {
+    let (dir, payloads) = journal_while_sorting(large_payload_journal);
+    let saved = read_files(dir.path());
+    let (name, original) = &saved[1];
+    assert_eq!((saved[0].0.as_str(), name.as_str()), (FIRST_SORTED, FIRST_WAL));
+    let payload = large_payload(3);
+    let payload_start =
+        original.windows(payload.len()).position(|bytes| bytes == payload.as_bytes()).unwrap();
+    for byte in (0..64).chain(payload_start..payload_start + payload.len()) {
+        restore_files(dir.path(), &saved);
+        let mut corrupt = original.clone();
+        corrupt[byte] ^= 0x55;
+        fs::write(dir.path().join(name), &corrupt).unwrap();
+        let error = check_recovery(dir.path(), &payloads, &format!("byte {byte}"));
+        assert!(matches!(error, Some(OpenError::Corrupt { file, .. }) if file == *name), "{byte}");
     }
 }
 
-/// A record that is far from the damage can be read, and so can other logs.
+/// Payloads far from the corruption remain readable, as do other logs.
 #[test]
-fn a_damaged_chunk_is_an_error_for_who_reads_it_and_for_nobody_else() {
-    let folder = journal(60);
-    let sorted = folder.path().join(FIRST_SORTED);
+fn corrupt_chunk_fails_only_its_own_reads() {
+    let dir = small_payload_journal(60);
+    let sorted = dir.path().join(FIRST_SORTED);
     let mut bytes = fs::read(&sorted).unwrap();
     bytes[80] ^= 1;
     fs::write(&sorted, bytes).unwrap();
-    let (mut engine, _) = open(folder.path()).unwrap();
-    assert!(matches!(log(&engine), Err(ReadError::Damaged { file, .. }) if file == FIRST_SORTED));
+    let (mut engine, _) = open(dir.path()).unwrap();
+    assert!(
+        matches!(read_log(&engine), Err(ReadError::Corrupt { file, .. }) if file == FIRST_SORTED)
+    );
     let later = read_from(&engine, "k", 55, u64::MAX).unwrap();
     assert_eq!(later[0], (55, 1, b"record 55".to_vec()));
     engine.append("other", b"m").unwrap();
@@ -184,285 +200,299 @@ fn a_damaged_chunk_is_an_error_for_who_reads_it_and_for_nobody_else() {
 }
 
 #[test]
-fn a_file_that_is_shorter_or_longer_than_it_was_is_damage() {
-    for folder in [journal(60), kept_journal(60)] {
-        files_of_other_lengths_are_damage(&folder);
+fn resized_file_is_reported_as_corrupt() {
+    for dir in [small_payload_journal(60), large_payload_journal(60)] {
+        assert_resized_files_are_corrupt(&dir);
     }
 }
 
-fn files_of_other_lengths_are_damage(folder: &TempDir) {
-    let all = files(folder.path());
-    for (name, good) in all.iter().filter(|(name, _)| !is(name, ".new")) {
-        for length in [0, 1, 63, 64, 100, good.len() - 1, good.len() + 1] {
-            restore(folder.path(), &all);
-            let mut bad = good.clone();
-            bad.resize(length, 0);
-            fs::write(folder.path().join(name), bad).unwrap();
-            let refused = open(folder.path()).err();
-            let is_named =
-                matches!(&refused, Some(OpenError::Damaged { file, .. }) if file == name);
-            assert!(is_named, "{name} of {length} bytes: {refused:?}");
+fn assert_resized_files_are_corrupt(dir: &TempDir) {
+    let saved = read_files(dir.path());
+    for (name, original) in saved.iter().filter(|(name, _)| !has_suffix(name, ".new")) {
+        for length in [0, 1, 63, 64, 100, original.len() - 1, original.len() + 1] {
+            restore_files(dir.path(), &saved);
+            let mut corrupt = original.clone();
+            corrupt.resize(length, 0);
+            fs::write(dir.path().join(name), corrupt).unwrap();
+            let error = open(dir.path()).err();
+            let names_file =
+                matches!(&error, Some(OpenError::Corrupt { file, .. }) if file == name);
+            assert!(names_file, "{name} of {length} bytes: {error:?}");
         }
     }
 }
 
 #[test]
-fn a_torn_last_entry_is_cut_off_wherever_it_is_torn() {
-    let folder = journal(3);
-    let path = folder.path().join(FIRST);
-    let good = fs::read(&path).unwrap();
-    let end = good.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    let last = end - (24 + 4 + "record 2".len());
-    for torn in last..end {
-        let mut bad = good.clone();
-        bad[torn..end].fill(0);
-        fs::write(&path, &bad).unwrap();
-        let (engine, found) = open(folder.path()).unwrap();
-        let kept = if torn == last { None } else { Some((FIRST.to_owned(), last as u64)) };
-        assert_eq!((log(&engine).unwrap().len(), found.cut), (2, kept), "{torn}");
+fn recovery_truncates_last_entry_torn_at_any_byte() {
+    let dir = small_payload_journal(3);
+    let path = dir.path().join(FIRST_WAL);
+    let original = fs::read(&path).unwrap();
+    let end = original.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    let last_entry_start = end - (24 + 4 + "record 2".len());
+    for tear_start in last_entry_start..end {
+        let mut corrupt = original.clone();
+        corrupt[tear_start..end].fill(0);
+        fs::write(&path, &corrupt).unwrap();
+        let (engine, report) = open(dir.path()).unwrap();
+        let expected_truncation = if tear_start == last_entry_start {
+            None
+        } else {
+            Some((FIRST_WAL.to_owned(), last_entry_start as u64))
+        };
+        assert_eq!(
+            (read_log(&engine).unwrap().len(), report.torn_tail),
+            (2, expected_truncation),
+            "{tear_start}"
+        );
     }
 }
 
-/// A key that holds the bytes of a later entry, then a record, in an entry that is torn: whoever sent the key does not
-/// know the journal's identity.
+/// A torn entry holds a log name and a payload that both contain the bytes of a later entry. The
+/// forgery fails because a client does not know the journal's identity.
 #[test]
-fn bytes_of_a_client_never_pass_for_a_later_entry() {
-    let mut later = Vec::new();
+fn client_bytes_cannot_forge_later_entry() {
+    let mut forged_entry = Vec::new();
     {
-        let elsewhere = TempDir::new().unwrap();
-        let files = RealFiles::open(elsewhere.path()).unwrap();
-        let other = Identity::new([7; 16]);
-        let (mut engine, _) = options(8192).open_files(files, other, now(1_000)).unwrap();
+        let other_dir = TempDir::new().unwrap();
+        let files = RealFileSystem::open(other_dir.path()).unwrap();
+        let other_identity = JournalId::new([7; 16]);
+        let (mut engine, _) =
+            options(8192).open_with_file_system(files, other_identity, now(1_000)).unwrap();
         for _ in 0..9 {
             engine.append("k", b"m").unwrap();
             engine.sync(now(1_000)).unwrap();
         }
         drop(engine);
-        let all = fs::read(elsewhere.path().join(FIRST)).unwrap();
-        let end = all.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-        later.extend_from_slice(&all[end - 29..end]); // The entry of position 8.
+        let bytes = fs::read(other_dir.path().join(FIRST_WAL)).unwrap();
+        let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+        forged_entry.extend_from_slice(&bytes[end - 29..end]); // The entry at position 8.
     }
-    let key = String::from_utf8_lossy(&later).into_owned();
-    let folder = TempDir::new().unwrap();
-    let (mut engine, _) = open_with(folder.path(), options(8192)).unwrap();
+    let log_name = String::from_utf8_lossy(&forged_entry).into_owned();
+    let dir = TempDir::new().unwrap();
+    let (mut engine, _) = open_with(dir.path(), options(8192)).unwrap();
     engine.append("k", b"acknowledged").unwrap();
     engine.sync(now(1_000)).unwrap();
-    engine.append(&key, &later).unwrap();
+    engine.append(&log_name, &forged_entry).unwrap();
     engine.append("k", &[b'x'; 2_000]).unwrap();
     engine.sync(now(1_000)).unwrap();
     drop(engine);
-    let path = folder.path().join(FIRST);
+    let path = dir.path().join(FIRST_WAL);
     let mut bytes = fs::read(&path).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     bytes[end - 1_000..end].fill(0);
     fs::write(&path, bytes).unwrap();
-    let (engine, found) = open_with(folder.path(), options(8192)).unwrap();
-    assert!(found.cut.is_some());
-    assert_eq!(log(&engine).unwrap().len(), 1);
+    let (engine, report) = open_with(dir.path(), options(8192)).unwrap();
+    assert!(report.torn_tail.is_some());
+    assert_eq!(read_log(&engine).unwrap().len(), 1);
 }
 
 #[test]
-fn a_torn_end_with_a_later_entry_behind_it_is_damage() {
-    let folder = journal(3);
-    let path = folder.path().join(FIRST);
+fn torn_entry_followed_by_valid_entry_is_corruption() {
+    let dir = small_payload_journal(3);
+    let path = dir.path().join(FIRST_WAL);
     let mut bytes = fs::read(&path).unwrap();
-    bytes[64 + 30] ^= 1; // in the first entry
+    bytes[64 + 30] ^= 1; // In the first entry.
     fs::write(&path, bytes).unwrap();
-    let refused = open(folder.path()).unwrap_err();
-    assert!(matches!(refused, OpenError::Damaged { byte: 64, .. }), "{refused}");
+    let error = open(dir.path()).unwrap_err();
+    assert!(matches!(error, OpenError::Corrupt { byte: 64, .. }), "{error}");
 }
 
 #[test]
-fn a_torn_end_that_is_full_of_what_looks_like_entries_is_refused_and_not_pondered() {
-    let folder = TempDir::new().unwrap();
-    let (mut engine, _) = open_with(folder.path(), options(1 << 20)).unwrap();
+fn torn_tail_full_of_fake_entry_headers_fails_fast() {
+    let dir = TempDir::new().unwrap();
+    let (mut engine, _) = open_with(dir.path(), options(1 << 20)).unwrap();
     engine.append("k", b"m").unwrap();
     engine.sync(now(1_000)).unwrap();
     drop(engine);
-    let path = folder.path().join(FIRST);
+    let path = dir.path().join(FIRST_WAL);
     let mut bytes = fs::read(&path).unwrap();
-    let mut lookalike = Vec::new();
-    lookalike.extend_from_slice(&900_000_u32.to_le_bytes());
-    lookalike.extend_from_slice(&[0; 4]);
-    lookalike.extend_from_slice(&5_u64.to_le_bytes());
-    lookalike.extend_from_slice(&[0; 8]);
-    lookalike.extend_from_slice(&[1, 0, 24]); // a command that appends the next header
-    let begin = 200;
-    for place in bytes[begin..100_000].chunks_exact_mut(lookalike.len()) {
-        place.copy_from_slice(&lookalike);
+    let mut fake_header = Vec::new();
+    fake_header.extend_from_slice(&900_000_u32.to_le_bytes());
+    fake_header.extend_from_slice(&[0; 4]);
+    fake_header.extend_from_slice(&5_u64.to_le_bytes());
+    fake_header.extend_from_slice(&[0; 8]);
+    fake_header.extend_from_slice(&[1, 0, 24]); // An append command whose payload is the next header.
+    let start = 200;
+    for slot in bytes[start..100_000].chunks_exact_mut(fake_header.len()) {
+        slot.copy_from_slice(&fake_header);
     }
     fs::write(&path, bytes).unwrap();
-    assert!(matches!(open(folder.path()), Err(OpenError::Damaged { .. })));
+    assert!(matches!(open(dir.path()), Err(OpenError::Corrupt { .. })));
 }
 
 #[test]
-fn a_file_of_another_journal_is_refused_wherever_it_lies() {
-    for record in [|n| format!("record {n}"), large_record] {
-        files_of_another_journal_are_refused(record);
+fn file_from_another_journal_is_rejected() {
+    for make_payload in [|n| format!("record {n}"), large_payload] {
+        assert_files_from_another_journal_are_rejected(make_payload);
     }
 }
 
-fn files_of_another_journal_are_refused(record: fn(usize) -> String) {
-    let folder = journal_of((0..60).map(record));
-    let elsewhere = TempDir::new().unwrap();
+fn assert_files_from_another_journal_are_rejected(make_payload: fn(usize) -> String) {
+    let dir = create_journal((0..60).map(make_payload));
+    let other_dir = TempDir::new().unwrap();
     {
-        let files = RealFiles::open(elsewhere.path()).unwrap();
-        let other = Identity::new([7; 16]);
-        let (mut engine, _) = options(SEGMENT_BYTES).open_files(files, other, now(1_000)).unwrap();
+        let files = RealFileSystem::open(other_dir.path()).unwrap();
+        let other_identity = JournalId::new([7; 16]);
+        let (mut engine, _) = options(SEGMENT_BYTES)
+            .open_with_file_system(files, other_identity, now(1_000))
+            .unwrap();
         for n in 0..60 {
-            engine.append("k", record(n).as_bytes()).unwrap();
+            engine.append("k", make_payload(n).as_bytes()).unwrap();
             engine.sync(now(1_000)).unwrap();
         }
     }
-    let all = files(folder.path());
-    for (name, _) in all.iter().filter(|(name, _)| !is(name, ".new")) {
-        restore(folder.path(), &all);
-        fs::copy(elsewhere.path().join(name), folder.path().join(name)).unwrap();
-        let refused = open(folder.path()).unwrap_err();
-        assert!(matches!(refused, OpenError::OtherJournal { .. }), "{name}: {refused}");
+    let saved = read_files(dir.path());
+    for (name, _) in saved.iter().filter(|(name, _)| !has_suffix(name, ".new")) {
+        restore_files(dir.path(), &saved);
+        fs::copy(other_dir.path().join(name), dir.path().join(name)).unwrap();
+        let error = open(dir.path()).unwrap_err();
+        assert!(matches!(error, OpenError::JournalIdMismatch { .. }), "{name}: {error}");
     }
 }
 
 #[test]
-fn a_kept_segment_that_is_missing_is_named() {
-    let folder = kept_journal(60);
-    fs::remove_file(folder.path().join(FIRST)).unwrap();
-    let refused = open(folder.path()).unwrap_err();
-    assert!(matches!(&refused, OpenError::Missing { file } if file == FIRST), "{refused}");
+fn error_names_missing_retained_segment() {
+    let dir = large_payload_journal(60);
+    fs::remove_file(dir.path().join(FIRST_WAL)).unwrap();
+    let error = open(dir.path()).unwrap_err();
+    assert!(matches!(&error, OpenError::Missing { file } if file == FIRST_WAL), "{error}");
 }
 
 #[test]
-fn a_missing_or_foreign_file_is_named() {
-    let folder = journal(60);
-    let all = files(folder.path());
-    let remaining: Vec<_> = all.iter().filter(|(name, _)| !is(name, ".new")).collect();
-    for (index, (name, _)) in remaining.iter().enumerate() {
-        restore(folder.path(), &all);
-        fs::remove_file(folder.path().join(name)).unwrap();
-        let opened = open(folder.path());
+fn error_names_missing_or_foreign_file() {
+    let dir = small_payload_journal(60);
+    let saved = read_files(dir.path());
+    let required_files: Vec<_> =
+        saved.iter().filter(|(name, _)| !has_suffix(name, ".new")).collect();
+    for (index, (name, _)) in required_files.iter().enumerate() {
+        restore_files(dir.path(), &saved);
+        fs::remove_file(dir.path().join(name)).unwrap();
+        let opened = open(dir.path());
         // A missing last WAL segment cannot be detected if there is another one before it.
-        let cannot_be_missed = index + 1 == remaining.len() && is(&remaining[index - 1].0, ".wal");
+        let is_undetectable =
+            index + 1 == required_files.len() && has_suffix(&required_files[index - 1].0, ".wal");
         assert!(
-            cannot_be_missed || matches!(opened, Err(OpenError::Missing { .. })),
+            is_undetectable || matches!(opened, Err(OpenError::Missing { .. })),
             "{name}: {opened:?}"
         );
     }
     for foreign in ["x", "7.wal", "00000000000000000000-7.sorted", "x.new"] {
-        restore(folder.path(), &all);
-        fs::write(folder.path().join(foreign), "").unwrap();
-        let refused = open(folder.path()).unwrap_err();
-        assert!(matches!(&refused, OpenError::Foreign { file } if file == foreign), "{refused}");
+        restore_files(dir.path(), &saved);
+        fs::write(dir.path().join(foreign), "").unwrap();
+        let error = open(dir.path()).unwrap_err();
+        assert!(matches!(&error, OpenError::ForeignFile { file } if file == foreign), "{error}");
     }
 }
 
 #[test]
-fn another_format_version_is_rejected_and_no_file_changes() {
-    let folder = journal(60);
+fn other_format_version_is_rejected_without_modifying_files() {
+    let dir = small_payload_journal(60);
     let with_version = |(name, mut bytes): (String, Vec<u8>), version: u8| {
-        if !is(&name, ".new") {
+        if !has_suffix(&name, ".new") {
             bytes[8] = version;
             let crc = crc32fast::hash(&bytes[..60]);
             bytes[60..64].copy_from_slice(&crc.to_le_bytes());
         }
         (name, bytes)
     };
-    let mut sorted_and_wal = files(folder.path());
+    let mut sorted_and_wal = read_files(dir.path());
     // A successful recovery would remove this file.
     sorted_and_wal.push(("00000000000000009999.wal.new".into(), vec![1]));
-    let only_wal = files(journal(2).path());
+    let only_wal = read_files(small_payload_journal(2).path());
     let mut cases = vec![(1, vec![("00000000000000000000.segment".to_owned(), vec![1])])];
     for version in [2, 6, 8] {
-        for all in [&sorted_and_wal, &only_wal] {
+        for saved in [&sorted_and_wal, &only_wal] {
             cases.push((
                 version,
-                all.iter().map(|file| with_version(file.clone(), version)).collect(),
+                saved.iter().map(|file| with_version(file.clone(), version)).collect(),
             ));
         }
     }
-    for (version, all) in cases {
-        restore(folder.path(), &all);
-        let message = open(folder.path()).unwrap_err().to_string();
-        let cause = format!("{} has format version {version},", all[0].0);
+    for (version, saved) in cases {
+        restore_files(dir.path(), &saved);
+        let message = open(dir.path()).unwrap_err().to_string();
+        let cause = format!("{} has format version {version},", saved[0].0);
         let advice = if version < 7 { "start with an empty directory" } else { "newer build" };
         assert!(message.starts_with(&cause) && message.contains(advice), "{message}");
-        assert!(files(folder.path()) == all, "version {version}");
+        assert!(read_files(dir.path()) == saved, "version {version}");
     }
 }
 
 #[test]
-fn an_empty_folder_becomes_a_journal_only_if_asked() {
-    let folder = TempDir::new().unwrap();
-    let existing = Options::default();
-    assert!(matches!(existing.open(folder.path()), Err(OpenError::NoJournal)));
-    let nowhere = folder.path().join("not mounted");
-    assert!(matches!(existing.open(&nowhere), Err(OpenError::NoJournal)));
-    assert!(!nowhere.exists());
-    let (mut engine, found) = existing.create(true).open(&nowhere).unwrap();
-    assert!(found.created);
+fn journal_is_created_only_on_request() {
+    let dir = TempDir::new().unwrap();
+    let open_existing = Options::default();
+    assert!(matches!(open_existing.open(dir.path()), Err(OpenError::NoJournal)));
+    let missing_dir = dir.path().join("not mounted");
+    assert!(matches!(open_existing.open(&missing_dir), Err(OpenError::NoJournal)));
+    assert!(!missing_dir.exists());
+    let (mut engine, report) = open_existing.create(true).open(&missing_dir).unwrap();
+    assert!(report.created);
     engine.append("k", b"m").unwrap();
     engine.sync(now(1_000)).unwrap();
     drop(engine);
-    assert!(!existing.open(&nowhere).unwrap().1.created);
+    assert!(!open_existing.open(&missing_dir).unwrap().1.created);
 }
 
 #[test]
-fn impossible_options_are_errors() {
-    let folder = TempDir::new().unwrap();
+fn invalid_options_are_rejected() {
+    let dir = TempDir::new().unwrap();
     for segment_bytes in [0, 255, (1 << 30) + 1, u32::MAX] {
-        let refused = options(segment_bytes).open(folder.path()).unwrap_err();
-        assert!(matches!(refused, OpenError::Options(_)), "{refused}");
+        let error = options(segment_bytes).open(dir.path()).unwrap_err();
+        assert!(matches!(error, OpenError::InvalidOptions(_)), "{error}");
     }
 }
 
-/// A crash between the name of a sorted segment and the removal of its source leaves both. If the copy is not what was
-/// written, the source is used.
+/// A crash between renaming a sorted segment and deleting its source WAL segment leaves both files.
+/// If the sorted segment is corrupt, recovery uses the source.
 #[test]
-fn a_sorted_segment_that_is_not_whole_gives_way_to_its_source() {
-    let before = (5..40).map(journal).find(|folder| {
-        let all = files(folder.path());
-        all.iter().filter(|(name, _)| is(name, ".wal")).count() == 2
-            && all.iter().all(|(name, _)| !is(name, ".sorted"))
+fn corrupt_sorted_segment_falls_back_to_source_wal() {
+    let candidate = (5..40).map(small_payload_journal).find(|dir| {
+        let saved = read_files(dir.path());
+        saved.iter().filter(|(name, _)| has_suffix(name, ".wal")).count() == 2
+            && saved.iter().all(|(name, _)| !has_suffix(name, ".sorted"))
     });
-    let before = before.unwrap();
-    let sources = files(before.path());
-    let (mut engine, _) = open(before.path()).unwrap();
-    let records = log(&engine).unwrap();
+    let dir = candidate.unwrap();
+    let sources = read_files(dir.path());
+    let (mut engine, _) = open(dir.path()).unwrap();
+    let payloads = read_log(&engine).unwrap();
     for _ in 0..500 {
         engine.sync(now(1_000)).unwrap();
     }
     drop(engine);
-    let sorted = files(before.path()).into_iter().find(|(name, _)| name == FIRST_SORTED).unwrap();
-    for damage in [false, true] {
-        restore(before.path(), &sources);
+    let sorted = read_files(dir.path()).into_iter().find(|(name, _)| name == FIRST_SORTED).unwrap();
+    for is_corrupt in [false, true] {
+        restore_files(dir.path(), &sources);
         let mut bytes = sorted.1.clone();
-        bytes[100] ^= u8::from(damage);
-        fs::write(before.path().join(FIRST_SORTED), bytes).unwrap();
-        let (mut engine, _) = open(before.path()).unwrap();
-        assert_eq!(log(&engine).unwrap(), records);
-        let remarks = engine.remarks();
-        assert_eq!(remarks.len(), usize::from(damage), "{remarks:?}");
+        bytes[100] ^= u8::from(is_corrupt);
+        fs::write(dir.path().join(FIRST_SORTED), bytes).unwrap();
+        let (mut engine, _) = open(dir.path()).unwrap();
+        assert_eq!(read_log(&engine).unwrap(), payloads);
+        let warnings = engine.take_warnings();
+        assert_eq!(warnings.len(), usize::from(is_corrupt), "{warnings:?}");
         drop(engine);
-        let names: Vec<_> = files(before.path()).into_iter().map(|(name, _)| name).collect();
-        assert_eq!(names.contains(&FIRST_SORTED.to_owned()), !damage, "{names:?}");
-        assert_eq!(names.contains(&FIRST.to_owned()), damage, "{names:?}");
+        let names: Vec<_> = read_files(dir.path()).into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names.contains(&FIRST_SORTED.to_owned()), !is_corrupt, "{names:?}");
+        assert_eq!(names.contains(&FIRST_WAL.to_owned()), is_corrupt, "{names:?}");
     }
 }
 
 #[test]
-fn a_request_larger_than_a_segment_gets_a_larger_segment_and_is_there_after_a_restart() {
-    let folder = TempDir::new().unwrap();
-    let (mut engine, _) = open(folder.path()).unwrap();
-    // The headers, the kind, the key and two lengths.
+fn oversized_append_gets_larger_segment_and_survives_restart() {
+    let dir = TempDir::new().unwrap();
+    let (mut engine, _) = open(dir.path()).unwrap();
+    // Subtract the headers, the command kind, the log name and two lengths.
     let full_bytes = SEGMENT_BYTES as usize - 64 - 24 - 1 - 2 - 2;
     let sizes = [full_bytes, full_bytes + 1, 1, 100 * full_bytes, 1, full_bytes, 10 * full_bytes];
     for (offset, size) in (0..).zip(sizes) {
         assert_eq!(engine.append("k", &vec![7; size]).unwrap(), offset);
         engine.sync(now(1_000)).unwrap();
     }
-    let there =
-        |engine: &Engine| log(engine).unwrap().iter().map(|it| it.2.len()).collect::<Vec<_>>();
-    assert_eq!(there(&engine), sizes);
+    let payload_sizes = |engine: &Engine| {
+        read_log(engine).unwrap().iter().map(|payload| payload.2.len()).collect::<Vec<_>>()
+    };
+    assert_eq!(payload_sizes(&engine), sizes);
     drop(engine);
-    let (engine, _) = open(folder.path()).unwrap();
-    assert_eq!(there(&engine), sizes);
+    let (engine, _) = open(dir.path()).unwrap();
+    assert_eq!(payload_sizes(&engine), sizes);
 }

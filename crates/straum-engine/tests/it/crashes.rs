@@ -1,300 +1,347 @@
-//! Crashes, kills, errors and rot at every single step of a workload, on simulated files that lose, tear and reorder
-//! whatever was not synced: what was acknowledged is there again, and nothing that was not asked. The engine in memory
-//! says what is right.
+//! Injects a crash, kill, I/O error or bit rot at every step of a workload, on simulated files that
+//! lose, tear and reorder writes that were not fsynced. Recovery must restore everything that was
+//! acknowledged and nothing that was never submitted. The in-memory engine is the oracle.
 
 use std::io::ErrorKind;
 
 use crate::common::{
-    self, Disk, GROUPS, Owned, Shown, now, open, options, states, try_open, try_shown,
+    self, GROUPS, ObservedState, OwnedCommand, SimulatedEngine, expected_states, now, open,
+    options, try_observe, try_open,
 };
-use straum_engine::files::simulated::{Failure, ReadFailure, SimulatedFiles};
-use straum_engine::{Command, Options, Refused};
+use straum_engine::files::simulated::{DiskFault, ReadFault, SimulatedFileSystem};
+use straum_engine::{Command, Options, Rejection};
 
-/// Small, so that the workload fills many, which are sorted, rewritten and merged.
+/// Small, so that the workload fills many segments, which are then sorted, rewritten and merged.
 const SEGMENT_BYTES: u32 = 400;
 
-/// Commands of every kind, and after some of them a sync: what a node does with what comes in.
-fn workload() -> Vec<(Owned, bool)> {
+/// Returns commands of every kind, each with a flag that says whether an fsync follows it.
+fn workload() -> Vec<(OwnedCommand, bool)> {
     let command = |n: u32| {
         let log = ["a", "b", "c"][(n % 3) as usize].to_owned();
-        // In the second half they are so large that their segments are kept.
-        let more_bytes = if n < 55 { 0 } else { 80 };
-        let record = vec![n.to_le_bytes()[0]; (n * 7 % 40 + more_bytes) as usize];
+        // In the second half, payloads are large enough that their WAL segments are retained.
+        let extra_bytes = if n < 55 { 0 } else { 80 };
+        let payload = vec![n.to_le_bytes()[0]; (n * 7 % 40 + extra_bytes) as usize];
         match n % 12 {
-            3 => Owned::Commit { log, offset: u64::from(n) },
-            5 => Owned::Raise { log, offset: u64::from(n / 5) },
-            7 => Owned::Set { name: format!("r{}", n % 2), value: record },
-            9 => Owned::Produce { log, id: 7, first_sequence: n / 36 },
-            11 if n % 24 == 11 => Owned::Cut { log: "a".into(), before: u64::from(n / 3) },
-            11 if n % 48 == 35 => Owned::Drop { log: "b".into() },
-            10 => Owned::Cut { log: "c".into(), before: u64::from(n / 4) },
-            _ => Owned::Append { log, record, count: 1 + n % 2 },
+            3 => OwnedCommand::CommitOffset { log, offset: u64::from(n) },
+            5 => OwnedCommand::AdvanceOffset { log, offset: u64::from(n / 5) },
+            7 => OwnedCommand::SetRegister { name: format!("r{}", n % 2), value: payload },
+            9 => OwnedCommand::Produce { log, id: 7, first_sequence: n / 36 },
+            11 if n % 24 == 11 => {
+                OwnedCommand::Truncate { log: "a".into(), before: u64::from(n / 3) }
+            }
+            11 if n % 48 == 35 => OwnedCommand::DeleteLog { log: "b".into() },
+            10 => OwnedCommand::Truncate { log: "c".into(), before: u64::from(n / 4) },
+            _ => OwnedCommand::Append { log, payload, count: 1 + n % 2 },
         }
     };
-    let with_others = |n: u32| compaction(n).into_iter().chain(transactions(n)).chain([command(n)]);
-    let all = (0..110).flat_map(with_others).zip(0..);
-    all.map(|(command, n)| (command, n % 3 == 0 || n % 7 == 0)).collect()
+    let interleave = |n: u32| {
+        compaction_command(n).into_iter().chain(transaction_command(n)).chain([command(n)])
+    };
+    let commands = (0..110).flat_map(interleave).zip(0..);
+    commands.map(|(command, n)| (command, n % 3 == 0 || n % 7 == 0)).collect()
 }
 
-/// The commands of a transaction that is committed, of one that is aborted, and of one that stays open.
-fn transactions(n: u32) -> Option<Owned> {
-    let transact = |log: &str, epoch, first_sequence| Owned::Transact {
+/// Returns step `n` of three transactions: one commits, one aborts and one stays open.
+fn transaction_command(n: u32) -> Option<OwnedCommand> {
+    let append = |log: &str, epoch, first_sequence| OwnedCommand::TransactionalAppend {
         log: log.into(),
         epoch,
         first_sequence,
     };
     match n {
-        5 => Some(Owned::Initialize),
-        7 => Some(transact("e", 0, 0)),
-        9 | 33 => {
-            Some(Owned::Stage { log: "e".into(), epoch: u16::from(n > 30), offset: n.into() })
-        }
-        11 => Some(transact("f", 0, 0)),
-        13 => Some(transact("e", 0, 1)),
-        29 => Some(Owned::End { epoch: 0, commits: true }),
-        31 => Some(transact("f", 1, 0)),
-        37 => Some(transact("e", 1, 0)),
-        57 => Some(Owned::End { epoch: 1, commits: false }),
-        70 => Some(transact("f", 2, 0)),
+        5 => Some(OwnedCommand::InitProducer),
+        7 => Some(append("e", 0, 0)),
+        9 | 33 => Some(OwnedCommand::StageOffset {
+            log: "e".into(),
+            epoch: u16::from(n > 30),
+            offset: n.into(),
+        }),
+        11 => Some(append("f", 0, 0)),
+        13 => Some(append("e", 0, 1)),
+        29 => Some(OwnedCommand::EndTransaction { epoch: 0, is_commit: true }),
+        31 => Some(append("f", 1, 0)),
+        37 => Some(append("e", 1, 0)),
+        57 => Some(OwnedCommand::EndTransaction { epoch: 1, is_commit: false }),
+        70 => Some(append("f", 2, 0)),
         _ => None,
     }
 }
 
-/// The commands of two passes of compaction, one after the other, among those of others.
-fn compaction(n: u32) -> Option<Owned> {
-    let record = vec![7; if n < 55 { 30 } else { 110 }];
-    let append =
-        |log: &str, count| Owned::Append { log: log.into(), record: record.clone(), count };
-    let compact =
-        |copies: &str, end| Owned::Compact { log: "d".into(), id: 0, copies: copies.into(), end };
+/// Returns step `n` of two consecutive compaction passes.
+fn compaction_command(n: u32) -> Option<OwnedCommand> {
+    let payload = vec![7; if n < 55 { 30 } else { 110 }];
+    let append = |log: &str, count| OwnedCommand::Append {
+        log: log.into(),
+        payload: payload.clone(),
+        count,
+    };
+    let compact = |prefix: &str, end| OwnedCommand::Compact {
+        log: "d".into(),
+        id: 0,
+        prefix: prefix.into(),
+        end,
+    };
     match n {
         0..40 if n.is_multiple_of(4) => Some(append("d", 2)),
         42 | 45 => Some(append("d\0copies/1", 5)),
         50 => Some(compact("d\0copies/1", 10)),
-        60 => Some(Owned::Cut { log: "d".into(), before: 3 }),
+        60 => Some(OwnedCommand::Truncate { log: "d".into(), before: 3 }),
         62 | 64 => Some(append("d\0copies/2", 8)),
         75 => Some(compact("d\0copies/2", 16)),
-        100 => Some(Owned::Cut { log: "d".into(), before: 17 }),
+        100 => Some(OwnedCommand::Truncate { log: "d".into(), before: 17 }),
         _ => None,
     }
 }
 
-fn commands() -> Vec<Owned> {
+fn workload_commands() -> Vec<OwnedCommand> {
     workload().into_iter().map(|(command, _)| command).collect()
 }
 
-/// How far a run came: how many commands were taken, and how many of them were acknowledged.
+/// The number of commands that a run applied, and how many of those were acknowledged.
 #[derive(Clone, Copy, Debug, Default)]
-struct Run {
-    taken: usize,
+struct WorkloadProgress {
+    applied: usize,
     acknowledged: usize,
 }
 
-/// Runs the workload until it is over or something fails.
-fn run(engine: &mut Disk) -> Run {
-    let mut run = Run::default();
-    run_on(engine, &mut run).ok();
-    run
+/// Runs the workload until it completes or fails.
+fn run_workload(engine: &mut SimulatedEngine) -> WorkloadProgress {
+    let mut progress = WorkloadProgress::default();
+    apply_workload(engine, &mut progress).ok();
+    progress
 }
 
-/// Every other sync is finished only when another command was taken.
-fn run_on(engine: &mut Disk, run: &mut Run) -> Result<(), Refused> {
-    let mut begun = None;
+/// Applies the workload. Every other fsync is finished only after the next command is applied.
+fn apply_workload(
+    engine: &mut SimulatedEngine,
+    progress: &mut WorkloadProgress,
+) -> Result<(), Rejection> {
+    let mut pending_sync = None;
     for (command, sync) in workload() {
-        // A command that fails may have been the reason for a sync of those before it.
-        let now = now(1_000 + run.taken as u64);
-        while let Err(refused) = engine.apply(&command.command()) {
-            if refused != Refused::Busy {
-                return Err(refused);
+        // A failed command may still have triggered an fsync of the commands before it.
+        let now = now(1_000 + progress.applied as u64);
+        while let Err(rejection) = engine.apply(&command.as_command()) {
+            if rejection != Rejection::Busy {
+                return Err(rejection);
             }
-            begun = None;
+            pending_sync = None;
             engine.sync(now)?;
-            run.acknowledged = run.taken;
+            progress.acknowledged = progress.applied;
         }
-        run.taken += 1;
-        if let Some(taken) = begun.take() {
+        progress.applied += 1;
+        if let Some(applied) = pending_sync.take() {
             engine.finish_sync(now)?;
-            run.acknowledged = taken;
-            engine.work()?;
+            progress.acknowledged = applied;
+            engine.run_maintenance()?;
         }
-        if sync && run.taken.is_multiple_of(2) {
-            // Here it is done by who finishes the sync.
-            if let Some(flush) = engine.begin_sync()?.filter(|_| run.taken.is_multiple_of(4)) {
+        if sync && progress.applied.is_multiple_of(2) {
+            // If the flush is not run here, `finish_sync` runs it.
+            if let Some(flush) = engine.begin_sync()?.filter(|_| progress.applied.is_multiple_of(4))
+            {
                 flush.run();
             }
-            begun = Some(run.taken);
+            pending_sync = Some(progress.applied);
         } else if sync {
             engine.sync(now)?;
-            run.acknowledged = run.taken;
+            progress.acknowledged = progress.applied;
         }
     }
     Ok(())
 }
 
-fn small() -> Options {
+fn small_segment_options() -> Options {
     options(SEGMENT_BYTES)
 }
 
-/// After a crash there is everything that was acknowledged, and of the rest a first part.
-fn is_right(run: Run, states: &[Shown], recovered: &Shown) -> bool {
-    states[run.acknowledged..=run.taken].contains(recovered)
+/// Returns whether the recovered state contains every acknowledged command, plus a prefix of the
+/// rest.
+fn is_valid_recovery(
+    progress: WorkloadProgress,
+    states: &[ObservedState],
+    recovered: &ObservedState,
+) -> bool {
+    states[progress.acknowledged..=progress.applied].contains(recovered)
 }
 
-fn check(run: Run, states: &[Shown], engine: &Disk, told: &str) {
-    let recovered = try_shown(engine, &GROUPS, u64::MAX).unwrap();
-    assert!(is_right(run, states, &recovered), "{told}: after {run:?}: {recovered:?}");
+fn check_recovery(
+    progress: WorkloadProgress,
+    states: &[ObservedState],
+    engine: &SimulatedEngine,
+    context: &str,
+) {
+    let recovered = try_observe(engine, &GROUPS, u64::MAX).unwrap();
+    assert!(
+        is_valid_recovery(progress, states, &recovered),
+        "{context}: after {progress:?}: {recovered:?}"
+    );
 }
 
-fn steps_of_workload() -> u64 {
-    let files = SimulatedFiles::new(0);
-    let run = run(&mut open(&files, small()));
-    assert_eq!(run.taken, workload().len());
-    files.steps()
+fn count_workload_steps() -> u64 {
+    let files = SimulatedFileSystem::new(0);
+    let progress = run_workload(&mut open(&files, small_segment_options()));
+    assert_eq!(progress.applied, workload().len());
+    files.step_count()
 }
 
-/// Runs the workload with a failure at a step, as far as it goes.
-fn run_until(files: &SimulatedFiles, step: u64, failure: Failure) -> Run {
-    files.fail_at(step, failure);
-    try_open(files, small()).map(|(mut engine, _)| run(&mut engine)).unwrap_or_default()
+/// Runs the workload as far as it gets with `fault` injected at `step`.
+fn run_with_fault(files: &SimulatedFileSystem, step: u64, fault: DiskFault) -> WorkloadProgress {
+    files.fail_step(step, fault);
+    try_open(files, small_segment_options())
+        .map(|(mut engine, _)| run_workload(&mut engine))
+        .unwrap_or_default()
 }
 
 #[test]
-fn the_workload_sorts_rewrites_and_removes() {
-    let files = SimulatedFiles::new(0);
-    let mut engine = open(&files, small());
-    run(&mut engine);
+fn workload_sorts_rewrites_and_deletes_segments() {
+    let files = SimulatedFileSystem::new(0);
+    let mut engine = open(&files, small_segment_options());
+    run_workload(&mut engine);
     for _ in 0..200 {
         engine.sync(now(5_000)).unwrap();
     }
-    let names = straum_engine::files::Files::names(&files).unwrap();
+    let names = straum_engine::files::FileSystem::list_files(&files).unwrap();
     let rewritten =
         names.iter().filter(|name| name.contains(".sorted") && !name.contains("-0000000000."));
     assert!(rewritten.count() > 0, "{names:?}");
     assert!(names.iter().filter(|name| name.ends_with(".sorted")).count() < 25, "{names:?}");
     let segments = names.iter().filter(|name| name.contains(".wal"));
-    assert!(segments.count() > 5, "none is kept: {names:?}");
+    assert!(segments.count() > 5, "no WAL segment is retained: {names:?}");
 }
 
 #[test]
-fn a_crash_at_any_step_loses_nothing_that_was_acknowledged() {
-    let states = states(&commands());
-    for step in 0..steps_of_workload() {
-        let files = SimulatedFiles::new(step);
-        let run = run_until(&files, step, Failure::Crash);
+fn crash_at_any_step_preserves_acknowledged_writes() {
+    let states = expected_states(&workload_commands());
+    for step in 0..count_workload_steps() {
+        let files = SimulatedFileSystem::new(step);
+        let progress = run_with_fault(&files, step, DiskFault::Crash);
         files.crash();
-        check(run, &states, &open(&files, small()), &format!("crash in step {step}"));
+        check_recovery(
+            progress,
+            &states,
+            &open(&files, small_segment_options()),
+            &format!("crash in step {step}"),
+        );
     }
 }
 
 #[test]
-fn a_power_cut_after_a_kill_at_any_step_loses_nothing() {
-    let states = states(&commands());
-    for step in 0..steps_of_workload() {
-        let files = SimulatedFiles::new(step);
-        let run = run_until(&files, step, Failure::Crash);
+fn power_loss_after_kill_at_any_step_loses_nothing() {
+    let states = expected_states(&workload_commands());
+    for step in 0..count_workload_steps() {
+        let files = SimulatedFileSystem::new(step);
+        let progress = run_with_fault(&files, step, DiskFault::Crash);
         files.kill();
-        // What was read may not be on the disk: it is written once more before anybody sees it.
-        let engine = open(&files, small());
-        let seen = try_shown(&engine, &GROUPS, u64::MAX).unwrap();
-        assert!(is_right(run, &states, &seen), "kill in step {step}");
+        // Recovery may read data that is not on disk yet, so it writes that data again before
+        // exposing it.
+        let engine = open(&files, small_segment_options());
+        let recovered = try_observe(&engine, &GROUPS, u64::MAX).unwrap();
+        assert!(is_valid_recovery(progress, &states, &recovered), "kill in step {step}");
         files.crash();
-        let again = try_shown(&open(&files, small()), &GROUPS, u64::MAX).unwrap();
-        assert_eq!(again, seen, "power cut after a kill in step {step}");
+        let after_power_loss =
+            try_observe(&open(&files, small_segment_options()), &GROUPS, u64::MAX).unwrap();
+        assert_eq!(after_power_loss, recovered, "power loss after a kill in step {step}");
     }
 }
 
 #[test]
-fn a_crash_during_the_recovery_from_a_crash_is_harmless() {
-    let states = states(&commands());
-    for step in (0..steps_of_workload()).step_by(3) {
-        for more in 0..12 {
-            let files = SimulatedFiles::new(step);
-            let run = run_until(&files, step, Failure::Crash);
+fn crash_during_recovery_loses_nothing() {
+    let states = expected_states(&workload_commands());
+    for step in (0..count_workload_steps()).step_by(3) {
+        for recovery_step in 0..12 {
+            let files = SimulatedFileSystem::new(step);
+            let progress = run_with_fault(&files, step, DiskFault::Crash);
             files.crash();
-            files.fail_at(files.steps() + more, Failure::Crash);
-            if try_open(&files, small()).is_ok() {
-                break; // There are no more steps in which it could have crashed.
+            files.fail_step(files.step_count() + recovery_step, DiskFault::Crash);
+            if try_open(&files, small_segment_options()).is_ok() {
+                break; // Recovery has no more steps to crash in.
             }
             files.crash();
-            check(
-                run,
+            check_recovery(
+                progress,
                 &states,
-                &open(&files, small()),
-                &format!("crash in {step}, and {more} later"),
+                &open(&files, small_segment_options()),
+                &format!("crash in step {step}, then in recovery step {recovery_step}"),
             );
         }
     }
 }
 
 #[test]
-fn an_error_at_any_step_loses_nothing_that_was_acknowledged_and_a_failed_journal_does_nothing_more()
-{
-    let states = states(&commands());
+fn io_error_at_any_step_preserves_acknowledged_writes_and_stops_failed_journal() {
+    let states = expected_states(&workload_commands());
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
-        for step in 0..steps_of_workload() {
-            let files = SimulatedFiles::new(step);
-            files.fail_at(step, Failure::Error(kind));
-            let Ok((mut engine, _)) = try_open(&files, small()) else { continue };
-            let run = run(&mut engine);
-            if matches!(engine.apply(&commands()[0].command()), Err(Refused::Failed(_))) {
-                let steps = files.steps();
+        for step in 0..count_workload_steps() {
+            let files = SimulatedFileSystem::new(step);
+            files.fail_step(step, DiskFault::Error(kind));
+            let Ok((mut engine, _)) = try_open(&files, small_segment_options()) else { continue };
+            let progress = run_workload(&mut engine);
+            if matches!(
+                engine.apply(&workload_commands()[0].as_command()),
+                Err(Rejection::JournalFailed(_))
+            ) {
+                let steps = files.step_count();
                 engine.sync(now(9_000)).unwrap_err();
-                assert_eq!(files.steps(), steps, "{kind} in step {step}");
+                assert_eq!(files.step_count(), steps, "{kind} in step {step}");
             }
             files.crash();
-            check(run, &states, &open(&files, small()), &format!("{kind} in step {step}"));
+            check_recovery(
+                progress,
+                &states,
+                &open(&files, small_segment_options()),
+                &format!("{kind} in step {step}"),
+            );
         }
     }
 }
 
 #[test]
-fn a_full_disk_refuses_until_there_is_room_and_can_be_read_all_the_time() {
-    let files = SimulatedFiles::new(1);
-    let mut engine = open(&files, small());
+fn full_disk_rejects_writes_until_space_is_freed_and_stays_readable() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, small_segment_options());
     files.set_capacity(3_000);
-    let record = [7; 50];
+    let payload = [7; 50];
     let mut stored = 0;
-    let refused = loop {
-        match engine.append("k", &record) {
+    let rejection = loop {
+        match engine.append("k", &payload) {
             Ok(_) => stored += 1,
-            Err(refused) => break refused,
+            Err(rejection) => break rejection,
         }
         engine.sync(now(2_000)).unwrap();
     };
-    assert!(matches!(refused, Refused::Full(_)) && stored > 10, "{refused} {stored}");
+    assert!(matches!(rejection, Rejection::NoCapacity(_)) && stored > 10, "{rejection} {stored}");
     assert_eq!(common::read_from(&engine, "k", 0, 100).unwrap().len(), stored);
     engine.sync(now(3_000)).unwrap();
     files.set_capacity(u64::MAX);
-    engine.append("k", &record).unwrap();
+    engine.append("k", &payload).unwrap();
     engine.sync(now(4_000)).unwrap();
     assert_eq!(common::read_from(&engine, "k", 0, 100).unwrap().len(), stored + 1);
 }
 
 #[test]
-fn a_full_disk_is_emptied_by_dropping_logs_also_after_a_restart() {
-    empty_a_full_disk(&Command::Drop { log: common::PARTITIONS[0] });
+fn deleting_logs_frees_full_disk_after_restart() {
+    assert_command_frees_full_disk(&Command::DeleteLog { log: common::PARTITIONS[0] });
 }
 
 #[test]
-fn a_full_disk_is_emptied_by_deleting_a_topic_also_after_a_restart() {
-    empty_a_full_disk(&common::DELETE_TOPIC);
+fn deleting_topic_frees_full_disk_after_restart() {
+    assert_command_frees_full_disk(&common::DELETE_TOPIC);
 }
 
-fn empty_a_full_disk(command: &Command<'_>) {
-    let files = SimulatedFiles::new(1);
-    let options = || small().segment_bytes(64 * 1024);
+fn assert_command_frees_full_disk(command: &Command<'_>) {
+    let files = SimulatedFileSystem::new(1);
+    let options = || small_segment_options().segment_bytes(64 * 1024);
     let mut engine = open(&files, options());
     files.set_capacity(300_000);
     engine.apply(&common::PUT_TOPIC).unwrap();
-    for (log, record_bytes) in [(common::PARTITIONS[0], 1_000), ("log", 1)] {
-        while engine.append(log, &vec![7; record_bytes]).is_ok() {
+    for (log, payload_bytes) in [(common::PARTITIONS[0], 1_000), ("log", 1)] {
+        while engine.append(log, &vec![7; payload_bytes]).is_ok() {
             engine.sync(now(2_000)).unwrap();
         }
     }
     drop(engine);
     files.kill();
     let mut engine = open(&files, options());
-    assert!(matches!(engine.append("log", b""), Err(Refused::Full(_))));
+    assert!(matches!(engine.append("log", b""), Err(Rejection::NoCapacity(_))));
     engine.apply(command).unwrap();
     for _ in 0..100 {
         engine.sync(now(3_000)).unwrap();
@@ -302,21 +349,22 @@ fn empty_a_full_disk(command: &Command<'_>) {
     engine.append("log", &[7; 1_000]).unwrap();
 }
 
-/// The living records of a segment are written to another file before the segment goes, and that takes room.
+/// A segment's live payloads are rewritten to another file before the segment is deleted, which
+/// needs disk space.
 #[test]
-fn a_full_disk_is_emptied_by_dropping_logs_though_others_stay() {
+fn deleting_logs_frees_full_disk_while_other_logs_remain() {
     for capacity in (280_000..420_000).step_by(2_000) {
-        let files = SimulatedFiles::new(1);
-        let mut engine = open(&files, small().segment_bytes(64 * 1024));
+        let files = SimulatedFileSystem::new(1);
+        let mut engine = open(&files, small_segment_options().segment_bytes(64 * 1024));
         files.set_capacity(capacity);
-        for log in ["stays", "a", "b", "c", "d", "e", "f", "g"].iter().cycle() {
+        for log in ["alive", "a", "b", "c", "d", "e", "f", "g"].iter().cycle() {
             if engine.append(log, &[7; 100]).is_err() {
                 break;
             }
             engine.sync(now(2_000)).unwrap();
         }
         for log in ["a", "b", "c", "d", "e", "f", "g"] {
-            engine.apply(&Command::Drop { log }).unwrap();
+            engine.apply(&Command::DeleteLog { log }).unwrap();
         }
         for _ in 0..3_000 {
             engine.sync(now(3_000)).unwrap();
@@ -325,156 +373,163 @@ fn a_full_disk_is_emptied_by_dropping_logs_though_others_stay() {
     }
 }
 
-/// A read that fails is an error, and one that is rotten is noticed: a start, or a read of records, is right or is
-/// refused.
+/// A failed read is reported and bit rot is detected: recovery and payload reads either return
+/// correct data or fail.
 #[test]
-fn any_read_may_fail_or_rot_and_nothing_wrong_is_shown() {
-    let (states, files) = (states(&commands()), SimulatedFiles::new(1));
-    run(&mut open(&files, small()));
+fn read_error_or_bit_rot_never_yields_wrong_data() {
+    let (states, files) = (expected_states(&workload_commands()), SimulatedFileSystem::new(1));
+    run_workload(&mut open(&files, small_segment_options()));
     files.kill();
-    let before = files.reads();
-    let engine = open(&files, small());
-    let mut right = try_shown(&engine, &GROUPS, 500).unwrap();
-    assert!(states.contains(&right));
+    let before = files.read_count();
+    let engine = open(&files, small_segment_options());
+    let mut expected = try_observe(&engine, &GROUPS, 500).unwrap();
+    assert!(states.contains(&expected));
     drop(engine);
-    let reads = files.reads() - before;
+    let reads = files.read_count() - before;
     assert!(reads > 50, "{reads}");
-    let mut refused = 0;
+    let mut failures = 0;
     for read in 0..reads {
-        for failure in [ReadFailure::Error(ErrorKind::Other), ReadFailure::Rot] {
+        for fault in [ReadFault::Error(ErrorKind::Other), ReadFault::BitFlip] {
             files.kill();
-            files.fail_read_at(files.reads() + read, failure);
-            let Ok((engine, report)) = try_open(&files, small()) else {
-                refused += 1;
+            files.fail_read(files.read_count() + read, fault);
+            let Ok((engine, report)) = try_open(&files, small_segment_options()) else {
+                failures += 1;
                 continue;
             };
-            match try_shown(&engine, &GROUPS, 500) {
-                // Damage that reaches the end of all entries looks like a torn end, and the start says so.
-                Ok(shown) if report.cut.is_some() => {
-                    assert!(states.contains(&shown));
-                    right = shown;
+            match try_observe(&engine, &GROUPS, 500) {
+                // Corruption in the last entry looks like a torn tail, and recovery reports the
+                // truncation.
+                Ok(state) if report.torn_tail.is_some() => {
+                    assert!(states.contains(&state));
+                    expected = state;
                 }
-                Ok(shown) => assert_eq!(shown, right, "{failure:?} of read {read}"),
-                Err(_) => refused += 1,
+                Ok(state) => assert_eq!(state, expected, "{fault:?} of read {read}"),
+                Err(_) => failures += 1,
             }
         }
     }
-    assert!(refused > reads, "{refused} of {}", 2 * reads);
+    assert!(failures > reads, "{failures} of {}", 2 * reads);
     files.kill();
-    assert_eq!(try_shown(&open(&files, small()), &GROUPS, 500).unwrap(), right);
+    assert_eq!(
+        try_observe(&open(&files, small_segment_options()), &GROUPS, 500).unwrap(),
+        expected
+    );
 }
 
-/// The copy is read back before its source goes: a disk that does not keep what it was given is found out in time.
+/// A sorted segment is read back before its source is deleted, so a disk that loses writes is
+/// detected in time.
 #[test]
-fn a_disk_that_does_not_sync_is_found_out_before_a_source_is_removed() {
-    let files = SimulatedFiles::new(1);
-    let mut engine = open(&files, small());
+fn ignored_fsync_is_detected_before_source_is_deleted() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, small_segment_options());
     let half = workload().len() / 2;
     let mut failed = false;
     for (n, (command, _)) in workload().into_iter().enumerate() {
         if n == half {
             files.ignore_syncs();
         }
-        failed |= engine.apply(&command.command()).is_err() || engine.sync(now(2_000)).is_err();
+        failed |= engine.apply(&command.as_command()).is_err() || engine.sync(now(2_000)).is_err();
     }
     assert!(failed);
 }
 
-/// A start that may not remove or rename some files says so, and loses nothing.
+/// Permission errors on some files are reported and lose no data.
 #[test]
-fn a_store_that_refuses_some_places_loses_nothing() {
-    let states = states(&commands());
+fn permission_errors_on_some_files_lose_nothing() {
+    let states = expected_states(&workload_commands());
     for suffix in [".wal", ".sorted", ".new", "-0000000001.sorted"] {
-        let files = SimulatedFiles::new(3);
-        let Ok((mut engine, _)) = try_open(&files, small()) else {
-            panic!("nothing is refused yet")
+        let files = SimulatedFileSystem::new(3);
+        let Ok((mut engine, _)) = try_open(&files, small_segment_options()) else {
+            panic!("open failed before any error was injected")
         };
-        let mut run = Run::default();
+        let mut progress = WorkloadProgress::default();
         for (n, (command, _)) in workload().into_iter().enumerate() {
             if n == 30 {
-                files.refuse(suffix, ErrorKind::PermissionDenied);
+                files.fail_files_with_suffix(suffix, ErrorKind::PermissionDenied);
             }
-            if engine.apply(&command.command()).is_err() {
+            if engine.apply(&command.as_command()).is_err() {
                 break;
             }
-            run.taken += 1;
+            progress.applied += 1;
             if engine.sync(now(2_000)).is_err() {
                 break;
             }
-            run.acknowledged = run.taken;
+            progress.acknowledged = progress.applied;
         }
         files.crash();
-        files.refuse_nothing();
-        check(run, &states, &open(&files, small()), suffix);
+        files.clear_suffix_failures();
+        check_recovery(progress, &states, &open(&files, small_segment_options()), suffix);
     }
 }
 
-/// Sorting writes down what is in memory, and then removes what it was made of.
+/// Sorting writes out in-memory state and then deletes its source segments.
 #[test]
-fn a_crash_after_work_on_segments_undoes_no_part_of_what_is_not_synced() {
-    for records in 0..60 {
-        let files = SimulatedFiles::new(records);
-        let mut engine = open(&files, small());
-        for record in 0..records {
-            engine.append("a", &[record.to_le_bytes()[0]; 20]).unwrap();
+fn crash_after_background_work_never_partially_applies_unsynced_commands() {
+    for payload_count in 0..60 {
+        let files = SimulatedFileSystem::new(payload_count);
+        let mut engine = open(&files, small_segment_options());
+        for index in 0..payload_count {
+            engine.append("a", &[index.to_le_bytes()[0]; 20]).unwrap();
             engine.begin_sync().unwrap();
             engine.finish_sync(now(2_000)).unwrap();
         }
-        let before = try_shown(&engine, &GROUPS, u64::MAX).unwrap();
-        engine.apply(&Command::Set { name: "r", value: Some(b"first") }).unwrap();
-        engine.apply(&Command::Drop { log: "a" }).unwrap();
-        engine.work().unwrap();
+        let before = try_observe(&engine, &GROUPS, u64::MAX).unwrap();
+        engine.apply(&Command::SetRegister { name: "r", value: Some(b"first") }).unwrap();
+        engine.apply(&Command::DeleteLog { log: "a" }).unwrap();
+        engine.run_maintenance().unwrap();
         files.crash();
-        let seen = try_shown(&open(&files, small()), &GROUPS, u64::MAX).unwrap();
-        let is_after = seen.logs.is_empty() && seen.registers.len() == 1;
-        assert!(seen == before || is_after, "{records} records: {seen:?}");
+        let recovered =
+            try_observe(&open(&files, small_segment_options()), &GROUPS, u64::MAX).unwrap();
+        let is_after = recovered.logs.is_empty() && recovered.registers.len() == 1;
+        assert!(recovered == before || is_after, "{payload_count} payloads: {recovered:?}");
     }
 }
 
-/// Rewriting leaves out what was dropped, and so it must not be lost that it was.
+/// Rewriting omits deleted logs, so the deletion must be durable first.
 #[test]
-fn a_crash_while_segments_are_rewritten_brings_no_half_of_a_dropped_log_back() {
+fn crash_during_rewrite_never_restores_part_of_deleted_log() {
     for rounds in (1..2_000).step_by(40) {
-        let files = SimulatedFiles::new(rounds);
-        let mut engine = open(&files, small());
+        let files = SimulatedFileSystem::new(rounds);
+        let mut engine = open(&files, small_segment_options());
         for round in 0..200_u8 {
             engine.append(if round.is_multiple_of(4) { "a" } else { "b" }, &[round; 20]).unwrap();
             engine.sync(now(2_000)).unwrap();
         }
-        engine.apply(&Command::Drop { log: "b" }).unwrap();
+        engine.apply(&Command::DeleteLog { log: "b" }).unwrap();
         (0..rounds).for_each(|_| _ = engine.sync(now(2_000)).unwrap());
-        let before = try_shown(&engine, &GROUPS, u64::MAX).unwrap();
-        engine.apply(&Command::Drop { log: "a" }).unwrap();
+        let before = try_observe(&engine, &GROUPS, u64::MAX).unwrap();
+        engine.apply(&Command::DeleteLog { log: "a" }).unwrap();
         for _ in 0..500 {
-            engine.begin_sync().unwrap(); // Nobody runs it.
-            engine.work().unwrap();
+            engine.begin_sync().unwrap(); // The flush is never run.
+            engine.run_maintenance().unwrap();
         }
         files.crash();
-        let seen = try_shown(&open(&files, small()), &GROUPS, u64::MAX).unwrap();
-        assert!(seen == before || seen.logs.is_empty(), "{rounds} rounds: {seen:?}");
+        let recovered =
+            try_observe(&open(&files, small_segment_options()), &GROUPS, u64::MAX).unwrap();
+        assert!(recovered == before || recovered.logs.is_empty(), "{rounds} rounds: {recovered:?}");
     }
 }
 
-/// Numbers that go up look like the headers of later entries.
+/// Increasing integers resemble the headers of later entries.
 #[test]
-fn a_torn_record_full_of_numbers_is_not_taken_for_damage() {
+fn torn_payload_of_integers_is_not_mistaken_for_corruption() {
     let numbers = |n: u64| n.to_le_bytes();
     let rows = |n: u64| [n, n + 1, 1_000_000_000_000 + n, 1 + n % 15].map(u64::to_le_bytes);
-    let records = [
+    let payloads = [
         (0..60_000).flat_map(numbers).collect::<Vec<_>>(),
         (0..15_000).flat_map(rows).flatten().collect(),
     ];
-    for record in records {
-        let files = SimulatedFiles::new(1);
+    for payload in payloads {
+        let files = SimulatedFileSystem::new(1);
         let mut engine = open(&files, options(1 << 20));
         engine.append("a", b"acknowledged").unwrap();
         engine.sync(now(2_000)).unwrap();
-        engine.append("a", &record).unwrap();
+        engine.append("a", &payload).unwrap();
         engine.sync(now(2_000)).unwrap();
         drop(engine);
-        assert!(files.rot("00000000000000000000.wal", 200)); // As if this sector had not arrived.
+        assert!(files.flip_bit("00000000000000000000.wal", 200)); // Simulate a sector that never reached the disk.
         let (engine, report) = try_open(&files, options(1 << 20)).unwrap();
-        assert!(report.cut.is_some());
+        assert!(report.torn_tail.is_some());
         assert_eq!(common::read_from(&engine, "a", 0, 100).unwrap().len(), 1);
     }
 }

@@ -1,16 +1,19 @@
-//! The formats on disk, pinned: the fixtures are read, the same commands make the same bytes, and a decoder
-//! that was made from `docs/format.md` alone agrees with the engine. Never uses the engine's own reading of bytes.
+//! Pins the on-disk formats: the fixtures remain readable, the same commands produce the same
+//! bytes, and a decoder written from `docs/internals/formats.md` alone agrees with the engine. That
+//! decoder uses none of the engine's parsing code.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use crate::common::{self, Disk, GROUPS, IDENTITY, Shown, now, open, options, shown};
-use straum_engine::files::simulated::SimulatedFiles;
-use straum_engine::files::{File, Files, Folder, ReadFile};
+use crate::common::{
+    self, GROUPS, IDENTITY, ObservedState, SimulatedEngine, now, observe, open, options,
+};
+use straum_engine::files::simulated::SimulatedFileSystem;
+use straum_engine::files::{Directory, File, FileSystem, ReadFile};
 use straum_engine::{
-    AbortedTransaction, Append, Command, Identity, OffsetCommitMode, Options, Producer,
-    ProducerEpoch, TransactionEnd, TransactionPart, TransactionalProducer, partition_log,
+    AbortedTransaction, Append, Command, JournalId, OffsetCommitMode, Options, ProducerEpoch,
+    ProducerSequence, TransactionEnd, TransactionParticipant, TransactionalProducer, partition_log,
 };
 
 const WAL: &str = "00000000000000000000.wal";
@@ -19,83 +22,95 @@ const SECOND_WAL: &str = "00000000000000000002.wal";
 const WAL_AT_1: &str = "00000000000000000001.wal";
 const TIME_MS: u64 = 1_795_392_000_000;
 
-fn small() -> Options {
+fn small_segment_options() -> Options {
     options(512)
 }
 
-/// Commands of every kind, in two entries.
-fn write_entries(engine: &mut Disk) {
-    let producer = Some(Producer { id: 300, epoch: 1, first_sequence: 7 });
-    let batch = Append {
-        count: 3,
-        time_ms: Some(TIME_MS - 5),
-        producer,
-        ..Append::record("clé", b"batch")
+/// Writes commands of every basic kind, in two entries.
+fn write_entries(engine: &mut SimulatedEngine) {
+    let producer = Some(ProducerSequence { id: 300, epoch: 1, first_sequence: 7 });
+    let batch =
+        Append { count: 3, time_ms: Some(TIME_MS - 5), producer, ..Append::new("clé", b"batch") };
+    let commit = |offset, mode, metadata| Command::CommitOffset {
+        group: "g",
+        log: "k",
+        offset,
+        metadata,
+        mode,
     };
-    let commit =
-        |offset, mode, metadata| Command::Commit { group: "g", log: "k", offset, metadata, mode };
-    let set = |name, value| Command::Set { name, value };
+    let set = |name, value| Command::SetRegister { name, value };
     for command in [
-        Command::Append(Append::record("k", b"1")),
-        Command::Append(Append::record("k", b"")),
+        Command::Append(Append::new("k", b"1")),
+        Command::Append(Append::new("k", b"")),
         Command::Append(batch),
-        Command::Append(Append::record("gone", b"x")),
+        Command::Append(Append::new("gone", b"x")),
     ] {
         engine.apply(&command).unwrap();
     }
     engine.sync(now(TIME_MS + 9)).unwrap();
     for command in [
-        commit(9, OffsetCommitMode::Raise, b""),
-        commit(7, OffsetCommitMode::Set, b"meta"),
-        Command::Commit {
+        commit(9, OffsetCommitMode::Advance, b""),
+        commit(7, OffsetCommitMode::Overwrite, b"meta"),
+        Command::CommitOffset {
             group: "",
             log: "k",
             offset: 9,
             metadata: b"",
-            mode: OffsetCommitMode::Raise,
+            mode: OffsetCommitMode::Advance,
         },
-        Command::Uncommit { group: "g", log: "nothing" },
+        Command::DeleteOffset { group: "g", log: "nothing" },
         set("r", Some(b"v1")),
         set("r", Some(b"v2")),
         set("s", Some(b"")),
         set("s", None),
-        Command::Cut { log: "k", before: 1 },
-        Command::Drop { log: "gone" },
+        Command::Truncate { log: "k", before: 1 },
+        Command::DeleteLog { log: "gone" },
     ] {
         engine.apply(&command).unwrap();
     }
     engine.sync(now(TIME_MS + 20)).unwrap();
 }
 
-/// The files that these commands make.
-fn write_today() -> Vec<(String, Vec<u8>)> {
-    let named = |scenario| move |(name, bytes)| (format!("{scenario}/{name}"), bytes);
-    let all = write_sorted().into_iter().map(named("basic"));
-    let all = all.chain(write_topics().into_iter().map(named("topics")));
-    let all = all.chain(write_kept().into_iter().map(named("kept")));
-    let all = all.chain(write_compacted().into_iter().map(named("compacted")));
-    all.chain(write_transactions().into_iter().map(named("transactions"))).collect()
+/// Generates every fixture file with the current code.
+fn generate_fixtures() -> Vec<(String, Vec<u8>)> {
+    let in_scenario = |scenario| move |(name, bytes)| (format!("{scenario}/{name}"), bytes);
+    let files = generate_basic_fixtures().into_iter().map(in_scenario("basic"));
+    let files = files.chain(generate_topic_fixtures().into_iter().map(in_scenario("topics")));
+    let files =
+        files.chain(generate_retained_wal_fixtures().into_iter().map(in_scenario("retained")));
+    let files =
+        files.chain(generate_compaction_fixtures().into_iter().map(in_scenario("compacted")));
+    files
+        .chain(generate_transaction_fixtures().into_iter().map(in_scenario("transactions")))
+        .collect()
 }
 
-/// The first segment when it is written, and all when it was sorted.
-fn write_sorted() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFiles::new(1);
-    let (mut engine, _) =
-        small().open_files(files.clone(), Identity::new(IDENTITY), now(TIME_MS)).unwrap();
+/// Returns the first WAL segment before sorting, and all segments after sorting.
+fn generate_basic_fixtures() -> Vec<(&'static str, Vec<u8>)> {
+    let files = SimulatedFileSystem::new(1);
+    let (mut engine, _) = small_segment_options()
+        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
+        .unwrap();
     write_entries(&mut engine);
-    let wal = content(&files, WAL);
-    engine.append("k", &[b'x'; 300]).unwrap(); // This fits into the next segment only.
+    let wal = read_file(&files, WAL);
+    engine.append("k", &[b'x'; 300]).unwrap(); // Forces a new segment.
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    vec![(WAL, wal), (SORTED, content(&files, SORTED)), (SECOND_WAL, content(&files, SECOND_WAL))]
+    vec![
+        (WAL, wal),
+        (SORTED, read_file(&files, SORTED)),
+        (SECOND_WAL, read_file(&files, SECOND_WAL)),
+    ]
 }
 
-/// A topic that stays and one that is deleted: a segment with all of that, and the sorted segment that is made of it.
-fn write_topics() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFiles::new(1);
-    let (mut engine, _) =
-        small().open_files(files.clone(), Identity::new(IDENTITY), now(TIME_MS)).unwrap();
+/// Creates two topics and deletes one. Returns the WAL segment and the sorted segment built from
+/// it.
+fn generate_topic_fixtures() -> Vec<(&'static str, Vec<u8>)> {
+    let files = SimulatedFileSystem::new(1);
+    let (mut engine, _) = small_segment_options()
+        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
+        .unwrap();
     for (register, id) in
         [("topic/gone", 1), ("topic/t", u128::from_le_bytes(*b"the id of topic\xff"))]
     {
@@ -108,108 +123,121 @@ fn write_topics() -> Vec<(&'static str, Vec<u8>)> {
         };
         engine.apply(&put).unwrap();
         engine.append(&partition_log(id, 11), b"1").unwrap();
-        engine.commit("g", &partition_log(id, 10), 7).unwrap();
+        engine.commit_offset("g", &partition_log(id, 10), 7).unwrap();
         assert!(engine.append(&partition_log(id, 12), b"rejected").is_err());
     }
     engine.apply(&Command::DeleteTopic { register: "topic/gone" }).unwrap();
     engine.sync(now(TIME_MS + 9)).unwrap();
-    let wal = content(&files, WAL);
-    engine.append("k", &[b'x'; 400]).unwrap(); // This fits into the next segment only.
+    let wal = read_file(&files, WAL);
+    engine.append("k", &[b'x'; 400]).unwrap(); // Forces a new segment.
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    vec![(WAL, wal), (SORTED, content(&files, SORTED))]
+    vec![(WAL, wal), (SORTED, read_file(&files, SORTED))]
 }
 
-/// A segment of large records, which is kept.
-fn write_kept() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFiles::new(1);
-    let (mut engine, _) =
-        small().open_files(files.clone(), Identity::new(IDENTITY), now(TIME_MS)).unwrap();
-    let large =
-        Append { count: 2, time_ms: Some(TIME_MS - 5), ..Append::record("k", &[b'y'; 200]) };
+/// Returns a WAL segment that is retained because of its large payloads, and its sorted segment.
+fn generate_retained_wal_fixtures() -> Vec<(&'static str, Vec<u8>)> {
+    let files = SimulatedFileSystem::new(1);
+    let (mut engine, _) = small_segment_options()
+        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
+        .unwrap();
+    let large = Append { count: 2, time_ms: Some(TIME_MS - 5), ..Append::new("k", &[b'y'; 200]) };
     engine.append("k", &[b'x'; 100]).unwrap();
     engine.append("s", b"small").unwrap();
     engine.apply(&Command::Append(large)).unwrap();
     engine.sync(now(TIME_MS + 9)).unwrap();
-    engine.append("s", &[b'z'; 300]).unwrap(); // This fits into the next segment only.
+    engine.append("s", &[b'z'; 300]).unwrap(); // Forces a new segment.
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    vec![(WAL, content(&files, WAL)), (SORTED, content(&files, SORTED))]
+    vec![(WAL, read_file(&files, WAL)), (SORTED, read_file(&files, SORTED))]
 }
 
-/// A log whose first records have given way to a copy: a segment with all of that, and the sorted segment that is made of it.
-fn write_compacted() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFiles::new(1);
-    let (mut engine, _) =
-        small().open_files(files.clone(), Identity::new(IDENTITY), now(TIME_MS)).unwrap();
-    let (log, copies) = ("k", "k\0copies/1");
-    for record in [b"1", b"2", b"3"] {
-        engine.append(log, record).unwrap();
+/// Replaces a log's first payloads with a compacted prefix. Returns the WAL segment and the sorted
+/// segment built from it.
+fn generate_compaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
+    let files = SimulatedFileSystem::new(1);
+    let (mut engine, _) = small_segment_options()
+        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
+        .unwrap();
+    let (log, prefix) = ("k", "k\0copies/1");
+    for payload in [b"1", b"2", b"3"] {
+        engine.append(log, payload).unwrap();
     }
-    engine.apply(&Command::Append(Append { count: 2, ..Append::record(copies, b"2") })).unwrap();
+    engine.apply(&Command::Append(Append { count: 2, ..Append::new(prefix, b"2") })).unwrap();
     engine.sync(now(TIME_MS + 9)).unwrap();
     let id = engine.bounds(log).unwrap().id;
-    engine.apply(&Command::Compact { log, id, copies, end: 2, note: b"note" }).unwrap();
+    engine.apply(&Command::Compact { log, id, prefix, end: 2, checkpoint: b"note" }).unwrap();
     engine.sync(now(TIME_MS + 20)).unwrap();
-    let wal = content(&files, WAL);
-    engine.append("k", &[b'x'; 400]).unwrap(); // This fits into the next segment only.
+    let wal = read_file(&files, WAL);
+    engine.append("k", &[b'x'; 400]).unwrap(); // Forces a new segment.
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    vec![(WAL, wal), (SORTED, content(&files, SORTED))]
+    vec![(WAL, wal), (SORTED, read_file(&files, SORTED))]
 }
 
-/// A transaction that was aborted, and one that is open: a segment with all of that, and the sorted segment that is made of it.
-fn write_transactions() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFiles::new(1);
-    let (mut engine, _) =
-        small().open_files(files.clone(), Identity::new(IDENTITY), now(TIME_MS)).unwrap();
-    let by = |epoch, transaction| TransactionalProducer {
+/// Aborts one transaction and leaves another open. Returns the WAL segment, the sorted segment
+/// built from it, and the next WAL segment.
+fn generate_transaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
+    let files = SimulatedFileSystem::new(1);
+    let (mut engine, _) = small_segment_options()
+        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
+        .unwrap();
+    let transactional_producer = |epoch, transaction| TransactionalProducer {
         transactional_id: "a",
         producer: ProducerEpoch { id: 300, epoch },
         transaction,
     };
     let append = |epoch, first_sequence, transaction| {
-        let producer = Some(Producer { id: 300, epoch, first_sequence });
-        let append = Append { producer, transaction, ..Append::record("k", b"1") };
+        let producer = Some(ProducerSequence { id: 300, epoch, first_sequence });
+        let append = Append { producer, transaction, ..Append::new("k", b"1") };
         Command::Append(append)
     };
     let end = TransactionEnd {
-        by: by(0, 1),
-        commits: false,
-        raises_epoch: true,
-        new_producer: 301,
-        control: b"end",
+        issuer: transactional_producer(0, 1),
+        is_commit: false,
+        bumps_epoch: true,
+        new_producer_id: 301,
+        control_record: b"end",
     };
     for command in [
-        Command::Initialize {
+        Command::InitProducer {
             transactional_id: "a",
             timeout_ms: 60_000,
-            new_producer: 300,
+            new_producer_id: 300,
             expected: None,
-            seen: None,
+            observed: None,
         },
-        Command::Join { by: by(0, 1), part: TransactionPart::Log("k") },
+        Command::AddToTransaction {
+            issuer: transactional_producer(0, 1),
+            participant: TransactionParticipant::Log("k"),
+        },
         append(0, 0, Some(1)),
-        Command::End(end),
+        Command::EndTransaction(end),
         append(1, 0, Some(0)),
-        Command::Stage { by: by(1, 0), group: "g", log: "k", offset: 2, metadata: b"meta" },
-        Command::Expire { group: "g", log: "k", time_ms: 5 },
+        Command::StageOffset {
+            issuer: transactional_producer(1, 0),
+            group: "g",
+            log: "k",
+            offset: 2,
+            metadata: b"meta",
+        },
+        Command::ExpireOffset { group: "g", log: "k", time_ms: 5 },
     ] {
         engine.apply(&command).unwrap();
     }
     engine.sync(now(TIME_MS + 20)).unwrap();
-    let wal = content(&files, WAL);
-    engine.append("other", &[b'x'; 400]).unwrap(); // This fits into the next segment only.
+    let wal = read_file(&files, WAL);
+    engine.append("other", &[b'x'; 400]).unwrap(); // Forces a new segment.
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    vec![(WAL, wal), (SORTED, content(&files, SORTED)), (WAL_AT_1, content(&files, WAL_AT_1))]
+    vec![(WAL, wal), (SORTED, read_file(&files, SORTED)), (WAL_AT_1, read_file(&files, WAL_AT_1))]
 }
 
-fn content(files: &SimulatedFiles, name: &str) -> Vec<u8> {
+fn read_file(files: &SimulatedFileSystem, name: &str) -> Vec<u8> {
     let file = files.open(name).unwrap();
     let mut bytes = vec![0; usize::try_from(file.size_bytes().unwrap()).unwrap()];
     file.read_at(0, &mut bytes).unwrap();
@@ -220,104 +248,108 @@ fn fixture_path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
 }
 
-fn fixture(name: &str) -> Vec<u8> {
+fn read_fixture(name: &str) -> Vec<u8> {
     fs::read(fixture_path(name)).unwrap()
 }
 
-/// Makes the fixtures anew: only before a version is released.
+/// Regenerates the fixtures. Run this only before the format version is released.
 #[test]
 #[ignore = "writes the fixtures"]
-fn make_the_fixtures() {
-    for (name, bytes) in write_today() {
+fn regenerate_fixtures() {
+    for (name, bytes) in generate_fixtures() {
         fs::write(fixture_path(&name), bytes).unwrap();
     }
 }
 
 #[test]
-fn the_same_commands_are_the_same_bytes_today() {
-    for (name, bytes) in write_today() {
-        assert!(bytes == fixture(&name), "{name}");
+fn generated_bytes_match_fixtures() {
+    for (name, bytes) in generate_fixtures() {
+        assert!(bytes == read_fixture(&name), "{name}");
     }
 }
 
-fn open_fixtures(scenario: &str, names: &[&str]) -> Disk {
-    let files = SimulatedFiles::new(1);
+fn open_fixtures(scenario: &str, names: &[&str]) -> SimulatedEngine {
+    let files = SimulatedFileSystem::new(1);
     for name in names {
-        let bytes = fixture(&format!("{scenario}/{name}"));
+        let bytes = read_fixture(&format!("{scenario}/{name}"));
         let file = files.create(name, bytes.len() as u64).unwrap();
         file.write_at(0, &bytes).unwrap();
     }
-    open(&files, small())
+    open(&files, small_segment_options())
 }
 
 #[test]
-fn a_decoder_made_from_the_document_agrees() {
-    let wal = decode_wal(&fixture(&format!("basic/{WAL}")));
-    assert_eq!(wal.commits[&("g".into(), "k".into())], (7, b"meta".to_vec()));
-    assert_eq!(wal, shown(&open_fixtures("basic", &[WAL]), &GROUPS));
+fn reference_decoder_agrees_with_engine() {
+    let wal = decode_wal(&read_fixture(&format!("basic/{WAL}")));
+    assert_eq!(wal.committed_offsets[&("g".into(), "k".into())], (7, b"meta".to_vec()));
+    assert_eq!(wal, observe(&open_fixtures("basic", &[WAL]), &GROUPS));
 
-    let mut sorted = decode_sorted(&fixture(&format!("basic/{SORTED}")), &[]);
-    assert_eq!(sorted, wal, "sorting changes nothing");
-    let (_, end, records) = sorted.logs.get_mut("k").unwrap();
+    let mut sorted = decode_sorted_segment(&read_fixture(&format!("basic/{SORTED}")), &[]);
+    assert_eq!(sorted, wal, "sorting must not change the state");
+    let (_, end, payloads) = sorted.logs.get_mut("k").unwrap();
     *end += 1;
-    records.push((2, 1, vec![b'x'; 300]));
-    assert_eq!(sorted, shown(&open_fixtures("basic", &[SORTED, SECOND_WAL]), &GROUPS));
+    payloads.push((2, 1, vec![b'x'; 300]));
+    assert_eq!(sorted, observe(&open_fixtures("basic", &[SORTED, SECOND_WAL]), &GROUPS));
 }
 
 #[test]
-fn a_decoder_made_from_the_document_finds_the_records_of_a_kept_segment() {
-    let wal = fixture(&format!("kept/{WAL}"));
-    let sorted = decode_sorted(&fixture(&format!("kept/{SORTED}")), &wal);
+fn reference_decoder_reads_retained_segment() {
+    let wal = read_fixture(&format!("retained/{WAL}"));
+    let sorted = decode_sorted_segment(&read_fixture(&format!("retained/{SORTED}")), &wal);
     assert_eq!(sorted.logs, decode_wal(&wal).logs);
     assert_eq!(sorted.logs["k"].2[1], (1, 2, vec![b'y'; 200]));
 }
 
 #[test]
-fn a_decoder_made_from_the_document_finds_copies_in_the_place_of_records() {
-    let today = shown(&open_fixtures("compacted", &[WAL]), &GROUPS);
-    assert_eq!(today.logs["k"], (0, 3, vec![(0, 2, b"2".to_vec()), (2, 1, b"3".to_vec())]));
-    let sorted = decode_sorted(&fixture(&format!("compacted/{SORTED}")), &[]);
-    assert_eq!(sorted.logs["k"], today.logs["k"]);
+fn reference_decoder_reads_compacted_prefix() {
+    let observed = observe(&open_fixtures("compacted", &[WAL]), &GROUPS);
+    assert_eq!(observed.logs["k"], (0, 3, vec![(0, 2, b"2".to_vec()), (2, 1, b"3".to_vec())]));
+    let sorted = decode_sorted_segment(&read_fixture(&format!("compacted/{SORTED}")), &[]);
+    assert_eq!(sorted.logs["k"], observed.logs["k"]);
 }
 
 #[test]
-fn a_decoder_made_from_the_document_finds_topics() {
-    let wal = decode_wal(&fixture(&format!("topics/{WAL}")));
-    assert_eq!([wal.logs.len(), wal.commits.len(), wal.registers.len()], [1; 3]);
-    assert_eq!(wal, shown(&open_fixtures("topics", &[WAL]), &GROUPS));
-    assert_eq!(wal, decode_sorted(&fixture(&format!("topics/{SORTED}")), &[]));
+fn reference_decoder_reads_topics() {
+    let wal = decode_wal(&read_fixture(&format!("topics/{WAL}")));
+    assert_eq!([wal.logs.len(), wal.committed_offsets.len(), wal.registers.len()], [1; 3]);
+    assert_eq!(wal, observe(&open_fixtures("topics", &[WAL]), &GROUPS));
+    assert_eq!(wal, decode_sorted_segment(&read_fixture(&format!("topics/{SORTED}")), &[]));
 }
 
 #[test]
-fn transactions_are_as_they_were_written_before_and_after_they_were_sorted() {
+fn transaction_state_is_recovered_before_and_after_sorting() {
     for names in [&[WAL][..], &[SORTED, WAL_AT_1]] {
         let engine = open_fixtures("transactions", names);
-        let known = engine.transaction("a").unwrap();
-        assert_eq!((known.producer, known.number), (ProducerEpoch { id: 300, epoch: 1 }, 2));
-        assert!(known.begun_ms.is_some() && engine.is_staged("g", "k"));
-        assert_eq!(engine.bounds("k").unwrap().last_stable, 2);
-        let aborted = engine.aborted("k", 0).unwrap().find(2).unwrap();
+        let transaction = engine.transaction("a").unwrap();
+        assert_eq!(
+            (transaction.producer, transaction.number),
+            (ProducerEpoch { id: 300, epoch: 1 }, 2)
+        );
+        assert!(transaction.started_at_ms.is_some() && engine.has_staged_offset("g", "k"));
+        assert_eq!(engine.bounds("k").unwrap().last_stable_offset, 2);
+        let aborted = engine.aborted_transactions("k", 0).unwrap().execute(2).unwrap();
         assert_eq!(aborted, [AbortedTransaction { producer: 300, first_offset: 0 }]);
     }
 }
 
 #[test]
-fn the_examples_in_the_document_are_these_files() {
-    let page =
-        fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/format.md"))
-            .unwrap();
+fn documented_examples_match_fixtures() {
+    let page = fs::read_to_string(
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/formats.md"),
+    )
+    .unwrap();
     for name in [WAL, SORTED] {
         let (_, after) = page.split_once(&format!("tests/fixtures/basic/{name}`")).expect(name);
         let (_, example) = after.split_once("```text\n").unwrap();
         let (example, _) = example.split_once("```").unwrap();
         let mut bytes = Vec::new();
         for line in example.lines().filter(|line| line.contains(": ")) {
-            let (at, rest) = line.split_once(": ").unwrap();
-            assert_eq!(usize::from_str_radix(at, 16).unwrap(), bytes.len(), "{line}");
+            let (hex_offset, rest) = line.split_once(": ").unwrap();
+            assert_eq!(usize::from_str_radix(hex_offset, 16).unwrap(), bytes.len(), "{line}");
             let digits = rest.split("  ").next().unwrap();
             bytes.extend(digits.split(' ').map(|digits| u8::from_str_radix(digits, 16).unwrap()));
         }
-        let mut file = fixture(&format!("basic/{name}"));
+        let mut file = read_fixture(&format!("basic/{name}"));
         if name == WAL {
             assert!(file[bytes.len()..].iter().all(|byte| *byte == 0));
             file.truncate(bytes.len());
@@ -326,7 +358,7 @@ fn the_examples_in_the_document_are_these_files() {
     }
 }
 
-// The decoder. It uses nothing of the engine.
+// The reference decoder. It uses no engine code.
 
 fn crc32(parts: &[&[u8]]) -> u32 {
     let mut crc = u32::MAX;
@@ -339,24 +371,24 @@ fn crc32(parts: &[&[u8]]) -> u32 {
     !crc
 }
 
-/// A place in bytes that moves on.
-struct Cursor<'a>(&'a [u8]);
+/// A read cursor over a byte slice.
+struct ByteCursor<'a>(&'a [u8]);
 
-impl<'a> Cursor<'a> {
+impl<'a> ByteCursor<'a> {
     fn take(&mut self, count: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(count);
         self.0 = rest;
         taken
     }
 
-    fn fixed(&mut self, bytes: usize) -> u64 {
+    fn fixed_int(&mut self, bytes: usize) -> u64 {
         self.take(bytes).iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
     }
 
     fn varint(&mut self) -> u64 {
         let mut number = 0;
         for shift in (0..).step_by(7) {
-            let byte = self.fixed(1);
+            let byte = self.fixed_int(1);
             number |= (byte & 0x7f) << shift;
             if byte < 0x80 {
                 return number;
@@ -365,7 +397,7 @@ impl<'a> Cursor<'a> {
         unreachable!()
     }
 
-    fn signed(&mut self) -> i64 {
+    fn signed_varint(&mut self) -> i64 {
         let number = self.varint();
         i64::try_from(number >> 1).unwrap() ^ -i64::try_from(number & 1).unwrap()
     }
@@ -375,264 +407,291 @@ impl<'a> Cursor<'a> {
         self.take(count)
     }
 
-    fn text(&mut self) -> String {
+    fn string(&mut self) -> String {
         String::from_utf8(self.bytes().to_vec()).unwrap()
     }
 }
 
-fn size(number: u64) -> usize {
+fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap()
 }
 
-/// The header that both kinds of file have: the first position, and the time in it.
+/// Decodes the header common to both file types. Returns the first position and the timestamp.
 fn decode_header(file: &[u8], magic: &[u8]) -> (u64, u64) {
-    let mut header = Cursor(&file[..64]);
-    assert_eq!((header.take(8), header.fixed(4)), (magic, 7));
-    header.fixed(4);
+    let mut header = ByteCursor(&file[..64]);
+    assert_eq!((header.take(8), header.fixed_int(4)), (magic, 7));
+    header.fixed_int(4);
     assert_eq!(header.take(16), IDENTITY);
-    let fields = (header.fixed(8), header.fixed(8));
+    let fields = (header.fixed_int(8), header.fixed_int(8));
     header.take(12);
-    assert_eq!(header.fixed(4), u64::from(crc32(&[&file[..60]])));
+    assert_eq!(header.fixed_int(4), u64::from(crc32(&[&file[..60]])));
     fields
 }
 
-fn decode_wal(file: &[u8]) -> Shown {
+fn decode_wal(file: &[u8]) -> ObservedState {
     let (mut position, _) = decode_header(file, b"STRAUMW\n");
-    let mut shown = Shown::default();
-    let mut rest = Cursor(&file[64..]);
+    let mut state = ObservedState::default();
+    let mut rest = ByteCursor(&file[64..]);
     while rest.0.len() >= 24 && rest.0[..4] != [0; 4] {
         let (length, crc) = (rest.0[..4].to_vec(), rest.0[4..8].to_vec());
-        let mut header = Cursor(rest.take(24));
-        let payload_bytes = size(header.fixed(4));
+        let mut header = ByteCursor(rest.take(24));
+        let body_bytes = to_usize(header.fixed_int(4));
         header.take(4);
         let checked = header.0.to_vec();
-        assert_eq!(header.fixed(8), position);
-        let payload = rest.take(payload_bytes);
-        assert_eq!(crc, crc32(&[&IDENTITY, &length, &checked, payload]).to_le_bytes());
-        let mut commands = Cursor(payload);
+        assert_eq!(header.fixed_int(8), position);
+        let body = rest.take(body_bytes);
+        assert_eq!(crc, crc32(&[&IDENTITY, &length, &checked, body]).to_le_bytes());
+        let mut commands = ByteCursor(body);
         while !commands.0.is_empty() {
-            decode_command(&mut commands, &mut shown);
+            decode_command(&mut commands, &mut state);
         }
         position += 1;
     }
     assert!(rest.0.iter().all(|byte| *byte == 0));
-    shown
+    state
 }
 
-/// The names of the logs of a topic's partitions, from the value of its register.
-fn partition_logs(value: &[u8]) -> Vec<String> {
-    let mut value = Cursor(value);
+/// Returns the log names of a topic's partitions, given the value of its register.
+fn partition_log_names(value: &[u8]) -> Vec<String> {
+    let mut value = ByteCursor(value);
     let id = u128::from_le_bytes(value.take(16).try_into().unwrap());
-    let digit = |place| char::from(0x30 + u8::try_from(id / 64_u128.pow(place) % 64).unwrap());
+    let digit = |power| char::from(0x30 + u8::try_from(id / 64_u128.pow(power) % 64).unwrap());
     let id: String = (0..22).rev().map(digit).collect();
-    (0..value.fixed(4)).map(|partition| format!("\0{id}{partition}")).collect()
+    (0..value.fixed_int(4)).map(|partition| format!("\0{id}{partition}")).collect()
 }
 
-fn decode_command(command: &mut Cursor<'_>, shown: &mut Shown) {
-    let append = |log: String, count: u64, record: &[u8], shown: &mut Shown| {
-        let mut topics = shown.registers.iter().filter(|(name, _)| name.starts_with("topic/"));
-        if log.starts_with('\0') && !topics.any(|(_, value)| partition_logs(value).contains(&log)) {
+fn decode_command(command: &mut ByteCursor<'_>, state: &mut ObservedState) {
+    let append = |log: String, count: u64, payload: &[u8], state: &mut ObservedState| {
+        let mut topics = state.registers.iter().filter(|(name, _)| name.starts_with("topic/"));
+        if log.starts_with('\0')
+            && !topics.any(|(_, value)| partition_log_names(value).contains(&log))
+        {
             return;
         }
-        let (_, end, records) = shown.logs.entry(log).or_default();
-        records.push((*end, u32::try_from(count).unwrap(), record.to_vec()));
+        let (_, end, payloads) = state.logs.entry(log).or_default();
+        payloads.push((*end, u32::try_from(count).unwrap(), payload.to_vec()));
         *end += count;
     };
-    match command.fixed(1) {
+    match command.fixed_int(1) {
         1 => {
-            let (log, record) = (command.text(), command.bytes());
-            append(log, 1, record, shown);
+            let (log, payload) = (command.string(), command.bytes());
+            append(log, 1, payload, state);
         }
         2 => {
-            let (log, flags, count) = (command.text(), command.fixed(1), command.varint());
+            let (log, flags, count) = (command.string(), command.fixed_int(1), command.varint());
             let varints = (flags & 1) + 3 * (flags >> 1 & 1);
             (0..varints).for_each(|_| _ = command.varint());
-            let record = command.bytes();
-            append(log, count, record, shown);
+            let payload = command.bytes();
+            append(log, count, payload, state);
         }
         3 => {
-            let key = (command.text(), command.text());
-            let (mode, offset, metadata) = (command.fixed(1), command.varint(), command.bytes());
-            let last = shown.logs.get(&key.1).and_then(|log| log.1.checked_sub(1));
+            let key = (command.string(), command.string());
+            let (mode, offset, metadata) =
+                (command.fixed_int(1), command.varint(), command.bytes());
+            let last = state.logs.get(&key.1).and_then(|log| log.1.checked_sub(1));
             if mode == 1 {
-                shown.commits.insert(key, (offset, metadata.to_vec()));
+                state.committed_offsets.insert(key, (offset, metadata.to_vec()));
             } else if let Some(last) = last
-                && shown.commits.get(&key).is_none_or(|old| old.0 < offset.min(last))
+                && state.committed_offsets.get(&key).is_none_or(|old| old.0 < offset.min(last))
             {
-                shown.commits.insert(key, (offset.min(last), metadata.to_vec()));
+                state.committed_offsets.insert(key, (offset.min(last), metadata.to_vec()));
             }
         }
-        4 => _ = shown.commits.remove(&(command.text(), command.text())),
+        4 => _ = state.committed_offsets.remove(&(command.string(), command.string())),
         5 => {
-            let (name, length) = (command.text(), command.varint());
+            let (name, length) = (command.string(), command.varint());
             match length {
-                0 => _ = shown.registers.remove(&name),
-                more => _ = shown.registers.insert(name, command.take(size(more - 1)).to_vec()),
+                0 => _ = state.registers.remove(&name),
+                length_plus_one => {
+                    _ = state
+                        .registers
+                        .insert(name, command.take(to_usize(length_plus_one - 1)).to_vec());
+                }
             }
         }
-        6 => _ = shown.logs.remove(&command.text()),
+        6 => _ = state.logs.remove(&command.string()),
         7 => {
-            let (log, before) = (command.text(), command.varint());
-            let (start, end, records) = shown.logs.get_mut(&log).unwrap();
+            let (log, before) = (command.string(), command.varint());
+            let (start, end, payloads) = state.logs.get_mut(&log).unwrap();
             *start = before.clamp(*start, *end);
-            records.retain(|record| record.0 + u64::from(record.1) > *start);
+            payloads.retain(|payload| payload.0 + u64::from(payload.1) > *start);
         }
         16 => {
-            let (name, id) = (command.text(), command.take(16));
+            let (name, id) = (command.string(), command.take(16));
             let (partitions, _limit) = (u32::try_from(command.varint()).unwrap(), command.varint());
-            shown.registers.insert(name, [id, &partitions.to_le_bytes(), command.bytes()].concat());
+            state.registers.insert(name, [id, &partitions.to_le_bytes(), command.bytes()].concat());
         }
         17 => {
-            let logs = partition_logs(&shown.registers.remove(&command.text()).unwrap());
-            shown.logs.retain(|log, _| !logs.contains(log));
-            shown.commits.retain(|(_, log), _| !logs.contains(log));
+            let logs = partition_log_names(&state.registers.remove(&command.string()).unwrap());
+            state.logs.retain(|log, _| !logs.contains(log));
+            state.committed_offsets.retain(|(_, log), _| !logs.contains(log));
         }
         kind => panic!("kind {kind}"),
     }
 }
 
-/// A sorted segment, and the segment of the write-ahead log that is kept with it, if one is.
-fn decode_sorted(file: &[u8], kept: &[u8]) -> Shown {
+/// Decodes a sorted segment. `retained_wal` is its retained WAL segment, or empty if it has none.
+fn decode_sorted_segment(file: &[u8], retained_wal: &[u8]) -> ObservedState {
     let (first_position, _) = decode_header(file, b"STRAUMS\n");
-    assert_eq!(size(Cursor(&file[12..]).fixed(4)), kept.len());
+    assert_eq!(to_usize(ByteCursor(&file[12..]).fixed_int(4)), retained_wal.len());
     let body = &file[..file.len() - 96];
-    let mut trailer = Cursor(&file[body.len()..]);
-    let (end_position, file_bytes) = (trailer.fixed(8), trailer.fixed(8));
-    assert!(end_position > 0 && size(file_bytes) == file.len());
-    trailer.fixed(8);
-    let (state_at, index_at) = (size(trailer.fixed(8)), size(trailer.fixed(8)));
+    let mut trailer = ByteCursor(&file[body.len()..]);
+    let (end_position, file_bytes) = (trailer.fixed_int(8), trailer.fixed_int(8));
+    assert!(end_position > 0 && to_usize(file_bytes) == file.len());
+    trailer.fixed_int(8);
+    let (state_start, index_start) =
+        (to_usize(trailer.fixed_int(8)), to_usize(trailer.fixed_int(8)));
     trailer.take(24);
-    let (slots, body_crc) = (size(trailer.fixed(4)), trailer.fixed(4));
+    let (slots, body_crc) = (to_usize(trailer.fixed_int(4)), trailer.fixed_int(4));
     assert_eq!(body_crc, u64::from(crc32(&[body])));
     trailer.take(4 + 16);
-    let first = first_position.to_le_bytes();
-    let own_crc = crc32(&[&IDENTITY, &first, &file[body.len()..file.len() - 4]]);
-    assert_eq!(trailer.fixed(4), u64::from(own_crc));
+    let first_position_bytes = first_position.to_le_bytes();
+    let trailer_crc = crc32(&[&IDENTITY, &first_position_bytes, &file[body.len()..file.len() - 4]]);
+    assert_eq!(trailer.fixed_int(4), u64::from(trailer_crc));
 
-    let (mut shown, mut ids) = (Shown::default(), BTreeMap::new());
+    let (mut state, mut log_names) = (ObservedState::default(), BTreeMap::new());
     for block in 0..slots.div_ceil(64) {
-        let mut entry = Cursor(&body[index_at + 12 * block..][..12]);
-        let (at, block_bytes) = (size(entry.fixed(8)), size(entry.fixed(4)));
-        let mut rows = Cursor(&body[at..at + block_bytes]);
-        let crc = rows.fixed(4);
+        let mut entry = ByteCursor(&body[index_start + 12 * block..][..12]);
+        let (block_start, block_bytes) =
+            (to_usize(entry.fixed_int(8)), to_usize(entry.fixed_int(4)));
+        let mut rows = ByteCursor(&body[block_start..block_start + block_bytes]);
+        let crc = rows.fixed_int(4);
         let number = (block as u64).to_le_bytes();
-        assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &first, &number, rows.0])));
-        decode_rows(rows, &body[..at], kept, &mut shown, &mut ids);
+        assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &first_position_bytes, &number, rows.0])));
+        decode_index_rows(rows, &body[..block_start], retained_wal, &mut state, &mut log_names);
     }
-    let mut state = Cursor(&body[state_at..index_at]);
-    while !state.0.is_empty() {
-        let (length, crc) = (size(state.fixed(4)), state.fixed(4));
-        let items = state.take(length);
-        assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &first, items])));
-        decode_items(Cursor(items), &mut shown, &ids);
+    let mut state_section = ByteCursor(&body[state_start..index_start]);
+    while !state_section.0.is_empty() {
+        let (length, crc) = (to_usize(state_section.fixed_int(4)), state_section.fixed_int(4));
+        let items = state_section.take(length);
+        assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &first_position_bytes, items])));
+        decode_state_items(ByteCursor(items), &mut state, &log_names);
     }
-    shown
+    state
 }
 
-/// The keys of logs by their ids.
-type Ids = BTreeMap<u64, String>;
+/// Log names by log ID.
+type LogNamesById = BTreeMap<u64, String>;
 
-fn decode_rows(mut rows: Cursor<'_>, before: &[u8], kept: &[u8], shown: &mut Shown, ids: &mut Ids) {
-    let mut all = Vec::new();
+fn decode_index_rows(
+    mut rows: ByteCursor<'_>,
+    preceding_bytes: &[u8],
+    retained_wal: &[u8],
+    state: &mut ObservedState,
+    log_names: &mut LogNamesById,
+) {
+    let mut decoded_rows = Vec::new();
     let mut id = 0;
     while !rows.0.is_empty() {
         rows.varint();
-        id += rows.signed();
-        let key = rows.text();
-        let (start, left) = (rows.varint(), rows.varint());
+        id += rows.signed_varint();
+        let log_name = rows.string();
+        let (start, offset_count) = (rows.varint(), rows.varint());
         rows.varint();
         rows.varint();
         rows.varint();
-        rows.signed();
-        all.push((id, key, start, start + left, size(rows.varint()), rows.varint()));
-        if !kept.is_empty() {
+        rows.signed_varint();
+        decoded_rows.push((
+            id,
+            log_name,
+            start,
+            start + offset_count,
+            to_usize(rows.varint()),
+            rows.varint(),
+        ));
+        if !retained_wal.is_empty() {
             rows.varint();
         }
     }
-    let records_bytes: usize = all.iter().map(|row| row.4).sum();
-    let mut records = Cursor(&before[before.len() - records_bytes..]);
-    for (id, key, start, end, bytes, chunks) in all {
-        let log = records.take(bytes);
-        // Each chunk ends where the next begins, or the rows do.
-        let rows = if chunks > 1 { 24 * size(chunks) } else { 0 };
+    let payloads_bytes: usize = decoded_rows.iter().map(|row| row.4).sum();
+    let mut payloads = ByteCursor(&preceding_bytes[preceding_bytes.len() - payloads_bytes..]);
+    for (id, log_name, start, end, bytes, chunks) in decoded_rows {
+        let log = payloads.take(bytes);
+        // Each chunk ends where the next one starts; the last ends where the rows start.
+        let rows = if chunks > 1 { 24 * to_usize(chunks) } else { 0 };
         let (log, mut rows) = log.split_at(bytes - rows);
         let mut starts = vec![0; usize::from(chunks == 1)];
         while !rows.is_empty() {
-            starts.push(size(Cursor(&rows[8..]).fixed(4)));
+            starts.push(to_usize(ByteCursor(&rows[8..]).fixed_int(4)));
             rows = &rows[24..];
         }
         let ends = starts.iter().skip(1).copied().chain([log.len()]);
         let read = starts
             .iter()
             .zip(ends)
-            .flat_map(|(start, end)| decode_chunk(id, &log[*start..end], kept));
-        let left = read.filter(|record: &common::Read| record.0 + u64::from(record.1) > start);
-        ids.insert(id.cast_unsigned(), key.clone());
-        shown.logs.insert(key, (start, end, left.collect()));
+            .flat_map(|(start, end)| decode_chunk(id, &log[*start..end], retained_wal));
+        let live =
+            read.filter(|payload: &common::ReadPayload| payload.0 + u64::from(payload.1) > start);
+        log_names.insert(id.cast_unsigned(), log_name.clone());
+        state.logs.insert(log_name, (start, end, live.collect()));
     }
 }
 
-fn decode_chunk(id: i64, chunk: &[u8], kept: &[u8]) -> Vec<common::Read> {
-    let mut content = Cursor(chunk);
-    let crc = content.fixed(4);
+fn decode_chunk(id: i64, chunk: &[u8], retained_wal: &[u8]) -> Vec<common::ReadPayload> {
+    let mut content = ByteCursor(chunk);
+    let crc = content.fixed_int(4);
     assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &id.to_le_bytes(), content.0])));
     let mut offset = content.varint();
-    let (offsets, records, bytes, _) =
+    let (offsets, payloads, bytes, _) =
         (content.varint(), content.varint(), content.varint(), content.varint());
-    content.signed();
-    if records == 0 {
-        let (at, crc) = (content.varint(), content.fixed(4));
-        let record = &kept[size(at)..size(at + bytes)];
-        assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &at.to_le_bytes(), record])));
-        return vec![(offset, u32::try_from(offsets).unwrap(), record.to_vec())];
+    content.signed_varint();
+    if payloads == 0 {
+        let (wal_offset, crc) = (content.varint(), content.fixed_int(4));
+        let payload = &retained_wal[to_usize(wal_offset)..to_usize(wal_offset + bytes)];
+        assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &wal_offset.to_le_bytes(), payload])));
+        return vec![(offset, u32::try_from(offsets).unwrap(), payload.to_vec())];
     }
-    let mut records = Vec::new();
+    let mut payloads = Vec::new();
     while !content.0.is_empty() {
         let head = content.varint();
         let mut count = 1;
         if head & 1 == 1 {
             count = content.varint();
-            content.signed();
+            content.signed_varint();
         }
-        let record = content.take(size(head >> 1));
-        records.push((offset, u32::try_from(count).unwrap(), record.to_vec()));
+        let payload = content.take(to_usize(head >> 1));
+        payloads.push((offset, u32::try_from(count).unwrap(), payload.to_vec()));
         offset += count;
     }
-    records
+    payloads
 }
 
-fn decode_items(mut items: Cursor<'_>, shown: &mut Shown, ids: &Ids) {
+fn decode_state_items(
+    mut items: ByteCursor<'_>,
+    state: &mut ObservedState,
+    log_names: &LogNamesById,
+) {
     let mut producers = BTreeMap::new();
     while !items.0.is_empty() {
-        match items.fixed(1) {
+        match items.fixed_int(1) {
             1 => {
-                let mut key = Cursor(items.bytes());
-                let group = key.text();
+                let mut key = ByteCursor(items.bytes());
+                let group = key.string();
                 let log = String::from_utf8(key.0.to_vec()).unwrap();
                 let (offset, metadata) = (items.varint(), items.bytes().to_vec());
-                items.signed();
-                shown.commits.insert((group, log), (offset, metadata));
+                items.signed_varint();
+                state.committed_offsets.insert((group, log), (offset, metadata));
             }
             2 => {
-                let name = items.text();
+                let name = items.string();
                 items.varint();
-                shown.registers.insert(name, items.bytes().to_vec());
+                state.registers.insert(name, items.bytes().to_vec());
             }
             3 => {
                 let (log, id, epoch) = (items.varint(), items.varint(), items.varint());
-                items.signed();
+                items.signed_varint();
                 let count = items.varint();
                 let last: Vec<_> =
                     (0..count).map(|_| (items.varint(), items.varint(), items.varint())).collect();
                 producers.insert((log, id), (epoch, last));
             }
             5 => {
-                let (log, copies) = (items.varint(), items.text());
+                let (log, prefix) = (items.varint(), items.string());
                 items.bytes();
-                let (start, _, records) = shown.logs[&copies].clone();
-                let compacted = shown.logs.get_mut(&ids[&log]).unwrap();
+                let (start, _, payloads) = state.logs[&prefix].clone();
+                let compacted = state.logs.get_mut(&log_names[&log]).unwrap();
                 compacted.0 = start;
-                compacted.2.splice(0..0, records);
+                compacted.2.splice(0..0, payloads);
             }
             kind => panic!("item {kind}"),
         }

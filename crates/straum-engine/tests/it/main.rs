@@ -1,17 +1,17 @@
-//! All tests of the engine from outside, in one program: it is linked once.
+//! The engine's integration tests, in one binary so that they are linked only once.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "a test may fail")]
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "tests may panic")]
 
-mod bases;
 mod common;
-mod copies;
+mod compaction;
 mod corruption;
 mod crashes;
+mod disk_space;
 mod format;
 mod model;
 mod objects;
+mod producer_state;
 mod random_crashes;
-mod room;
 mod search;
 mod threads;
 mod topics;

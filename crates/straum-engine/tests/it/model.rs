@@ -1,18 +1,21 @@
-//! Holds the engine against the simplest possible one, under random sequences of all that it can do: in memory, and
-//! on a disk whose segments are so small that all of it is sorted, rewritten and read back. Never looks inside.
+//! Model-based tests: compares the engine with a trivial reference model under random sequences of
+//! operations, in memory and on a disk with segments so small that everything is sorted, rewritten
+//! and read back. Uses only the public API.
 
 pub(crate) mod specification;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::common::{self, Disk, Shown, now, open, options, read_from, try_shown};
+use crate::common::{
+    self, ObservedState, SimulatedEngine, now, open, options, read_from, try_observe,
+};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use specification::Model;
-use straum_engine::files::simulated::SimulatedFiles;
+use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::{
-    Append, COPIES, Command, Flush, Offset, OffsetCommitMode, Outcome, Producer, Refused,
-    WriteBatch, partition_log,
+    Append, COMPACTED_PREFIX, Command, Offset, OffsetCommitMode, Outcome, ProducerSequence,
+    Rejection, WalFlush, WriteBatch, partition_log,
 };
 
 const GROUPS: [&str; 2] = ["", "g"];
@@ -22,7 +25,7 @@ const TOPICS: [&str; 2] = ["topic/x", "topic/y"];
 enum Operation {
     Append {
         log: String,
-        record: Vec<u8>,
+        payload: Vec<u8>,
         count: u32,
     },
     Produce {
@@ -32,18 +35,18 @@ enum Operation {
         first_sequence: u32,
         count: u32,
     },
-    Commit {
+    CommitOffset {
         group: usize,
         log: String,
         offset: Offset,
         metadata: Vec<u8>,
         mode: OffsetCommitMode,
     },
-    Uncommit {
+    DeleteOffset {
         group: usize,
         log: String,
     },
-    Set {
+    SetRegister {
         name: String,
         value: Option<Vec<u8>>,
     },
@@ -51,33 +54,33 @@ enum Operation {
         topic: usize,
         id: u128,
         partitions: u32,
-        limit: u32,
+        max_total_partitions: u32,
     },
     DeleteTopic {
         topic: usize,
     },
-    Drop {
+    DeleteLog {
         log: String,
     },
-    Cut {
+    Truncate {
         log: String,
         before: Offset,
     },
-    /// A write batch of those operations that are commands.
-    Write {
+    /// A write batch. Operations that are not commands are ignored.
+    WriteBatch {
         conditions: Vec<(String, usize)>,
         operations: Vec<Operation>,
     },
-    /// Copies every so-many-th record of a log to another one.
-    Copy {
+    /// Builds a compacted prefix from every `stride`-th payload of a log.
+    BuildPrefix {
         log: String,
-        every: usize,
+        stride: usize,
     },
-    /// Puts the last copies of a log in the place of its records.
+    /// Replaces a log's first payloads with its most recently built compacted prefix.
     Compact {
         log: String,
     },
-    DropCopies {
+    DeletePrefix {
         log: String,
     },
     Read {
@@ -87,169 +90,176 @@ enum Operation {
     },
     Sync,
     BeginSync {
-        runs: bool,
+        run_flush: bool,
     },
     FinishSync,
     Reopen,
 }
 
 impl Operation {
-    fn syncs(&self) -> bool {
-        let compacts = matches!(self, Self::Compact { .. } | Self::DropCopies { .. });
+    fn ends_with_sync(&self) -> bool {
+        let compacts = matches!(self, Self::Compact { .. } | Self::DeletePrefix { .. });
         compacts || matches!(self, Self::Sync | Self::Reopen | Self::Read { .. })
     }
 }
 
-fn log() -> impl Strategy<Value = String> {
+fn arb_log_name() -> impl Strategy<Value = String> {
     let partition = (0..2_u128, 0..2_u32).prop_map(|(id, partition)| partition_log(id, partition));
     prop_oneof![6 => "[ab\0]", 6 => partition, 1 => any::<String>()]
 }
 
-fn offset() -> impl Strategy<Value = Offset> {
+fn arb_offset() -> impl Strategy<Value = Offset> {
     prop_oneof![8 => 0..40_u64, 1 => any::<u64>()]
 }
 
-fn operation() -> impl Strategy<Value = Operation> {
+fn arb_operation() -> impl Strategy<Value = Operation> {
     let conditions = vec(("[r-s]|topic/[xy]", 0..5_usize), 0..3);
-    let write = (conditions, vec(plain(), 1..4))
-        .prop_map(|(conditions, operations)| Operation::Write { conditions, operations });
-    prop_oneof![6 => plain(), 1 => write]
+    let write = (conditions, vec(arb_single_operation(), 1..4))
+        .prop_map(|(conditions, operations)| Operation::WriteBatch { conditions, operations });
+    prop_oneof![6 => arb_single_operation(), 1 => write]
 }
 
-fn plain() -> impl Strategy<Value = Operation> {
-    // Some records are larger than a chunk, so that chunks of every kind come up, and some segments are kept.
+fn arb_single_operation() -> impl Strategy<Value = Operation> {
+    // Some payloads are larger than a chunk, so that every kind of chunk occurs and some WAL
+    // segments are retained.
     let length = prop_oneof![20 => 0..60_usize, 20 => 60..140_usize, 1 => 20_000..80_000_usize];
-    let record = (length, any::<u8>()).prop_map(|(length, byte)| vec![byte; length]);
+    let payload = (length, any::<u8>()).prop_map(|(length, byte)| vec![byte; length]);
     let count = prop_oneof![3 => Just(1_u32), 1 => 1..9_u32];
-    let mode = prop_oneof![Just(OffsetCommitMode::Raise), Just(OffsetCommitMode::Set)];
+    let mode = prop_oneof![Just(OffsetCommitMode::Advance), Just(OffsetCommitMode::Overwrite)];
     prop_oneof![
-        12 => (log(), record, count)
-            .prop_map(|(log, record, count)| Operation::Append { log, record, count }),
-        4 => (log(), 0..2_u64, 0..2_u16, 0..6_u32, 1..3_u32).prop_map(
+        12 => (arb_log_name(), payload, count)
+            .prop_map(|(log, payload, count)| Operation::Append { log, payload, count }),
+        4 => (arb_log_name(), 0..2_u64, 0..2_u16, 0..6_u32, 1..3_u32).prop_map(
             |(log, id, epoch, first_sequence, count)| {
                 Operation::Produce { log, id, epoch, first_sequence, count }
             }
         ),
-        3 => (0..2_usize, log(), offset(), vec(any::<u8>(), 0..3), mode).prop_map(
+        3 => (0..2_usize, arb_log_name(), arb_offset(), vec(any::<u8>(), 0..3), mode).prop_map(
             |(group, log, offset, metadata, mode)| {
-                Operation::Commit { group, log, offset, metadata, mode }
+                Operation::CommitOffset { group, log, offset, metadata, mode }
             }
         ),
-        1 => (0..2_usize, log()).prop_map(|(group, log)| Operation::Uncommit { group, log }),
+        1 => (0..2_usize, arb_log_name()).prop_map(|(group, log)| Operation::DeleteOffset { group, log }),
         2 => ("[r-s]", proptest::option::of(vec(any::<u8>(), 0..5)))
-            .prop_map(|(name, value)| Operation::Set { name, value }),
-        4 => (0..2_usize, 0..2_u128, 0..4_u32, 1..7_u32).prop_map(|(topic, id, partitions, limit)| {
-            Operation::PutTopic { topic, id, partitions, limit }
+            .prop_map(|(name, value)| Operation::SetRegister { name, value }),
+        4 => (0..2_usize, 0..2_u128, 0..4_u32, 1..7_u32).prop_map(|(topic, id, partitions, max_total_partitions)| {
+            Operation::PutTopic { topic, id, partitions, max_total_partitions }
         }),
         1 => (0..2_usize).prop_map(|topic| Operation::DeleteTopic { topic }),
-        1 => log().prop_map(|log| Operation::Drop { log }),
-        2 => (log(), offset()).prop_map(|(log, before)| Operation::Cut { log, before }),
-        3 => (log(), offset(), prop_oneof![0..200_u64, Just(u64::MAX)])
+        1 => arb_log_name().prop_map(|log| Operation::DeleteLog { log }),
+        2 => (arb_log_name(), arb_offset()).prop_map(|(log, before)| Operation::Truncate { log, before }),
+        3 => (arb_log_name(), arb_offset(), prop_oneof![0..200_u64, Just(u64::MAX)])
             .prop_map(|(log, from, max_bytes)| Operation::Read { log, from, max_bytes }),
-        2 => (log(), 1..4_usize).prop_map(|(log, every)| Operation::Copy { log, every }),
-        2 => log().prop_map(|log| Operation::Compact { log }),
-        1 => log().prop_map(|log| Operation::DropCopies { log }),
+        2 => (arb_log_name(), 1..4_usize).prop_map(|(log, stride)| Operation::BuildPrefix { log, stride }),
+        2 => arb_log_name().prop_map(|log| Operation::Compact { log }),
+        1 => arb_log_name().prop_map(|log| Operation::DeletePrefix { log }),
         3 => Just(Operation::Sync),
-        2 => any::<bool>().prop_map(|runs| Operation::BeginSync { runs }),
+        2 => any::<bool>().prop_map(|run_flush| Operation::BeginSync { run_flush }),
         2 => Just(Operation::FinishSync),
         1 => Just(Operation::Reopen),
     ]
 }
 
-/// Some versions of the past, and some that are right.
-fn version(one: usize, register: &str, model: &Model) -> u64 {
-    match one {
+/// Picks a version for a condition: 0, the latest version of any register, or the register's
+/// current version.
+fn pick_version(choice: usize, register: &str, model: &Model) -> u64 {
+    match choice {
         0 => 0,
         1 => model.last_version,
         _ => model.version(register),
     }
 }
 
-/// The command that an operation is; none if it is none.
-fn command(operation: &Operation) -> Option<Command<'_>> {
+/// Converts an operation to a command, or returns `None` if it is not one.
+fn to_command(operation: &Operation) -> Option<Command<'_>> {
     Some(match operation {
-        Operation::Append { log, record, count } => {
-            Command::Append(Append { count: *count, ..Append::record(log, record) })
+        Operation::Append { log, payload, count } => {
+            Command::Append(Append { count: *count, ..Append::new(log, payload) })
         }
         Operation::Produce { log, id, epoch, first_sequence, count } => {
             let (id, epoch, first_sequence) = (*id, *epoch, *first_sequence);
-            let producer = Some(Producer { id, epoch, first_sequence });
-            Command::Append(Append { count: *count, producer, ..Append::record(log, b"produced") })
+            let producer = Some(ProducerSequence { id, epoch, first_sequence });
+            Command::Append(Append { count: *count, producer, ..Append::new(log, b"produced") })
         }
-        Operation::Commit { group, log, offset, metadata, mode } => {
+        Operation::CommitOffset { group, log, offset, metadata, mode } => {
             let (group, offset, mode) = (GROUPS[*group], *offset, *mode);
-            Command::Commit { group, log, offset, metadata, mode }
+            Command::CommitOffset { group, log, offset, metadata, mode }
         }
-        Operation::Uncommit { group, log } => Command::Uncommit { group: GROUPS[*group], log },
-        Operation::Set { name, value } => Command::Set { name, value: value.as_deref() },
-        &Operation::PutTopic { topic, id, partitions, limit } => Command::PutTopic {
+        Operation::DeleteOffset { group, log } => {
+            Command::DeleteOffset { group: GROUPS[*group], log }
+        }
+        Operation::SetRegister { name, value } => {
+            Command::SetRegister { name, value: value.as_deref() }
+        }
+        &Operation::PutTopic { topic, id, partitions, max_total_partitions } => Command::PutTopic {
             register: TOPICS[topic],
             id,
             partitions,
-            max_total_partitions: limit,
+            max_total_partitions,
             metadata: b"m",
         },
         Operation::DeleteTopic { topic } => Command::DeleteTopic { register: TOPICS[*topic] },
-        Operation::Drop { log } => Command::Drop { log },
-        Operation::Cut { log, before } => Command::Cut { log, before: *before },
+        Operation::DeleteLog { log } => Command::DeleteLog { log },
+        Operation::Truncate { log, before } => Command::Truncate { log, before: *before },
         _ => return None,
     })
 }
 
-/// An outcome, but for what the engine does not say of a commit.
-fn same(left: Outcome, right: Outcome) -> bool {
-    let of_commit = |outcome| matches!(outcome, Outcome::Done | Outcome::Absent);
-    left == right || (of_commit(left) && of_commit(right))
+/// Compares outcomes, treating `Done` and `NotFound` as equal because the engine does not
+/// distinguish them for offset commits.
+fn outcomes_match(left: Outcome, right: Outcome) -> bool {
+    let is_commit_outcome = |outcome| matches!(outcome, Outcome::Done | Outcome::NotFound);
+    left == right || (is_commit_outcome(left) && is_commit_outcome(right))
 }
 
-/// How far each log can be read.
+/// The expected high watermark of each log.
 #[derive(Debug, Default)]
-struct Stable {
-    ends: BTreeMap<String, Offset>,
-    /// How far when the syncs that are under way are finished, the oldest first.
-    next_ends: VecDeque<BTreeMap<String, Offset>>,
+struct ExpectedHighWatermarks {
+    current: BTreeMap<String, Offset>,
+    /// The high watermarks that each in-flight fsync will establish, oldest first.
+    pending: VecDeque<BTreeMap<String, Offset>>,
 }
 
-impl Stable {
-    fn note(&mut self, operation: &Operation, model: &Model) {
-        let ends = || model.logs.iter().map(|(key, log)| (key.clone(), log.next));
+impl ExpectedHighWatermarks {
+    fn update(&mut self, operation: &Operation, model: &Model) {
+        let ends = || model.logs.iter().map(|(log_name, log)| (log_name.clone(), log.next_offset));
         match operation {
-            Operation::BeginSync { .. } => self.next_ends.push_back(ends().collect()),
+            Operation::BeginSync { .. } => self.pending.push_back(ends().collect()),
             Operation::FinishSync => {
-                self.ends.extend(self.next_ends.pop_front().unwrap_or_default());
+                self.current.extend(self.pending.pop_front().unwrap_or_default());
             }
-            operation if operation.syncs() => {
-                self.ends = ends().collect();
-                self.next_ends.clear();
+            operation if operation.ends_with_sync() => {
+                self.current = ends().collect();
+                self.pending.clear();
             }
             _ => {}
         }
     }
 
-    fn forget_dropped(&mut self, model: &Model) {
-        for ends in self.next_ends.iter_mut().chain([&mut self.ends]) {
+    fn remove_deleted_logs(&mut self, model: &Model) {
+        for ends in self.pending.iter_mut().chain([&mut self.current]) {
             ends.retain(|log, _| model.logs.contains_key(log));
         }
     }
 
-    fn check(&self, engine: &Disk) {
-        for key in engine.keys() {
-            let expected = self.ends.get(key).copied().unwrap_or(0);
-            assert_eq!(engine.bounds(key).unwrap().high_watermark, expected, "{key:?}");
+    fn check(&self, engine: &SimulatedEngine) {
+        for log_name in engine.log_names() {
+            let expected = self.current.get(log_name).copied().unwrap_or(0);
+            assert_eq!(engine.bounds(log_name).unwrap().high_watermark, expected, "{log_name:?}");
         }
     }
 }
 
-struct OnDisk {
-    files: SimulatedFiles,
+struct DiskHarness {
+    files: SimulatedFileSystem,
     segment_bytes: u32,
-    engine: Disk,
+    engine: SimulatedEngine,
     time_ms: u64,
 }
 
-impl OnDisk {
+impl DiskHarness {
     fn new(segment_bytes: u32) -> Self {
-        let files = SimulatedFiles::new(7);
+        let files = SimulatedFileSystem::new(7);
         let engine = open(&files, options(segment_bytes));
         Self { files, segment_bytes, engine, time_ms: 2_000 }
     }
@@ -259,7 +269,7 @@ impl OnDisk {
         self.engine.sync(now(self.time_ms)).unwrap();
     }
 
-    /// The machine crashes, after all that matters was synced.
+    /// Fsyncs, simulates a machine crash, and recovers.
     fn reopen(&mut self) {
         self.sync();
         self.files.crash();
@@ -267,36 +277,43 @@ impl OnDisk {
     }
 }
 
-/// Copies that were made of a log.
+/// A compacted prefix that was built for a log.
 #[derive(Debug)]
-struct Copies {
-    id: u64,
-    key: String,
+struct BuiltPrefix {
+    log_id: u64,
+    name: String,
     end: Offset,
 }
 
-impl Copies {
-    /// Copies every so-many-th record of a log to a log of this number.
-    fn make(log: &str, every: usize, number: usize, disk: &mut Disk, model: &mut Model) -> Self {
-        let id = model.logs.get(log).map_or(0, |log| log.id);
-        let (key, mut end) = (format!("{log}{COPIES}{number}"), 0);
-        for (offset, count, record) in model.read(log, 0).iter().step_by(every) {
+impl BuiltPrefix {
+    /// Rewrites every `stride`-th payload of a log to the compacted prefix with the given number.
+    fn build(
+        log: &str,
+        stride: usize,
+        number: usize,
+        disk: &mut SimulatedEngine,
+        model: &mut Model,
+    ) -> Self {
+        let log_id = model.logs.get(log).map_or(0, |log| log.id);
+        let (name, mut end) = (format!("{log}{COMPACTED_PREFIX}{number}"), 0);
+        for (offset, count, payload) in model.read(log, 0).iter().step_by(stride) {
             let next = offset + u64::from(*count);
             let count = u32::try_from(next - end).unwrap();
-            let append = Command::Append(Append { count, ..Append::record(&key, record) });
+            let append = Command::Append(Append { count, ..Append::new(&name, payload) });
             assert_eq!(disk.apply(&append).unwrap(), model.apply(&append));
             end = next;
         }
-        Self { id, key, end }
+        Self { log_id, name, end }
     }
 
-    /// Puts them in the place of records, when no segment is sorted.
-    fn compact(&self, log: &str, disk: &mut OnDisk, model: &mut Model) {
-        let Self { id, key, end } = self;
-        let compact = Command::Compact { log, id: *id, copies: key, end: *end, note: b"" };
+    /// Attaches the prefix to its log, retrying while a segment is being sorted.
+    fn attach(&self, log: &str, disk: &mut DiskHarness, model: &mut Model) {
+        let Self { log_id, name, end } = self;
+        let compact =
+            Command::Compact { log, id: *log_id, prefix: name, end: *end, checkpoint: b"" };
         let outcome = loop {
             match disk.engine.apply(&compact) {
-                Err(Refused::Busy) => disk.sync(),
+                Err(Rejection::Busy) => disk.sync(),
                 outcome => break outcome.unwrap(),
             }
         };
@@ -305,24 +322,29 @@ impl Copies {
     }
 }
 
-/// Carries out an operation if it is a command or a write batch.
-fn write(operation: &Operation, engine: &mut Disk, model: &mut Model, stable: &mut Stable) {
-    let mut holds = true;
+/// Applies an operation if it is a command or a write batch.
+fn apply_write(
+    operation: &Operation,
+    engine: &mut SimulatedEngine,
+    model: &mut Model,
+    watermarks: &mut ExpectedHighWatermarks,
+) {
+    let mut conditions_hold = true;
     let (commands, outcomes): (Vec<_>, Vec<_>) = match operation {
-        Operation::Write { conditions, operations } => {
+        Operation::WriteBatch { conditions, operations } => {
             let mut batch = WriteBatch::default();
-            for (register, one) in conditions {
-                let version = version(*one, register, model);
-                holds &= version == model.version(register);
-                batch.require(register, version);
+            for (register, choice) in conditions {
+                let version = pick_version(*choice, register, model);
+                conditions_hold &= version == model.version(register);
+                batch.require_version(register, version);
             }
-            let commands: Vec<_> = operations.iter().filter_map(command).collect();
+            let commands: Vec<_> = operations.iter().filter_map(to_command).collect();
             for command in &commands {
                 match *command {
-                    Command::Append(append) if append.record.len().is_multiple_of(2) => {
+                    Command::Append(append) if append.payload.len().is_multiple_of(2) => {
                         batch.push_append(
-                            &Append { record: b"", ..append },
-                            append.record.to_vec().into(),
+                            &Append { payload: b"", ..append },
+                            append.payload.to_vec().into(),
                         );
                     }
                     _ => batch.push(command),
@@ -330,42 +352,45 @@ fn write(operation: &Operation, engine: &mut Disk, model: &mut Model, stable: &m
             }
             (commands, engine.write(&batch).unwrap())
         }
-        _ => command(operation).map(|it| (it, engine.apply(&it).unwrap())).into_iter().unzip(),
+        _ => to_command(operation)
+            .map(|command| (command, engine.apply(&command).unwrap()))
+            .into_iter()
+            .unzip(),
     };
     assert_eq!(outcomes.len(), commands.len());
     for (command, outcome) in commands.iter().zip(outcomes) {
-        let expected = if holds { model.apply(command) } else { Outcome::Conflict };
-        let is_commit = matches!(command, Command::Commit { .. });
+        let expected = if conditions_hold { model.apply(command) } else { Outcome::Conflict };
+        let is_offset_commit = matches!(command, Command::CommitOffset { .. });
         assert!(
-            outcome == expected || is_commit && same(outcome, expected),
+            outcome == expected || is_offset_commit && outcomes_match(outcome, expected),
             "{outcome:?} {expected:?} {command:?}"
         );
-        stable.forget_dropped(model);
+        watermarks.remove_deleted_logs(model);
     }
 }
 
-fn carry_out(operations: &[Operation], segment_bytes: u32) {
-    let mut copies: BTreeMap<&str, Copies> = BTreeMap::new();
+fn check_against_model(operations: &[Operation], segment_bytes: u32) {
+    let mut prefixes: BTreeMap<&str, BuiltPrefix> = BTreeMap::new();
     let mut model = Model::default();
-    let mut disk = OnDisk::new(segment_bytes);
-    let mut stable = Stable::default();
+    let mut disk = DiskHarness::new(segment_bytes);
+    let mut watermarks = ExpectedHighWatermarks::default();
     for (number, operation) in operations.iter().enumerate() {
-        write(operation, &mut disk.engine, &mut model, &mut stable);
+        apply_write(operation, &mut disk.engine, &mut model, &mut watermarks);
         match operation {
-            Operation::Copy { log, every } => {
-                let made = Copies::make(log, *every, number, &mut disk.engine, &mut model);
-                copies.insert(log, made);
+            Operation::BuildPrefix { log, stride } => {
+                let prefix = BuiltPrefix::build(log, *stride, number, &mut disk.engine, &mut model);
+                prefixes.insert(log, prefix);
             }
             Operation::Compact { log } => {
-                if let Some(copies) = copies.get(&**log) {
-                    copies.compact(log, &mut disk, &mut model);
+                if let Some(prefix) = prefixes.get(&**log) {
+                    prefix.attach(log, &mut disk, &mut model);
                 }
                 disk.sync();
             }
-            Operation::DropCopies { log } => {
-                if let Some(Copies { key, .. }) = copies.get(&**log) {
-                    let drop = Command::Drop { log: key };
-                    assert_eq!(disk.engine.apply(&drop).unwrap(), model.apply(&drop));
+            Operation::DeletePrefix { log } => {
+                if let Some(BuiltPrefix { name, .. }) = prefixes.get(&**log) {
+                    let delete = Command::DeleteLog { log: name };
+                    assert_eq!(disk.engine.apply(&delete).unwrap(), model.apply(&delete));
                 }
                 disk.sync();
             }
@@ -376,59 +401,59 @@ fn carry_out(operations: &[Operation], segment_bytes: u32) {
                 let read = read_from(&disk.engine, log, *from, *max_bytes).unwrap();
                 assert_eq!(read, model.read(log, *from));
             }
-            Operation::BeginSync { runs } => {
+            Operation::BeginSync { run_flush } => {
                 let flush = disk.engine.begin_sync().unwrap();
-                flush.filter(|_| *runs).into_iter().for_each(Flush::run);
+                flush.filter(|_| *run_flush).into_iter().for_each(WalFlush::run);
             }
             Operation::FinishSync => {
                 disk.engine.finish_sync(now(disk.time_ms)).unwrap();
-                disk.engine.work().unwrap();
+                disk.engine.run_maintenance().unwrap();
             }
             _ => {}
         }
-        stable.note(operation, &model);
-        stable.check(&disk.engine);
-        let unattached: BTreeSet<_> = disk.engine.unattached_copies().collect();
-        assert!(unattached.into_iter().eq(model.unattached_copies()));
-        if !operation.syncs() {
+        watermarks.update(operation, &model);
+        watermarks.check(&disk.engine);
+        let unattached: BTreeSet<_> = disk.engine.unattached_prefixes().collect();
+        assert!(unattached.into_iter().eq(model.unattached_prefixes()));
+        if !operation.ends_with_sync() {
             continue;
         }
-        assert_same(&try_shown(&disk.engine, &GROUPS, 300).unwrap(), &model.shown());
+        assert_same_state(&try_observe(&disk.engine, &GROUPS, 300).unwrap(), &model.observe());
     }
     disk.reopen();
-    assert_same(&try_shown(&disk.engine, &GROUPS, u64::MAX).unwrap(), &model.shown());
+    assert_same_state(&try_observe(&disk.engine, &GROUPS, u64::MAX).unwrap(), &model.observe());
 }
 
-/// Whether an operation fits into the smallest segment.
-fn fits(operation: &Operation) -> bool {
+/// Returns whether an operation fits in the smallest segment.
+fn fits_in_smallest_segment(operation: &Operation) -> bool {
     match operation {
-        Operation::Append { record, log, .. } => record.len() + log.len() < 150,
+        Operation::Append { payload, log, .. } => payload.len() + log.len() < 150,
         Operation::Produce { log, .. }
-        | Operation::Commit { log, .. }
-        | Operation::Uncommit { log, .. }
-        | Operation::Drop { log }
-        | Operation::Copy { log, .. }
-        | Operation::Cut { log, .. } => log.len() < 60,
-        Operation::Write { operations, .. } => operations.iter().all(fits),
+        | Operation::CommitOffset { log, .. }
+        | Operation::DeleteOffset { log, .. }
+        | Operation::DeleteLog { log }
+        | Operation::BuildPrefix { log, .. }
+        | Operation::Truncate { log, .. } => log.len() < 60,
+        Operation::WriteBatch { operations, .. } => operations.iter().all(fits_in_smallest_segment),
         _ => true,
     }
 }
 
-/// Piece by piece, so that a difference is seen.
-fn assert_same(shown: &Shown, expected: &Shown) {
-    assert_eq!(shown.commits, expected.commits);
-    assert_eq!(shown.registers, expected.registers);
-    assert!(shown.logs.keys().eq(expected.logs.keys()));
-    for (key, log) in &shown.logs {
-        let summary = |(start, end, records): &(Offset, Offset, Vec<common::Read>)| {
-            let records: Vec<_> = records
+/// Compares field by field, so that a failure shows the difference.
+fn assert_same_state(actual: &ObservedState, expected: &ObservedState) {
+    assert_eq!(actual.committed_offsets, expected.committed_offsets);
+    assert_eq!(actual.registers, expected.registers);
+    assert!(actual.logs.keys().eq(expected.logs.keys()));
+    for (log_name, log) in &actual.logs {
+        let summary = |(start, end, payloads): &(Offset, Offset, Vec<common::ReadPayload>)| {
+            let payloads: Vec<_> = payloads
                 .iter()
-                .map(|(offset, count, record)| (*offset, *count, record.len()))
+                .map(|(offset, count, payload)| (*offset, *count, payload.len()))
                 .collect();
-            (*start, *end, records)
+            (*start, *end, payloads)
         };
-        assert_eq!(summary(log), summary(&expected.logs[key]), "{key:?}");
-        assert!(*log == expected.logs[key], "{key:?}");
+        assert_eq!(summary(log), summary(&expected.logs[log_name]), "{log_name:?}");
+        assert!(*log == expected.logs[log_name], "{log_name:?}");
     }
 }
 
@@ -436,20 +461,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn the_engine_on_disk_is_indistinguishable_from_the_model(
-        operations in vec(operation(), 1..150),
+    fn disk_engine_matches_model(
+        operations in vec(arb_operation(), 1..150),
         segment_bytes in prop_oneof![Just(100_000_u32), Just(200_000)],
     ) {
-        carry_out(&operations, segment_bytes);
+        check_against_model(&operations, segment_bytes);
     }
 
-    /// With records that fit into segments of so few bytes.
+    /// Uses only operations that fit in such small segments.
     #[test]
-    fn the_same_with_segments_so_small_that_all_is_sorted_again_and_again(
-        operations in vec(operation(), 1..400),
+    fn disk_engine_matches_model_with_tiny_segments(
+        operations in vec(arb_operation(), 1..400),
         segment_bytes in 300..1_500_u32,
     ) {
-        let operations: Vec<_> = operations.into_iter().filter(fits).collect();
-        carry_out(&operations, segment_bytes);
+        let operations: Vec<_> = operations.into_iter().filter(fits_in_smallest_segment).collect();
+        check_against_model(&operations, segment_bytes);
     }
 }

@@ -1,21 +1,22 @@
-//! Replicas of a shared journal on a store with objects, in one thread on a clock that jumps, with everything that can go
-//! wrong: answers lost, requests late by minutes or done twice, errors, halts, kills. What was acknowledged is there, once,
-//! at its offset, and every replica says so.
+//! Deterministic simulation of a shared journal with data objects, on one thread and a virtual
+//! clock. It injects lost responses, requests delayed by minutes, duplicates, errors, pauses and
+//! crashes. Every acknowledged write must appear exactly once, at its offset, on every replica.
 //!
-//! A seed that fails is printed; `STRAUM_SEED=n` runs it alone, `STRAUM_SEEDS=n` so many.
+//! A failing seed is printed. `STRAUM_SEED=n` runs only that seed, and `STRAUM_SEEDS=n` runs `n`
+//! seeds.
 
+mod simulation;
 pub(crate) mod store;
-mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use store::Mistake;
+use simulation::{FaultRates, Simulation};
+use store::InjectedBug;
 use straum_engine::shared::ReplicaFailure;
-use world::{Faults, World};
 
 use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC};
 
-fn seeds(default: u64) -> std::ops::Range<u64> {
+fn seeds_to_run(default: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     match (number("STRAUM_SEED"), number("STRAUM_SEEDS")) {
         (Some(seed), _) => seed..seed + 1,
@@ -23,281 +24,292 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
     }
 }
 
-fn run(seed: u64, mistake: Option<Mistake>) -> World {
-    let mut world = World::new(seed, Faults { mistake, ..Faults::all() });
-    world.live_ms(200_000);
-    world.heal_and_settle();
-    world
+fn run_simulation(seed: u64, bug: Option<InjectedBug>) -> Simulation {
+    let mut sim = Simulation::new(seed, FaultRates { bug, ..FaultRates::all() });
+    sim.run_for_ms(200_000);
+    sim.heal_and_settle();
+    sim
 }
 
 #[test]
-fn whatever_goes_wrong_what_was_acknowledged_is_there_once_and_all_replicas_agree() {
-    let (mut segments, mut laps, mut removed, mut packed) = (0, 0, 0, 0);
-    let (mut passes, mut vain_passes, mut ended) = (0, 0, [0; 2]);
+fn acknowledged_writes_survive_faults_and_replicas_agree() {
+    let (mut segments, mut ring_wraps, mut removed, mut packed) = (0, 0, 0, 0);
+    let (mut passes, mut wasted_passes, mut ended) = (0, 0, [0; 2]);
     let mut rejections = [0; 3];
-    for seed in seeds(10) {
+    for seed in seeds_to_run(10) {
         println!("seed {seed}");
-        let world = run(seed, None);
-        world.judge().unwrap_or_else(|error| panic!("STRAUM_SEED={seed}: {error}"));
-        segments += world.segments();
-        laps += world.laps();
-        removed += world.removed();
-        packed += world.packed_objects();
-        passes += world.passes;
-        vain_passes += world.vain_passes;
-        ended.iter_mut().zip(world.transactions()).for_each(|(all, its)| *all += its);
-        rejections.iter_mut().zip(world.topic_rejections()).for_each(|(all, its)| *all += its);
+        let sim = run_simulation(seed, None);
+        sim.check_final_state().unwrap_or_else(|error| panic!("STRAUM_SEED={seed}: {error}"));
+        segments += sim.segment_count();
+        ring_wraps += sim.ring_wrap_count();
+        removed += sim.deleted_object_count();
+        packed += sim.packed_object_count();
+        passes += sim.compaction_passes;
+        wasted_passes += sim.wasted_compaction_passes;
+        ended.iter_mut().zip(sim.transaction_counts()).for_each(|(total, count)| *total += count);
+        rejections
+            .iter_mut()
+            .zip(sim.topic_rejection_counts())
+            .for_each(|(total, count)| *total += count);
     }
-    println!("{segments} segments, {laps} laps, {removed} objects removed, {packed} of many");
-    println!("{passes} passes of compaction, {vain_passes} in vain");
+    println!(
+        "{segments} segments, {ring_wraps} ring wraps, {removed} objects deleted, {packed} packed"
+    );
+    println!("{passes} compaction passes, {wasted_passes} wasted");
     let [committed, aborted] = ended;
     println!("{committed} transactions were committed, {aborted} aborted");
     println!("{rejections:?} conflicts, unknown partitions, and topics over the limit");
-    let counts = [segments, removed, packed, passes, vain_passes, committed, aborted];
+    let counts = [segments, removed, packed, passes, wasted_passes, committed, aborted];
     let counts = [&counts[..], &rejections].concat();
-    assert!(laps > 0 && !counts.contains(&0), "not everything happened that can go wrong");
+    assert!(ring_wraps > 0 && !counts.contains(&0), "the seeds did not cover every case");
 }
 
-/// So it means something that nothing is found otherwise. With `STRAUM_SEEDS=n` it tells in how many of these.
+/// Shows that the checker can fail. With `STRAUM_SEEDS=n`, prints how many of the seeds detect each
+/// bug.
 #[test]
-fn a_promise_that_is_not_kept_is_found_out() {
-    for mistake in [
-        Mistake::OverwritesEntry,
-        Mistake::CallsTakenCreated,
-        Mistake::ForgetsEntries,
-        Mistake::AnswersTooEarly,
-        Mistake::RemovesAllOld,
-        Mistake::ReadsStale,
-        Mistake::ReusesLife,
+fn injected_bugs_are_detected() {
+    for bug in [
+        InjectedBug::OverwritesEntry,
+        InjectedBug::ReportsExistingAsCreated,
+        InjectedBug::ForgetsEntries,
+        InjectedBug::AcknowledgesEarly,
+        InjectedBug::DeletesLiveObjects,
+        InjectedBug::ReadsStale,
+        InjectedBug::ReusesInstanceId,
     ] {
-        let is_found = |seed: &u64| {
-            let judged = catch_unwind(AssertUnwindSafe(|| run(*seed, Some(mistake)).judge()));
-            !matches!(judged, Ok(Ok(())))
+        let is_detected = |seed: &u64| {
+            let result = catch_unwind(AssertUnwindSafe(|| {
+                run_simulation(*seed, Some(bug)).check_final_state()
+            }));
+            !matches!(result, Ok(Ok(())))
         };
-        let enough = if std::env::var_os("STRAUM_SEEDS").is_some() { usize::MAX } else { 1 };
-        let found = seeds(100).filter(is_found).take(enough).count();
-        println!("{mistake:?} is found in {found}");
-        assert!(found > 0, "{mistake:?} is not found");
+        let limit = if std::env::var_os("STRAUM_SEEDS").is_some() { usize::MAX } else { 1 };
+        let found = seeds_to_run(100).filter(is_detected).take(limit).count();
+        println!("{bug:?} detected in {found} seeds");
+        assert!(found > 0, "{bug:?} was not detected");
     }
 }
 
-/// A replica whose large record is in the store, but not in the journal yet.
-fn halted_before_its_entry(span_ms: u64) -> World {
-    let mut world = World::new(1, Faults::none());
-    world.live_ms(1_000);
-    world.append(0, "a", 100_000);
-    while world.data_objects() == 0 {
-        world.live_ms(1);
+/// Pauses a replica after it has uploaded a large payload but before the payload is in the journal.
+fn pause_between_upload_and_entry(duration_ms: u64) -> Simulation {
+    let mut sim = Simulation::new(1, FaultRates::none());
+    sim.run_for_ms(1_000);
+    sim.append(0, "a", 100_000);
+    while sim.data_object_count() == 0 {
+        sim.run_for_ms(1);
     }
-    world.halt(0, span_ms);
-    world
-}
-
-#[test]
-fn who_is_halted_between_its_object_and_its_entry_leaves_no_hole_and_overlaps_nobody() {
-    let mut world = halted_before_its_entry(10_000);
-    world.append(1, "a", 100_000);
-    world.live_ms(5_000);
-    assert_eq!((world.acknowledged(1), world.acknowledged(2)), (None, Some(0)));
-    assert_eq!(world.messages(2, "a"), [2], "nothing is read early");
-    world.live_ms(10_000);
-    assert_eq!((world.acknowledged(1), world.acknowledged(2)), (Some(1), Some(0)));
-    for seat in 0..3 {
-        assert_eq!(world.messages(seat, "a"), [2, 1]);
-    }
+    sim.pause(0, duration_ms);
+    sim
 }
 
 #[test]
-fn who_is_halted_for_so_long_that_its_object_went_finds_that_out_before_it_acknowledges_anything() {
-    let mut world = halted_before_its_entry(400_000);
+fn pause_after_upload_causes_no_offset_gap_or_overlap() {
+    let mut sim = pause_between_upload_and_entry(10_000);
+    sim.append(1, "a", 100_000);
+    sim.run_for_ms(5_000);
+    assert_eq!((sim.acknowledged_offset(1), sim.acknowledged_offset(2)), (None, Some(0)));
+    assert_eq!(sim.message_numbers(2, "a"), [2], "the paused write is not visible yet");
+    sim.run_for_ms(10_000);
+    assert_eq!((sim.acknowledged_offset(1), sim.acknowledged_offset(2)), (Some(1), Some(0)));
+    for node in 0..3 {
+        assert_eq!(sim.message_numbers(node, "a"), [2, 1]);
+    }
+}
+
+#[test]
+fn paused_replica_fails_without_ack_after_its_object_is_collected() {
+    let mut sim = pause_between_upload_and_entry(400_000);
     for _ in 0..3 {
-        world.live_ms(100_000);
-        world.clean_up(1);
+        sim.run_for_ms(100_000);
+        sim.run_maintenance(1);
     }
-    assert_eq!(world.data_objects(), 0);
-    world.live_ms(200_000);
-    assert_eq!(world.failures, [ReplicaFailure::TakenForDead]);
-    assert_eq!(world.acknowledged(1), None);
-    world.append(0, "a", 100_000);
-    world.live_ms(1_000);
-    assert_eq!(world.acknowledged(2), Some(0), "it has started again");
-    for seat in 0..3 {
-        assert_eq!(world.messages(seat, "a"), [2]);
+    assert_eq!(sim.data_object_count(), 0);
+    sim.run_for_ms(200_000);
+    assert_eq!(sim.failures, [ReplicaFailure::DeclaredDead]);
+    assert_eq!(sim.acknowledged_offset(1), None);
+    sim.append(0, "a", 100_000);
+    sim.run_for_ms(1_000);
+    assert_eq!(sim.acknowledged_offset(2), Some(0), "the replica has restarted");
+    for node in 0..3 {
+        assert_eq!(sim.message_numbers(node, "a"), [2]);
     }
 }
 
-/// A replica with some records of a log, in the midst of a pass of compaction.
-fn compacting() -> World {
-    let mut world = World::new(1, Faults::none());
-    world.live_ms(1_000);
+/// Returns a simulation in which a replica is in the middle of a compaction pass.
+fn start_compaction() -> Simulation {
+    let mut sim = Simulation::new(1, FaultRates::none());
+    sim.run_for_ms(1_000);
     for _ in 0..20 {
-        world.append(0, "c", 100_000);
-        world.live_ms(100);
+        sim.append(0, "c", 100_000);
+        sim.run_for_ms(100);
     }
-    while world.copies() == 0 {
-        world.compact(0);
-        world.live_ms(100);
+    while sim.compacted_prefix_count() == 0 {
+        sim.step_compaction(0);
+        sim.run_for_ms(100);
     }
-    world
+    sim
 }
 
-/// Ends the passes that a replica is in, or begins one; one of the others cleans up all the time.
-fn compact(world: &mut World) {
-    let before = (world.passes, world.vain_passes);
-    while (world.passes, world.vain_passes) == before {
-        world.compact(0);
-        world.drop_lost_copies(1);
-        world.clean_up(1);
-        world.live_ms(50_000);
+/// Runs replica 0 until its current or next compaction pass ends, while replica 1 collects garbage.
+fn finish_compaction(sim: &mut Simulation) {
+    let before = (sim.compaction_passes, sim.wasted_compaction_passes);
+    while (sim.compaction_passes, sim.wasted_compaction_passes) == before {
+        sim.step_compaction(0);
+        sim.delete_orphaned_prefixes(1);
+        sim.run_maintenance(1);
+        sim.run_for_ms(50_000);
     }
 }
 
-/// The last ones of seven keys.
-const COMPACTED: std::ops::RangeInclusive<u64> = 14..=20;
+/// The messages that survive compaction: the last one for each of the seven keys.
+const SURVIVING_MESSAGES: std::ops::RangeInclusive<u64> = 14..=20;
 
 #[test]
-fn a_pass_of_compaction_counts_however_long_it_takes() {
-    let mut world = compacting();
-    compact(&mut world);
-    world.start(2);
-    world.live_ms(1_000);
-    assert_eq!((world.passes, world.vain_passes), (1, 0));
-    for seat in 0..3 {
-        assert!(world.messages(seat, "c").into_iter().eq(COMPACTED));
+fn slow_compaction_pass_takes_effect() {
+    let mut sim = start_compaction();
+    finish_compaction(&mut sim);
+    sim.start_replica(2);
+    sim.run_for_ms(1_000);
+    assert_eq!((sim.compaction_passes, sim.wasted_compaction_passes), (1, 0));
+    for node in 0..3 {
+        assert!(sim.message_numbers(node, "c").into_iter().eq(SURVIVING_MESSAGES));
     }
 }
 
 #[test]
-fn who_is_halted_for_hours_in_a_pass_of_compaction_changes_nothing_by_it_but_by_the_next() {
-    let mut world = compacting();
-    world.halt(0, 400_000);
+fn long_pause_invalidates_compaction_pass_and_next_succeeds() {
+    let mut sim = start_compaction();
+    sim.pause(0, 400_000);
     for _ in 0..8 {
-        world.drop_lost_copies(1);
-        world.clean_up(1);
-        world.live_ms(50_000);
+        sim.delete_orphaned_prefixes(1);
+        sim.run_maintenance(1);
+        sim.run_for_ms(50_000);
     }
-    compact(&mut world);
-    assert_eq!((world.passes, world.vain_passes), (0, 1));
-    for seat in 0..3 {
-        assert_eq!(world.messages(seat, "c"), (1..=20).collect::<Vec<_>>());
+    finish_compaction(&mut sim);
+    assert_eq!((sim.compaction_passes, sim.wasted_compaction_passes), (0, 1));
+    for node in 0..3 {
+        assert_eq!(sim.message_numbers(node, "c"), (1..=20).collect::<Vec<_>>());
     }
-    compact(&mut world);
-    assert_eq!((world.passes, world.vain_passes), (1, 1));
-    for seat in 0..3 {
-        assert!(world.messages(seat, "c").into_iter().eq(COMPACTED));
+    finish_compaction(&mut sim);
+    assert_eq!((sim.compaction_passes, sim.wasted_compaction_passes), (1, 1));
+    for node in 0..3 {
+        assert!(sim.message_numbers(node, "c").into_iter().eq(SURVIVING_MESSAGES));
     }
 }
 
-/// A replica remembers a limited number of others. Those that are ended take the places of others, which may have records.
+/// The instance table is bounded. Terminated instances evict others, which may still have live
+/// payloads.
 #[test]
-fn however_many_dead_replicas_leave_objects_the_records_of_all_others_stay() {
-    for records in 1..=2 {
-        let mut world = World::new(1, Faults::none());
-        world.leave_objects(5_000);
-        world.live_ms(100_000);
-        for _ in 0..records {
-            world.append(0, "a", 100_000);
-            world.live_ms(1_000);
+fn orphans_of_many_dead_replicas_do_not_cause_data_loss() {
+    for payloads in 1..=2 {
+        let mut sim = Simulation::new(1, FaultRates::none());
+        sim.add_orphaned_objects(5_000);
+        sim.run_for_ms(100_000);
+        for _ in 0..payloads {
+            sim.append(0, "a", 100_000);
+            sim.run_for_ms(1_000);
         }
         for _ in 0..12 {
-            world.clean_up(1);
-            world.live_ms(100_000);
+            sim.run_maintenance(1);
+            sim.run_for_ms(100_000);
         }
-        for seat in 0..3 {
-            assert_eq!(world.messages(seat, "a"), (1..=records).collect::<Vec<_>>());
+        for node in 0..3 {
+            assert_eq!(sim.message_numbers(node, "a"), (1..=payloads).collect::<Vec<_>>());
         }
-        assert!(world.data_objects() < 10, "the others are gone");
+        assert!(sim.data_object_count() < 10, "the orphaned objects are deleted");
     }
 }
 
-/// Some segments have no records, and of some most are cut off: that is no reason to make them anew again and again.
+/// Segments that are empty or mostly truncated must not be rewritten over and over.
 #[test]
-fn upkeep_comes_to_an_end_when_nothing_changes() {
-    let mut world = World::new(1, Faults::none());
-    world.live_ms(1_000);
-    let work = |world: &mut World, minutes: u64| {
-        let worked = (0..minutes).filter(|_| {
-            world.live_ms(1_000);
-            world.keep_up(0)
+fn rewriting_stops_when_nothing_changes() {
+    let mut sim = Simulation::new(1, FaultRates::none());
+    sim.run_for_ms(1_000);
+    let count_rewrites = |sim: &mut Simulation, rounds: u64| {
+        let rewrites = (0..rounds).filter(|_| {
+            sim.run_for_ms(1_000);
+            sim.rewrite_segments(0)
         });
-        worked.count()
+        rewrites.count()
     };
     for _ in 0..40 {
-        world.append(0, "a", 30_000);
-        world.live_ms(100);
-        world.cut_before(0, "b", 0); // Which does nothing, and takes an entry.
-        world.live_ms(100);
+        sim.append(0, "a", 30_000);
+        sim.run_for_ms(100);
+        sim.truncate_before(0, "b", 0); // A no-op that uses up an entry.
+        sim.run_for_ms(100);
     }
-    assert!(work(&mut world, 1_000) > 0);
-    world.cut_before(0, "a", 37);
-    assert!(work(&mut world, 1_000) > 0);
-    assert_eq!(work(&mut world, 100), 0);
+    assert!(count_rewrites(&mut sim, 1_000) > 0);
+    sim.truncate_before(0, "a", 37);
+    assert!(count_rewrites(&mut sim, 1_000) > 0);
+    assert_eq!(count_rewrites(&mut sim, 100), 0);
 }
 
-/// Dead records lie in the same objects and segments as those that are left.
+/// Truncated payloads share objects and segments with those of a log that retains everything.
 #[test]
-fn after_many_cuts_beside_a_log_that_keeps_everything_at_most_three_times_what_is_left_is_stored() {
+fn space_amplification_is_bounded_after_truncation() {
     const ROUNDS: u64 = 20;
-    for (kept, kept_bytes, cut_bytes) in [(100, 200, 1_500_000), (1, 270_000, 600_000)] {
-        let mut world = World::new(1, Faults::none());
-        world.live_ms(1_000);
+    for (retained, retained_bytes, truncated_bytes) in
+        [(100, 200, 1_500_000), (1, 270_000, 600_000)]
+    {
+        let mut sim = Simulation::new(1, FaultRates::none());
+        sim.run_for_ms(1_000);
         for round in 1..=ROUNDS {
-            (0..kept).for_each(|_| world.append(0, "a", kept_bytes));
-            world.append(0, "b", cut_bytes);
-            world.live_ms(100);
-            world.cut_before(0, "b", round.saturating_sub(10));
-            world.live_ms(100);
-            world.keep_up(0);
+            (0..retained).for_each(|_| sim.append(0, "a", retained_bytes));
+            sim.append(0, "b", truncated_bytes);
+            sim.run_for_ms(100);
+            sim.truncate_before(0, "b", round.saturating_sub(10));
+            sim.run_for_ms(100);
+            sim.rewrite_segments(0);
         }
-        world.cut_before(0, "b", ROUNDS);
-        assert_little_is_dead(&mut world);
-        assert_eq!(world.messages(1, "a").len() as u64, kept * ROUNDS);
+        sim.truncate_before(0, "b", ROUNDS);
+        assert_bounded_space_amplification(&mut sim);
+        assert_eq!(sim.message_numbers(1, "a").len() as u64, retained * ROUNDS);
     }
 }
 
 #[test]
-fn the_objects_of_a_deleted_topic_are_garbage_collected() {
-    let mut world = World::new(1, Faults::none());
-    world.live_ms(1_000);
-    world.propose(0, PUT_TOPIC);
+fn objects_of_deleted_topic_are_garbage_collected() {
+    let mut sim = Simulation::new(1, FaultRates::none());
+    sim.run_for_ms(1_000);
+    sim.propose(0, PUT_TOPIC);
     for _ in 0..20 {
-        world.append(0, "a", 100_000);
-        world.append(0, PARTITIONS[0], 1_000_000);
-        world.live_ms(100);
+        sim.append(0, "a", 100_000);
+        sim.append(0, PARTITIONS[0], 1_000_000);
+        sim.run_for_ms(100);
     }
-    assert!(world.stored_bytes() > 10 * world.left_bytes());
-    world.propose(0, DELETE_TOPIC);
-    assert_little_is_dead(&mut world);
-    assert_eq!(world.messages(1, "a").len(), 20);
+    assert!(sim.stored_bytes() > 10 * sim.live_bytes());
+    sim.propose(0, DELETE_TOPIC);
+    assert_bounded_space_amplification(&mut sim);
+    assert_eq!(sim.message_numbers(1, "a").len(), 20);
 }
 
-/// After enough upkeep, at most three times the bytes are stored that are left.
-fn assert_little_is_dead(world: &mut World) {
+/// Asserts that, after enough maintenance, at most three times the live bytes are stored.
+fn assert_bounded_space_amplification(sim: &mut Simulation) {
     for _ in 0..100 {
-        world.keep_up(0);
-        world.live_ms(1_000);
+        sim.rewrite_segments(0);
+        sim.run_for_ms(1_000);
     }
     for _ in 0..3 {
-        world.clean_up(0);
-        world.live_ms(100_000);
+        sim.run_maintenance(0);
+        sim.run_for_ms(100_000);
     }
-    let (stored, left) = (world.stored_bytes(), world.left_bytes());
-    assert!(stored <= 3 * left, "{stored} bytes are stored for {left}");
+    let (stored, live) = (sim.stored_bytes(), sim.live_bytes());
+    assert!(stored <= 3 * live, "{stored} bytes are stored for {live} live bytes");
 }
 
 #[test]
-fn after_ten_passes_of_compaction_beside_a_log_that_keeps_everything_little_is_dead() {
-    let mut world = World::new(1, Faults::none());
-    world.live_ms(1_000);
+fn space_amplification_is_bounded_after_compaction() {
+    let mut sim = Simulation::new(1, FaultRates::none());
+    sim.run_for_ms(1_000);
     for passes in 1..=10 {
         for _ in 0..10 {
-            world.append(0, "a", 20_000);
-            world.append(0, "c", 100_000);
-            world.live_ms(100);
+            sim.append(0, "a", 20_000);
+            sim.append(0, "c", 100_000);
+            sim.run_for_ms(100);
         }
-        compact(&mut world);
-        assert_eq!((world.passes, world.vain_passes), (passes, 0));
+        finish_compaction(&mut sim);
+        assert_eq!((sim.compaction_passes, sim.wasted_compaction_passes), (passes, 0));
     }
-    assert_little_is_dead(&mut world);
-    assert_eq!([world.messages(1, "a").len(), world.messages(1, "c").len()], [100, 7]);
+    assert_bounded_space_amplification(&mut sim);
+    assert_eq!([sim.message_numbers(1, "a").len(), sim.message_numbers(1, "c").len()], [100, 7]);
 }

@@ -1,139 +1,144 @@
-//! Other threads that write for the engine, and wait for the disk. They may come too late, or after a failure.
+//! Flushes that run on other threads, including ones that run too late or after a failure.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::mpsc;
 use std::thread;
 
-use crate::common::{GROUPS, now, open, options, read_from, try_shown};
-use straum_engine::files::simulated::{Failure, SimulatedFiles};
-use straum_engine::{Flush, Options, Refused};
+use crate::common::{GROUPS, now, open, options, read_from, try_observe};
+use straum_engine::files::simulated::{DiskFault, SimulatedFileSystem};
+use straum_engine::{Options, Rejection, WalFlush};
 
-/// Small, so that the records fill many, which are sorted.
-fn small() -> Options {
+/// Returns options with small segments, so that the payloads fill many and they get sorted.
+fn small_segment_options() -> Options {
     options(400)
 }
 
-/// A thread that has to write a batch gets to it only when the journal was opened again.
+/// A thread runs its flush only after the journal has been reopened.
 #[test]
-fn a_batch_that_comes_too_late_is_never_written() {
-    let files = SimulatedFiles::new(0);
-    let mut engine = open(&files, small());
-    engine.append("a", b"given up").unwrap();
-    let late = engine.begin_sync().unwrap().unwrap();
+fn stale_flush_writes_nothing_after_reopen() {
+    let files = SimulatedFileSystem::new(0);
+    let mut engine = open(&files, small_segment_options());
+    engine.append("a", b"abandoned").unwrap();
+    let first_flush = engine.begin_sync().unwrap().unwrap();
     engine.append("a", b"too").unwrap();
-    let later = engine.begin_sync().unwrap().unwrap();
+    let second_flush = engine.begin_sync().unwrap().unwrap();
     drop(engine);
 
-    let mut engine = open(&files, small());
+    let mut engine = open(&files, small_segment_options());
     engine.append("a", b"there").unwrap();
     engine.sync(now(2_000)).unwrap();
-    let seen = try_shown(&engine, &GROUPS, u64::MAX).unwrap();
-    later.run();
-    late.run();
+    let expected = try_observe(&engine, &GROUPS, u64::MAX).unwrap();
+    second_flush.run();
+    first_flush.run();
     files.crash();
-    assert_eq!(try_shown(&open(&files, small()), &GROUPS, u64::MAX).unwrap(), seen);
+    assert_eq!(
+        try_observe(&open(&files, small_segment_options()), &GROUPS, u64::MAX).unwrap(),
+        expected
+    );
 }
 
-/// The same on a real disk, where a folder belongs to one journal at a time.
+/// On a real disk, only one engine at a time can lock the directory.
 #[test]
-fn who_still_has_a_batch_of_a_journal_that_has_ended_keeps_nobody_out() {
-    let folder = tempfile::tempdir().unwrap();
-    let open = || small().open(folder.path()).unwrap().0;
+fn stale_flush_does_not_hold_directory_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || small_segment_options().open(dir.path()).unwrap().0;
     let mut engine = open();
-    engine.append("a", b"given up").unwrap();
-    let late = engine.begin_sync().unwrap();
+    engine.append("a", b"abandoned").unwrap();
+    let stale_flush = engine.begin_sync().unwrap();
     drop(engine);
     drop(open());
-    drop(late);
+    drop(stale_flush);
 }
 
-/// The clock stands still, so all segments but the first fill fast, and bypass the page cache if the file system can.
+/// The clock is frozen, so every segment after the first appears to fill quickly and bypasses the
+/// page cache if the file system supports it.
 #[test]
-fn entries_of_any_size_that_share_blocks_of_a_real_disk_are_all_there() {
-    let folder = tempfile::tempdir().unwrap();
-    let open = || options(64 * 1024).open(folder.path()).unwrap().0;
-    let records: Vec<_> = (0..=255).map(|n| vec![n; usize::from(n).pow(3) % 9_001]).collect();
-    for life in records.chunks(100) {
+fn entries_sharing_disk_blocks_survive_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || options(64 * 1024).open(dir.path()).unwrap().0;
+    let payloads: Vec<_> = (0..=255).map(|n| vec![n; usize::from(n).pow(3) % 9_001]).collect();
+    for chunk in payloads.chunks(100) {
         let mut engine = open();
-        for record in life {
-            engine.append("a", record).unwrap();
+        for payload in chunk {
+            engine.append("a", payload).unwrap();
             engine.sync(now(2_000)).unwrap();
         }
     }
-    let found = read_from(&open(), "a", 0, 100_000).unwrap();
-    assert!(found.into_iter().map(|(_, _, record)| record).eq(records));
+    let recovered = read_from(&open(), "a", 0, 100_000).unwrap();
+    assert!(recovered.into_iter().map(|(_, _, payload)| payload).eq(payloads));
 }
 
-/// Other threads may still have steps of several syncs.
+/// Other threads may still hold the flushes of several fsyncs.
 #[test]
-fn nobody_writes_anything_after_a_failure() {
+fn pending_flushes_write_nothing_after_failure() {
     let mut failures = 0;
     for step in 0..300 {
-        let files = SimulatedFiles::new(step);
-        let mut engine = open(&files, small());
-        files.fail_at(files.steps() + step, Failure::Error(ErrorKind::Other));
+        let files = SimulatedFileSystem::new(step);
+        let mut engine = open(&files, small_segment_options());
+        files.fail_step(files.step_count() + step, DiskFault::Error(ErrorKind::Other));
         let mut flushes = Vec::new();
-        let mut live = || -> Result<(), Refused> {
+        let mut run_workload = || -> Result<(), Rejection> {
             for n in 0..60 {
                 engine.append("a", &[n; 20])?;
                 flushes.extend(engine.begin_sync()?);
                 engine.append("a", &[n; 20])?;
                 flushes.extend(engine.begin_sync()?);
-                engine.work()?;
+                engine.run_maintenance()?;
                 engine.finish_sync(now(2_000))?;
             }
             Ok(())
         };
-        if live().is_err() {
+        if run_workload().is_err() {
             failures += 1;
-            let steps = files.steps();
-            flushes.into_iter().for_each(Flush::run);
-            assert_eq!(files.steps(), steps, "after an error in step {step}");
+            let steps = files.step_count();
+            flushes.into_iter().for_each(WalFlush::run);
+            assert_eq!(files.step_count(), steps, "after an error in step {step}");
         }
     }
     assert!(failures > 100, "{failures}");
 }
 
-/// Threads wait for the disk, in any order, and this one goes on until each has a sync.
+/// Worker threads run flushes in any order, while this thread keeps appending until each worker has
+/// one in flight.
 #[test]
-fn a_crash_under_threads_that_write_at_once_loses_nothing_that_was_acknowledged() {
+fn crash_during_concurrent_flushes_preserves_acknowledged_writes() {
     for seed in 0..300 {
-        let files = SimulatedFiles::new(seed);
-        let mut engine = open(&files, small());
-        files.fail_at(files.steps() + seed, Failure::Crash);
-        let (flushes, threads): (Vec<_>, Vec<_>) = (0..3)
+        let files = SimulatedFileSystem::new(seed);
+        let mut engine = open(&files, small_segment_options());
+        files.fail_step(files.step_count() + seed, DiskFault::Crash);
+        let (senders, threads): (Vec<_>, Vec<_>) = (0..3)
             .map(|_| {
-                let (flushes, to_run) = mpsc::channel::<Flush<_>>();
-                (flushes, thread::spawn(move || to_run.into_iter().for_each(Flush::run)))
+                let (sender, receiver) = mpsc::channel::<WalFlush<_>>();
+                (sender, thread::spawn(move || receiver.into_iter().for_each(WalFlush::run)))
             })
             .unzip();
-        let (mut taken, mut acknowledged) = (0_u8, 0);
-        let mut begun = VecDeque::new();
-        let mut live = || -> Result<(), Refused> {
+        let (mut applied, mut acknowledged) = (0_u8, 0);
+        let mut pending_syncs = VecDeque::new();
+        let mut run_workload = || -> Result<(), Rejection> {
             loop {
-                engine.append("a", &[taken; 30])?;
-                taken += 1;
+                engine.append("a", &[applied; 30])?;
+                applied += 1;
                 let flush = engine.begin_sync()?.unwrap();
-                flushes[usize::from(taken) % flushes.len()].send(flush).unwrap();
-                begun.push_back(taken);
-                engine.work()?;
-                if begun.len() == threads.len() {
+                senders[usize::from(applied) % senders.len()].send(flush).unwrap();
+                pending_syncs.push_back(applied);
+                engine.run_maintenance()?;
+                if pending_syncs.len() == threads.len() {
                     engine.finish_sync(now(2_000))?;
-                    acknowledged = begun.pop_front().unwrap();
+                    acknowledged = pending_syncs.pop_front().unwrap();
                 }
             }
         };
-        live().unwrap_err();
-        drop((engine, flushes));
+        run_workload().unwrap_err();
+        drop((engine, senders));
         for thread in threads {
             thread.join().unwrap();
         }
         files.crash();
-        let left = read_from(&open(&files, small()), "a", 0, 1_000).unwrap();
-        let left: Vec<_> = left.into_iter().map(|(_, _, record)| record).collect();
-        let count = u8::try_from(left.len()).unwrap();
-        assert!((acknowledged..=taken).contains(&count), "seed {seed}: {count}");
-        assert_eq!(left, (0..count).map(|n| vec![n; 30]).collect::<Vec<_>>(), "seed {seed}");
+        let recovered = read_from(&open(&files, small_segment_options()), "a", 0, 1_000).unwrap();
+        let recovered: Vec<_> = recovered.into_iter().map(|(_, _, payload)| payload).collect();
+        let count = u8::try_from(recovered.len()).unwrap();
+        assert!((acknowledged..=applied).contains(&count), "seed {seed}: {count}");
+        assert_eq!(recovered, (0..count).map(|n| vec![n; 30]).collect::<Vec<_>>(), "seed {seed}");
     }
 }

@@ -1,26 +1,27 @@
-//! Topics and conditions in every storage mode: in memory, on disk and in a shared journal. A restart either replays
-//! the commands, or restores a sorted segment and rebuilds the indexes by topic from it.
+//! Topics and write conditions in every storage mode: in memory, on disk and in a shared journal. A
+//! restart either replays the commands, or restores a sorted segment and rebuilds the per-topic
+//! indexes from it.
 
 use std::sync::Arc;
 
-use straum_engine::files::Files;
-use straum_engine::files::simulated::SimulatedFiles;
+use straum_engine::files::FileSystem;
+use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::shared::{
-    Effect, GetAnswer, ObjectSettings, Pacing, Replica, ReplicaSettings, Snapshot,
+    Effect, GetResponse, ObjectStorageSettings, PacingSettings, Replica, ReplicaSettings, Snapshot,
 };
 use straum_engine::{
-    Append, Budget, COPIES, Command, Engine, Identity, OffsetCommitMode, Outcome, Producer,
-    ProducerEpoch, Refused, TOPIC_PREFIX, TransactionEnd, TransactionPart, TransactionalProducer,
-    WriteBatch, partition_log,
+    Append, COMPACTED_PREFIX, Command, Engine, JournalId, OffsetCommitMode, Outcome, ProducerEpoch,
+    ProducerSequence, ReadBudget, Rejection, TOPIC_PREFIX, TransactionEnd, TransactionParticipant,
+    TransactionalProducer, WriteBatch, partition_log,
 };
 
-use crate::common::{Disk, IDENTITY, now, open, options, read_from};
-use crate::objects::store::{Found, Store};
+use crate::common::{IDENTITY, SimulatedEngine, now, open, options, read_from};
+use crate::objects::store::{LookupResult, SimulatedStore};
 
-trait Journal {
-    fn engine(&self) -> &Engine<impl Files>;
+trait TestJournal {
+    fn engine(&self) -> &Engine<impl FileSystem>;
 
-    /// Returns when the batch is durable.
+    /// Applies a write batch and returns once it is durable.
     fn write(&mut self, batch: &WriteBatch) -> Vec<Outcome>;
 
     fn restart(&mut self);
@@ -30,8 +31,8 @@ trait Journal {
     }
 }
 
-impl Journal for Engine {
-    fn engine(&self) -> &Engine<impl Files> {
+impl TestJournal for Engine {
+    fn engine(&self) -> &Engine<impl FileSystem> {
         self
     }
 
@@ -45,28 +46,28 @@ impl Journal for Engine {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Restart {
-    Replays,
-    Restores,
+enum RecoveryMode {
+    Replay,
+    Restore,
 }
 
-struct OnDisk {
-    files: SimulatedFiles,
-    engine: Disk,
+struct DiskJournal {
+    files: SimulatedFileSystem,
+    engine: SimulatedEngine,
     segment_bytes: u32,
-    restart: Restart,
+    recovery_mode: RecoveryMode,
 }
 
-impl OnDisk {
-    fn new(restart: Restart) -> Self {
-        let segment_bytes = if restart == Restart::Replays { 16 << 20 } else { 4_096 };
-        let files = SimulatedFiles::new(1);
-        Self { engine: open(&files, options(segment_bytes)), files, segment_bytes, restart }
+impl DiskJournal {
+    fn new(recovery_mode: RecoveryMode) -> Self {
+        let segment_bytes = if recovery_mode == RecoveryMode::Replay { 16 << 20 } else { 4_096 };
+        let files = SimulatedFileSystem::new(1);
+        Self { engine: open(&files, options(segment_bytes)), files, segment_bytes, recovery_mode }
     }
 }
 
-impl Journal for OnDisk {
-    fn engine(&self) -> &Engine<impl Files> {
+impl TestJournal for DiskJournal {
+    fn engine(&self) -> &Engine<impl FileSystem> {
         &self.engine
     }
 
@@ -74,16 +75,17 @@ impl Journal for OnDisk {
         loop {
             let written = self.engine.write(batch);
             self.engine.sync(now(1_000)).unwrap();
-            if written != Err(Refused::Busy) {
+            if written != Err(Rejection::Busy) {
                 return written.unwrap();
             }
         }
     }
 
     fn restart(&mut self) {
-        if self.restart == Restart::Restores {
-            // Each of these begins a segment, and the second waits until all before the first is sorted.
-            let filler = Command::Set { name: "filler", value: Some(&[0; 16_000]) };
+        if self.recovery_mode == RecoveryMode::Restore {
+            // Each filler starts a new segment, and the second one waits until everything before
+            // the first is sorted.
+            let filler = Command::SetRegister { name: "filler", value: Some(&[0; 16_000]) };
             (0..2).for_each(|_| _ = self.apply(filler));
         }
         self.files.crash();
@@ -91,40 +93,40 @@ impl Journal for OnDisk {
     }
 }
 
-/// One replica on a store that responds at once.
-struct Shared {
-    store: Store,
+/// A single replica on object storage that responds immediately.
+struct SharedJournal {
+    store: SimulatedStore,
     settings: ReplicaSettings,
     replica: Replica,
     now_ns: u64,
     changed_registers: Vec<Box<str>>,
 }
 
-impl Shared {
-    fn new(restart: Restart) -> Self {
-        let store = Store::default();
-        let objects = ObjectSettings {
-            objects: Arc::new(store.clone()),
+impl SharedJournal {
+    fn new(recovery_mode: RecoveryMode) -> Self {
+        let store = SimulatedStore::default();
+        let objects = ObjectStorageSettings {
+            object_store: Arc::new(store.clone()),
             linger_ns: 0,
-            kept_entries: 1 << 16,
-            segment_bytes: if restart == Restart::Replays { u64::MAX } else { 50_000 },
+            retained_entries: 1 << 16,
+            segment_bytes: if recovery_mode == RecoveryMode::Replay { u64::MAX } else { 50_000 },
         };
         let settings = ReplicaSettings {
             instance: 1 << 32,
-            identity: Identity::new(IDENTITY),
-            peers: 0,
+            identity: JournalId::new(IDENTITY),
+            peer_count: 0,
             seed: 1,
-            pacing: Pacing { base_ns: 0, bound_ns: 0, quiet_ns: 0 },
+            pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
             objects: Some(objects),
         };
         let replica = Replica::new(&settings, 0);
         let mut shared = Self { store, settings, replica, now_ns: 0, changed_registers: vec![] };
-        shared.run();
+        shared.run_until_idle();
         shared
     }
 
     /// Drives the replica until it is idle.
-    fn run(&mut self) -> Vec<Outcome> {
+    fn run_until_idle(&mut self) -> Vec<Outcome> {
         let mut outcomes = Vec::new();
         loop {
             let ready = self.replica.poll();
@@ -139,51 +141,53 @@ impl Shared {
             for effect in ready.effects {
                 let now_ns = self.now_ns;
                 match effect {
-                    Effect::Put { place, bytes } => {
-                        self.replica.handle_put(now_ns, place, self.store.put(place, bytes));
+                    Effect::Put { location, bytes } => {
+                        self.replica.handle_put(now_ns, location, self.store.put(location, bytes));
                     }
-                    Effect::Get { place } => {
-                        let found = self.store.get(place);
-                        let answer = match &found {
-                            Found::Value(bytes) => GetAnswer::Found(bytes),
-                            Found::Absent | Found::Gone => GetAnswer::Absent,
+                    Effect::Get { location } => {
+                        let found = self.store.get(location);
+                        let response = match &found {
+                            LookupResult::Found(bytes) => GetResponse::Found(bytes),
+                            LookupResult::NotFound | LookupResult::Overwritten => {
+                                GetResponse::NotFound
+                            }
                         };
-                        self.replica.handle_get(now_ns, place, now_ns, answer);
+                        self.replica.handle_get(now_ns, location, now_ns, response);
                     }
-                    Effect::Tell { .. } => unreachable!("there are no peers"),
+                    Effect::SendMessage { .. } => unreachable!("there are no peers"),
                 }
             }
         }
     }
 }
 
-impl Journal for Shared {
-    fn engine(&self) -> &Engine<impl Files> {
+impl TestJournal for SharedJournal {
+    fn engine(&self) -> &Engine<impl FileSystem> {
         self.replica.engine()
     }
 
     fn write(&mut self, batch: &WriteBatch) -> Vec<Outcome> {
         self.replica.propose(self.now_ns, 0, batch).unwrap();
-        self.run()
+        self.run_until_idle()
     }
 
     fn restart(&mut self) {
-        // If this replica sorts at all, it does so now.
-        self.apply(Command::Set { name: "filler", value: Some(&vec![0; 50_000]) });
+        // Trigger sorting, if this replica is configured to sort.
+        self.apply(Command::SetRegister { name: "filler", value: Some(&vec![0; 50_000]) });
         self.settings.instance += 1 << 32;
         let objects = self.settings.objects.as_ref().unwrap();
-        self.replica = match Snapshot::newest(objects, self.store.segments()).unwrap() {
-            Some(snapshot) => Replica::restored(&self.settings, snapshot, self.now_ns),
+        self.replica = match Snapshot::load_newest(objects, self.store.segments()).unwrap() {
+            Some(snapshot) => Replica::from_snapshot(&self.settings, snapshot, self.now_ns),
             None => Replica::new(&self.settings, self.now_ns),
         };
-        self.run();
+        self.run_until_idle();
     }
 }
 
 macro_rules! in_every_mode {
     ($test:ident) => {
         mod $test {
-            use super::{Engine, OnDisk, Restart, Shared};
+            use super::{DiskJournal, Engine, RecoveryMode, SharedJournal};
 
             #[test]
             fn in_memory() {
@@ -192,93 +196,113 @@ macro_rules! in_every_mode {
 
             #[test]
             fn on_disk() {
-                super::$test(&mut OnDisk::new(Restart::Replays));
-                super::$test(&mut OnDisk::new(Restart::Restores));
+                super::$test(&mut DiskJournal::new(RecoveryMode::Replay));
+                super::$test(&mut DiskJournal::new(RecoveryMode::Restore));
             }
 
             #[test]
             fn shared() {
-                super::$test(&mut Shared::new(Restart::Replays));
-                super::$test(&mut Shared::new(Restart::Restores));
+                super::$test(&mut SharedJournal::new(RecoveryMode::Replay));
+                super::$test(&mut SharedJournal::new(RecoveryMode::Restore));
             }
         }
     };
 }
 
-in_every_mode!(a_failed_condition_stops_its_whole_batch);
-in_every_mode!(deletion_is_linear_in_what_is_deleted);
-in_every_mode!(the_partition_limit_holds_within_one_batch);
-in_every_mode!(a_transaction_outlives_a_deleted_topic);
+in_every_mode!(failed_condition_rejects_whole_write_batch);
+in_every_mode!(topic_deletion_is_linear_in_deleted_state);
+in_every_mode!(partition_limit_is_enforced_within_write_batch);
+in_every_mode!(transaction_outlives_deleted_topic);
 
-fn put(register: &str, id: u128, partitions: u32) -> Command<'_> {
+fn put_topic(register: &str, id: u128, partitions: u32) -> Command<'_> {
     Command::PutTopic { register, id, partitions, max_total_partitions: 200_000, metadata: b"m" }
 }
 
 fn append(log: &str) -> Command<'_> {
-    Command::Append(Append::record(log, b"m"))
+    Command::Append(Append::new(log, b"m"))
 }
 
-fn commit<'a>(group: &'a str, log: &'a str) -> Command<'a> {
-    Command::Commit { group, log, offset: 1, metadata: b"", mode: OffsetCommitMode::Set }
+fn commit_offset<'a>(group: &'a str, log: &'a str) -> Command<'a> {
+    Command::CommitOffset {
+        group,
+        log,
+        offset: 1,
+        metadata: b"",
+        mode: OffsetCommitMode::Overwrite,
+    }
 }
 
-fn a_failed_condition_stops_its_whole_batch(journal: &mut impl Journal) {
+fn failed_condition_rejects_whole_write_batch(journal: &mut impl TestJournal) {
     let (log, unknown) = (partition_log(1, 0), partition_log(1, 1));
-    let Outcome::Set(version) = journal.apply(put("topic/t", 1, 1)) else { panic!() };
+    let Outcome::RegisterSet(version) = journal.apply(put_topic("topic/t", 1, 1)) else { panic!() };
     let batch = |version| {
         let mut batch = WriteBatch::from(append(&unknown));
-        // In a shared journal this goes into a data object, and the batch is encoded again.
-        batch.push_append(&Append::record(&log, b""), vec![7; 70_000].into());
-        batch.push(&commit("g", &log));
-        batch.require("absent", 0);
-        batch.require("topic/t", version);
+        // In a shared journal this payload goes into a data object, and the write batch is
+        // re-encoded.
+        batch.push_append(&Append::new(&log, b""), vec![7; 70_000].into());
+        batch.push(&commit_offset("g", &log));
+        batch.require_version("absent", 0);
+        batch.require_version("topic/t", version);
         batch
     };
     for stale in [0, version + 1] {
         assert_eq!(journal.write(&batch(stale)), [Outcome::Conflict; 3]);
     }
     journal.restart();
-    assert_eq!((journal.engine().keys().count(), journal.engine().groups().count()), (0, 0));
+    assert_eq!((journal.engine().log_names().count(), journal.engine().groups().count()), (0, 0));
     let outcomes = journal.write(&batch(version));
     assert_eq!(outcomes, [Outcome::UnknownPartition, Outcome::Appended(0), Outcome::Done]);
     journal.restart();
     assert!(read_from(journal.engine(), &log, 0, u64::MAX).unwrap() == [(0, 1, vec![7; 70_000])]);
 }
 
-/// A scan of all groups or all logs for each partition or each topic would take more than a billion steps.
-fn deletion_is_linear_in_what_is_deleted(journal: &mut impl Journal) {
+/// Scanning all groups or all logs for each partition or topic would take more than a billion
+/// steps.
+fn topic_deletion_is_linear_in_deleted_state(journal: &mut impl TestJournal) {
     const COUNT: u32 = 25_000;
     let (mut create, mut delete) = (WriteBatch::default(), WriteBatch::default());
-    create.extend([put("topic/wide", 0, COUNT), put("topic/stays", u128::MAX, COUNT)]);
+    create.extend([put_topic("topic/wide", 0, COUNT), put_topic("topic/alive", u128::MAX, COUNT)]);
     delete.push(&Command::DeleteTopic { register: "topic/wide" });
     for n in 0..COUNT {
         let (register, id) = (format!("{TOPIC_PREFIX}{n}"), u128::from(n) + 1);
         let logs = [partition_log(0, n), partition_log(id, 0), partition_log(u128::MAX, n)];
-        let [wide, narrow, stays] = &logs;
-        create.extend([put(&register, id, 1), append(wide), append(stays)]);
-        create.extend([commit("g", wide), commit("g", narrow), commit(&n.to_string(), stays)]);
+        let [wide, narrow, surviving] = &logs;
+        create.extend([put_topic(&register, id, 1), append(wide), append(surviving)]);
+        create.extend([
+            commit_offset("g", wide),
+            commit_offset("g", narrow),
+            commit_offset(&n.to_string(), surviving),
+        ]);
         delete.push(&Command::DeleteTopic { register: &register });
     }
     journal.write(&create);
-    assert_eq!(journal.engine().keys().count(), 2 * COUNT as usize);
+    assert_eq!(journal.engine().log_names().count(), 2 * COUNT as usize);
     assert!(journal.write(&delete).iter().all(|outcome| *outcome == Outcome::Done));
     journal.restart();
     let engine = journal.engine();
-    assert_eq!([engine.keys().count(), engine.groups().count()], [COUNT as usize; 2]);
-    assert_eq!((engine.commits("g").count(), engine.registers(TOPIC_PREFIX).count()), (0, 1));
+    assert_eq!([engine.log_names().count(), engine.groups().count()], [COUNT as usize; 2]);
+    assert_eq!(
+        (engine.committed_offsets("g").count(), engine.registers(TOPIC_PREFIX).count()),
+        (0, 1)
+    );
 }
 
-fn the_partition_limit_holds_within_one_batch(journal: &mut impl Journal) {
+fn partition_limit_is_enforced_within_write_batch(journal: &mut impl TestJournal) {
     let registers: Vec<_> = (0..1_000).map(|n| format!("{TOPIC_PREFIX}{n}")).collect();
-    let batch = (0..).zip(&registers).map(|(id, register)| put(register, id, 10_000)).collect();
+    let batch =
+        (0..).zip(&registers).map(|(id, register)| put_topic(register, id, 10_000)).collect();
     let outcomes = journal.write(&batch);
-    assert!(outcomes[..20].iter().all(|outcome| matches!(outcome, Outcome::Set(_))));
+    assert!(outcomes[..20].iter().all(|outcome| matches!(outcome, Outcome::RegisterSet(_))));
     assert_eq!(outcomes[20..], vec![Outcome::TooManyPartitions; 980]);
     journal.restart();
     assert_eq!(journal.engine().registers(TOPIC_PREFIX).count(), 20);
-    assert_eq!(journal.apply(put("topic/0", 0, 10_001)), Outcome::TooManyPartitions);
-    assert_eq!(journal.apply(put("topic/other", 0, 0)), Outcome::Absent, "the id is taken");
-    // A limit that is already exceeded does not stop an update that adds no partition.
+    assert_eq!(journal.apply(put_topic("topic/0", 0, 10_001)), Outcome::TooManyPartitions);
+    assert_eq!(
+        journal.apply(put_topic("topic/other", 0, 0)),
+        Outcome::NotFound,
+        "the topic ID is in use"
+    );
+    // A limit that is already exceeded does not block an update that adds no partitions.
     let (register, metadata) = ("topic/0", b"new");
     let update = Command::PutTopic {
         register,
@@ -289,139 +313,185 @@ fn the_partition_limit_holds_within_one_batch(journal: &mut impl Journal) {
     };
     let outcome = journal.apply(update);
     let topic = journal.engine().topic(register).unwrap();
-    assert_eq!((outcome, topic.metadata), (Outcome::Set(topic.version), &metadata[..]));
+    assert_eq!((outcome, topic.metadata), (Outcome::RegisterSet(topic.version), &metadata[..]));
     journal.apply(Command::DeleteTopic { register: "topic/1" });
-    assert!(matches!(journal.apply(put("topic/0", 0, 20_000)), Outcome::Set(_)));
-    assert_eq!(journal.apply(put("topic/1", 1, 1)), Outcome::TooManyPartitions);
+    assert!(matches!(journal.apply(put_topic("topic/0", 0, 20_000)), Outcome::RegisterSet(_)));
+    assert_eq!(journal.apply(put_topic("topic/1", 1, 1)), Outcome::TooManyPartitions);
 }
 
-fn by(transaction: u64) -> TransactionalProducer<'static> {
+fn transactional_producer(transaction: u64) -> TransactionalProducer<'static> {
     let producer = ProducerEpoch { id: 9, epoch: 0 };
     TransactionalProducer { transactional_id: "t", producer, transaction }
 }
 
-/// Joins a log, appends to it and stages an offset for it.
-fn transact(log: &str, transaction: u64, first_sequence: u32) -> [Command<'_>; 3] {
-    let (by, producer) = (by(transaction), Some(Producer { id: 9, epoch: 0, first_sequence }));
-    let append = Append { producer, transaction: Some(transaction), ..Append::record(log, b"m") };
+/// Returns commands that add a log to the transaction, append to it and stage an offset for it.
+fn transactional_writes(log: &str, transaction: u64, first_sequence: u32) -> [Command<'_>; 3] {
+    let (issuer, producer) = (
+        transactional_producer(transaction),
+        Some(ProducerSequence { id: 9, epoch: 0, first_sequence }),
+    );
+    let append = Append { producer, transaction: Some(transaction), ..Append::new(log, b"m") };
     [
-        Command::Join { by, part: TransactionPart::Log(log) },
+        Command::AddToTransaction { issuer, participant: TransactionParticipant::Log(log) },
         Command::Append(append),
-        Command::Stage { by, group: "g", log, offset: 7, metadata: b"" },
+        Command::StageOffset { issuer, group: "g", log, offset: 7, metadata: b"" },
     ]
 }
 
-fn end(transaction: u64, commits: bool) -> Command<'static> {
-    let by = by(transaction);
-    Command::End(TransactionEnd {
-        by,
-        commits,
-        raises_epoch: false,
-        new_producer: 0,
-        control: b"c",
+fn end_transaction(transaction: u64, is_commit: bool) -> Command<'static> {
+    let issuer = transactional_producer(transaction);
+    Command::EndTransaction(TransactionEnd {
+        issuer,
+        is_commit,
+        bumps_epoch: false,
+        new_producer_id: 0,
+        control_record: b"c",
     })
 }
 
-const INITIALIZE: Command<'_> = Command::Initialize {
+const INIT_PRODUCER: Command<'_> = Command::InitProducer {
     transactional_id: "t",
     timeout_ms: 60_000,
-    new_producer: 9,
+    new_producer_id: 9,
     expected: None,
-    seen: None,
+    observed: None,
 };
 
-fn a_transaction_outlives_a_deleted_topic(journal: &mut impl Journal) {
-    let (gone, stays) = (partition_log(1, 0), partition_log(2, 0));
-    let [attached, in_progress] = [1, 2].map(|name| format!("{gone}{COPIES}{name}"));
-    let mut batch = WriteBatch::from_iter([put("topic/a", 1, 1), put("topic/b", 2, 1), INITIALIZE]);
-    batch.extend([append(&gone), append(&attached), append(&in_progress), commit("g", &gone)]);
-    batch.extend(transact(&gone, 1, 0).into_iter().chain([end(1, false)]));
-    batch.push(&Command::Join { by: by(2), part: TransactionPart::Group("g") });
-    batch.extend([transact(&gone, 2, 1), transact(&stays, 2, 0)].concat());
+fn transaction_outlives_deleted_topic(journal: &mut impl TestJournal) {
+    let (deleted, surviving) = (partition_log(1, 0), partition_log(2, 0));
+    let [attached, in_progress] = [1, 2].map(|name| format!("{deleted}{COMPACTED_PREFIX}{name}"));
+    let mut batch = WriteBatch::from_iter([
+        put_topic("topic/a", 1, 1),
+        put_topic("topic/b", 2, 1),
+        INIT_PRODUCER,
+    ]);
+    batch.extend([
+        append(&deleted),
+        append(&attached),
+        append(&in_progress),
+        commit_offset("g", &deleted),
+    ]);
+    batch.extend(
+        transactional_writes(&deleted, 1, 0).into_iter().chain([end_transaction(1, false)]),
+    );
+    batch.push(&Command::AddToTransaction {
+        issuer: transactional_producer(2),
+        participant: TransactionParticipant::Group("g"),
+    });
+    batch.extend(
+        [transactional_writes(&deleted, 2, 1), transactional_writes(&surviving, 2, 0)].concat(),
+    );
     journal.write(&batch);
-    let id = journal.engine().bounds(&gone).unwrap().id;
-    let compact = Command::Compact { log: &gone, id, copies: &attached, end: 1, note: b"" };
+    let id = journal.engine().bounds(&deleted).unwrap().id;
+    let compact =
+        Command::Compact { log: &deleted, id, prefix: &attached, end: 1, checkpoint: b"" };
     assert_eq!(journal.apply(compact), Outcome::Done);
     journal.restart();
     let engine = journal.engine();
-    assert_eq!(engine.keys().count(), 5, "two logs, two copies and an index");
-    assert!(engine.unattached_copies().eq([&*in_progress]) && engine.is_staged("g", &gone));
+    assert_eq!(
+        engine.log_names().count(),
+        5,
+        "two logs, two compacted prefixes and an aborted-transaction index"
+    );
+    assert!(
+        engine.unattached_prefixes().eq([&*in_progress]) && engine.has_staged_offset("g", &deleted)
+    );
 
     assert_eq!(journal.apply(Command::DeleteTopic { register: "topic/a" }), Outcome::Done);
-    let mut late = WriteBatch::from_iter(transact(&gone, 2, 2));
-    late.extend([append(&in_progress), commit("g", &gone)]);
+    let mut late = WriteBatch::from_iter(transactional_writes(&deleted, 2, 2));
+    late.extend([append(&in_progress), commit_offset("g", &deleted)]);
     assert_eq!(journal.write(&late), [Outcome::UnknownPartition; 5]);
     for _ in 0..2 {
         let engine = journal.engine();
-        assert!(engine.keys().eq([&*stays]) && engine.unattached_copies().next().is_none());
-        assert!(engine.transaction_logs("t").into_iter().eq([&*stays]));
-        assert!(!engine.has_partition(&gone) && engine.has_partition(&stays));
-        assert!(!engine.is_staged("g", &gone) && engine.groups().next().is_none());
-        assert_eq!(engine.bounds(&stays).unwrap().last_stable, 0);
+        assert!(
+            engine.log_names().eq([&*surviving]) && engine.unattached_prefixes().next().is_none()
+        );
+        assert!(engine.transaction_logs("t").into_iter().eq([&*surviving]));
+        assert!(!engine.has_partition(&deleted) && engine.has_partition(&surviving));
+        assert!(!engine.has_staged_offset("g", &deleted) && engine.groups().next().is_none());
+        assert_eq!(engine.bounds(&surviving).unwrap().last_stable_offset, 0);
         journal.restart();
     }
 
-    // Even a successor with the same id inherits nothing.
-    journal.write(&WriteBatch::from_iter([put("topic/a", 1, 1), append(&gone)]));
-    assert_eq!(journal.apply(transact(&gone, 2, 2)[1]), Outcome::NotInTransaction);
-    assert_eq!(journal.apply(end(2, true)), Outcome::Producer(by(2).producer));
+    // Even a recreated topic with the same ID inherits nothing.
+    journal.write(&WriteBatch::from_iter([put_topic("topic/a", 1, 1), append(&deleted)]));
+    assert_eq!(journal.apply(transactional_writes(&deleted, 2, 2)[1]), Outcome::NotInTransaction);
+    assert_eq!(
+        journal.apply(end_transaction(2, true)),
+        Outcome::ProducerAssigned(transactional_producer(2).producer)
+    );
     journal.restart();
     let engine = journal.engine();
-    assert_eq!([&gone, &stays].map(|log| engine.bounds(log).unwrap().last_stable), [1, 2]);
-    assert!(engine.commits("g").map(|(log, it)| (log, it.offset)).eq([(&*stays, 7)]));
-    assert_eq!(engine.producers(&gone).count(), 0);
+    assert_eq!(
+        [&deleted, &surviving].map(|log| engine.bounds(log).unwrap().last_stable_offset),
+        [1, 2]
+    );
+    assert!(
+        engine
+            .committed_offsets("g")
+            .map(|(log, committed)| (log, committed.offset))
+            .eq([(&*surviving, 7)])
+    );
+    assert_eq!(engine.producers(&deleted).count(), 0);
 }
 
 #[test]
-fn only_topic_commands_change_the_registers_of_topics() {
+fn only_topic_commands_modify_topic_registers() {
     let mut engine = Engine::in_memory();
-    let set = Command::Set { name: "topic/t", value: None };
-    for command in [set, put("t", 1, 1), Command::DeleteTopic { register: "t" }] {
-        assert!(matches!(engine.apply(&command), Err(Refused::Malformed(_))), "{command:?}");
+    let set = Command::SetRegister { name: "topic/t", value: None };
+    for command in [set, put_topic("t", 1, 1), Command::DeleteTopic { register: "t" }] {
+        assert!(matches!(engine.apply(&command), Err(Rejection::Invalid(_))), "{command:?}");
     }
-    engine.apply(&Command::Set { name: "t", value: Some(&[0; 20]) }).unwrap();
+    engine.apply(&Command::SetRegister { name: "t", value: Some(&[0; 20]) }).unwrap();
     assert_eq!(engine.topic("t"), None);
 }
 
 #[test]
-fn a_conflict_is_not_written_to_the_write_ahead_log() {
-    let mut engine = open(&SimulatedFiles::new(1), options(4_096));
+fn conflict_is_not_written_to_wal() {
+    let mut engine = open(&SimulatedFileSystem::new(1), options(4_096));
     let mut batch = WriteBatch::from(append("k"));
-    batch.require("r", 1);
+    batch.require_version("r", 1);
     assert_eq!(engine.write(&batch).unwrap(), [Outcome::Conflict]);
     assert_eq!(engine.unsynced_bytes(), 0);
 }
 
 #[test]
-fn a_replica_reports_the_registers_of_topics_that_have_changed() {
-    let mut shared = Shared::new(Restart::Replays);
+fn replica_reports_changed_topic_registers() {
+    let mut shared = SharedJournal::new(RecoveryMode::Replay);
     let delete = |register| Command::DeleteTopic { register };
-    let commands =
-        [put("topic/a", 1, 1), put("topic/b", 1, 1), delete("topic/c"), delete("topic/a")];
+    let commands = [
+        put_topic("topic/a", 1, 1),
+        put_topic("topic/b", 1, 1),
+        delete("topic/c"),
+        delete("topic/a"),
+    ];
     let mut batch = WriteBatch::from_iter(commands);
     shared.write(&batch);
-    batch.require("r", 1);
+    batch.require_version("r", 1);
     shared.write(&batch);
     assert_eq!(shared.changed_registers, ["topic/a", "topic/a"].map(Box::from));
 }
 
 #[test]
 fn reads_are_remote_only_from_object_storage() {
-    fn remote_before_and_after_sorting(journal: &mut impl Journal) -> [[bool; 2]; 2] {
-        let aborted = [INITIALIZE].into_iter().chain(transact("k", 1, 0)).chain([end(1, false)]);
+    fn remote_before_and_after_sorting(journal: &mut impl TestJournal) -> [[bool; 2]; 2] {
+        let aborted = [INIT_PRODUCER]
+            .into_iter()
+            .chain(transactional_writes("k", 1, 0))
+            .chain([end_transaction(1, false)]);
         journal.write(&aborted.collect());
         [false, true].map(|is_sorted| {
             if is_sorted {
                 journal.restart();
             }
-            let read = journal.engine().read("k", 0, 100, &mut Budget::new(100, 0)).unwrap();
-            let search = journal.engine().aborted("k", 0).unwrap();
-            assert_eq!([read.is_on_disk(), search.is_on_disk()], [is_sorted; 2]);
+            let read = journal.engine().read("k", 0, 100, &mut ReadBudget::new(100, 0)).unwrap();
+            let search = journal.engine().aborted_transactions("k", 0).unwrap();
+            assert_eq!([read.needs_io(), search.needs_io()], [is_sorted; 2]);
             [read.is_remote(), search.is_remote()]
         })
     }
-    let on_disk = remote_before_and_after_sorting(&mut OnDisk::new(Restart::Restores));
+    let on_disk = remote_before_and_after_sorting(&mut DiskJournal::new(RecoveryMode::Restore));
     assert_eq!(on_disk, [[false; 2]; 2]);
-    let mut shared = Shared::new(Restart::Restores);
+    let mut shared = SharedJournal::new(RecoveryMode::Restore);
     assert_eq!(remote_before_and_after_sorting(&mut shared), [[false; 2], [true; 2]]);
 }

@@ -1,95 +1,100 @@
-//! Transactions under all that a journal on a disk does: tiny segments that are sorted and rewritten again and again, restarts, logs
-//! that are cut and dropped, topics that are deleted. The engine in memory does the same, and a reader of committed records finds what was committed, whole
-//! and in order.
+//! Randomized transaction tests on a disk journal, with tiny segments that are repeatedly sorted
+//! and rewritten, restarts, truncated and deleted logs, and deleted topics. The disk engine must
+//! match the in-memory engine, and a read-committed reader must see every committed transaction
+//! completely and in order.
 //!
-//! `STRAUM_SEEDS=20000 cargo test --release -p straum-engine --test it transactions` tries more of them.
+//! `STRAUM_SEEDS=20000 cargo test --release -p straum-engine --test it transactions` runs more
+//! seeds.
 
 use std::collections::BTreeMap;
 
 use fastrand::Rng;
-use straum_engine::files::Files;
-use straum_engine::files::simulated::SimulatedFiles;
+use straum_engine::files::FileSystem;
+use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::{
-    Append, Budget, Command, Engine, Offset, OffsetCommitMode, Outcome, Producer, ProducerEpoch,
-    ReadError, TransactionEnd, TransactionPart, TransactionalProducer,
+    Append, Command, Engine, Offset, OffsetCommitMode, Outcome, ProducerEpoch, ProducerSequence,
+    ReadBudget, ReadError, TransactionEnd, TransactionParticipant, TransactionalProducer,
 };
 
-use crate::common::{DELETE_TOPIC, Disk, Owned, PARTITIONS, PUT_TOPIC, now, open, options};
+use crate::common::{
+    DELETE_TOPIC, OwnedCommand, PARTITIONS, PUT_TOPIC, SimulatedEngine, now, open, options,
+};
 
-const IDS: [&str; 3] = ["t", "u", "v"];
+const TRANSACTIONAL_IDS: [&str; 3] = ["t", "u", "v"];
 const LOGS: [&str; 4] = ["a", "b", PARTITIONS[0], PARTITIONS[1]];
 const GROUP: &str = "g";
 
-/// A record of a producer: in these tests its bytes say whose it is.
-fn record(producer: u64, number: u32) -> Vec<u8> {
+/// Returns a payload whose bytes identify its producer.
+fn payload(producer: u64, number: u32) -> Vec<u8> {
     format!("{producer} {number}").into_bytes()
 }
 
-fn control(producer: u64) -> Vec<u8> {
+fn control_record(producer: u64) -> Vec<u8> {
     format!("{producer} end").into_bytes()
 }
 
-/// The committed records of a log from an offset on, as a consumer finds them.
-pub(crate) fn committed<F: Files>(
+/// Reads a log's committed payloads starting at `from`, as a read-committed consumer would.
+pub(crate) fn read_committed<F: FileSystem>(
     engine: &Engine<F>,
     log: &str,
     from: Offset,
-    most_bytes: u64,
+    max_bytes: u64,
     rng: &mut Rng,
 ) -> Result<Vec<(Offset, Vec<u8>)>, ReadError> {
-    let (mut found, mut next) = (Vec::new(), from);
+    let (mut committed, mut next) = (Vec::new(), from);
     loop {
-        let most_bytes = rng.u64(1..most_bytes);
-        let aborted = engine.aborted(log, next);
-        let mut budget = Budget::new(most_bytes, 7);
-        let Some(read) = engine.read_committed(log, next, most_bytes, &mut budget) else { break };
-        let records = read.fetch()?;
-        let Some(end) = records.next_offset() else { break };
-        let aborted = aborted.map(|aborted| aborted.find(end)).transpose()?;
+        let max_bytes = rng.u64(1..max_bytes);
+        let aborted = engine.aborted_transactions(log, next);
+        let mut budget = ReadBudget::new(max_bytes, 7);
+        let Some(read) = engine.read_committed(log, next, max_bytes, &mut budget) else { break };
+        let payloads = read.fetch()?;
+        let Some(end) = payloads.next_offset() else { break };
+        let aborted = aborted.map(|aborted| aborted.execute(end)).transpose()?;
         let mut aborted = aborted.unwrap_or_default();
-        for record in &records {
-            let text = str::from_utf8(record.bytes).unwrap();
-            let (producer, what) = text.split_once(' ').unwrap();
-            let is_its = |it: &straum_engine::AbortedTransaction| {
-                it.producer.to_string() == producer && it.first_offset <= record.offset
+        for payload in &payloads {
+            let text = str::from_utf8(payload.bytes).unwrap();
+            let (producer, kind) = text.split_once(' ').unwrap();
+            let contains_payload = |transaction: &straum_engine::AbortedTransaction| {
+                transaction.producer.to_string() == producer
+                    && transaction.first_offset <= payload.offset
             };
-            let is_aborted = aborted.iter().position(is_its);
-            match what {
-                "end" => _ = is_aborted.map(|index| aborted.remove(index)),
-                _ if is_aborted.is_none() && record.offset >= next => {
-                    found.push((record.offset, record.bytes.to_vec()));
+            let aborted_index = aborted.iter().position(contains_payload);
+            match kind {
+                "end" => _ = aborted_index.map(|index| aborted.remove(index)),
+                _ if aborted_index.is_none() && payload.offset >= next => {
+                    committed.push((payload.offset, payload.bytes.to_vec()));
                 }
                 _ => {}
             }
         }
         next = end;
     }
-    Ok(found)
+    Ok(committed)
 }
 
-/// A record: its log, its offset and its bytes.
-type Sent = (&'static str, Offset, Vec<u8>);
+/// An appended payload: its log name, offset and bytes.
+type AppendedPayload = (&'static str, Offset, Vec<u8>);
 
-struct Story {
+struct TransactionScenario {
     rng: Rng,
-    files: SimulatedFiles,
+    files: SimulatedFileSystem,
     segment_bytes: u32,
-    disk: Disk,
+    disk: SimulatedEngine,
     memory: Engine,
-    /// The records of each open transaction.
-    open: BTreeMap<&'static str, Vec<Sent>>,
+    /// The payloads of each open transaction.
+    uncommitted: BTreeMap<&'static str, Vec<AppendedPayload>>,
     committed: BTreeMap<&'static str, BTreeMap<Offset, Vec<u8>>>,
-    /// The next sequence numbers, by log and producer.
+    /// The next sequence number for each log, producer ID and epoch.
     sequences: BTreeMap<(&'static str, u64, u16), u32>,
-    next_producer: u64,
+    last_producer_id: u64,
     time_ms: u64,
-    ends: usize,
+    ended_transactions: usize,
 }
 
-impl Story {
+impl TransactionScenario {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let (files, segment_bytes) = (SimulatedFiles::new(seed), rng.u32(300..1_500));
+        let (files, segment_bytes) = (SimulatedFileSystem::new(seed), rng.u32(300..1_500));
         let mut memory = Engine::in_memory();
         memory.set_time(now(1_000));
         Self {
@@ -98,12 +103,12 @@ impl Story {
             files,
             segment_bytes,
             memory,
-            open: BTreeMap::new(),
+            uncommitted: BTreeMap::new(),
             committed: BTreeMap::new(),
             sequences: BTreeMap::new(),
-            next_producer: 100,
+            last_producer_id: 100,
             time_ms: 1_000,
-            ends: 0,
+            ended_transactions: 0,
         }
     }
 
@@ -113,108 +118,118 @@ impl Story {
         outcome
     }
 
-    fn new_producer(&mut self) -> u64 {
-        self.next_producer += 1;
-        self.next_producer
+    fn allocate_producer_id(&mut self) -> u64 {
+        self.last_producer_id += 1;
+        self.last_producer_id
     }
 
-    /// The producer of a transactional id. Its transaction has a number in the first version of the protocol.
-    fn by(&mut self, id: &'static str) -> Option<TransactionalProducer<'static>> {
-        let known = self.memory.transaction(id)?;
-        let transaction = if id == "t" { known.number } else { 0 };
-        Some(TransactionalProducer { transactional_id: id, producer: known.producer, transaction })
+    /// Returns the current producer of a transactional ID. Its transactions are numbered only in
+    /// version 1 of the transaction protocol.
+    fn transactional_producer(
+        &mut self,
+        id: &'static str,
+    ) -> Option<TransactionalProducer<'static>> {
+        let state = self.memory.transaction(id)?;
+        let transaction = if id == "t" { state.number } else { 0 };
+        Some(TransactionalProducer { transactional_id: id, producer: state.producer, transaction })
     }
 
-    fn initialize(&mut self, id: &'static str) {
-        let known = self.memory.transaction(id);
-        if known.is_some_and(|known| known.begun_ms.is_some()) {
-            self.end(id, false);
+    fn init_producer(&mut self, id: &'static str) {
+        let state = self.memory.transaction(id);
+        if state.is_some_and(|state| state.started_at_ms.is_some()) {
+            self.end_transaction(id, false);
         }
-        let known = self.memory.transaction(id);
-        let new_producer = self.new_producer();
-        let expected = known.map(|known| known.producer).filter(|_| self.rng.bool());
-        let seen = known.map(|known| (known.producer, known.number));
-        let initialize = Command::Initialize {
+        let state = self.memory.transaction(id);
+        let new_producer_id = self.allocate_producer_id();
+        let expected = state.map(|state| state.producer).filter(|_| self.rng.bool());
+        let observed = state.map(|state| (state.producer, state.number));
+        let initialize = Command::InitProducer {
             transactional_id: id,
             timeout_ms: 60_000,
-            new_producer,
+            new_producer_id,
             expected,
-            seen,
+            observed,
         };
-        assert!(matches!(self.apply(&initialize), Outcome::Producer(_)));
+        assert!(matches!(self.apply(&initialize), Outcome::ProducerAssigned(_)));
     }
 
-    fn send(&mut self, id: &'static str, log: &'static str) {
-        let Some(by) = self.by(id) else { return self.initialize(id) };
-        if by.transaction != 0 {
-            let join = Command::Join { by, part: TransactionPart::Log(log) };
-            assert_eq!(self.apply(&join), Outcome::Done);
+    fn produce(&mut self, id: &'static str, log: &'static str) {
+        let Some(issuer) = self.transactional_producer(id) else { return self.init_producer(id) };
+        if issuer.transaction != 0 {
+            let add_partition =
+                Command::AddToTransaction { issuer, participant: TransactionParticipant::Log(log) };
+            assert_eq!(self.apply(&add_partition), Outcome::Done);
         }
-        let ProducerEpoch { id: producer, epoch } = by.producer;
+        let ProducerEpoch { id: producer, epoch } = issuer.producer;
         let sequence = self.sequences.entry((log, producer, epoch)).or_default();
         let first_sequence = *sequence;
         *sequence += 1;
-        let bytes = record(producer, self.rng.u32(..1_000_000));
+        let bytes = payload(producer, self.rng.u32(..1_000_000));
         let append = Append {
-            producer: Some(Producer { id: producer, epoch, first_sequence }),
-            transaction: Some(by.transaction),
-            ..Append::record(log, &bytes)
+            producer: Some(ProducerSequence { id: producer, epoch, first_sequence }),
+            transaction: Some(issuer.transaction),
+            ..Append::new(log, &bytes)
         };
         let Outcome::Appended(offset) = self.apply(&Command::Append(append)) else {
             panic!("{append:?}");
         };
-        self.open.entry(id).or_default().push((log, offset, bytes));
+        self.uncommitted.entry(id).or_default().push((log, offset, bytes));
     }
 
-    fn end(&mut self, id: &'static str, commits: bool) {
-        let Some(by) = self.by(id) else { return };
-        let was_open = self.memory.transaction(id).unwrap().begun_ms.is_some();
+    fn end_transaction(&mut self, id: &'static str, is_commit: bool) {
+        let Some(issuer) = self.transactional_producer(id) else { return };
+        let was_open = self.memory.transaction(id).unwrap().started_at_ms.is_some();
         let end = TransactionEnd {
-            by,
-            commits,
-            raises_epoch: by.transaction == 0,
-            new_producer: self.new_producer(),
-            control: &control(by.producer.id),
+            issuer,
+            is_commit,
+            bumps_epoch: issuer.transaction == 0,
+            new_producer_id: self.allocate_producer_id(),
+            control_record: &control_record(issuer.producer.id),
         };
-        let outcome = self.apply(&Command::End(end));
-        assert!(matches!(outcome, Outcome::Producer(_)) || !was_open, "{outcome:?}");
-        let records = self.open.remove(id).unwrap_or_default();
-        for (log, offset, bytes) in records.into_iter().filter(|_| commits) {
+        let outcome = self.apply(&Command::EndTransaction(end));
+        assert!(matches!(outcome, Outcome::ProducerAssigned(_)) || !was_open, "{outcome:?}");
+        let payloads = self.uncommitted.remove(id).unwrap_or_default();
+        for (log, offset, bytes) in payloads.into_iter().filter(|_| is_commit) {
             self.committed.entry(log).or_default().insert(offset, bytes);
         }
-        self.ends += usize::from(was_open);
+        self.ended_transactions += usize::from(was_open);
     }
 
-    fn stage(&mut self, id: &'static str, log: &'static str) {
-        let Some(by) = self.by(id) else { return };
-        if by.transaction != 0 {
-            self.apply(&Command::Join { by, part: TransactionPart::Group(GROUP) });
+    fn stage_offset(&mut self, id: &'static str, log: &'static str) {
+        let Some(issuer) = self.transactional_producer(id) else { return };
+        if issuer.transaction != 0 {
+            self.apply(&Command::AddToTransaction {
+                issuer,
+                participant: TransactionParticipant::Group(GROUP),
+            });
         }
         let offset = self.rng.u64(..50);
-        let stage = Command::Stage { by, group: GROUP, log, offset, metadata: b"" };
+        let stage = Command::StageOffset { issuer, group: GROUP, log, offset, metadata: b"" };
         assert_eq!(self.apply(&stage), Outcome::Done);
     }
 
-    fn drop_or_cut(&mut self, log: &'static str) {
+    fn delete_or_truncate(&mut self, log: &'static str) {
         if self.rng.u32(..3) == 0 {
-            self.apply(&Command::Drop { log });
-            self.forget(log);
+            self.apply(&Command::DeleteLog { log });
+            self.forget_log(log);
         } else {
             let before = self.rng.u64(..40);
-            if let Outcome::Cut(start) = self.apply(&Command::Cut { log, before }) {
+            if let Outcome::Truncated(start) = self.apply(&Command::Truncate { log, before }) {
                 let committed = self.committed.entry(log).or_default();
                 *committed = committed.split_off(&start);
-                self.open.values_mut().for_each(|records| {
-                    records.retain(|(its, offset, _)| *its != log || *offset >= start);
+                self.uncommitted.values_mut().for_each(|payloads| {
+                    payloads.retain(|(name, offset, _)| *name != log || *offset >= start);
                 });
             }
         }
     }
 
-    fn forget(&mut self, log: &'static str) {
+    fn forget_log(&mut self, log: &'static str) {
         self.committed.remove(log);
-        self.open.values_mut().for_each(|records| records.retain(|(its, ..)| *its != log));
-        self.sequences.retain(|(its, ..), _| *its != log);
+        self.uncommitted
+            .values_mut()
+            .for_each(|payloads| payloads.retain(|(name, ..)| *name != log));
+        self.sequences.retain(|(name, ..), _| *name != log);
     }
 
     fn recreate_topic(&mut self) {
@@ -223,41 +238,50 @@ impl Story {
             self.reopen();
         }
         for log in PARTITIONS {
-            self.forget(log);
+            self.forget_log(log);
             let disk = &self.disk;
-            assert!(!disk.keys().any(|key| key.starts_with(log)));
-            assert!(disk.committed(GROUP, log).is_none() && !disk.is_staged(GROUP, log));
-            assert!(IDS.iter().all(|id| !disk.transaction_logs(id).contains(log)));
+            assert!(!disk.log_names().any(|name| name.starts_with(log)));
+            assert!(
+                disk.committed_offset(GROUP, log).is_none() && !disk.has_staged_offset(GROUP, log)
+            );
+            assert!(TRANSACTIONAL_IDS.iter().all(|id| !disk.transaction_logs(id).contains(log)));
         }
         self.apply(&PUT_TOPIC);
     }
 
     fn step(&mut self) {
         self.time_ms += 1;
-        let (id, log) = (*self.rng.choice(&IDS).unwrap(), *self.rng.choice(&LOGS).unwrap());
+        let (id, log) =
+            (*self.rng.choice(&TRANSACTIONAL_IDS).unwrap(), *self.rng.choice(&LOGS).unwrap());
         match self.rng.u32(..20) {
-            0..=8 => self.send(id, log),
+            0..=8 => self.produce(id, log),
             9..=11 => {
-                let commits = self.rng.bool();
-                self.end(id, commits);
+                let is_commit = self.rng.bool();
+                self.end_transaction(id, is_commit);
             }
-            12 => self.initialize(id),
-            13 => self.stage(id, log),
+            12 => self.init_producer(id),
+            13 => self.stage_offset(id, log),
             14 => {
-                let (offset, mode) = (self.rng.u64(..50), OffsetCommitMode::Set);
-                self.apply(&Command::Commit { group: GROUP, log, offset, metadata: b"", mode });
+                let (offset, mode) = (self.rng.u64(..50), OffsetCommitMode::Overwrite);
+                self.apply(&Command::CommitOffset {
+                    group: GROUP,
+                    log,
+                    offset,
+                    metadata: b"",
+                    mode,
+                });
             }
             15 => {
-                let bytes = record(0, self.rng.u32(..1_000_000));
-                let append = Command::Append(Append::record(log, &bytes));
+                let bytes = payload(0, self.rng.u32(..1_000_000));
+                let append = Command::Append(Append::new(log, &bytes));
                 let offset = self.apply(&append).offset().unwrap();
                 self.committed.entry(log).or_default().insert(offset, bytes);
             }
             16 if self.rng.u32(..4) == 0 => self.recreate_topic(),
-            16 => self.drop_or_cut(log),
+            16 => self.delete_or_truncate(log),
             17 => self.reopen(),
-            18 => self.work(),
-            _ => self.check(),
+            18 => self.run_background_work(),
+            _ => self.check_invariants(),
         }
     }
 
@@ -266,12 +290,12 @@ impl Story {
         self.memory.sync(now(self.time_ms)).unwrap();
     }
 
-    /// Has segments sorted, maybe before the next sync is finished.
-    fn work(&mut self) {
+    /// Runs background sorting, sometimes with an fsync in flight.
+    fn run_background_work(&mut self) {
         if self.rng.bool() {
             self.disk.begin_sync().unwrap();
         }
-        self.disk.work().unwrap();
+        self.disk.run_maintenance().unwrap();
     }
 
     fn reopen(&mut self) {
@@ -281,28 +305,31 @@ impl Story {
         self.disk.set_time(now(self.time_ms));
     }
 
-    fn check(&mut self) {
+    fn check_invariants(&mut self) {
         self.sync();
         for log in LOGS {
             assert_eq!(
-                self.disk.bounds(log).map(|it| it.last_stable),
-                self.memory.bounds(log).map(|it| it.last_stable)
+                self.disk.bounds(log).map(|bounds| bounds.last_stable_offset),
+                self.memory.bounds(log).map(|bounds| bounds.last_stable_offset)
             );
             let Some(bounds) = self.disk.bounds(log) else { continue };
-            let of_log = self.open.values().flatten().filter(|(its, ..)| *its == log);
-            let first_open = of_log.map(|(_, offset, _)| *offset).min();
-            assert!(first_open.is_none_or(|first| bounds.last_stable <= first), "{log}");
-            let found = committed(&self.disk, log, 0, 300, &mut self.rng).unwrap();
+            let open_in_log = self.uncommitted.values().flatten().filter(|(name, ..)| *name == log);
+            let first_open = open_in_log.map(|(_, offset, _)| *offset).min();
+            assert!(first_open.is_none_or(|first| bounds.last_stable_offset <= first), "{log}");
+            let actual = read_committed(&self.disk, log, 0, 300, &mut self.rng).unwrap();
             let committed = self.committed.get(log).into_iter().flatten();
-            let committed = committed.filter(|(offset, _)| **offset < bounds.last_stable);
+            let committed = committed.filter(|(offset, _)| **offset < bounds.last_stable_offset);
             let expected: Vec<_> =
                 committed.map(|(offset, bytes)| (*offset, bytes.clone())).collect();
-            assert_eq!(found, expected, "{log}");
+            assert_eq!(actual, expected, "{log}");
             assert_eq!(
-                self.disk.committed(GROUP, log).map(|it| it.offset),
-                self.memory.committed(GROUP, log).map(|it| it.offset)
+                self.disk.committed_offset(GROUP, log).map(|commit| commit.offset),
+                self.memory.committed_offset(GROUP, log).map(|commit| commit.offset)
             );
-            assert_eq!(self.disk.is_staged(GROUP, log), self.memory.is_staged(GROUP, log));
+            assert_eq!(
+                self.disk.has_staged_offset(GROUP, log),
+                self.memory.has_staged_offset(GROUP, log)
+            );
         }
         assert_eq!(
             self.disk.transactions().collect::<Vec<_>>(),
@@ -312,63 +339,73 @@ impl Story {
 }
 
 #[test]
-fn whoever_reads_committed_records_finds_each_transaction_whole_or_not_at_all() {
+fn read_committed_sees_each_transaction_atomically() {
     let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    let mut ends = 0;
+    let mut ended_transactions = 0;
     for seed in 0..seeds.unwrap_or(200) {
-        let mut story = Story::new(seed);
-        story.apply(&PUT_TOPIC);
-        for _ in 0..story.rng.u32(50..400) {
-            story.step();
+        let mut scenario = TransactionScenario::new(seed);
+        scenario.apply(&PUT_TOPIC);
+        for _ in 0..scenario.rng.u32(50..400) {
+            scenario.step();
         }
-        for id in IDS {
-            story.end(id, true);
+        for id in TRANSACTIONAL_IDS {
+            scenario.end_transaction(id, true);
         }
-        story.check();
+        scenario.check_invariants();
         for log in LOGS {
-            let bounds = story.disk.bounds(log);
+            let bounds = scenario.disk.bounds(log);
             assert!(
-                bounds.is_none_or(|it| it.last_stable == it.next_offset),
+                bounds.is_none_or(|bounds| bounds.last_stable_offset == bounds.next_offset),
                 "seed {seed}: {bounds:?}"
             );
         }
-        ends += story.ends;
+        ended_transactions += scenario.ended_transactions;
     }
-    assert!(ends > 1_000, "{ends}");
+    assert!(ended_transactions > 1_000, "{ended_transactions}");
 }
 
-/// A sorted segment says where a log begins when the log is written, and a start repeats all commands since the segment was begun.
-/// The index of aborted transactions is a log, too. Here it has a free slot before that of its own log, and is written earlier.
+/// A sorted segment stores a log's start offset as of the time the log is written out, while
+/// recovery replays every command since the segment was created. The aborted-transaction index is
+/// also a log. Here it reuses a slot below that of its parent log, so it is written out first.
 #[test]
-fn logs_keep_their_ids_though_others_were_cut_while_a_segment_was_sorted() {
-    let append = |log: &str| Owned::Append { log: log.into(), record: vec![1; 10], count: 1 };
-    let cut = |before| Owned::Cut { log: "k".into(), before };
+fn log_ids_are_stable_when_logs_are_truncated_during_sorting() {
+    let append =
+        |log: &str| OwnedCommand::Append { log: log.into(), payload: vec![1; 10], count: 1 };
+    let truncate = |before| OwnedCommand::Truncate { log: "k".into(), before };
     let abort = |epoch| {
-        let transact = Owned::Transact { log: "k".into(), epoch, first_sequence: 0 };
-        [transact, Owned::End { epoch, commits: false }]
+        let append =
+            OwnedCommand::TransactionalAppend { log: "k".into(), epoch, first_sequence: 0 };
+        [append, OwnedCommand::EndTransaction { epoch, is_commit: false }]
     };
-    let apply = |engine: &mut Disk, commands: &[Owned]| {
+    let apply = |engine: &mut SimulatedEngine, commands: &[OwnedCommand]| {
         for command in commands {
-            engine.apply(&command.command()).unwrap();
+            engine.apply(&command.as_command()).unwrap();
         }
     };
-    for (others, syncs) in (0..50).flat_map(|others| (0..5).map(move |syncs| (others, syncs))) {
-        let files = SimulatedFiles::new(1);
+    for (fillers, syncs) in (0..50).flat_map(|fillers| (0..5).map(move |syncs| (fillers, syncs))) {
+        let files = SimulatedFileSystem::new(1);
         let mut engine = open(&files, options(600));
         apply(&mut engine, &["dropped", "1", "2", "3", "4", "k"].map(append));
-        apply(&mut engine, &[Owned::Drop { log: "dropped".into() }, Owned::Initialize]);
+        apply(
+            &mut engine,
+            &[OwnedCommand::DeleteLog { log: "dropped".into() }, OwnedCommand::InitProducer],
+        );
         apply(&mut engine, &abort(0));
         apply(&mut engine, &["k"; 4].map(append));
         engine.sync(now(1_000)).unwrap();
-        apply(&mut engine, &vec![append("1"); others]);
-        apply(&mut engine, &[cut(1)]);
+        apply(&mut engine, &vec![append("1"); fillers]);
+        apply(&mut engine, &[truncate(1)]);
         (0..syncs).for_each(|_| _ = engine.sync(now(1_000)).unwrap());
         apply(&mut engine, &abort(1));
-        apply(&mut engine, &[cut(5), append("new")]);
+        apply(&mut engine, &[truncate(5), append("new")]);
         (0..300).for_each(|_| _ = engine.sync(now(1_000)).unwrap());
         let id = engine.bounds("new").unwrap().id;
         files.crash();
         let engine = open(&files, options(600));
-        assert_eq!(engine.bounds("new").unwrap().id, id, "{others} others, {syncs} syncs");
+        assert_eq!(
+            engine.bounds("new").unwrap().id,
+            id,
+            "{fillers} filler appends, {syncs} fsyncs"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The compaction of a topic that has records: its time, its CPU time and its memory.
+//! Measures the duration, CPU time and memory of compacting an existing topic.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,76 +11,82 @@ use kafka_protocol::messages::incremental_alter_configs_request::{
 use kafka_protocol::messages::{DescribeLogDirsRequest, IncrementalAlterConfigsRequest};
 use kafka_protocol::protocol::StrBytes;
 
-use super::Target;
-use crate::figures::{Figure, float, peak};
-use crate::usage::Meter;
+use super::BenchmarkTarget;
+use crate::metrics::{Metric, peak_memory_metric, to_f64};
+use crate::usage::UsageMeter;
 
-/// The time between two looks at the size.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// The interval at which the topic's size is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The number of a topic among the resources that have configurations.
-const TOPIC: i8 = 2;
+/// The config resource type of a topic.
+const TOPIC_RESOURCE_TYPE: i8 = 2;
 
 #[derive(Debug, Args)]
-pub(crate) struct Compact {
+pub(crate) struct CompactCommand {
     #[command(flatten)]
-    on: Target,
-    /// The time without a change of the topic's size after which compaction is over. It is not counted.
+    target: BenchmarkTarget,
+    /// Consider compaction finished once the topic's size has not changed for this many seconds.
+    /// This wait is not included in the result.
     #[arg(long, value_name = "S", default_value = "30")]
-    quiet: u64,
+    idle_seconds: u64,
 }
 
-impl Compact {
-    pub(crate) fn run(&self) -> Result<Vec<Figure>> {
-        let before = self.size_bytes()?;
-        ensure!(before > 0, "the topic has no records");
-        let meter = self.on.meter()?;
-        self.begin()?;
-        let (began, mut size_bytes) = (Instant::now(), before);
-        let (mut last_change, mut usage) = (began, None);
-        while size_bytes == before || last_change.elapsed() < Duration::from_secs(self.quiet) {
-            thread::sleep(INTERVAL);
-            let now = self.size_bytes()?;
-            if now != size_bytes {
-                (size_bytes, last_change) = (now, Instant::now());
-                usage = meter.as_ref().map(Meter::so_far).transpose()?;
+impl CompactCommand {
+    pub(crate) fn run(&self) -> Result<Vec<Metric>> {
+        let initial_bytes = self.topic_size_bytes()?;
+        ensure!(initial_bytes > 0, "the topic has no records");
+        let meter = self.target.start_meter()?;
+        self.enable_compaction()?;
+        let (started, mut size_bytes) = (Instant::now(), initial_bytes);
+        let (mut last_change, mut usage) = (started, None);
+        while size_bytes == initial_bytes
+            || last_change.elapsed() < Duration::from_secs(self.idle_seconds)
+        {
+            thread::sleep(POLL_INTERVAL);
+            let current_bytes = self.topic_size_bytes()?;
+            if current_bytes != size_bytes {
+                (size_bytes, last_change) = (current_bytes, Instant::now());
+                usage = meter.as_ref().map(UsageMeter::current_usage).transpose()?;
             }
         }
-        let mut figures = vec![
-            ("seconds", (last_change - began).as_secs_f64()),
-            ("mb_before", float(before) / 1e6),
-            ("mb_after", float(size_bytes) / 1e6),
+        let mut metrics = vec![
+            ("seconds", (last_change - started).as_secs_f64()),
+            ("mb_before", to_f64(initial_bytes) / 1e6),
+            ("mb_after", to_f64(size_bytes) / 1e6),
         ];
         if let Some(usage) = usage {
-            figures.extend([("cpu_s", usage.cpu.as_secs_f64()), peak(&usage)]);
+            metrics.extend([("cpu_s", usage.cpu.as_secs_f64()), peak_memory_metric(&usage)]);
         }
-        Ok(figures)
+        Ok(metrics)
     }
 
-    /// Sets the configurations by which all of the topic is compacted at once.
-    fn begin(&self) -> Result<()> {
+    /// Configures the topic so that all of it is compacted immediately.
+    fn enable_compaction(&self) -> Result<()> {
         let config = |(name, value)| {
             let config = AlterableConfig::default().with_name(StrBytes::from_static_str(name));
             config.with_value(Some(StrBytes::from_static_str(value)))
         };
         let configs = [("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01")];
         let topic = AlterConfigsResource::default()
-            .with_resource_type(TOPIC)
-            .with_resource_name(self.on.topic().0)
+            .with_resource_type(TOPIC_RESOURCE_TYPE)
+            .with_resource_name(self.target.topic_name().0)
             .with_configs(configs.map(config).to_vec());
         let request = IncrementalAlterConfigsRequest::default().with_resources(vec![topic]);
-        let answer = self.on.connect()?.ask(&request, 1)?;
-        let refused = answer.responses.iter().find(|response| response.error_code != 0);
-        ensure!(refused.is_none(), "the topic cannot be compacted: {refused:?}");
+        let response = self.target.connect()?.send_and_receive(&request, 1)?;
+        let failure = response.responses.iter().find(|response| response.error_code != 0);
+        ensure!(failure.is_none(), "failed to enable compaction: {failure:?}");
         Ok(())
     }
 
-    fn size_bytes(&self) -> Result<u64> {
-        let answer =
-            self.on.connect()?.ask(&DescribeLogDirsRequest::default().with_topics(None), 1)?;
-        let topics = answer.results.iter().flat_map(|folder| &folder.topics);
-        let of_topic = topics.filter(|topic| topic.name == self.on.topic());
-        let sizes = of_topic.flat_map(|topic| &topic.partitions).map(|one| one.partition_size);
+    fn topic_size_bytes(&self) -> Result<u64> {
+        let response = self
+            .target
+            .connect()?
+            .send_and_receive(&DescribeLogDirsRequest::default().with_topics(None), 1)?;
+        let topics = response.results.iter().flat_map(|dir| &dir.topics);
+        let matching = topics.filter(|topic| topic.name == self.target.topic_name());
+        let sizes =
+            matching.flat_map(|topic| &topic.partitions).map(|partition| partition.partition_size);
         Ok(u64::try_from(sizes.sum::<i64>())?)
     }
 }

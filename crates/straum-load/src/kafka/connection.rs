@@ -1,4 +1,4 @@
-//! A connection to a broker: requests in order, responses in order.
+//! A blocking broker connection with in-order request pipelining.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,10 +10,10 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{RequestHeader, ResponseHeader};
 use kafka_protocol::protocol::{Decodable as _, HeaderVersion as _, Request, StrBytes};
 
-use super::{put_frame, read_frame, tls};
+use super::{encode_frame, read_frame, tls};
 
-/// The longest time that a broker may need to get ready.
-const START: Duration = Duration::from_secs(30);
+/// The maximum time to wait for a broker to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 trait Stream: Read + Write + Send {}
 
@@ -21,99 +21,112 @@ impl<T: Read + Write + Send> Stream for T {}
 
 pub(crate) struct Connection {
     stream: Box<dyn Stream>,
-    frames: Frames,
+    codec: FrameCodec,
 }
 
-/// The frames of a connection's requests and responses.
+/// Encodes a connection's requests and decodes its responses, tracking correlation IDs.
 #[derive(Default)]
-pub(crate) struct Frames {
-    /// The correlation ids of the next request and of the next response.
-    next: (i32, i32),
-    request: BytesMut,
+pub(crate) struct FrameCodec {
+    /// The correlation IDs of the next request and the next response.
+    next_correlation_ids: (i32, i32),
+    request_buffer: BytesMut,
 }
 
-impl Frames {
-    /// The frame of the next request.
-    pub(crate) fn of_request<Q: Request>(&mut self, request: &Q, version: i16) -> Result<&[u8]> {
+impl FrameCodec {
+    /// Encodes the next request and returns its frame.
+    pub(crate) fn encode_request<Q: Request>(
+        &mut self,
+        request: &Q,
+        version: i16,
+    ) -> Result<&[u8]> {
         let header = RequestHeader::default()
             .with_request_api_key(Q::KEY)
             .with_request_api_version(version)
-            .with_correlation_id(self.next.0)
+            .with_correlation_id(self.next_correlation_ids.0)
             .with_client_id(Some(StrBytes::from_static_str("straum-load")));
-        self.next.0 += 1;
-        self.request.clear();
-        put_frame(&header, request, version, &mut self.request)?;
-        Ok(&self.request)
+        self.next_correlation_ids.0 += 1;
+        self.request_buffer.clear();
+        encode_frame(&header, request, version, &mut self.request_buffer)?;
+        Ok(&self.request_buffer)
     }
 
-    /// Reads the next response, which is to a request of this kind, from its frame without the length.
-    pub(crate) fn response<Q: Request>(
+    /// Decodes the next response, to a request of type `Q`, from a frame without its length prefix.
+    pub(crate) fn decode_response<Q: Request>(
         &mut self,
         frame: Vec<u8>,
         version: i16,
     ) -> Result<Q::Response> {
         let mut frame = Bytes::from(frame);
         let header = ResponseHeader::decode(&mut frame, Q::Response::header_version(version))?;
-        ensure!(header.correlation_id == self.next.1, "a response to another request");
-        self.next.1 += 1;
+        ensure!(
+            header.correlation_id == self.next_correlation_ids.1,
+            "response has an unexpected correlation ID"
+        );
+        self.next_correlation_ids.1 += 1;
         Q::Response::decode(&mut frame, version)
     }
 }
 
 impl Connection {
-    pub(crate) fn open(address: &str, has_tls: bool) -> Result<Self> {
+    pub(crate) fn open(address: &str, use_tls: bool) -> Result<Self> {
         let stream =
-            TcpStream::connect(address).with_context(|| format!("cannot reach {address}"))?;
+            TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
-        let stream: Box<dyn Stream> = if has_tls {
-            Box::new(tls::begin(stream).context("no TLS began")?)
+        let stream: Box<dyn Stream> = if use_tls {
+            Box::new(tls::handshake(stream).context("TLS handshake failed")?)
         } else {
             Box::new(stream)
         };
-        Ok(Self { stream, frames: Frames::default() })
+        Ok(Self { stream, codec: FrameCodec::default() })
     }
 
     pub(crate) fn send<Q: Request>(&mut self, request: &Q, version: i16) -> Result<()> {
-        Ok(self.stream.write_all(self.frames.of_request(request, version)?)?)
+        Ok(self.stream.write_all(self.codec.encode_request(request, version)?)?)
     }
 
-    /// Reads the next response, which is to a request of this kind.
+    /// Reads the next response, which must be to a request of type `Q`.
     pub(crate) fn receive<Q: Request>(&mut self, version: i16) -> Result<Q::Response> {
-        let response = read_frame(&mut self.stream).context("the broker does not respond")?;
-        self.frames.response::<Q>(response, version)
+        let response =
+            read_frame(&mut self.stream).context("failed to read the broker's response")?;
+        self.codec.decode_response::<Q>(response, version)
     }
 
-    pub(crate) fn ask<Q: Request>(&mut self, request: &Q, version: i16) -> Result<Q::Response> {
+    pub(crate) fn send_and_receive<Q: Request>(
+        &mut self,
+        request: &Q,
+        version: i16,
+    ) -> Result<Q::Response> {
         self.send(request, version)?;
         self.receive::<Q>(version)
     }
 
-    /// Asks until a response is ready, or that takes too long: Kafka needs a while after its start, and a moment for a new
+    /// Retries a request until `is_ready` accepts the response or [`READY_TIMEOUT`] expires, and
+    /// returns the last response. Kafka is briefly unavailable after startup and after creating a
     /// topic.
-    pub(crate) fn ask_until<Q: Request>(
+    pub(crate) fn retry_until<Q: Request>(
         &mut self,
         request: &Q,
         version: i16,
         is_ready: impl Fn(&Q::Response) -> bool,
     ) -> Result<Q::Response> {
-        self.ask_every(Duration::from_millis(100), request, version, is_ready)
+        self.retry_with_backoff(Duration::from_millis(100), request, version, is_ready)
     }
 
-    /// Asks with these pauses until a response is ready, or that takes too long.
-    pub(crate) fn ask_every<Q: Request>(
+    /// Like [`retry_until`](Self::retry_until), but waits `backoff` between attempts.
+    pub(crate) fn retry_with_backoff<Q: Request>(
         &mut self,
-        pause: Duration,
+        backoff: Duration,
         request: &Q,
         version: i16,
         is_ready: impl Fn(&Q::Response) -> bool,
     ) -> Result<Q::Response> {
-        let asked = Instant::now();
+        let started = Instant::now();
         loop {
-            let response = self.ask(request, version)?;
-            if is_ready(&response) || asked.elapsed() >= START {
+            let response = self.send_and_receive(request, version)?;
+            if is_ready(&response) || started.elapsed() >= READY_TIMEOUT {
                 return Ok(response);
             }
-            thread::sleep(pause);
+            thread::sleep(backoff);
         }
     }
 }

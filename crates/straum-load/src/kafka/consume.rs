@@ -1,115 +1,121 @@
-//! Consumers that read a topic from its beginning, and check that every offset comes once and in order.
+//! Consumers that read a topic from the beginning and check that every offset arrives once and in
+//! order.
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::{FetchRequest, TopicName};
 
-use super::batch::COUNT;
+use super::batch::RECORD_COUNT_RANGE;
 use super::connection::Connection;
-use super::{Target, of_broker};
-use crate::figures::{Figure, float};
+use super::{BenchmarkTarget, broker_metrics};
+use crate::metrics::{Metric, to_f64};
 
-/// The last version before Kafka's flexible ones.
-const VERSION: i16 = 11;
+/// The last non-flexible `Fetch` version.
+const FETCH_VERSION: i16 = 11;
 
-/// The defaults of Java's consumer: `fetch.max.bytes` and `max.partition.fetch.bytes`.
-const FETCH_BYTES: i32 = 50 * 1024 * 1024;
-const PARTITION_BYTES: i32 = 1024 * 1024;
+/// The Java consumer's defaults for `fetch.max.bytes` and `max.partition.fetch.bytes`.
+const FETCH_MAX_BYTES: i32 = 50 * 1024 * 1024;
+const PARTITION_MAX_BYTES: i32 = 1024 * 1024;
 
 #[derive(Debug, Args)]
-pub(crate) struct Consume {
+pub(crate) struct ConsumeCommand {
     #[command(flatten)]
-    from: Target,
-    /// The number of consumers. Each reads the whole topic.
+    target: BenchmarkTarget,
+    /// Number of consumers. Each reads the whole topic.
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u16).range(1..))]
     consumers: u16,
 }
 
-impl Consume {
-    pub(crate) fn run(&self) -> Result<Vec<Figure>> {
-        let ends = self.from.ends()?;
-        let records = u64::try_from(ends.iter().sum::<i64>())?;
-        let consumers = (0..self.consumers).map(|_| Consumer::new(&self.from, vec![0; ends.len()]));
+impl ConsumeCommand {
+    pub(crate) fn run(&self) -> Result<Vec<Metric>> {
+        let end_offsets = self.target.end_offsets()?;
+        let records = u64::try_from(end_offsets.iter().sum::<i64>())?;
+        let consumers =
+            (0..self.consumers).map(|_| Consumer::new(&self.target, vec![0; end_offsets.len()]));
         let consumers: Vec<Consumer> = consumers.collect::<Result<_>>()?;
         let read_all = |mut consumer: Consumer| {
-            let (mut read, mut bytes) = (0, 0);
-            while read < records {
+            let (mut records_read, mut bytes) = (0, 0);
+            while records_read < records {
                 consumer.fetch(|batch| {
-                    read += count(batch);
+                    records_read += record_count(batch);
                     bytes += batch.len() as u64;
                 })?;
             }
             Ok(bytes)
         };
-        let (bytes, elapsed, meter) = self.from.run_clients(consumers, read_all)?;
+        let (bytes, elapsed, meter) = self.target.run_clients(consumers, read_all)?;
         let elapsed = elapsed.as_secs_f64();
-        let count = float(records * u64::from(self.consumers));
+        let count = to_f64(records * u64::from(self.consumers));
         let rates = [
             ("records", count),
             ("records_per_s", count / elapsed),
-            ("mb_per_s", float(bytes.iter().sum()) / 1e6 / elapsed),
+            ("mb_per_s", to_f64(bytes.iter().sum()) / 1e6 / elapsed),
         ];
-        Ok(rates.into_iter().chain(of_broker(meter, count)?).collect())
+        Ok(rates.into_iter().chain(broker_metrics(meter, count)?).collect())
     }
 }
 
-/// One consumer, with its connection.
+/// A consumer with its own connection.
 pub(crate) struct Consumer {
     connection: Connection,
     topic: TopicName,
-    /// The next offset of each partition.
+    /// The next offset to fetch from each partition.
     positions: Vec<i64>,
 }
 
 impl Consumer {
-    /// A consumer that begins at an offset of each partition.
-    pub(crate) fn new(from: &Target, positions: Vec<i64>) -> Result<Self> {
-        Ok(Self { connection: from.connect()?, topic: from.topic(), positions })
+    /// Creates a consumer that starts at the given offset in each partition.
+    pub(crate) fn new(target: &BenchmarkTarget, positions: Vec<i64>) -> Result<Self> {
+        Ok(Self { connection: target.connect()?, topic: target.topic_name(), positions })
     }
 
-    /// Fetches once, and passes on each batch.
-    pub(crate) fn fetch(&mut self, mut take: impl FnMut(&[u8])) -> Result<()> {
+    /// Sends one fetch request and calls `on_batch` for each record batch in the response.
+    pub(crate) fn fetch(&mut self, mut on_batch: impl FnMut(&[u8])) -> Result<()> {
         let partition = |(index, offset): (i32, &i64)| {
             let partition = FetchPartition::default().with_partition(index);
-            partition.with_fetch_offset(*offset).with_partition_max_bytes(PARTITION_BYTES)
+            partition.with_fetch_offset(*offset).with_partition_max_bytes(PARTITION_MAX_BYTES)
         };
         let topic = FetchTopic::default().with_topic(self.topic.clone());
         let topic = topic.with_partitions((0..).zip(&self.positions).map(partition).collect());
         let request = FetchRequest::default().with_max_wait_ms(500).with_min_bytes(1);
-        let request = request.with_max_bytes(FETCH_BYTES).with_topics(vec![topic]);
-        let answer = self.connection.ask(&request, VERSION)?;
-        for partition in answer.responses.iter().flat_map(|topic| &topic.partitions) {
+        let request = request.with_max_bytes(FETCH_MAX_BYTES).with_topics(vec![topic]);
+        let response = self.connection.send_and_receive(&request, FETCH_VERSION)?;
+        for partition in response.responses.iter().flat_map(|topic| &topic.partitions) {
             let code = partition.error_code;
             ensure!(
                 code == 0,
-                "partition {} cannot be read: error {code}",
+                "failed to fetch partition {}: error code {code}",
                 partition.partition_index
             );
-            let mut left = partition.records.as_deref().unwrap_or_default();
-            let position = usize::try_from(partition.partition_index)?;
-            let position = self.positions.get_mut(position).context("another partition")?;
-            while let Some((offset, batch)) = split_off(&mut left) {
-                ensure!(offset == *position, "offset {offset} comes where {position} should");
-                *position += i64::try_from(count(batch))?;
-                take(batch);
+            let mut remaining = partition.records.as_deref().unwrap_or_default();
+            let index = usize::try_from(partition.partition_index)?;
+            let position = self
+                .positions
+                .get_mut(index)
+                .context("response contains an unexpected partition")?;
+            while let Some((offset, batch)) = split_next_batch(&mut remaining) {
+                ensure!(offset == *position, "expected offset {position}, got {offset}");
+                *position += i64::try_from(record_count(batch))?;
+                on_batch(batch);
             }
         }
         Ok(())
     }
 }
 
-/// Splits off the next batch, and returns it with its offset. The last one may have been cut off: then there is none.
-fn split_off<'a>(left: &mut &'a [u8]) -> Option<(i64, &'a [u8])> {
-    let offset = i64::from_be_bytes(*left.first_chunk()?);
-    let length = i32::from_be_bytes(*left.get(8..)?.first_chunk()?);
-    let (batch, rest) = left.split_at_checked(12 + usize::try_from(length).ok()?)?;
-    *left = rest;
+/// Splits off the next batch and returns it with its base offset. Returns `None` if no complete
+/// batch remains.
+fn split_next_batch<'a>(remaining: &mut &'a [u8]) -> Option<(i64, &'a [u8])> {
+    let offset = i64::from_be_bytes(*remaining.first_chunk()?);
+    let length = i32::from_be_bytes(*remaining.get(8..)?.first_chunk()?);
+    let (batch, rest) = remaining.split_at_checked(12 + usize::try_from(length).ok()?)?;
+    *remaining = rest;
     Some((offset, batch))
 }
 
-/// The number of records in a batch.
-fn count(batch: &[u8]) -> u64 {
-    let count = batch.get(COUNT).and_then(|count| count.first_chunk());
+/// Returns the number of records in a batch.
+fn record_count(batch: &[u8]) -> u64 {
+    let count = batch.get(RECORD_COUNT_RANGE).and_then(|count| count.first_chunk());
     count.map_or(0, |count| u32::from_be_bytes(*count).into())
 }

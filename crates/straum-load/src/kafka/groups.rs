@@ -1,9 +1,9 @@
-//! Consumer groups of many members, which heartbeat and commit as Java's consumers do: how often a member loses its session, and how
-//! long a group has to wait for its coordinator.
+//! Runs large consumer groups whose members heartbeat and commit offsets like the Java consumer.
+//! Measures how often members lose their sessions and how long groups wait for their coordinator.
 
 mod connection;
 mod member;
-mod tally;
+mod stats;
 
 use std::cell::RefCell;
 use std::io::{self, Write as _};
@@ -18,60 +18,59 @@ use tokio::runtime::Builder;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Target, object};
+use super::{BenchmarkTarget, to_json_object};
 use member::Member;
-use tally::Tally;
+use stats::GroupStats;
 
-/// The topic that all groups read. Each member of a group has a partition of it.
+/// The topic that all groups subscribe to. Each member is assigned one partition.
 const TOPIC: &str = "straum-load-groups";
 
-/// The time between the starts of two members: a thousand come in a second.
-const BETWEEN_STARTS: Duration = Duration::from_millis(1);
+/// The delay between starting members, for a rate of 1,000 per second.
+const MEMBER_START_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The longest time in which all members join, and in which they leave.
-const LONGEST_JOIN: Duration = Duration::from_mins(5);
-const LONGEST_LEAVE: Duration = Duration::from_secs(15);
+/// The time limits for all members to join and to leave.
+const JOIN_ALL_TIMEOUT: Duration = Duration::from_mins(5);
+const LEAVE_ALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 const AFTER_HELP: &str = "\
-Each member has a connection of its own to its coordinator, and its own part of
-the topic straum-load-groups. It sends a heartbeat every 3 s and commits every
-5 s. The figures are of the time after all have joined, which is told on stderr:
-  join_s            seconds until all had joined
-  sessions_lost     members that the coordinator did not know any more
-  rebalances        new generations. No member joins or leaves: there should be
-                    none
-  longest_pause_s   the longest time in which nothing that a group asked
-                    succeeded, neither a heartbeat nor a commit
-  paused_groups     groups that had to wait for more than 5 s
-  p50_us ... max_us microseconds from a commit to its answer
-  group_percent     the part of the groups that each broker coordinates at the
-                    end
-  errors            all that failed, by name. NotCoordinator and Disconnected
-                    are usual when a broker comes or goes
+Each member has its own connection to its coordinator and its own partition of
+the topic straum-load-groups. It sends a heartbeat every 3 s and commits an
+offset every 5 s. Measurement starts once all members have joined, which is
+reported on stderr.
+  join_s            seconds until all members had joined
+  sessions_lost     members that the coordinator no longer recognized
+  rebalances        new generations. Membership is stable, so this should be 0
+  longest_pause_s   longest time that a group went without a successful
+                    heartbeat or offset commit
+  paused_groups     groups that were paused for more than 5 s
+  p50_us ... max_us offset commit latency in microseconds
+  group_percent     percentage of groups that each broker coordinates at the end
+  errors            error counts by name. NotCoordinator and Disconnected are
+                    expected when a broker joins or leaves the cluster
 
-Ten thousand members need as many open files: ulimit -n 20000.";
+Each member needs a file descriptor. For 10,000 members, run ulimit -n 20000.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub(crate) struct Join {
-    /// The address of a broker. Members find the others by it.
+pub(crate) struct GroupsCommand {
+    /// Address of a broker, used to discover the others.
     #[arg(long, value_name = "HOST:PORT")]
     bootstrap: String,
-    /// The number of groups.
+    /// Number of consumer groups.
     #[arg(long, value_name = "N", default_value = "10", value_parser = clap::value_parser!(u32).range(1..))]
     groups: u32,
-    /// The number of members in all groups together.
+    /// Total number of members across all groups.
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     members: u32,
-    /// The time that is measured, once all members have joined.
+    /// Duration of the measurement, starting once all members have joined.
     #[arg(long, value_name = "S", default_value = "60")]
     seconds: u32,
 }
 
-impl Join {
+impl GroupsCommand {
     pub(crate) fn run(&self) -> Result<Map<String, Value>> {
-        ensure!(self.groups <= self.members, "each group needs a member");
-        let target = Target {
+        ensure!(self.groups <= self.members, "--members must be at least --groups");
+        let target = BenchmarkTarget {
             bootstrap: self.bootstrap.clone(),
             tls: false,
             pid: None,
@@ -79,43 +78,46 @@ impl Join {
             partitions: i32::try_from(self.members.div_ceil(self.groups))?,
         };
         target.create_topic()?;
-        let metadata = target.connect()?.ask(&MetadataRequest::default(), 8)?;
-        let brokers = metadata.brokers.iter().map(|it| format!("{}:{}", it.host.as_str(), it.port));
+        let metadata = target.connect()?.send_and_receive(&MetadataRequest::default(), 8)?;
+        let brokers = metadata
+            .brokers
+            .iter()
+            .map(|broker| format!("{}:{}", broker.host.as_str(), broker.port));
         let runtime = Builder::new_current_thread().enable_all().build()?;
         LocalSet::new().block_on(&runtime, self.measure(brokers.collect()))
     }
 
     async fn measure(&self, brokers: Vec<String>) -> Result<Map<String, Value>> {
-        let began = Instant::now();
+        let started = Instant::now();
         let brokers = Rc::new(brokers);
         let size =
             |group| self.members / self.groups + u32::from(group < self.members % self.groups);
         let sizes: Vec<_> = (0..self.groups).map(|group| size(group) as usize).collect();
-        let tally = Rc::new(RefCell::new(Tally::new(&sizes)));
+        let stats = Rc::new(RefCell::new(GroupStats::new(&sizes)));
         let mut members = JoinSet::new();
         for (group, size) in sizes.into_iter().enumerate() {
             for number in 0..size {
-                let member = Member::new(&tally, &brokers, (group, number));
-                members.spawn_local(member.live());
-                sleep(BETWEEN_STARTS).await;
+                let member = Member::new(&stats, &brokers, (group, number));
+                members.spawn_local(member.run());
+                sleep(MEMBER_START_INTERVAL).await;
             }
         }
-        while !tally.borrow().all_have_joined() {
+        while !stats.borrow().all_groups_joined() {
             ensure!(
-                began.elapsed() < LONGEST_JOIN,
-                "they cannot join: {}",
-                tally.borrow().errors()
+                started.elapsed() < JOIN_ALL_TIMEOUT,
+                "timed out waiting for members to join; errors: {}",
+                stats.borrow().format_errors()
             );
             sleep(Duration::from_millis(100)).await;
         }
-        let join = ("join_s", began.elapsed().as_secs_f64());
-        let errors = tally.borrow().errors();
+        let join = ("join_s", started.elapsed().as_secs_f64());
+        let errors = stats.borrow().format_errors();
         writeln!(io::stderr(), "{} members have joined; errors: {errors}", self.members).ok();
-        tally.borrow_mut().begin();
+        stats.borrow_mut().start_measurement();
         sleep(Duration::from_secs(self.seconds.into())).await;
-        let mut figures = object(vec![join]);
-        figures.append(&mut tally.borrow_mut().end());
-        timeout(LONGEST_LEAVE, members.join_all()).await.ok();
-        Ok(figures)
+        let mut metrics = to_json_object(vec![join]);
+        metrics.append(&mut stats.borrow_mut().finish_measurement());
+        timeout(LEAVE_ALL_TIMEOUT, members.join_all()).await.ok();
+        Ok(metrics)
     }
 }

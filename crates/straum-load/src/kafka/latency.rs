@@ -1,4 +1,4 @@
-//! The time from a producer to consumers that wait at the end of the log.
+//! Measures end-to-end latency from a producer to consumers that tail the log.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -9,39 +9,40 @@ use clap::Args;
 
 use super::consume::Consumer;
 use super::produce::{Producer, ProducerOptions};
-use super::{Target, of_broker};
-use crate::figures::{Figure, float, percentiles};
+use super::{BenchmarkTarget, broker_metrics};
+use crate::metrics::{Metric, latency_percentiles, to_f64};
 
 #[derive(Debug, Args)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyCommand {
     #[command(flatten)]
-    target: Target,
+    target: BenchmarkTarget,
     #[command(flatten)]
     options: ProducerOptions,
-    /// The number of consumers. Each reads all records.
+    /// Number of consumers. Each reads all records.
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u16).range(1..))]
     consumers: u16,
 }
 
-impl Latency {
-    pub(crate) fn run(&self) -> Result<Vec<Figure>> {
+impl LatencyCommand {
+    pub(crate) fn run(&self) -> Result<Vec<Metric>> {
         self.target.create_topic()?;
-        let batch = self.options.batch();
+        let batch = self.options.batch_template();
         let producer = Producer::new(&self.target, &self.options, 1)?;
-        let per_request = producer.batches_per_request();
-        let ends = self.target.ends()?;
-        let consumers = (0..self.consumers).map(|_| Consumer::new(&self.target, ends.clone()));
+        let batches_per_request = producer.batches_per_request();
+        let end_offsets = self.target.end_offsets()?;
+        let consumers =
+            (0..self.consumers).map(|_| Consumer::new(&self.target, end_offsets.clone()));
         let consumers: Vec<Consumer> = consumers.collect::<Result<_>>()?;
-        let meter = self.target.meter()?;
-        let began = Instant::now();
-        let nanos = || u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let sent = AtomicUsize::new(usize::MAX); // The number of batches, which is not known before all are sent.
+        let meter = self.target.start_meter()?;
+        let started = Instant::now();
+        let elapsed_ns = || u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let batches_sent = AtomicUsize::new(usize::MAX); // Unknown until the producer finishes.
         let read_all = |mut consumer: Consumer| {
             let mut latencies = Vec::new();
-            while latencies.len() < sent.load(Ordering::Relaxed) {
-                consumer.fetch(|read| {
-                    let marked = batch.marked(read).unwrap_or(0);
-                    latencies.push(Duration::from_nanos(nanos().saturating_sub(marked)));
+            while latencies.len() < batches_sent.load(Ordering::Relaxed) {
+                consumer.fetch(|fetched| {
+                    let sent_ns = batch.read_marker(fetched).unwrap_or(0);
+                    latencies.push(Duration::from_nanos(elapsed_ns().saturating_sub(sent_ns)));
                 })?;
             }
             Ok::<_, anyhow::Error>(latencies)
@@ -50,18 +51,21 @@ impl Latency {
             let read_all = &read_all;
             let reader = |consumer| scope.spawn(move || read_all(consumer));
             let readers: Vec<_> = consumers.into_iter().map(reader).collect();
-            let requests = producer.send(|batch| batch.mark(nanos()));
-            sent.store(requests.as_ref().map_or(0, Vec::len) * per_request, Ordering::Relaxed);
+            let requests = producer.run(|batch| batch.set_marker(elapsed_ns()));
+            batches_sent.store(
+                requests.as_ref().map_or(0, Vec::len) * batches_per_request,
+                Ordering::Relaxed,
+            );
             let mut latencies = Vec::new();
             for reader in readers {
                 latencies.extend(reader.join().map_err(|_| anyhow!("a consumer panicked"))??);
             }
             requests.map(|_| latencies)
         })?;
-        let records = float(latencies.len() as u64 * u64::from(batch.records.unsigned_abs()));
+        let records = to_f64(latencies.len() as u64 * u64::from(batch.record_count.unsigned_abs()));
         let rates =
-            [("records", records), ("records_per_s", records / began.elapsed().as_secs_f64())];
-        let of_broker = of_broker(meter, records)?;
-        Ok(rates.into_iter().chain(percentiles(latencies)).chain(of_broker).collect())
+            [("records", records), ("records_per_s", records / started.elapsed().as_secs_f64())];
+        let broker_metrics = broker_metrics(meter, records)?;
+        Ok(rates.into_iter().chain(latency_percentiles(latencies)).chain(broker_metrics).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! Idempotent producers that send whole batches, and time each request until it is acknowledged.
+//! Idempotent producers that send full batches and measure each request's acknowledgment latency.
 
 use std::collections::VecDeque;
 use std::thread;
@@ -9,188 +9,215 @@ use clap::Args;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{InitProducerIdRequest, ProduceRequest, TopicName};
 
-use super::batch::Batch;
+use super::batch::BatchTemplate;
 use super::connection::Connection;
-use super::{Target, of_broker};
-use crate::figures::{Figure, float, percentiles};
+use super::{BenchmarkTarget, broker_metrics};
+use crate::metrics::{Metric, latency_percentiles, to_f64};
 
-/// The last version before Kafka's flexible ones, which take more work and say no more.
-const VERSION: i16 = 8;
+/// The last non-flexible `Produce` version. Flexible versions cost more to encode and add nothing
+/// that is needed here.
+const PRODUCE_VERSION: i16 = 8;
 
-/// The largest request in bytes, unless one batch is larger: the default of `max.request.size`.
-const REQUEST_BYTES: usize = 1_048_576;
+/// The maximum request size, unless a single batch is larger. Matches the default of
+/// `max.request.size`.
+const MAX_REQUEST_BYTES: usize = 1_048_576;
 
-/// The error of Kafka for a while after its start.
+/// The error code that Kafka returns for a while after startup.
 const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
 
 #[derive(Debug, Args)]
-pub(crate) struct Produce {
+pub(crate) struct ProduceCommand {
     #[command(flatten)]
-    to: Target,
+    target: BenchmarkTarget,
     #[command(flatten)]
     options: ProducerOptions,
-    /// The number of producers, each with a connection of its own.
+    /// Number of producers, each with its own connection.
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u16).range(1..))]
     producers: u16,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ProducerOptions {
-    /// The size of a record's value.
+    /// Size of each record's value.
     #[arg(long, value_name = "N", default_value = "1024", value_parser = clap::value_parser!(u32).range(8..=900_000))]
     pub(crate) record_bytes: u32,
-    /// The largest size of a batch, which has at least one record. Java's producer has the same default.
+    /// Maximum batch size. A batch always holds at least one record. The default matches the Java
+    /// producer's.
     #[arg(long, value_name = "N", default_value = "16384")]
     pub(crate) batch_bytes: u32,
-    /// The largest number of unanswered requests of a producer.
+    /// Maximum number of in-flight requests per producer.
     #[arg(long, value_name = "N", default_value = "5", value_parser = clap::value_parser!(u16).range(1..=5))]
     pub(crate) in_flight: u16,
-    /// The number of records that all producers send in a second, in place of as many as the broker takes. A request that is
-    /// late is timed from when it was due.
+    /// Target records per second across all producers, instead of maximum throughput. Latency is
+    /// measured from each request's scheduled send time.
     #[arg(long, value_name = "N")]
     pub(crate) rate: Option<f64>,
-    /// The number of keys. Each record has a random one of them.
+    /// Number of distinct keys. Each record gets a random one.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: Option<u64>,
-    /// The time for which producers send.
+    /// Duration of the run.
     #[arg(long, value_name = "S", default_value = "5")]
     pub(crate) seconds: u32,
-    /// The number of records that are sent, rounded up to whole requests, however long that takes.
+    /// Send this many records, rounded up to whole requests, instead of running for a fixed
+    /// duration.
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
     pub(crate) records: Option<u64>,
 }
 
 impl ProducerOptions {
-    pub(crate) fn batch(&self) -> Batch {
-        Batch::new(self.record_bytes as usize, self.batch_bytes as usize, self.keys.is_some())
+    pub(crate) fn batch_template(&self) -> BatchTemplate {
+        BatchTemplate::new(
+            self.record_bytes as usize,
+            self.batch_bytes as usize,
+            self.keys.is_some(),
+        )
     }
 }
 
-impl Produce {
-    pub(crate) fn run(&self) -> Result<Vec<Figure>> {
-        self.to.create_topic()?;
-        let before = self.to.ends()?;
-        let producer = |_| Producer::new(&self.to, &self.options, self.producers);
+impl ProduceCommand {
+    pub(crate) fn run(&self) -> Result<Vec<Metric>> {
+        self.target.create_topic()?;
+        let initial_offsets = self.target.end_offsets()?;
+        let producer = |_| Producer::new(&self.target, &self.options, self.producers);
         let producers = (0..self.producers).map(producer);
         let producers: Vec<Producer> = producers.collect::<Result<_>>()?;
-        let per_request = producers.first().map_or(1, Producer::records_per_request);
-        let send = |producer: Producer| producer.send(|_| ());
-        let (latencies, elapsed, meter) = self.to.run_clients(producers, send)?;
+        let records_per_request = producers.first().map_or(1, Producer::records_per_request);
+        let send = |producer: Producer| producer.run(|_| ());
+        let (latencies, elapsed, meter) = self.target.run_clients(producers, send)?;
         let latencies = latencies.concat();
-        let records = latencies.len() as u64 * per_request;
-        let count = float(records);
-        let of_broker = of_broker(meter, count)?;
-        if !before.is_empty() {
-            let stored = self.to.ends()?.iter().sum::<i64>() - before.iter().sum::<i64>();
-            ensure!(u64::try_from(stored)? == records, "{records} acknowledged, {stored} stored");
+        let records = latencies.len() as u64 * records_per_request;
+        let count = to_f64(records);
+        let broker_metrics = broker_metrics(meter, count)?;
+        if !initial_offsets.is_empty() {
+            let stored = self.target.end_offsets()?.iter().sum::<i64>()
+                - initial_offsets.iter().sum::<i64>();
+            ensure!(
+                u64::try_from(stored)? == records,
+                "{records} records were acknowledged, but {stored} were stored"
+            );
         }
         let rates = [("records", count), ("records_per_s", count / elapsed.as_secs_f64())];
-        Ok(rates.into_iter().chain(percentiles(latencies)).chain(of_broker).collect())
+        Ok(rates.into_iter().chain(latency_percentiles(latencies)).chain(broker_metrics).collect())
     }
 }
 
-/// One producer, with its connection.
+/// An idempotent producer with its own connection.
 pub(crate) struct Producer {
     connection: Connection,
     topic: TopicName,
-    identity: (i64, i16),
-    batch: Batch,
-    keys: Option<u64>,
+    id_and_epoch: (i64, i16),
+    batch: BatchTemplate,
+    key_count: Option<u64>,
     /// The next sequence number of each partition.
     sequences: Vec<i32>,
-    /// The first partition of the next request, and the number of partitions in each.
-    next: usize,
-    per_request: usize,
-    in_flight: usize,
-    /// The time from one request to the next; none if each goes as soon as it can.
+    /// The first partition of the next request, and the number of partitions per request.
+    next_partition: usize,
+    partitions_per_request: usize,
+    max_in_flight: usize,
+    /// The interval between requests, or `None` to send as fast as possible.
     interval: Option<Duration>,
-    /// The number of requests that are left, and the longest time for them.
-    requests: u64,
-    length: Duration,
+    /// The number of requests left to send, and the time limit for sending them.
+    remaining_requests: u64,
+    duration: Duration,
 }
 
 impl Producer {
-    /// One of several producers, which share the rate and the number of records.
-    pub(crate) fn new(to: &Target, options: &ProducerOptions, producers: u16) -> Result<Self> {
-        let mut connection = to.connect()?;
+    /// Creates one of `producers` producers, which split the rate and the record count evenly.
+    pub(crate) fn new(
+        target: &BenchmarkTarget,
+        options: &ProducerOptions,
+        producers: u16,
+    ) -> Result<Self> {
+        let mut connection = target.connect()?;
         let request = InitProducerIdRequest::default().with_transactional_id(None);
-        let given = connection
-            .ask_until(&request, 1, |given| given.error_code != COORDINATOR_LOAD_IN_PROGRESS)?;
-        ensure!(given.error_code == 0, "no producer id: error {}", given.error_code);
-        let sequences = vec![0; usize::try_from(to.partitions)?];
-        let most = REQUEST_BYTES / (options.batch_bytes.max(options.record_bytes) as usize + 100);
+        let response = connection.retry_until(&request, 1, |response| {
+            response.error_code != COORDINATOR_LOAD_IN_PROGRESS
+        })?;
+        ensure!(
+            response.error_code == 0,
+            "failed to get a producer ID: error code {}",
+            response.error_code
+        );
+        let sequences = vec![0; usize::try_from(target.partitions)?];
+        let max_batches =
+            MAX_REQUEST_BYTES / (options.batch_bytes.max(options.record_bytes) as usize + 100);
         let mut producer = Self {
             connection,
-            topic: to.topic(),
-            identity: (given.producer_id.0, given.producer_epoch),
-            batch: options.batch(),
-            keys: options.keys,
-            per_request: sequences.len().min(most.max(1)),
+            topic: target.topic_name(),
+            id_and_epoch: (response.producer_id.0, response.producer_epoch),
+            batch: options.batch_template(),
+            key_count: options.keys,
+            partitions_per_request: sequences.len().min(max_batches.max(1)),
             sequences,
-            next: 0,
-            in_flight: options.in_flight.into(),
+            next_partition: 0,
+            max_in_flight: options.in_flight.into(),
             interval: None,
-            requests: u64::MAX,
-            length: Duration::from_secs(options.seconds.into()),
+            remaining_requests: u64::MAX,
+            duration: Duration::from_secs(options.seconds.into()),
         };
-        let per_round = producer.records_per_request() * u64::from(producers);
+        let records_per_round = producer.records_per_request() * u64::from(producers);
         producer.interval =
-            options.rate.map(|rate| Duration::from_secs_f64(float(per_round) / rate));
+            options.rate.map(|rate| Duration::from_secs_f64(to_f64(records_per_round) / rate));
         if let Some(records) = options.records {
-            producer.requests = records.div_ceil(per_round);
-            producer.length = Duration::from_secs(u32::MAX.into()); // As good as for ever.
+            producer.remaining_requests = records.div_ceil(records_per_round);
+            producer.duration = Duration::from_secs(u32::MAX.into()); // Effectively unlimited.
         }
         Ok(producer)
     }
 
     pub(crate) fn batches_per_request(&self) -> usize {
-        self.per_request
+        self.partitions_per_request
     }
 
     fn records_per_request(&self) -> u64 {
-        self.per_request as u64 * u64::from(self.batch.records.unsigned_abs())
+        self.partitions_per_request as u64 * u64::from(self.batch.record_count.unsigned_abs())
     }
 
-    /// Sends all requests and times each. `prepare` may change the batch before it is sent.
-    pub(crate) fn send(mut self, mut prepare: impl FnMut(&mut Batch)) -> Result<Vec<Duration>> {
+    /// Sends all requests and returns their latencies. `prepare` may modify the batch before each
+    /// request.
+    pub(crate) fn run(
+        mut self,
+        mut prepare: impl FnMut(&mut BatchTemplate),
+    ) -> Result<Vec<Duration>> {
         let mut latencies = Vec::new();
-        let mut unanswered = VecDeque::new();
-        let mut due = Instant::now();
-        let end = due + self.length;
-        while self.requests > 0 && Instant::now().max(due) < end {
-            self.requests -= 1;
+        let mut in_flight = VecDeque::new();
+        let mut scheduled_at = Instant::now();
+        let deadline = scheduled_at + self.duration;
+        while self.remaining_requests > 0 && Instant::now().max(scheduled_at) < deadline {
+            self.remaining_requests -= 1;
             if let Some(interval) = self.interval {
-                while !unanswered.is_empty() && Instant::now() < due {
-                    self.receive(&mut unanswered, &mut latencies)?;
+                while !in_flight.is_empty() && Instant::now() < scheduled_at {
+                    self.receive_response(&mut in_flight, &mut latencies)?;
                 }
-                thread::sleep(due.saturating_duration_since(Instant::now()));
-                unanswered.push_back(due);
-                due += interval;
+                thread::sleep(scheduled_at.saturating_duration_since(Instant::now()));
+                in_flight.push_back(scheduled_at);
+                scheduled_at += interval;
             } else {
-                unanswered.push_back(Instant::now());
+                in_flight.push_back(Instant::now());
             }
             prepare(&mut self.batch);
-            let request = self.request();
-            self.connection.send(&request, VERSION)?;
-            if unanswered.len() >= self.in_flight {
-                self.receive(&mut unanswered, &mut latencies)?;
+            let request = self.build_request();
+            self.connection.send(&request, PRODUCE_VERSION)?;
+            if in_flight.len() >= self.max_in_flight {
+                self.receive_response(&mut in_flight, &mut latencies)?;
             }
         }
-        while !unanswered.is_empty() {
-            self.receive(&mut unanswered, &mut latencies)?;
+        while !in_flight.is_empty() {
+            self.receive_response(&mut in_flight, &mut latencies)?;
         }
         Ok(latencies)
     }
 
-    /// The next request, with a batch for each partition whose turn it is.
-    fn request(&mut self) -> ProduceRequest {
-        let partitions = (0..self.per_request).map(|_| {
-            self.batch.draw_keys(self.keys.unwrap_or(1));
-            let index = self.next;
-            self.next = (index + 1) % self.sequences.len();
-            let records = self.batch.numbered(self.identity, self.sequences[index]);
-            let next = self.sequences[index].wrapping_add(self.batch.records);
-            self.sequences[index] = next & i32::MAX; // After the largest comes 0.
+    /// Builds the next request, with one batch for each of the next partitions in round-robin
+    /// order.
+    fn build_request(&mut self) -> ProduceRequest {
+        let partitions = (0..self.partitions_per_request).map(|_| {
+            self.batch.randomize_keys(self.key_count.unwrap_or(1));
+            let index = self.next_partition;
+            self.next_partition = (index + 1) % self.sequences.len();
+            let records = self.batch.encode(self.id_and_epoch, self.sequences[index]);
+            let next = self.sequences[index].wrapping_add(self.batch.record_count);
+            self.sequences[index] = next & i32::MAX; // Sequence numbers wrap around to 0.
             let index = i32::try_from(index).unwrap_or(i32::MAX);
             PartitionProduceData::default().with_index(index).with_records(Some(records))
         });
@@ -200,16 +227,16 @@ impl Producer {
         ProduceRequest::default().with_acks(-1).with_timeout_ms(30_000).with_topic_data(topics)
     }
 
-    fn receive(
+    fn receive_response(
         &mut self,
-        unanswered: &mut VecDeque<Instant>,
+        in_flight: &mut VecDeque<Instant>,
         latencies: &mut Vec<Duration>,
     ) -> Result<()> {
-        let answer = self.connection.receive::<ProduceRequest>(VERSION)?;
-        latencies.extend(unanswered.pop_front().map(|since| since.elapsed()));
-        let mut partitions = answer.responses.iter().flat_map(|topic| &topic.partition_responses);
-        let refused = partitions.find(|partition| partition.error_code != 0);
-        ensure!(refused.is_none(), "a batch was refused: {refused:?}");
+        let response = self.connection.receive::<ProduceRequest>(PRODUCE_VERSION)?;
+        latencies.extend(in_flight.pop_front().map(|sent_at| sent_at.elapsed()));
+        let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+        let failure = partitions.find(|partition| partition.error_code != 0);
+        ensure!(failure.is_none(), "the broker rejected a batch: {failure:?}");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! TLS to a broker that is measured. Whoever answers is taken for it.
+//! TLS for benchmark connections. The broker's certificate is not verified.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use rustls::{
 };
 
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -49,17 +49,20 @@ impl ServerCertVerifier for AnyServer {
     }
 }
 
-/// Begins TLS on a connection.
-pub(super) fn begin(mut stream: TcpStream) -> Result<StreamOwned<ClientConnection, TcpStream>> {
-    #[expect(deprecated, reason = "it measures, and keeps no secrets")]
+/// Performs the TLS handshake on a connection.
+pub(super) fn handshake(mut stream: TcpStream) -> Result<StreamOwned<ClientConnection, TcpStream>> {
+    #[expect(deprecated, reason = "the benchmark client handles no secrets")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let config = config.with_safe_default_protocol_versions()?;
-    let config = config.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer(provider)));
-    let unnamed = ServerName::from(Ipv4Addr::UNSPECIFIED);
-    let mut begun = ClientConnection::new(Arc::new(config.with_no_client_auth()), unnamed)?;
-    while begun.is_handshaking() {
-        begun.complete_io(&mut stream)?;
+    let config = config
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)));
+    let server_name = ServerName::from(Ipv4Addr::UNSPECIFIED);
+    let mut connection =
+        ClientConnection::new(Arc::new(config.with_no_client_auth()), server_name)?;
+    while connection.is_handshaking() {
+        connection.complete_io(&mut stream)?;
     }
-    Ok(StreamOwned::new(begun, stream))
+    Ok(StreamOwned::new(connection, stream))
 }

@@ -3,29 +3,34 @@
 use std::sync::Arc;
 
 use kafka_protocol::messages::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
-use straum_engine::{Command, TransactionPart, TransactionalProducer};
+use straum_engine::{Command, TransactionParticipant, TransactionalProducer};
 
-use super::call::{Call, CloseConnection};
-use super::code;
-use super::transactional::{producer, propose};
+use super::call::{ApiCall, CloseConnection};
+use super::to_error_code;
+use super::transactional::{producer_from_wire, propose_transaction_write};
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: AddOffsetsToTxnRequest,
 ) -> Result<AddOffsetsToTxnResponse, CloseConnection> {
-    let image = call.image().await?;
-    let access = call.context.access(&image);
-    let allowed = access.transactional_id(&request.transactional_id);
-    if let Err(error) = allowed.and_then(|()| access.group(&request.group_id)) {
+    let image = call.fresh_image().await?;
+    let authorizer = call.context.authorizer(&image);
+    let permission = authorizer.authorize_transactional_id(&request.transactional_id);
+    if let Err(error) = permission.and_then(|()| authorizer.authorize_group(&request.group_id)) {
         return Ok(AddOffsetsToTxnResponse::default().with_error_code(error.code()));
     }
-    let history = Arc::clone(&call.context.producers);
-    let joined = propose(&call, call.context.version >= 2, move |broker| {
+    let history = Arc::clone(&call.context.producer_history);
+    let added = propose_transaction_write(&call, call.context.version >= 2, move |broker| {
         let transactional_id = &request.transactional_id;
-        let transaction = history.transactions.number_to_join(broker.engine(), transactional_id);
-        let producer = producer(request.producer_id, request.producer_epoch);
-        let by = TransactionalProducer { transactional_id, producer, transaction };
-        Command::Join { by, part: TransactionPart::Group(&request.group_id) }.into()
+        let transaction =
+            history.transactions.number_for_request(broker.engine(), transactional_id);
+        let producer = producer_from_wire(request.producer_id, request.producer_epoch);
+        let issuer = TransactionalProducer { transactional_id, producer, transaction };
+        Command::AddToTransaction {
+            issuer,
+            participant: TransactionParticipant::Group(&request.group_id),
+        }
+        .into()
     });
-    Ok(AddOffsetsToTxnResponse::default().with_error_code(code(&joined.await?)))
+    Ok(AddOffsetsToTxnResponse::default().with_error_code(to_error_code(&added.await?)))
 }

@@ -1,5 +1,5 @@
-//! `AddPartitionsToTxn`: adds partitions to a transaction. Producers that bump the epoch per
-//! transaction do not send it. If one partition is unknown, none is added.
+//! `AddPartitionsToTxn`: adds partitions to a transaction. If any partition is unknown, none is
+//! added. Producers that bump the epoch per transaction do not send this request.
 
 use std::sync::Arc;
 
@@ -8,52 +8,64 @@ use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
 };
 use kafka_protocol::messages::{AddPartitionsToTxnRequest, AddPartitionsToTxnResponse};
-use straum_engine::{Command, TransactionPart, TransactionalProducer};
+use straum_engine::{Command, TransactionParticipant, TransactionalProducer};
 
-use super::call::{Call, CloseConnection};
-use super::transactional::{producer, propose};
-use super::{code, partition_batch};
+use super::call::{ApiCall, CloseConnection};
+use super::transactional::{producer_from_wire, propose_transaction_write};
+use super::{size_limited_write_batch, to_error_code};
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: AddPartitionsToTxnRequest,
 ) -> Result<AddPartitionsToTxnResponse, CloseConnection> {
-    // The barrier also lets this broker see the end of the previous transaction.
-    let image = call.barrier().await?;
-    let access = call.context.access(&image);
+    // The read barrier also lets this broker see the end of the previous transaction.
+    let image = call.read_barrier().await?;
+    let authorizer = call.context.authorizer(&image);
     let transactional_id = request.v3_and_below_transactional_id;
-    let allowed = access.transactional_id(&transactional_id);
-    let log = |topic: &str, partition| allowed.and_then(|()| access.log(topic, partition));
+    let permission = authorizer.authorize_transactional_id(&transactional_id);
+    let resolve_log =
+        |topic: &str, partition| permission.and_then(|()| authorizer.log_name(topic, partition));
     let topics = request.v3_and_below_topics;
     let mut logs: Vec<Result<String, _>> = Vec::new();
     for topic in &topics {
-        logs.extend(topic.partitions.iter().map(|it| log(&topic.name, *it).map(str::to_owned)));
+        logs.extend(
+            topic
+                .partitions
+                .iter()
+                .map(|index| resolve_log(&topic.name, *index).map(str::to_owned)),
+        );
     }
-    let joined = match logs.into_iter().collect::<Result<Vec<String>, _>>() {
+    let added = match logs.into_iter().collect::<Result<Vec<String>, _>>() {
         Err(_) => Err(ResponseError::OperationNotAttempted),
         Ok(logs) => {
-            let history = Arc::clone(&call.context.producers);
-            let producer =
-                producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
-            let joined = propose(&call, call.context.version >= 2, move |broker| {
-                let transactional_id = &transactional_id;
-                let transaction =
-                    history.transactions.number_to_join(broker.engine(), transactional_id);
-                let by = TransactionalProducer { transactional_id, producer, transaction };
-                let mut batch = partition_batch();
-                batch.extend(
-                    logs.iter().map(|it| Command::Join { by, part: TransactionPart::Log(it) }),
-                );
-                batch
-            });
-            joined.await?
+            let history = Arc::clone(&call.context.producer_history);
+            let producer = producer_from_wire(
+                request.v3_and_below_producer_id,
+                request.v3_and_below_producer_epoch,
+            );
+            let added =
+                propose_transaction_write(&call, call.context.version >= 2, move |broker| {
+                    let transactional_id = &transactional_id;
+                    let transaction =
+                        history.transactions.number_for_request(broker.engine(), transactional_id);
+                    let issuer = TransactionalProducer { transactional_id, producer, transaction };
+                    let mut batch = size_limited_write_batch();
+                    batch.extend(logs.iter().map(|log| Command::AddToTransaction {
+                        issuer,
+                        participant: TransactionParticipant::Log(log),
+                    }));
+                    batch
+                });
+            added.await?
         }
     };
     let topics = topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
             AddPartitionsToTxnPartitionResult::default()
                 .with_partition_index(*partition)
-                .with_partition_error_code(code(&log(&topic.name, *partition).and(joined)))
+                .with_partition_error_code(to_error_code(
+                    &resolve_log(&topic.name, *partition).and(added),
+                ))
         });
         AddPartitionsToTxnTopicResult::default()
             .with_results_by_partition(partitions.collect())

@@ -1,29 +1,29 @@
-//! `AlterConfigs`: replaces all configs of a topic or of the brokers. Those that the request does
-//! not name revert to their defaults.
+//! `AlterConfigs`: replaces all configs of a topic, or all cluster-wide broker configs. Configs
+//! that the request omits revert to their defaults.
 
 use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsRequest, AlterConfigsResponse};
 
-use super::call::{Call, CloseConnection};
-use super::error_fields;
-use super::incremental_alter_configs::{Alteration, alter};
-use crate::metadata::configs::Change;
+use super::call::{ApiCall, CloseConnection};
+use super::error_code_and_message;
+use super::incremental_alter_configs::{ConfigAlteration, alter_configs};
+use crate::metadata::configs::ConfigChange;
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: AlterConfigsRequest,
 ) -> Result<AlterConfigsResponse, CloseConnection> {
     let alterations = request.resources.iter().map(|resource| {
         let changes = resource.configs.iter().map(|config| {
-            (&*config.name, config.value.as_deref().map_or(Change::Reset, Change::Set))
+            (&*config.name, config.value.as_deref().map_or(ConfigChange::Reset, ConfigChange::Set))
         });
         let resource = (resource.resource_type, &*resource.resource_name);
-        Alteration { resource, resets_others: true, changes: Ok(changes.collect()) }
+        ConfigAlteration { resource, resets_others: true, changes: Ok(changes.collect()) }
     });
     let alterations: Vec<_> = alterations.collect();
-    let results = alter(&call, &alterations, request.validate_only).await?;
+    let results = alter_configs(&call, &alterations, request.validate_only).await?;
     let responses = request.resources.iter().zip(results).map(|(resource, result)| {
-        let (error_code, message) = error_fields(result);
+        let (error_code, message) = error_code_and_message(result);
         AlterConfigsResourceResponse::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone())

@@ -16,76 +16,84 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
 
-use super::admin::{Admin, ApiError, MAX_TIMEOUT_MS};
-use super::call::{Call, CloseConnection, RequestContext};
-use super::{error_fields, with_message};
+use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS};
+use super::call::{ApiCall, CloseConnection, RequestContext};
+use super::{error_code_and_message, to_api_error};
 use crate::metadata::credentials::{
-    self, Credential, MAX_ITERATIONS, MIN_ITERATIONS, Scram, Users,
+    self, MAX_ITERATIONS, MIN_ITERATIONS, ScramCredential, ScramMechanism, ScramUsers,
 };
 use crate::metadata::image::MetadataImage;
 use crate::metadata::registers;
 
-/// A mechanism and its new credential; `None` deletes it.
-type Change = (Scram, Option<Credential>);
+/// A mechanism and its new credential, or `None` to delete the credential.
+type CredentialChange = (ScramMechanism, Option<ScramCredential>);
 
 /// The result for each user of a request.
 type UserResults<'a> = Vec<(&'a StrBytes, Result<(), ApiError>)>;
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: AlterUserScramCredentialsRequest,
 ) -> Result<AlterUserScramCredentialsResponse, CloseConnection> {
-    let admin = Admin::begin(&call, MAX_TIMEOUT_MS).await?;
-    let changed = admin.change(|image| Ok(plan(image, &request, &call.context))).await;
+    let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
+    let changed = admin.propose(|image| Ok(plan_changes(image, &request, &call.context))).await;
     let outcomes = changed.unwrap_or_else(|error| {
-        let (_, validated) = plan(admin.image(), &request, &call.context);
+        let (_, validated) = plan_changes(admin.image(), &request, &call.context);
         validated.into_iter().map(|(name, valid)| (name, valid.and(Err(error.clone())))).collect()
     });
     let results = outcomes.into_iter().map(|(name, outcome)| {
-        let (error_code, message) = error_fields(outcome);
+        let (error_code, message) = error_code_and_message(outcome);
         let result = AlterUserScramCredentialsResult::default().with_user(name.clone());
         result.with_error_code(error_code).with_error_message(message)
     });
     Ok(AlterUserScramCredentialsResponse::default().with_results(results.collect()))
 }
 
-/// The user names in a request, including duplicates.
-fn names(request: &AlterUserScramCredentialsRequest) -> impl Iterator<Item = &StrBytes> {
+/// Returns the user names in a request, including duplicates.
+fn user_names(request: &AlterUserScramCredentialsRequest) -> impl Iterator<Item = &StrBytes> {
     let deleted = request.deletions.iter().map(|deletion| &deletion.name);
-    deleted.chain(request.upsertions.iter().map(|new| &new.name))
+    deleted.chain(request.upsertions.iter().map(|upsertion| &upsertion.name))
 }
 
-/// The batch with the valid changes, conditional on the versions of their credentials.
-fn plan<'a>(
+/// Builds the write batch for the valid changes, conditional on the current credential versions.
+fn plan_changes<'a>(
     image: &MetadataImage,
     request: &'a AlterUserScramCredentialsRequest,
     context: &RequestContext,
 ) -> (WriteBatch, UserResults<'a>) {
     let mut batch = WriteBatch::default();
-    if let Err(error) = context.access(image).users() {
-        let names: BTreeSet<_> = names(request).collect();
-        return (batch, names.into_iter().map(|name| (name, Err(with_message(error)))).collect());
+    if let Err(error) = context.authorizer(image).authorize_user_changes() {
+        let names: BTreeSet<_> = user_names(request).collect();
+        return (batch, names.into_iter().map(|name| (name, Err(to_api_error(error)))).collect());
     }
-    let mut times = HashMap::<&StrBytes, usize>::new();
-    for name in names(request) {
-        *times.entry(name).or_default() += 1;
+    let mut occurrences = HashMap::<&StrBytes, usize>::new();
+    for name in user_names(request) {
+        *occurrences.entry(name).or_default() += 1;
     }
     let users = image.users();
-    let deletions = request.deletions.iter().map(|deletion| delete(users, deletion));
-    let upsertions = request.upsertions.iter().map(|new| upsert(new, context.client.is_private));
+    let deletions = request.deletions.iter().map(|deletion| validate_deletion(users, deletion));
+    let upsertions = request
+        .upsertions
+        .iter()
+        .map(|upsertion| validate_upsertion(upsertion, context.client.is_confidential));
     let mut results = Vec::new();
-    for (name, change) in names(request).zip(deletions.chain(upsertions)) {
-        let change = match times.remove(name) {
+    for (name, change) in user_names(request).zip(deletions.chain(upsertions)) {
+        let change = match occurrences.remove(name) {
             Some(1) => change,
-            Some(_) => Err((DuplicateResource, "the user is in the request more than once".into())),
+            Some(_) => Err((
+                DuplicateResource,
+                "a user credential cannot be altered twice in the same request".into(),
+            )),
             None => continue,
         };
         let result = change.map(|(scram, credential)| {
-            let register = credentials::register(scram, name);
-            batch.require(&register, users.version(scram, name));
+            let register = credentials::register_name(scram, name);
+            batch.require_version(&register, users.credential_version(scram, name));
             match credential {
-                Some(credential) => batch.push(&registers::set(&register, &credential.stored())),
-                None => batch.push(&registers::delete(&register)),
+                Some(credential) => {
+                    batch.push(&registers::set_register(&register, &credential.encode()));
+                }
+                None => batch.push(&registers::delete_register(&register)),
             }
         });
         results.push((name, result));
@@ -93,34 +101,44 @@ fn plan<'a>(
     (batch, results)
 }
 
-fn check(user: &str, mechanism: i8) -> Result<Scram, ApiError> {
+fn validate_user_and_mechanism(user: &str, mechanism: i8) -> Result<ScramMechanism, ApiError> {
     if user.is_empty() {
-        return Err((UnacceptableCredential, "a user needs a name".into()));
+        return Err((UnacceptableCredential, "username must not be empty".into()));
     }
-    let scram = Scram::ALL.into_iter().find(|scram| scram.number() == mechanism);
-    scram.ok_or_else(|| (UnsupportedSaslMechanism, format!("there is no mechanism {mechanism}")))
+    let scram = ScramMechanism::ALL.into_iter().find(|scram| scram.code() == mechanism);
+    scram.ok_or_else(|| (UnsupportedSaslMechanism, format!("unknown SCRAM mechanism {mechanism}")))
 }
 
-fn delete(users: &Users, deletion: &ScramCredentialDeletion) -> Result<Change, ApiError> {
-    let scram = check(&deletion.name, deletion.mechanism)?;
+fn validate_deletion(
+    users: &ScramUsers,
+    deletion: &ScramCredentialDeletion,
+) -> Result<CredentialChange, ApiError> {
+    let scram = validate_user_and_mechanism(&deletion.name, deletion.mechanism)?;
     if users.credential(scram, &deletion.name).is_none() {
-        return Err((ResourceNotFound, "the user has no such credential".into()));
+        return Err((
+            ResourceNotFound,
+            "cannot delete a user credential that does not exist".into(),
+        ));
     }
     Ok((scram, None))
 }
 
-fn upsert(new: &ScramCredentialUpsertion, is_private: bool) -> Result<Change, ApiError> {
-    let scram = check(&new.name, new.mechanism)?;
-    let reason = if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(&new.iterations) {
-        format!("there must be {MIN_ITERATIONS} to {MAX_ITERATIONS} iterations")
-    } else if new.salted_password.len() != scram.hash_bytes() || new.salt.is_empty() {
-        "the salted password is none".into()
-    } else if !is_private {
-        // It suffices to authenticate, even without the password.
-        "a salted password is taken over TLS only, or from the broker's own machine".into()
+fn validate_upsertion(
+    upsertion: &ScramCredentialUpsertion,
+    is_confidential: bool,
+) -> Result<CredentialChange, ApiError> {
+    let scram = validate_user_and_mechanism(&upsertion.name, upsertion.mechanism)?;
+    let reason = if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(&upsertion.iterations) {
+        format!("iterations must be between {MIN_ITERATIONS} and {MAX_ITERATIONS}")
+    } else if upsertion.salted_password.len() != scram.hash_len() || upsertion.salt.is_empty() {
+        "the salt is empty or the salted password has the wrong length".into()
+    } else if !is_confidential {
+        // The salted password alone is enough to authenticate, so it must not be sent in the clear.
+        "SCRAM credentials can only be set over TLS or from localhost".into()
     } else {
-        let iterations = new.iterations.unsigned_abs();
-        let credential = Credential::new(scram, &new.salt, iterations, &new.salted_password);
+        let iterations = upsertion.iterations.unsigned_abs();
+        let credential =
+            ScramCredential::new(scram, &upsertion.salt, iterations, &upsertion.salted_password);
         return Ok((scram, Some(credential)));
     };
     Err((UnacceptableCredential, reason))

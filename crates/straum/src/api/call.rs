@@ -10,72 +10,79 @@ use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
-use straum_engine::StoredRecord;
+use straum_engine::StoredPayload;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use crate::api::server::Server;
+use crate::api::server::ServerState;
 use crate::api::session::ProducerHistory;
-use crate::auth::access::{Access, Permissions};
+use crate::auth::authorizer::{Authorizer, RequiredPermissions};
 use crate::broker::Broker;
-use crate::broker::coordination::Coordination;
+use crate::broker::coordination::CoordinatorContext;
 use crate::broker::handle::BrokerError;
-use crate::groups::{ClientInfo, Pending, own};
-use crate::limits::memory::{Reservation, SMALL_BYTES};
+use crate::groups::{ClientInfo, DelayedResponse, copy_str};
+use crate::limits::memory::{MemoryReservation, SMALL_FRAME_BYTES};
 use crate::metadata::clients::Client;
 use crate::metadata::image::MetadataImage;
 
 /// How long a group request waits for the journal, as in Kafka (`offsets.commit.timeout.ms`).
-/// Waiting longer would delay the heartbeats behind it on the connection.
+/// Waiting longer would delay the heartbeats queued behind it on the connection.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The facts about a request that are not in its body.
+/// Request metadata from the header and the connection.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
-    /// The version of the request, and so of its response.
+    /// The API version of the request and its response.
     pub version: i16,
     /// The client's `client.id`.
     pub client_id: StrBytes,
-    /// The client.
+    /// The client's principal, host and listener.
     pub client: Arc<Client>,
-    /// Whether the client authenticated with a SCRAM credential, which may be deleted.
+    /// Whether the client authenticated with a SCRAM credential, which may since have been deleted.
     pub has_credential: bool,
     /// The permissions that this API requires.
-    pub permissions: &'static Permissions,
-    /// The connection's history of its producers.
-    pub producers: Arc<ProducerHistory>,
+    pub permissions: &'static RequiredPermissions,
+    /// The producer history of the connection.
+    pub producer_history: Arc<ProducerHistory>,
 }
 
 impl RequestContext {
-    /// The topics, groups and transactional ids that the request may use.
-    pub fn access<'a>(&'a self, image: &'a MetadataImage) -> Access<'a> {
-        Access::new(image, &self.client, self.permissions)
+    /// Returns an authorizer for this request's topics, groups and transactional ids.
+    pub fn authorizer<'a>(&'a self, image: &'a MetadataImage) -> Authorizer<'a> {
+        Authorizer::new(image, &self.client, self.permissions)
     }
 
-    /// The client, as it is described to other members of its group.
+    /// Returns the client details that the group coordinator stores for a member.
     pub fn client_info(&self) -> ClientInfo {
         let Client { host, principal, .. } = &*self.client;
-        ClientInfo { id: own(&self.client_id), host: host.clone(), principal: principal.clone() }
+        ClientInfo {
+            id: copy_str(&self.client_id),
+            host: host.clone(),
+            principal: principal.clone(),
+        }
     }
 }
 
-/// A request whose header is parsed and whose shape is validated.
+/// An incoming request with a parsed header and a body that is not decoded yet.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct ApiCall {
     /// The API key.
     pub key: i16,
     /// The correlation id, which the response echoes.
     pub correlation_id: i32,
-    /// The facts that are not in the body.
+    /// Metadata from the header and the connection.
     pub context: RequestContext,
-    /// The bytes after the header.
+    /// The encoded request body.
     pub body: Bytes,
     /// The state that all connections share.
-    pub server: Arc<Server>,
+    pub server: Arc<ServerState>,
 }
 
-/// A request gets no response, and the connection is closed for this reason. Clients then treat
-/// their requests in flight as indefinite, refresh their metadata, and retry.
+/// An error that closes the connection instead of sending a response. Holds the reason, for
+/// logging.
+///
+/// Clients then treat the outcome of their in-flight requests as unknown, refresh their metadata,
+/// and retry.
 #[derive(Debug)]
 pub struct CloseConnection(pub String);
 
@@ -87,74 +94,74 @@ impl From<BrokerError> for CloseConnection {
 
 /// The size of one socket write, in bytes: small enough that record batches read from disk are
 /// still in the CPU cache.
-pub const PIECE_BYTES: usize = 256 * 1024;
+pub const WRITE_CHUNK_BYTES: usize = 256 * 1024;
 
-/// A part of a response.
+/// A part of a response frame.
 #[derive(Debug)]
 pub enum FramePart {
     /// Bytes in memory.
     Bytes(Bytes),
     /// A record batch on disk. It is read once the preceding parts are written.
-    Stored(StoredRecord),
+    OnDisk(StoredPayload),
 }
 
 impl FramePart {
-    /// Its size, in bytes.
+    /// Returns the size in bytes.
     fn size_bytes(&self) -> usize {
         match self {
             Self::Bytes(bytes) => bytes.len(),
-            Self::Stored(batch) => batch.size_bytes(),
+            Self::OnDisk(batch) => batch.size_bytes(),
         }
     }
 }
 
-/// The bytes of a response.
+/// An encoded response.
 #[derive(Debug)]
 pub struct Response {
-    /// A whole frame.
+    /// The parts of the complete frame.
     pub frame: Vec<FramePart>,
     /// The size of the frame, in bytes.
     pub size_bytes: usize,
     /// The memory reserved for the frame until it is written.
-    pub memory: Reservation,
+    pub memory: MemoryReservation,
 }
 
 impl Response {
-    /// Its peak memory use, in bytes.
+    /// Returns the peak memory needed to write the response, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let (mut ready_bytes, mut stored_bytes, mut largest_bytes) = (0, 0, 0);
+        let (mut in_memory_bytes, mut on_disk_bytes, mut largest_bytes) = (0, 0, 0);
         for part in &self.frame {
             match part {
-                FramePart::Bytes(bytes) => ready_bytes += bytes.len(),
-                FramePart::Stored(batch) => {
-                    stored_bytes += batch.size_bytes();
+                FramePart::Bytes(bytes) => in_memory_bytes += bytes.len(),
+                FramePart::OnDisk(batch) => {
+                    on_disk_bytes += batch.size_bytes();
                     largest_bytes = largest_bytes.max(batch.size_bytes());
                 }
             }
         }
-        ready_bytes + stored_bytes.min(PIECE_BYTES + largest_bytes)
+        in_memory_bytes + on_disk_bytes.min(WRITE_CHUNK_BYTES + largest_bytes)
     }
 }
 
-/// A response; `None` if the client expects none.
+/// The result of a request: its response, or `None` if the client expects none.
 pub type ResponseResult = Result<Option<Response>, CloseConnection>;
 
 /// A response that is not ready yet.
 pub type PendingResponse = Pin<Box<dyn Future<Output = ResponseResult> + Send>>;
 
-/// The first phase of a handler. A connection's requests start in order; their responses are
-/// awaited later.
+/// The first phase of a handler, which yields the pending response. A connection runs this phase
+/// for its requests in order, and awaits their responses later.
 pub type HandlerFuture<'a> =
     Pin<Box<dyn Future<Output = Result<PendingResponse, CloseConnection>> + Send + 'a>>;
 
-/// A response that is ready immediately.
-pub fn ready(response: ResponseResult) -> PendingResponse {
+/// Wraps a result in a pending response that resolves immediately.
+pub fn ready_response(response: ResponseResult) -> PendingResponse {
     Box::pin(future::ready(response))
 }
 
-/// A handler whose first phase completes immediately.
-pub fn begun(begun: Result<PendingResponse, CloseConnection>) -> HandlerFuture<'static> {
-    Box::pin(future::ready(begun))
+/// Wraps a result in a handler future that resolves immediately.
+pub fn ready_handler(result: Result<PendingResponse, CloseConnection>) -> HandlerFuture<'static> {
+    Box::pin(future::ready(result))
 }
 
 /// A request that only a group coordinator can serve.
@@ -162,70 +169,77 @@ pub trait CoordinatorRequest: Request<Response: Send> + Send + Sync + 'static {
     /// Whether the request reads committed offsets or lists groups, and so needs a read barrier.
     const IS_LINEARIZABLE: bool = false;
 
-    /// The group that the request is about, which is authorized before the handler runs. `None` if
-    /// there may be several: then the handler authorizes each.
+    /// Returns the request's group, which is authorized before the handler runs. Returns `None` if
+    /// the request can name several groups; the handler must then authorize each.
     fn group(&self) -> Option<&GroupId>;
 
-    /// The partitions that the request names. If one cannot be resolved, a barrier is taken first.
+    /// Returns the request's partitions. If any cannot be resolved, a read barrier is taken before
+    /// the handler runs.
     fn partitions(&self) -> impl Iterator<Item = (&str, i32)> {
         iter::empty()
     }
 
-    /// The response that fails the whole request with this error.
-    fn refuse(&self, error: ResponseError) -> Self::Response;
+    /// Builds the response that fails the whole request with `error`.
+    fn error_response(&self, error: ResponseError) -> Self::Response;
 }
 
 /// The handler of a [`CoordinatorRequest`]. It runs on the broker's thread.
 pub type GroupHandler<Q, T> =
-    fn(&mut Coordination<'_>, &Arc<Q>, &RequestContext) -> Result<T, ResponseError>;
+    fn(&mut CoordinatorContext<'_>, &Arc<Q>, &RequestContext) -> Result<T, ResponseError>;
 
-/// A response that depends on a proposal's outcomes.
-pub type AfterWrite<A> = BoxFuture<'static, Result<A, ResponseError>>;
+/// A response that resolves once a proposed write batch has been applied.
+pub type ResponseAfterWrite<A> = BoxFuture<'static, Result<A, ResponseError>>;
 
 /// Admission and decoding.
-impl Call {
-    /// The image to authorize this request against. This is the one place that keeps a stale broker
-    /// from serving clients, and a deleted user from being served.
+impl ApiCall {
+    /// Returns the metadata image to authorize this request against.
+    ///
+    /// This is the only check that stops a stale broker from serving requests and a deleted user
+    /// from making them.
     ///
     /// # Errors
-    /// [`CloseConnection`].
-    pub async fn image(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
+    /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
+    pub async fn fresh_image(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
         match self.server.broker.fresh_image() {
-            Some(image) => self.check_user(image),
-            None => Box::pin(self.barrier()).await,
+            Some(image) => self.check_user_exists(image),
+            None => Box::pin(self.read_barrier()).await,
         }
     }
 
-    /// Like [`image`](Self::image), with every change that was acknowledged before this call.
+    /// Takes a read barrier, and returns an image with every change acknowledged before this call.
     ///
     /// # Errors
-    /// [`CloseConnection`].
-    pub async fn barrier(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
-        self.check_user(self.server.broker.barrier().await?)
+    /// Returns [`CloseConnection`] if the barrier fails or the user was deleted.
+    pub async fn read_barrier(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
+        self.check_user_exists(self.server.broker.read_barrier().await?)
     }
 
-    /// An [`image`](Self::image) in which the client can use all these partitions, or else one
-    /// after a [`barrier`](Self::barrier): another broker may just have created or permitted them.
+    /// Returns a [fresh image](Self::fresh_image) for a request that uses `partitions`. If any of
+    /// them is unknown or unauthorized, takes a [read barrier](Self::read_barrier) first: another
+    /// broker may have just created the partition or granted access.
     ///
     /// # Errors
-    /// [`CloseConnection`].
-    pub async fn image_with<'a>(
+    /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
+    pub async fn image_for_partitions<'a>(
         &self,
         partitions: impl IntoIterator<Item = (&'a str, i32)>,
     ) -> Result<Arc<MetadataImage>, CloseConnection> {
-        let image = self.image().await?;
-        let access = self.context.access(&image);
-        if partitions.into_iter().all(|(topic, index)| access.log(topic, index).is_ok()) {
+        let image = self.fresh_image().await?;
+        let authorizer = self.context.authorizer(&image);
+        if partitions.into_iter().all(|(topic, index)| authorizer.log_name(topic, index).is_ok()) {
             return Ok(image);
         }
-        Box::pin(self.barrier()).await
+        Box::pin(self.read_barrier()).await
     }
 
-    fn check_user(&self, image: Arc<MetadataImage>) -> Result<Arc<MetadataImage>, CloseConnection> {
+    fn check_user_exists(
+        &self,
+        image: Arc<MetadataImage>,
+    ) -> Result<Arc<MetadataImage>, CloseConnection> {
         let principal = &*self.context.client.principal;
         let exists = |name| image.users().contains(name);
         if self.context.has_credential && !principal.strip_prefix("User:").is_some_and(exists) {
-            return Err(CloseConnection(format!("{principal} has been deleted")));
+            return Err(CloseConnection(format!("principal {principal} was deleted")));
         }
         Ok(image)
     }
@@ -233,45 +247,49 @@ impl Call {
     /// Decodes the request.
     ///
     /// # Errors
-    /// [`CloseConnection`], if the body cannot be decoded.
+    /// Returns [`CloseConnection`] if the body cannot be decoded.
     pub fn decode<Q: Decodable>(&self) -> Result<Q, CloseConnection> {
         let version = self.context.version;
         Q::decode(&mut self.body.clone(), version).map_err(|error| {
-            CloseConnection(format!("request {} version {version}: {error}", self.key))
+            CloseConnection(format!(
+                "cannot decode v{version} request with API key {}: {error}",
+                self.key
+            ))
         })
     }
 
-    /// The frame for the response.
-    pub fn frame(&self) -> ResponseFrame {
-        ResponseFrame { correlation_id: self.correlation_id, version: self.context.version }
+    /// Returns the framer for this request's response.
+    pub fn response_framer(&self) -> ResponseFramer {
+        ResponseFramer { correlation_id: self.correlation_id, version: self.context.version }
     }
 }
 
-/// The ways to run a handler. Each decodes the request now, and runs the handler when all earlier
-/// responses of the connection are written.
-impl Call {
+/// Handler runners. Each decodes the request immediately, and runs the handler once all earlier
+/// responses on the connection are written.
+impl ApiCall {
     /// Runs a handler on the connection's task.
-    pub fn serve<Q, A, F>(&self, handler: fn(Self, Q) -> F) -> HandlerFuture<'_>
+    pub fn run_on_connection_task<Q, A, F>(&self, handler: fn(Self, Q) -> F) -> HandlerFuture<'_>
     where
         Q: Decodable + Send + 'static,
         A: Encodable + HeaderVersion + Send,
         F: Future<Output = Result<A, CloseConnection>> + Send + 'static,
     {
-        self.when_due(move |call, request| async move {
+        self.run_after_earlier_responses(move |call, request| async move {
             let response = handler(call.clone(), request).await?;
-            call.encode(response).await
+            call.encode_response(response).await
         })
     }
 
     /// Runs a read-only handler on the broker's thread, as a linearizable read.
-    pub fn read<Q: Request<Response: Send> + Send + Sync + 'static>(
+    pub fn run_linearizable_read<Q: Request<Response: Send> + Send + Sync + 'static>(
         &self,
         handler: fn(&Broker, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
-        self.when_due(move |call, request: Q| async move {
+        self.run_after_earlier_responses(move |call, request: Q| async move {
             let shared = Arc::new((request, call.context.clone()));
-            let permits = &call.server.limits.respond_permits;
-            // The first attempt holds no permit during its barrier, so barriers stay shared.
+            let permits = &call.server.limits.response_permits;
+            // The first attempt holds no permit during its barrier, so that concurrent reads can
+            // share one barrier.
             let mut permit = None;
             loop {
                 let (shared, pool) = (Arc::clone(&shared), Arc::clone(permits));
@@ -279,11 +297,11 @@ impl Call {
                     let permit = permit.or_else(|| pool.try_acquire_owned().ok())?;
                     let (request, context) = &*shared;
                     let response = handler(broker, request, context);
-                    let permit = is_large(&response, context.version).then_some(permit);
+                    let permit = is_large_response(&response, context.version).then_some(permit);
                     Some((response, permit))
                 });
                 match read.await? {
-                    Some((response, _permit)) => return call.encode(response).await,
+                    Some((response, _permit)) => return call.encode_response(response).await,
                     None => permit = Arc::clone(permits).acquire_owned().await.ok(),
                 }
             }
@@ -291,73 +309,90 @@ impl Call {
     }
 
     /// Runs a handler in the group coordinator.
-    pub fn coordinate<Q: CoordinatorRequest>(
+    pub fn run_in_coordinator<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, Q::Response>,
     ) -> HandlerFuture<'_> {
-        self.when_due(move |call, request: Q| async move {
+        self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
-            let visit = call.visit_coordinator(&request, handler, is_large);
-            let (response, _permit) = match in_time(visit).await {
-                Ok(visited) => visited,
-                Err(error) => (request.refuse(error), None),
+            let invocation = call.invoke_coordinator(&request, handler, is_large_response);
+            let (response, _permit) = match with_coordinator_timeout(invocation).await {
+                Ok(result) => result,
+                Err(error) => (request.error_response(error), None),
             };
-            call.encode(response).await
+            call.encode_response(response).await
         })
     }
 
-    /// Runs a handler in the group coordinator that writes or deletes offsets.
-    pub fn coordinate_write<Q: CoordinatorRequest>(
+    /// Runs a handler that commits or deletes offsets in the group coordinator.
+    pub fn run_coordinator_write<Q: CoordinatorRequest>(
         &self,
-        handler: GroupHandler<Q, AfterWrite<Q::Response>>,
+        handler: GroupHandler<Q, ResponseAfterWrite<Q::Response>>,
     ) -> HandlerFuture<'_> {
-        self.when_due(move |call, request: Q| async move {
+        self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
             let written =
-                async { call.visit_coordinator(&request, handler, |_, _| false).await?.0.await };
-            let response = in_time(written).await;
-            call.encode(response.unwrap_or_else(|error| request.refuse(error))).await
+                async { call.invoke_coordinator(&request, handler, |_, _| false).await?.0.await };
+            let response = with_coordinator_timeout(written).await;
+            call.encode_response(response.unwrap_or_else(|error| request.error_response(error)))
+                .await
         })
     }
 
-    /// Runs a handler in the group coordinator whose response waits for a rebalance, perhaps for
-    /// minutes. If the server stops first, there is no response.
-    pub fn coordinate_rebalance<Q: CoordinatorRequest>(
+    /// Runs a handler in the group coordinator, and waits for the rebalance, which can take
+    /// minutes. If the broker shuts down first, no response is sent.
+    pub fn run_rebalance<Q: CoordinatorRequest>(
         &self,
-        handler: GroupHandler<Q, Pending<Q::Response>>,
+        handler: GroupHandler<Q, DelayedResponse<Q::Response>>,
     ) -> HandlerFuture<'_> {
-        self.when_due(move |call, request: Q| async move {
+        self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
             let group = request.group().cloned().unwrap_or_default();
             let rebalanced = async {
                 let id = group.clone();
-                let with_load = move |it: &mut Coordination<'_>, request: &_, context: &_| {
-                    Ok((handler(it, request, context)?, it.group(&id)?.shard.id))
+                let with_load_id = move |coordinator: &mut CoordinatorContext<'_>,
+                                         request: &_,
+                                         context: &_| {
+                    Ok((handler(coordinator, request, context)?, coordinator.group(&id)?.shard.id))
                 };
-                let ((pending, load), _) =
-                    in_time(call.visit_coordinator(&request, with_load, |_, _| false)).await?;
+                let ((pending, load_id), _) = with_coordinator_timeout(call.invoke_coordinator(
+                    &request,
+                    with_load_id,
+                    |_, _| false,
+                ))
+                .await?;
                 let response = pending.await.map_err(|_| ResponseError::NotCoordinator)?;
-                // The rebalance completed in memory. Its write must be applied within the same
-                // load.
-                let written =
-                    call.server.broker.coordinate(move |it| Ok(it.group(&group)?.shard.id));
-                let is_same_load = in_time(written).await?? == load;
+                // The rebalance has completed only in memory. Respond once its write is applied,
+                // and only if the shard was not unloaded or reloaded in the meantime.
+                let written = call
+                    .server
+                    .broker
+                    .run_in_coordinator(move |coordinator| Ok(coordinator.group(&group)?.shard.id));
+                let is_same_load = with_coordinator_timeout(written).await?? == load_id;
                 if is_same_load { Ok(response) } else { Err(ResponseError::NotCoordinator) }
             };
             let response = tokio::select! {
                 response = rebalanced => response,
-                () = call.server.stopped() => return Ok(None),
+                () = call.server.wait_for_shutdown() => return Ok(None),
             };
-            call.encode(response.unwrap_or_else(|error| request.refuse(error))).await
+            call.encode_response(response.unwrap_or_else(|error| request.error_response(error)))
+                .await
         })
     }
 
-    /// Runs a handler in the coordinator, and returns its result with a permit if it `is_large`.
-    /// A denial is retried once after a barrier: the shard or the permission may just have arrived.
-    async fn visit_coordinator<Q: CoordinatorRequest, T: Send + 'static>(
+    /// Runs a handler in the coordinator and returns its result, with a response permit if the
+    /// result is large.
+    ///
+    /// `NOT_COORDINATOR` and authorization errors are retried once after a read barrier, because
+    /// the shard may have just been assigned or the permission just granted.
+    async fn invoke_coordinator<Q: CoordinatorRequest, T: Send + 'static>(
         &self,
         request: &Arc<Q>,
-        handler: impl Fn(&mut Coordination<'_>, &Arc<Q>, &RequestContext) -> Result<T, ResponseError>
+        handler: impl Fn(
+            &mut CoordinatorContext<'_>,
+            &Arc<Q>,
+            &RequestContext,
+        ) -> Result<T, ResponseError>
         + Clone
         + Send
         + 'static,
@@ -365,38 +400,41 @@ impl Call {
     ) -> Result<(T, Option<OwnedSemaphorePermit>), ResponseError> {
         let unavailable = |_| ResponseError::CoordinatorNotAvailable;
         let image = self.server.broker.image();
-        let access = self.context.access(&image);
-        let mut takes_barrier = Q::IS_LINEARIZABLE
-            || request.partitions().any(|(topic, index)| access.log(topic, index).is_err());
+        let authorizer = self.context.authorizer(&image);
+        let mut needs_barrier = Q::IS_LINEARIZABLE
+            || request
+                .partitions()
+                .any(|(topic, index)| authorizer.log_name(topic, index).is_err());
         loop {
-            if takes_barrier {
-                self.barrier().await.map_err(unavailable)?;
+            if needs_barrier {
+                self.read_barrier().await.map_err(unavailable)?;
             }
-            let permit = Arc::clone(&self.server.limits.respond_permits).acquire_owned().await;
+            let permit = Arc::clone(&self.server.limits.response_permits).acquire_owned().await;
             let (request, context, handler) =
                 (Arc::clone(request), self.context.clone(), handler.clone());
-            let visited = self.server.broker.coordinate(move |coordination| {
+            let invocation = self.server.broker.run_in_coordinator(move |coordinator| {
                 if let Some(group) = request.group() {
-                    context.access(coordination.broker().image()).group(group)?;
-                    coordination.group(group)?;
+                    context.authorizer(coordinator.broker().image()).authorize_group(group)?;
+                    coordinator.group(group)?;
                 }
-                let value = handler(coordination, &request, &context)?;
+                let value = handler(coordinator, &request, &context)?;
                 let permit = permit.ok().filter(|_| is_large(&value, context.version));
                 Ok((value, permit))
             });
-            match visited.await? {
+            match invocation.await? {
                 Err(
                     ResponseError::NotCoordinator
                     | ResponseError::GroupAuthorizationFailed
                     | ResponseError::TransactionalIdAuthorizationFailed,
-                ) if !takes_barrier => takes_barrier = true,
+                ) if !needs_barrier => needs_barrier = true,
                 result => return result,
             }
         }
     }
 
-    /// Decodes the request now, and admits it again when its turn has come.
-    pub(super) fn when_due<
+    /// Decodes the request now, and calls `respond` once all earlier responses are written.
+    /// Rechecks first that the image is fresh and the user still exists.
+    pub(super) fn run_after_earlier_responses<
         Q: Decodable + Send + 'static,
         F: Future<Output = ResponseResult> + Send + 'static,
     >(
@@ -404,9 +442,9 @@ impl Call {
         respond: impl FnOnce(Self, Q) -> F + Send + 'static,
     ) -> HandlerFuture<'_> {
         let call = self.clone();
-        begun(self.decode().map(|request| {
+        ready_handler(self.decode().map(|request| {
             Box::pin(async move {
-                call.image().await?;
+                call.fresh_image().await?;
                 respond(call, request).await
             }) as _
         }))
@@ -415,53 +453,53 @@ impl Call {
     /// Encodes a response, and reserves memory for it until it is written.
     ///
     /// # Errors
-    /// [`CloseConnection`], if it cannot be encoded.
-    pub async fn encode<A: Encodable + HeaderVersion>(&self, body: A) -> ResponseResult {
-        let Some(response) = self.frame().of(&body)? else { return Ok(None) };
+    /// Returns [`CloseConnection`] if the response cannot be encoded.
+    pub async fn encode_response<A: Encodable + HeaderVersion>(&self, body: A) -> ResponseResult {
+        let Some(response) = self.response_framer().encode(&body)? else { return Ok(None) };
         drop(body);
         let memory = self.server.limits.response_memory.reserve(response.size_bytes).await;
         Ok(Some(Response { memory, ..response }))
     }
 }
 
-/// Whether a response keeps its permit. Small ones do not, since they may wait long for the
-/// journal.
-fn is_large(response: &impl Encodable, version: i16) -> bool {
-    !response.compute_size(version).is_ok_and(|bytes| bytes <= SMALL_BYTES)
+/// Returns whether a response is large enough to keep its permit. Small responses release it, since
+/// they may wait a long time for the journal.
+fn is_large_response(response: &impl Encodable, version: i16) -> bool {
+    !response.compute_size(version).is_ok_and(|bytes| bytes <= SMALL_FRAME_BYTES)
 }
 
-/// Fails a step of a group request retriably after [`COORDINATOR_TIMEOUT`].
-async fn in_time<T>(
+/// Fails a step of a group request with a retriable error after [`COORDINATOR_TIMEOUT`].
+async fn with_coordinator_timeout<T>(
     step: impl Future<Output = Result<T, ResponseError>>,
 ) -> Result<T, ResponseError> {
     timeout(COORDINATOR_TIMEOUT, step).await.unwrap_or(Err(ResponseError::CoordinatorNotAvailable))
 }
 
-/// The parameters of a response frame. A frame starts with its length, the correlation id, and
-/// tagged fields if the version has them.
+/// Builds the response frame for one request. A frame starts with its length, the correlation id,
+/// and tagged fields if the version has them.
 #[derive(Clone, Copy, Debug)]
-pub struct ResponseFrame {
+pub struct ResponseFramer {
     /// The request's correlation id.
     pub correlation_id: i32,
     /// The version of the request and of the response.
     pub version: i16,
 }
 
-impl ResponseFrame {
-    /// A response with this body.
+impl ResponseFramer {
+    /// Encodes a complete response with this body.
     ///
     /// # Errors
-    /// [`CloseConnection`], if this version cannot encode a value of the body.
-    pub fn of<A: Encodable + HeaderVersion>(self, body: &A) -> ResponseResult {
-        let mut out = self.begin(A::header_version(self.version) > 0, 256);
+    /// Returns [`CloseConnection`] if the body has a value that this version cannot encode.
+    pub fn encode<A: Encodable + HeaderVersion>(self, body: &A) -> ResponseResult {
+        let mut out = self.write_header(A::header_version(self.version) > 0, 256);
         body.encode(&mut out, self.version)
-            .map_err(|error| CloseConnection(format!("a response cannot be written: {error}")))?;
-        Self::end(out, Vec::new())
+            .map_err(|error| CloseConnection(format!("cannot encode response: {error}")))?;
+        Self::finish(out, Vec::new())
     }
 
-    /// Starts a frame with capacity for a body of `bytes` bytes.
-    pub fn begin(self, is_flexible: bool, bytes: usize) -> BytesMut {
-        let mut out = BytesMut::with_capacity(bytes + 16);
+    /// Starts a frame with capacity for a body of `body_bytes` bytes.
+    pub fn write_header(self, is_flexible: bool, body_bytes: usize) -> BytesMut {
+        let mut out = BytesMut::with_capacity(body_bytes + 16);
         out.put_i32(0);
         out.put_i32(self.correlation_id);
         if is_flexible {
@@ -470,16 +508,16 @@ impl ResponseFrame {
         out
     }
 
-    /// Fills in the length of a frame that continues with `rest`.
+    /// Completes a frame that consists of `head` followed by `rest`, and fills in its length.
     ///
     /// # Errors
-    /// [`CloseConnection`], if the frame is longer than 2 GiB.
-    pub fn end(mut begun: BytesMut, rest: Vec<FramePart>) -> ResponseResult {
-        let size_bytes = begun.len() + rest.iter().map(FramePart::size_bytes).sum::<usize>();
+    /// Returns [`CloseConnection`] if the frame exceeds 2 GiB.
+    pub fn finish(mut head: BytesMut, rest: Vec<FramePart>) -> ResponseResult {
+        let size_bytes = head.len() + rest.iter().map(FramePart::size_bytes).sum::<usize>();
         let length = i32::try_from(size_bytes - 4)
-            .map_err(|_| CloseConnection("a response has more than 2 GiB".into()))?;
-        begun[..4].copy_from_slice(&length.to_be_bytes());
-        let frame = iter::once(FramePart::Bytes(begun.freeze())).chain(rest).collect();
-        Ok(Some(Response { frame, size_bytes, memory: Reservation::default() }))
+            .map_err(|_| CloseConnection("response size exceeds 2 GiB".into()))?;
+        head[..4].copy_from_slice(&length.to_be_bytes());
+        let frame = iter::once(FramePart::Bytes(head.freeze())).chain(rest).collect();
+        Ok(Some(Response { frame, size_bytes, memory: MemoryReservation::default() }))
     }
 }

@@ -1,4 +1,4 @@
-//! `ConsumerGroupDescribe`: groups whose partitions the broker assigns (KIP-848).
+//! `ConsumerGroupDescribe`: describes groups that use the consumer protocol (KIP-848).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,34 +9,39 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, GroupId,
 };
 
-use super::text;
+use super::to_wire_string;
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::auth::access::Access;
-use crate::broker::coordination::Coordination;
+use crate::auth::authorizer::Authorizer;
+use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::metadata::acls::Resource;
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<ConsumerGroupDescribeRequest>,
     context: &RequestContext,
 ) -> Result<ConsumerGroupDescribeResponse, ResponseError> {
     let mut describe = |id: &GroupId| -> Result<_, ResponseError> {
-        context.access(coordination.broker().image()).group(id)?;
-        let group = coordination.group(id)?;
-        let access = context.access(group.image);
+        context.authorizer(coordinator.broker().image()).authorize_group(id)?;
+        let group = coordinator.group(id)?;
+        let authorizer = context.authorizer(group.image);
         let described = match group.groups.get(id) {
-            Some(AnyGroup::Consumer(found)) => visible(found.describe(group.image), &access),
+            Some(AnyGroup::Consumer(consumer_group)) => {
+                authorize_topics(consumer_group.describe(group.image), &authorizer)
+            }
             // Clients then fall back to `DescribeGroups`.
             _ => DescribedGroup::default()
                 .with_error_code(ResponseError::GroupIdNotFound.code())
-                .with_error_message(Some(text("there is no group of this protocol and name"))),
+                .with_error_message(Some(to_wire_string(
+                    "the group does not exist or is not a consumer group",
+                ))),
         };
         if !request.include_authorized_operations || described.error_code != 0 {
             return Ok(described);
         }
-        Ok(described.with_authorized_operations(access.operations(Resource::Group(id))))
+        Ok(described
+            .with_authorized_operations(authorizer.authorized_operations(Resource::Group(id))))
     };
     let groups = request.group_ids.iter().map(|id| {
         let failed = |error: ResponseError| DescribedGroup::default().with_error_code(error.code());
@@ -45,20 +50,23 @@ pub(crate) fn handle(
     Ok(ConsumerGroupDescribeResponse::default().with_groups(groups.collect()))
 }
 
-/// The group, unless a member uses a topic that the client may not describe.
-fn visible(described: DescribedGroup, access: &Access<'_>) -> DescribedGroup {
+/// Returns the description, or an error entry if a member uses a topic that the client is not
+/// authorized to describe.
+fn authorize_topics(described: DescribedGroup, authorizer: &Authorizer<'_>) -> DescribedGroup {
     let names = described.members.iter().flat_map(|member| {
         let assignments = [&member.assignment, &member.target_assignment];
-        let assigned = assignments.into_iter().flat_map(|it| &it.topic_partitions);
+        let assigned = assignments.into_iter().flat_map(|assignment| &assignment.topic_partitions);
         member.subscribed_topic_names.iter().chain(assigned.map(|topic| &topic.topic_name))
     });
     let names: BTreeSet<_> = names.collect();
-    let allowed = names.into_iter().try_for_each(|name| access.topic_name(name));
-    match allowed {
+    let permission = names.into_iter().try_for_each(|name| authorizer.authorize_topic(name));
+    match permission {
         Ok(()) => described,
-        Err(error) => DescribedGroup::default()
-            .with_error_code(error.code())
-            .with_error_message(Some(text("the group has topics that you may not describe"))),
+        Err(error) => DescribedGroup::default().with_error_code(error.code()).with_error_message(
+            Some(to_wire_string(
+                "the group uses topics that the client is not permission to describe",
+            )),
+        ),
     }
 }
 
@@ -67,7 +75,7 @@ impl CoordinatorRequest for ConsumerGroupDescribeRequest {
         None
     }
 
-    fn refuse(&self, error: ResponseError) -> ConsumerGroupDescribeResponse {
+    fn error_response(&self, error: ResponseError) -> ConsumerGroupDescribeResponse {
         let group = |group: &GroupId| {
             DescribedGroup::default().with_group_id(group.clone()).with_error_code(error.code())
         };

@@ -1,5 +1,5 @@
-//! `ConsumerGroupHeartbeat` (KIP-848): a member of a group whose partitions the broker assigns
-//! joins, stays or leaves.
+//! `ConsumerGroupHeartbeat`: joins a group, keeps the membership alive, or leaves the group, in the
+//! consumer protocol (KIP-848).
 
 use std::sync::Arc;
 
@@ -8,35 +8,35 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, GroupId,
 };
 
-use super::text;
+use super::to_wire_string;
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::broker::coordination::Coordination;
+use crate::broker::coordination::CoordinatorContext;
 use crate::groups::assignor::Assignor;
-use crate::protocol::batch::Refusal;
+use crate::protocol::batch::StaticApiError;
 
-/// The first version in which members choose their ids themselves.
-const FIRST_WITH_OWN_IDS: i16 = 1;
+/// The first version in which members generate their own member ids.
+const FIRST_VERSION_WITH_CLIENT_MEMBER_IDS: i16 = 1;
 
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<ConsumerGroupHeartbeatRequest>,
     context: &RequestContext,
 ) -> Result<ConsumerGroupHeartbeatResponse, ResponseError> {
-    let group = coordination.group(&request.group_id)?;
-    let checked = check(request, context.version).and_then(|()| {
-        let access = context.access(group.image);
+    let group = coordinator.group(&request.group_id)?;
+    let checked = validate_request(request, context.version).and_then(|()| {
+        let authorizer = context.authorizer(group.image);
         let mut names = request.subscribed_topic_names.iter().flatten();
-        names.try_for_each(|name| access.topic_name(name)).map_err(|error| (error, ""))
+        names.try_for_each(|name| authorizer.authorize_topic(name)).map_err(|error| (error, ""))
     });
     let response = checked.and_then(|()| {
         let mut request = ConsumerGroupHeartbeatRequest::clone(request);
         if request.member_id.is_empty() {
-            request.member_id = group.groups.new_id(&context.client_id);
+            request.member_id = group.groups.new_member_id(&context.client_id);
         }
         group.groups.consumer_heartbeat(&request, context.client_info(), group.image, group.now)
     });
     Ok(response.unwrap_or_else(|(error, reason)| {
-        request.refuse(error).with_error_message(Some(text(reason)))
+        request.error_response(error).with_error_message(Some(to_wire_string(reason)))
     }))
 }
 
@@ -45,40 +45,49 @@ impl CoordinatorRequest for ConsumerGroupHeartbeatRequest {
         Some(&self.group_id)
     }
 
-    fn refuse(&self, error: ResponseError) -> ConsumerGroupHeartbeatResponse {
+    fn error_response(&self, error: ResponseError) -> ConsumerGroupHeartbeatResponse {
         ConsumerGroupHeartbeatResponse::default().with_error_code(error.code())
     }
 }
 
-/// Checks that the request has all required fields.
-fn check(request: &ConsumerGroupHeartbeatRequest, version: i16) -> Result<(), Refusal> {
-    let joins = request.member_epoch == 0;
+/// Checks that the request's required fields are present and valid.
+fn validate_request(
+    request: &ConsumerGroupHeartbeatRequest,
+    version: i16,
+) -> Result<(), StaticApiError> {
+    let is_joining = request.member_epoch == 0;
     let invalid = |reason| Err((ResponseError::InvalidRequest, reason));
     if request.group_id.is_empty() {
-        return invalid("GroupId is empty");
+        return invalid("GroupId must not be empty");
     }
-    if request.member_id.is_empty() && (version >= FIRST_WITH_OWN_IDS || !joins) {
-        return invalid("MemberId is empty");
+    if request.member_id.is_empty()
+        && (version >= FIRST_VERSION_WITH_CLIENT_MEMBER_IDS || !is_joining)
+    {
+        return invalid("MemberId must not be empty");
     }
     if request.instance_id.as_ref().is_some_and(|instance| instance.is_empty()) {
-        return invalid("InstanceId is empty");
+        return invalid("InstanceId must not be empty");
     }
     if request.member_epoch < -2 || request.member_epoch == -2 && request.instance_id.is_none() {
-        return invalid("only a static member has the epoch -2, and none a lower one");
+        return invalid("MemberEpoch must be at least -1, or -2 for a static member");
     }
-    if joins && request.rebalance_timeout_ms < 0 {
-        return invalid("who joins must say RebalanceTimeoutMs");
+    if is_joining && request.rebalance_timeout_ms < 0 {
+        return invalid("RebalanceTimeoutMs must be provided in the first request");
     }
-    if joins && request.topic_partitions.as_ref().is_none_or(|owned| !owned.is_empty()) {
-        return invalid("who joins must own no TopicPartitions, and say so");
+    if is_joining && request.topic_partitions.as_ref().is_none_or(|owned| !owned.is_empty()) {
+        return invalid("TopicPartitions must be an empty list when joining");
     }
-    if joins && request.subscribed_topic_names.is_none() && request.subscribed_topic_regex.is_none()
+    if is_joining
+        && request.subscribed_topic_names.is_none()
+        && request.subscribed_topic_regex.is_none()
     {
-        return invalid("who joins must say SubscribedTopicNames or SubscribedTopicRegex");
+        return invalid(
+            "SubscribedTopicNames or SubscribedTopicRegex must be set in the first request",
+        );
     }
     match &request.server_assignor {
-        Some(name) if Assignor::of(name).is_none() => {
-            Err((ResponseError::UnsupportedAssignor, "ServerAssignor can be uniform or range"))
+        Some(name) if Assignor::from_name(name).is_none() => {
+            Err((ResponseError::UnsupportedAssignor, "ServerAssignor must be uniform or range"))
         }
         _ => Ok(()),
     }

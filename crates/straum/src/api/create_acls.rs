@@ -6,62 +6,67 @@ use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::{CreateAclsRequest, CreateAclsResponse};
 use straum_engine::WriteBatch;
 
-use super::admin::{Admin, ApiError, MAX_TIMEOUT_MS};
-use super::call::{Call, CloseConnection};
-use super::describe_acls::check;
-use super::error_fields;
+use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS};
+use super::call::{ApiCall, CloseConnection};
+use super::describe_acls::authorize_acl_request;
+use super::error_code_and_message;
 use crate::metadata::acl_binding::{
-    AclBinding, CLUSTER, Entry, Operation, Pattern, PatternType, Permission, ResourceType, host,
+    AccessControlEntry, AclBinding, CLUSTER_RESOURCE_NAME, Operation, PatternType, Permission,
+    ResourcePattern, ResourceType, normalize_host,
 };
 use crate::metadata::{acls, registers};
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: CreateAclsRequest,
 ) -> Result<CreateAclsResponse, CloseConnection> {
-    let admin = Admin::begin(&call, MAX_TIMEOUT_MS).await?;
-    let allowed = check(&call.context.access(admin.image()));
-    let bindings = request.creations.iter().map(|it| allowed.clone().and_then(|()| binding(it)));
+    let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
+    let authorized = authorize_acl_request(&call.context.authorizer(admin.image()));
+    let bindings = request
+        .creations
+        .iter()
+        .map(|creation| authorized.clone().and_then(|()| parse_binding(creation)));
     let bindings: Vec<_> = bindings.collect();
-    // Creating a binding is idempotent and depends on nothing else, so there is no condition.
-    let created = admin.change(|_| {
+    // Creating a binding is idempotent and depends on no other state, so the write is
+    // unconditional.
+    let created = admin.propose(|_| {
         let mut batch = WriteBatch::default();
         for binding in bindings.iter().flatten() {
-            batch.push(&registers::set(&acls::register(binding), b""));
+            batch.push(&registers::set_register(&acls::register_name(binding), b""));
         }
         Ok((batch, ()))
     });
     let created = created.await;
     let results = bindings.into_iter().map(|binding| {
-        let (error_code, message) = error_fields(binding.and_then(|_| created.clone()));
+        let (error_code, message) = error_code_and_message(binding.and_then(|_| created.clone()));
         AclCreationResult::default().with_error_code(error_code).with_error_message(message)
     });
     Ok(CreateAclsResponse::default().with_results(results.collect()))
 }
 
-fn binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {
+fn parse_binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {
     let invalid = |reason: &str| (ResponseError::InvalidRequest, reason.to_owned());
-    let resource = ResourceType::of(creation.resource_type);
-    let resource = resource.ok_or_else(|| invalid("there is no such type of resource"))?;
-    let pattern = PatternType::of(creation.resource_pattern_type);
-    let pattern = pattern.ok_or_else(|| invalid("a pattern is literal or prefixed"))?;
-    let operation = Operation::of(creation.operation);
-    let operation = operation.ok_or_else(|| invalid("there is no such operation"))?;
-    let permission = Permission::of(creation.permission_type);
-    let permission = permission.ok_or_else(|| invalid("a rule allows or denies"))?;
+    let resource = ResourceType::from_code(creation.resource_type);
+    let resource = resource.ok_or_else(|| invalid("invalid resource type"))?;
+    let pattern = PatternType::from_code(creation.resource_pattern_type);
+    let pattern = pattern.ok_or_else(|| invalid("pattern type must be LITERAL or PREFIXED"))?;
+    let operation = Operation::from_code(creation.operation);
+    let operation = operation.ok_or_else(|| invalid("invalid ACL operation"))?;
+    let permission = Permission::from_code(creation.permission_type);
+    let permission = permission.ok_or_else(|| invalid("permission type must be ALLOW or DENY"))?;
     let name = creation.resource_name.to_string();
     if name.is_empty() {
-        return Err(invalid("the resource has no name"));
+        return Err(invalid("resource name must not be empty"));
     }
-    if resource == ResourceType::Cluster && name != CLUSTER {
-        return Err(invalid("the cluster's name is kafka-cluster"));
+    if resource == ResourceType::Cluster && name != CLUSTER_RESOURCE_NAME {
+        return Err(invalid("the only valid name for the CLUSTER resource is kafka-cluster"));
     }
     if !creation.principal.contains(':') {
-        return Err(invalid("a principal is a type and a name, such as User:alice"));
+        return Err(invalid("principal must have the form type:name, such as User:alice"));
     }
-    let (principal, host) = (creation.principal.to_string(), host(&creation.host));
+    let (principal, host) = (creation.principal.to_string(), normalize_host(&creation.host));
     Ok(AclBinding {
-        resources: Pattern { resource, pattern, name },
-        entry: Entry { principal, host, operation, permission },
+        resources: ResourcePattern { resource, pattern, name },
+        entry: AccessControlEntry { principal, host, operation, permission },
     })
 }

@@ -13,74 +13,85 @@ use kafka_protocol::messages::{
 };
 use straum_engine::WriteBatch;
 
-use super::admin::{Admin, ApiError, concurrently, too_many_partitions};
-use super::call::{Call, CloseConnection};
-use super::{error_fields, repeated, with_message};
+use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
+use super::call::{ApiCall, CloseConnection};
+use super::{error_code_and_message, find_duplicates, to_api_error};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::{self, MAX_PARTITIONS};
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: CreatePartitionsRequest,
 ) -> Result<CreatePartitionsResponse, CloseConnection> {
-    let admin = &Admin::begin(&call, request.timeout_ms).await?;
+    let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
     let client = Arc::clone(&call.context.client);
-    let nodes = call.server.broker.read_local(move |broker| broker.nodes(&client)).await?;
-    let ids = &nodes.iter().map(|node| BrokerId(node.id)).collect::<Vec<_>>();
-    let repeated = repeated(request.topics.iter().map(|topic| &topic.name));
+    let nodes = call.server.broker.read_local(move |broker| broker.live_nodes(&client)).await?;
+    let broker_ids = &nodes.iter().map(|node| BrokerId(node.id)).collect::<Vec<_>>();
+    let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let (call, validate_only) = (&call, request.validate_only);
     let mut changes = Vec::new();
-    for topic in request.topics.iter().filter(|topic| !repeated.contains(&topic.name)) {
+    for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         changes.push(move || async move {
-            result(&topic.name, admin.change(|it| plan(call, it, topic, ids, validate_only)).await)
+            topic_result(
+                &topic.name,
+                admin
+                    .propose(|image| {
+                        plan_new_partitions(call, image, topic, broker_ids, validate_only)
+                    })
+                    .await,
+            )
         });
     }
-    let mut results = concurrently(changes).await;
-    results.extend(repeated.iter().map(|name| {
-        let reason = "the request names the topic more than once".into();
-        result(name, Err((ResponseError::InvalidRequest, reason)))
+    let mut results = run_concurrently(changes).await;
+    results.extend(duplicates.iter().map(|name| {
+        let reason = "duplicate topic name in request".into();
+        topic_result(name, Err((ResponseError::InvalidRequest, reason)))
     }));
     Ok(CreatePartitionsResponse::default().with_results(results))
 }
 
-fn result(name: &TopicName, created: Result<(), ApiError>) -> CreatePartitionsTopicResult {
-    let (error_code, message) = error_fields(created);
+fn topic_result(name: &TopicName, created: Result<(), ApiError>) -> CreatePartitionsTopicResult {
+    let (error_code, message) = error_code_and_message(created);
     let result = CreatePartitionsTopicResult::default().with_name(name.clone());
     result.with_error_code(error_code).with_error_message(message)
 }
 
-fn plan(
-    call: &Call,
+fn plan_new_partitions(
+    call: &ApiCall,
     image: &MetadataImage,
-    wanted: &CreatePartitionsTopic,
-    ids: &[BrokerId],
+    requested: &CreatePartitionsTopic,
+    broker_ids: &[BrokerId],
     validate_only: bool,
 ) -> Result<(WriteBatch, ()), ApiError> {
-    let topic = call.context.access(image).topic(&wanted.name).map_err(with_message)?;
-    let before = topic.partition_count();
-    let count = u32::try_from(wanted.count).unwrap_or(0);
-    if count <= before || count > MAX_PARTITIONS {
-        let reason =
-            format!("the partition count must be above {before} and at most {MAX_PARTITIONS}");
+    let topic = call.context.authorizer(image).topic(&requested.name).map_err(to_api_error)?;
+    let current_count = topic.partition_count();
+    let count = u32::try_from(requested.count).unwrap_or(0);
+    if count <= current_count || count > MAX_PARTITIONS {
+        let reason = format!(
+            "partition count must be greater than the current {current_count} and at most {MAX_PARTITIONS}"
+        );
         return Err((ResponseError::InvalidPartitions, reason));
     }
-    if !image.has_capacity_for(count - before) {
-        return Err(too_many_partitions());
+    if !image.has_capacity_for(count - current_count) {
+        return Err(partition_limit_error());
     }
-    let is_possible = |replicas: &CreatePartitionsAssignment| {
-        let mut others = HashSet::new();
+    let is_valid_assignment = |replicas: &CreatePartitionsAssignment| {
+        let mut seen = HashSet::new();
         !replicas.broker_ids.is_empty()
-            && replicas.broker_ids.iter().all(|id| ids.contains(id) && others.insert(id))
+            && replicas.broker_ids.iter().all(|id| broker_ids.contains(id) && seen.insert(id))
     };
-    if let Some(assignments) = &wanted.assignments
-        && (assignments.len() != (count - before) as usize || !assignments.iter().all(is_possible))
+    if let Some(assignments) = &requested.assignments
+        && (assignments.len() != (count - current_count) as usize
+            || !assignments.iter().all(is_valid_assignment))
     {
-        let reason = format!("each new partition can be assigned to these brokers only: {ids:?}");
+        let reason = format!(
+            "each new partition needs one assignment of distinct brokers from {broker_ids:?}"
+        );
         return Err((ResponseError::InvalidReplicaAssignment, reason));
     }
-    let mut batch = image.if_topic_unchanged(&topic.name);
+    let mut batch = image.require_topic_unchanged(&topic.name);
     if !validate_only {
-        topics::put(&mut batch, &topic.name, topic.id, count, &topic.configs);
+        topics::push_upsert_command(&mut batch, &topic.name, topic.id, count, &topic.configs);
     }
     Ok((batch, ()))
 }

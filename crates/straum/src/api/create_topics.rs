@@ -1,4 +1,4 @@
-//! `CreateTopics`. Any replication factor is accepted, and reported as 1.
+//! `CreateTopics`: creates topics. Any replication factor is accepted, and is reported as 1.
 
 use std::sync::Arc;
 
@@ -11,110 +11,126 @@ use kafka_protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, TopicN
 use straum_engine::WriteBatch;
 use uuid::Uuid;
 
-use super::admin::{Admin, ApiError, concurrently, too_many_partitions};
-use super::call::{Call, CloseConnection};
-use super::describe_configs::source_number;
-use super::{repeated, text};
-use crate::auth::access::Access;
+use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
+use super::call::{ApiCall, CloseConnection};
+use super::describe_configs::config_source_code;
+use super::{find_duplicates, to_wire_string};
+use crate::auth::authorizer::Authorizer;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::config_defs::CONFIG_DEFS;
-use crate::metadata::configs::{Configs, Given};
+use crate::metadata::configs::{ConfigMap, TopicConfigs};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::{self, MAX_PARTITIONS, is_valid_name};
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: CreateTopicsRequest,
 ) -> Result<CreateTopicsResponse, CloseConnection> {
-    let admin = &Admin::begin(&call, request.timeout_ms).await?;
-    let repeated = repeated(request.topics.iter().map(|topic| &topic.name));
+    let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
+    let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let (call, validate_only) = (&call, request.validate_only);
     let mut creations = Vec::new();
-    for topic in request.topics.iter().filter(|topic| !repeated.contains(&topic.name)) {
+    for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         creations.push(move || async move {
-            let created = admin.change(|image| plan(call, image, topic, validate_only)).await;
-            created.unwrap_or_else(|(error, reason)| refused(&topic.name, error, &reason))
+            let created =
+                admin.propose(|image| plan_creation(call, image, topic, validate_only)).await;
+            created.unwrap_or_else(|(error, reason)| error_result(&topic.name, error, &reason))
         });
     }
-    let mut results = concurrently(creations).await;
-    let reason = "the request names the topic more than once";
-    results
-        .extend(repeated.iter().map(|name| refused(name, ResponseError::InvalidRequest, reason)));
+    let mut results = run_concurrently(creations).await;
+    let reason = "duplicate topic name in request";
+    results.extend(
+        duplicates.iter().map(|name| error_result(name, ResponseError::InvalidRequest, reason)),
+    );
     Ok(CreateTopicsResponse::default().with_topics(results))
 }
 
-fn refused(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTopicResult {
+fn error_result(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTopicResult {
     let result = CreatableTopicResult::default().with_name(name.clone());
-    result.with_error_code(error.code()).with_error_message(Some(text(reason)))
+    result.with_error_code(error.code()).with_error_message(Some(to_wire_string(reason)))
 }
 
-/// The batch that creates a topic, and the result if it is applied.
-fn plan(
-    call: &Call,
+/// Builds the write batch that creates a topic, and the result to return once it is applied.
+fn plan_creation(
+    call: &ApiCall,
     image: &MetadataImage,
-    wanted: &CreatableTopic,
+    requested: &CreatableTopic,
     validate_only: bool,
 ) -> Result<(WriteBatch, CreatableTopicResult), ApiError> {
-    let access = call.context.access(image);
-    access.topic_name(&wanted.name).map_err(|error| (error, "authorization failed".into()))?;
-    let (partitions, configs) = settings_of(&access, image, wanted)?;
-    let mut batch = image.if_topic_unchanged(&wanted.name);
+    let authorizer = call.context.authorizer(image);
+    authorizer
+        .authorize_topic(&requested.name)
+        .map_err(|error| (error, "authorization failed".into()))?;
+    let (partitions, configs) = validate_new_topic(&authorizer, image, requested)?;
+    let mut batch = image.require_topic_unchanged(&requested.name);
     let mut result =
-        CreatableTopicResult::default().with_name(wanted.name.clone()).with_error_message(None);
+        CreatableTopicResult::default().with_name(requested.name.clone()).with_error_message(None);
     if !validate_only {
         result.topic_id = Uuid::new_v4();
-        topics::put(&mut batch, &wanted.name, result.topic_id, partitions, &configs);
+        topics::push_upsert_command(
+            &mut batch,
+            &requested.name,
+            result.topic_id,
+            partitions,
+            &configs,
+        );
     }
-    if !access.may(Operation::DescribeConfigs, Resource::Topic(&wanted.name)) {
+    if !authorizer.is_allowed(Operation::DescribeConfigs, Resource::Topic(&requested.name)) {
         let error = ResponseError::TopicAuthorizationFailed.code();
         return Ok((batch, result.with_configs(None).with_topic_config_error_code(error)));
     }
     if call.context.version >= 5 {
-        result.configs = Some(described(&configs)); // Kafka's tools fail without them.
+        result.configs = Some(describe_configs(&configs)); // Kafka's tools fail without them.
     }
     Ok((batch, result.with_replication_factor(1).with_num_partitions(partitions.cast_signed())))
 }
 
-/// The partition count and the configs of a new topic.
-fn settings_of(
-    access: &Access<'_>,
+/// Validates a new topic, and returns its partition count and configs.
+fn validate_new_topic(
+    authorizer: &Authorizer<'_>,
     image: &MetadataImage,
-    wanted: &CreatableTopic,
-) -> Result<(u32, Configs), ApiError> {
-    if !is_valid_name(&wanted.name) {
-        let reason = "a topic's name has 1 to 249 letters, digits, dots, underscores and hyphens, and is not . or ..";
+    requested: &CreatableTopic,
+) -> Result<(u32, TopicConfigs), ApiError> {
+    if !is_valid_name(&requested.name) {
+        let reason = "topic name must be 1 to 249 ASCII letters, digits, '.', '_' or '-', and cannot be '.' or '..'";
         return Err((ResponseError::InvalidTopicException, reason.into()));
     }
-    if access.topic(&wanted.name).is_ok() {
-        let reason = format!("the topic {} exists", &*wanted.name);
+    if authorizer.topic(&requested.name).is_ok() {
+        let reason = format!("topic '{}' already exists", &*requested.name);
         return Err((ResponseError::TopicAlreadyExists, reason));
     }
-    let partitions = match (wanted.num_partitions, wanted.assignments.len()) {
-        (-1, 0) => Some(image.broker_configs().partitions()),
+    let partitions = match (requested.num_partitions, requested.assignments.len()) {
+        (-1, 0) => Some(image.broker_configs().default_partition_count()),
         (-1, assigned) => u32::try_from(assigned).ok(),
         (partitions, _) => u32::try_from(partitions).ok(),
     };
     let partitions = partitions.filter(|partitions| (1..=MAX_PARTITIONS).contains(partitions));
     let partitions = partitions.ok_or_else(|| {
-        let reason = format!("a topic has 1 to {MAX_PARTITIONS} partitions");
+        let reason = format!("number of partitions must be between 1 and {MAX_PARTITIONS}");
         (ResponseError::InvalidPartitions, reason)
     })?;
-    let mut configs = Configs::new(Given::new(), Arc::clone(image.broker_configs()));
-    let set = |config: &CreatableTopicConfig| configs.set(&config.name, config.value.as_deref());
-    let set = wanted.configs.iter().try_for_each(set).and_then(|()| configs.check());
-    set.map_err(|reason| (ResponseError::InvalidConfig, reason))?;
+    let mut configs = TopicConfigs::new(ConfigMap::new(), Arc::clone(image.broker_configs()));
+    let set_config =
+        |config: &CreatableTopicConfig| configs.set(&config.name, config.value.as_deref());
+    let validated =
+        requested.configs.iter().try_for_each(set_config).and_then(|()| configs.validate());
+    validated.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))?;
     if !image.has_capacity_for(partitions) {
-        return Err(too_many_partitions());
+        return Err(partition_limit_error());
     }
     Ok((partitions, configs))
 }
 
-fn described(configs: &Configs) -> Vec<CreatableTopicConfigs> {
+fn describe_configs(configs: &TopicConfigs) -> Vec<CreatableTopicConfigs> {
     let described = CONFIG_DEFS.iter().filter_map(|def| {
         let (value, source) = configs.value(def);
-        let described = CreatableTopicConfigs::default().with_name(text(def.topic?));
-        Some(described.with_value(Some(text(&value))).with_config_source(source_number(source)))
+        let described = CreatableTopicConfigs::default().with_name(to_wire_string(def.topic?));
+        Some(
+            described
+                .with_value(Some(to_wire_string(&value)))
+                .with_config_source(config_source_code(source)),
+        )
     });
     described.collect()
 }

@@ -1,4 +1,4 @@
-//! `DeleteAcls`: deletes the ACL bindings that match filters, all in one write.
+//! `DeleteAcls`: atomically deletes the ACL bindings that match the filters.
 
 use std::collections::BTreeSet;
 
@@ -9,29 +9,32 @@ use kafka_protocol::messages::delete_acls_response::{
 use kafka_protocol::messages::{DeleteAclsRequest, DeleteAclsResponse};
 use straum_engine::WriteBatch;
 
-use super::admin::{Admin, MAX_TIMEOUT_MS};
-use super::call::{Call, CloseConnection};
-use super::describe_acls::check;
-use super::text;
-use crate::metadata::acl_binding::{AclBinding, Filter};
+use super::admin::{AdminOperation, MAX_TIMEOUT_MS};
+use super::call::{ApiCall, CloseConnection};
+use super::describe_acls::authorize_acl_request;
+use super::to_wire_string;
+use crate::metadata::acl_binding::{AclBinding, AclBindingFilter};
 use crate::metadata::{acls, registers};
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: DeleteAclsRequest,
 ) -> Result<DeleteAclsResponse, CloseConnection> {
-    let admin = Admin::begin(&call, MAX_TIMEOUT_MS).await?;
-    let filters: Vec<_> = request.filters.iter().map(filter).collect();
-    let deleted = admin.change(|image| {
-        check(&call.context.access(image))?;
+    let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
+    let filters: Vec<_> = request.filters.iter().map(to_acl_filter).collect();
+    let deleted = admin.propose(|image| {
+        authorize_acl_request(&call.context.authorizer(image))?;
         let (mut batch, mut deleted) = (WriteBatch::default(), BTreeSet::new());
         let results = filters.iter().map(|filter| {
-            let matching = image.acls().matching(filter).filter(|(it, _)| deleted.insert(*it));
+            let matching = image
+                .acls()
+                .matching_bindings(filter)
+                .filter(|(binding, _)| deleted.insert(*binding));
             let matching = matching.map(|(binding, version)| {
-                let register = acls::register(binding);
-                batch.require(&register, version);
-                batch.push(&registers::delete(&register));
-                described(binding)
+                let register = acls::register_name(binding);
+                batch.require_version(&register, version);
+                batch.push(&registers::delete_register(&register));
+                to_matching_acl(binding)
             });
             DeleteAclsFilterResult::default().with_matching_acls(matching.collect())
         });
@@ -40,30 +43,30 @@ pub(crate) async fn handle(
     });
     let results = deleted.await.unwrap_or_else(|(error, reason)| {
         let result = DeleteAclsFilterResult::default().with_error_code(error.code());
-        vec![result.with_error_message(Some(text(&reason))); filters.len()]
+        vec![result.with_error_message(Some(to_wire_string(&reason))); filters.len()]
     });
     Ok(DeleteAclsResponse::default().with_filter_results(results))
 }
 
-fn filter(filter: &DeleteAclsFilter) -> Filter {
-    Filter {
-        resource: filter.resource_type_filter,
-        pattern: filter.pattern_type_filter,
-        name: filter.resource_name_filter.clone(),
-        principal: filter.principal_filter.clone(),
-        host: filter.host_filter.clone(),
-        operation: filter.operation,
-        permission: filter.permission_type,
+fn to_acl_filter(requested: &DeleteAclsFilter) -> AclBindingFilter {
+    AclBindingFilter {
+        resource_type: requested.resource_type_filter,
+        pattern_type: requested.pattern_type_filter,
+        name: requested.resource_name_filter.clone(),
+        principal: requested.principal_filter.clone(),
+        host: requested.host_filter.clone(),
+        operation: requested.operation,
+        permission: requested.permission_type,
     }
 }
 
-fn described(AclBinding { resources, entry }: &AclBinding) -> DeleteAclsMatchingAcl {
+fn to_matching_acl(AclBinding { resources, entry }: &AclBinding) -> DeleteAclsMatchingAcl {
     DeleteAclsMatchingAcl::default()
         .with_resource_type(resources.resource as i8)
         .with_pattern_type(resources.pattern as i8)
-        .with_resource_name(text(&resources.name))
-        .with_principal(text(&entry.principal))
-        .with_host(text(&entry.host))
+        .with_resource_name(to_wire_string(&resources.name))
+        .with_principal(to_wire_string(&entry.principal))
+        .with_host(to_wire_string(&entry.host))
         .with_operation(entry.operation as i8)
         .with_permission_type(entry.permission as i8)
 }

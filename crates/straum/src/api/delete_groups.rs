@@ -1,4 +1,4 @@
-//! `DeleteGroups`: deletes groups without members, with their committed offsets.
+//! `DeleteGroups`: deletes empty groups and their committed offsets.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -8,38 +8,39 @@ use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupId};
 use straum_engine::Command;
 
-use super::call::{AfterWrite, CoordinatorRequest, RequestContext};
-use super::code;
-use crate::broker::coordination::Coordination;
+use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
+use super::to_error_code;
+use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<DeleteGroupsRequest>,
     context: &RequestContext,
-) -> Result<AfterWrite<DeleteGroupsResponse>, ResponseError> {
+) -> Result<ResponseAfterWrite<DeleteGroupsResponse>, ResponseError> {
     let mut delete = |id: &GroupId| {
-        context.access(coordination.broker().image()).group(id)?;
-        let mut group = coordination.group(id)?;
+        context.authorizer(coordinator.broker().image()).authorize_group(id)?;
+        let mut group = coordinator.group(id)?;
         if !group.exists(id) {
             return Err(ResponseError::GroupIdNotFound);
         }
         if group.groups.get(id).is_some_and(AnyGroup::has_members) {
             return Err(ResponseError::NonEmptyGroup);
         }
-        group.groups.forget(id);
-        let offsets = group.engine.commits(id);
-        Ok(group.propose(offsets.map(|(log, _)| Command::Uncommit { group: id, log }).collect()))
+        group.groups.remove_if_empty(id);
+        let offsets = group.engine.committed_offsets(id);
+        Ok(group
+            .propose(offsets.map(|(log, _)| Command::DeleteOffset { group: id, log }).collect()))
     };
-    // A repeated name must not propose the group's offsets again.
+    // Skip duplicate ids, so that a group's offset deletions are proposed only once.
     let mut seen = HashSet::new();
     let ids = request.groups_names.iter().filter(|id| seen.insert(*id));
     let deletions: Vec<_> = ids.map(|id| (id.clone(), delete(id))).collect();
     Ok(Box::pin(async move {
         let mut results = Vec::new();
         for (id, deletion) in deletions {
-            let error_code = code(&async { deletion?.await }.await);
+            let error_code = to_error_code(&async { deletion?.await }.await);
             results.push(
                 DeletableGroupResult::default().with_group_id(id).with_error_code(error_code),
             );
@@ -55,7 +56,7 @@ impl CoordinatorRequest for DeleteGroupsRequest {
         None
     }
 
-    fn refuse(&self, error: ResponseError) -> DeleteGroupsResponse {
+    fn error_response(&self, error: ResponseError) -> DeleteGroupsResponse {
         let result = |group: &GroupId| {
             DeletableGroupResult::default()
                 .with_group_id(group.clone())

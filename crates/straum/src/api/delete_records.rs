@@ -1,5 +1,5 @@
-//! `DeleteRecords`: truncates a partition before an offset. A record batch is deleted once all its
-//! records are. As in Kafka, it is rejected if `cleanup.policy` is only `compact`.
+//! `DeleteRecords`: deletes a partition's records before an offset. A record batch is deleted once
+//! all its records are. As in Kafka, the request is rejected if `cleanup.policy` is only `compact`.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
@@ -9,32 +9,32 @@ use kafka_protocol::messages::delete_records_response::{
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use straum_engine::{Command, Offset, Outcome, WriteBatch};
 
-use super::admin::{Admin, ApiError, concurrently};
-use super::call::{Call, CloseConnection};
-use super::{signed, with_message};
+use super::admin::{AdminOperation, ApiError, run_concurrently};
+use super::call::{ApiCall, CloseConnection};
+use super::{saturating_i64, to_api_error};
 use crate::metadata::image::MetadataImage;
 
 /// Kafka's sentinel for the high watermark.
-const ALL: i64 = -1;
+const HIGH_WATERMARK: i64 = -1;
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: DeleteRecordsRequest,
 ) -> Result<DeleteRecordsResponse, CloseConnection> {
-    let (call, admin) = (&call, &Admin::begin(&call, request.timeout_ms).await?);
+    let (call, admin) = (&call, &AdminOperation::start(&call, request.timeout_ms).await?);
     let mut truncations = Vec::new();
     for topic in &request.topics {
         for partition in &topic.partitions {
-            truncations.push(move || truncate(call, admin, &topic.name, partition));
+            truncations.push(move || truncate_partition(call, admin, &topic.name, partition));
         }
     }
-    let mut results = concurrently(truncations).await.into_iter();
+    let mut results = run_concurrently(truncations).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, start)| {
             let index = partition.partition_index;
             let result = DeleteRecordsPartitionResult::default().with_partition_index(index);
             match start {
-                Ok(start) => result.with_low_watermark(signed(start)),
+                Ok(start) => result.with_low_watermark(saturating_i64(start)),
                 Err((error, _)) => result.with_low_watermark(-1).with_error_code(error.code()),
             }
         });
@@ -45,43 +45,49 @@ pub(crate) async fn handle(
 }
 
 /// Truncates a partition, and returns its log start offset.
-async fn truncate(
-    call: &Call,
-    admin: &Admin<'_>,
+async fn truncate_partition(
+    call: &ApiCall,
+    admin: &AdminOperation<'_>,
     topic: &str,
-    wanted: &DeleteRecordsPartition,
+    requested: &DeleteRecordsPartition,
 ) -> Result<Offset, ApiError> {
-    let log = deletable_log(call, admin.image(), topic, wanted.partition_index)?;
-    let name = log.to_owned();
-    let bounds = call.server.broker.read_local(move |broker| broker.engine().bounds(&name)).await;
-    let bounds = bounds.map_err(|_| with_message(ResponseError::RequestTimedOut))?;
+    let log = truncatable_log_name(call, admin.image(), topic, requested.partition_index)?;
+    let log_name = log.to_owned();
+    let bounds =
+        call.server.broker.read_local(move |broker| broker.engine().bounds(&log_name)).await;
+    let bounds = bounds.map_err(|_| to_api_error(ResponseError::RequestTimedOut))?;
     let end = bounds.map_or(0, |bounds| bounds.next_offset);
-    let before = if wanted.offset == ALL { Some(end) } else { u64::try_from(wanted.offset).ok() };
+    let before = if requested.offset == HIGH_WATERMARK {
+        Some(end)
+    } else {
+        u64::try_from(requested.offset).ok()
+    };
     let before = before.filter(|before| *before <= end);
-    let before = before.ok_or_else(|| with_message(ResponseError::OffsetOutOfRange))?;
+    let before = before.ok_or_else(|| to_api_error(ResponseError::OffsetOutOfRange))?;
     let plan = |image: &MetadataImage| -> Result<(WriteBatch, ()), ApiError> {
-        if deletable_log(call, image, topic, wanted.partition_index)? != log {
-            return Err(with_message(ResponseError::UnknownTopicOrPartition)); // It was recreated.
+        if truncatable_log_name(call, image, topic, requested.partition_index)? != log {
+            return Err(to_api_error(ResponseError::UnknownTopicOrPartition)); // The topic was recreated.
         }
-        let mut batch = image.if_topic_unchanged(topic);
-        batch.push(&Command::Cut { log, before });
+        let mut batch = image.require_topic_unchanged(topic);
+        batch.push(&Command::Truncate { log, before });
         Ok((batch, ()))
     };
-    match admin.change_with_outcomes(plan).await?.1[..] {
-        [Outcome::Cut(start)] => Ok(start),
+    match admin.propose_with_outcomes(plan).await?.1[..] {
+        [Outcome::Truncated(start)] => Ok(start),
         _ => Ok(0), // Nothing was ever appended.
     }
 }
 
-fn deletable_log<'a>(
-    call: &'a Call,
+/// Returns a partition's log name, if the client and `cleanup.policy` allow deleting its records.
+fn truncatable_log_name<'a>(
+    call: &'a ApiCall,
     image: &'a MetadataImage,
     topic: &str,
     partition: i32,
 ) -> Result<&'a str, ApiError> {
-    let topic = call.context.access(image).topic(topic).map_err(with_message)?;
-    let log = topic.log(partition).ok_or(ResponseError::UnknownTopicOrPartition);
-    let is_allowed = topic.configs.removes_old();
+    let topic = call.context.authorizer(image).topic(topic).map_err(to_api_error)?;
+    let log = topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition);
+    let is_allowed = topic.configs.has_delete_policy();
     log.and_then(|log| is_allowed.then_some(log).ok_or(ResponseError::PolicyViolation))
-        .map_err(with_message)
+        .map_err(to_api_error)
 }

@@ -1,4 +1,4 @@
-//! `DeleteTopics`, by name or by id. Background maintenance frees the disk space later.
+//! `DeleteTopics`: deletes topics by name or id. Background maintenance frees the disk space later.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
@@ -6,73 +6,83 @@ use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName};
 use straum_engine::{Command, WriteBatch};
 
-use super::admin::{Admin, concurrently};
-use super::call::{Call, CloseConnection};
-use super::{repeated, text};
+use super::admin::{AdminOperation, run_concurrently};
+use super::call::{ApiCall, CloseConnection};
+use super::{find_duplicates, to_wire_string};
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics;
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: DeleteTopicsRequest,
 ) -> Result<DeleteTopicsResponse, CloseConnection> {
-    let (call, admin) = (&call, &Admin::begin(&call, request.timeout_ms).await?);
+    let (call, admin) = (&call, &AdminOperation::start(&call, request.timeout_ms).await?);
     let by_name = request.topic_names.into_iter();
     let by_name = by_name.map(|name| DeleteTopicState::default().with_name(Some(name)));
-    let all: Vec<_> = request.topics.into_iter().chain(by_name).collect();
-    let repeated = repeated(all.iter().filter_map(|topic| topic.name.as_ref()));
+    let requested: Vec<_> = request.topics.into_iter().chain(by_name).collect();
+    let duplicates = find_duplicates(requested.iter().filter_map(|topic| topic.name.as_ref()));
     let mut deletions = Vec::new();
-    for topic in all.iter().filter(|it| !it.name.as_ref().is_some_and(|it| repeated.contains(it))) {
+    let is_duplicate = |name: &TopicName| duplicates.contains(name);
+    for topic in requested.iter().filter(|topic| !topic.name.as_ref().is_some_and(is_duplicate)) {
         deletions.push(move || async move {
-            let deleted = admin.change(|image| Ok(plan(call, image, topic))).await;
-            deleted.unwrap_or_else(|(error, _)| failed(topic, error))
+            let deleted = admin.propose(|image| Ok(plan_deletion(call, image, topic))).await;
+            deleted.unwrap_or_else(|(error, _)| error_result(topic, error))
         });
     }
-    let mut results = concurrently(deletions).await;
-    results.extend(repeated.into_iter().map(|name| {
+    let mut results = run_concurrently(deletions).await;
+    results.extend(duplicates.into_iter().map(|name| {
         let topic = DeleteTopicState::default().with_name(Some(name.clone()));
-        failed(&topic, ResponseError::InvalidRequest)
+        error_result(&topic, ResponseError::InvalidRequest)
     }));
     Ok(DeleteTopicsResponse::default().with_responses(results))
 }
 
-fn failed(topic: &DeleteTopicState, error: ResponseError) -> DeletableTopicResult {
+fn error_result(topic: &DeleteTopicState, error: ResponseError) -> DeletableTopicResult {
     let result = DeletableTopicResult::default().with_name(topic.name.clone());
     result.with_topic_id(topic.topic_id).with_error_code(error.code())
 }
 
-/// The batch that deletes a topic and the result if it is applied, or an empty batch and the error.
-fn plan(
-    call: &Call,
+/// Builds the write batch that deletes a topic, and the result to return once it is applied. On
+/// error, the write batch is empty.
+fn plan_deletion(
+    call: &ApiCall,
     image: &MetadataImage,
-    wanted: &DeleteTopicState,
+    requested: &DeleteTopicState,
 ) -> (WriteBatch, DeletableTopicResult) {
-    let access = call.context.access(image);
-    let Some(name) =
-        wanted.name.as_ref().map(|it| &***it).or_else(|| access.name_of(wanted.topic_id))
+    let authorizer = call.context.authorizer(image);
+    let Some(name) = requested
+        .name
+        .as_ref()
+        .map(|name| &***name)
+        .or_else(|| authorizer.topic_name_by_id(requested.topic_id))
     else {
-        return (WriteBatch::default(), failed(wanted, ResponseError::UnknownTopicId));
+        return (WriteBatch::default(), error_result(requested, ResponseError::UnknownTopicId));
     };
-    let may_describe = access.may(Operation::Delete, Resource::Cluster)
-        || access.may(Operation::Describe, Resource::Topic(name));
-    let topic = match access.topic(name) {
-        _ if !may_describe && wanted.name.is_some() => Err(ResponseError::TopicAuthorizationFailed),
-        Err(_) if may_describe && !access.exists(name) => {
+    let may_describe = authorizer.is_allowed(Operation::Delete, Resource::Cluster)
+        || authorizer.is_allowed(Operation::Describe, Resource::Topic(name));
+    let topic = match authorizer.topic(name) {
+        _ if !may_describe && requested.name.is_some() => {
+            Err(ResponseError::TopicAuthorizationFailed)
+        }
+        Err(_) if may_describe && !authorizer.topic_exists(name) => {
             Err(ResponseError::UnknownTopicOrPartition)
         }
         topic => topic,
     };
-    let named = |result: DeletableTopicResult| result.with_name(Some(TopicName(text(name))));
+    let with_name =
+        |result: DeletableTopicResult| result.with_name(Some(TopicName(to_wire_string(name))));
     match topic {
         Ok(topic) => {
-            let mut batch = image.if_topic_unchanged(name);
-            batch.push(&Command::DeleteTopic { register: &topics::register(name) });
-            (batch, named(DeletableTopicResult::default()).with_topic_id(topic.id))
+            let mut batch = image.require_topic_unchanged(name);
+            batch.push(&Command::DeleteTopic { register: &topics::register_name(name) });
+            (batch, with_name(DeletableTopicResult::default()).with_topic_id(topic.id))
         }
-        // An id is not secret, but the name of its topic may be.
-        Err(error) if may_describe => (WriteBatch::default(), named(failed(wanted, error))),
-        Err(error) => (WriteBatch::default(), failed(wanted, error)),
+        // A topic id is not secret, but the topic name may be.
+        Err(error) if may_describe => {
+            (WriteBatch::default(), with_name(error_result(requested, error)))
+        }
+        Err(error) => (WriteBatch::default(), error_result(requested, error)),
     }
 }

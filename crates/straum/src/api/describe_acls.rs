@@ -1,4 +1,4 @@
-//! `DescribeAcls`: the ACL bindings that match a filter.
+//! `DescribeAcls`: lists the ACL bindings that match a filter.
 
 use std::collections::BTreeMap;
 
@@ -6,26 +6,26 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeAclsResource};
 use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
 
-use super::{error_fields, text, with_message};
+use super::{error_code_and_message, to_api_error, to_wire_string};
 use crate::api::call::RequestContext;
-use crate::auth::access::Access;
+use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
-use crate::metadata::acl_binding::{AclBinding, Entry, Filter};
+use crate::metadata::acl_binding::{AccessControlEntry, AclBinding, AclBindingFilter};
 
 pub(crate) fn handle(
     broker: &Broker,
     request: &DescribeAclsRequest,
     context: &RequestContext,
 ) -> DescribeAclsResponse {
-    let allowed = check(&context.access(broker.image()));
-    if allowed.is_err() {
-        let (error_code, message) = error_fields(allowed);
+    let authorized = authorize_acl_request(&context.authorizer(broker.image()));
+    if authorized.is_err() {
+        let (error_code, message) = error_code_and_message(authorized);
         let response = DescribeAclsResponse::default().with_error_code(error_code);
         return response.with_error_message(message);
     }
-    let filter = Filter {
-        resource: request.resource_type_filter,
-        pattern: request.pattern_type_filter,
+    let filter = AclBindingFilter {
+        resource_type: request.resource_type_filter,
+        pattern_type: request.pattern_type_filter,
         name: request.resource_name_filter.clone(),
         principal: request.principal_filter.clone(),
         host: request.host_filter.clone(),
@@ -33,34 +33,37 @@ pub(crate) fn handle(
         permission: request.permission_type,
     };
     let mut by_pattern = BTreeMap::<_, Vec<_>>::new();
-    for (AclBinding { resources, entry }, _) in broker.image().acls().matching(&filter) {
-        by_pattern.entry(resources).or_default().push(described(entry));
+    for (AclBinding { resources, entry }, _) in broker.image().acls().matching_bindings(&filter) {
+        by_pattern.entry(resources).or_default().push(to_acl_description(entry));
     }
     let resources = by_pattern.into_iter().map(|(resources, acls)| {
         DescribeAclsResource::default()
             .with_resource_type(resources.resource as i8)
             .with_pattern_type(resources.pattern as i8)
-            .with_resource_name(text(&resources.name))
+            .with_resource_name(to_wire_string(&resources.name))
             .with_acls(acls)
     });
     DescribeAclsResponse::default().with_resources(resources.collect())
 }
 
-/// Checks whether a client may describe and alter ACLs.
-pub(super) fn check(access: &Access<'_>) -> Result<(), (ResponseError, String)> {
-    access.acls().map_err(|error| match error {
+/// Authorizes a request that describes or alters ACLs.
+pub(super) fn authorize_acl_request(
+    authorizer: &Authorizer<'_>,
+) -> Result<(), (ResponseError, String)> {
+    authorizer.authorize_acl_access().map_err(|error| match error {
         ResponseError::SecurityDisabled => {
-            let reason = "everybody may do everything here: rules count when a broker is started with --acls";
+            let reason =
+                "ACLs are not enforced: start a broker with --acls to enable authorization";
             (error, reason.into())
         }
-        error => with_message(error),
+        error => to_api_error(error),
     })
 }
 
-fn described(entry: &Entry) -> AclDescription {
+fn to_acl_description(entry: &AccessControlEntry) -> AclDescription {
     AclDescription::default()
-        .with_principal(text(&entry.principal))
-        .with_host(text(&entry.host))
+        .with_principal(to_wire_string(&entry.principal))
+        .with_host(to_wire_string(&entry.host))
         .with_operation(entry.operation as i8)
         .with_permission_type(entry.permission as i8)
 }

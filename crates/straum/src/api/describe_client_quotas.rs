@@ -1,9 +1,9 @@
-//! `DescribeClientQuotas`: there are no quotas. Kafka's `kafka-configs` asks for them before it
-//! lists users.
+//! `DescribeClientQuotas`: always returns an empty list, since quotas are not supported.
+//! `kafka-configs` sends this request before it lists users.
 
 use kafka_protocol::messages::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
 
-use super::{error_fields, with_message};
+use super::{error_code_and_message, to_api_error};
 use crate::api::call::RequestContext;
 use crate::broker::Broker;
 
@@ -12,9 +12,9 @@ pub(crate) fn handle(
     _: &DescribeClientQuotasRequest,
     context: &RequestContext,
 ) -> DescribeClientQuotasResponse {
-    let allowed = context.access(broker.image()).cluster();
-    let entries = allowed.is_ok().then(Vec::new);
-    let (error_code, message) = error_fields(allowed.map_err(with_message));
+    let authorized = context.authorizer(broker.image()).authorize_cluster();
+    let entries = authorized.is_ok().then(Vec::new);
+    let (error_code, message) = error_code_and_message(authorized.map_err(to_api_error));
     DescribeClientQuotasResponse::default()
         .with_error_code(error_code)
         .with_error_message(message)

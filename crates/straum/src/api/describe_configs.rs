@@ -1,4 +1,4 @@
-//! `DescribeConfigs`: topic and broker configs, with their sources.
+//! `DescribeConfigs`: lists topic and broker configs, with their sources.
 
 use std::collections::HashSet;
 
@@ -9,24 +9,24 @@ use kafka_protocol::messages::describe_configs_response::{
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 
-use super::{text, with_message};
+use super::{to_api_error, to_wire_string};
 use crate::api::call::RequestContext;
-use crate::auth::access::Access;
+use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
-use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, Effect};
-use crate::metadata::configs::{BrokerConfigs, Configs, Source};
+use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
+use crate::metadata::configs::{BrokerConfigs, ConfigSource, TopicConfigs};
 
 /// Kafka's resource type for topics.
-pub(crate) const TOPIC: i8 = 2;
+pub(crate) const TOPIC_RESOURCE: i8 = 2;
 /// Kafka's resource type for brokers. The name is a node id, or empty for all brokers.
-pub(crate) const BROKER: i8 = 4;
+pub(crate) const BROKER_RESOURCE: i8 = 4;
 
 /// Kafka's config type for strings.
-const TEXT: i8 = 2;
+const STRING_CONFIG_TYPE: i8 = 2;
 
-/// A resource whose configurations are shown.
-enum Resource<'a> {
-    Topic(&'a Configs),
+/// A resource whose configs are described.
+enum ConfigResource<'a> {
+    Topic(&'a TopicConfigs),
     /// This broker.
     Broker(&'a BrokerConfigs),
     /// The cluster-wide dynamic broker configs.
@@ -42,131 +42,149 @@ pub(crate) fn handle(
         let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone());
-        let found = match find(broker, &context.access(broker.image()), resource) {
-            Ok(found) => found,
+        let resolved = match resolve_resource(broker, &context.authorizer(broker.image()), resource)
+        {
+            Ok(resolved) => resolved,
             Err((error, reason)) => {
                 let result = result.with_error_code(error.code());
-                return result.with_error_message(Some(text(&reason)));
+                return result.with_error_message(Some(to_wire_string(&reason)));
             }
         };
-        let mut all: Vec<_> =
-            CONFIG_DEFS.iter().filter_map(|def| described(&found, def, request)).collect();
-        if let Resource::Broker(_) = found {
-            all.extend(facts(broker, context));
+        let mut configs: Vec<_> =
+            CONFIG_DEFS.iter().filter_map(|def| describe_config(&resolved, def, request)).collect();
+        if let ConfigResource::Broker(_) = resolved {
+            configs.extend(broker_identity_configs(broker, context));
         }
         if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
-            all.retain(|one| keys.contains(&one.name));
+            configs.retain(|config| keys.contains(&config.name));
         }
-        result.with_configs(all)
+        result.with_configs(configs)
     };
     let mut seen = HashSet::new();
-    let once = |resource: &&DescribeConfigsResource| {
+    let is_first_occurrence = |resource: &&DescribeConfigsResource| {
         seen.insert((resource.resource_type, resource.resource_name.clone()))
     };
-    let results = request.resources.iter().filter(once).map(describe).collect();
+    let results = request.resources.iter().filter(is_first_occurrence).map(describe).collect();
     DescribeConfigsResponse::default().with_results(results)
 }
 
-fn find<'a>(
+fn resolve_resource<'a>(
     broker: &'a Broker,
-    access: &Access<'a>,
+    authorizer: &Authorizer<'a>,
     resource: &DescribeConfigsResource,
-) -> Result<Resource<'a>, (ResponseError, String)> {
+) -> Result<ConfigResource<'a>, (ResponseError, String)> {
     let name = &*resource.resource_name;
     match resource.resource_type {
-        TOPIC => Ok(Resource::Topic(&access.topic(name).map_err(with_message)?.configs)),
-        BROKER => {
-            access.cluster().map_err(with_message)?;
-            if name.is_empty() {
-                return Ok(Resource::AllBrokers(broker.image().broker_configs()));
-            }
-            check_broker(broker.node_id(), name)?;
-            Ok(Resource::Broker(broker.image().broker_configs()))
+        TOPIC_RESOURCE => {
+            Ok(ConfigResource::Topic(&authorizer.topic(name).map_err(to_api_error)?.configs))
         }
-        _ => Err(no_configs()),
+        BROKER_RESOURCE => {
+            authorizer.authorize_cluster().map_err(to_api_error)?;
+            if name.is_empty() {
+                return Ok(ConfigResource::AllBrokers(broker.image().broker_configs()));
+            }
+            validate_broker_id(broker.node_id(), name)?;
+            Ok(ConfigResource::Broker(broker.image().broker_configs()))
+        }
+        _ => Err(unsupported_resource_error()),
     }
 }
 
 /// Checks that a resource's name is this broker's id.
-pub(super) fn check_broker(node_id: i32, name: &str) -> Result<(), (ResponseError, String)> {
+pub(super) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), (ResponseError, String)> {
     if name == node_id.to_string() {
         return Ok(());
     }
-    let reason = format!("this is broker {node_id}, and not {name:?}");
+    let reason = format!(
+        "unexpected broker id: expected {node_id} or an empty string, but received {name:?}"
+    );
     Err((ResponseError::InvalidRequest, reason))
 }
 
-/// The error for a resource that is neither a topic nor a broker.
-pub(super) fn no_configs() -> (ResponseError, String) {
-    (ResponseError::InvalidRequest, "only topics and brokers have configurations".into())
+/// Returns the error for a resource that is neither a topic nor a broker.
+pub(super) fn unsupported_resource_error() -> (ResponseError, String) {
+    (
+        ResponseError::InvalidRequest,
+        "unsupported resource type: only topics and brokers have configs".into(),
+    )
 }
 
-/// Kafka's code for a config source.
-pub(super) fn source_number(source: Source) -> i8 {
+/// Returns Kafka's code for a config source.
+pub(super) fn config_source_code(source: ConfigSource) -> i8 {
     match source {
-        Source::Topic => 1,
-        Source::AllBrokers => 3,
-        Source::Start => 4,
-        Source::Default => 5,
+        ConfigSource::Topic => 1,
+        ConfigSource::DynamicBroker => 3,
+        ConfigSource::StaticBroker => 4,
+        ConfigSource::Default => 5,
     }
 }
 
-/// A configuration of a resource; `None` if the resource does not have it.
-fn described(
-    resource: &Resource<'_>,
+/// Describes one config of a resource. Returns `None` if the resource does not have that config.
+fn describe_config(
+    resource: &ConfigResource<'_>,
     def: &ConfigDef,
     request: &DescribeConfigsRequest,
 ) -> Option<DescribeConfigsResourceResult> {
     let (name, (value, source)) = match resource {
-        Resource::Topic(configs) => (def.topic?, configs.value(def)),
-        Resource::Broker(configs) | Resource::AllBrokers(configs) => {
+        ConfigResource::Topic(configs) => (def.topic?, configs.value(def)),
+        ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
             (def.broker?, configs.value(def))
         }
     };
-    let number = match (resource, source) {
-        // Kafka's tools show only a broker's dynamic configs.
-        (Resource::Broker(_), Source::AllBrokers) => 2,
-        (Resource::AllBrokers(configs), _) if !configs.shared.contains_key(name) => return None,
-        _ => source_number(source),
+    let source_code = match (resource, source) {
+        // Report these as dynamic configs of this broker, the only kind that Kafka's tools show.
+        (ConfigResource::Broker(_), ConfigSource::DynamicBroker) => 2,
+        (ConfigResource::AllBrokers(configs), _) if !configs.dynamic_configs.contains_key(name) => {
+            return None;
+        }
+        _ => config_source_code(source),
     };
     let mut described = DescribeConfigsResourceResult::default()
-        .with_name(text(name))
-        .with_value(Some(text(&value)))
-        .with_read_only(matches!(def.effect, Effect::Fixed(_)))
-        .with_config_source(number)
+        .with_name(to_wire_string(name))
+        .with_value(Some(to_wire_string(&value)))
+        .with_read_only(matches!(def.effect, ConfigEffect::ReadOnly(_)))
+        .with_config_source(source_code)
         .with_config_type(def.values.config_type());
     if request.include_synonyms {
         let synonym = |name, value: &str, source| {
-            let synonym = DescribeConfigsSynonym::default().with_name(text(name));
-            synonym.with_value(Some(text(value))).with_source(source)
+            let synonym = DescribeConfigsSynonym::default().with_name(to_wire_string(name));
+            synonym.with_value(Some(to_wire_string(value))).with_source(source)
         };
-        described.synonyms.push(synonym(name, &value, number));
-        if source != Source::Default {
+        described.synonyms.push(synonym(name, &value, source_code));
+        if source != ConfigSource::Default {
             let name = def.broker.unwrap_or(name);
-            described.synonyms.push(synonym(name, def.default, source_number(Source::Default)));
+            described.synonyms.push(synonym(
+                name,
+                def.default,
+                config_source_code(ConfigSource::Default),
+            ));
         }
     }
-    described.documentation = request.include_documentation.then(|| text(&def.effect.in_words()));
+    described.documentation =
+        request.include_documentation.then(|| to_wire_string(&def.effect.documentation()));
     Some(described)
 }
 
-/// The configs that identify and locate this broker.
-fn facts(broker: &Broker, context: &RequestContext) -> Vec<DescribeConfigsResourceResult> {
+/// Returns the read-only configs that identify this broker: its id, listener and data directory.
+fn broker_identity_configs(
+    broker: &Broker,
+    context: &RequestContext,
+) -> Vec<DescribeConfigsResourceResult> {
     let (node, protocol) = (&context.client.broker, context.client.protocol);
     let id = broker.node_id().to_string();
-    let facts = [
+    let configs = [
         ("advertised.listeners", format!("{protocol}://{}:{}", &*node.host, node.port)),
         ("broker.id", id.clone()),
         ("log.dirs", broker.data_dir().display().to_string()),
         ("node.id", id),
     ];
-    let described = facts.map(|(name, value)| {
+    let described = configs.map(|(name, value)| {
         DescribeConfigsResourceResult::default()
-            .with_name(text(name))
-            .with_value(Some(text(&value)))
+            .with_name(to_wire_string(name))
+            .with_value(Some(to_wire_string(&value)))
             .with_read_only(true)
-            .with_config_source(source_number(Source::Start))
-            .with_config_type(TEXT)
+            .with_config_source(config_source_code(ConfigSource::StaticBroker))
+            .with_config_type(STRING_CONFIG_TYPE)
     });
     described.into()
 }

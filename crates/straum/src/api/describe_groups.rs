@@ -1,5 +1,5 @@
-//! `DescribeGroups`: groups of the classic protocol. An unknown group is reported as dead, and not
-//! as an error, as in Kafka.
+//! `DescribeGroups`: describes groups that use the classic protocol. As in Kafka, an unknown group
+//! is reported as `Dead` instead of as an error.
 
 use std::sync::Arc;
 
@@ -7,30 +7,32 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
-use super::text;
+use super::to_wire_string;
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::broker::coordination::Coordination;
+use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::metadata::acls::Resource;
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<DescribeGroupsRequest>,
     context: &RequestContext,
 ) -> Result<DescribeGroupsResponse, ResponseError> {
     let mut describe = |id: &GroupId| -> Result<_, ResponseError> {
-        context.access(coordination.broker().image()).group(id)?;
-        let group = coordination.group(id)?;
+        context.authorizer(coordinator.broker().image()).authorize_group(id)?;
+        let group = coordinator.group(id)?;
         let described = match group.groups.get(id) {
-            Some(AnyGroup::Classic(found)) => found.describe(),
-            None if group.exists(id) => DescribedGroup::default().with_group_state(text("Empty")),
-            _ => DescribedGroup::default().with_group_state(text("Dead")),
+            Some(AnyGroup::Classic(classic_group)) => classic_group.describe(),
+            None if group.exists(id) => {
+                DescribedGroup::default().with_group_state(to_wire_string("Empty"))
+            }
+            _ => DescribedGroup::default().with_group_state(to_wire_string("Dead")),
         };
         if !request.include_authorized_operations {
             return Ok(described);
         }
-        let operations = context.access(group.image).operations(Resource::Group(id));
+        let operations = context.authorizer(group.image).authorized_operations(Resource::Group(id));
         Ok(described.with_authorized_operations(operations))
     };
     let groups = request.groups.iter().map(|id| {
@@ -45,7 +47,7 @@ impl CoordinatorRequest for DescribeGroupsRequest {
         None
     }
 
-    fn refuse(&self, error: ResponseError) -> DescribeGroupsResponse {
+    fn error_response(&self, error: ResponseError) -> DescribeGroupsResponse {
         let group = |group: &GroupId| {
             DescribedGroup::default().with_group_id(group.clone()).with_error_code(error.code())
         };

@@ -1,5 +1,5 @@
-//! `DescribeProducers`: a partition's idempotent producers, and where their open transactions
-//! start.
+//! `DescribeProducers`: lists a partition's idempotent producers and the start offsets of their
+//! open transactions.
 
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
@@ -7,8 +7,8 @@ use kafka_protocol::messages::describe_producers_response::{
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersResponse};
 use straum_engine::LogProducer;
 
-use super::signed;
-use super::transactional::fields;
+use super::saturating_i64;
+use super::transactional::producer_to_wire;
 use crate::api::call::RequestContext;
 use crate::broker::Broker;
 
@@ -20,11 +20,12 @@ pub(crate) fn handle(
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partition_indexes.iter().map(|partition| {
             let response = PartitionResponse::default().with_partition_index(*partition);
-            let log = match context.access(broker.image()).log(&topic.name, *partition) {
+            let log = match context.authorizer(broker.image()).log_name(&topic.name, *partition) {
                 Ok(log) => log,
                 Err(error) => return response.with_error_code(error.code()),
             };
-            let producers = broker.engine().producers(log).map(|producer| describe(&producer));
+            let producers =
+                broker.engine().producers(log).map(|producer| describe_producer(&producer));
             response.with_active_producers(producers.collect())
         });
         let partitions = partitions.collect();
@@ -33,12 +34,12 @@ pub(crate) fn handle(
     DescribeProducersResponse::default().with_topics(topics.collect())
 }
 
-fn describe(known: &LogProducer) -> ProducerState {
-    let (id, epoch) = fields(known.producer);
+fn describe_producer(state: &LogProducer) -> ProducerState {
+    let (id, epoch) = producer_to_wire(state.producer);
     ProducerState::default()
         .with_producer_id(id)
         .with_producer_epoch(epoch.into())
-        .with_last_sequence(known.last_sequence.cast_signed())
-        .with_last_timestamp(signed(known.time_ms))
-        .with_current_txn_start_offset(known.open_from.map_or(-1, signed))
+        .with_last_sequence(state.last_sequence.cast_signed())
+        .with_last_timestamp(saturating_i64(state.time_ms))
+        .with_current_txn_start_offset(state.transaction_start_offset.map_or(-1, saturating_i64))
 }

@@ -1,5 +1,5 @@
-//! `DescribeTransactions`: the state of transactional ids, and the partitions of those that have an
-//! open transaction.
+//! `DescribeTransactions`: reports the state of transactional ids, and the partitions in their open
+//! transactions.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use kafka_protocol::messages::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, TopicName, TransactionalId,
 };
 
-use super::transactional::{fields, state};
-use super::{signed, text};
+use super::transactional::{producer_to_wire, transaction_state_name};
+use super::{saturating_i64, to_wire_string};
 use crate::api::call::RequestContext;
-use crate::auth::access::Access;
+use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 
 pub(crate) fn handle(
@@ -20,32 +20,39 @@ pub(crate) fn handle(
     request: &DescribeTransactionsRequest,
     context: &RequestContext,
 ) -> DescribeTransactionsResponse {
-    let access = context.access(broker.image());
-    let states = request.transactional_ids.iter().map(|id| describe(broker, &access, id));
+    let authorizer = context.authorizer(broker.image());
+    let states =
+        request.transactional_ids.iter().map(|id| describe_transaction(broker, &authorizer, id));
     DescribeTransactionsResponse::default().with_transaction_states(states.collect())
 }
 
-fn describe(broker: &Broker, access: &Access<'_>, id: &TransactionalId) -> TransactionState {
+fn describe_transaction(
+    broker: &Broker,
+    authorizer: &Authorizer<'_>,
+    id: &TransactionalId,
+) -> TransactionState {
     let described = TransactionState::default().with_transactional_id(id.clone());
-    if let Err(error) = access.transactional_id(id) {
+    if let Err(error) = authorizer.authorize_transactional_id(id) {
         return described.with_error_code(error.code());
     }
-    let Some(known) = broker.engine().transaction(id) else {
+    let Some(transaction) = broker.engine().transaction(id) else {
         return described.with_error_code(ResponseError::TransactionalIdNotFound.code());
     };
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     let logs = broker.engine().transaction_logs(id);
-    for (topic, partition) in logs.into_iter().filter_map(|log| access.partition_of(log)) {
+    for (topic, partition) in logs.into_iter().filter_map(|log| authorizer.partition_of_log(log)) {
         topics.entry(&*topic.name).or_default().push(partition);
     }
     let topics = topics.into_iter().map(|(topic, partitions)| {
-        TopicData::default().with_topic(TopicName(text(topic))).with_partitions(partitions)
+        TopicData::default()
+            .with_topic(TopicName(to_wire_string(topic)))
+            .with_partitions(partitions)
     });
-    let (producer, epoch) = fields(known.producer);
+    let (producer, epoch) = producer_to_wire(transaction.producer);
     described
-        .with_transaction_state(text(state(&known)))
-        .with_transaction_timeout_ms(known.timeout_ms.cast_signed())
-        .with_transaction_start_time_ms(known.begun_ms.map_or(-1, signed))
+        .with_transaction_state(to_wire_string(transaction_state_name(&transaction)))
+        .with_transaction_timeout_ms(transaction.timeout_ms.cast_signed())
+        .with_transaction_start_time_ms(transaction.started_at_ms.map_or(-1, saturating_i64))
         .with_producer_id(producer)
         .with_producer_epoch(epoch)
         .with_topics(topics.collect())

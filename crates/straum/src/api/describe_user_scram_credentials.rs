@@ -1,4 +1,4 @@
-//! `DescribeUserScramCredentials`: the SCRAM mechanisms of users. It reveals no keys.
+//! `DescribeUserScramCredentials`: lists the SCRAM mechanisms of users. Never reveals keys.
 
 use std::collections::BTreeMap;
 
@@ -11,49 +11,57 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 
-use super::{error_fields, text};
+use super::{error_code_and_message, to_wire_string};
 use crate::api::call::RequestContext;
 use crate::broker::Broker;
-use crate::metadata::credentials::{Scram, Users};
+use crate::metadata::credentials::{ScramMechanism, ScramUsers};
 
 pub(crate) fn handle(
     broker: &Broker,
     request: &DescribeUserScramCredentialsRequest,
     context: &RequestContext,
 ) -> DescribeUserScramCredentialsResponse {
-    if let Err(error) = context.access(broker.image()).cluster() {
+    if let Err(error) = context.authorizer(broker.image()).authorize_cluster() {
         return DescribeUserScramCredentialsResponse::default().with_error_code(error.code());
     }
     let users = broker.image().users();
-    let mut asked = BTreeMap::<StrBytes, usize>::new();
+    let mut requested = BTreeMap::<StrBytes, usize>::new();
     for user in request.users.iter().flatten() {
-        *asked.entry(user.name.clone()).or_default() += 1;
+        *requested.entry(user.name.clone()).or_default() += 1;
     }
-    if asked.is_empty() {
-        asked.extend(users.names().map(|user| (StrBytes::from_string(user.to_owned()), 1)));
+    if requested.is_empty() {
+        requested.extend(users.names().map(|user| (StrBytes::from_string(user.to_owned()), 1)));
     }
-    let results = asked.into_iter().map(|(user, times)| describe(users, &user, times)).collect();
+    let results = requested
+        .into_iter()
+        .map(|(user, occurrences)| describe_user(users, &user, occurrences))
+        .collect();
     DescribeUserScramCredentialsResponse::default().with_results(results)
 }
 
-fn describe(users: &Users, user: &StrBytes, times: usize) -> DescribeUserScramCredentialsResult {
+fn describe_user(
+    users: &ScramUsers,
+    user: &StrBytes,
+    occurrences: usize,
+) -> DescribeUserScramCredentialsResult {
     let result = DescribeUserScramCredentialsResult::default();
-    let found = Scram::ALL.into_iter().filter_map(|scram| users.credential(scram, user));
-    let infos: Vec<_> = found
+    let credentials =
+        ScramMechanism::ALL.into_iter().filter_map(|scram| users.credential(scram, user));
+    let infos: Vec<_> = credentials
         .map(|credential| {
-            let info = CredentialInfo::default().with_mechanism(credential.scram.number());
+            let info = CredentialInfo::default().with_mechanism(credential.mechanism.code());
             info.with_iterations(credential.iterations.cast_signed())
         })
         .collect();
-    let outcome = if times > 1 {
-        Err((DuplicateResource, "the user is in the request more than once".into()))
+    let outcome = if occurrences > 1 {
+        Err((DuplicateResource, "cannot describe the same user twice in one request".into()))
     } else if infos.is_empty() {
-        Err((ResourceNotFound, format!("there is no user {}", &**user)))
+        Err((ResourceNotFound, format!("user '{}' has no SCRAM credentials", &**user)))
     } else {
         Ok(())
     };
     let infos = if outcome.is_ok() { infos } else { Vec::new() };
-    let (error_code, message) = error_fields(outcome);
-    let result = result.with_user(text(user)).with_credential_infos(infos);
+    let (error_code, message) = error_code_and_message(outcome);
+    let result = result.with_user(to_wire_string(user)).with_credential_infos(infos);
     result.with_error_code(error_code).with_error_message(message)
 }

@@ -6,14 +6,14 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, HeartbeatRequest, HeartbeatResponse};
 
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::broker::coordination::Coordination;
+use crate::broker::coordination::CoordinatorContext;
 
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<HeartbeatRequest>,
     _: &RequestContext,
 ) -> Result<HeartbeatResponse, ResponseError> {
-    let group = coordination.group(&request.group_id)?;
+    let group = coordinator.group(&request.group_id)?;
     group.groups.heartbeat(request, group.image, group.now)?;
     Ok(HeartbeatResponse::default())
 }
@@ -23,7 +23,7 @@ impl CoordinatorRequest for HeartbeatRequest {
         Some(&self.group_id)
     }
 
-    fn refuse(&self, error: ResponseError) -> HeartbeatResponse {
+    fn error_response(&self, error: ResponseError) -> HeartbeatResponse {
         HeartbeatResponse::default().with_error_code(error.code())
     }
 }

@@ -9,14 +9,16 @@ use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsRe
 use kafka_protocol::messages::{IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse};
 use straum_engine::WriteBatch;
 
-use super::admin::{Admin, ApiError, MAX_TIMEOUT_MS, concurrently};
-use super::call::{Call, CloseConnection};
-use super::describe_configs::{BROKER, TOPIC, check_broker, no_configs};
-use super::{error_fields, repeated, with_message};
+use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, run_concurrently};
+use super::call::{ApiCall, CloseConnection};
+use super::describe_configs::{
+    BROKER_RESOURCE, TOPIC_RESOURCE, unsupported_resource_error, validate_broker_id,
+};
+use super::{error_code_and_message, find_duplicates, to_api_error};
 use crate::broker::Broker;
-use crate::metadata::configs::{Change, Configs, Given};
+use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
 use crate::metadata::image::MetadataImage;
-use crate::metadata::registers::{CONFIGS, set, to_json};
+use crate::metadata::registers::{BROKER_CONFIGS, set_register, to_json};
 use crate::metadata::topics::{self, Topic};
 
 /// Kafka's code for setting a value.
@@ -29,18 +31,18 @@ const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: IncrementalAlterConfigsRequest,
 ) -> Result<IncrementalAlterConfigsResponse, CloseConnection> {
-    let alterations = request.resources.iter().map(|resource| Alteration {
+    let alterations = request.resources.iter().map(|resource| ConfigAlteration {
         resource: (resource.resource_type, &resource.resource_name),
         resets_others: false,
-        changes: resource.configs.iter().map(change).collect(),
+        changes: resource.configs.iter().map(parse_change).collect(),
     });
     let alterations: Vec<_> = alterations.collect();
-    let results = alter(&call, &alterations, request.validate_only).await?;
+    let results = alter_configs(&call, &alterations, request.validate_only).await?;
     let responses = request.resources.iter().zip(results).map(|(resource, result)| {
-        let (error_code, message) = error_fields(result);
+        let (error_code, message) = error_code_and_message(result);
         AlterConfigsResourceResponse::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone())
@@ -50,107 +52,117 @@ pub(crate) async fn handle(
     Ok(IncrementalAlterConfigsResponse::default().with_responses(responses.collect()))
 }
 
-fn change(config: &AlterableConfig) -> Result<(&str, Change<'_>), ApiError> {
+fn parse_change(config: &AlterableConfig) -> Result<(&str, ConfigChange<'_>), ApiError> {
     let value = config.value.as_deref();
     let change = match config.config_operation {
-        SET => value.map_or(Change::Reset, Change::Set),
-        DELETE => Change::Reset,
-        APPEND => Change::Append(value.unwrap_or_default()),
-        SUBTRACT => Change::Subtract(value.unwrap_or_default()),
-        other => {
-            return Err((ResponseError::InvalidRequest, format!("there is no operation {other}")));
+        SET => value.map_or(ConfigChange::Reset, ConfigChange::Set),
+        DELETE => ConfigChange::Reset,
+        APPEND => ConfigChange::Append(value.unwrap_or_default()),
+        SUBTRACT => ConfigChange::Subtract(value.unwrap_or_default()),
+        operation => {
+            return Err((
+                ResponseError::InvalidRequest,
+                format!("unknown config operation {operation}"),
+            ));
         }
     };
     Ok((&config.name, change))
 }
 
 /// The config changes of one resource.
-pub(super) struct Alteration<'a> {
-    /// The type and the name.
+pub(super) struct ConfigAlteration<'a> {
+    /// The resource type and name.
     pub(super) resource: (i8, &'a str),
     /// Whether all other configs revert to their defaults.
     pub(super) resets_others: bool,
-    /// The changes by config name, unless one of them is malformed.
-    pub(super) changes: Result<Vec<(&'a str, Change<'a>)>, ApiError>,
+    /// The changes by config name, or an error if any is malformed.
+    pub(super) changes: Result<Vec<(&'a str, ConfigChange<'a>)>, ApiError>,
 }
 
 /// Alters the configs of resources, and returns the result for each.
-pub(super) async fn alter(
-    call: &Call,
-    alterations: &[Alteration<'_>],
+pub(super) async fn alter_configs(
+    call: &ApiCall,
+    alterations: &[ConfigAlteration<'_>],
     validate_only: bool,
 ) -> Result<Vec<Result<(), ApiError>>, CloseConnection> {
-    let admin = &Admin::begin(call, MAX_TIMEOUT_MS).await?;
+    let admin = &AdminOperation::start(call, MAX_TIMEOUT_MS).await?;
     let node_id = call.server.broker.read_local(Broker::node_id).await?;
-    let repeated = &repeated(alterations.iter().map(|alteration| alteration.resource));
+    let duplicates = &find_duplicates(alterations.iter().map(|alteration| alteration.resource));
     let mut changes = Vec::new();
     for alteration in alterations {
         changes.push(move || {
-            admin.change(move |image| {
-                if repeated.contains(&alteration.resource) {
-                    let reason = "the request names the resource more than once";
+            admin.propose(move |image| {
+                if duplicates.contains(&alteration.resource) {
+                    let reason = "duplicate resource in request";
                     return Err((ResponseError::InvalidRequest, reason.into()));
                 }
-                let batch = plan(call, image, node_id, alteration)?;
+                let batch = plan_alteration(call, image, node_id, alteration)?;
                 Ok((if validate_only { WriteBatch::default() } else { batch }, ()))
             })
         });
     }
-    Ok(concurrently(changes).await)
+    Ok(run_concurrently(changes).await)
 }
 
-fn plan(
-    call: &Call,
+fn plan_alteration(
+    call: &ApiCall,
     image: &MetadataImage,
     node_id: i32,
-    alteration: &Alteration<'_>,
+    alteration: &ConfigAlteration<'_>,
 ) -> Result<WriteBatch, ApiError> {
-    let access = call.context.access(image);
+    let authorizer = call.context.authorizer(image);
     let changes = alteration.changes.as_ref().map_err(Clone::clone)?;
     let batch = match alteration.resource {
-        (TOPIC, name) => {
-            let topic = access.topic(name).map_err(with_message)?;
-            alter_topic(image, topic, changes, alteration.resets_others)
+        (TOPIC_RESOURCE, name) => {
+            let topic = authorizer.topic(name).map_err(to_api_error)?;
+            plan_topic_configs(image, topic, changes, alteration.resets_others)
         }
-        (BROKER, name) => {
-            access.cluster().map_err(with_message)?;
+        (BROKER_RESOURCE, name) => {
+            authorizer.authorize_cluster().map_err(to_api_error)?;
             if !name.is_empty() {
-                check_broker(node_id, name)?;
+                validate_broker_id(node_id, name)?;
             }
-            alter_brokers(image, changes, alteration.resets_others)
+            plan_broker_configs(image, changes, alteration.resets_others)
         }
-        _ => return Err(no_configs()),
+        _ => return Err(unsupported_resource_error()),
     };
-    batch.map_err(|reason| (ResponseError::InvalidConfig, reason))
+    batch.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))
 }
 
-fn alter_topic(
+fn plan_topic_configs(
     image: &MetadataImage,
     topic: &Topic,
-    changes: &[(&str, Change<'_>)],
+    changes: &[(&str, ConfigChange<'_>)],
     resets_others: bool,
-) -> Result<WriteBatch, String> {
-    let given = if resets_others { Given::new() } else { topic.configs.given().clone() };
-    let mut configs = Configs::new(given, Arc::clone(image.broker_configs()));
-    changes.iter().try_for_each(|(name, change)| configs.change(name, *change))?;
-    configs.check()?;
-    let mut batch = image.if_topic_unchanged(&topic.name);
-    topics::put(&mut batch, &topic.name, topic.id, topic.partition_count(), &configs);
+) -> Result<WriteBatch, ConfigError> {
+    let overrides =
+        if resets_others { ConfigMap::new() } else { topic.configs.overrides().clone() };
+    let mut configs = TopicConfigs::new(overrides, Arc::clone(image.broker_configs()));
+    changes.iter().try_for_each(|(name, change)| configs.alter(name, *change))?;
+    configs.validate()?;
+    let mut batch = image.require_topic_unchanged(&topic.name);
+    topics::push_upsert_command(
+        &mut batch,
+        &topic.name,
+        topic.id,
+        topic.partition_count(),
+        &configs,
+    );
     Ok(batch)
 }
 
-/// Alters the cluster-wide dynamic broker configs.
-fn alter_brokers(
+/// Builds the write batch that alters the cluster-wide dynamic broker configs.
+fn plan_broker_configs(
     image: &MetadataImage,
-    changes: &[(&str, Change<'_>)],
+    changes: &[(&str, ConfigChange<'_>)],
     resets_others: bool,
-) -> Result<WriteBatch, String> {
+) -> Result<WriteBatch, ConfigError> {
     let mut configs = (**image.broker_configs()).clone();
     if resets_others {
-        configs.shared.clear();
+        configs.dynamic_configs.clear();
     }
-    changes.iter().try_for_each(|(name, change)| configs.change(name, *change))?;
-    let mut batch = image.if_broker_configs_unchanged();
-    batch.push(&set(CONFIGS, to_json(&configs.shared).as_bytes()));
+    changes.iter().try_for_each(|(name, change)| configs.alter(name, *change))?;
+    let mut batch = image.require_broker_configs_unchanged();
+    batch.push(&set_register(BROKER_CONFIGS, to_json(&configs.dynamic_configs).as_bytes()));
     Ok(batch)
 }

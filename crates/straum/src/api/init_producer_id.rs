@@ -5,27 +5,31 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
 use straum_engine::{Outcome, ProducerEpoch};
 
-use super::call::{Call, CloseConnection};
-use super::transactional::{fields, producer, propose};
+use super::call::{ApiCall, CloseConnection};
+use super::transactional::{producer_from_wire, producer_to_wire, propose_transaction_write};
 use crate::metadata::image::MetadataImage;
 use crate::transactions;
 
 pub(crate) async fn handle(
-    call: Call,
+    call: ApiCall,
     request: InitProducerIdRequest,
 ) -> Result<InitProducerIdResponse, CloseConnection> {
-    let image = call.image().await?;
+    let image = call.fresh_image().await?;
     let initialized = match request.transactional_id.clone() {
-        None => call.context.access(&image).cluster_or_writable_topic().map(|()| {
-            Outcome::Producer(ProducerEpoch { id: transactions::new_producer_id(), epoch: 0 })
+        None => call.context.authorizer(&image).authorize_cluster_or_any_topic_write().map(|()| {
+            Outcome::ProducerAssigned(ProducerEpoch {
+                id: transactions::new_producer_id(),
+                epoch: 0,
+            })
         }),
         Some(id) => {
-            call.context.producers.transactions.forget(&id);
-            match validate(&call, &image, &id, &request) {
+            call.context.producer_history.transactions.forget(&id);
+            match validate_request(&call, &image, &id, &request) {
                 Ok((timeout_ms, expected)) => {
-                    let build =
-                        move |it: &_| transactions::initialize(it, &id, timeout_ms, expected);
-                    propose(&call, call.context.version >= 4, build).await?
+                    let build = move |broker: &_| {
+                        transactions::build_init_producer(broker, &id, timeout_ms, expected)
+                    };
+                    propose_transaction_write(&call, call.context.version >= 4, build).await?
                 }
                 Err(error) => Err(error),
             }
@@ -33,8 +37,8 @@ pub(crate) async fn handle(
     };
     let response = InitProducerIdResponse::default().with_producer_epoch(-1);
     Ok(match initialized {
-        Ok(Outcome::Producer(new)) => {
-            let (id, epoch) = fields(new);
+        Ok(Outcome::ProducerAssigned(assigned)) => {
+            let (id, epoch) = producer_to_wire(assigned);
             response.with_producer_id(id).with_producer_epoch(epoch)
         }
         Ok(_) => response,
@@ -42,17 +46,18 @@ pub(crate) async fn handle(
     })
 }
 
-/// The transaction timeout in milliseconds, and the producer that wants to continue (KIP-360).
-fn validate(
-    call: &Call,
+/// Validates a transactional request. Returns the transaction timeout in milliseconds, and the
+/// producer id and epoch that the client wants to resume, if any (KIP-360).
+fn validate_request(
+    call: &ApiCall,
     image: &MetadataImage,
     transactional_id: &str,
     request: &InitProducerIdRequest,
 ) -> Result<(u32, Option<ProducerEpoch>), ResponseError> {
-    call.context.access(image).transactional_id(transactional_id)?;
+    call.context.authorizer(image).authorize_transactional_id(transactional_id)?;
     let expected = match (request.producer_id, request.producer_epoch) {
         (ProducerId(-1), -1) => None,
-        (id @ ProducerId(0..), epoch @ 0..) => Some(producer(id, epoch)),
+        (id @ ProducerId(0..), epoch @ 0..) => Some(producer_from_wire(id, epoch)),
         _ => return Err(ResponseError::InvalidRequest),
     };
     if transactional_id.is_empty() {

@@ -1,4 +1,5 @@
-//! `JoinGroup`: the response waits until all members have joined, which may take minutes.
+//! `JoinGroup`: adds a member to a classic group. The response waits until all members have joined,
+//! which can take minutes.
 
 use std::sync::Arc;
 
@@ -6,24 +7,24 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, JoinGroupRequest, JoinGroupResponse};
 
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::api::check_group;
-use crate::broker::coordination::Coordination;
-use crate::groups::Pending;
+use crate::api::validate_group_id;
+use crate::broker::coordination::CoordinatorContext;
+use crate::groups::DelayedResponse;
 
 /// The allowed session timeouts, in milliseconds: Kafka's defaults for
 /// `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
 const SESSION_TIMEOUTS_MS: std::ops::RangeInclusive<i32> = 6_000..=1_800_000;
 
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<JoinGroupRequest>,
     context: &RequestContext,
-) -> Result<Pending<JoinGroupResponse>, ResponseError> {
-    check_group(&request.group_id)?;
+) -> Result<DelayedResponse<JoinGroupResponse>, ResponseError> {
+    validate_group_id(&request.group_id)?;
     if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
         return Err(ResponseError::InvalidSessionTimeout);
     }
-    let group = coordination.group(&request.group_id)?;
+    let group = coordinator.group(&request.group_id)?;
     group.groups.join(request, context.version, context.client_info(), group.image, group.now)
 }
 
@@ -32,7 +33,7 @@ impl CoordinatorRequest for JoinGroupRequest {
         Some(&self.group_id)
     }
 
-    fn refuse(&self, error: ResponseError) -> JoinGroupResponse {
+    fn error_response(&self, error: ResponseError) -> JoinGroupResponse {
         let response = JoinGroupResponse::default().with_error_code(error.code());
         response.with_member_id(self.member_id.clone())
     }

@@ -1,5 +1,5 @@
-//! `ListTransactions`: the transactional ids that this broker coordinates. Tools query all brokers,
-//! and merge the lists.
+//! `ListTransactions`: lists the transactional ids that this broker coordinates. Tools query all
+//! brokers and merge the lists.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::list_transactions_response::TransactionState;
@@ -7,13 +7,14 @@ use kafka_protocol::messages::{
     ListTransactionsRequest, ListTransactionsResponse, TransactionalId,
 };
 
-use super::transactional::{fields, state};
-use super::{signed, text};
+use super::transactional::{producer_to_wire, transaction_state_name};
+use super::{saturating_i64, to_wire_string};
 use crate::api::call::RequestContext;
 use crate::broker::Broker;
 use crate::metadata::patterns;
 
-/// Kafka's state names. The `Prepare` states never occur here: a transaction ends atomically.
+/// Kafka's transaction state names. The `Prepare` states never occur here, because a transaction
+/// ends atomically.
 const STATES: [&str; 8] = [
     "Empty",
     "Ongoing",
@@ -38,24 +39,30 @@ pub(crate) fn handle(
     };
     let states = &request.state_filters;
     let unknown = states.iter().filter(|state| !STATES.contains(&&***state)).cloned().collect();
-    let now_ms = signed(broker.now().time_ms);
-    let all = broker.engine().transactions().filter(|(id, _)| broker.coordinated(id).is_some());
-    let access = context.access(broker.image());
-    let all = all.filter(|(id, _)| access.transactional_id(id).is_ok());
-    let wanted = all.filter(|(id, known)| {
+    let now_ms = saturating_i64(broker.now().time_ms);
+    let coordinated =
+        broker.engine().transactions().filter(|(id, _)| broker.coordinated_shard(id).is_some());
+    let authorizer = context.authorizer(broker.image());
+    let permission =
+        coordinated.filter(|(id, _)| authorizer.authorize_transactional_id(id).is_ok());
+    let matching = permission.filter(|(id, transaction)| {
         let producers = &request.producer_id_filters;
-        let is_old = request.duration_filter < 0
-            || known.begun_ms.is_some_and(|at_ms| now_ms - signed(at_ms) > request.duration_filter);
-        (states.is_empty() || states.iter().any(|wanted| **wanted == *state(known)))
-            && (producers.is_empty() || producers.contains(&fields(known.producer).0))
-            && is_old
+        let matches_duration = request.duration_filter < 0
+            || transaction
+                .started_at_ms
+                .is_some_and(|at_ms| now_ms - saturating_i64(at_ms) > request.duration_filter);
+        (states.is_empty()
+            || states.iter().any(|requested| **requested == *transaction_state_name(transaction)))
+            && (producers.is_empty()
+                || producers.contains(&producer_to_wire(transaction.producer).0))
+            && matches_duration
             && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id.as_bytes()))
     });
-    let listed = wanted.map(|(id, known)| {
+    let listed = matching.map(|(id, transaction)| {
         TransactionState::default()
-            .with_transactional_id(TransactionalId(text(id)))
-            .with_producer_id(fields(known.producer).0)
-            .with_transaction_state(text(state(&known)))
+            .with_transactional_id(TransactionalId(to_wire_string(id)))
+            .with_producer_id(producer_to_wire(transaction.producer).0)
+            .with_transaction_state(to_wire_string(transaction_state_name(&transaction)))
     });
     let listed = listed.collect();
     response.with_unknown_state_filters(unknown).with_transaction_states(listed)

@@ -1,5 +1,5 @@
-//! `Metadata`: the brokers, topics and partitions. A requested topic that does not exist is
-//! auto-created, unless the request or the configs forbid it.
+//! `Metadata`: describes brokers, topics and partitions. A requested topic that does not exist is
+//! auto-created, unless the request or the broker configs forbid it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,102 +14,121 @@ use kafka_protocol::messages::{BrokerId, MetadataRequest, MetadataResponse, Topi
 use straum_engine::WriteBatch;
 use uuid::Uuid;
 
-use super::admin::{Admin, ApiError, MAX_TIMEOUT_MS, concurrently, too_many_partitions};
-use super::call::{Call, CloseConnection, RequestContext, ResponseResult};
-use super::{text, with_message};
-use crate::auth::access::Access;
+use super::admin::{
+    AdminOperation, ApiError, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
+};
+use super::call::{ApiCall, CloseConnection, RequestContext, ResponseResult};
+use super::{to_api_error, to_wire_string};
+use crate::auth::authorizer::Authorizer;
 use crate::broker::handle::run_blocking;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
-use crate::metadata::configs::Configs;
+use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::nodes::{Node, replicas};
+use crate::metadata::nodes::{Node, advertised_replicas};
 use crate::metadata::topics::{self, Topic, is_valid_name};
 
 /// Kafka's value for authorized operations that were not requested.
 const NOT_REQUESTED: i32 = i32::MIN;
 
 /// A response with more partitions than this is built on a blocking thread.
-const LARGE_PARTITIONS: usize = 1_000;
+const MAX_INLINE_PARTITIONS: usize = 1_000;
 
-pub(crate) async fn handle(call: Call, mut request: MetadataRequest) -> ResponseResult {
+pub(crate) async fn handle(call: ApiCall, mut request: MetadataRequest) -> ResponseResult {
     // Before version 1, an empty list means all topics.
     request.topics.take_if(|topics| call.context.version == 0 && topics.is_empty());
     if let Some(topics) = &mut request.topics {
         let mut seen = HashSet::new();
         topics.retain(|topic| seen.insert((topic.name.clone(), topic.topic_id)));
     }
-    let errors = create_missing(&call, &request).await?;
+    let errors = auto_create_topics(&call, &request).await?;
     let client = Arc::clone(&call.context.client);
-    let nodes = call.server.broker.read_local(move |it| (it.nodes(&client), it.node_id())).await?;
-    let _permit = call.server.limits.respond_permits.acquire().await;
+    let nodes = call
+        .server
+        .broker
+        .read_local(move |broker| (broker.live_nodes(&client), broker.node_id()))
+        .await?;
+    let _permit = call.server.limits.response_permits.acquire().await;
     let (image, context) = (call.server.broker.image(), call.context.clone());
-    let partitions = |it| find(&context.access(&image), it).map_or(1, |topic| topic.logs.len());
-    let partitions = request.topics.as_ref().map(|it| it.iter().map(partitions).sum::<usize>());
-    let respond = move || respond(&image, &context, &request, &nodes, &errors);
-    let is_small = partitions.is_some_and(|count| count <= LARGE_PARTITIONS);
-    call.encode(if is_small { respond() } else { run_blocking(respond).await? }).await
+    let partition_count = |requested| {
+        find_topic(&context.authorizer(&image), requested).map_or(1, |topic| topic.logs.len())
+    };
+    let partitions =
+        request.topics.as_ref().map(|topics| topics.iter().map(partition_count).sum::<usize>());
+    let build = move || build_response(&image, &context, &request, &nodes, &errors);
+    let is_small = partitions.is_some_and(|count| count <= MAX_INLINE_PARTITIONS);
+    call.encode_response(if is_small { build() } else { run_blocking(build).await? }).await
 }
 
-fn respond(
+fn build_response(
     image: &MetadataImage,
     context: &RequestContext,
     request: &MetadataRequest,
     (nodes, node_id): &(Vec<Node>, i32),
     creation_errors: &HashMap<TopicName, ResponseError>,
 ) -> MetadataResponse {
-    let access = context.access(image);
-    let look_up = |wanted: &MetadataRequestTopic| match find(&access, wanted) {
-        Ok(topic) => described(nodes, topic),
+    let authorizer = context.authorizer(image);
+    let look_up = |requested: &MetadataRequestTopic| match find_topic(&authorizer, requested) {
+        Ok(topic) => describe_topic(nodes, topic),
         Err(error) => {
-            let error =
-                wanted.name.as_ref().and_then(|it| creation_errors.get(it)).unwrap_or(&error);
-            let id = if wanted.name.is_some() { Uuid::nil() } else { wanted.topic_id };
+            let error = requested
+                .name
+                .as_ref()
+                .and_then(|name| creation_errors.get(name))
+                .unwrap_or(&error);
+            let id = if requested.name.is_some() { Uuid::nil() } else { requested.topic_id };
             let failed = MetadataResponseTopic::default().with_error_code(error.code());
-            failed.with_name(wanted.name.clone()).with_topic_id(id)
+            failed.with_name(requested.name.clone()).with_topic_id(id)
         }
     };
     let mut topics: Vec<_> = match &request.topics {
-        Some(wanted) => wanted.iter().map(look_up).collect(),
-        None => access.topics_from("").map(|topic| described(nodes, topic)).collect(),
+        Some(requested) => requested.iter().map(look_up).collect(),
+        None => authorizer.topics_from("").map(|topic| describe_topic(nodes, topic)).collect(),
     };
     for topic in topics.iter_mut().filter(|_| request.include_topic_authorized_operations) {
         if let Some(name) = &topic.name
             && topic.error_code != ResponseError::TopicAuthorizationFailed.code()
         {
-            topic.topic_authorized_operations = access.operations(Resource::Topic(name));
+            topic.topic_authorized_operations =
+                authorizer.authorized_operations(Resource::Topic(name));
         }
     }
     let brokers = nodes.iter().map(|node| {
         let broker = MetadataResponseBroker::default().with_node_id(BrokerId(node.id));
         broker.with_host(node.host.clone()).with_port(node.port).with_rack(node.rack.clone())
     });
-    let is_requested = request.include_cluster_authorized_operations;
-    let operations = if is_requested { access.cluster_operations() } else { NOT_REQUESTED };
+    let includes_operations = request.include_cluster_authorized_operations;
+    let operations = if includes_operations {
+        authorizer.authorized_cluster_operations()
+    } else {
+        NOT_REQUESTED
+    };
     MetadataResponse::default()
         .with_brokers(brokers.collect())
-        .with_cluster_id(image.cluster_id().map(text))
+        .with_cluster_id(image.cluster_id().map(to_wire_string))
         .with_controller_id(BrokerId(*node_id))
         .with_topics(topics)
         .with_cluster_authorized_operations(operations)
 }
 
-/// Auto-creates the requested topics that do not exist. Returns the error of each that was not.
-async fn create_missing(
-    call: &Call,
+/// Auto-creates the requested topics that do not exist. Returns the error for each topic that was
+/// not created.
+async fn auto_create_topics(
+    call: &ApiCall,
     request: &MetadataRequest,
 ) -> Result<HashMap<TopicName, ResponseError>, CloseConnection> {
-    let admin = &Admin::begin(call, MAX_TIMEOUT_MS).await?;
-    let access = call.context.access(admin.image());
+    let admin = &AdminOperation::start(call, MAX_TIMEOUT_MS).await?;
+    let authorizer = call.context.authorizer(admin.image());
     let mut creations = Vec::new();
     for name in request.topics.iter().flatten().filter_map(|topic| topic.name.as_ref()) {
-        if access.topic(name).err() == Some(ResponseError::UnknownTopicOrPartition) {
-            let is_wanted = request.allow_auto_topic_creation;
-            let plan = move |image: &_| plan_creation(call, image, name, is_wanted);
-            creations.push(move || admin.change(plan).map(move |result| (name.clone(), result)));
+        if authorizer.topic(name).err() == Some(ResponseError::UnknownTopicOrPartition) {
+            let allows_creation = request.allow_auto_topic_creation;
+            let plan =
+                move |image: &_| plan_topic_auto_creation(call, image, name, allows_creation);
+            creations.push(move || admin.propose(plan).map(move |result| (name.clone(), result)));
         }
     }
-    let results = concurrently(creations).await.into_iter();
+    let results = run_concurrently(creations).await.into_iter();
     let errors = results.filter_map(|(name, result)| match result.err()?.0 {
         // Clients treat this error as transient, and the others as fatal.
         ResponseError::RequestTimedOut => Some((name, ResponseError::LeaderNotAvailable)),
@@ -118,53 +137,62 @@ async fn create_missing(
     Ok(errors.collect())
 }
 
-fn plan_creation(
-    call: &Call,
+fn plan_topic_auto_creation(
+    call: &ApiCall,
     image: &MetadataImage,
     name: &str,
-    is_wanted: bool,
+    allows_creation: bool,
 ) -> Result<(WriteBatch, ()), ApiError> {
-    let access = call.context.access(image);
-    if access.topic(name).is_ok() {
-        return Ok(Default::default()); // Another client was faster.
+    let authorizer = call.context.authorizer(image);
+    if authorizer.topic(name).is_ok() {
+        return Ok(Default::default()); // Another client created it first.
     }
-    let is_wanted = is_wanted && image.allows_auto_creation(name);
+    let should_create = allows_creation && image.allows_auto_creation(name);
     let may_create = || {
         let mut resources = [Resource::Cluster, Resource::Topic(name)].into_iter();
-        resources.any(|resource| access.may(Operation::Create, resource))
+        resources.any(|resource| authorizer.is_allowed(Operation::Create, resource))
     };
-    access.topic_name(name).map_err(with_message)?;
-    if is_wanted && !may_create() {
-        return Err(with_message(ResponseError::TopicAuthorizationFailed));
+    authorizer.authorize_topic(name).map_err(to_api_error)?;
+    if should_create && !may_create() {
+        return Err(to_api_error(ResponseError::TopicAuthorizationFailed));
     }
     if !is_valid_name(name) {
-        return Err(with_message(ResponseError::InvalidTopicException));
+        return Err(to_api_error(ResponseError::InvalidTopicException));
     }
-    if !is_wanted {
-        return Err(with_message(ResponseError::UnknownTopicOrPartition));
+    if !should_create {
+        return Err(to_api_error(ResponseError::UnknownTopicOrPartition));
     }
-    let partitions = image.broker_configs().partitions();
+    let partitions = image.broker_configs().default_partition_count();
     if !image.has_capacity_for(partitions) {
-        return Err(too_many_partitions());
+        return Err(partition_limit_error());
     }
-    let mut batch = image.if_topic_unchanged(name);
-    topics::put(&mut batch, name, Uuid::new_v4(), partitions, &Configs::default());
+    let mut batch = image.require_topic_unchanged(name);
+    topics::push_upsert_command(
+        &mut batch,
+        name,
+        Uuid::new_v4(),
+        partitions,
+        &TopicConfigs::default(),
+    );
     Ok((batch, ()))
 }
 
-fn find<'a>(
-    access: &Access<'a>,
-    wanted: &MetadataRequestTopic,
+fn find_topic<'a>(
+    authorizer: &Authorizer<'a>,
+    requested: &MetadataRequestTopic,
 ) -> Result<&'a Topic, ResponseError> {
-    wanted.name.as_ref().map_or_else(|| access.topic_by_id(wanted.topic_id), |it| access.topic(it))
+    requested
+        .name
+        .as_ref()
+        .map_or_else(|| authorizer.topic_by_id(requested.topic_id), |name| authorizer.topic(name))
 }
 
-/// The ids of a partition's replicas, the leader first.
+/// Returns the broker ids of a partition's replicas, leader first.
 pub(super) fn replica_ids(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<BrokerId> {
-    replicas(nodes, topic, partition).iter().map(|node| BrokerId(node.id)).collect()
+    advertised_replicas(nodes, topic, partition).iter().map(|node| BrokerId(node.id)).collect()
 }
 
-fn described(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
+fn describe_topic(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
     let partition = |(partition, _)| {
         let replicas = replica_ids(nodes, topic.id, partition);
         MetadataResponsePartition::default()
@@ -175,7 +203,7 @@ fn described(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
             .with_isr_nodes(replicas)
     };
     MetadataResponseTopic::default()
-        .with_name(Some(TopicName(text(&topic.name))))
+        .with_name(Some(TopicName(to_wire_string(&topic.name))))
         .with_topic_id(topic.id)
         .with_partitions((0..).zip(topic.logs.iter()).map(partition).collect())
 }

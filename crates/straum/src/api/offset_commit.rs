@@ -1,5 +1,5 @@
-//! `OffsetCommit`: commits offsets, which are durable when the response is sent. Apart from
-//! rejected partitions, a request is atomic.
+//! `OffsetCommit`: commits offsets, which are durable before the response is sent. All partitions
+//! that pass validation are committed atomically.
 
 use std::iter;
 use std::sync::Arc;
@@ -11,58 +11,58 @@ use kafka_protocol::messages::offset_commit_response::{
 use kafka_protocol::messages::{GroupId, OffsetCommitRequest, OffsetCommitResponse};
 use straum_engine::Outcome;
 
-use super::call::{AfterWrite, CoordinatorRequest, RequestContext};
-use super::{check_group, code, partition_batch};
-use crate::broker::coordination::Coordination;
-use crate::groups::Committer;
+use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
+use super::{size_limited_write_batch, to_error_code, validate_group_id};
+use crate::broker::coordination::CoordinatorContext;
+use crate::groups::OffsetCommitter;
 use crate::groups::offsets::OffsetCommit;
 
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<OffsetCommitRequest>,
     context: &RequestContext,
-) -> Result<AfterWrite<OffsetCommitResponse>, ResponseError> {
-    let by = Committer {
+) -> Result<ResponseAfterWrite<OffsetCommitResponse>, ResponseError> {
+    let committer = OffsetCommitter {
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_ref(),
         generation: request.generation_id_or_member_epoch,
     };
     let id = &request.group_id;
-    check_group(id)?;
-    let mut group = coordination.group(id)?;
-    let access = context.access(group.image);
-    let (mut batch, mut admitted) = (partition_batch(), Vec::new());
+    validate_group_id(id)?;
+    let mut group = coordinator.group(id)?;
+    let authorizer = context.authorizer(group.image);
+    let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
     for topic in &request.topics {
         admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;
-            let (topic, log) = access.partition(&topic.name, index)?;
-            group.groups.check_commit(id, &by, (topic, index), group.now)?;
+            let (topic, log) = authorizer.topic_id_and_log_name(&topic.name, index)?;
+            group.groups.validate_offset_commit(id, &committer, (topic, index), group.now)?;
             let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
             let commit =
                 OffsetCommit::new(log, offset, epoch, partition.committed_metadata.as_ref())?;
-            batch.push(&commit.command(id));
+            batch.push(&commit.commit_command(id));
             Ok(())
         }));
     }
     let (written, request) = (group.propose(batch), Arc::clone(request));
     Ok(Box::pin(async move {
-        Ok(response(&request, partition_results(admitted, written.await, |_| Ok(()))))
+        Ok(build_response(&request, partition_results(admitted, written.await, |_| Ok(()))))
     }))
 }
 
-/// The result of each partition of a request, given that each admitted one has one command in the
-/// written batch.
+/// Returns the result for each partition of a request. Each admitted partition must have exactly
+/// one command in the write batch.
 pub(super) fn partition_results(
     admitted: Vec<Result<(), ResponseError>>,
     written: Result<Vec<Outcome>, ResponseError>,
-    result: impl Fn(Outcome) -> Result<(), ResponseError>,
+    to_result: impl Fn(Outcome) -> Result<(), ResponseError>,
 ) -> impl Iterator<Item = Result<(), ResponseError>> {
     let mut outcomes = written.map(Vec::into_iter);
     admitted.into_iter().map(move |admitted| {
         admitted?;
         match outcomes.as_mut().map_err(|error| *error)?.next() {
             Some(Outcome::UnknownPartition) => Err(ResponseError::UnknownTopicOrPartition),
-            Some(outcome) => result(outcome),
+            Some(outcome) => to_result(outcome),
             None => unreachable!("every command has an outcome"),
         }
     })
@@ -75,25 +75,26 @@ impl CoordinatorRequest for OffsetCommitRequest {
 
     fn partitions(&self) -> impl Iterator<Item = (&str, i32)> {
         let topics = self.topics.iter();
-        topics
-            .flat_map(|topic| topic.partitions.iter().map(|it| (&**topic.name, it.partition_index)))
+        topics.flat_map(|topic| {
+            topic.partitions.iter().map(|partition| (&**topic.name, partition.partition_index))
+        })
     }
 
-    fn refuse(&self, error: ResponseError) -> OffsetCommitResponse {
-        response(self, iter::repeat(Err(error)))
+    fn error_response(&self, error: ResponseError) -> OffsetCommitResponse {
+        build_response(self, iter::repeat(Err(error)))
     }
 }
 
-/// The response with the outcomes of all partitions, in order.
-fn response(
+/// Builds the response from the results of all partitions, in request order.
+fn build_response(
     request: &OffsetCommitRequest,
-    mut outcomes: impl Iterator<Item = Result<(), ResponseError>>,
+    mut results: impl Iterator<Item = Result<(), ResponseError>>,
 ) -> OffsetCommitResponse {
     let topics = request.topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().zip(&mut outcomes).map(|(partition, outcome)| {
+        let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             OffsetCommitResponsePartition::default()
                 .with_partition_index(partition.partition_index)
-                .with_error_code(code(&outcome))
+                .with_error_code(to_error_code(&result))
         });
         let partitions = partitions.collect();
         OffsetCommitResponseTopic::default()

@@ -10,31 +10,31 @@ use kafka_protocol::messages::offset_delete_response::{
 use kafka_protocol::messages::{GroupId, OffsetDeleteRequest, OffsetDeleteResponse};
 use straum_engine::Command;
 
-use super::call::{AfterWrite, CoordinatorRequest, RequestContext};
+use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
 use super::offset_commit::partition_results;
-use super::{code, partition_batch};
-use crate::broker::coordination::Coordination;
+use super::{size_limited_write_batch, to_error_code};
+use crate::broker::coordination::CoordinatorContext;
 
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<OffsetDeleteRequest>,
     context: &RequestContext,
-) -> Result<AfterWrite<OffsetDeleteResponse>, ResponseError> {
+) -> Result<ResponseAfterWrite<OffsetDeleteResponse>, ResponseError> {
     let id = &request.group_id;
-    let mut group = coordination.group(id)?;
+    let mut group = coordinator.group(id)?;
     if !group.exists(id) {
         return Err(ResponseError::GroupIdNotFound);
     }
     let subscribed = group.groups.subscribed_topics(id, group.image);
     let is_consumed = |topic| subscribed.as_ref().is_none_or(|names| names.contains(topic));
-    let access = context.access(group.image);
-    let mut batch = partition_batch();
+    let authorizer = context.authorizer(group.image);
+    let mut batch = size_limited_write_batch();
     let admitted = request.partitions().map(|(topic, index)| {
-        access.topic_name(topic)?;
+        authorizer.authorize_topic(topic)?;
         if is_consumed(topic) {
             return Err(ResponseError::GroupSubscribedToTopic);
         }
-        batch.push(&Command::Uncommit { group: id, log: access.log(topic, index)? });
+        batch.push(&Command::DeleteOffset { group: id, log: authorizer.log_name(topic, index)? });
         Ok(())
     });
     let admitted = admitted.collect();
@@ -46,7 +46,7 @@ pub(crate) fn handle(
                 topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
                     OffsetDeleteResponsePartition::default()
                         .with_partition_index(partition.partition_index)
-                        .with_error_code(code(&result))
+                        .with_error_code(to_error_code(&result))
                 });
             let partitions = partitions.collect();
             OffsetDeleteResponseTopic::default()
@@ -66,11 +66,12 @@ impl CoordinatorRequest for OffsetDeleteRequest {
 
     fn partitions(&self) -> impl Iterator<Item = (&str, i32)> {
         let topics = self.topics.iter();
-        topics
-            .flat_map(|topic| topic.partitions.iter().map(|it| (&**topic.name, it.partition_index)))
+        topics.flat_map(|topic| {
+            topic.partitions.iter().map(|partition| (&**topic.name, partition.partition_index))
+        })
     }
 
-    fn refuse(&self, error: ResponseError) -> OffsetDeleteResponse {
+    fn error_response(&self, error: ResponseError) -> OffsetDeleteResponse {
         OffsetDeleteResponse::default().with_error_code(error.code())
     }
 }

@@ -1,4 +1,5 @@
-//! `OffsetFetch`: the committed offsets of groups. A partition without one has -1, and no error.
+//! `OffsetFetch`: returns the committed offsets of groups. A partition without a committed offset
+//! gets -1 and no error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,30 +15,31 @@ use kafka_protocol::messages::offset_fetch_response::{
 use kafka_protocol::messages::{GroupId, OffsetFetchRequest, OffsetFetchResponse, TopicName};
 use straum_engine::Engine;
 
-use super::text;
+use super::to_wire_string;
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::auth::access::Access;
-use crate::broker::coordination::{CoordinatedGroup, Coordination};
+use crate::auth::authorizer::Authorizer;
+use crate::broker::coordination::{CoordinatorContext, GroupContext};
 use crate::groups::AnyGroup;
 use crate::groups::offsets;
 
-/// The first version that asks for several groups.
-const FIRST_WITH_SEVERAL: i16 = 8;
+/// The first version that can query several groups in one request.
+const FIRST_BATCHED_VERSION: i16 = 8;
 
-#[expect(clippy::unnecessary_wraps, reason = "it is a `GroupHandler`")]
+#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<OffsetFetchRequest>,
     context: &RequestContext,
 ) -> Result<OffsetFetchResponse, ResponseError> {
-    let mut fetch_group = |asked: &OffsetFetchRequestGroup| {
-        let response = OffsetFetchResponseGroup::default().with_group_id(asked.group_id.clone());
-        match fetch(coordination, context, asked, request.require_stable) {
+    let mut fetch_group = |requested: &OffsetFetchRequestGroup| {
+        let response =
+            OffsetFetchResponseGroup::default().with_group_id(requested.group_id.clone());
+        match fetch_offsets(coordinator, context, requested, request.require_stable) {
             Ok(topics) => response.with_topics(topics),
             Err(error) => response.with_error_code(error.code()),
         }
     };
-    if context.version >= FIRST_WITH_SEVERAL {
+    if context.version >= FIRST_BATCHED_VERSION {
         let groups = request.groups.iter().map(fetch_group);
         return Ok(OffsetFetchResponse::default().with_groups(groups.collect()));
     }
@@ -51,22 +53,22 @@ pub(crate) fn handle(
         topics.iter().map(topic).collect()
     });
     let group = OffsetFetchRequestGroup::default().with_group_id(request.group_id.clone());
-    let found = fetch_group(&group.with_topics(topics));
-    let partition = |found: OffsetFetchResponsePartitions| {
+    let fetched = fetch_group(&group.with_topics(topics));
+    let partition = |fetched: OffsetFetchResponsePartitions| {
         OffsetFetchResponsePartition::default()
-            .with_partition_index(found.partition_index)
-            .with_committed_offset(found.committed_offset)
-            .with_committed_leader_epoch(found.committed_leader_epoch)
-            .with_metadata(found.metadata)
-            .with_error_code(found.error_code)
+            .with_partition_index(fetched.partition_index)
+            .with_committed_offset(fetched.committed_offset)
+            .with_committed_leader_epoch(fetched.committed_leader_epoch)
+            .with_metadata(fetched.metadata)
+            .with_error_code(fetched.error_code)
     };
-    let topics = found.topics.into_iter().map(|topic| {
+    let topics = fetched.topics.into_iter().map(|topic| {
         OffsetFetchResponseTopic::default()
             .with_name(topic.name)
             .with_partitions(topic.partitions.into_iter().map(partition).collect())
     });
     let response = OffsetFetchResponse::default().with_topics(topics.collect());
-    Ok(response.with_error_code(found.error_code))
+    Ok(response.with_error_code(fetched.error_code))
 }
 
 impl CoordinatorRequest for OffsetFetchRequest {
@@ -76,7 +78,7 @@ impl CoordinatorRequest for OffsetFetchRequest {
         self.groups.is_empty().then_some(&self.group_id)
     }
 
-    fn refuse(&self, error: ResponseError) -> OffsetFetchResponse {
+    fn error_response(&self, error: ResponseError) -> OffsetFetchResponse {
         let error = error.code();
         let groups = self.groups.iter().map(|group| {
             OffsetFetchResponseGroup::default()
@@ -88,7 +90,7 @@ impl CoordinatorRequest for OffsetFetchRequest {
                 OffsetFetchResponsePartition::default()
                     .with_partition_index(*index)
                     .with_committed_offset(-1)
-                    .with_error_code(error) // Version 1 has no other field for it.
+                    .with_error_code(error) // Version 1 has no top-level error code.
             });
             OffsetFetchResponseTopic::default()
                 .with_name(topic.name.clone())
@@ -101,48 +103,48 @@ impl CoordinatorRequest for OffsetFetchRequest {
     }
 }
 
-/// The committed offsets of a group. If `is_stable`, one that an open transaction may still change
-/// fails with `UNSTABLE_OFFSET_COMMIT` (KIP-447).
-fn fetch(
-    coordination: &mut Coordination<'_>,
+/// Returns the committed offsets of a group. With `require_stable`, an offset that an open
+/// transaction may still change fails with `UNSTABLE_OFFSET_COMMIT` (KIP-447).
+fn fetch_offsets(
+    coordinator: &mut CoordinatorContext<'_>,
     context: &RequestContext,
-    asked: &OffsetFetchRequestGroup,
-    is_stable: bool,
+    request: &OffsetFetchRequestGroup,
+    require_stable: bool,
 ) -> Result<Vec<OffsetFetchResponseTopics>, ResponseError> {
-    let id = &asked.group_id;
-    context.access(coordination.broker().image()).group(id)?;
-    let group = coordination.group(id)?;
-    check_member(&group, asked)?;
-    let (access, engine) = (context.access(group.image), group.engine);
-    let wanted = match &asked.topics {
+    let id = &request.group_id;
+    context.authorizer(coordinator.broker().image()).authorize_group(id)?;
+    let group = coordinator.group(id)?;
+    validate_member(&group, request)?;
+    let (authorizer, engine) = (context.authorizer(group.image), group.engine);
+    let requested = match &request.topics {
         Some(topics) => {
             let partitions = |topic: &OffsetFetchRequestTopics| {
                 (topic.name.clone(), topic.partition_indexes.clone())
             };
             topics.iter().map(partitions).collect()
         }
-        None => all(engine, &access, id),
+        None => committed_partitions(engine, &authorizer, id),
     };
-    let topics = wanted.into_iter().map(|(name, partitions)| {
+    let topics = requested.into_iter().map(|(name, partitions)| {
         let partition = |index: i32| {
-            let found = OffsetFetchResponsePartitions::default()
+            let response = OffsetFetchResponsePartitions::default()
                 .with_partition_index(index)
                 .with_committed_offset(-1)
-                .with_metadata(Some(text("")));
-            let log = match access.log(&name, index) {
+                .with_metadata(Some(to_wire_string("")));
+            let log = match authorizer.log_name(&name, index) {
                 Err(error @ ResponseError::TopicAuthorizationFailed) => {
-                    return found.with_error_code(error.code());
+                    return response.with_error_code(error.code());
                 }
                 log => log.ok(),
             };
-            if is_stable && log.is_some_and(|log| engine.is_staged(id, log)) {
-                return found.with_error_code(ResponseError::UnstableOffsetCommit.code());
+            if require_stable && log.is_some_and(|log| engine.has_staged_offset(id, log)) {
+                return response.with_error_code(ResponseError::UnstableOffsetCommit.code());
             }
-            let Some(committed) = log.and_then(|log| engine.committed(id, log)) else {
-                return found;
+            let Some(committed) = log.and_then(|log| engine.committed_offset(id, log)) else {
+                return response;
             };
-            let (epoch, metadata) = offsets::epoch_and_metadata(&committed);
-            found
+            let (epoch, metadata) = offsets::decode_epoch_and_metadata(&committed);
+            response
                 .with_committed_offset(committed.offset.cast_signed())
                 .with_committed_leader_epoch(epoch)
                 .with_metadata(Some(metadata))
@@ -153,24 +155,34 @@ fn fetch(
     Ok(topics.collect())
 }
 
-/// Checks that the request comes from a member of this epoch, if it names one (KIP-848).
-fn check_member(
-    group: &CoordinatedGroup<'_>,
-    asked: &OffsetFetchRequestGroup,
+/// Validates the member id and member epoch, if the request has them (KIP-848).
+fn validate_member(
+    group: &GroupContext<'_>,
+    request: &OffsetFetchRequestGroup,
 ) -> Result<(), ResponseError> {
     let (Some(member_id), Some(AnyGroup::Consumer(group))) =
-        (&asked.member_id, group.groups.get(&asked.group_id))
+        (&request.member_id, group.groups.get(&request.group_id))
     else {
         return Ok(());
     };
-    group.check_fetch(member_id, asked.member_epoch)
+    group.validate_offset_fetch(member_id, request.member_epoch)
 }
 
-/// All partitions for which a group has committed offsets, and which the client may describe.
-fn all(engine: &Engine, access: &Access<'_>, group: &str) -> Vec<(TopicName, Vec<i32>)> {
+/// Returns the partitions for which a group has committed offsets and that the client is authorized
+/// to describe.
+fn committed_partitions(
+    engine: &Engine,
+    authorizer: &Authorizer<'_>,
+    group: &str,
+) -> Vec<(TopicName, Vec<i32>)> {
     let mut topics = BTreeMap::<&str, Vec<i32>>::new();
-    for (topic, index) in engine.commits(group).filter_map(|(log, _)| access.partition_of(log)) {
+    for (topic, index) in
+        engine.committed_offsets(group).filter_map(|(log, _)| authorizer.partition_of_log(log))
+    {
         topics.entry(&topic.name).or_default().push(index);
     }
-    topics.into_iter().map(|(name, partitions)| (TopicName(text(name)), partitions)).collect()
+    topics
+        .into_iter()
+        .map(|(name, partitions)| (TopicName(to_wire_string(name)), partitions))
+        .collect()
 }

@@ -1,5 +1,4 @@
-//! `OffsetForLeaderEpoch`: the end of a leader's records. There is one leader, and its epoch is
-//! always 0.
+//! `OffsetForLeaderEpoch`: returns the end offset of a leader epoch. The leader epoch is always 0.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::offset_for_leader_epoch_request::OffsetForLeaderPartition;
@@ -8,7 +7,7 @@ use kafka_protocol::messages::offset_for_leader_epoch_response::{
 };
 use kafka_protocol::messages::{OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse};
 
-use super::signed;
+use super::saturating_i64;
 use crate::api::call::RequestContext;
 use crate::broker::Broker;
 
@@ -18,8 +17,8 @@ pub(crate) fn handle(
     context: &RequestContext,
 ) -> OffsetForLeaderEpochResponse {
     let topics = request.topics.iter().map(|topic| {
-        let end = |partition| end(broker, context, &topic.topic, partition);
-        let partitions = topic.partitions.iter().map(end).collect();
+        let end_offset = |partition| epoch_end_offset(broker, context, &topic.topic, partition);
+        let partitions = topic.partitions.iter().map(end_offset).collect();
         OffsetForLeaderTopicResult::default()
             .with_topic(topic.topic.clone())
             .with_partitions(partitions)
@@ -27,23 +26,23 @@ pub(crate) fn handle(
     OffsetForLeaderEpochResponse::default().with_topics(topics.collect())
 }
 
-fn end(
+fn epoch_end_offset(
     broker: &Broker,
     context: &RequestContext,
     topic: &str,
-    asked: &OffsetForLeaderPartition,
+    requested: &OffsetForLeaderPartition,
 ) -> EpochEndOffset {
-    let end = EpochEndOffset::default().with_partition(asked.partition);
-    let log = match context.access(broker.image()).log(topic, asked.partition) {
+    let response = EpochEndOffset::default().with_partition(requested.partition);
+    let log = match context.authorizer(broker.image()).log_name(topic, requested.partition) {
         Ok(log) => log,
-        Err(error) => return end.with_error_code(error.code()),
+        Err(error) => return response.with_error_code(error.code()),
     };
-    if asked.current_leader_epoch > 0 {
-        return end.with_error_code(ResponseError::UnknownLeaderEpoch.code());
+    if requested.current_leader_epoch > 0 {
+        return response.with_error_code(ResponseError::UnknownLeaderEpoch.code());
     }
-    if asked.leader_epoch != 0 {
-        return end; // There was no other leader: the defaults are -1.
+    if requested.leader_epoch != 0 {
+        return response; // No other epoch exists. The fields default to -1.
     }
     let high_watermark = broker.engine().bounds(log).map_or(0, |bounds| bounds.high_watermark);
-    end.with_leader_epoch(0).with_end_offset(signed(high_watermark))
+    response.with_leader_epoch(0).with_end_offset(saturating_i64(high_watermark))
 }

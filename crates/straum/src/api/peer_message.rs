@@ -2,29 +2,35 @@
 
 use bytes::BufMut;
 
-use crate::api::call::{Call, PendingResponse, ResponseFrame, ready};
+use crate::api::call::{ApiCall, PendingResponse, ResponseFramer, ready_response};
 use crate::api::session::Session;
 use crate::cluster::handshake;
-use crate::cluster::links;
+use crate::cluster::peer_connections;
 
-/// Handles a message. `None` if the sender fails authentication: then the connection is closed.
-pub(crate) async fn begin(call: &Call, session: &mut Session) -> Option<PendingResponse> {
-    if call.context.version != links::VERSION {
+/// Handles an inter-broker message. Returns `None` if the sender fails authentication, which closes
+/// the connection.
+pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<PendingResponse> {
+    if call.context.version != peer_connections::PEER_API_VERSION {
         return None;
     }
     let broker = &call.server.broker;
-    let Some(link) = &mut session.link else {
-        let known =
-            broker.read_local(|broker| (broker.instance_id(), handshake::secret(broker.engine())));
-        let (own_id, secret) = known.await.ok()?;
-        let (answer, begun) = handshake::answer(&secret?, own_id, &call.body, &session.binding)?;
-        session.link = Some(begun);
-        let mut response = call.frame().begin(false, answer.len());
-        response.put_slice(&answer);
-        return Some(ready(ResponseFrame::end(response, Vec::new())));
+    let Some(connection) = &mut session.peer else {
+        let identity = broker
+            .read_local(|broker| (broker.instance_id(), handshake::read_secret(broker.engine())));
+        let (own_id, secret) = identity.await.ok()?;
+        let (handshake_response, accepted) =
+            handshake::respond_to_hello(&secret?, own_id, &call.body, &session.channel_binding)?;
+        session.peer = Some(accepted);
+        let mut response = call.response_framer().write_header(false, handshake_response.len());
+        response.put_slice(&handshake_response);
+        return Some(ready_response(ResponseFramer::finish(response, Vec::new())));
     };
-    let is_introduction = link.is_new();
-    let message = link.open(&call.body)?;
-    let received = broker.receive_from_peer((link.caller, link.secret), is_introduction, message);
-    received.await.then(|| ready(Ok(None)))
+    let is_introduction = connection.is_first_message();
+    let message = connection.verify(&call.body)?;
+    let received = broker.receive_from_peer(
+        (connection.initiator, connection.secret),
+        is_introduction,
+        message,
+    );
+    received.await.then(|| ready_response(Ok(None)))
 }

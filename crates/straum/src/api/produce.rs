@@ -1,11 +1,11 @@
-//! `Produce`: record batches are appended as they arrived, or recompressed in their topic's codec.
-//! They are acknowledged when they are durable, whatever `acks` says. With `acks=0` there is no
-//! response; as in Kafka, the connection is closed if a batch is rejected.
+//! `Produce`: appends record batches as received, or recompressed with the topic's codec. Batches
+//! are acknowledged only once they are durable, regardless of `acks`. With `acks=0` there is no
+//! response, and a rejected batch closes the connection, as in Kafka.
 //!
 //! Authorization and validation run on the connection's task, against the metadata image. The
-//! request then visits the broker's thread once, as one write batch.
+//! request is then passed to the broker's thread as one write batch.
 
-pub(crate) mod old;
+pub(crate) mod legacy;
 pub(super) mod sequences;
 
 use std::borrow::Cow;
@@ -22,76 +22,78 @@ use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName};
 use straum_engine::{Append, Outcome, WriteBatch, system};
 
 use super::call::{
-    Call, CloseConnection, PendingResponse, RequestContext, ResponseFrame, ResponseResult,
+    ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseFramer, ResponseResult,
 };
-use super::transactional::IN_EPOCH;
-use super::{signed, text};
-use crate::auth::access::Access;
+use super::transactional::IDENTIFIED_BY_EPOCH;
+use super::{saturating_i64, to_wire_string};
+use crate::auth::authorizer::Authorizer;
 use crate::broker::handle::run_blocking;
 use crate::broker::{Broker, WriteError};
-use crate::groups::own;
-use crate::metadata::configs::Configs;
+use crate::groups::copy_str;
+use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
-use crate::protocol::batch::{self, Header, Refusal};
+use crate::protocol::batch::{self, BatchHeader, StaticApiError};
 use crate::protocol::compression::Codec;
-use crate::protocol::records::{Verified, decompress, verify};
+use crate::protocol::records::{RecordsSummary, decompress, validate_records};
 use crate::transactions;
-use sequences::{Sequenced, UnsettledBatches};
+use sequences::{TrackedBatch, UnresolvedBatches};
 
 /// The first version that supports zstd.
-const FIRST_WITH_ZSTD: i16 = 7;
+const FIRST_VERSION_WITH_ZSTD: i16 = 7;
 
 const ZSTD: i16 = 4;
 
 /// The first version that supports `TRANSACTION_ABORTABLE`.
-const FIRST_WITH_ABORTABLE: i16 = 11;
+const FIRST_VERSION_WITH_ABORTABLE: i16 = 11;
 
 /// The first version that bumps the epoch per transaction, and needs no `AddPartitionsToTxn`
 /// (KIP-890).
-const FIRST_WITHOUT_JOINING: i16 = 12;
+const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 12;
 
 /// The maximum number of keyless records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
 
-/// The maximum total size of a request's recompressed batches, in bytes: the request size limit.
-const MAX_REPACKED_BYTES: usize = 100 * 1024 * 1024;
+/// The maximum total size of a request's recompressed batches, in bytes. Equal to the request size
+/// limit.
+const MAX_RECOMPRESSED_BYTES: usize = 100 * 1024 * 1024;
 
-const TOO_MUCH_REPACKED: Refusal = (
+const RECOMPRESSED_TOO_LARGE: StaticApiError = (
     ResponseError::MessageTooLarge,
-    "the topic's compression.type makes more than 100 MiB of the request: send less at once",
+    "the request exceeds 100 MiB after conversion to the topic's compression.type: send smaller requests",
 );
 
-const NO_TRANSACTIONAL_ID: Refusal = (
+const NO_TRANSACTIONAL_ID: StaticApiError = (
     ResponseError::TransactionalIdAuthorizationFailed,
-    "a record batch of a transaction comes with the transactional id",
+    "a transactional record batch requires a transactional id",
 );
 
-const PREDECESSOR_REJECTED: Refusal =
+const PREDECESSOR_REJECTED: StaticApiError =
     (ResponseError::NotEnoughReplicas, "an earlier batch of this producer must be retried first");
 
-const UNKNOWN: Refusal = (ResponseError::UnknownTopicOrPartition, "there is no such partition");
+const UNKNOWN_PARTITION: StaticApiError =
+    (ResponseError::UnknownTopicOrPartition, "the partition does not exist");
 
-/// A batch that is intact and whose records match its header.
-struct CheckedBatch {
-    header: Header,
+/// A batch whose checksum is valid and whose records match its header.
+struct ValidatedBatch {
+    header: BatchHeader,
     bytes: Bytes,
     /// The size in bytes before or after recompression, whichever is larger.
     max_bytes: usize,
-    /// Whether it was recompressed.
-    is_repacked: bool,
-    /// The earliest record timestamp, in milliseconds since 1970; `None` if no record has one.
+    /// Whether the batch was recompressed.
+    is_recompressed: bool,
+    /// The earliest record timestamp, in Unix milliseconds; `None` if no record has one.
     min_time_ms: Option<i64>,
-    /// The indexes of its records without a key.
+    /// The index ranges of the records without a key.
     keyless: Vec<Range<u32>>,
 }
 
-/// A partition's error code and message, which may be empty.
+/// A partition's error code and message. The message may be empty.
 #[derive(Clone)]
 struct PartitionError(ResponseError, Cow<'static, str>);
 
-impl From<Refusal> for PartitionError {
-    fn from((error, reason): Refusal) -> Self {
+impl From<StaticApiError> for PartitionError {
+    fn from((error, reason): StaticApiError) -> Self {
         Self(error, reason.into())
     }
 }
@@ -104,165 +106,178 @@ impl From<ResponseError> for PartitionError {
 
 impl From<&WriteError> for PartitionError {
     fn from(error: &WriteError) -> Self {
-        Self(error.error_code(), "".into()) // The reason may name files and buckets.
+        Self(error.error_code(), "".into()) // The message could reveal file and bucket names.
     }
 }
 
-/// The partitions of one topic of the request.
+/// A topic name and the appends to its partitions.
 type TopicAppends = (TopicName, Vec<PartitionAppend>);
 
 /// A batch to append to a partition.
 struct PartitionAppend {
     partition: i32,
-    sequenced: Option<Sequenced>,
-    /// The indexes of the records without a key.
+    tracked: Option<TrackedBatch>,
+    /// The index ranges of the records without a key.
     keyless: Vec<Range<u32>>,
-    admitted: Result<Admitted, PartitionError>,
+    admitted: Result<AdmittedBatch, PartitionError>,
 }
 
 /// A batch that has passed authorization and validation.
-struct Admitted {
-    header: Header,
-    /// Empty once the write batch has taken it.
+struct AdmittedBatch {
+    header: BatchHeader,
+    /// The encoded batch. Empty once it has been moved into the write batch.
     bytes: Bytes,
-    /// The logs of its topic.
+    /// The log names of the topic's partitions.
     logs: Arc<[Box<str>]>,
     /// Whether the topic uses `LogAppendTime`.
     has_append_time: bool,
-    /// Its log append time, in milliseconds since 1970.
+    /// The log append time, in Unix milliseconds.
     append_time_ms: Option<u64>,
     log_start_offset: u64,
 }
 
-pub(crate) async fn begin(call: &Call) -> Result<PendingResponse, CloseConnection> {
+pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let request: ProduceRequest = call.decode()?;
-    let producers = Arc::clone(&call.context.producers);
-    if producers.batches.is_full() {
-        return Err(CloseConnection("too many rejected batches await their retry".into()));
+    let history = Arc::clone(&call.context.producer_history);
+    if history.batches.is_full() {
+        return Err(CloseConnection("too many rejected batches are waiting to be retried".into()));
     }
     let (acks, version) = (request.acks, call.context.version);
-    let transactional_id = request.transactional_id.as_deref().map(own);
-    // The connection's later requests wait behind this one while it waits for a barrier.
-    let image = call.image_with(request.topic_data.iter().flat_map(partitions)).await?;
-    let access = call.context.access(&image);
-    let copies = request.topic_data.iter().map(|topic| copies(&access, topic)).max().unwrap_or(0);
-    let (mut topics, permits) = if copies == 0 {
-        (admit_all(&image, &call.context, request), None)
+    let transactional_id = request.transactional_id.as_deref().map(copy_str);
+    // If this needs a read barrier, later requests on the connection wait behind it.
+    let image =
+        call.image_for_partitions(request.topic_data.iter().flat_map(topic_partitions)).await?;
+    let authorizer = call.context.authorizer(&image);
+    let buffers = request
+        .topic_data
+        .iter()
+        .map(|topic| validation_buffer_count(&authorizer, topic))
+        .max()
+        .unwrap_or(0);
+    let (mut topics, permits) = if buffers == 0 {
+        (admit_batches(&image, &call.context, request), None)
     } else {
-        let permits = Arc::clone(&call.server.limits.scan_permits).acquire_many_owned(copies).await;
+        let permits =
+            Arc::clone(&call.server.limits.scan_permits).acquire_many_owned(buffers).await;
         let context = call.context.clone();
-        (run_blocking(move || admit_all(&image, &context, request)).await?, permits.ok())
+        (run_blocking(move || admit_batches(&image, &context, request)).await?, permits.ok())
     };
-    let in_backlog = call.server.limits.backlog.add(call.body.len());
+    let backlog_guard = call.server.limits.backlog.track_request(call.body.len());
     let proposed = call.server.broker.propose_with(move |broker| {
         let transaction = transactional_id.map(|id| match version {
-            FIRST_WITHOUT_JOINING.. => IN_EPOCH,
-            _ => transactions::current_number(broker.engine(), &id),
+            FIRST_VERSION_WITH_EPOCH_BUMP.. => IDENTIFIED_BY_EPOCH,
+            _ => transactions::current_transaction_number(broker.engine(), &id),
         });
         let mut batch = WriteBatch::default();
         for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
-            partition.add_to(&mut batch, broker, transaction);
+            partition.add_to_write_batch(&mut batch, broker, transaction);
         }
-        drop((permits, in_backlog));
+        drop((permits, backlog_guard));
         (batch, topics)
     });
-    let (frame, metrics) = (call.frame(), call.server.metrics.clone());
+    let (framer, metrics) = (call.response_framer(), call.server.metrics.clone());
     Ok(Box::pin(async move {
         let (topics, written) = proposed.await?;
         let mut outcomes = written.as_deref().map(<[_]>::iter);
-        let mut response = |partition: PartitionAppend| {
+        let mut partition_response = |partition: PartitionAppend| {
             let offset = partition.admitted.as_ref().map_err(Clone::clone).and_then(|admitted| {
                 let outcome =
                     outcomes.as_mut().map_err(|error| PartitionError::from(*error))?.next();
-                let offset = base_offset(outcome.copied(), version)?;
-                metrics.appended(admitted.header.count);
+                let offset = outcome_to_base_offset(outcome.copied(), version)?;
+                metrics.record_append(admitted.header.count);
                 Ok(offset)
             });
-            partition.response(offset, &producers.batches)
+            partition.into_response(offset, &history.batches)
         };
         let topics = topics.into_iter().map(|(name, partitions)| {
-            let partitions = partitions.into_iter().map(&mut response).collect();
+            let partitions = partitions.into_iter().map(&mut partition_response).collect();
             TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
         });
         let response = ProduceResponse::default().with_responses(topics.collect());
         if let Err(WriteError::Rejected(error)) = &written {
             tracing::warn!(%error, "produce request rejected");
         }
-        respond(frame, &response, acks)
+        respond(framer, &response, acks)
     }))
 }
 
-fn partitions(topic: &TopicProduceData) -> impl Iterator<Item = (&str, i32)> {
+fn topic_partitions(topic: &TopicProduceData) -> impl Iterator<Item = (&str, i32)> {
     topic.partition_data.iter().map(|data| (&**topic.name, data.index))
 }
 
-fn respond(frame: ResponseFrame, response: &ProduceResponse, acks: i16) -> ResponseResult {
+fn respond(framer: ResponseFramer, response: &ProduceResponse, acks: i16) -> ResponseResult {
     if acks != 0 {
-        return frame.of(response);
+        return framer.encode(response);
     }
     let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
     match partitions.find(|partition| partition.error_code != 0) {
-        Some(refused) => {
-            let error = ResponseError::try_from_code(refused.error_code);
-            Err(CloseConnection(format!("records with acks=0 were refused: {error:?}")))
+        Some(rejected) => {
+            let error = ResponseError::try_from_code(rejected.error_code);
+            let error = error.unwrap_or(ResponseError::UnknownServerError);
+            Err(CloseConnection(format!("produce request with acks=0 failed: {error:?}")))
         }
         None => Ok(None),
     }
 }
 
-/// The maximum number of buffers needed to validate a batch of this topic: one to decompress, one
-/// to recompress. Records for an unauthorized topic are not inspected.
-fn copies(access: &Access<'_>, data: &TopicProduceData) -> u32 {
-    let Ok(topic) = access.topic(&data.name) else { return 0 };
+/// Returns the maximum number of buffers needed to validate a batch of this topic: one to
+/// decompress and one to recompress. Records for an unauthorized topic are not inspected.
+fn validation_buffer_count(authorizer: &Authorizer<'_>, data: &TopicProduceData) -> u32 {
+    let Ok(topic) = authorizer.topic(&data.name) else { return 0 };
     let headers = data.partition_data.iter().filter_map(|data| {
-        data.records.as_deref().and_then(batch::read_header) // Without a header it is rejected.
+        data.records.as_deref().and_then(batch::read_header) // A batch without a valid header is rejected.
     });
-    let copies = headers.map(|header| {
-        let is_repacked = topic.configs.codec().is_some_and(|it| it.number() != header.compression);
-        u32::from(header.compression != 0) + u32::from(is_repacked)
+    let buffers = headers.map(|header| {
+        let needs_recompression =
+            topic.configs.codec().is_some_and(|codec| codec.id() != header.compression);
+        u32::from(header.compression != 0) + u32::from(needs_recompression)
     });
-    copies.max().unwrap_or(0)
+    buffers.max().unwrap_or(0)
 }
 
-/// Authorizes and validates all batches, and recompresses them if their topic has another codec.
-fn admit_all(
+/// Authorizes and validates all batches, and recompresses those whose topic uses another codec.
+fn admit_batches(
     image: &MetadataImage,
     context: &RequestContext,
     request: ProduceRequest,
 ) -> Vec<TopicAppends> {
-    let access = context.access(image);
+    let authorizer = context.authorizer(image);
     let transactional_id = request.transactional_id.as_ref();
-    let may_transact = transactional_id.map_or(Ok(()), |id| access.transactional_id(id));
+    let transaction_authorized =
+        transactional_id.map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
     let now_ms = system::now().time_ms;
-    let mut left_bytes = MAX_REPACKED_BYTES;
+    let mut remaining_bytes = MAX_RECOMPRESSED_BYTES;
     let mut admit = |topic: &Topic, partition, records: &Bytes, keyless: &mut Vec<_>| {
-        topic.log(partition).ok_or(UNKNOWN)?;
+        topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
         if !(-1..=1).contains(&request.acks) {
             return Err((ResponseError::InvalidRequiredAcks, "acks must be 0, 1 or -1").into());
         }
-        let batch = check(records, topic.configs.codec(), context.version)?;
+        let batch = validate_batch(records, topic.configs.codec(), context.version)?;
         if batch.header.is_transactional && transactional_id.is_none() {
             return Err(NO_TRANSACTIONAL_ID.into());
         }
-        if batch.is_repacked {
-            left_bytes = left_bytes.checked_sub(batch.bytes.len()).ok_or(TOO_MUCH_REPACKED)?;
+        if batch.is_recompressed {
+            remaining_bytes =
+                remaining_bytes.checked_sub(batch.bytes.len()).ok_or(RECOMPRESSED_TOO_LARGE)?;
         }
-        let allowed = check_configs(topic, &batch).map_err(PartitionError::from);
-        let allowed = allowed.and_then(|()| check_times(&topic.configs, &batch, now_ms));
+        let validated = validate_against_configs(topic, &batch).map_err(PartitionError::from);
+        let validated =
+            validated.and_then(|()| validate_timestamps(&topic.configs, &batch, now_ms));
         *keyless = batch.keyless;
-        allowed.map(|()| Admitted {
+        validated.map(|()| AdmittedBatch {
             header: batch.header,
             bytes: batch.bytes,
             logs: Arc::clone(&topic.logs),
-            has_append_time: topic.configs.has_append_time(),
+            has_append_time: topic.configs.uses_log_append_time(),
             append_time_ms: None,
             log_start_offset: 0,
         })
     };
     let topics =
         request.topic_data.into_iter().map(|TopicProduceData { name, partition_data, .. }| {
-            // Only `Metadata` creates topics. Otherwise a producer would bring back a deleted one.
-            let topic = may_transact.and_then(|()| access.topic(&name));
+            // Produce never auto-creates topics. Otherwise a producer could recreate a deleted
+            // topic.
+            let topic = transaction_authorized.and_then(|()| authorizer.topic(&name));
             let partitions = partition_data.into_iter().map(|data| {
                 let (partition, records) = (data.index, data.records.unwrap_or_default());
                 let mut keyless = Vec::new();
@@ -276,166 +291,190 @@ fn admit_all(
                     }
                     Err(_) => None,
                 };
-                let sequenced =
-                    producer.map(|it| context.producers.batches.arrived(it, &name, partition));
-                PartitionAppend { partition, sequenced, keyless, admitted }
+                let tracked = producer.map(|producer| {
+                    context.producer_history.batches.track(producer, &name, partition)
+                });
+                PartitionAppend { partition, tracked, keyless, admitted }
             });
             let partitions = partitions.collect();
-            (TopicName(own(&name)), partitions) // A slice would keep the whole request in memory.
+            (TopicName(copy_str(&name)), partitions) // A slice would keep the whole request in memory.
         });
     topics.collect()
 }
 
-fn check(came: &Bytes, codec: Option<Codec>, version: i16) -> Result<CheckedBatch, Refusal> {
-    let mut header = batch::check(came)?;
-    if header.compression == ZSTD && version < FIRST_WITH_ZSTD {
-        let reason = "zstd needs version 7 of the request";
+/// Validates a batch, fixes its max timestamp, and recompresses it if `codec` differs from its own.
+fn validate_batch(
+    received: &Bytes,
+    codec: Option<Codec>,
+    version: i16,
+) -> Result<ValidatedBatch, StaticApiError> {
+    let mut header = batch::validate(received)?;
+    if header.compression == ZSTD && version < FIRST_VERSION_WITH_ZSTD {
+        let reason = "zstd compression requires Produce version 7 or later";
         return Err((ResponseError::UnsupportedCompressionType, reason));
     }
-    let wrong = (
+    let invalid_records = (
         ResponseError::InvalidRecord,
-        "the record batch does not hold the records that its header says",
+        "the records are malformed or do not match the batch header",
     );
-    let records = decompress(&header, came).map_err(|_| wrong)?;
-    let Verified { keyless, min_time_ms, max_time_ms } = verify(&header, &records).ok_or(wrong)?;
-    let mut bytes = came.clone();
+    let records = decompress(&header, received).map_err(|_| invalid_records)?;
+    let RecordsSummary { keyless, min_time_ms, max_time_ms } =
+        validate_records(&header, &records).ok_or(invalid_records)?;
+    let mut bytes = received.clone();
     if header.max_time_ms != max_time_ms {
-        // Some producers omit it, such as sarama before 2025. Timestamp lookups and retention need
-        // it.
+        // Some producers, such as sarama before 2025, omit the max timestamp. Timestamp lookups and
+        // retention need it.
         header.max_time_ms = max_time_ms;
-        bytes = batch::with_max_time(&bytes, max_time_ms).into();
+        bytes = batch::with_max_timestamp(&bytes, max_time_ms).into();
     }
-    let codec = codec.filter(|codec| codec.number() != header.compression);
-    let repacked = codec.map(|codec| codec.repack(&bytes, &records)).transpose();
-    let repacked = repacked.map_err(|_| TOO_MUCH_REPACKED)?.map(Bytes::from);
+    let codec = codec.filter(|codec| codec.id() != header.compression);
+    let recompressed = codec.map(|codec| codec.recompress(&bytes, &records)).transpose();
+    let recompressed = recompressed.map_err(|_| RECOMPRESSED_TOO_LARGE)?.map(Bytes::from);
     drop(records);
-    let is_repacked = repacked.is_some();
-    let bytes = repacked.unwrap_or(bytes);
-    let max_bytes = bytes.len().max(came.len());
-    Ok(CheckedBatch { header, bytes, max_bytes, is_repacked, min_time_ms, keyless })
+    let is_recompressed = recompressed.is_some();
+    let bytes = recompressed.unwrap_or(bytes);
+    let max_bytes = bytes.len().max(received.len());
+    Ok(ValidatedBatch { header, bytes, max_bytes, is_recompressed, min_time_ms, keyless })
 }
 
 impl PartitionAppend {
     /// Adds the append to the write batch, unless the batch was not admitted.
-    fn add_to(&mut self, batch: &mut WriteBatch, broker: &Broker, transaction: Option<u64>) {
+    fn add_to_write_batch(
+        &mut self,
+        batch: &mut WriteBatch,
+        broker: &Broker,
+        transaction: Option<u64>,
+    ) {
         let Ok(admitted) = &mut self.admitted else { return };
         let (header, mut bytes) = (&admitted.header, std::mem::take(&mut admitted.bytes));
         let log = &admitted.logs[self.partition.unsigned_abs() as usize];
-        admitted.log_start_offset = broker.engine().bounds(log).map_or(0, |it| it.start_offset);
+        admitted.log_start_offset =
+            broker.engine().bounds(log).map_or(0, |bounds| bounds.start_offset);
         if admitted.has_append_time {
-            // Stamped here, so that one broker's timestamps are in offset order.
-            admitted.append_time_ms = Some(broker.clock_ms());
-            bytes = batch::with_append_time(&bytes, broker.clock_ms()).into();
+            // Set the timestamp on the broker's thread, so that one broker's timestamps are in
+            // offset order.
+            admitted.append_time_ms = Some(broker.wall_clock_ms());
+            bytes = batch::with_append_time(&bytes, broker.wall_clock_ms()).into();
         }
         let append = Append {
             log,
-            record: &[],
+            payload: &[],
             count: header.count,
             time_ms: admitted.append_time_ms.or(header.max_time_ms.try_into().ok()),
             producer: header.producer,
-            follows: self.sequenced.is_some_and(|sequenced| sequenced.follows),
+            has_predecessor: self.tracked.is_some_and(|tracked| tracked.follows_unresolved),
             transaction: transaction.filter(|_| header.is_transactional),
         };
         batch.push_append(&append, bytes);
     }
 
-    fn response(
+    fn into_response(
         self,
         mut offset: Result<u64, PartitionError>,
-        unsettled: &UnsettledBatches,
+        unresolved: &UnresolvedBatches,
     ) -> PartitionProduceResponse {
-        if let Some(batch) = self.sequenced {
+        if let Some(batch) = self.tracked {
             match &offset {
                 Err(PartitionError(ResponseError::OutOfOrderSequenceNumber, _))
-                    if unsettled.has_predecessor(batch) =>
+                    if unresolved.has_unresolved_predecessor(batch) =>
                 {
                     offset = Err(PREDECESSOR_REJECTED.into());
                 }
                 Err(PartitionError(error, _)) if error.is_retriable() => {}
-                _ => unsettled.settled(batch, offset.is_ok()),
+                _ => unresolved.mark_resolved(batch, offset.is_ok()),
             }
         }
         let response = PartitionProduceResponse::default().with_index(self.partition);
         match offset.and_then(|offset| Ok((offset, self.admitted?))) {
             Ok((offset, admitted)) => response
-                .with_base_offset(signed(offset))
-                .with_log_append_time_ms(admitted.append_time_ms.map_or(-1, signed))
-                .with_log_start_offset(signed(admitted.log_start_offset)),
+                .with_base_offset(saturating_i64(offset))
+                .with_log_append_time_ms(admitted.append_time_ms.map_or(-1, saturating_i64))
+                .with_log_start_offset(saturating_i64(admitted.log_start_offset)),
             Err(PartitionError(error, reason)) => response
                 .with_error_code(error.code())
                 .with_base_offset(-1)
                 .with_record_errors(match error {
-                    ResponseError::InvalidRecord => record_errors(self.keyless),
+                    ResponseError::InvalidRecord => keyless_record_errors(self.keyless),
                     _ => Vec::new(),
                 })
-                .with_error_message((!reason.is_empty()).then(|| text(&reason))),
+                .with_error_message((!reason.is_empty()).then(|| to_wire_string(&reason))),
         }
     }
 }
 
-/// The keyless records for which a batch was rejected, so that clients can resend the others.
-fn record_errors(keyless: Vec<Range<u32>>) -> Vec<BatchIndexAndErrorMessage> {
+/// Lists the keyless records that caused a batch to be rejected, so that clients can resend the
+/// others.
+fn keyless_record_errors(keyless: Vec<Range<u32>>) -> Vec<BatchIndexAndErrorMessage> {
     let indexes = keyless.into_iter().flatten().take(MAX_RECORD_ERRORS);
     let error = |index: u32| {
         BatchIndexAndErrorMessage::default()
             .with_batch_index(index.cast_signed())
-            .with_batch_index_error_message(Some(text("it has no key")))
+            .with_batch_index_error_message(Some(to_wire_string(
+                "a compacted topic cannot accept a record without a key",
+            )))
     };
     indexes.map(error).collect()
 }
 
-/// The offset of an appended batch, or the error for its outcome.
-fn base_offset(outcome: Option<Outcome>, version: i16) -> Result<u64, Refusal> {
+/// Returns the base offset of an appended batch, or the error that its outcome maps to.
+fn outcome_to_base_offset(outcome: Option<Outcome>, version: i16) -> Result<u64, StaticApiError> {
     Err(match outcome {
         Some(Outcome::Appended(offset) | Outcome::Duplicate(offset)) => return Ok(offset),
-        Some(Outcome::UnknownPartition) => UNKNOWN,
+        Some(Outcome::UnknownPartition) => UNKNOWN_PARTITION,
         Some(Outcome::OutOfOrder) => {
-            (ResponseError::OutOfOrderSequenceNumber, "there is a gap before the batch")
+            (ResponseError::OutOfOrderSequenceNumber, "out of order sequence number")
         }
-        Some(Outcome::Fenced) => {
-            (ResponseError::InvalidProducerEpoch, "the producer has a later epoch")
-        }
-        Some(Outcome::UnknownProducer) => {
-            (ResponseError::InvalidProducerIdMapping, "no transactional id has this producer")
-        }
+        Some(Outcome::Fenced) => (
+            ResponseError::InvalidProducerEpoch,
+            "the producer epoch is older than the current epoch",
+        ),
+        Some(Outcome::UnknownProducer) => (
+            ResponseError::InvalidProducerIdMapping,
+            "the producer id is not assigned to a transactional id",
+        ),
         Some(Outcome::NotInTransaction) => {
             let error = match version {
-                FIRST_WITH_ABORTABLE.. => ResponseError::TransactionAbortable,
+                FIRST_VERSION_WITH_ABORTABLE.. => ResponseError::TransactionAbortable,
                 _ => ResponseError::InvalidTxnState,
             };
-            (error, "the partition is in no open transaction of the producer")
+            (error, "the partition was not added to an open transaction")
         }
-        // By the time of the retry, this broker knows the transaction.
-        Some(Outcome::Outdated(_)) => {
-            (ResponseError::NotEnoughReplicas, "the broker lagged behind")
-        }
-        Some(_) => (ResponseError::KafkaStorageError, "the partition has no more offsets"),
+        // This broker will have caught up with the transaction by the time the client retries.
+        Some(Outcome::StaleTransaction(_)) => (
+            ResponseError::NotEnoughReplicas,
+            "the broker's transaction state was stale: retry the request",
+        ),
+        Some(_) => (ResponseError::KafkaStorageError, "the partition has run out of offsets"),
         None => unreachable!("every command has an outcome"),
     })
 }
 
 /// Checks a batch against the topic's configs.
-fn check_configs(topic: &Topic, batch: &CheckedBatch) -> Result<(), Refusal> {
+fn validate_against_configs(topic: &Topic, batch: &ValidatedBatch) -> Result<(), StaticApiError> {
     if batch.max_bytes > topic.configs.max_message_bytes() {
         let reason = "the record batch is larger than the topic's max.message.bytes";
         return Err((ResponseError::MessageTooLarge, reason));
     }
     if topic.configs.is_compacted() && !batch.keyless.is_empty() {
-        let reason = "a topic with cleanup.policy=compact takes records with keys only";
+        let reason = "a compacted topic cannot accept a record without a key";
         return Err((ResponseError::InvalidRecord, reason));
     }
     Ok(())
 }
 
-/// Checks that record timestamps are close enough to the broker's clock, except with
+/// Checks that record timestamps are close enough to the broker's clock. Skipped for topics with
 /// `LogAppendTime`.
-fn check_times(configs: &Configs, batch: &CheckedBatch, now_ms: u64) -> Result<(), PartitionError> {
-    if configs.has_append_time() {
+fn validate_timestamps(
+    configs: &TopicConfigs,
+    batch: &ValidatedBatch,
+    now_ms: u64,
+) -> Result<(), PartitionError> {
+    if configs.uses_log_append_time() {
         return Ok(());
     }
-    let now_ms = signed(now_ms);
-    let latest_ms = now_ms.saturating_add(signed(configs.max_ahead_ms()));
-    let earliest_ms = now_ms.saturating_sub(signed(configs.max_behind_ms()));
+    let now_ms = saturating_i64(now_ms);
+    let latest_ms = now_ms.saturating_add(saturating_i64(configs.timestamp_after_max_ms()));
+    let earliest_ms = now_ms.saturating_sub(saturating_i64(configs.timestamp_before_max_ms()));
     let (time_ms, config) = match batch.min_time_ms {
         _ if batch.header.max_time_ms > latest_ms => {
             (batch.header.max_time_ms, "message.timestamp.after.max.ms")
@@ -444,8 +483,8 @@ fn check_times(configs: &Configs, batch: &CheckedBatch, now_ms: u64) -> Result<(
         _ => return Ok(()),
     };
     let reason = format!(
-        "a record's time is {time_ms}, and the broker's is {now_ms}, in milliseconds since 1970: that is further apart than \
-         the topic's {config} allows. Set the clock that is wrong, or that configuration"
+        "record timestamp {time_ms} differs from the broker's time {now_ms} by more than \
+         the topic's {config} allows: check both clocks, or raise the limit"
     );
     Err(PartitionError(ResponseError::InvalidTimestamp, reason.into()))
 }

@@ -1,30 +1,36 @@
-//! `SaslHandshake`: the client chooses its SASL mechanism.
+//! `SaslHandshake`: selects the SASL mechanism.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{SaslHandshakeRequest, SaslHandshakeResponse};
 
-use super::text;
-use crate::api::call::{Call, CloseConnection, PendingResponse, ready};
+use super::to_wire_string;
+use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ready_response};
 use crate::api::session::Session;
 use crate::auth::sasl::Mechanism;
 
-/// Rejects a client that needs no authentication, or whose session never expires.
-pub(crate) fn refuse(call: &Call) -> PendingResponse {
+/// Rejects the request of a client that needs no authentication, or that is authenticated with a
+/// session that never expires.
+pub(crate) fn reject(call: &ApiCall) -> PendingResponse {
     let error_code = ResponseError::IllegalSaslState.code();
-    ready(call.frame().of(&SaslHandshakeResponse::default().with_error_code(error_code)))
+    ready_response(
+        call.response_framer()
+            .encode(&SaslHandshakeResponse::default().with_error_code(error_code)),
+    )
 }
 
-pub(crate) fn begin(
-    call: &Call,
+pub(crate) fn handle(
+    call: &ApiCall,
     session: &mut Session,
 ) -> Result<PendingResponse, CloseConnection> {
-    let Some(login) = session.login.as_mut().filter(|login| login.may_begin()) else {
-        return Ok(refuse(call));
+    let Some(sasl) = session.sasl.as_mut().filter(|sasl| sasl.can_start()) else {
+        return Ok(reject(call));
     };
     let request: SaslHandshakeRequest = call.decode()?;
-    let is_known = login.begin(&request.mechanism, call.context.version == 0, &call.server.auth);
-    let error_code = if is_known { 0 } else { ResponseError::UnsupportedSaslMechanism.code() };
-    let mechanisms = Mechanism::all(&call.server.auth).into_iter().map(|known| text(known.name()));
+    let is_supported = sasl.start(&request.mechanism, call.context.version == 0, &call.server.auth);
+    let error_code = if is_supported { 0 } else { ResponseError::UnsupportedSaslMechanism.code() };
+    let mechanisms = Mechanism::enabled(&call.server.auth)
+        .into_iter()
+        .map(|mechanism| to_wire_string(mechanism.name()));
     let response = SaslHandshakeResponse::default().with_mechanisms(mechanisms.collect());
-    Ok(ready(call.frame().of(&response.with_error_code(error_code))))
+    Ok(ready_response(call.response_framer().encode(&response.with_error_code(error_code))))
 }

@@ -1,5 +1,5 @@
-//! Per-connection state: the client's identity, its authentication, and its producer history. Never
-//! touches a socket.
+//! Per-connection state: the client's identity, authentication state and producer history. Does no
+//! I/O on the socket.
 
 use std::sync::Arc;
 
@@ -7,135 +7,144 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 use tokio::time::Instant;
 
-use crate::api::produce::sequences::UnsettledBatches;
-use crate::api::server::Server;
-use crate::auth::sasl::{Login, Outcome, User};
-use crate::auth::unauthenticated::Slot;
-use crate::cluster::handshake::{Binding, Link};
-use crate::cluster::links::PEER_MESSAGE;
+use crate::api::produce::sequences::UnresolvedBatches;
+use crate::api::server::ServerState;
+use crate::auth::sasl::{AuthenticatedUser, SaslOutcome, SaslSession};
+use crate::auth::unauthenticated::UnauthenticatedSlot;
+use crate::cluster::handshake::{ChannelBinding, PeerSession};
+use crate::cluster::peer_connections::PEER_API_KEY;
 use crate::metadata::clients::Client;
-use crate::transactions::SeenTransactions;
+use crate::transactions::ConnectionTransactions;
 
-/// A connection's history of its producers, so that a delayed or rejected request cannot
-/// reorder them.
+/// The producer activity seen on a connection, tracked so that a delayed or rejected request cannot
+/// reorder a producer's writes.
 #[derive(Debug, Default)]
 pub struct ProducerHistory {
-    pub(super) transactions: SeenTransactions,
-    pub(super) batches: UnsettledBatches,
+    pub(super) transactions: ConnectionTransactions,
+    pub(super) batches: UnresolvedBatches,
 }
 
 /// The state of a connection.
 pub struct Session {
-    /// The client.
+    /// The client's principal, host and listener.
     pub client: Arc<Client>,
-    /// The connection's history of its producers.
-    pub producers: Arc<ProducerHistory>,
-    /// The inter-broker connection, if this is one.
-    pub link: Option<Link>,
+    /// The producer history of the connection.
+    pub producer_history: Arc<ProducerHistory>,
+    /// The inter-broker connection state, if the client is another broker.
+    pub peer: Option<PeerSession>,
     /// The SASL state; `None` if the listener does not use SASL.
-    pub login: Option<Box<Login>>,
-    /// Whether a required client certificate is missing. Then only a broker is accepted.
+    pub sasl: Option<Box<SaslSession>>,
+    /// Whether the client omitted a required certificate, and so must authenticate as a broker.
     pub must_be_broker: bool,
     /// The TLS channel binding.
-    pub binding: Binding,
-    /// Its slot among the unauthenticated connections, until it has authenticated.
-    pub slot: Option<Slot>,
+    pub channel_binding: ChannelBinding,
+    /// The unauthenticated-connection slot, held until authentication completes.
+    pub slot: Option<UnauthenticatedSlot>,
 }
 
 impl Session {
-    /// The state of a new connection that needs no SASL authentication.
+    /// Creates the state of a connection that needs no SASL authentication.
     pub fn new(client: Client) -> Self {
         Self {
             client: Arc::new(client),
-            producers: Arc::default(),
-            link: None,
-            login: None,
+            producer_history: Arc::default(),
+            peer: None,
+            sasl: None,
             must_be_broker: false,
-            binding: Binding::default(),
+            channel_binding: ChannelBinding::default(),
             slot: None,
         }
     }
 
-    /// The state of a new connection whose client must authenticate first.
+    /// Creates the state of a connection whose client must authenticate first.
     pub fn unauthenticated(client: Client) -> Self {
-        Self { login: Some(Box::new(Login::new())), ..Self::new(client) }
+        Self { sasl: Some(Box::new(SaslSession::new())), ..Self::new(client) }
     }
 
-    /// The authentication deadline; `None` if the client has authenticated, or need not.
-    pub fn login_deadline(&self) -> Option<Instant> {
-        let is_broker = self.link.as_ref().is_some_and(|link| !link.is_new());
-        let login = self.login.as_ref().filter(|login| !is_broker && !login.has_user())?;
-        Some(login.deadline)
+    /// Returns the authentication deadline, or `None` if the client is authenticated or does not
+    /// need to be.
+    pub fn authentication_deadline(&self) -> Option<Instant> {
+        let is_broker = self.peer.as_ref().is_some_and(|peer| !peer.is_first_message());
+        let sasl = self.sasl.as_ref().filter(|sasl| !is_broker && !sasl.is_authenticated())?;
+        Some(sasl.deadline)
     }
 
     /// Records that the client has sent a complete message.
-    pub fn has_spoken(&mut self) {
+    pub fn record_message_received(&mut self) {
         if let Some(slot) = &mut self.slot {
-            slot.has_spoken = true;
+            slot.has_sent_message = true;
         }
     }
 
     /// Releases the slot if authentication has succeeded or failed.
-    pub fn release_slot(&mut self) {
-        if self.is_over() || self.login_deadline().is_none() {
+    pub fn release_slot_after_auth(&mut self) {
+        if self.has_failed_authentication() || self.authentication_deadline().is_none() {
             self.slot = None;
         }
     }
 
-    /// Whether the client authenticated against a stored SCRAM credential, by SCRAM or PLAIN.
-    /// Re-authentication does not affect this: it can change neither the user nor the mechanism.
-    pub fn has_credential(&self) -> bool {
-        self.login.as_ref().is_some_and(|login| login.has_credential())
+    /// Returns whether the client authenticated against a stored SCRAM credential, using SCRAM or
+    /// PLAIN. Re-authentication cannot change this, since it keeps the user and the mechanism.
+    pub fn used_scram_credential(&self) -> bool {
+        self.sasl.as_ref().is_some_and(|sasl| sasl.used_scram_credential())
     }
 
-    /// Whether the next frame is a raw SASL token, without a request header.
-    pub fn awaits_bare_token(&self) -> bool {
-        self.login.as_ref().is_some_and(|login| login.awaits_bare_token())
+    /// Returns whether the next frame is a raw SASL token, without a request header.
+    pub fn expects_raw_token(&self) -> bool {
+        self.sasl.as_ref().is_some_and(|sasl| sasl.expects_raw_token())
     }
 
-    /// Whether authentication has failed, so the connection closes after the response.
-    pub fn is_over(&self) -> bool {
-        self.login.as_ref().is_some_and(|login| login.is_over())
+    /// Returns whether authentication has failed. The connection then closes after the response.
+    pub fn has_failed_authentication(&self) -> bool {
+        self.sasl.as_ref().is_some_and(|sasl| sasl.has_failed())
     }
 
-    /// Whether a request with this API key is allowed now.
-    pub fn admits(&self, key: i16) -> bool {
-        let Some(login) = &self.login else { return true };
-        if self.link.is_some() || self.must_be_broker {
-            return key == PEER_MESSAGE;
+    /// Returns whether the authentication state allows a request with this API key.
+    pub fn allows_api(&self, key: i16) -> bool {
+        let Some(sasl) = &self.sasl else { return true };
+        if self.peer.is_some() || self.must_be_broker {
+            return key == PEER_API_KEY;
         }
-        if login.is_under_way() {
+        if sasl.is_in_progress() {
             return key == ApiKey::SaslAuthenticate as i16;
         }
-        let greetings = [ApiKey::ApiVersions as i16, ApiKey::SaslHandshake as i16, PEER_MESSAGE];
-        login.has_user() && !login.has_expired() || greetings.contains(&key) && !login.is_over()
+        let pre_auth_apis =
+            [ApiKey::ApiVersions as i16, ApiKey::SaslHandshake as i16, PEER_API_KEY];
+        sasl.is_authenticated() && !sasl.has_expired()
+            || pre_auth_apis.contains(&key) && !sasl.has_failed()
     }
 
-    /// When the SASL session expires, if ever.
-    pub fn until(&self) -> Option<Instant> {
-        self.login.as_ref()?.until()
+    /// Returns when the SASL session expires, if ever.
+    pub fn expires_at(&self) -> Option<Instant> {
+        self.sasl.as_ref()?.expires_at()
     }
 
-    /// The user, if one has authenticated since the last call.
-    pub fn take_new_user(&mut self) -> Option<User> {
-        self.login.as_mut()?.take_new_user()
+    /// Returns the user if authentication has succeeded since the last call.
+    pub fn take_newly_authenticated_user(&mut self) -> Option<AuthenticatedUser> {
+        self.sasl.as_mut()?.take_newly_authenticated_user()
     }
 
-    /// Processes the next SASL token, and updates the principal on success. `None` if
-    /// authentication has failed, and the connection must be closed.
-    pub async fn authenticate(&mut self, token: &[u8], server: &Server) -> Option<Outcome> {
-        let login = self.login.as_mut()?;
-        let outcome = login.take(token, &server.auth).await;
-        if !matches!(outcome, Ok(Outcome::Continue(_))) {
-            server.metrics.logged_in(outcome.is_ok());
+    /// Processes the next SASL token, and updates the principal on success. Returns `None` if
+    /// authentication has failed and the connection must be closed.
+    pub async fn authenticate(
+        &mut self,
+        token: &[u8],
+        server: &ServerState,
+    ) -> Option<SaslOutcome> {
+        let sasl = self.sasl.as_mut()?;
+        let outcome = sasl.process_token(token, &server.auth).await;
+        if !matches!(outcome, Ok(SaslOutcome::Continue(_))) {
+            server.metrics.record_authentication(outcome.is_ok());
         }
-        if let Some(user) = login.user() {
+        if let Some(user) = sasl.username() {
             let principal = StrBytes::from_string(format!("User:{user}"));
             if self.client.principal != principal {
                 self.client = Arc::new(Client { principal, ..(*self.client).clone() });
             }
         }
         let host = &self.client.host[1..];
-        outcome.inspect_err(|reason| tracing::warn!("{host} did not log in: {reason}")).ok()
+        outcome
+            .inspect_err(|error| tracing::warn!(peer = %host, %error, "authentication failed"))
+            .ok()
     }
 }

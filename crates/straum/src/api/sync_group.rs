@@ -1,4 +1,4 @@
-//! `SyncGroup`: the response comes when the leader has assigned the partitions.
+//! `SyncGroup`: returns a member's assignment, once the group leader has sent the assignments.
 
 use std::sync::Arc;
 
@@ -6,15 +6,15 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, SyncGroupRequest, SyncGroupResponse};
 
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::broker::coordination::Coordination;
-use crate::groups::Pending;
+use crate::broker::coordination::CoordinatorContext;
+use crate::groups::DelayedResponse;
 
 pub(crate) fn handle(
-    coordination: &mut Coordination<'_>,
+    coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<SyncGroupRequest>,
     _: &RequestContext,
-) -> Result<Pending<SyncGroupResponse>, ResponseError> {
-    let group = coordination.group(&request.group_id)?;
+) -> Result<DelayedResponse<SyncGroupResponse>, ResponseError> {
+    let group = coordinator.group(&request.group_id)?;
     group.groups.sync(request, group.image, group.now)
 }
 
@@ -23,7 +23,7 @@ impl CoordinatorRequest for SyncGroupRequest {
         Some(&self.group_id)
     }
 
-    fn refuse(&self, error: ResponseError) -> SyncGroupResponse {
+    fn error_response(&self, error: ResponseError) -> SyncGroupResponse {
         SyncGroupResponse::default().with_error_code(error.code())
     }
 }

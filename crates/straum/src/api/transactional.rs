@@ -1,43 +1,43 @@
-//! The common part of the transaction APIs.
+//! Shared logic of the transaction APIs.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ProducerId;
 use straum_engine::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
 
-use super::call::{Call, CloseConnection};
+use super::call::{ApiCall, CloseConnection};
 use crate::broker::Broker;
 
 /// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the
-/// client. Older clients do not know `PRODUCER_FENCED`.
-pub(super) async fn propose(
-    call: &Call,
-    knows_fencing: bool,
+/// client. Older request versions do not support `PRODUCER_FENCED`.
+pub(super) async fn propose_transaction_write(
+    call: &ApiCall,
+    supports_producer_fenced: bool,
     build: impl FnOnce(&Broker) -> WriteBatch + Send + 'static,
 ) -> Result<Result<Outcome, ResponseError>, CloseConnection> {
     let ((), written) = call.server.broker.propose_with(|broker| (build(broker), ())).await?;
     let outcomes = written.map_err(|error| {
         tracing::warn!(%error, "transaction write failed");
-        ResponseError::CoordinatorNotAvailable // Clients retry it, and assume no outcome.
+        ResponseError::CoordinatorNotAvailable // Clients retry, and treat the outcome as unknown.
     });
     Ok(outcomes.and_then(|outcomes| match outcomes.last() {
-        // The topic was deleted after the request was admitted. The retry reports which one.
+        // A topic was deleted after the request was admitted. The retry reports which one.
         _ if outcomes.contains(&Outcome::UnknownPartition) => {
             Err(ResponseError::ConcurrentTransactions)
         }
         None | Some(Outcome::Done) => Ok(Outcome::Done),
-        Some(Outcome::Producer(producer)) => Ok(Outcome::Producer(*producer)),
+        Some(Outcome::ProducerAssigned(producer)) => Ok(Outcome::ProducerAssigned(*producer)),
         Some(Outcome::UnknownProducer) => Err(ResponseError::InvalidProducerIdMapping),
-        Some(Outcome::Fenced) if knows_fencing => Err(ResponseError::ProducerFenced),
+        Some(Outcome::Fenced) if supports_producer_fenced => Err(ResponseError::ProducerFenced),
         Some(Outcome::Fenced) => Err(ResponseError::InvalidProducerEpoch),
         Some(Outcome::NotInTransaction) => Err(ResponseError::InvalidTxnState),
-        Some(Outcome::Outdated(_)) => Err(ResponseError::ConcurrentTransactions),
+        Some(Outcome::StaleTransaction(_)) => Err(ResponseError::ConcurrentTransactions),
         Some(_) => Err(ResponseError::CoordinatorNotAvailable),
     }))
 }
 
-/// Kafka's name for the state of a transactional id.
-pub(super) fn state(known: &TransactionState) -> &'static str {
-    match (known.begun_ms, known.was_committed) {
+/// Returns Kafka's name for the state of a transactional id.
+pub(super) fn transaction_state_name(transaction: &TransactionState) -> &'static str {
+    match (transaction.started_at_ms, transaction.was_committed) {
         (Some(_), _) => "Ongoing",
         (None, None) => "Empty",
         (None, Some(true)) => "CompleteCommit",
@@ -45,15 +45,15 @@ pub(super) fn state(known: &TransactionState) -> &'static str {
     }
 }
 
-/// A producer from a request's fields. Negative values match no producer.
-pub(super) fn producer(id: ProducerId, epoch: i16) -> ProducerEpoch {
+/// Converts a request's producer id and epoch. Negative values match no producer.
+pub(super) fn producer_from_wire(id: ProducerId, epoch: i16) -> ProducerEpoch {
     ProducerEpoch { id: id.0.cast_unsigned(), epoch: epoch.cast_unsigned() }
 }
 
-/// The transaction number when the producer epoch identifies the transaction.
-pub(super) const IN_EPOCH: u64 = 0;
+/// The transaction number to use when the producer epoch alone identifies the transaction.
+pub(super) const IDENTIFIED_BY_EPOCH: u64 = 0;
 
-/// A producer as a response's fields.
-pub(super) fn fields(producer: ProducerEpoch) -> (ProducerId, i16) {
+/// Converts a producer id and epoch for a response.
+pub(super) fn producer_to_wire(producer: ProducerEpoch) -> (ProducerId, i16) {
     (ProducerId(producer.id.cast_signed()), producer.epoch.cast_signed())
 }

@@ -14,16 +14,44 @@ use jsonwebtoken::{
 use ring::signature as ring_signature;
 use serde::Deserialize;
 
-/// The clock skew allowed at the start of a token's validity, in seconds, as in Kafka. Expiry is
-/// strict.
+/// The clock skew allowed for a token's `nbf` claim, in seconds, as in Kafka. Expiry is checked
+/// strictly.
 const CLOCK_SKEW_S: u64 = 30;
 
 /// The challenge for a rejected token. The client must acknowledge it before authentication fails.
-pub const REFUSAL: &[u8] = br#"{"status":"invalid_token"}"#;
+pub const INVALID_TOKEN_CHALLENGE: &[u8] = br#"{"status":"invalid_token"}"#;
 
-/// The token validator.
+/// The reason why a JSON Web Key Set cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum KeySetError {
+    /// The document does not follow RFC 7517.
+    #[error("invalid JWKS: {0}")]
+    Malformed(#[from] serde_json::Error),
+    /// All keys are invalid or symmetric.
+    #[error("the JWKS contains no supported public key")]
+    NoPublicKey,
+}
+
+/// The reason why a token was rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenError {
+    /// The JWT header cannot be decoded.
+    #[error("malformed OAuth token: {0}")]
+    Malformed(Error),
+    /// No public key matches the token's `kid`.
+    #[error("OAuth token is signed with an unknown key")]
+    UnknownKey,
+    /// The signature or a claim is invalid.
+    #[error("invalid OAuth token: {0}")]
+    Invalid(Error),
+    /// The token has expired, or its `sub` claim is empty.
+    #[error("OAuth token has expired or has an empty subject")]
+    ExpiredOrAnonymous,
+}
+
+/// A validator for the JWTs of one issuer and audience.
 #[derive(Debug)]
-pub struct Oauth {
+pub struct OauthValidator {
     issuer: String,
     audience: String,
     keys: RwLock<Arc<JwkSet>>,
@@ -36,20 +64,21 @@ struct Claims {
     exp: u64,
 }
 
-/// The token in a client's message, and the authorization id, which may be empty.
-pub fn read(message: &[u8]) -> Option<(&str, &str)> {
+/// Parses the client's initial response into the token and the authorization id, which may be
+/// empty.
+pub fn parse_client_response(message: &[u8]) -> Option<(&str, &str)> {
     let message = str::from_utf8(message).ok()?;
     let (header, fields) = message.strip_prefix("n,")?.split_once(",\x01")?;
-    let acts_as = if header.is_empty() { "" } else { header.strip_prefix("a=")? };
+    let authorization_id = if header.is_empty() { "" } else { header.strip_prefix("a=")? };
     let mut fields = fields.split('\x01');
     let (scheme, token) = fields.find_map(|field| field.strip_prefix("auth="))?.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then_some((token.trim(), acts_as))
+    scheme.eq_ignore_ascii_case("bearer").then_some((token.trim(), authorization_id))
 }
 
-impl Oauth {
-    /// A validator for an issuer and an audience. It has no keys yet.
+impl OauthValidator {
+    /// Creates a validator that has no keys yet.
     pub fn new(issuer: String, audience: String) -> Self {
-        PROVIDER.install_default().ok(); // An installed provider can only be this one.
+        PROVIDER.install_default().ok(); // Fails only if this provider is already installed.
         let keys = RwLock::new(Arc::new(JwkSet { keys: Vec::new() }));
         Self { issuer, audience, keys }
     }
@@ -57,81 +86,80 @@ impl Oauth {
     /// Replaces the issuer's keys with a JSON Web Key Set. Returns whether they changed.
     ///
     /// # Errors
-    /// A message that says why the key set is invalid. The keys are unchanged.
-    pub fn set_keys(&self, text: &[u8]) -> Result<bool, String> {
-        let keys: JwkSet = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-        if !keys.keys.iter().any(|key| public(key).is_some()) {
-            return Err("it has no public key".into());
+    /// Fails if the key set is invalid. The keys are then unchanged.
+    pub fn set_keys(&self, json: &[u8]) -> Result<bool, KeySetError> {
+        let keys: JwkSet = serde_json::from_slice(json)?;
+        if !keys.keys.iter().any(|key| to_public_key(key).is_some()) {
+            return Err(KeySetError::NoPublicKey);
         }
-        let mut known = self.keys.write().unwrap_or_else(PoisonError::into_inner);
-        let is_new = **known != keys;
-        *known = Arc::new(keys);
-        Ok(is_new)
+        let mut current = self.keys.write().unwrap_or_else(PoisonError::into_inner);
+        let has_changed = **current != keys;
+        *current = Arc::new(keys);
+        Ok(has_changed)
     }
 
-    /// Validates a token. Returns the user, and the token's remaining lifetime.
+    /// Validates a token, and returns its subject and remaining lifetime.
     ///
     /// # Errors
-    /// The reason, for logging.
-    pub fn check(&self, token: &str) -> Result<(String, Duration), String> {
-        let id = decode_header(token).map_err(|error| format!("its token is none: {error}"))?.kid;
+    /// Returns the reason, for logging, if the token is invalid.
+    pub fn validate(&self, token: &str) -> Result<(String, Duration), TokenError> {
+        let key_id = decode_header(token).map_err(TokenError::Malformed)?.kid;
         let keys = Arc::clone(&self.keys.read().unwrap_or_else(PoisonError::into_inner));
-        let may_fit = |key: &&Jwk| id.is_none() || key.common.key_id == id;
-        let mut outcome = Err("its token was signed with an unknown key".to_owned());
-        for key in keys.keys.iter().filter(may_fit).filter_map(public) {
-            outcome = self
-                .check_by(token, &key)
-                .map_err(|error| format!("its token is refused: {error}"));
+        let is_candidate = |key: &&Jwk| key_id.is_none() || key.common.key_id == key_id;
+        let mut outcome = Err(TokenError::UnknownKey);
+        for key in keys.keys.iter().filter(is_candidate).filter_map(to_public_key) {
+            outcome = self.validate_with_key(token, &key).map_err(TokenError::Invalid);
             if outcome.is_ok() {
                 break;
             }
         }
         let Claims { sub, exp } = outcome?;
-        let left = exp.saturating_sub(get_current_timestamp());
-        if sub.is_empty() || left == 0 {
-            return Err("its token names nobody, or is too old".into());
+        let remaining_s = exp.saturating_sub(get_current_timestamp());
+        if sub.is_empty() || remaining_s == 0 {
+            return Err(TokenError::ExpiredOrAnonymous);
         }
-        Ok((sub, Duration::from_secs(left)))
+        Ok((sub, Duration::from_secs(remaining_s)))
     }
 
-    fn check_by(&self, token: &str, key: &DecodingKey) -> Result<Claims, Error> {
-        let mut rules = Validation::new_for_family(key.family());
-        rules.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-        rules.set_issuer(&[&self.issuer]);
-        rules.set_audience(&[&self.audience]);
-        rules.leeway = CLOCK_SKEW_S;
-        rules.validate_nbf = true;
-        Ok(decode(token, key, &rules)?.claims)
+    fn validate_with_key(&self, token: &str, key: &DecodingKey) -> Result<Claims, Error> {
+        let mut validation = Validation::new_for_family(key.family());
+        validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+        validation.set_issuer(&[&self.issuer]);
+        validation.set_audience(&[&self.audience]);
+        validation.leeway = CLOCK_SKEW_S;
+        validation.validate_nbf = true;
+        Ok(decode(token, key, &validation)?.claims)
     }
 }
 
-/// A public key. `None` for a symmetric key, which the broker would have to keep secret.
-fn public(key: &Jwk) -> Option<DecodingKey> {
+/// Converts a JWK to a public key. Returns `None` for an invalid key, and for a symmetric key,
+/// which the broker would have to keep secret.
+fn to_public_key(key: &Jwk) -> Option<DecodingKey> {
     let key = DecodingKey::from_jwk(key).ok()?;
     (key.family() != AlgorithmFamily::Hmac).then_some(key)
 }
 
-/// Verifies signatures with the TLS crypto provider.
+/// A `jsonwebtoken` provider that verifies signatures with `ring`, which TLS also uses.
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: |algorithm, key| {
-        Ok(Box::new(Signatures { algorithm: *algorithm, key: key.clone() }))
+        Ok(Box::new(SignatureVerifier { algorithm: *algorithm, key: key.clone() }))
     },
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-struct Signatures {
+struct SignatureVerifier {
     algorithm: Algorithm,
     key: DecodingKey,
 }
 
-impl JwtVerifier for Signatures {
+impl JwtVerifier for SignatureVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 }
 
-impl Verifier<Vec<u8>> for Signatures {
+impl Verifier<Vec<u8>> for SignatureVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         use ring_signature::{
             ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256,
@@ -148,18 +176,18 @@ impl Verifier<Vec<u8>> for Signatures {
             Algorithm::PS512 => Some(&RSA_PSS_2048_8192_SHA512),
             _ => None,
         };
-        let other: Option<&'static dyn VerificationAlgorithm> = match self.algorithm {
+        let elliptic: Option<&'static dyn VerificationAlgorithm> = match self.algorithm {
             Algorithm::ES256 => Some(&ECDSA_P256_SHA256_FIXED),
             Algorithm::ES384 => Some(&ECDSA_P384_SHA384_FIXED),
             Algorithm::EdDSA => Some(&ED25519),
             _ => None,
         };
-        let verified = match (self.key.kind(), rsa, other) {
+        let verified = match (self.key.kind(), rsa, elliptic) {
             (DecodingKeyKind::RsaModulusExponent { n, e }, Some(rsa), _) => {
                 RsaPublicKeyComponents { n, e }.verify(rsa, message, signature).ok()
             }
-            (DecodingKeyKind::SecretOrDer(key), _, Some(other)) => {
-                UnparsedPublicKey::new(other, key).verify(message, signature).ok()
+            (DecodingKeyKind::SecretOrDer(key), _, Some(elliptic)) => {
+                UnparsedPublicKey::new(elliptic, key).verify(message, signature).ok()
             }
             _ => None,
         };

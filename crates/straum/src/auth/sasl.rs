@@ -7,17 +7,44 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::auth::scram::{ClientFirst, Exchange};
+use crate::auth::oauth::TokenError;
+use crate::auth::scram::{ClientFirstMessage, ScramExchange};
 use crate::auth::{Authenticator, oauth, plain};
-use crate::metadata::credentials::{Credential, Scram};
+use crate::broker::handle::BrokerError;
+use crate::metadata::credentials::{ScramCredential, ScramMechanism};
 
-/// The timeout for authentication, from when the connection is accepted.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time allowed for authentication, measured from when the connection is accepted.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The failure reason to log. A long name is truncated.
-fn wrong_password(user: &str) -> String {
-    let user = &user[..user.floor_char_boundary(100)];
-    format!("there is no user {user:?}, or the password is another one")
+/// The reason why authentication failed. It is only logged: all failures look the same to the
+/// client.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AuthenticationError {
+    #[error("no SASL mechanism was selected")]
+    NoMechanism,
+    #[error("malformed {0} message")]
+    Malformed(&'static str),
+    #[error("unknown user or wrong password for {0:?}")]
+    InvalidCredentials(String),
+    #[error(transparent)]
+    InvalidToken(TokenError),
+    #[error("the authorization id does not match the OAuth token's subject")]
+    AuthorizationIdMismatch,
+    #[error("cannot change the principal during re-authentication")]
+    PrincipalChanged,
+    #[error("OAUTHBEARER is not configured")]
+    OauthDisabled,
+    #[error("cannot generate a SCRAM nonce: the system's random number generator failed")]
+    NoRandomness,
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
+}
+
+impl AuthenticationError {
+    /// Truncates the username, so that a client cannot flood the log.
+    fn invalid_credentials(user: &str) -> Self {
+        Self::InvalidCredentials(user[..user.floor_char_boundary(100)].to_owned())
+    }
 }
 
 /// How long authentication waits for its read barrier.
@@ -27,15 +54,15 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mechanism {
     /// SCRAM, with one of its hash functions.
-    Scram(Scram),
-    /// The client sends its password.
+    Scram(ScramMechanism),
+    /// PLAIN: the client sends its password.
     Plain,
-    /// The client sends a token.
+    /// OAUTHBEARER: the client sends a JWT.
     OauthBearer,
 }
 
 impl Mechanism {
-    /// The mechanism's SASL name.
+    /// Returns the mechanism's SASL name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Scram(scram) => scram.name(),
@@ -44,228 +71,255 @@ impl Mechanism {
         }
     }
 
-    /// The enabled mechanisms.
-    pub fn all(auth: &Authenticator) -> Vec<Self> {
-        let with_password = Scram::ALL.map(Self::Scram).into_iter().chain([Self::Plain]);
+    /// Returns the enabled mechanisms.
+    pub fn enabled(auth: &Authenticator) -> Vec<Self> {
+        let with_password = ScramMechanism::ALL.map(Self::Scram).into_iter().chain([Self::Plain]);
         with_password.chain(auth.oauth.as_ref().map(|_| Self::OauthBearer)).collect()
     }
 }
 
-/// The response to a token.
+/// The result of processing a client token. Holds the server's token.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum SaslOutcome {
     /// The client must send another token.
     Continue(Vec<u8>),
     /// Authentication succeeded, with the session lifetime if it is limited.
-    Welcome(Vec<u8>, Option<Duration>),
+    Authenticated(Vec<u8>, Option<Duration>),
 }
 
 #[derive(Debug)]
-enum Stage {
+enum SaslState {
     /// No authentication is in progress.
     Idle,
-    Chosen(Mechanism),
-    Scram(Exchange, User),
-    /// A token was rejected for this reason. The failure is reported after the client's next
-    /// message.
-    Refused(String),
-    Over,
+    MechanismSelected(Mechanism),
+    AwaitingScramProof(ScramExchange, AuthenticatedUser),
+    /// An OAUTHBEARER token was rejected, with the reason. The failure is reported after the
+    /// client's next message.
+    TokenRejected(TokenError),
+    Failed,
 }
 
 /// An authenticated user.
 #[derive(Clone, Debug)]
-pub struct User {
+pub struct AuthenticatedUser {
     name: String,
     mechanism: Mechanism,
     /// When the session expires, unless the client re-authenticates.
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
-impl User {
-    fn has_credential(&self) -> bool {
+impl AuthenticatedUser {
+    fn used_scram_credential(&self) -> bool {
         self.mechanism != Mechanism::OauthBearer
     }
 
-    /// Resolves when the user's last SCRAM credential is deleted; never for an OAUTHBEARER user.
-    pub async fn removed(self, auth: &Authenticator) {
-        let removed = auth.broker.wait_for_image(|image| !image.users().contains(&self.name));
-        if !self.has_credential() || removed.await.is_err() {
+    /// Resolves when the user's last SCRAM credential is deleted. Never resolves for an OAUTHBEARER
+    /// user.
+    pub async fn wait_until_deleted(self, auth: &Authenticator) {
+        let deleted = auth.broker.wait_for_image(|image| !image.users().contains(&self.name));
+        if !self.used_scram_credential() || deleted.await.is_err() {
             pending::<()>().await;
         }
     }
 }
 
-/// Finds a user's credential; for PLAIN, the first SCRAM credential. An unknown user gets one that
-/// no password matches.
-async fn find(
+/// Looks up a user's credential. PLAIN uses the user's first SCRAM credential. An unknown user gets
+/// a fake credential that no password matches.
+async fn find_credential(
     mechanism: Mechanism,
     name: &str,
     auth: &Authenticator,
-) -> Result<(User, Credential), String> {
-    // Another broker may just have created the user. If storage is slow, the published image
-    // decides.
-    let image = match timeout(BARRIER_TIMEOUT, auth.broker.barrier()).await {
-        Ok(image) => image.map_err(|error| error.to_string())?,
+) -> Result<(AuthenticatedUser, ScramCredential), AuthenticationError> {
+    // Another broker may have just created the user. If storage is slow, fall back to the published
+    // image.
+    let image = match timeout(BARRIER_TIMEOUT, auth.broker.read_barrier()).await {
+        Ok(image) => image?,
         Err(_) => auth.broker.image(),
     };
     let users = image.users();
     let find = |scram| users.credential(scram, name);
-    let (found, scram) = match mechanism {
+    let (stored, scram) = match mechanism {
         Mechanism::Scram(scram) => (find(scram), scram),
-        _ => (Scram::ALL.into_iter().find_map(find), Scram::Sha256),
+        _ => (ScramMechanism::ALL.into_iter().find_map(find), ScramMechanism::Sha256),
     };
-    let credential = found.cloned().unwrap_or_else(|| users.fake_credential(scram, name));
-    Ok((User { name: name.to_owned(), mechanism, until: None }, credential))
+    let credential = stored.cloned().unwrap_or_else(|| users.fake_credential(scram, name));
+    Ok((AuthenticatedUser { name: name.to_owned(), mechanism, expires_at: None }, credential))
 }
 
 /// The SASL state of a connection.
 #[derive(Debug)]
-pub struct Login {
+pub struct SaslSession {
     /// The deadline of the first authentication.
     pub deadline: Instant,
-    stage: Stage,
+    state: SaslState,
     /// Whether tokens are raw, without a request header, as after `SaslHandshake` version 0.
-    is_bare: bool,
-    user: Option<User>,
+    uses_raw_tokens: bool,
+    user: Option<AuthenticatedUser>,
     /// Whether authentication has just succeeded.
-    is_new: bool,
+    is_newly_authenticated: bool,
 }
 
-impl Login {
+impl SaslSession {
     pub(crate) fn new() -> Self {
-        let deadline = Instant::now() + LOGIN_TIMEOUT;
-        Self { deadline, stage: Stage::Idle, is_bare: false, user: None, is_new: false }
+        let deadline = Instant::now() + AUTHENTICATION_TIMEOUT;
+        Self {
+            deadline,
+            state: SaslState::Idle,
+            uses_raw_tokens: false,
+            user: None,
+            is_newly_authenticated: false,
+        }
     }
 
-    pub(crate) fn has_user(&self) -> bool {
+    pub(crate) fn is_authenticated(&self) -> bool {
         self.user.is_some()
     }
 
-    pub(crate) fn has_credential(&self) -> bool {
-        self.user.as_ref().is_some_and(User::has_credential)
+    pub(crate) fn used_scram_credential(&self) -> bool {
+        self.user.as_ref().is_some_and(AuthenticatedUser::used_scram_credential)
     }
 
-    pub(crate) fn user(&self) -> Option<&str> {
+    pub(crate) fn username(&self) -> Option<&str> {
         Some(&self.user.as_ref()?.name)
     }
 
-    pub(crate) fn until(&self) -> Option<Instant> {
-        self.user.as_ref()?.until
+    pub(crate) fn expires_at(&self) -> Option<Instant> {
+        self.user.as_ref()?.expires_at
     }
 
     pub(crate) fn has_expired(&self) -> bool {
-        self.until().is_some_and(|until| Instant::now() >= until)
+        self.expires_at().is_some_and(|expires_at| Instant::now() >= expires_at)
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        matches!(self.stage, Stage::Over)
+    pub(crate) fn has_failed(&self) -> bool {
+        matches!(self.state, SaslState::Failed)
     }
 
-    /// Whether the client has chosen a mechanism, and a token must come next.
-    pub fn is_under_way(&self) -> bool {
-        !matches!(self.stage, Stage::Idle | Stage::Over)
+    /// Returns whether the client has selected a mechanism and must send a token next.
+    pub fn is_in_progress(&self) -> bool {
+        !matches!(self.state, SaslState::Idle | SaslState::Failed)
     }
 
-    pub(crate) fn awaits_bare_token(&self) -> bool {
-        self.is_bare && self.is_under_way()
+    pub(crate) fn expects_raw_token(&self) -> bool {
+        self.uses_raw_tokens && self.is_in_progress()
     }
 
-    /// Whether authentication may start: the first time, or again if the session can expire.
-    pub fn may_begin(&self) -> bool {
-        self.user.as_ref().is_none_or(|user| user.until.is_some())
+    /// Returns whether authentication may start. Re-authentication is allowed only if the session
+    /// can expire.
+    pub fn can_start(&self) -> bool {
+        self.user.as_ref().is_none_or(|user| user.expires_at.is_some())
     }
 
-    /// Starts authentication. Returns false if the mechanism is not enabled, or differs from the
-    /// previous one: then the connection must be closed.
-    pub fn begin(&mut self, mechanism: &str, is_bare: bool, auth: &Authenticator) -> bool {
-        let chosen = Mechanism::all(auth).into_iter().find(|known| known.name() == mechanism);
+    /// Starts authentication. Returns `false` if the mechanism is not enabled or differs from the
+    /// previous one; the connection must then be closed.
+    pub fn start(&mut self, mechanism: &str, uses_raw_tokens: bool, auth: &Authenticator) -> bool {
+        let chosen =
+            Mechanism::enabled(auth).into_iter().find(|enabled| enabled.name() == mechanism);
         let chosen =
             chosen.filter(|chosen| self.user.as_ref().is_none_or(|user| user.mechanism == *chosen));
-        self.is_bare = is_bare;
-        self.stage = chosen.map_or(Stage::Over, Stage::Chosen);
+        self.uses_raw_tokens = uses_raw_tokens;
+        self.state = chosen.map_or(SaslState::Failed, SaslState::MechanismSelected);
         chosen.is_some()
     }
 
-    /// Processes a token.
-    ///
-    /// # Errors
-    /// Why authentication failed. It is only logged: to the client, all failures look the same.
-    pub(crate) async fn take(
+    /// Processes the client's next token.
+    pub(crate) async fn process_token(
         &mut self,
         token: &[u8],
         auth: &Authenticator,
-    ) -> Result<Outcome, String> {
-        match mem::replace(&mut self.stage, Stage::Over) {
-            Stage::Chosen(Mechanism::Scram(scram)) => self.begin_scram(scram, token, auth).await,
-            Stage::Chosen(Mechanism::Plain) => self.take_password(token, auth).await,
-            Stage::Chosen(Mechanism::OauthBearer) => self.take_jwt(token, auth),
-            Stage::Refused(reason) => Err(reason),
-            Stage::Scram(exchange, user) => {
-                let answer = exchange.finish(token);
-                let answer = answer.ok_or_else(|| wrong_password(&user.name))?;
-                self.welcome(user, answer.into_bytes())
+    ) -> Result<SaslOutcome, AuthenticationError> {
+        match mem::replace(&mut self.state, SaslState::Failed) {
+            SaslState::MechanismSelected(Mechanism::Scram(scram)) => {
+                self.start_scram(scram, token, auth).await
             }
-            Stage::Idle | Stage::Over => Err("it has not chosen a mechanism".into()),
+            SaslState::MechanismSelected(Mechanism::Plain) => {
+                self.authenticate_plain(token, auth).await
+            }
+            SaslState::MechanismSelected(Mechanism::OauthBearer) => {
+                self.authenticate_oauth(token, auth)
+            }
+            SaslState::TokenRejected(error) => Err(AuthenticationError::InvalidToken(error)),
+            SaslState::AwaitingScramProof(exchange, user) => {
+                let server_final = exchange.finish(token);
+                let server_final = server_final
+                    .ok_or_else(|| AuthenticationError::invalid_credentials(&user.name))?;
+                self.complete(user, server_final.into_bytes())
+            }
+            SaslState::Idle | SaslState::Failed => Err(AuthenticationError::NoMechanism),
         }
     }
 
-    pub(crate) fn take_new_user(&mut self) -> Option<User> {
-        self.user.clone().filter(|_| mem::take(&mut self.is_new))
+    pub(crate) fn take_newly_authenticated_user(&mut self) -> Option<AuthenticatedUser> {
+        self.user.clone().filter(|_| mem::take(&mut self.is_newly_authenticated))
     }
 
-    async fn begin_scram(
+    async fn start_scram(
         &mut self,
-        scram: Scram,
+        scram: ScramMechanism,
         token: &[u8],
         auth: &Authenticator,
-    ) -> Result<Outcome, String> {
-        let first = ClientFirst::read(token).ok_or("its first message is no SCRAM")?;
-        let (user, credential) = find(Mechanism::Scram(scram), &first.user, auth).await?;
-        let (exchange, answer) = first.answer(credential).ok_or("there are no random bytes")?;
-        self.stage = Stage::Scram(exchange, user);
-        Ok(Outcome::Continue(answer.into_bytes()))
+    ) -> Result<SaslOutcome, AuthenticationError> {
+        let first = ClientFirstMessage::parse(token)
+            .ok_or(AuthenticationError::Malformed("SCRAM client-first"))?;
+        let (user, credential) =
+            find_credential(Mechanism::Scram(scram), &first.user, auth).await?;
+        let (exchange, server_first) =
+            first.start_exchange(credential).ok_or(AuthenticationError::NoRandomness)?;
+        self.state = SaslState::AwaitingScramProof(exchange, user);
+        Ok(SaslOutcome::Continue(server_first.into_bytes()))
     }
 
-    async fn take_password(
+    async fn authenticate_plain(
         &mut self,
         token: &[u8],
         auth: &Authenticator,
-    ) -> Result<Outcome, String> {
-        let (name, password) = plain::read(token).ok_or("its message is no name and password")?;
-        let (user, credential) = find(Mechanism::Plain, name, auth).await?;
-        if auth.passwords.check(name, credential, password).await {
-            self.welcome(user, Vec::new())
+    ) -> Result<SaslOutcome, AuthenticationError> {
+        let (name, password) =
+            plain::parse_message(token).ok_or(AuthenticationError::Malformed("PLAIN"))?;
+        let (user, credential) = find_credential(Mechanism::Plain, name, auth).await?;
+        if auth.passwords.verify(name, credential, password).await {
+            self.complete(user, Vec::new())
         } else {
-            Err(wrong_password(name))
+            Err(AuthenticationError::invalid_credentials(name))
         }
     }
 
-    fn take_jwt(&mut self, token: &[u8], auth: &Authenticator) -> Result<Outcome, String> {
-        let (token, acts_as) = oauth::read(token).ok_or("its message has no token")?;
-        let rules = auth.oauth.as_ref().ok_or("there are no keys for tokens")?;
-        match rules.check(token) {
-            Ok((name, lifetime)) if acts_as.is_empty() || acts_as == name => {
-                let until = Some(Instant::now() + lifetime);
+    fn authenticate_oauth(
+        &mut self,
+        token: &[u8],
+        auth: &Authenticator,
+    ) -> Result<SaslOutcome, AuthenticationError> {
+        let (token, authorization_id) = oauth::parse_client_response(token)
+            .ok_or(AuthenticationError::Malformed("OAUTHBEARER"))?;
+        let validator = auth.oauth.as_ref().ok_or(AuthenticationError::OauthDisabled)?;
+        match validator.validate(token) {
+            Ok((name, lifetime)) if authorization_id.is_empty() || authorization_id == name => {
+                let expires_at = Some(Instant::now() + lifetime);
                 let mechanism = Mechanism::OauthBearer;
-                self.welcome(User { name, mechanism, until }, Vec::new())
+                self.complete(AuthenticatedUser { name, mechanism, expires_at }, Vec::new())
             }
-            Ok(_) => Err("its token is another user's".into()),
+            Ok(_) => Err(AuthenticationError::AuthorizationIdMismatch),
             Err(reason) => {
-                self.stage = Stage::Refused(reason);
-                Ok(Outcome::Continue(oauth::REFUSAL.into()))
+                self.state = SaslState::TokenRejected(reason);
+                Ok(SaslOutcome::Continue(oauth::INVALID_TOKEN_CHALLENGE.into()))
             }
         }
     }
 
     /// Completes a successful authentication.
-    fn welcome(&mut self, user: User, answer: Vec<u8>) -> Result<Outcome, String> {
-        if self.user.as_ref().is_some_and(|before| before.name != user.name) {
-            return Err("it was another user before".into());
+    fn complete(
+        &mut self,
+        user: AuthenticatedUser,
+        server_token: Vec<u8>,
+    ) -> Result<SaslOutcome, AuthenticationError> {
+        if self.user.as_ref().is_some_and(|previous| previous.name != user.name) {
+            return Err(AuthenticationError::PrincipalChanged);
         }
-        let lifetime = user.until.map(|until| until.saturating_duration_since(Instant::now()));
+        let lifetime =
+            user.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
         self.user = Some(user);
-        self.is_new = true;
-        self.stage = Stage::Idle;
-        Ok(Outcome::Welcome(answer, lifetime))
+        self.is_newly_authenticated = true;
+        self.state = SaslState::Idle;
+        Ok(SaslOutcome::Authenticated(server_token, lifetime))
     }
 }

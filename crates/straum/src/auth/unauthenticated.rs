@@ -1,5 +1,5 @@
-//! Unauthenticated connections. They share a few slots, so that clients that never authenticate
-//! cannot exhaust the connection limit.
+//! The limit on unauthenticated connections. They share a small pool of slots, so that clients that
+//! never authenticate cannot exhaust the connection limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +7,14 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
-/// The timeout for a client's first message while all slots are taken. It has usually arrived
-/// before the server reads, however busy that is. So silent clients are evicted four times a
-/// second.
+/// The timeout for a client's first message while all slots are taken. It can be short, because
+/// even on a busy broker that message usually arrives before the first read. Silent clients are
+/// therefore evicted four times a second.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The same for later messages. When thousands of clients reconnect at once, the server itself is
-/// slow. If it evicted them, they would reconnect again, and none would ever authenticate.
+/// The timeout for later messages while all slots are taken. It is longer because the broker itself
+/// is slow when thousands of clients reconnect at once. Evicting them would only make them
+/// reconnect, and none would ever authenticate.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The slots for unauthenticated connections.
@@ -24,27 +25,30 @@ pub struct UnauthenticatedConnections {
 
 /// The slot of one unauthenticated connection. Dropping it releases the slot.
 #[derive(Debug)]
-pub struct Slot {
-    /// Whether the client has sent a whole message.
-    pub has_spoken: bool,
+pub struct UnauthenticatedSlot {
+    /// Whether the client has sent a complete message.
+    pub has_sent_message: bool,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl UnauthenticatedConnections {
-    /// One slot for every ten connections.
+    /// Creates one slot for every ten allowed connections.
     pub fn new(max_connections: u32) -> Self {
         Self { slots: Arc::new(Semaphore::new(max_connections.div_ceil(10) as usize)) }
     }
 
-    /// Waits for a slot. Meanwhile further clients wait to be accepted.
-    pub async fn acquire(&self) -> Slot {
-        Slot { has_spoken: false, _permit: Arc::clone(&self.slots).acquire_owned().await.ok() }
+    /// Waits for a slot. The listener accepts no further clients in the meantime.
+    pub async fn acquire(&self) -> UnauthenticatedSlot {
+        UnauthenticatedSlot {
+            has_sent_message: false,
+            _permit: Arc::clone(&self.slots).acquire_owned().await.ok(),
+        }
     }
 
-    /// Resolves when the client's next message is overdue: at its authentication deadline, or
-    /// earlier if others need its slot.
-    pub async fn timed_out(&self, deadline: Instant, has_spoken: bool) {
-        let timeout = if has_spoken { MESSAGE_TIMEOUT } else { FIRST_MESSAGE_TIMEOUT };
+    /// Resolves when the client's next message is overdue: at the authentication deadline, or
+    /// earlier if all slots are taken.
+    pub async fn wait_for_timeout(&self, deadline: Instant, has_sent_message: bool) {
+        let timeout = if has_sent_message { MESSAGE_TIMEOUT } else { FIRST_MESSAGE_TIMEOUT };
         let mut next = Instant::now() + timeout;
         while next < deadline {
             sleep_until(next).await;

@@ -1,4 +1,4 @@
-//! The handle of the broker's thread. Its methods mean the same in every storage mode.
+//! The handle to the broker thread. Its methods have the same semantics in every storage mode.
 //!
 //! Each method queues its job when it is called, not when its future is awaited, so the requests of
 //! one connection stay ordered while they are pipelined.
@@ -13,21 +13,24 @@ use straum_engine::WriteBatch;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use crate::broker::FatalError;
 use crate::broker::cluster_loop::ClusterLoop;
-use crate::broker::coordination::Coordination;
+use crate::broker::coordination::CoordinatorContext;
 use crate::broker::local_loop::LocalLoop;
-use crate::broker::{Broker, Journal, Proposer, Reply, WriteError, WriteResult};
-use crate::cluster::handshake::{self, Secret};
+use crate::broker::{
+    Broker, CompletionCallback, JournalBackend, ProposalRecipient, WriteError, WriteResult,
+};
+use crate::cluster::handshake::{self, ClusterSecret};
 use crate::metadata::image::MetadataImage;
 use crate::metrics::Metrics;
 
 /// Work for the broker's thread.
 pub(super) type Job = Box<dyn FnOnce(&mut Broker) + Send>;
 
-/// Resolves when the broker's thread has ended and its files are closed, with the fatal error if any.
-pub type Ended = oneshot::Receiver<Result<(), String>>;
+/// Resolves when the broker thread has exited and closed its files, with the fatal error, if any.
+pub type BrokerExitReceiver = oneshot::Receiver<Result<(), FatalError>>;
 
-/// Why a read has no result.
+/// The reason a read failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BrokerError {
     /// The broker is stale: it cannot confirm the end of the journal. It may recover.
@@ -49,22 +52,22 @@ impl std::error::Error for BrokerError {}
 
 /// The state that the event loop publishes to connection tasks.
 #[derive(Debug)]
-pub(super) struct Published {
+pub(super) struct PublishedImage {
     /// The newest durable image.
     image: Arc<MetadataImage>,
-    /// When the image becomes too old to serve from; `None` if nobody else writes to the journal.
+    /// When the image becomes too stale to serve from; `None` for a standalone broker.
     fresh_until: Option<Instant>,
 }
 
 /// The event loop's end of a [`BrokerHandle`].
 pub(super) struct Mailbox {
     pub(super) jobs: Receiver<Job>,
-    published: watch::Sender<Published>,
+    published: watch::Sender<PublishedImage>,
 }
 
 impl Mailbox {
-    /// Publishes a durable image. It must precede the replies that depend on it.
-    pub(super) fn publish(&self, image: &Arc<MetadataImage>, fresh_until: Option<Instant>) {
+    /// Publishes a durable image. Must be called before the completions that depend on it run.
+    pub(super) fn publish_image(&self, image: &Arc<MetadataImage>, fresh_until: Option<Instant>) {
         self.published.send_if_modified(|published| {
             published.fresh_until = fresh_until;
             let is_new = !Arc::ptr_eq(&published.image, image);
@@ -81,41 +84,41 @@ impl Mailbox {
 #[derive(Clone, Debug)]
 pub struct BrokerHandle {
     jobs: Sender<Job>,
-    published: watch::Receiver<Published>,
+    published: watch::Receiver<PublishedImage>,
 }
 
-/// Runs work that may block, or take long, on the runtime's blocking pool.
+/// Runs blocking or long-running work on the runtime's blocking pool.
 ///
 /// # Errors
-/// [`BrokerError::ShuttingDown`].
+/// Returns [`BrokerError::ShuttingDown`] if the work is canceled or panics.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, BrokerError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| BrokerError::ShuttingDown)
 }
 
-/// Starting.
+/// Startup.
 impl BrokerHandle {
-    /// Starts the broker's thread. It ends when all handles are dropped, or on a fatal error.
+    /// Starts the broker thread. It exits when all handles are dropped, or on a fatal error.
     ///
     /// # Errors
-    /// The system cannot start a thread.
-    pub fn start(broker: Broker, metrics: Metrics) -> io::Result<(Self, Ended)> {
-        let (end, ended) = oneshot::channel();
+    /// Fails if a thread cannot be spawned.
+    pub fn start(broker: Broker, metrics: Metrics) -> io::Result<(Self, BrokerExitReceiver)> {
+        let (exit_sender, exit) = oneshot::channel();
         let thread = thread::Builder::new().name("broker".into());
         if broker.membership().is_some() {
-            let (handle, event_loop) = Self::without_thread(broker);
-            thread.spawn(move || end.send(event_loop.run()).ok())?;
-            return Ok((handle, ended));
+            let (handle, event_loop) = Self::new_for_simulation(broker);
+            thread.spawn(move || exit_sender.send(event_loop.run()).ok())?;
+            return Ok((handle, exit));
         }
         let (handle, mailbox) = Self::new(&broker, None);
         let event_loop = LocalLoop::new(broker, mailbox, metrics)?;
-        thread.spawn(move || end.send(event_loop.run()).ok())?;
-        Ok((handle, ended))
+        thread.spawn(move || exit_sender.send(event_loop.run()).ok())?;
+        Ok((handle, exit))
     }
 
-    /// The handle of a clustered broker, and its event loop, for a simulation to drive.
-    pub fn without_thread(broker: Broker) -> (Self, ClusterLoop) {
+    /// Returns the handle and the event loop of a clustered broker, for a simulation to drive.
+    pub fn new_for_simulation(broker: Broker) -> (Self, ClusterLoop) {
         let (handle, mailbox) = Self::new(&broker, Some(Instant::now()));
         (handle, ClusterLoop::new(broker, mailbox))
     }
@@ -123,30 +126,30 @@ impl BrokerHandle {
     fn new(broker: &Broker, fresh_until: Option<Instant>) -> (Self, Mailbox) {
         let (jobs, queued) = unbounded();
         let image = Arc::clone(&broker.image);
-        let (sender, published) = watch::channel(Published { image, fresh_until });
+        let (sender, published) = watch::channel(PublishedImage { image, fresh_until });
         (Self { jobs, published }, Mailbox { jobs: queued, published: sender })
     }
 
     /// Queues a job that delivers its result through the sender.
-    fn queue<T: Send + 'static, F: FnOnce(&mut Broker, oneshot::Sender<T>) + Send + 'static>(
+    fn enqueue<T: Send + 'static, F: FnOnce(&mut Broker, oneshot::Sender<T>) + Send + 'static>(
         &self,
         job: F,
     ) -> impl Future<Output = Result<T, BrokerError>> + use<T, F> {
         let (sender, result) = oneshot::channel();
-        // If the thread has ended, the job is dropped together with its sender.
+        // If the thread has exited, the job is dropped together with its sender.
         self.jobs.send(Box::new(move |broker| job(broker, sender))).ok();
         result.map(|result| result.map_err(|_| BrokerError::ShuttingDown))
     }
 }
 
-/// Metadata, without a visit to the broker's thread.
+/// Metadata access that bypasses the broker thread.
 impl BrokerHandle {
-    /// The newest durable image, however stale.
+    /// Returns the newest durable image, even if it is stale.
     pub fn image(&self) -> Arc<MetadataImage> {
         Arc::clone(&self.published.borrow().image)
     }
 
-    /// The newest durable image; `None` if the broker is stale, that is, it has not confirmed the
+    /// Returns the newest durable image, or `None` if the broker is stale: it has not confirmed the
     /// end of the journal within the last ten seconds.
     pub fn fresh_image(&self) -> Option<Arc<MetadataImage>> {
         let published = self.published.borrow();
@@ -157,7 +160,7 @@ impl BrokerHandle {
     /// Waits until a published image satisfies a predicate.
     ///
     /// # Errors
-    /// [`BrokerError::ShuttingDown`].
+    /// Returns [`BrokerError::ShuttingDown`] if the broker stops first.
     pub async fn wait_for_image(
         &self,
         mut predicate: impl FnMut(&MetadataImage) -> bool,
@@ -170,15 +173,16 @@ impl BrokerHandle {
 
 /// Reads and writes.
 impl BrokerHandle {
-    /// Proposes a batch. Resolves when the result is durable and its image is published. Dropping
-    /// the future does not withdraw the proposal.
+    /// Proposes a write batch. Resolves when the result is durable and its image is published.
+    /// Dropping the future does not withdraw the proposal.
     pub fn propose(&self, batch: WriteBatch) -> impl Future<Output = WriteResult> + use<> {
         let proposed = self.propose_with(|_| (batch, ()));
-        proposed.map(|proposed| proposed.map_or(Err(WriteError::ShuttingDown), |((), it)| it))
+        proposed
+            .map(|proposed| proposed.map_or(Err(WriteError::ShuttingDown), |((), result)| result))
     }
 
-    /// Like [`propose`](Self::propose), for a batch that `build` derives from the broker's state in
-    /// the same visit. That state may be stale: only conditions and outcomes are authoritative.
+    /// Proposes a write batch that `build` derives from the broker's state in the same job. That
+    /// state may be stale: only conditions and outcomes are authoritative.
     pub fn propose_with<T, F>(
         &self,
         build: F,
@@ -187,46 +191,48 @@ impl BrokerHandle {
         T: Send + 'static,
         F: FnOnce(&Broker) -> (WriteBatch, T) + Send + 'static,
     {
-        self.queue(|broker, sender| {
+        self.enqueue(|broker, sender| {
             let (batch, value) = build(broker);
-            let reply = Box::new(move |result| _ = sender.send((value, result)));
-            broker.propose(&batch, Proposer::Task(reply));
+            let callback = Box::new(move |result| _ = sender.send((value, result)));
+            broker.propose(&batch, ProposalRecipient::Task(callback));
         })
     }
 
-    /// A linearizable read: `read` sees every write that was acknowledged at any broker before this
-    /// call, and the future resolves when all that it saw is durable and published.
+    /// Performs a linearizable read. `read` sees every write that any broker acknowledged before
+    /// this call. The future resolves when everything that it saw is durable and published.
     pub fn read<T, F>(&self, read: F) -> impl Future<Output = Result<T, BrokerError>> + use<T, F>
     where
         T: Send + 'static,
         F: FnOnce(&Broker) -> T + Send + 'static,
     {
-        let queued = self.queue(|broker, sender| {
-            let run = move |broker: Result<&Broker, BrokerError>| -> Reply {
+        let queued = self.enqueue(|broker, sender| {
+            let run = move |broker: Result<&Broker, BrokerError>| -> CompletionCallback {
                 let result = broker.map(read);
                 Box::new(move || _ = sender.send(result))
             };
             match &mut broker.journal {
-                Journal::Cluster(cluster) => cluster.after_barrier(Box::new(run), broker.now),
-                Journal::Local(_) => {
-                    let reply = run(Ok(broker));
-                    broker.replies.push(reply);
+                JournalBackend::Cluster(cluster) => {
+                    cluster.read_after_barrier(Box::new(run), broker.now);
+                }
+                JournalBackend::Local(_) => {
+                    let completion = run(Ok(broker));
+                    broker.completions.push(completion);
                 }
             }
         });
         queued.map(Result::flatten)
     }
 
-    /// A read barrier. Returns an image with every write that was acknowledged before this call.
+    /// Waits for a read barrier. Returns an image with every write acknowledged before this call.
     ///
     /// # Errors
-    /// [`BrokerError`].
-    pub async fn barrier(&self) -> Result<Arc<MetadataImage>, BrokerError> {
+    /// Fails if the broker is stale or has stopped.
+    pub async fn read_barrier(&self) -> Result<Arc<MetadataImage>, BrokerError> {
         self.read(|_| ()).await.map(|()| self.image())
     }
 
-    /// A possibly stale read that waits for nothing. Records below a high watermark are durable;
-    /// the rest of the state may not be, and must not be revealed to clients.
+    /// Performs a possibly stale read without waiting for durability. Records below a high
+    /// watermark are durable; other state may not be, and must not be exposed to clients.
     pub fn read_local<T, F>(
         &self,
         read: F,
@@ -235,25 +241,25 @@ impl BrokerHandle {
         T: Send + 'static,
         F: FnOnce(&Broker) -> T + Send + 'static,
     {
-        self.queue(|broker, sender| _ = sender.send(read(broker)))
+        self.enqueue(|broker, sender| _ = sender.send(read(broker)))
     }
 
     /// Runs `work` in the group coordinator. Resolves when the membership of every group that it
     /// accessed is durable.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR` if one of their shards is unloaded first.
-    pub fn coordinate<T, F>(
+    /// Returns `NOT_COORDINATOR` if the shard of one of these groups is unloaded first.
+    pub fn run_in_coordinator<T, F>(
         &self,
         work: F,
     ) -> impl Future<Output = Result<T, ResponseError>> + use<T, F>
     where
         T: Send + 'static,
-        F: FnOnce(&mut Coordination<'_>) -> T + Send + 'static,
+        F: FnOnce(&mut CoordinatorContext<'_>) -> T + Send + 'static,
     {
-        let queued = self.queue(|broker, sender| {
-            let result = Coordination::run(broker, work);
-            broker.replies.push(Box::new(move || _ = sender.send(result)));
+        let queued = self.enqueue(|broker, sender| {
+            let result = CoordinatorContext::run(broker, work);
+            broker.completions.push(Box::new(move || _ = sender.send(result)));
         });
         async move {
             let (value, writes) = queued.await.map_err(|_| ResponseError::NotCoordinator)?;
@@ -269,16 +275,16 @@ impl BrokerHandle {
 
 /// Test support.
 impl BrokerHandle {
-    /// Moves [`Broker::now`] forward by `passed_ms`, but not the monotonic clock.
+    /// Moves [`Broker::now`] forward by `delta_ms`, without changing the monotonic clock.
     ///
     /// # Errors
-    /// [`BrokerError::ShuttingDown`].
+    /// Returns [`BrokerError::ShuttingDown`] if the broker has stopped.
     #[doc(hidden)]
-    pub async fn advance_time(&self, passed_ms: u64) -> Result<(), BrokerError> {
-        let advanced = self.queue(move |broker, sender| {
-            broker.now.time_ms += passed_ms;
+    pub async fn advance_time(&self, delta_ms: u64) -> Result<(), BrokerError> {
+        let advanced = self.enqueue(move |broker, sender| {
+            broker.now.time_ms += delta_ms;
             broker.set_time(straum_engine::system::now()); // The journal must see it before the next job.
-            broker.replies.push(Box::new(move || _ = sender.send(())));
+            broker.completions.push(Box::new(move || _ = sender.send(())));
         });
         advanced.await
     }
@@ -286,23 +292,24 @@ impl BrokerHandle {
 
 /// Cluster membership. A standalone broker has no peers and nothing to leave.
 impl BrokerHandle {
-    /// Passes on a message from the broker with this instance id: its address if `is_introduction`,
-    /// else a message for the journal. Returns false if `secret` has been rotated.
+    /// Delivers a message from the broker with instance id `peer`: its address if
+    /// `is_introduction`, otherwise a journal protocol message. Returns false if `secret` has been
+    /// rotated.
     pub async fn receive_from_peer(
         &self,
-        (peer, secret): (i32, Secret),
+        (peer, secret): (i32, ClusterSecret),
         is_introduction: bool,
         message: bytes::Bytes,
     ) -> bool {
-        let received = self.queue(move |broker, sender| {
-            let is_current = handshake::secret(broker.engine()) == Some(secret);
-            if let Journal::Cluster(cluster) = &mut broker.journal
+        let received = self.enqueue(move |broker, sender| {
+            let is_current = handshake::read_secret(broker.engine()) == Some(secret);
+            if let JournalBackend::Cluster(cluster) = &mut broker.journal
                 && is_current
             {
                 if is_introduction {
-                    cluster.introduce(peer, &message, broker.now);
+                    cluster.add_unregistered_peer(peer, &message, broker.now);
                 } else {
-                    cluster.journal.receive(peer, &message);
+                    cluster.journal.handle_peer_message(peer, &message);
                 }
             }
             sender.send(is_current).ok();
@@ -310,22 +317,25 @@ impl BrokerHandle {
         received.await == Ok(true)
     }
 
-    /// Hands this broker's shards to the others and deregisters it, permanently.
+    /// Hands this broker's shards over to the other brokers and deregisters it permanently.
     ///
     /// # Errors
-    /// [`WriteError`]. The other brokers then notice the missing heartbeats.
-    pub async fn leave(&self) -> Result<(), WriteError> {
-        let left = self.queue(|broker, sender| {
+    /// Fails if the deregistration cannot be written. The other brokers then detect the missing
+    /// heartbeats.
+    pub async fn leave_cluster(&self) -> Result<(), WriteError> {
+        let result = self.enqueue(|broker, sender| {
             let (moves, deregistration) = match &mut broker.journal {
-                Journal::Local(_) => Default::default(),
-                Journal::Cluster(cluster) => cluster.membership.leave(&broker.image, broker.now),
+                JournalBackend::Local(_) => Default::default(),
+                JournalBackend::Cluster(cluster) => {
+                    cluster.membership.leave(&broker.image, broker.now)
+                }
             };
             for batch in moves {
-                broker.propose(&batch, Proposer::Detached);
+                broker.propose(&batch, ProposalRecipient::Detached);
             }
-            let reply = Box::new(move |result| _ = sender.send(result));
-            broker.propose(&deregistration, Proposer::Task(reply));
+            let callback = Box::new(move |result| _ = sender.send(result));
+            broker.propose(&deregistration, ProposalRecipient::Task(callback));
         });
-        left.await.unwrap_or(Err(WriteError::ShuttingDown)).map(|_| ())
+        result.await.unwrap_or(Err(WriteError::ShuttingDown)).map(|_| ())
     }
 }

@@ -1,57 +1,56 @@
 //! The event loop of a standalone broker. It runs the queued jobs in order, fsyncs once, and only
-//! then publishes their image and sends their replies (group commit). While the disk is busy with a
-//! large fsync, the next one fills up.
+//! then publishes their image and runs their completions (group commit). While a large fsync is in
+//! progress, the next commit group fills up.
 
 use std::collections::VecDeque;
-use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, never, select_biased, unbounded};
-use straum_engine::{Flush, JournalFailure, system};
+use straum_engine::{JournalFailure, WalFlush, system};
 
 use crate::broker::handle::{Job, Mailbox};
-use crate::broker::{Broker, Journal, Reply, send};
+use crate::broker::{Broker, CompletionCallback, FatalError, JournalBackend, run_completions};
 use crate::metadata::image::MetadataImage;
 use crate::metrics::Metrics;
 
 /// The maximum number of jobs per fsync, which bounds the latency of the first one.
-const MAX_JOBS: usize = 4_096;
+const MAX_JOBS_PER_SYNC: usize = 4_096;
 
-/// An fsync of this size, in bytes, takes no more jobs, since a larger one is hardly faster.
-/// Including the job that fills it, it usually fits a 2 MiB buffer.
-const MAX_BYTES: usize = 1792 * 1024;
+/// The size at which a commit group is full, in bytes. Larger groups barely improve throughput.
+/// With the job that fills it, a group usually fits in a 2 MiB buffer.
+const MAX_SYNC_BYTES: usize = 1792 * 1024;
 
-/// From this size on, in bytes, an fsync starts without waiting for more jobs.
-const ENOUGH_BYTES: usize = 256 * 1024;
+/// The size at which an fsync starts without waiting for more jobs, in bytes.
+const EAGER_SYNC_BYTES: usize = 256 * 1024;
 
 /// The maximum number of queued fsyncs. They keep the disk busy while this thread sorts a segment
 /// or waits for a CPU.
-const MAX_SYNCS: usize = 3;
+const MAX_PENDING_SYNCS: usize = 3;
 
-/// An fsync of this size, in bytes, runs on the disk thread. For a smaller one, waking that thread
-/// costs more than it saves.
-const LARGE_BYTES: usize = 128 * 1024;
+/// The size from which an fsync runs on the disk thread, in bytes. For a smaller one, waking that
+/// thread costs more than it saves.
+const OFFLOAD_SYNC_BYTES: usize = 128 * 1024;
 
-/// After an fsync faster than this, the next one waits for no job: clients take longer to send
-/// their next request than the disk takes.
+/// After an fsync faster than this, the next one does not wait for more jobs: clients take longer
+/// to send their next request than the disk takes to fsync.
 const FAST_SYNC: Duration = Duration::from_millis(1);
 
-/// The thread that waits for the disk.
+/// The thread that runs blocking writes and fsyncs.
 struct DiskThread {
-    flushes: Sender<Flush>,
+    flushes: Sender<WalFlush>,
     done: Receiver<()>,
 }
 
 impl DiskThread {
     fn start() -> io::Result<Self> {
-        let (flushes, to_run) = unbounded::<Flush>();
+        let (flushes, queued) = unbounded::<WalFlush>();
         let (finished, done) = unbounded();
         thread::Builder::new().name("disk".into()).spawn(move || {
-            for flush in to_run {
+            for flush in queued {
                 flush.run();
-                finished.send(()).ok(); // If nobody receives it, the broker has ended.
+                finished.send(()).ok(); // Fails only if the broker has stopped.
             }
         })?;
         Ok(Self { flushes, done })
@@ -59,20 +58,20 @@ impl DiskThread {
 }
 
 /// The next step of the broker's thread.
-enum Step {
+enum LoopStep {
     Run(Job),
     FinishSync,
     BeginSync,
     /// All handles are dropped.
-    End,
+    Exit,
 }
 
-/// An fsync in progress, and what it makes durable.
-struct Sync {
+/// An fsync in progress, with the image and completions that wait for it.
+struct PendingSync {
     image: Arc<MetadataImage>,
-    replies: Vec<Reply>,
+    completions: Vec<CompletionCallback>,
     /// When it reached the head of the queue.
-    began: Instant,
+    started_at: Instant,
 }
 
 /// The event loop of a standalone broker.
@@ -81,12 +80,11 @@ pub(super) struct LocalLoop {
     mailbox: Mailbox,
     disk: DiskThread,
     metrics: Metrics,
-    /// The number of jobs since the last fsync began.
+    /// The number of jobs run since the last fsync started.
     unsynced_jobs: usize,
     /// The fsyncs in progress. The disk is busy with the first.
-    syncs: VecDeque<Sync>,
-    /// The number of jobs that are likely to share the next fsync, which waits for them until the
-    /// deadline.
+    syncs: VecDeque<PendingSync>,
+    /// The number of jobs expected to share the next fsync, which waits for them until `deadline`.
     expected_jobs: usize,
     deadline: Instant,
 }
@@ -105,86 +103,82 @@ impl LocalLoop {
         })
     }
 
-    pub(super) fn run(mut self) -> Result<(), String> {
-        self.run_steps().map_err(|failure| failure.to_string())
-    }
-
-    fn run_steps(&mut self) -> Result<(), Box<dyn Error>> {
+    pub(super) fn run(mut self) -> Result<(), FatalError> {
         loop {
             match self.next_step() {
-                Step::Run(job) => self.run_job(job),
-                Step::FinishSync => {
-                    let replies = self.finish_sync()?;
-                    if self.syncs.is_empty() && self.is_enough() {
-                        let begun = self.begin_sync();
-                        send(replies); // The disk is busy meanwhile.
-                        begun?;
+                LoopStep::Run(job) => self.run_job(job),
+                LoopStep::FinishSync => {
+                    let completions = self.finish_sync()?;
+                    if self.syncs.is_empty() && self.should_sync_eagerly() {
+                        let started = self.begin_sync();
+                        run_completions(completions); // Overlaps with the next fsync.
+                        started?;
                         self.maintain_segments()?;
                     } else {
-                        send(replies);
+                        run_completions(completions);
                     }
                 }
-                Step::BeginSync => {
+                LoopStep::BeginSync => {
                     self.begin_sync()?;
                     self.maintain_segments()?;
                 }
-                Step::End => break,
+                LoopStep::Exit => break,
             }
         }
         self.begin_sync()?;
         while !self.syncs.is_empty() {
-            send(self.finish_sync()?);
+            run_completions(self.finish_sync()?);
         }
         Ok(())
     }
 
-    /// Whether the next fsync is large enough to start without waiting.
-    fn is_enough(&self) -> bool {
-        self.broker.engine().unsynced_bytes() >= ENOUGH_BYTES
+    /// Returns whether the next fsync is large enough to start without waiting.
+    fn should_sync_eagerly(&self) -> bool {
+        self.broker.engine().unsynced_bytes() >= EAGER_SYNC_BYTES
     }
 
-    fn next_step(&self) -> Step {
+    fn next_step(&self) -> LoopStep {
         let unsynced_bytes = self.broker.engine().unsynced_bytes();
-        let is_full = unsynced_bytes >= MAX_BYTES || self.unsynced_jobs >= MAX_JOBS;
+        let is_full = unsynced_bytes >= MAX_SYNC_BYTES || self.unsynced_jobs >= MAX_JOBS_PER_SYNC;
         if !self.syncs.is_empty() {
-            if is_full && self.syncs.len() < MAX_SYNCS {
-                return Step::BeginSync;
+            if is_full && self.syncs.len() < MAX_PENDING_SYNCS {
+                return LoopStep::BeginSync;
             }
             let none = never();
             let jobs = if is_full { &none } else { &self.mailbox.jobs };
             return select_biased! {
-                recv(self.disk.done) -> _ => Step::FinishSync,
-                recv(jobs) -> job => job.map_or(Step::End, Step::Run),
+                recv(self.disk.done) -> _ => LoopStep::FinishSync,
+                recv(jobs) -> job => job.map_or(LoopStep::Exit, LoopStep::Run),
             };
         }
         if is_full {
-            return Step::BeginSync;
+            return LoopStep::BeginSync;
         }
         if let Ok(job) = self.mailbox.jobs.try_recv() {
-            return Step::Run(job);
+            return LoopStep::Run(job);
         }
         let timeout = if self.unsynced_jobs == 0 {
-            self.until_alarm()
+            self.time_until_next_timer()
         } else if self.unsynced_jobs < self.expected_jobs
-            && !self.broker.replies.is_empty()
-            && !self.is_enough()
+            && !self.broker.completions.is_empty()
+            && !self.should_sync_eagerly()
         {
             self.deadline.saturating_duration_since(Instant::now())
         } else {
-            return Step::BeginSync;
+            return LoopStep::BeginSync;
         };
         match self.mailbox.jobs.recv_timeout(timeout) {
-            Ok(job) => Step::Run(job),
-            Err(RecvTimeoutError::Timeout) => Step::BeginSync,
-            Err(RecvTimeoutError::Disconnected) => Step::End,
+            Ok(job) => LoopStep::Run(job),
+            Err(RecvTimeoutError::Timeout) => LoopStep::BeginSync,
+            Err(RecvTimeoutError::Disconnected) => LoopStep::Exit,
         }
     }
 
-    /// The time until a group's next timer, such as a session timeout.
-    fn until_alarm(&self) -> Duration {
-        let left_ms = |alarm_ms: u64| alarm_ms.saturating_sub(system::now().elapsed_ms);
-        let alarm_ms = self.broker.coordinator.groups().alarm_ms();
-        alarm_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(left_ms(at_ms)))
+    /// Returns the time until the next group timer, such as a session timeout.
+    fn time_until_next_timer(&self) -> Duration {
+        let remaining_ms = |at_ms: u64| at_ms.saturating_sub(system::now().elapsed_ms);
+        let deadline_ms = self.broker.coordinator.groups().next_deadline_ms();
+        deadline_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(remaining_ms(at_ms)))
     }
 
     fn run_job(&mut self, job: Job) {
@@ -195,21 +189,21 @@ impl LocalLoop {
         job(&mut self.broker);
     }
 
-    fn begin_sync(&mut self) -> Result<(), Box<dyn Error>> {
+    fn begin_sync(&mut self) -> Result<(), FatalError> {
         if self.unsynced_jobs == 0 {
             self.broker.set_time(system::now());
         }
-        self.broker.check()?;
-        let is_large = self.broker.engine().unsynced_bytes() >= LARGE_BYTES;
+        self.broker.check_failure()?;
+        let is_large = self.broker.engine().unsynced_bytes() >= OFFLOAD_SYNC_BYTES;
         let flush = self.broker.local_engine().begin_sync()?;
         self.unsynced_jobs = 0;
-        let (image, replies) =
-            (Arc::clone(&self.broker.image), mem::take(&mut self.broker.replies));
-        self.syncs.push_back(Sync { image, replies, began: Instant::now() });
+        let (image, completions) =
+            (Arc::clone(&self.broker.image), mem::take(&mut self.broker.completions));
+        self.syncs.push_back(PendingSync { image, completions, started_at: Instant::now() });
         match flush {
-            // If the disk thread has ended, `done` reports that.
+            // If the disk thread has exited, `done` reports it.
             Some(flush) if is_large || self.syncs.len() > 1 => _ = self.disk.flushes.send(flush),
-            _ => send(self.finish_sync()?),
+            _ => run_completions(self.finish_sync()?),
         }
         Ok(())
     }
@@ -217,39 +211,42 @@ impl LocalLoop {
     /// Sorts and rewrites segments, preferably while the disk is busy with an fsync.
     fn maintain_segments(&mut self) -> Result<(), JournalFailure> {
         let engine = self.broker.local_engine();
-        engine.work()?;
-        engine.remarks().iter().for_each(|warning| tracing::warn!("{warning}"));
+        engine.run_maintenance()?;
+        engine.take_warnings().iter().for_each(
+            |warning| tracing::warn!(error = %warning, "storage maintenance reported a problem"),
+        );
         Ok(())
     }
 
     /// Finishes the oldest fsync, publishes its image and wakes the fetches that waited for it.
-    /// Returns the replies that may now be sent.
+    /// Returns the completions that may now run.
     ///
-    /// Most clients send their next request a moment later. On a slow disk the next fsync waits for
-    /// as many jobs again, for at most half of this one's duration, so that fewer fsyncs do the same
-    /// work. A single client never waits.
-    fn finish_sync(&mut self) -> Result<Vec<Reply>, JournalFailure> {
-        let Some(Sync { image, replies, began }) = self.syncs.pop_front() else {
+    /// Most clients send their next request right after a response. On a slow disk, the next fsync
+    /// therefore waits for the same number of jobs, for at most half of this fsync's duration. This
+    /// reduces the number of fsyncs. A single client never waits.
+    fn finish_sync(&mut self) -> Result<Vec<CompletionCallback>, JournalFailure> {
+        let Some(PendingSync { image, completions, started_at }) = self.syncs.pop_front() else {
             unreachable!("an fsync is in progress")
         };
-        let Broker { journal: Journal::Local(engine), delayed_fetches, now, .. } = &mut self.broker
+        let Broker { journal: JournalBackend::Local(engine), delayed_fetches, now, .. } =
+            &mut self.broker
         else {
-            unreachable!("it is standalone")
+            unreachable!("the broker is standalone")
         };
         let grown = engine.finish_sync(*now)?;
-        self.mailbox.publish(&image, None);
-        delayed_fetches.get_mut().wake(grown);
-        let took = began.elapsed();
+        self.mailbox.publish_image(&image, None);
+        delayed_fetches.get_mut().wake_satisfied(grown);
+        let elapsed = started_at.elapsed();
         if let Some(next) = self.syncs.front_mut() {
-            next.began = Instant::now();
+            next.started_at = Instant::now();
         }
         let waiting = self.unsynced_jobs + self.mailbox.jobs.len();
-        if !replies.is_empty() {
-            self.metrics.synced(took, replies.len());
+        if !completions.is_empty() {
+            self.metrics.record_fsync(elapsed, completions.len());
         }
-        self.metrics.queued(waiting);
-        self.expected_jobs = if took < FAST_SYNC { 0 } else { replies.len() + waiting };
-        self.deadline = Instant::now() + took / 2;
-        Ok(replies)
+        self.metrics.set_queued_requests(waiting);
+        self.expected_jobs = if elapsed < FAST_SYNC { 0 } else { completions.len() + waiting };
+        self.deadline = Instant::now() + elapsed / 2;
+        Ok(completions)
     }
 }

@@ -1,17 +1,17 @@
-//! Log compaction. Every 10 seconds the partitions that are dirty enough are compacted, one at a
-//! time, on a thread with the lowest priority. A pass reads the log twice: it maps each key to its
-//! last offset (`keys.rs`, `looking.rs`), then copies the surviving records (`copying.rs`).
+//! Log compaction. Every 10 seconds, the partitions that are dirty enough are compacted one at a
+//! time, on a lowest-priority thread. A pass reads the log twice: it finds the last record of each
+//! key (`key_map.rs`, `scan.rs`), then rewrites the retained records (`rewrite.rs`).
 
 pub mod aborted;
-pub mod copying;
-mod due;
-pub mod keys;
-mod live;
-pub mod looking;
-pub mod marks;
-pub mod note;
+pub mod bitmap;
+mod candidate;
+pub mod checkpoint;
+mod disk_space;
+pub mod key_map;
+mod live_log;
 pub mod pass;
-mod room;
+pub mod rewrite;
+pub mod scan;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -20,168 +20,181 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use rustix::process::setpriority_process;
+use straum_engine::platform;
 use straum_engine::{Command, Offset};
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::broker::handle::{BrokerError, BrokerHandle};
 use crate::broker::{Broker, WriteError};
-use crate::cleaner::compaction::due::{Due, due};
-use crate::cleaner::compaction::live::LiveLog;
-use crate::cleaner::compaction::pass::{Outcome, Plan, run};
-use crate::cleaner::compaction::room::{Room, free_bytes};
-use crate::cleaner::partitions::Partition;
+use crate::cleaner::compaction::candidate::{CompactionCandidate, select_partitions};
+use crate::cleaner::compaction::disk_space::{DiskSpaceGuard, free_bytes};
+use crate::cleaner::compaction::live_log::LiveLog;
+use crate::cleaner::compaction::pass::{PassOutcome, PassPlan, run_pass};
+use crate::cleaner::partitions::TopicIdPartition;
 use crate::metrics::Metrics;
 
-pub use due::dirty_bytes;
+pub use candidate::dirty_bytes;
 
-/// The interval between checks for dirty partitions: a little below Kafka's
+/// The interval between checks for dirty partitions, slightly below Kafka's
 /// `log.cleaner.backoff.ms`.
-const INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The backoff for a partition after a failed pass, in milliseconds.
-const RETRY_MS: u64 = 10 * 60_000;
+const RETRY_BACKOFF_MS: u64 = 10 * 60_000;
 
 /// An orphaned compacted prefix is deleted when it has not grown for this long, in milliseconds. In
 /// a cluster, another broker may still be writing it.
-const LEFT_MS: u64 = 60 * 60_000;
+const ORPHAN_GRACE_MS: u64 = 60 * 60_000;
 
-/// Compacts partitions until the broker stops. `folder` is for temporary files.
-pub async fn enforce(broker: BrokerHandle, metrics: Metrics, folder: PathBuf) {
-    let mut ticks = interval(INTERVAL);
+/// Compacts partitions until the broker stops. Temporary files are created in `temp_dir`.
+pub async fn run_compactor(broker: BrokerHandle, metrics: Metrics, temp_dir: PathBuf) {
+    let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut compaction = Compaction::new(broker, metrics, folder);
+    let mut compactor = Compactor::new(broker, metrics, temp_dir);
     loop {
         ticks.tick().await;
-        if compaction.compact().await.is_err() {
+        if compactor.compact_due_partitions().await.is_err() {
             return;
         }
     }
 }
 
-/// The compactor, with its state for each partition.
+/// The log compactor and its per-partition state.
 #[derive(Debug)]
-pub struct Compaction {
+pub struct Compactor {
     broker: BrokerHandle,
     metrics: Metrics,
-    folder: PathBuf,
+    temp_dir: PathBuf,
     /// Returns the free disk space of a directory, in bytes.
     pub free_bytes: fn(&Path) -> io::Result<u64>,
-    seen: HashMap<Partition, Seen>,
-    /// Orphaned compacted prefixes: the end offset, and when it last changed.
-    left: HashMap<Box<str>, (Offset, u64)>,
+    history: HashMap<TopicIdPartition, CompactionHistory>,
+    /// Orphaned compacted prefixes, each with its end offset and the time that offset last changed.
+    orphans: HashMap<Box<str>, (Offset, u64)>,
     /// Cancels a running pass.
-    is_over: Arc<AtomicBool>,
+    is_canceled: Arc<AtomicBool>,
 }
 
-/// The result of the last pass over a partition.
+/// The compaction history of a partition.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
-    /// The end of the scanned range.
+struct CompactionHistory {
+    /// The end of the range that the last pass scanned.
     end: Offset,
-    /// When it was scanned, in milliseconds since 1970.
+    /// When the last pass ran, in milliseconds since the Unix epoch.
     time_ms: u64,
-    /// When the partition was first seen, in milliseconds since 1970.
-    since_ms: u64,
-    /// No pass begins before this time, in milliseconds since 1970.
+    /// When the partition was first seen, in milliseconds since the Unix epoch.
+    first_seen_ms: u64,
+    /// The earliest time for the next pass, in milliseconds since the Unix epoch.
     not_before_ms: u64,
 }
 
-impl Drop for Compaction {
+impl Drop for Compactor {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.is_canceled.store(true, Ordering::Relaxed);
     }
 }
 
-impl Compaction {
-    /// A compactor that has seen no partition yet.
-    pub fn new(broker: BrokerHandle, metrics: Metrics, folder: PathBuf) -> Self {
+impl Compactor {
+    /// Creates a compactor with no history.
+    pub fn new(broker: BrokerHandle, metrics: Metrics, temp_dir: PathBuf) -> Self {
         Self {
             broker,
             metrics,
-            folder,
+            temp_dir,
             free_bytes,
-            seen: HashMap::new(),
-            left: HashMap::new(),
-            is_over: Arc::default(),
+            history: HashMap::new(),
+            orphans: HashMap::new(),
+            is_canceled: Arc::default(),
         }
     }
 
     /// Compacts all partitions that are due.
     ///
     /// # Errors
-    /// [`BrokerError`].
-    pub async fn compact(&mut self) -> Result<(), BrokerError> {
-        self.drop_left().await?;
-        let mut seen = std::mem::take(&mut self.seen);
-        let found = self.broker.read_local(move |broker| {
-            seen.retain(|partition, _| partition.log(broker).is_some());
-            (due(broker, &mut seen), seen)
+    /// Fails if the broker has stopped.
+    pub async fn compact_due_partitions(&mut self) -> Result<(), BrokerError> {
+        self.delete_orphaned_prefixes().await?;
+        let mut history = std::mem::take(&mut self.history);
+        let selection = self.broker.read_local(move |broker| {
+            history.retain(|partition, _| partition.resolve(broker).is_some());
+            (select_partitions(broker, &mut history), history)
         });
-        let (all, seen) = found.await?;
-        self.seen = seen;
-        for partition in all {
-            let seen = self.seen.get(&partition).copied().unwrap_or_default();
-            let due =
-                self.broker.read_local(move |broker| Due::of(broker, partition, seen)).await?;
-            if let Some(due) = due {
-                let seen = self.pass(due).await;
-                self.seen.insert(partition, seen);
+        let (partitions, history) = selection.await?;
+        self.history = history;
+        for partition in partitions {
+            let history = self.history.get(&partition).copied().unwrap_or_default();
+            let candidate = self
+                .broker
+                .read_local(move |broker| {
+                    CompactionCandidate::new_if_due(broker, partition, history)
+                })
+                .await?;
+            if let Some(candidate) = candidate {
+                let history = self.run_pass(candidate).await;
+                self.history.insert(partition, history);
             }
         }
         Ok(())
     }
 
-    /// Runs a pass, and logs its result.
-    async fn pass(&self, due: Due) -> Seen {
-        let (name, began, seen) = (due.name.clone(), Instant::now(), due.seen);
-        let room = Room::new(due.data_dir.clone(), self.free_bytes);
-        let log = LiveLog::new(&self.broker, &self.metrics, &due, room, Arc::clone(&self.is_over));
-        let (folder, now_ms) = (self.folder.clone(), due.now_ms);
+    /// Runs a compaction pass and logs its result.
+    async fn run_pass(&self, candidate: CompactionCandidate) -> CompactionHistory {
+        let (topic, partition) = (candidate.topic_name.clone(), candidate.partition.number);
+        let (started_at, history) = (Instant::now(), candidate.history);
+        let disk_space = DiskSpaceGuard::new(candidate.data_dir.clone(), self.free_bytes);
+        let log = LiveLog::new(
+            &self.broker,
+            &self.metrics,
+            &candidate,
+            disk_space,
+            Arc::clone(&self.is_canceled),
+        );
+        let (temp_dir, now_ms) = (self.temp_dir.clone(), candidate.now_ms);
         let (done, outcome) = oneshot::channel();
         let work = move || {
-            setpriority_process(None, 19).ok(); // This thread only. Best effort.
-            done.send(compact(log, due, folder)).ok();
+            platform::lower_thread_priority();
+            done.send(compact_log(log, candidate, temp_dir)).ok();
         };
-        let started = thread::Builder::new().name("compaction".into()).spawn(work);
-        let outcome = match started {
-            Ok(_) => outcome.await.unwrap_or_else(|_| Err(io::Error::other("its thread is gone"))),
+        let spawned = thread::Builder::new().name("compaction".into()).spawn(work);
+        let outcome = match spawned {
+            Ok(_) => outcome
+                .await
+                .unwrap_or_else(|_| Err(io::Error::other("the compaction thread panicked"))),
             Err(error) => Err(error),
         };
-        let took = began.elapsed();
-        self.metrics.compacted(took);
+        let elapsed = started_at.elapsed();
+        self.metrics.record_compaction_pass(elapsed);
         match outcome {
-            Ok(None) => seen, // All dirty records are too young.
+            Ok(None) => history, // All dirty records are too young.
             Ok(Some((end, outcome))) => {
-                report(&name, took, &outcome);
-                Seen { end, time_ms: now_ms, ..seen }
+                log_pass_stats(&topic, partition, elapsed, &outcome);
+                CompactionHistory { end, time_ms: now_ms, ..history }
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => seen,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => history,
             Err(error) => {
-                tracing::warn!(
-                    "{name} is not compacted, and is tried again in ten minutes: {error}"
-                );
-                Seen { not_before_ms: now_ms + RETRY_MS, ..seen }
+                tracing::warn!(%topic, partition, %error, "compaction failed; retrying in 10 minutes");
+                CompactionHistory { not_before_ms: now_ms + RETRY_BACKOFF_MS, ..history }
             }
         }
     }
 
-    /// Deletes orphaned compacted prefixes, left by an aborted pass or a stopped broker.
-    async fn drop_left(&mut self) -> Result<(), BrokerError> {
-        let found = self.broker.read_local(|broker| (left(broker), broker.now().time_ms));
-        let (found, now_ms) = found.await?;
-        let before = std::mem::take(&mut self.left);
-        for (key, end, may_grow) in found {
-            let since = before.get(&key).filter(|(its_end, _)| *its_end == end);
-            let since_ms = since.map_or(now_ms, |(_, since_ms)| *since_ms);
-            if may_grow && now_ms < since_ms + LEFT_MS {
-                self.left.insert(key, (end, since_ms));
+    /// Deletes orphaned compacted prefixes, left behind by an aborted pass or a stopped broker.
+    async fn delete_orphaned_prefixes(&mut self) -> Result<(), BrokerError> {
+        let orphans =
+            self.broker.read_local(|broker| (find_orphaned_prefixes(broker), broker.now().time_ms));
+        let (orphans, now_ms) = orphans.await?;
+        let previous = std::mem::take(&mut self.orphans);
+        for (log_name, end, may_grow) in orphans {
+            let unchanged =
+                previous.get(&log_name).filter(|(previous_end, _)| *previous_end == end);
+            let since_ms = unchanged.map_or(now_ms, |(_, since_ms)| *since_ms);
+            if may_grow && now_ms < since_ms + ORPHAN_GRACE_MS {
+                self.orphans.insert(log_name, (end, since_ms));
                 continue;
             }
-            // It has no effect if the log has adopted this prefix meanwhile.
-            let dropped = self.broker.propose(Command::Drop { log: &key }.into()).await;
-            if let Err(WriteError::Rejected(error)) = dropped {
+            // This is a no-op if the log has adopted the prefix in the meantime.
+            let deleted = self.broker.propose(Command::DeleteLog { log: &log_name }.into()).await;
+            if let Err(WriteError::Rejected(error)) = deleted {
                 tracing::warn!(%error, "failed to delete the output of an abandoned compaction");
             }
         }
@@ -189,53 +202,59 @@ impl Compaction {
     }
 }
 
-/// The orphaned prefixes, each with its end offset, and whether another broker may still write it.
-fn left(broker: &Broker) -> Vec<(Box<str>, Offset, bool)> {
+/// Returns the orphaned prefixes, each with its end offset and whether another broker may still be
+/// writing it.
+fn find_orphaned_prefixes(broker: &Broker) -> Vec<(Box<str>, Offset, bool)> {
     if !broker.runs_maintenance() {
         return Vec::new();
     }
-    let with_end = broker.engine().unattached_copies().map(|key| {
-        let end = broker.engine().bounds(key).map_or(0, |bounds| bounds.next_offset);
-        (key.into(), end, broker.membership().is_some())
+    let with_end = broker.engine().unattached_prefixes().map(|log_name| {
+        let end = broker.engine().bounds(log_name).map_or(0, |bounds| bounds.next_offset);
+        (log_name.into(), end, broker.membership().is_some())
     });
     with_end.collect()
 }
 
-/// Compacts a log. Returns the end of the scanned range; `None` if too little is old enough.
-fn compact(
+/// Compacts a log. Returns the end of the scanned range and the statistics, or `None` if too few
+/// dirty records are old enough.
+fn compact_log(
     mut log: LiveLog,
-    mut due: Due,
-    folder: PathBuf,
-) -> io::Result<Option<(Offset, Outcome)>> {
-    let end = due.find_end()?;
-    if due.new_share(end).is_none() {
+    mut candidate: CompactionCandidate,
+    temp_dir: PathBuf,
+) -> io::Result<Option<(Offset, PassOutcome)>> {
+    let end = candidate.find_end_offset()?;
+    if candidate.dirty_ratio_if_due(end).is_none() {
         return Ok(None);
     }
-    let plan =
-        Plan { end, copies_end: due.copies_end, deletes_before: due.deletes_before(), folder };
-    let switched = run(&mut log, &plan).and_then(|outcome| {
-        if let Some(copied) = outcome.end {
-            log.switch(copied, end)?;
+    let plan = PassPlan {
+        end,
+        prefix_end: candidate.prefix_end,
+        tombstone_horizon: candidate.tombstone_horizon(),
+        temp_dir,
+    };
+    let result = run_pass(&mut log, &plan).and_then(|outcome| {
+        if let Some(prefix_end) = outcome.end {
+            log.install_prefix(prefix_end, end)?;
         }
         Ok(Some((end, outcome)))
     });
-    if switched.is_err() {
-        log.drop_copies();
+    if result.is_err() {
+        log.delete_prefix();
     }
-    switched
+    result
 }
 
-fn report(name: &str, took: Duration, outcome: &Outcome) {
-    let Outcome { end, records, kept, keyless, unreadable } = *outcome;
-    let seconds = took.as_secs_f32();
+fn log_pass_stats(topic: &str, partition: u32, elapsed: Duration, outcome: &PassOutcome) {
+    let PassOutcome { end, records, retained, keyless, unreadable } = *outcome;
     if end.is_some() {
-        tracing::info!("{name} was compacted in {seconds:.1} s: {kept} of {records} records stay");
+        tracing::info!(%topic, partition, records, retained, ?elapsed, "compaction finished");
     }
-    if keyless > 0 {
-        let fate = if end.is_some() { "went" } else { "stay, since no other record does" };
-        tracing::warn!("{keyless} records of {name} had no key, and {fate}");
+    if keyless > 0 && end.is_some() {
+        tracing::warn!(%topic, partition, records = keyless, "compaction deleted keyless records");
+    } else if keyless > 0 {
+        tracing::warn!(%topic, partition, records = keyless, "compaction retained keyless records because deleting them would leave no records");
     }
     if unreadable > 0 {
-        tracing::warn!("{unreadable} records of {name} stay, since their batches cannot be read");
+        tracing::warn!(%topic, partition, records = unreadable, "compaction retained records in unreadable batches");
     }
 }

@@ -1,26 +1,26 @@
-//! Kafka's configurations of brokers as options: `log.retention.ms` is `--log-retention-ms`. `CONFIG_DEFS` has them all.
+//! Exposes Kafka's broker configs as options: `log.retention.ms` becomes `--log-retention-ms`.
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, Effect};
-use crate::metadata::configs::Given;
+use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
+use crate::metadata::configs::ConfigMap;
 
-/// The configurations that were given.
+/// The broker configs that were set explicitly.
 #[derive(Clone, Debug, Default)]
-pub struct ConfigOptions(pub Given);
+pub(super) struct ConfigOptions(pub(super) ConfigMap);
 
-/// The configurations that have an effect, with their names.
-fn all() -> impl Iterator<Item = (&'static str, &'static ConfigDef)> {
-    let all = CONFIG_DEFS.iter().filter(|def| matches!(def.effect, Effect::Has(_)));
-    all.filter_map(|def| Some((def.broker?, def)))
+/// Returns the broker configs that have an effect, with their names.
+fn effective_configs() -> impl Iterator<Item = (&'static str, &'static ConfigDef)> {
+    let defs = CONFIG_DEFS.iter().filter(|def| matches!(def.effect, ConfigEffect::Supported(_)));
+    defs.filter_map(|def| Some((def.broker?, def)))
 }
 
-fn option((name, def): (&'static str, &'static ConfigDef)) -> Arg {
-    let values = def.values_of(name);
+fn config_option((name, def): (&'static str, &'static ConfigDef)) -> Arg {
+    let values = def.valid_values(name);
     let check = move |value: &str| {
-        let wrong = || format!("it can be {}", values.in_words());
-        values.contain(value).then(|| value.to_owned()).ok_or_else(wrong)
+        let invalid = || format!("expected {}", values.describe());
+        values.accepts(value).then(|| value.to_owned()).ok_or_else(invalid)
     };
     Arg::new(name)
         .long(name.replace('.', "-"))
@@ -28,13 +28,13 @@ fn option((name, def): (&'static str, &'static ConfigDef)) -> Arg {
         .default_value(def.default)
         .allow_negative_numbers(true)
         .value_parser(check)
-        .help(def.effect.in_words())
-        .help_heading("Kafka's configurations of brokers, most of them defaults for topics")
+        .help(def.effect.documentation())
+        .help_heading("Kafka broker configs")
 }
 
 impl Args for ConfigOptions {
     fn augment_args(command: Command) -> Command {
-        command.args(all().map(option))
+        command.args(effective_configs().map(config_option))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -44,12 +44,12 @@ impl Args for ConfigOptions {
 
 impl FromArgMatches for ConfigOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = all().filter_map(|(name, _)| {
-            let is_given = matches.value_source(name) == Some(ValueSource::CommandLine);
-            let value = matches.get_one::<String>(name).filter(|_| is_given)?;
+        let explicit = effective_configs().filter_map(|(name, _)| {
+            let is_explicit = matches.value_source(name) == Some(ValueSource::CommandLine);
+            let value = matches.get_one::<String>(name).filter(|_| is_explicit)?;
             Some((name.to_owned(), value.clone()))
         });
-        Ok(Self(given.collect()))
+        Ok(Self(explicit.collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

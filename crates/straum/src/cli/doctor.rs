@@ -1,221 +1,279 @@
-//! `straum doctor HOST:PORT`: connects as a client does, and reports which addresses the broker tells clients,
-//! and whether they can be reached. With the settings of a client, it also tries TLS and the login.
+//! `straum doctor`: repeats the steps of a client's connection and reports the first that fails, or
+//! checks that object storage has the guarantees that a cluster needs.
 
-mod client_settings;
-mod login;
+mod properties;
+mod sasl;
 mod tls;
 
+use std::error::Error;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::TryFutureExt;
 use kafka_protocol::messages::{
-    ApiKey, ApiVersionsRequest, ApiVersionsResponse, MetadataRequest, MetadataResponse,
-    RequestHeader, ResponseHeader,
+    ApiKey, ApiVersionsRequest, MetadataRequest, RequestHeader, ResponseHeader,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 
-use crate::cli::doctor::client_settings::ClientSettings;
-use crate::cli::doctor::login::log_in;
-use crate::cli::doctor::tls::Tls;
+use super::settings::{ListenAddress, UnsafeStoreUrl, check_store_url, is_memory_url};
+use crate::metrics::Metrics;
+use crate::storage::Store;
+use properties::ClientProperties;
+use sasl::SaslClientError;
+use tls::{TlsClient, TlsClientError};
 
-/// The time-out for connecting, reading and writing.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout for connecting, reading and writing.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The largest response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-const NO_BROKER: &str = "Does something else than a broker listen there? Or does it want TLS, and so security.protocol=SSL or SASL_SSL?";
+const WRONG_PROTOCOL_HINT: &str = "Check that this port belongs to a Kafka broker. If the listener \
+    uses TLS, set security.protocol to SSL or SASL_SSL in --command-config.";
 
-const NO_LOGIN: &str = "Does it want a login? Give the client's settings: --command-config FILE.";
+const AUTHENTICATION_HINT: &str = "The listener may require SASL authentication. Pass the client's \
+    properties with --command-config FILE.";
 
-const STUCK_BROKER: &str = "The broker cannot go on. Its log says why: its disk or its store may be full, or out of reach.";
+const UNAVAILABLE_HINT: &str =
+    "The broker is not serving requests. Check its log: its storage may be full or unreachable.";
 
-/// A connection to a broker.
-trait Wire: Read + Write {}
+const MANUAL: &str = "\
+Examples:
+  # Check a broker and every address that it advertises
+  straum doctor localhost:9092
 
-impl<T: Read + Write> Wire for T {}
+  # Check that a storage location supports conditional writes
+  straum doctor file://$PWD/straum-store
 
-/// Connects to an address as a client does, and writes a report to `out`. Returns whether all is well. `config` is the client's file of
-/// properties.
-///
-/// # Errors
-/// The report cannot be written to `out`.
-pub fn examine(address: &str, config: Option<&Path>, out: &mut impl Write) -> io::Result<bool> {
-    match report(address, config, out) {
-        Ok(is_well) => Ok(is_well),
-        Err(Failure::Output(error)) => Err(error),
-        Err(Failure::Broker(reason)) => {
-            writeln!(out, "✗ {reason}")?;
-            Ok(false)
-        }
-    }
+Exit codes:
+  0  All checks passed
+  1  A check failed
+  2  Usage error";
+
+/// The arguments of `straum doctor`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = MANUAL)]
+pub struct DoctorArgs {
+    /// A broker's bootstrap address, or an object storage URL in the format of `serve --store`.
+    #[arg(value_name = "HOST:PORT|URL")]
+    target: String,
+
+    /// A Java client properties file, as used by Kafka's tools. Key stores and trust stores must be
+    /// PEM.
+    #[arg(long, value_name = "FILE")]
+    command_config: Option<PathBuf>,
 }
 
-enum Failure {
-    Output(io::Error),
-    Broker(String),
+/// A failed check.
+#[derive(Debug, thiserror::Error)]
+enum DoctorError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("cannot read {}: {source}", path.display())]
+    Properties { path: PathBuf, source: io::Error },
+    #[error("cannot connect to {address}: {source}\n  {}", connect_hint(source))]
+    Connect { address: String, source: io::Error },
+    #[error(
+        "cannot connect to the advertised address {address}: {source}\n  Clients on this host can \
+         bootstrap but cannot produce or consume. Set --advertise to an address that they can reach."
+    )]
+    Advertised { address: String, source: io::Error },
+    #[error("no response to {api}: {}\n  {hint}", describe_error(&**source))]
+    NoResponse { api: String, source: Box<dyn Error>, hint: &'static str },
+    #[error(transparent)]
+    Tls(#[from] TlsClientError),
+    #[error(transparent)]
+    Sasl(#[from] SaslClientError),
+    #[error(transparent)]
+    UnsafeUrl(#[from] UnsafeStoreUrl),
+    #[error("cannot use {url}: {source}")]
+    Storage { url: String, source: Box<dyn Error> },
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Self {
-        Self::Output(error)
-    }
-}
-
-fn report(address: &str, config: Option<&Path>, out: &mut impl Write) -> Result<bool, Failure> {
-    let settings = config.map_or_else(|| Ok(ClientSettings::default()), ClientSettings::read);
-    let settings = settings.map_err(Failure::Broker)?;
-    let protocol = settings.protocol();
-    let tls = protocol.ends_with("SSL").then(|| Tls::new(&settings)).transpose();
-    let tls = tls.map_err(Failure::Broker)?;
-    let began = Instant::now();
-    let stream = connect(address).map_err(|error| {
-        let hint = match error.kind() {
-            io::ErrorKind::ConnectionRefused => {
-                "nobody listens there: is the server running, and with this --listen?"
-            }
-            io::ErrorKind::TimedOut => "no answer: a firewall, or an address that is not routed",
-            _ => "is the address right?",
-        };
-        Failure::Broker(format!("cannot connect to {address}: {error}\n  {hint}"))
-    })?;
-    writeln!(out, "✓ {address} accepts connections ({:.1?})", began.elapsed())?;
-
-    let mut wire: Box<dyn Wire> = match &tls {
-        Some(tls) => {
-            let host = host(address);
-            let wire = tls.begin(host, stream).map_err(Failure::Broker)?;
-            writeln!(
-                out,
-                "✓ its certificate is for {host}, and signed by somebody whom the client trusts"
-            )?;
-            Box::new(wire)
-        }
-        None => Box::new(stream),
-    };
-
-    let versions: ApiVersionsResponse =
-        ask(&mut *wire, &ApiVersionsRequest::default(), 0, NO_BROKER)?;
-    writeln!(out, "✓ it speaks Kafka's protocol: {} kinds of request", versions.api_keys.len())?;
-
-    let has_login = protocol.starts_with("SASL");
-    if has_login {
-        writeln!(out, "✓ {}", log_in(&mut *wire, &settings)?)?;
-    }
-
-    let request = MetadataRequest::default().with_topics(None);
-    let hint = if has_login { STUCK_BROKER } else { NO_LOGIN };
-    let metadata: MetadataResponse = ask(&mut *wire, &request, 1, hint)?;
-    writeln!(out, "✓ it has {} topics", metadata.topics.len())?;
-
-    let mut is_well = !metadata.brokers.is_empty();
-    for broker in &metadata.brokers {
-        let address = if broker.host.contains(':') {
-            format!("[{}]:{}", &*broker.host, broker.port)
-        } else {
-            format!("{}:{}", &*broker.host, broker.port)
-        };
-        writeln!(out, "  clients are told to go on at {address}")?;
-        match connect(&address) {
-            Ok(stream) => {
-                writeln!(out, "✓ {address} can be reached from here")?;
-                let secured = tls.as_ref().map(|tls| tls.begin(&broker.host, stream)).transpose();
-                if let Err(reason) = secured {
-                    is_well = false;
-                    writeln!(out, "✗ {address}: {reason}")?;
-                }
-            }
-            Err(error) => {
-                is_well = false;
-                writeln!(out, "✗ {address} cannot be reached from here: {error}")?;
-                writeln!(
-                    out,
-                    "  Clients here would connect, and then fail. Start the server with --advertise HOST:PORT, an \
-                     address that they can reach."
-                )?;
-            }
-        }
-    }
-    Ok(is_well)
-}
-
-/// The host in an address.
-fn host(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']')
-}
-
-fn connect(address: &str) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, PATIENCE) {
-            Ok(stream) => {
-                stream.set_read_timeout(Some(PATIENCE))?;
-                stream.set_write_timeout(Some(PATIENCE))?;
-                return Ok(stream);
-            }
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
-
-/// Sends a request. The hint says what it can mean if there is no answer.
-fn ask<Q: Request>(
-    wire: &mut dyn Wire,
-    request: &Q,
-    version: i16,
-    hint: &str,
-) -> Result<Q::Response, Failure> {
-    let name =
-        ApiKey::try_from(Q::KEY).map_or_else(|()| Q::KEY.to_string(), |key| format!("{key:?}"));
-    exchange(wire, request, version).map_err(|reason| {
-        let reason = reason.downcast_ref().map_or_else(|| reason.to_string(), in_words);
-        Failure::Broker(format!("no answer to {name}: {reason}\n  {hint}"))
-    })
-}
-
-fn in_words(error: &io::Error) -> String {
+fn connect_hint(error: &io::Error) -> &'static str {
     match error.kind() {
-        // The system's words for the first are "Resource temporarily unavailable".
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-            format!("none came in {PATIENCE:?}")
+        io::ErrorKind::ConnectionRefused => {
+            "Check that the broker is running and that --listen includes this address."
         }
-        io::ErrorKind::UnexpectedEof => "the connection was closed".into(),
+        io::ErrorKind::TimedOut => "Check firewalls and routes between this host and the broker.",
+        _ => "Check the hostname and the port.",
+    }
+}
+
+fn describe_error(error: &(dyn Error + 'static)) -> String {
+    match error.downcast_ref().map(io::Error::kind) {
+        // A socket timeout is reported as "Resource temporarily unavailable".
+        Some(io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+            format!("timed out after {TIMEOUT:?}")
+        }
+        Some(io::ErrorKind::UnexpectedEof) => "the broker closed the connection".into(),
         _ => error.to_string(),
     }
 }
 
-fn exchange<Q: Request>(
-    wire: &mut dyn Wire,
-    request: &Q,
+/// A plaintext or TLS connection to a broker.
+trait Transport: Read + Write {}
+
+impl<T: Read + Write> Transport for T {}
+
+/// Runs the checks, writes a line for each to `out`, and returns whether all of them passed.
+pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
+    let (target, config) = (&args.target, args.command_config.as_deref());
+    let result = match target.parse::<ListenAddress>() {
+        Ok(address) => check_broker(&address.host_and_port(), config, out),
+        Err(_) if target.contains("://") || is_memory_url(target) => {
+            check_storage(target, out).map(|()| true)
+        }
+        Err(_) => check_broker(target, config, out),
+    };
+    result.unwrap_or_else(|error| {
+        writeln!(out, "✗ {error}").ok();
+        false
+    })
+}
+
+fn check_storage(url: &str, out: &mut impl Write) -> Result<(), DoctorError> {
+    check_store_url(url)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let unusable = |source| DoctorError::Storage { url: url.to_owned(), source };
+    let store = Store::open(url, runtime.handle().clone(), Metrics::default())
+        .map_err(|error| unusable(error.into()))?;
+    runtime
+        .block_on(store.check_format().and_then(|()| store.probe()))
+        .map_err(|error| unusable(error.into()))?;
+    Ok(writeln!(out, "✓ {url} supports conditional writes and read-after-write consistency")?)
+}
+
+/// Returns whether every advertised address is usable.
+fn check_broker(
+    address: &str,
+    config: Option<&Path>,
+    out: &mut impl Write,
+) -> Result<bool, DoctorError> {
+    let properties = match config {
+        Some(path) => ClientProperties::read(path)
+            .map_err(|source| DoctorError::Properties { path: path.to_owned(), source })?,
+        None => ClientProperties::default(),
+    };
+    let protocol = properties.security_protocol();
+    let tls = protocol.ends_with("SSL").then(|| TlsClient::new(&properties)).transpose()?;
+
+    let started_at = Instant::now();
+    let stream = connect(address)
+        .map_err(|source| DoctorError::Connect { address: address.to_owned(), source })?;
+    writeln!(out, "✓ connected to {address} in {:.1?}", started_at.elapsed())?;
+
+    let mut transport: Box<dyn Transport> = match &tls {
+        Some(tls) => {
+            let host = host_of(address);
+            let stream = tls.handshake(host, stream)?;
+            writeln!(out, "✓ the broker's certificate is trusted and valid for {host}")?;
+            Box::new(stream)
+        }
+        None => Box::new(stream),
+    };
+
+    let versions =
+        send_request(&mut *transport, &ApiVersionsRequest::default(), 0, WRONG_PROTOCOL_HINT)?;
+    writeln!(out, "✓ the broker supports {} Kafka APIs", versions.api_keys.len())?;
+
+    let uses_sasl = protocol.starts_with("SASL");
+    if uses_sasl {
+        let (user, mechanism) = sasl::authenticate(&mut *transport, &properties)?;
+        writeln!(out, "✓ authenticated as {user} with {mechanism}")?;
+    }
+
+    let hint = if uses_sasl { UNAVAILABLE_HINT } else { AUTHENTICATION_HINT };
+    let metadata =
+        send_request(&mut *transport, &MetadataRequest::default().with_topics(None), 1, hint)?;
+    let (brokers, topics) = (metadata.brokers.len(), metadata.topics.len());
+    writeln!(out, "✓ fetched metadata (brokers: {brokers}, topics: {topics})")?;
+
+    let mut all_usable = brokers > 0;
+    for broker in &metadata.brokers {
+        let (host, port) = (broker.host.to_string(), u16::try_from(broker.port).unwrap_or(0));
+        let address = ListenAddress { protocol: None, host, port };
+        match check_advertised(&address, tls.as_ref()) {
+            Ok(()) => writeln!(out, "✓ the advertised address {address} is reachable")?,
+            Err(error) => {
+                all_usable = false;
+                writeln!(out, "✗ {error}")?;
+            }
+        }
+    }
+    Ok(all_usable)
+}
+
+fn check_advertised(address: &ListenAddress, tls: Option<&TlsClient>) -> Result<(), DoctorError> {
+    let stream = connect((&*address.host, address.port))
+        .map_err(|source| DoctorError::Advertised { address: address.to_string(), source })?;
+    tls.map(|tls| tls.handshake(&address.host, stream)).transpose()?;
+    Ok(())
+}
+
+fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
+fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the hostname did not resolve");
+    for address in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, TIMEOUT) {
+            Ok(stream) => {
+                stream.set_read_timeout(Some(TIMEOUT))?;
+                stream.set_write_timeout(Some(TIMEOUT))?;
+                return Ok(stream);
+            }
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+/// Sends a request and returns its response. `hint` names the likely cause if none arrives.
+fn send_request<R: Request>(
+    transport: &mut dyn Transport,
+    request: &R,
     version: i16,
-) -> Result<Q::Response, Box<dyn std::error::Error>> {
+    hint: &'static str,
+) -> Result<R::Response, DoctorError> {
+    round_trip(transport, request, version).map_err(|source| {
+        let api =
+            ApiKey::try_from(R::KEY).map_or_else(|()| R::KEY.to_string(), |key| format!("{key:?}"));
+        DoctorError::NoResponse { api, source, hint }
+    })
+}
+
+fn round_trip<R: Request>(
+    transport: &mut dyn Transport,
+    request: &R,
+    version: i16,
+) -> Result<R::Response, Box<dyn Error>> {
     let header = RequestHeader::default()
-        .with_request_api_key(Q::KEY)
+        .with_request_api_key(R::KEY)
         .with_request_api_version(version)
         .with_correlation_id(1)
         .with_client_id(Some(StrBytes::from_static_str("straum-doctor")));
     let mut frame = BytesMut::new();
-    header.encode(&mut frame, Q::header_version(version))?;
+    header.encode(&mut frame, R::header_version(version))?;
     request.encode(&mut frame, version)?;
-    wire.write_all(&i32::try_from(frame.len())?.to_be_bytes())?;
-    wire.write_all(&frame)?;
+    transport.write_all(&i32::try_from(frame.len())?.to_be_bytes())?;
+    transport.write_all(&frame)?;
 
     let mut length = [0; 4];
-    wire.read_exact(&mut length)?;
+    transport.read_exact(&mut length)?;
     let length = usize::try_from(i32::from_be_bytes(length))?;
     if length > MAX_RESPONSE_BYTES {
-        return Err(format!("{length} bytes are no answer").into());
+        return Err(format!("invalid response size of {length} bytes").into());
     }
-    let mut answer = vec![0; length];
-    wire.read_exact(&mut answer)?;
-    let mut answer = Bytes::from(answer);
-    ResponseHeader::decode(&mut answer, Q::Response::header_version(version))?;
-    Ok(Q::Response::decode(&mut answer, version)?)
+    let mut response = vec![0; length];
+    transport.read_exact(&mut response)?;
+    let mut response = Bytes::from(response);
+    ResponseHeader::decode(&mut response, R::Response::header_version(version))?;
+    Ok(R::Response::decode(&mut response, version)?)
 }
 
 #[cfg(test)]
@@ -223,10 +281,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broker_that_does_not_answer_is_not_called_a_resource() {
-        let (ours, _theirs) = std::os::unix::net::UnixStream::pair().unwrap();
-        ours.set_nonblocking(true).unwrap();
-        let error = (&ours).read(&mut [0]).unwrap_err(); // As after a time-out.
-        assert_eq!(in_words(&error), "none came in 5s");
+    fn socket_timeout_is_described_as_a_timeout() {
+        let (socket, _peer) = std::os::unix::net::UnixStream::pair().unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let error = (&socket).read(&mut [0]).unwrap_err(); // The same error as after a timeout.
+        assert_eq!(describe_error(&error), "timed out after 5s");
     }
 }

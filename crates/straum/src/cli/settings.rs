@@ -1,28 +1,29 @@
-//! The settings of the server. Options, environment variables and a file have the same names. An unknown name is
-//! refused in each of them.
+//! The settings of `straum serve`. Each one can come from an option, an environment variable or the
+//! configuration file, and all three reject unknown names.
 
 use std::collections::{BTreeMap, HashSet};
-use std::ffi::OsString;
 use std::fmt;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{ArgAction, CommandFactory, FromArgMatches, Parser};
+use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
+use url::Url;
 
 use super::config_options::ConfigOptions;
-use crate::metadata::security_protocol::SecurityProtocol;
-use crate::net::tls::Files;
+use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
+use crate::net::tls::TlsFilePaths;
 
-/// The prefix of all environment variables.
-const PREFIX: &str = "STRAUM_SERVER_";
+const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 
-/// Settings that have an effect with another one only.
-const DEPENDENT: [(&str, &str); 10] = [
+const DEFAULT_LINGER_MS: u64 = 100;
+
+/// Pairs of settings of which the first has no effect without the second.
+const DEPENDENCIES: [(&str, &str); 9] = [
     ("oauth_issuer", "oauth_keys"),
     ("oauth_audience", "oauth_keys"),
-    ("existing", "data_dir"),
     ("tls_certificate", "tls_key"),
     ("tls_key", "tls_certificate"),
     ("tls_client_ca", "tls_certificate"),
@@ -32,383 +33,516 @@ const DEPENDENT: [(&str, &str); 10] = [
     ("cache_gib", "cache_dir"),
 ];
 
-/// Runs a broker that Kafka's clients connect to unmodified.
-#[derive(Clone, Debug, Parser)]
-#[command(name = "straum", version, about, long_about, after_long_help = MANUAL)]
+const MANUAL: &str = "\
+Every option can also be set in the environment (--data-dir as STRAUM_SERVER_DATA_DIR; separate
+multiple values with commas) or in the --config file (data-dir = \"...\"). The command line
+overrides the environment, which overrides the file.
+
+Examples:
+  # A standalone broker on localhost:9092 that stores its data in ./straum-data
+  straum serve
+
+  # A throwaway broker for tests; the port is logged
+  straum serve --store memory: --listen 127.0.0.1:0
+
+  # A cluster of two brokers. A shared directory stands in for s3://BUCKET/PREFIX
+  straum serve --store file://$PWD/straum-store --listen 127.0.0.1:9093 &
+  straum serve --store file://$PWD/straum-store --listen 127.0.0.1:9094 &
+
+Exit codes:
+  0  Shut down cleanly after SIGTERM or SIGINT
+  1  An address cannot be bound, object storage is unreachable, or a system call failed
+  2  A setting is unknown or invalid
+  3  The storage is locked or corrupt, has an unsupported format version, or does not support
+     conditional writes
+  4  A write or an fsync failed, or the broker fell too far behind its cluster. Acknowledged
+     writes are safe; restart the broker to recover";
+
+/// The options of `straum serve`.
+#[derive(Clone, Debug, Args)]
+#[command(after_long_help = MANUAL)]
+#[allow(clippy::doc_markdown, reason = "the doc comments are printed as help")]
 pub struct Settings {
-    /// Store everything in this folder. If it is empty or missing, a new journal is created.
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
+    /// Read settings from a TOML file. Keys are option names: `listen = ["localhost:9092"]`.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
 
-    /// Store everything in this object store, which any number of servers can share.
-    #[arg(long, value_name = "URL", long_help = STORE, conflicts_with = "data_dir")]
-    pub store: Option<String>,
+    /// Data directory of a standalone broker. It is initialized if it is missing or empty.
+    #[arg(long, value_name = "DIR", default_value = "./straum-data", help_heading = "Storage")]
+    pub(super) data_dir: PathBuf,
 
-    /// With --store: gather records for so many milliseconds before they are stored. More costs less, and takes longer.
-    #[arg(long, value_name = "MS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(0..=10_000))]
-    pub linger: u64,
+    /// Fail if the data directory is missing or empty. This guards against an unmounted disk.
+    #[arg(long, conflicts_with = "store", help_heading = "Storage")]
+    pub(super) existing: bool,
 
-    /// With --store: the rack or availability zone of this server. Consumers with the same `client.rack` read from it.
-    #[arg(long, value_name = "NAME")]
-    pub rack: Option<String>,
-
-    /// With --store: cache what is read from it in this folder, too, until the server ends. The newest 64 MiB are
-    /// cached in memory in any case.
-    #[arg(long, value_name = "DIR")]
-    pub cache_dir: Option<PathBuf>,
-
-    /// The largest size of the cache in --cache-dir.
-    #[arg(long, value_name = "GIB", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    pub cache_gib: u64,
-
-    /// Refuse to create a new journal. The folder of a disk that is not mounted is then not taken for an empty one.
-    #[arg(long)]
-    pub existing: bool,
-
-    /// Accept clients at this address; of a name, at all its addresses; with 0.0.0.0, at all of this machine, those of
-    /// IPv6 included. Can be given several times.
+    /// Object storage location. All brokers with the same URL form one cluster.
     ///
-    /// Before it may stand one of Kafka's protocols: `PLAINTEXT://`, `SSL://`, `SASL_PLAINTEXT://` or `SASL_SSL://`. Without one, an
-    /// address that only this machine reaches is `PLAINTEXT`, and any other `SASL_SSL`: its clients need TLS and a login.
-    #[arg(long, value_name = "[PROTOCOL://]HOST:PORT", default_value = "localhost:9092")]
-    pub listen: Vec<ListenAddress>,
-
-    /// The certificate for TLS, as PEM, and behind it those between it and a root that clients know. It is read again when it changes.
-    #[arg(long, value_name = "FILE")]
-    pub tls_certificate: Option<PathBuf>,
-
-    /// The private key of --tls-certificate, as PEM without a password.
-    #[arg(long, value_name = "FILE")]
-    pub tls_key: Option<PathBuf>,
-
-    /// Clients that come by TLS need a certificate that one of those in this file has signed.
-    #[arg(long, value_name = "FILE")]
-    pub tls_client_ca: Option<PathBuf>,
-
-    /// The address that clients are told to connect to. Can be given several times: the first is for the first --listen.
+    /// Use `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`. For tests, use
+    /// `file:///DIRECTORY`, or `memory:` for a single broker that persists nothing.
     ///
-    /// Needed where clients cannot reach the address of --listen: behind NAT or a container's port mapping. Clients of
-    /// a --listen without one are told the address where they connected; with --store, where clients of other servers
-    /// must find this one, too, that --listen. `straum doctor HOST:PORT` shows what clients are told.
-    #[arg(long, value_name = "HOST:PORT", value_parser = reachable)]
-    pub advertise: Vec<(String, u16)>,
+    /// The endpoint and credentials come from the provider's environment variables, such as
+    /// AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT. An `http://` endpoint
+    /// also requires AWS_ALLOW_HTTP=true. Check a location with `straum doctor URL`.
+    #[arg(long, value_name = "URL", conflicts_with = "data_dir", help_heading = "Storage")]
+    pub(super) store: Option<String>,
 
-    /// Make the users in this file, once for a journal: name:password on each line. `kafka-configs` changes them later.
-    #[arg(long, value_name = "FILE")]
-    pub users: Option<PathBuf>,
-
-    /// Let clients log in with tokens (OAUTHBEARER) that a key in this file or at this https:// URL has signed: a JSON Web Key Set. It
-    /// is read again every 30 seconds.
-    #[arg(long, value_name = "FILE|URL", value_parser = file_or_https, requires_all = ["oauth_issuer", "oauth_audience"])]
-    pub oauth_keys: Option<String>,
-
-    /// With --oauth-keys: who must have issued a token (`iss`).
-    #[arg(long, value_name = "NAME")]
-    pub oauth_issuer: Option<String>,
-
-    /// With --oauth-keys: for whom a token must be meant (`aud`).
-    #[arg(long, value_name = "NAME")]
-    pub oauth_audience: Option<String>,
-
-    /// This user may do everything at this server, whatever the rules (ACLs) say. Can be given several times.
-    #[arg(long, value_name = "NAME")]
-    pub super_user: Vec<String>,
-
-    /// Let rules (ACLs) count from now on, at all servers of the journal and for good: who is not allowed something may not do it.
+    /// Time to buffer writes before uploading them to object storage, in milliseconds.
     ///
-    /// Write the rules before, as a --super-user: `kafka-acls` does that. To open all again, allow `User:*` everything.
-    #[arg(long)]
-    pub acls: bool,
+    /// Higher values reduce request cost and increase produce latency. Defaults to 100, or to 0
+    /// with `--store memory:`.
+    #[arg(
+        long,
+        value_name = "MS",
+        value_parser = clap::value_parser!(u64).range(0..=10_000),
+        help_heading = "Storage"
+    )]
+    linger: Option<u64>,
 
-    /// Serve the console, /metrics, /livez and /readyz over HTTP at this address, and not at 127.0.0.1:8092.
+    /// Directory for a read cache of object storage. It is discarded when the broker exits.
     ///
-    /// Without it any free port is taken if that one is not free. The log names the address at the start.
-    #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
-    pub monitor: Option<(String, u16)>,
+    /// This is in addition to the in-memory cache of 64 MiB.
+    #[arg(long, value_name = "DIR", help_heading = "Storage")]
+    pub(super) cache_dir: Option<PathBuf>,
 
-    /// The largest number of connected clients. More are sent away.
-    #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub max_connections: u32,
+    /// Maximum size of the cache in --cache-dir, in GiB.
+    #[arg(
+        long,
+        value_name = "GIB",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000),
+        help_heading = "Storage"
+    )]
+    pub(super) cache_gib: u64,
 
-    /// The level of the log on stderr.
-    #[arg(long, value_name = "LEVEL", default_value = "info", value_parser = ["off", "error", "warn", "info", "debug"])]
-    pub log_level: String,
+    /// Address to listen on (Kafka's `listeners`). Can be repeated.
+    ///
+    /// A hostname binds every address it resolves to, and 0.0.0.0 binds all IPv4 and IPv6
+    /// interfaces. Port 0 selects a free port, which is logged.
+    ///
+    /// PROTOCOL is PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL. It defaults to PLAINTEXT for
+    /// loopback addresses and to SASL_SSL for all others.
+    #[arg(
+        long,
+        value_name = "[PROTOCOL://]HOST:PORT",
+        default_value = "localhost:9092",
+        help_heading = "Network"
+    )]
+    pub(super) listen: Vec<ListenAddress>,
 
-    /// The format of the log: text for people, json for programs.
-    #[arg(long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
-    pub log_format: String,
+    /// Address that clients should connect to (Kafka's `advertised.listeners`).
+    ///
+    /// Set this if clients cannot reach the --listen address, for example behind NAT or a
+    /// container's port mapping. The first --advertise applies to the first --listen, and so on. By
+    /// default, a standalone broker advertises the local address of each connection, and a
+    /// clustered broker advertises its --listen address.
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_advertised, help_heading = "Network")]
+    advertise: Vec<(String, u16)>,
 
-    /// Read settings from this TOML file, such as `listen = ["0.0.0.0:9092"]`.
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    /// Rack or availability zone of a clustered broker (Kafka's `broker.rack`).
+    ///
+    /// Consumers with the same `client.rack` fetch from this broker.
+    #[arg(long, value_name = "NAME", help_heading = "Network")]
+    pub(super) rack: Option<String>,
 
-    /// Kafka's configurations of brokers.
+    /// Maximum number of client connections. Additional connections are closed.
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000),
+        help_heading = "Network"
+    )]
+    pub(super) max_connections: u32,
+
+    /// PEM file with the broker's TLS certificate, followed by any intermediate certificates.
+    ///
+    /// The file is reloaded when it changes.
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    tls_certificate: Option<PathBuf>,
+
+    /// PEM file with the unencrypted private key of --tls-certificate.
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    tls_key: Option<PathBuf>,
+
+    /// Require TLS clients to present a certificate signed by a CA in this PEM file (mTLS).
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    tls_client_ca: Option<PathBuf>,
+
+    /// File of initial users for SASL authentication, with one `name:password` per line.
+    ///
+    /// A cluster imports the file only once. After that, manage users with `kafka-configs`.
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    pub(super) users: Option<PathBuf>,
+
+    /// File or HTTPS URL of a JSON Web Key Set. Enables OAUTHBEARER authentication.
+    ///
+    /// The keys are reloaded every 30 seconds.
+    #[arg(
+        long,
+        value_name = "FILE|URL",
+        value_parser = parse_jwks_location,
+        requires_all = ["oauth_issuer", "oauth_audience"],
+        help_heading = "Security"
+    )]
+    pub(super) oauth_keys: Option<String>,
+
+    /// Required `iss` claim of OAUTHBEARER tokens.
+    #[arg(long, value_name = "NAME", help_heading = "Security")]
+    pub(super) oauth_issuer: Option<String>,
+
+    /// Required `aud` claim of OAUTHBEARER tokens.
+    #[arg(long, value_name = "NAME", help_heading = "Security")]
+    pub(super) oauth_audience: Option<String>,
+
+    /// User who bypasses ACLs on this broker (Kafka's `super.users`). Can be repeated.
+    #[arg(long, value_name = "NAME", help_heading = "Security")]
+    super_user: Vec<String>,
+
+    /// Enforce ACLs cluster-wide. Requires --super-user, and cannot be undone.
+    ///
+    /// Operations that no ACL allows are denied, so create the ACLs first with `kafka-acls`. To
+    /// restore open access later, allow all operations for `User:*`.
+    #[arg(long, help_heading = "Security")]
+    pub(super) acls: bool,
+
+    /// HTTP address of the web console, /metrics, /livez and /readyz.
+    ///
+    /// Defaults to 127.0.0.1:8092, or to a free port if that one is in use. The address is logged.
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port, help_heading = "Monitoring")]
+    pub(super) monitor: Option<(String, u16)>,
+
+    /// Minimum log level. Logs go to stderr.
+    #[arg(
+        long,
+        value_name = "LEVEL",
+        default_value = "info",
+        value_parser = ["off", "error", "warn", "info", "debug"],
+        help_heading = "Monitoring"
+    )]
+    pub(super) log_level: String,
+
+    /// Log format.
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "text",
+        value_parser = ["text", "json"],
+        help_heading = "Monitoring"
+    )]
+    pub(super) log_format: String,
+
     #[command(flatten)]
-    pub broker_configs: ConfigOptions,
+    pub(super) broker_configs: ConfigOptions,
 }
 
-/// An address at which clients are accepted, and what they speak there, if that is said.
+/// The error for a storage URL that may contain a secret. It does not quote the URL.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a storage URL must not contain a password, '?' or '#'. Pass credentials in the environment, \
+     and percent-encode those characters in a path"
+)]
+pub(super) struct UnsafeStoreUrl;
+
+/// Rejects the parts of a URL that the storage clients would silently ignore, and that must not be
+/// logged. It works on the text, because a password with a slash makes a URL unparsable.
+pub(super) fn check_store_url(url: &str) -> Result<(), UnsafeStoreUrl> {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let has_password = !rest.starts_with('/')
+        && rest.rsplit_once('@').is_some_and(|(userinfo, _)| userinfo.contains(':'));
+    if has_password || url.contains(['?', '#']) { Err(UnsafeStoreUrl) } else { Ok(()) }
+}
+
+/// Returns whether a `--store` URL names storage that lasts only as long as the process.
+pub(super) fn is_memory_url(url: &str) -> bool {
+    Url::parse(url).is_ok_and(|url| url.scheme() == "memory")
+}
+
+impl Settings {
+    pub(super) fn uses_memory_store(&self) -> bool {
+        self.store.as_deref().is_some_and(is_memory_url)
+    }
+
+    pub(super) fn linger_ms(&self) -> u64 {
+        self.linger.unwrap_or(if self.uses_memory_store() { 0 } else { DEFAULT_LINGER_MS })
+    }
+
+    /// Returns the data directory, or `None` if the broker uses object storage.
+    pub(super) fn local_data_dir(&self) -> Option<&PathBuf> {
+        self.store.is_none().then_some(&self.data_dir)
+    }
+
+    /// Returns the super users' principals. The `User:` prefix is optional in the setting.
+    pub(super) fn super_users(&self) -> HashSet<String> {
+        let principal =
+            |name: &String| format!("User:{}", name.strip_prefix("User:").unwrap_or(name));
+        self.super_user.iter().map(principal).collect()
+    }
+
+    /// Returns the advertised address of the listener at `index`, which is bound to `bound`. `None`
+    /// stands for the local address of each connection.
+    pub(super) fn advertised_address(
+        &self,
+        index: usize,
+        bound: &ListenAddress,
+    ) -> Option<(String, u16)> {
+        let default = || self.store.is_some().then(|| (bound.host.clone(), bound.port));
+        self.advertise.get(index).cloned().or_else(default)
+    }
+
+    pub(super) fn certificate_files(&self) -> Option<TlsFilePaths> {
+        let (certificate, key) = (self.tls_certificate.clone()?, self.tls_key.clone()?);
+        Some(TlsFilePaths { certificate, key, client_ca: self.tls_client_ca.clone() })
+    }
+}
+
+/// A value of `--listen`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ListenAddress {
-    /// The protocol, if one is said.
-    pub protocol: Option<SecurityProtocol>,
-    /// A host name or an IP address.
-    pub host: String,
-    /// The port.
-    pub port: u16,
+pub(super) struct ListenAddress {
+    /// `None` if the default for the host applies.
+    pub(super) protocol: Option<SecurityProtocol>,
+    /// A hostname, or an IP address without brackets.
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl ListenAddress {
+    /// Formats the address without its protocol.
+    pub(super) fn host_and_port(&self) -> String {
+        let Self { host, port, .. } = self;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
 }
 
 impl FromStr for ListenAddress {
-    type Err = String;
+    type Err = AddressError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, AddressError> {
         let (protocol, address) = match text.split_once("://") {
             Some((protocol, address)) => (Some(protocol.parse()?), address),
             None => (None, text),
         };
-        let (host, port) = host_and_port(address)?;
+        let (host, port) = parse_host_port(address)?;
         Ok(Self { protocol, host, port })
     }
 }
 
 impl fmt::Display for ListenAddress {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(protocol) = self.protocol {
-            write!(formatter, "{protocol}://")?;
+            write!(f, "{protocol}://")?;
         }
-        if self.host.contains(':') {
-            write!(formatter, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(formatter, "{}:{}", self.host, self.port)
-        }
+        f.write_str(&self.host_and_port())
     }
 }
 
-const STORE: &str = "\
-Store everything in this object store, which any number of servers can share: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX,
-az://CONTAINER/PREFIX, or file:///FOLDER to try it.
+/// The reason why an address in a setting is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AddressError {
+    #[error(transparent)]
+    UnknownProtocol(#[from] UnknownSecurityProtocol),
+    #[error("this option takes no protocol; use {0}")]
+    UnexpectedProtocol(String),
+    #[error("expected HOST:PORT")]
+    Incomplete,
+    #[error("'{0}' is not a port number")]
+    InvalidPort(String),
+    #[error("an IPv6 address needs brackets; use [{0}]:{1}")]
+    UnbracketedIpv6(String, u16),
+    #[error("clients cannot connect to the wildcard address {0}; use this host's name")]
+    Wildcard(String),
+    #[error("clients cannot connect to port 0")]
+    PortZero,
+    #[error("signing keys must come from a file or an https:// URL")]
+    InsecureUrl,
+}
 
-Its address and credentials come from the environment variables that the tools of each cloud use: AWS_REGION,
-AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT, for instance, with AWS_ALLOW_HTTP=true if that begins with
-http. `straum doctor URL` tells whether a store can be used.";
-
-const MANUAL: &str = "\
-Each option can also be set in the environment (--data-dir as STRAUM_SERVER_DATA_DIR; several values with commas) and in
-the file of --config (data-dir = \"...\"). Options come first, then the environment, then the file.
-
-Try it:
-  straum --data-dir data
-  kcat -b 127.0.0.1:9092 -P -t fruit
-  kcat -b 127.0.0.1:9092 -C -t fruit -o beginning -e
-
-What would a client see?
-  straum doctor 127.0.0.1:9092
-
-Many servers on one object store, with nothing else between them:
-  straum --store s3://bucket/prefix --listen PLAINTEXT://10.0.0.1:9092
-  straum --store s3://bucket/prefix --listen PLAINTEXT://10.0.0.2:9092
-
-Exit codes:
-  0  SIGTERM or SIGINT came, and all requests in flight were answered
-  1  an address cannot be listened at, the store cannot be reached, or the system
-     refused something else
-  2  a setting is unknown or wrong
-  3  the data folder cannot be used: it is in use, damaged, or of another version;
-     or the store does not keep what many servers rely on; nothing was lost
-  4  the data could not be written or synced, or the server was away from the store
-     for too long: what was acknowledged is safe, start again to recover";
-
-fn host_and_port(text: &str) -> Result<(String, u16), String> {
-    if let Some((protocol, address)) = text.split_once("://") {
-        return Err(format!("leave out {protocol}:// and write {address}"));
+fn parse_host_port(text: &str) -> Result<(String, u16), AddressError> {
+    if let Some((_, address)) = text.split_once("://") {
+        return Err(AddressError::UnexpectedProtocol(address.to_owned()));
     }
-    let (host, port) = text.rsplit_once(':').ok_or("it needs a port: HOST:PORT")?;
-    let port = port.parse().map_err(|_| format!("{port} is no port"))?;
+    let (host, port) = text.rsplit_once(':').ok_or(AddressError::Incomplete)?;
+    let port = port.parse().map_err(|_| AddressError::InvalidPort(port.to_owned()))?;
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(host) => host,
-        None if host.contains(':') => return Err(format!("write [{host}]:{port}")),
+        None if host.contains(':') => {
+            return Err(AddressError::UnbracketedIpv6(host.to_owned(), port));
+        }
         None => host,
     };
-    if host.is_empty() { Err("it needs a host".into()) } else { Ok((host.to_owned(), port)) }
+    if host.is_empty() { Err(AddressError::Incomplete) } else { Ok((host.to_owned(), port)) }
 }
 
-fn file_or_https(text: &str) -> Result<String, String> {
-    match text.split_once("://") {
-        Some((protocol, _)) if protocol != "https" => {
-            Err("who is on the way could change the keys: https://, or a file".into())
+fn parse_advertised(text: &str) -> Result<(String, u16), AddressError> {
+    match parse_host_port(text)? {
+        (host, _) if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => {
+            Err(AddressError::Wildcard(host))
         }
+        (_, 0) => Err(AddressError::PortZero),
+        address => Ok(address),
+    }
+}
+
+fn parse_jwks_location(text: &str) -> Result<String, AddressError> {
+    match text.split_once("://") {
+        Some((scheme, _)) if scheme != "https" => Err(AddressError::InsecureUrl),
         _ => Ok(text.to_owned()),
     }
 }
 
-fn reachable(text: &str) -> Result<(String, u16), String> {
-    let (host, port) = host_and_port(text)?;
-    let is_every_address = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    if is_every_address {
-        return Err(format!("no client can connect to {host}: write this machine's name"));
-    }
-    Ok((host, port))
-}
+/// The values of settings, by option name without the leading dashes.
+type SettingValues = BTreeMap<String, Vec<String>>;
 
-impl Settings {
-    /// Reads the settings from a command line, an environment, and the file that these name.
-    ///
-    /// # Errors
-    /// A wrong setting, or a text that was asked for, such as the help.
-    pub fn read(
-        arguments: impl IntoIterator<Item = OsString>,
-        environment: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<Self, clap::Error> {
-        let mut arguments: Vec<_> = arguments.into_iter().collect();
-        let mut environment = from_environment(environment);
-        let given = without_checks().try_get_matches_from(&arguments)?;
-        let config = given.get_one::<String>("config").cloned();
-        let config = config.or_else(|| environment.get("config")?.first().cloned());
-        let mut file = config.map_or_else(|| Ok(BTreeMap::new()), |path| from_file(&path))?;
-        for option in Self::command().get_arguments() {
-            let name = option.get_long().unwrap_or_default();
-            let (environment, file) = (environment.remove(name), file.remove(name));
-            if given.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine) {
-                continue;
-            }
-            let is_flag = matches!(option.get_action(), ArgAction::SetTrue);
-            for value in environment.or(file).unwrap_or_default() {
-                match value.as_str() {
-                    "true" if is_flag => arguments.push(format!("--{name}").into()),
-                    "false" if is_flag => {}
-                    value => arguments.push(format!("--{name}={value}").into()),
-                }
+/// Converts the settings in the environment and the configuration file to arguments, omitting those
+/// that the `explicit` command line overrides.
+pub(super) fn env_and_file_arguments(
+    explicit: &ArgMatches,
+    environment: impl IntoIterator<Item = (String, String)>,
+) -> Result<Vec<String>, clap::Error> {
+    let mut environment = read_environment(environment);
+    let storage_variable =
+        ["store", "data-dir"].into_iter().find(|name| environment.contains_key(*name));
+    environment.retain(|_, values| values != &[""]); // Compose and Helm generate empty variables.
+    let config = explicit.get_one::<PathBuf>("config").cloned();
+    let config = config.or_else(|| Some(environment.get("config")?.first()?.into()));
+    let mut file = config.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
+    let mut arguments = Vec::new();
+    for option in serve_command().get_arguments() {
+        let name = option.get_long().unwrap_or_default();
+        let (environment, file) = (environment.remove(name), file.remove(name));
+        if is_set(explicit, option.get_id().as_str()) {
+            continue;
+        }
+        let is_flag = matches!(option.get_action(), ArgAction::SetTrue);
+        for value in environment.or(file).unwrap_or_default() {
+            match value.as_str() {
+                "true" if is_flag => arguments.push(format!("--{name}")),
+                "false" if is_flag => {}
+                value => arguments.push(format!("--{name}={value}")),
             }
         }
-        let unknown =
-            environment.keys().map(|name| format!("{} in the environment", variable(name)));
-        if let Some(unknown) =
-            unknown.chain(file.keys().map(|name| format!("{name} in the file"))).next()
-        {
-            return Err(usage_error(format!("there is no setting {unknown}")));
-        }
-        let matches = Self::command().try_get_matches_from(arguments)?;
-        let settings = Self::from_arg_matches(&matches)?;
-        if settings.data_dir.is_none() && settings.store.is_none() {
-            return Err(usage_error(
-                "where is everything kept? --data-dir DIR or --store URL".into(),
-            ));
-        }
-        if settings.advertise.len() > settings.listen.len() {
-            return Err(usage_error("there are more --advertise than --listen".into()));
-        }
-        if settings.acls && settings.super_user.is_empty() {
-            return Err(usage_error("--acls needs a --super-user, who writes the rules".into()));
-        }
-        let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-        let useless = DEPENDENT.into_iter().find(|(id, other)| is_given(id) && !is_given(other));
-        if let Some((id, other)) = useless.map(|(id, other)| (option(id), option(other))) {
-            return Err(usage_error(format!(
-                "{id} has no effect without {other}: leave it out, or give both"
-            )));
-        }
-        Ok(settings)
     }
-
-    /// The principals of super users. Their names may come as in Kafka's `super.users`.
-    pub fn super_users(&self) -> HashSet<String> {
-        let name = |name: &String| format!("User:{}", name.strip_prefix("User:").unwrap_or(name));
-        self.super_user.iter().map(name).collect()
+    if let Some(name) = environment.keys().next() {
+        return Err(usage_error(format!(
+            "unknown setting {} in the environment",
+            env_variable_name(name)
+        )));
     }
-
-    /// The address that clients of a listener are told; `None` for the one where they connected.
-    pub fn advertised(&self, listener: usize) -> Option<(String, u16)> {
-        let own = self.listen.get(listener).filter(|_| self.store.is_some());
-        let own = own.map(|own| (own.host.clone(), own.port));
-        self.advertise.get(listener).cloned().or(own)
+    if let Some(name) = file.keys().next() {
+        return Err(usage_error(format!("unknown setting '{name}' in the configuration file")));
     }
-
-    /// The files for TLS.
-    pub fn certificate_files(&self) -> Option<Files> {
-        let (certificate, key) = (self.tls_certificate.clone()?, self.tls_key.clone()?);
-        Some(Files { certificate, key, client_ca: self.tls_client_ca.clone() })
+    // An empty variable may be a missing template value. Starting on the default directory instead
+    // would silently create a separate cluster.
+    let has_storage = is_set(explicit, "store")
+        || is_set(explicit, "data_dir")
+        || arguments.iter().any(|argument| {
+            argument.starts_with("--store=") || argument.starts_with("--data-dir=")
+        });
+    if let Some(name) = storage_variable.filter(|_| !has_storage) {
+        return Err(usage_error(format!(
+            "{} is empty; give it a value or unset it",
+            env_variable_name(name)
+        )));
     }
+    Ok(arguments)
 }
 
-/// The same options, all optional and with any value: to see which are given.
-fn without_checks() -> clap::Command {
-    Settings::command().mut_args(|option| {
-        let option = option.required(false);
-        match option.get_action() {
-            ArgAction::Set | ArgAction::Append => option.value_parser(clap::value_parser!(String)),
-            _ => option,
+/// Checks the constraints between settings.
+pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
+    let settings = Settings::from_arg_matches(matches)?;
+    if settings.advertise.len() > settings.listen.len() {
+        return Err(usage_error("there are more --advertise than --listen addresses"));
+    }
+    settings.store.as_deref().map(check_store_url).transpose().map_err(usage_error)?;
+    if settings.acls && settings.super_user.is_empty() {
+        return Err(usage_error("--acls requires a --super-user, who can manage the ACLs"));
+    }
+    for (id, required) in DEPENDENCIES {
+        if is_set(matches, id) && !is_set(matches, required) {
+            let [id, required] = [id, required].map(|id| id.replace('_', "-"));
+            return Err(usage_error(format!("--{id} has no effect without --{required}")));
         }
-    })
+    }
+    Ok(())
 }
 
-fn usage_error(reason: String) -> clap::Error {
-    Settings::command().error(clap::error::ErrorKind::UnknownArgument, reason)
+fn is_set(matches: &ArgMatches, id: &str) -> bool {
+    matches.value_source(id) == Some(ValueSource::CommandLine)
 }
 
-/// The option on the command line that has this id.
-fn option(id: &str) -> String {
-    format!("--{}", id.replace('_', "-"))
+fn serve_command() -> clap::Command {
+    Settings::augment_args(clap::Command::new("straum serve"))
 }
 
-fn variable(name: &str) -> String {
-    PREFIX.to_owned() + &name.replace('-', "_").to_uppercase()
+fn usage_error(message: impl fmt::Display) -> clap::Error {
+    serve_command().error(ErrorKind::ValueValidation, message)
 }
 
-/// Whether Kubernetes sets a variable, since there is a service whose name begins with straum.
-fn is_injected(name: &str) -> bool {
+/// Returns the environment variable that corresponds to an option.
+fn env_variable_name(option: &str) -> String {
+    ENVIRONMENT_PREFIX.to_owned() + &option.replace('-', "_").to_uppercase()
+}
+
+/// Returns whether this is one of the variables that Kubernetes injects for a Service whose name
+/// starts with `straum-server`.
+fn is_kubernetes_service_variable(name: &str) -> bool {
     name.split('-').any(|word| ["port", "service"].contains(&word))
 }
 
-/// The values of each setting in the environment. An empty variable gives none: Compose and Helm make such.
-fn from_environment(
-    environment: impl IntoIterator<Item = (String, String)>,
-) -> BTreeMap<String, Vec<String>> {
+fn read_environment(environment: impl IntoIterator<Item = (String, String)>) -> SettingValues {
     let setting = |(name, value): (String, String)| {
-        let name = name.strip_prefix(PREFIX)?.to_lowercase().replace('_', "-");
-        (!is_injected(&name) && !value.trim().is_empty()).then_some(())?;
-        Some((name, value.split(',').map(|value| value.trim().to_owned()).collect()))
+        let name = name.strip_prefix(ENVIRONMENT_PREFIX)?.to_lowercase().replace('_', "-");
+        let values = value.split(',').map(|value| value.trim().to_owned()).collect();
+        (!is_kubernetes_service_variable(&name)).then_some((name, values))
     };
     environment.into_iter().filter_map(setting).collect()
 }
 
-/// The values of each setting in a file.
-fn from_file(path: &str) -> Result<BTreeMap<String, Vec<String>>, clap::Error> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| usage_error(format!("cannot read {path}: {error}")))?;
-    let table: toml::Table =
-        text.parse().map_err(|error| usage_error(format!("{path} is no TOML: {error}")))?;
-    let value = |value: &toml::Value| match value {
+fn read_config_file(file: &Path) -> Result<SettingValues, clap::Error> {
+    let path = file.display();
+    let table: toml::Table = std::fs::read_to_string(file)
+        .map_err(|error| usage_error(format!("cannot read {path}: {error}")))?
+        .parse()
+        .map_err(|error| usage_error(format!("{path} is not valid TOML: {error}")))?;
+    let to_text = |value: &toml::Value| match value {
         toml::Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    let setting = |(name, values): (String, toml::Value)| {
-        let values = match &values {
-            toml::Value::Array(values) => values.iter().map(value).collect(),
-            one => vec![value(one)],
-        };
-        (name, values)
+    let setting = |(name, value): (String, toml::Value)| match value {
+        _ if name == "config" => Err(usage_error(format!("{path} cannot set 'config'"))),
+        toml::Value::Array(values) if values.is_empty() => {
+            Err(usage_error(format!("'{name}' in {path} must not be an empty array")))
+        }
+        toml::Value::Array(values) => Ok((name, values.iter().map(to_text).collect())),
+        value => Ok((name, vec![to_text(&value)])),
     };
-    let settings: BTreeMap<_, Vec<_>> = table.into_iter().map(setting).collect();
-    match settings.iter().find(|(name, values)| *name == "config" || values.is_empty()) {
-        Some((name, _)) => Err(usage_error(format!("{name} cannot be like that in {path}"))),
-        None => Ok(settings),
-    }
+    table.into_iter().map(setting).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
     use std::io::Write;
 
     use super::*;
+    use crate::cli::Command;
 
-    fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Settings, String> {
-        let arguments = ["straum"].iter().chain(arguments).map(OsString::from);
+    fn parse(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Settings, clap::Error> {
+        let arguments = ["straum", "serve"].iter().chain(arguments).map(OsString::from);
         let environment = environment.iter().map(|(name, value)| ((*name).into(), (*value).into()));
-        Settings::read(arguments, environment).map_err(|error| error.to_string())
+        match Command::parse_with_environment(arguments, environment)? {
+            Command::Serve(settings) => Ok(*settings),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[track_caller]
+    fn assert_rejected(arguments: &[&str], environment: &[(&str, &str)], expected: &str) {
+        let error = parse(arguments, environment).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
 
     #[test]
-    fn options_come_before_the_environment_and_that_before_the_file() {
+    fn options_override_environment_which_overrides_file() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let text = "data-dir = 'file'\nnum-partitions = 3\nlisten = ['[::1]:1', '127.0.0.1:2']\nexisting = true";
         file.write_all(text.as_bytes()).unwrap();
@@ -418,78 +552,111 @@ mod tests {
             ("STRAUM_SERVER_MAX_CONNECTIONS", "7"),
             ("HOME", "/"),
         ];
-        let settings = read(&[&config, "--max-connections=8"], &environment).unwrap();
-        assert_eq!(settings.data_dir, Some(PathBuf::from("file")));
+        let settings = parse(&[&config, "--max-connections=8"], &environment).unwrap();
+        assert_eq!(settings.data_dir, Path::new("file"));
         assert_eq!(settings.broker_configs.0["num.partitions"], "4");
         assert_eq!(settings.max_connections, 8);
         assert_eq!((settings.listen.len(), settings.existing), (2, true));
     }
 
     #[test]
-    fn what_is_unknown_or_wrong_is_refused_wherever_it_stands() {
-        let data_dir = "--data-dir=d";
-        assert!(read(&[], &[]).unwrap_err().contains("--data-dir"));
-        assert!(read(&[data_dir, "--speed=9"], &[]).unwrap_err().contains("--speed"));
-        let unknown = read(&[data_dir], &[("STRAUM_SERVER_SPEED", "9")]).unwrap_err();
-        assert!(unknown.contains("STRAUM_SERVER_SPEED in the environment"), "{unknown}");
-        assert!(
-            read(&[data_dir], &[("STRAUM_SERVER_LISTEN", "here")]).unwrap_err().contains("here")
-        );
-        assert!(read(&[data_dir, "--config=none.toml"], &[]).unwrap_err().contains("none.toml"));
+    fn required_settings_may_come_from_different_sources() {
+        let environment =
+            [("STRAUM_SERVER_OAUTH_ISSUER", "i"), ("STRAUM_SERVER_OAUTH_AUDIENCE", "a")];
+        assert!(parse(&["--oauth-keys=keys.json"], &environment).is_ok());
+        assert_rejected(&["--oauth-keys=keys.json"], &[], "--oauth-issuer");
     }
 
     #[test]
-    fn what_would_have_no_effect_is_refused_wherever_it_stands() {
+    fn storage_defaults_depend_on_the_mode() {
+        let default_dir = PathBuf::from("./straum-data");
+        assert_eq!(parse(&[], &[]).unwrap().local_data_dir(), Some(&default_dir));
+        let bucket = parse(&["--store=s3://bucket"], &[]).unwrap();
+        assert_eq!((bucket.local_data_dir(), bucket.linger_ms()), (None, 100));
+        for memory in ["--store=memory:", "--store=memory:///"] {
+            assert_eq!(parse(&[memory], &[]).unwrap().linger_ms(), 0);
+        }
+        assert_rejected(&["--store=memory:", "--data-dir=d"], &[], "cannot be used with");
+        assert_rejected(&["--store=memory:", "--existing"], &[], "cannot be used with");
+    }
+
+    #[test]
+    fn secret_in_store_url_is_rejected_without_being_printed() {
+        for store in [
+            "--store=s3://key:hunter2@bucket",
+            "--store=s3://key:a/hunter2@bucket",
+            "--store=az://container?sig=hunter2",
+            "--store=file:///a#hunter2",
+        ] {
+            let error = parse(&[store], &[]).unwrap_err().to_string();
+            assert!(error.contains("must not contain") && !error.contains("hunter2"), "{error}");
+        }
+        for store in ["--store=abfss://container@account.example/p", "--store=file:///a:b@c"] {
+            assert!(parse(&[store], &[]).is_ok(), "{store}");
+        }
+    }
+
+    #[test]
+    fn unknown_and_invalid_settings_are_rejected_from_every_source() {
+        assert_rejected(&["--speed=9"], &[], "--speed");
+        let unknown = [("STRAUM_SERVER_SPEED", "9")];
+        assert_rejected(&[], &unknown, "STRAUM_SERVER_SPEED in the environment");
+        assert_rejected(&[], &[("STRAUM_SERVER_LISTEN", "here")], "here");
+        assert_rejected(&["--config=none.toml"], &[], "none.toml");
+        assert_eq!(parse(&["--help"], &unknown).unwrap_err().kind(), ErrorKind::DisplayHelp);
+    }
+
+    #[test]
+    fn settings_without_effect_are_rejected_from_every_source() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(b"rack = 'a'").unwrap();
         let config = format!("--config={}", file.path().display());
-        let (disk, store) = ("--data-dir=d", "--store=file:///d");
+        let store = "--store=file:///d";
         let linger = [("STRAUM_SERVER_LINGER", "100")];
-        let no_variables = &[][..];
-        for (arguments, environment, useless, other) in [
-            (&[disk, "--cache-dir=c"][..], no_variables, "--cache-dir", "--store"),
-            (&[disk, &config], no_variables, "--rack", "--store"),
-            (&[disk], &linger, "--linger", "--store"),
-            (&[store, "--cache-gib=1"], no_variables, "--cache-gib", "--cache-dir"),
-            (&[store, "--existing"], no_variables, "--existing", "--data-dir"),
-        ] {
-            let refused = read(arguments, environment).unwrap_err();
-            let reason = format!("{useless} has no effect without {other}");
-            assert!(refused.contains(&reason), "{refused}");
-        }
-        assert!(read(&[store, &config, "--cache-dir=c", "--cache-gib=1"], &linger).is_ok());
+        assert_rejected(&["--cache-dir=c"], &[], "--cache-dir has no effect without --store");
+        assert_rejected(&[&config], &[], "--rack has no effect without --store");
+        assert_rejected(&[], &linger, "--linger has no effect without --store");
+        assert_rejected(
+            &[store, "--cache-gib=1"],
+            &[],
+            "--cache-gib has no effect without --cache",
+        );
+        assert!(parse(&[store, &config, "--cache-dir=c", "--cache-gib=1"], &linger).is_ok());
     }
 
     #[test]
-    fn a_variable_may_be_empty_and_have_spaces_around_its_values() {
-        let names = Settings::command();
-        let names = names.get_arguments().filter_map(clap::Arg::get_long).map(variable);
-        let empty: Vec<_> = names.map(|name| (name, "")).collect();
-        let mut environment: Vec<_> = empty.iter().map(|(name, it)| (&**name, *it)).collect();
-        assert!(read(&["--data-dir=d"], &environment).is_ok());
+    fn variables_may_be_empty_or_padded() {
+        let command = serve_command();
+        let names: Vec<_> = command
+            .get_arguments()
+            .filter_map(clap::Arg::get_long)
+            .map(env_variable_name)
+            .collect();
+        let mut environment: Vec<_> = names.iter().map(|name| (name.as_str(), "")).collect();
+        assert!(parse(&["--data-dir=d"], &environment).is_ok());
+        assert_rejected(&[], &environment, "STRAUM_SERVER_STORE is empty");
+        environment.push(("STRAUM_SERVER_STORE", "memory:"));
         environment.push(("STRAUM_SERVER_LISTEN", "a:1, b:2 "));
-        let listen = read(&["--data-dir=d"], &environment).unwrap().listen;
+        let listen = parse(&[], &environment).unwrap().listen;
         assert_eq!(listen, ["a:1", "b:2"].map(|address| address.parse().unwrap()));
     }
 
     #[test]
-    fn an_address_that_no_client_could_use_is_refused_with_the_right_one() {
-        for (address, reason) in [
-            ("PLAINTEXT://kafka:9092", "write kafka:9092"),
-            ("::1:9092", "write [::1]:9092"),
-            ("0.0.0.0:9092", "no client can connect to 0.0.0.0"),
-            ("[::]:9092", "no client can connect to ::"),
+    fn unusable_advertised_address_is_rejected_with_a_correction() {
+        for (address, expected) in [
+            ("PLAINTEXT://kafka:9092", "use kafka:9092"),
+            ("::1:9092", "use [::1]:9092"),
+            ("0.0.0.0:9092", "wildcard address 0.0.0.0"),
+            ("[::]:9092", "wildcard address ::"),
+            ("kafka:0", "port 0"),
         ] {
-            let refused = read(&["--data-dir=d", &format!("--advertise={address}")], &[]);
-            assert!(refused.unwrap_err().contains(reason), "{address}");
+            assert_rejected(&[&format!("--advertise={address}")], &[], expected);
         }
-        assert!(
-            read(&["--data-dir=d", "--listen=[::]:9092", "--advertise=[::1]:9092"], &[]).is_ok()
-        );
+        assert!(parse(&["--listen=[::]:9092", "--advertise=[::1]:9092"], &[]).is_ok());
     }
 
     #[test]
-    fn variables_that_kubernetes_sets_for_services_are_no_settings() {
+    fn kubernetes_service_variables_are_ignored() {
         let injected = [
             "STRAUM_SERVER_PORT",
             "STRAUM_SERVER_SERVICE_HOST",
@@ -497,39 +664,42 @@ mod tests {
             "STRAUM_SERVER_EXTERNAL_SERVICE_HOST",
             "STRAUM_SERVER_EXTERNAL_PORT_9092_TCP_ADDR",
         ];
-        let environment = injected.map(|name| (name, "tcp://10.0.0.1"));
-        assert!(read(&["--data-dir=d"], &environment).is_ok());
-        let command = Settings::command();
-        let mut settings = command.get_arguments().filter_map(clap::Arg::get_long);
-        assert_eq!(settings.find(|name| is_injected(name)), None);
+        assert!(parse(&[], &injected.map(|name| (name, "tcp://10.0.0.1"))).is_ok());
+        let command = serve_command();
+        let mut options = command.get_arguments().filter_map(clap::Arg::get_long);
+        assert_eq!(options.find(|name| is_kubernetes_service_variable(name)), None);
     }
 
     #[test]
-    fn each_listener_has_the_advertised_address_at_its_place() {
-        let two = ["--listen=0.0.0.0:1", "--listen=b:2", "--advertise=a:3"];
-        let told = |place: &str| {
-            let settings = read(&[&two[..], &[place]].concat(), &[]).unwrap();
-            [0, 1].map(|listener| settings.advertised(listener).map(|(_, port)| port))
+    fn advertised_addresses_match_listeners_by_position() {
+        let listeners = ["--listen=0.0.0.0:1", "--listen=b:2", "--advertise=a:3"];
+        let advertised_ports = |storage: &str| {
+            let settings = parse(&[&listeners[..], &[storage]].concat(), &[]).unwrap();
+            let advertised = |index| settings.advertised_address(index, &settings.listen[index]);
+            [0, 1].map(|index| advertised(index).map(|(_, port)| port))
         };
-        assert_eq!(told("--data-dir=d"), [Some(3), None]);
-        assert_eq!(told("--store=file:///d"), [Some(3), Some(2)]);
-        let more = [&two[..], &["--data-dir=d", "--advertise=b:4", "--advertise=c:5"]].concat();
-        assert!(read(&more, &[]).unwrap_err().contains("more --advertise"));
+        assert_eq!(advertised_ports("--data-dir=d"), [Some(3), None]);
+        assert_eq!(advertised_ports("--store=file:///d"), [Some(3), Some(2)]);
+        let too_many = [&listeners[..], &["--advertise=b:4", "--advertise=c:5"]].concat();
+        assert_rejected(&too_many, &[], "more --advertise");
     }
 
     #[test]
-    fn an_advertised_address_is_a_host_and_a_port() {
-        assert_eq!(host_and_port("[::1]:9092"), Ok(("::1".into(), 9092)));
-        assert_eq!(host_and_port("broker.example:1"), Ok(("broker.example".into(), 1)));
-        assert!(["broker", ":1", "a:b"].iter().all(|text| host_and_port(text).is_err()));
+    fn address_needs_a_host_and_a_port() {
+        assert_eq!(parse_host_port("[::1]:9092"), Ok(("::1".into(), 9092)));
+        assert_eq!(parse_host_port("broker.example:1"), Ok(("broker.example".into(), 1)));
+        assert!(["broker", ":1", "a:b"].iter().all(|text| parse_host_port(text).is_err()));
     }
 
     #[test]
-    fn a_listener_may_say_its_protocol_as_in_kafka() {
+    fn listener_may_name_a_security_protocol() {
         for text in ["a:1", "[::1]:2", "PLAINTEXT://0.0.0.0:3", "SASL_SSL://[::]:4"] {
             assert_eq!(text.parse::<ListenAddress>().unwrap().to_string(), text);
         }
-        let refused = "CLIENTS://a:1".parse::<ListenAddress>().unwrap_err();
-        assert!(refused.contains("PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL"), "{refused}");
+        assert_rejected(
+            &["--listen=CLIENTS://a:1"],
+            &[],
+            "PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL",
+        );
     }
 }

@@ -1,60 +1,79 @@
-//! The file of `--users`, by which a journal gets its first users.
+//! Imports the `--users` file, which bootstraps a cluster's first SCRAM credentials.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::{fs, io};
 
 use straum_engine::WriteBatch;
 use zeroize::Zeroizing;
 
-use crate::api::server::Server;
+use crate::api::server::ServerState;
 use crate::broker::WriteError;
-use crate::metadata::credentials::{self, Credential, Scram};
-use crate::metadata::registers::{USERS, set};
+use crate::broker::handle::BrokerError;
+use crate::metadata::credentials::{self, ScramCredential, ScramMechanism};
+use crate::metadata::registers::{USERS_IMPORTED, set_register};
 
-/// The bits of a file's mode by which others than its owner can write to it.
-const OTHERS_WRITE: u32 = 0o022;
+/// The mode bits that make a file writable by its group or by others.
+const GROUP_OR_WORLD_WRITABLE: u32 = 0o022;
 
-/// Imports the users in a file. A cluster does this only once, so that a deleted user stays deleted.
-///
-/// # Errors
-/// Why the file cannot be used, or the users cannot be written.
-pub(super) async fn import(path: &Path, server: &Server) -> Result<(), String> {
-    let file = path.display();
-    let is_imported = server.broker.read_local(|it| it.engine().register(USERS).is_some());
-    if is_imported.await.map_err(|error| error.to_string())? {
-        tracing::info!(%file, "ignoring the users file: it was imported before; use kafka-configs");
+/// The reason why the users file could not be imported.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UsersFileError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("the file is writable by its group or by others; run `chmod go-w` on it")]
+    InsecureMode,
+    #[error("line {0} does not have the form name:password")]
+    MalformedLine(usize),
+    #[error("cannot generate a random salt")]
+    NoRandomness,
+    #[error(transparent)]
+    Read(#[from] BrokerError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+/// Imports the users in a file. A cluster does this only once, so that a deleted user stays
+/// deleted.
+pub(super) async fn import(path: &Path, server: &ServerState) -> Result<(), UsersFileError> {
+    if server.broker.read_local(|broker| broker.engine().register(USERS_IMPORTED).is_some()).await?
+    {
+        tracing::info!(
+            path = %path.display(),
+            "ignoring --users because users were already imported; use kafka-configs to change them"
+        );
         return Ok(());
     }
-    let mut batch = WriteBatch::from(set(USERS, b""));
-    batch.require(USERS, 0);
-    for (user, credential) in read(path).map_err(|reason| format!("{file}: {reason}"))? {
-        batch.push(&set(&credentials::register(credential.scram, &user), &credential.stored()));
+    let mut batch = WriteBatch::from(set_register(USERS_IMPORTED, b""));
+    batch.require_version(USERS_IMPORTED, 0);
+    for (user, credential) in read_credentials(path)? {
+        batch.push(&set_register(
+            &credentials::register_name(credential.mechanism, &user),
+            &credential.encode(),
+        ));
     }
     match server.broker.propose(batch).await {
-        Ok(_) => tracing::info!(%file, "imported the users file"),
+        Ok(_) => tracing::info!(path = %path.display(), "imported users"),
         Err(WriteError::Conflict) => {} // Another broker has just imported its file.
-        Err(error) => return Err(format!("cannot import {file}: {error}")),
+        Err(error) => return Err(error.into()),
     }
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Vec<(String, Credential)>, String> {
-    let mode = fs::metadata(path).map_err(|error| error.to_string())?.mode();
-    if mode & OTHERS_WRITE != 0 {
-        return Err("others can write to it: chmod go-w".into());
+fn read_credentials(path: &Path) -> Result<Vec<(String, ScramCredential)>, UsersFileError> {
+    if fs::metadata(path)?.mode() & GROUP_OR_WORLD_WRITABLE != 0 {
+        return Err(UsersFileError::InsecureMode);
     }
-    let text = Zeroizing::new(fs::read_to_string(path).map_err(|error| error.to_string())?);
+    let text = Zeroizing::new(fs::read_to_string(path)?);
     let mut users = Vec::new();
     for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.is_empty()) {
-        let parts = line
+        let (name, password) = line
             .split_once(':')
-            .filter(|(name, password)| !name.is_empty() && !password.is_empty());
-        let (name, password) =
-            parts.ok_or_else(|| format!("line {} is no name:password", index + 1))?;
-        for scram in Scram::ALL {
-            let credential = Credential::of_password(scram, password.as_bytes());
-            users.push((name.to_owned(), credential.ok_or("the system has no random bytes")?));
+            .filter(|(name, password)| !name.is_empty() && !password.is_empty())
+            .ok_or(UsersFileError::MalformedLine(index + 1))?;
+        for scram in ScramMechanism::ALL {
+            let credential = ScramCredential::from_password(scram, password.as_bytes());
+            users.push((name.to_owned(), credential.ok_or(UsersFileError::NoRandomness)?));
         }
     }
     Ok(users)

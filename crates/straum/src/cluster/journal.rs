@@ -7,86 +7,87 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use straum_engine::shared::{
-    AppliedChanges, Effect, GetAnswer, ObjectSettings, Pacing, PutAnswer, Replica, ReplicaFailure,
-    ReplicaSettings, RewrittenSegments, Snapshot, StorePlace,
+    AppliedChanges, Effect, GetResponse, ObjectLocation, ObjectStorageSettings, PacingSettings,
+    PutResponse, Replica, ReplicaFailure, ReplicaSettings, RewrittenSegments, Snapshot,
 };
 use straum_engine::{
-    Engine, Identity, Now, OpenError, Outcome, Position, Refused, Token, WriteBatch,
+    Engine, JournalId, Now, OpenError, Outcome, Position, Rejection, RequestToken, WriteBatch,
 };
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::cluster::handshake;
-use crate::cluster::links::Links;
+use crate::cluster::peer_connections::PeerConnections;
 use crate::metadata::nodes::PeerAddress;
-use crate::storage::backend::{Backend, EntryLookup, MAX_ENTRIES};
+use crate::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
 
 /// The approximate size of the commands in memory at which they are sorted into a segment, in
 /// bytes.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
-/// The age from which unreferenced objects are deleted. No upload takes that long to be referenced.
-const MIN_AGE: Duration = Duration::from_hours(1);
+/// The minimum age of an unreferenced object before it is deleted. Any upload is referenced well
+/// within this time.
+const MIN_GARBAGE_AGE: Duration = Duration::from_hours(1);
 
-const MS: u64 = 1_000_000;
+const NANOS_PER_MS: u64 = 1_000_000;
 
 /// The pause after a rewrite that found nothing to do.
-const REWRITE_PAUSE_NS: u64 = 60_000 * MS;
+const REWRITE_PAUSE_NS: u64 = 60_000 * NANOS_PER_MS;
 
 /// A broker is stale this long after it last confirmed the end of the journal. This bounds how long
 /// a revoked permission or a deleted user stays effective.
-const STALE_AFTER_NS: u64 = 10_000 * MS;
+const STALE_AFTER_NS: u64 = 10_000 * NANOS_PER_MS;
 
 /// How long a broker relies on entries pushed by its peers before it confirms the end itself.
-const CONFIRM_INTERVAL_NS: u64 = 3_000 * MS;
+const CONFIRM_INTERVAL_NS: u64 = 3_000 * NANOS_PER_MS;
 
 /// The journal is unavailable while a proposal is this old. Clients give up after 30 s by default
 /// (`request.timeout.ms`).
-const WRITE_TIMEOUT_NS: u64 = 25_000 * MS;
+const WRITE_TIMEOUT_NS: u64 = 25_000 * NANOS_PER_MS;
 
-/// The token of the barriers that [`SharedJournal::refresh`] sets.
-const REFRESH: Token = 0;
+/// The token of the barriers that [`SharedJournal::poll_for_new_entries`] sets.
+const REFRESH_TOKEN: RequestToken = 0;
 
 /// The completion of an object storage request.
 #[derive(Debug)]
 pub enum StorageEvent {
     /// A put has completed.
-    Put(StorePlace, PutAnswer),
-    /// The entry at a position was looked up, by a request that started at this time.
+    Put(ObjectLocation, PutResponse),
+    /// A lookup of the entry at a position has completed. The `u64` is the request's start time.
     Get(Position, u64, EntryLookup),
     /// A rewrite of segments has ended. `None` if there was nothing to do, or it failed.
     Rewritten(Option<RewrittenSegments>),
     /// These objects are old enough to be deleted if they are unreferenced.
-    OldObjects(Vec<StorePlace>),
+    OldObjects(Vec<ObjectLocation>),
 }
 
 /// The progress since the last [`SharedJournal::poll`].
 #[derive(Debug)]
-pub struct Progress {
+pub struct JournalProgress {
     /// The changes made by the applied entries.
     pub applied: AppliedChanges,
     /// This broker's applied proposals, in order, with the outcome of each command.
-    pub decided: Vec<(Token, Vec<Outcome>)>,
+    pub completed: Vec<(RequestToken, Vec<Outcome>)>,
     /// The completed read barriers.
-    pub barriers: Vec<Token>,
+    pub barriers: Vec<RequestToken>,
 }
 
 /// One broker's replica of the shared journal. Times are in nanoseconds since it was opened.
 pub struct SharedJournal {
     replica: Replica,
-    store: Arc<dyn Backend>,
+    store: Arc<dyn StorageBackend>,
     runtime: Handle,
-    events: Sender<StorageEvent>,
-    received: Receiver<StorageEvent>,
-    opened: Instant,
+    event_sender: Sender<StorageEvent>,
+    event_receiver: Receiver<StorageEvent>,
+    opened_at: Instant,
     timeout_at_ns: Option<u64>,
-    last_token: Token,
-    /// The undecided proposals and their times, oldest first.
-    proposals: VecDeque<(Token, u64)>,
-    links: Links,
+    last_token: RequestToken,
+    /// The proposals in flight and their start times, oldest first.
+    proposals: VecDeque<(RequestToken, u64)>,
+    peers: PeerConnections,
     /// Garbage collection candidates, and the barrier after which their references are known.
-    old: Option<(Token, Vec<StorePlace>)>,
+    gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
     is_rewriting: bool,
     rewrite_at_ns: u64,
 }
@@ -96,75 +97,75 @@ impl SharedJournal {
     /// after it are applied as the journal is polled.
     ///
     /// # Errors
-    /// [`OpenError`]. A storage failure is [`OpenError::Io`].
+    /// Fails if the snapshot cannot be loaded. A storage failure is [`OpenError::Io`].
     pub fn open(
-        store: Arc<dyn Backend>,
+        store: Arc<dyn StorageBackend>,
         linger_ms: u64,
         runtime: Handle,
     ) -> Result<Self, OpenError> {
-        let segments = runtime.block_on(store.segments()).map_err(|reason| OpenError::Io {
+        let segments = runtime.block_on(store.list_segments()).map_err(|reason| OpenError::Io {
             file: "the list of segments".into(),
             error: std::io::Error::other(reason),
         })?;
-        let objects = ObjectSettings {
-            objects: Arc::clone(&store) as _,
-            linger_ns: linger_ms * MS,
-            kept_entries: MAX_ENTRIES,
+        let objects = ObjectStorageSettings {
+            object_store: Arc::clone(&store) as _,
+            linger_ns: linger_ms * NANOS_PER_MS,
+            retained_entries: RING_ENTRIES,
             segment_bytes: SEGMENT_BYTES,
         };
-        let snapshot = Snapshot::newest(&objects, segments)?;
+        let snapshot = Snapshot::load_newest(&objects, segments)?;
         let random = || Uuid::new_v4().as_u64_pair().0;
         let settings = ReplicaSettings {
             instance: random(),
-            identity: Identity::new(Uuid::new_v4().into_bytes()),
-            peers: 0,
+            identity: JournalId::new(Uuid::new_v4().into_bytes()),
+            peer_count: 0,
             seed: random(),
-            pacing: Pacing { base_ns: 0, bound_ns: 0, quiet_ns: 0 },
+            pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
             objects: Some(objects),
         };
         let replica = match snapshot {
-            Some(snapshot) => Replica::restored(&settings, snapshot, 0),
+            Some(snapshot) => Replica::from_snapshot(&settings, snapshot, 0),
             None => Replica::new(&settings, 0),
         };
-        let (events, received) = unbounded();
+        let (event_sender, event_receiver) = unbounded();
         Ok(Self {
             replica,
             store,
             runtime,
-            events,
-            received,
-            opened: Instant::now(),
+            event_sender,
+            event_receiver,
+            opened_at: Instant::now(),
             timeout_at_ns: None,
-            last_token: REFRESH,
+            last_token: REFRESH_TOKEN,
             proposals: VecDeque::new(),
-            links: Links::default(),
-            old: None,
+            peers: PeerConnections::default(),
+            gc_candidates: None,
             is_rewriting: false,
             rewrite_at_ns: REWRITE_PAUSE_NS,
         })
     }
 
-    /// The state of the applied entries.
+    /// Returns the state built from the applied entries.
     pub fn engine(&self) -> &Engine {
         self.replica.engine()
     }
 
-    /// Whether all entries that existed at startup are applied.
+    /// Returns whether all entries that existed at startup have been applied.
     pub fn is_ready(&self) -> bool {
         self.replica.is_ready()
     }
 
-    /// When this broker becomes stale, unless it confirms the end of the journal again.
+    /// Returns when this broker becomes stale, unless it confirms the end of the journal again.
     pub fn fresh_until(&self) -> Instant {
-        self.opened + Duration::from_nanos(self.replica.known_at_ns() + STALE_AFTER_NS)
+        self.opened_at + Duration::from_nanos(self.replica.caught_up_at_ns() + STALE_AFTER_NS)
     }
 
-    /// Whether [`fresh_until`](Self::fresh_until) has passed.
+    /// Returns whether [`fresh_until`](Self::fresh_until) has passed.
     pub fn is_stale(&self) -> bool {
         Instant::now() >= self.fresh_until()
     }
 
-    /// Whether writes make no progress: the broker is stale, or a proposal is 25 seconds old.
+    /// Returns whether writes are stalled: the broker is stale, or a proposal is 25 seconds old.
     pub fn is_unavailable(&self) -> bool {
         let oldest = self.proposals.front();
         self.is_stale()
@@ -178,21 +179,21 @@ impl SharedJournal {
 
     #[expect(clippy::cast_possible_truncation, reason = "64 bits hold 584 years")]
     fn now_ns(&self) -> u64 {
-        self.opened.elapsed().as_nanos() as u64
+        self.opened_at.elapsed().as_nanos() as u64
     }
 
-    fn next_token(&mut self) -> Token {
+    fn next_token(&mut self) -> RequestToken {
         self.last_token += 1;
         self.last_token
     }
 
-    /// Proposes a batch that is not empty. Proposals are decided in order.
+    /// Proposes a non-empty write batch. Proposals complete in order.
     ///
     /// # Errors
-    /// [`Refused`], also while the journal is unavailable. The batch will never be applied.
-    pub fn propose(&mut self, batch: &WriteBatch) -> Result<Token, Refused> {
+    /// Fails if the write batch is invalid or the journal is unavailable. It will never be applied.
+    pub fn propose(&mut self, batch: &WriteBatch) -> Result<RequestToken, Rejection> {
         if self.is_unavailable() {
-            return Err(Refused::Full("object storage is unavailable".into()));
+            return Err(Rejection::NoCapacity("object storage is unavailable".into()));
         }
         let (now_ns, token) = (self.now_ns(), self.next_token());
         self.replica.propose(now_ns, token, batch)?;
@@ -202,40 +203,41 @@ impl SharedJournal {
 
     /// Sets a barrier that completes when every entry that exists now is applied. Concurrent
     /// barriers share their requests to object storage.
-    pub fn read_barrier(&mut self) -> Token {
+    pub fn read_barrier(&mut self) -> RequestToken {
         let token = self.next_token();
         self.replica.read_barrier(self.now_ns(), token);
         token
     }
 
-    /// Removes a barrier that nobody waits for.
-    pub fn cancel_barrier(&mut self, token: Token) {
-        self.replica.forget(token);
+    /// Cancels a barrier that no longer has a waiter.
+    pub fn cancel_barrier(&mut self, token: RequestToken) {
+        self.replica.cancel(token);
     }
 
-    /// Looks for new entries, unless the replica is known to be recent.
-    pub fn refresh(&mut self) {
+    /// Polls for new entries, unless the replica is known to be up to date.
+    pub fn poll_for_new_entries(&mut self) {
         let now_ns = self.now_ns();
         self.replica.handle_local_read(now_ns);
-        if now_ns >= self.replica.known_at_ns() + CONFIRM_INTERVAL_NS {
-            self.replica.read_barrier(now_ns, REFRESH);
+        if now_ns >= self.replica.caught_up_at_ns() + CONFIRM_INTERVAL_NS {
+            self.replica.read_barrier(now_ns, REFRESH_TOKEN);
         }
     }
 
-    /// The channel that becomes ready when [`handle_events`](Self::handle_events) has work.
-    pub fn events(&self) -> Receiver<StorageEvent> {
-        self.received.clone()
+    /// Returns the channel that becomes ready when [`handle_events`](Self::handle_events) has work.
+    pub fn event_receiver(&self) -> Receiver<StorageEvent> {
+        self.event_receiver.clone()
     }
 
-    /// The time until [`handle_events`](Self::handle_events) is due anyway, in milliseconds.
-    pub fn timeout_ms(&self) -> Option<u64> {
-        Some(self.timeout_at_ns?.saturating_sub(self.now_ns()).div_ceil(MS))
+    /// Returns the time until [`handle_events`](Self::handle_events) must run even without an
+    /// event, in milliseconds.
+    pub fn next_timeout_ms(&self) -> Option<u64> {
+        Some(self.timeout_at_ns?.saturating_sub(self.now_ns()).div_ceil(NANOS_PER_MS))
     }
 
     /// Feeds the completed requests and an expired timer to the replica.
     pub fn handle_events(&mut self) {
-        while let Ok(event) = self.received.try_recv() {
-            self.handle(event);
+        while let Ok(event) = self.event_receiver.try_recv() {
+            self.handle_event(event);
         }
         let now_ns = self.now_ns();
         if self.timeout_at_ns.is_some_and(|at_ns| at_ns <= now_ns) {
@@ -243,18 +245,25 @@ impl SharedJournal {
         }
     }
 
-    fn handle(&mut self, event: StorageEvent) {
+    fn handle_event(&mut self, event: StorageEvent) {
         let now_ns = self.now_ns();
         match event {
-            StorageEvent::Put(place, answer) => self.replica.handle_put(now_ns, place, answer),
-            StorageEvent::Get(position, asked_at_ns, entry) => {
-                let answer = match &entry {
-                    EntryLookup::Found(bytes) => GetAnswer::Found(bytes),
-                    EntryLookup::Absent => GetAnswer::Absent,
-                    EntryLookup::Gone => GetAnswer::Gone,
-                    EntryLookup::Unknown => GetAnswer::Unknown,
+            StorageEvent::Put(location, response) => {
+                self.replica.handle_put(now_ns, location, response);
+            }
+            StorageEvent::Get(position, requested_at_ns, entry) => {
+                let response = match &entry {
+                    EntryLookup::Found(bytes) => GetResponse::Found(bytes),
+                    EntryLookup::Absent => GetResponse::NotFound,
+                    EntryLookup::Overwritten => GetResponse::Overwritten,
+                    EntryLookup::Unknown => GetResponse::Unknown,
                 };
-                self.replica.handle_get(now_ns, StorePlace::Entry(position), asked_at_ns, answer);
+                self.replica.handle_get(
+                    now_ns,
+                    ObjectLocation::Entry(position),
+                    requested_at_ns,
+                    response,
+                );
             }
             StorageEvent::Rewritten(rewritten) => {
                 self.is_rewriting = false;
@@ -265,72 +274,78 @@ impl SharedJournal {
                 }
             }
             // A broker that was paused may not know all references yet.
-            StorageEvent::OldObjects(old) => self.old = Some((self.read_barrier(), old)),
+            StorageEvent::OldObjects(locations) => {
+                self.gc_candidates = Some((self.read_barrier(), locations));
+            }
         }
     }
 
-    /// Starts the I/O that the replica asks for, and returns its progress.
+    /// Starts the I/O that the replica requests, and returns the progress since the last call.
     ///
     /// # Errors
-    /// [`ReplicaFailure`]. The broker must be restarted.
+    /// Fails if the replica has failed. The broker must then be restarted.
     ///
     /// # Panics
-    /// If the replica decides proposals out of order.
-    pub fn poll(&mut self) -> Result<Progress, ReplicaFailure> {
+    /// Panics if the replica completes proposals out of order.
+    pub fn poll(&mut self) -> Result<JournalProgress, ReplicaFailure> {
         let (ready, now_ns) = (self.replica.poll(), self.now_ns());
         if let Some(failure) = ready.failure {
             return Err(failure);
         }
         self.timeout_at_ns = ready.timeout_at_ns;
-        ready.effects.into_iter().for_each(|effect| self.start(effect, now_ns));
-        if let Some((_, old)) = self.old.take_if(|(token, _)| ready.read_barriers.contains(token)) {
-            let (store, garbage) = (Arc::clone(&self.store), self.replica.unneeded(now_ns, &old));
-            self.runtime.spawn(async move { store.remove(garbage).await });
+        ready.effects.into_iter().for_each(|effect| self.start_effect(effect, now_ns));
+        if let Some((_, candidates)) =
+            self.gc_candidates.take_if(|(token, _)| ready.read_barriers.contains(token))
+        {
+            let (store, garbage) =
+                (Arc::clone(&self.store), self.replica.find_garbage(now_ns, &candidates));
+            self.runtime.spawn(async move { store.delete(garbage).await });
         }
-        let decided = ready.outcomes.chunk_by(|a, b| a.0 == b.0).map(|outcomes| {
+        let completed = ready.outcomes.chunk_by(|a, b| a.0 == b.0).map(|outcomes| {
             let token = outcomes[0].0;
             assert_eq!(self.proposals.pop_front().map(|(oldest, _)| oldest), Some(token));
             (token, outcomes.iter().map(|(_, outcome)| *outcome).collect())
         });
-        Ok(Progress {
+        Ok(JournalProgress {
             applied: ready.applied,
-            decided: decided.collect(),
+            completed: completed.collect(),
             barriers: ready.read_barriers,
         })
     }
 
-    /// Starts one effect. Its event is dropped if the broker has ended by then.
-    fn start(&mut self, effect: Effect, now_ns: u64) {
-        let (store, events) = (Arc::clone(&self.store), self.events.clone());
+    /// Starts the I/O for one effect. Its event is dropped if the broker has stopped by then.
+    fn start_effect(&mut self, effect: Effect, now_ns: u64) {
+        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
         match effect {
-            Effect::Put { place, bytes } => {
+            Effect::Put { location, bytes } => {
                 self.runtime.spawn(async move {
-                    events.send(StorageEvent::Put(place, store.put(place, bytes).await)).ok();
+                    events.send(StorageEvent::Put(location, store.put(location, bytes).await)).ok();
                 });
             }
-            Effect::Get { place: StorePlace::Entry(position) } => {
+            Effect::Get { location: ObjectLocation::Entry(position) } => {
                 self.runtime.spawn(async move {
                     events
                         .send(StorageEvent::Get(position, now_ns, store.get(position).await))
                         .ok();
                 });
             }
-            Effect::Get { .. } => {} // Only a journal without objects has runs.
-            Effect::Tell { peer, bytes } => self.links.send(peer, bytes),
+            Effect::Get { .. } => {} // Only Maelstrom's journal gets `Run` objects.
+            Effect::SendMessage { peer, bytes } => self.peers.send(peer, bytes),
         }
     }
 
-    /// Whether segments are being rewritten, or the result is not in the journal yet.
+    /// Returns whether a segment rewrite is running, or its result is not in the journal yet.
     pub fn is_rewriting(&self) -> bool {
         self.is_rewriting || self.replica.is_rewriting()
     }
 
-    /// Rewrites segments on another thread if that is due, so that they stay few.
+    /// Starts a segment rewrite on another thread if one is due, to bound the number of segments.
     pub fn rewrite_segments(&mut self) {
         if self.is_rewriting() || self.now_ns() < self.rewrite_at_ns {
             return;
         }
-        let (Some(rewrite), events) = (self.replica.next_rewrite(), self.events.clone()) else {
+        let (Some(rewrite), events) = (self.replica.next_rewrite(), self.event_sender.clone())
+        else {
             return;
         };
         self.is_rewriting = true;
@@ -339,34 +354,40 @@ impl SharedJournal {
                 tracing::warn!(%error, "segment rewrite failed");
                 None
             });
-            events.send(StorageEvent::Rewritten(rewritten)).ok(); // Or the broker has ended.
+            events.send(StorageEvent::Rewritten(rewritten)).ok(); // Fails only if the broker has stopped.
         });
     }
 
     /// Deletes old objects that the journal no longer references.
     pub fn collect_garbage(&mut self) {
         self.rewrite_at_ns = self.now_ns() + REWRITE_PAUSE_NS;
-        let (store, events) = (Arc::clone(&self.store), self.events.clone());
+        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
         self.runtime.spawn(async move {
-            match store.older_than(MIN_AGE).await {
-                Ok(old) => _ = events.send(StorageEvent::OldObjects(old)),
+            match store.list_older_than(MIN_GARBAGE_AGE).await {
+                Ok(locations) => _ = events.send(StorageEvent::OldObjects(locations)),
                 Err(error) => tracing::warn!(?store, %error, "garbage collection failed"),
             }
         });
     }
 
-    /// Connects to the other brokers, once the secret is known, and sends new ones this address.
-    pub fn update_links(&mut self, own_id: i32, own_address: &[u8], others: &[PeerAddress]) {
-        let (now_ns, secret) = (self.now_ns(), handshake::secret(self.engine()));
-        let changed = self.links.update((own_id, own_address), secret, others, &self.runtime);
-        changed.removed.into_iter().for_each(|peer| self.replica.remove_peer(peer));
-        changed.added.into_iter().for_each(|peer| self.replica.add_peer(now_ns, peer));
+    /// Connects to the other brokers once the secret is known, and sends this broker's address to
+    /// new ones.
+    pub fn update_peer_connections(
+        &mut self,
+        own_id: i32,
+        own_address: &[u8],
+        peers: &[PeerAddress],
+    ) {
+        let (now_ns, secret) = (self.now_ns(), handshake::read_secret(self.engine()));
+        let changes = self.peers.update((own_id, own_address), secret, peers, &self.runtime);
+        changes.removed.into_iter().for_each(|peer| self.replica.remove_peer(peer));
+        changes.added.into_iter().for_each(|peer| self.replica.add_peer(now_ns, peer));
     }
 
     /// Handles a message from the broker with this instance id.
-    pub fn receive(&mut self, id: i32, message: &[u8]) {
+    pub fn handle_peer_message(&mut self, id: i32, message: &[u8]) {
         let now_ns = self.now_ns();
-        let Some(peer) = self.links.peer(id) else { return };
+        let Some(peer) = self.peers.peer(id) else { return };
         if let Err(error) = self.replica.handle_message(now_ns, peer, message) {
             tracing::warn!(peer = id, %error, "invalid message from another broker");
         }

@@ -14,23 +14,25 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::cluster::handshake::Binding;
+use crate::cluster::handshake::ChannelBinding;
 use crate::crypto::provider;
 
 /// The exporter label for channel binding (RFC 9266).
-const EXPORTER: &[u8] = b"EXPORTER-Channel-Binding";
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 
-/// The channel binding: a value unique to the connection, which both ends know.
-pub fn binding<T>(connection: &ConnectionCommon<T>) -> Binding {
-    connection.export_keying_material(Binding::default(), EXPORTER, None).unwrap_or_default()
+/// Returns the channel binding: a value unique to the connection, which both ends know.
+pub fn channel_binding<T>(connection: &ConnectionCommon<T>) -> ChannelBinding {
+    connection
+        .export_keying_material(ChannelBinding::default(), EXPORTER_LABEL, None)
+        .unwrap_or_default()
 }
 
-/// Accepts any certificate: brokers authenticate by the shared secret, and [`binding`] rules out a
-/// man in the middle.
+/// A verifier that accepts any certificate. Brokers authenticate with the shared secret, and
+/// [`channel_binding`] rules out a man in the middle.
 #[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -48,7 +50,7 @@ impl ServerCertVerifier for AnyCertificate {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("this is not TLS 1.3".into()))
+        Err(Error::General("inter-broker connections require TLS 1.3".into()))
     }
 
     fn verify_tls13_signature(
@@ -69,13 +71,14 @@ impl ServerCertVerifier for AnyCertificate {
 /// Starts TLS 1.3 on a connection to another broker.
 ///
 /// # Errors
-/// The TLS 1.3 handshake failed.
+/// Fails if the TLS handshake fails.
 pub(super) async fn connect(stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let provider = provider();
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let config = config.with_protocol_versions(&[&version::TLS13]).map_err(io::Error::other)?;
-    let config =
-        config.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)));
+    let config = config
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)));
     let connector = TlsConnector::from(Arc::new(config.with_no_client_auth()));
     let unnamed = ServerName::from(Ipv4Addr::UNSPECIFIED); // An IP address sends no SNI.
     connector.connect(unnamed, stream).await

@@ -1,4 +1,4 @@
-//! The pages over HTTP: the console for people, and others for monitoring.
+//! The HTTP server for the console and the monitoring endpoints.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -13,41 +13,50 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 
-use crate::api::server::Server;
-use crate::console::doors::Door;
-use crate::net::listener::is_local;
+use crate::api::server::ServerState;
+use crate::console::listeners::ListenerInfo;
+use crate::net::listener::is_loopback;
 
-/// The largest number of connections over HTTP: clients and the journal need file handles, too. A browser has up to six.
+/// The maximum number of HTTP connections, which leaves file descriptors for Kafka clients and the
+/// journal. A browser opens up to six.
 const MAX_CONNECTIONS: usize = 32;
 
-/// Both ends of a connection.
+/// The local and remote addresses of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ends {
+pub(super) struct ConnectionAddresses {
     pub(super) local: SocketAddr,
     pub(super) remote: SocketAddr,
 }
 
-/// Serves all pages until the process ends. The caller waits until the journal is recovered. `doors` are the listeners for clients.
+/// Serves HTTP until the process exits. Call this only after recovery has finished. `listeners` are
+/// the broker's client listeners.
 ///
-/// If there are too many connections, a new one ends the oldest. So monitoring is always served, whoever is slow, and an answer may take
-/// long.
-pub async fn serve(mut listener: TcpListener, server: Arc<Server>, doors: Vec<Door>) {
-    let is_for_here = listener.local_addr().is_ok_and(|address| is_local(address.ip()));
-    let names = is_for_here.then(|| doors.clone());
-    let pages = super::monitoring::routes(&server, names).merge(super::routes(server, doors));
-    let mut open = VecDeque::<AbortHandle>::new();
+/// At the connection limit, a new connection closes the oldest one. Slow clients therefore cannot
+/// starve monitoring, and responses need no timeout.
+pub async fn serve(
+    mut listener: TcpListener,
+    server: Arc<ServerState>,
+    listeners: Vec<ListenerInfo>,
+) {
+    let is_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
+    let host_check_listeners = is_loopback.then(|| listeners.clone());
+    let router = super::monitoring::routes(&server, host_check_listeners)
+        .merge(super::routes(server, listeners));
+    let mut connections = VecDeque::<AbortHandle>::new();
     loop {
         let (stream, remote) = Listener::accept(&mut listener).await;
-        let ends = Ends { local: stream.local_addr().unwrap_or(remote), remote };
-        let pages = TowerToHyperService::new(pages.clone().layer(Extension(ConnectInfo(ends))));
-        open.retain(|connection| !connection.is_finished());
-        if open.len() >= MAX_CONNECTIONS {
-            open.pop_front().inspect(AbortHandle::abort);
+        let addresses =
+            ConnectionAddresses { local: stream.local_addr().unwrap_or(remote), remote };
+        let service =
+            TowerToHyperService::new(router.clone().layer(Extension(ConnectInfo(addresses))));
+        connections.retain(|connection| !connection.is_finished());
+        if connections.len() >= MAX_CONNECTIONS {
+            connections.pop_front().inspect(AbortHandle::abort);
         }
-        // With a timer, hyper also ends those that bring no whole request in half a minute.
+        // With a timer, hyper also closes connections that send no complete request within 30 s.
         let http = Builder::new().timer(TokioTimer::new()).clone();
-        open.push_back(
-            tokio::spawn(http.serve_connection(TokioIo::new(stream), pages)).abort_handle(),
+        connections.push_back(
+            tokio::spawn(http.serve_connection(TokioIo::new(stream), service)).abort_handle(),
         );
     }
 }

@@ -1,5 +1,8 @@
-//! The messages of a topic: a search that goes on piece by piece, from the newest ones back, or from a place on. Each answer takes half a
-//! second or so. The page asks on, from where the last answer has ended: so nothing goes on here when nobody looks.
+//! Incremental message search in a topic, backward from the newest message or forward from a given
+//! position.
+//!
+//! Each call scans for about half a second and returns a cursor, which the page sends back to
+//! continue. The broker keeps no search state, so an abandoned search costs nothing.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,200 +16,244 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::console::ask::{Guest, Problem};
-use crate::console::offsets::{Place, find, partitions, sum};
-use crate::console::records::{End, Filter, Found, MESSAGES, Reader};
+use crate::console::client::{ConsoleError, ConsoleSession};
+use crate::console::offsets::{OffsetSpec, list_partitions, resolve_offsets, saturating_sum};
+use crate::console::records::{MatchedRecord, MatchesToKeep, PAGE_SIZE, RecordFilter, TopicReader};
 
-/// The size of a read after which the next one need not be longer, in bytes.
-const ENOUGH_BYTES: usize = 1024 * 1024;
+/// The read size, in bytes, at which a backward scan stops increasing its step.
+const TARGET_READ_BYTES: usize = 1024 * 1024;
 
-/// The first step back from the end, in offsets.
-const STEP: i64 = 50;
+/// The initial step of a backward scan, in offsets.
+const INITIAL_STEP: i64 = 50;
 
-/// An answer begins no other read after this time.
-const PATIENCE: Duration = Duration::from_millis(400);
+/// The time after which a call starts no further reads.
+const TIME_BUDGET: Duration = Duration::from_millis(400);
 
-/// The largest number of partitions that are read at once.
-const AT_ONCE: usize = 8;
+/// The maximum number of partitions that are read concurrently.
+const MAX_CONCURRENT_READS: usize = 8;
 
-/// The size that is shown of a key or value in a list, and of a single message, in bytes.
+/// The number of bytes of a key or value shown in search results.
 const PREVIEW_BYTES: usize = 4 * 1024;
-const WHOLE_BYTES: usize = 1024 * 1024;
+/// The number of bytes of a key or value shown for a single message.
+const DETAIL_BYTES: usize = 1024 * 1024;
 
 #[derive(Deserialize)]
-pub(super) struct Search {
+pub(super) struct SearchRequest {
     topic: String,
     partition: Option<i32>,
     key: Option<String>,
     text: Option<String>,
-    /// The place where it begins; none for the newest messages first.
-    from: Option<Place>,
-    /// The place where it ends; none for the end of what can be read.
-    until: Option<Place>,
-    /// Where it goes on, as the last answer said.
-    ways: Option<Vec<Way>>,
+    /// The start position, or `None` to search newest first.
+    from: Option<OffsetSpec>,
+    /// The end position, or `None` for the last stable offset.
+    until: Option<OffsetSpec>,
+    /// The cursor from the previous response, or `None` to start a search.
+    ranges: Option<Vec<ScanRange>>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct One {
+pub(super) struct MessageQuery {
     topic: String,
     partition: i32,
     offset: i64,
 }
 
-/// The part of a partition that a search has not seen yet, and how long it was.
+/// The offsets of a partition that a search has not scanned yet.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Way {
+struct ScanRange {
     partition: i32,
     start: i64,
     end: i64,
-    all: i64,
+    /// The number of offsets in the range when the search started.
+    total: i64,
 }
 
-impl Way {
-    fn is_left(&self) -> bool {
+impl ScanRange {
+    fn has_remaining(&self) -> bool {
         self.start < self.end
     }
 
-    /// The number of offsets that are left.
-    fn left(&self) -> i64 {
+    /// Returns the number of offsets not scanned yet.
+    fn remaining(&self) -> i64 {
         self.end.saturating_sub(self.start).max(0)
     }
 
-    /// The same as a share, in thousandths.
-    fn share_left(&self) -> i64 {
-        self.left().saturating_mul(1_000) / self.all.max(1)
+    /// Returns the fraction of the range not scanned yet, in thousandths.
+    fn remaining_permille(&self) -> i64 {
+        self.remaining().saturating_mul(1_000) / self.total.max(1)
     }
 }
 
-/// Begins or goes on with a search.
-pub(super) async fn search(guest: &Guest, asked: Search) -> Result<Value, Problem> {
-    let Search { topic, partition, key, text, from, until, ways } = asked;
-    let mut ways = match ways {
-        Some(ways) => ways,
-        None => begin(guest, &topic, partition, (from.unwrap_or(Place::Earliest), until)).await?,
+/// Starts or continues a search.
+pub(super) async fn search(
+    session: &ConsoleSession,
+    request: SearchRequest,
+) -> Result<Value, ConsoleError> {
+    let SearchRequest { topic, partition, key, text, from, until, ranges } = request;
+    let mut ranges = match ranges {
+        Some(ranges) => ranges,
+        None => {
+            initial_ranges(
+                session,
+                &topic,
+                partition,
+                (from.unwrap_or(OffsetSpec::Earliest), until),
+            )
+            .await?
+        }
     };
-    let filter = Arc::new(Filter::new(key.filter(|key| !key.is_empty()), text.as_deref())?);
-    let reader = Reader { guest: guest.clone(), topic, filter, shown_bytes: PREVIEW_BYTES };
-    let found = match from {
-        Some(_) => forwards(&reader, &mut ways).await?,
-        None => backwards(&reader, &mut ways).await?,
+    let filter = Arc::new(RecordFilter::new(key.filter(|key| !key.is_empty()), text.as_deref())?);
+    let reader =
+        TopicReader { session: session.clone(), topic, filter, max_display_bytes: PREVIEW_BYTES };
+    let matches = match from {
+        Some(_) => scan_forward(&reader, &mut ranges).await?,
+        None => scan_backward(&reader, &mut ranges).await?,
     };
-    let (left, all) = (sum(ways.iter().map(Way::left)), sum(ways.iter().map(|way| way.all)));
-    let messages: Vec<_> = found.into_iter().map(|message| message.shown).collect();
-    Ok(json!({ "messages": messages, "ways": ways, "left": left, "all": all }))
+    let (remaining, total) = (
+        saturating_sum(ranges.iter().map(ScanRange::remaining)),
+        saturating_sum(ranges.iter().map(|range| range.total)),
+    );
+    let messages: Vec<_> = matches.into_iter().map(|message| message.json).collect();
+    Ok(json!({ "messages": messages, "ranges": ranges, "remaining": remaining, "total": total }))
 }
 
-/// The ways through a topic's partitions from one place to another.
-async fn begin(
-    guest: &Guest,
+/// Resolves a search's start and end positions to one scan range per partition.
+async fn initial_ranges(
+    session: &ConsoleSession,
     topic: &str,
     partition: Option<i32>,
-    (from, until): (Place, Option<Place>),
-) -> Result<Vec<Way>, Problem> {
-    let mut all = partitions(guest, topic).await?;
-    all.retain(|(_, index)| partition.is_none_or(|wanted| wanted == *index));
-    let starts = find(guest, &all, from).await?;
-    let mut ends = find(guest, &all, Place::Stable).await?;
+    (from, until): (OffsetSpec, Option<OffsetSpec>),
+) -> Result<Vec<ScanRange>, ConsoleError> {
+    let mut selected = list_partitions(session, topic).await?;
+    selected.retain(|(_, index)| partition.is_none_or(|requested| requested == *index));
+    let starts = resolve_offsets(session, &selected, from).await?;
+    let mut ends = resolve_offsets(session, &selected, OffsetSpec::Stable).await?;
     if let Some(until) = until {
-        for (partition, until) in find(guest, &all, until).await? {
+        for (partition, until) in resolve_offsets(session, &selected, until).await? {
             ends.entry(partition).and_modify(|end| *end = until.min(*end));
         }
     }
-    let way = |(known, start): (&(String, i32), &i64)| {
-        let end = ends.get(known).copied().unwrap_or(*start);
-        Way { partition: known.1, start: *start, end, all: end.saturating_sub(*start).max(0) }
+    let to_range = |(topic_partition, start): (&(String, i32), &i64)| {
+        let end = ends.get(topic_partition).copied().unwrap_or(*start);
+        ScanRange {
+            partition: topic_partition.1,
+            start: *start,
+            end,
+            total: end.saturating_sub(*start).max(0),
+        }
     };
-    Ok(starts.iter().map(way).collect())
+    Ok(starts.iter().map(to_range).collect())
 }
 
-/// The next messages, the oldest first.
-async fn forwards(reader: &Reader, ways: &mut [Way]) -> Result<Vec<Found>, Problem> {
-    let deadline = Instant::now() + PATIENCE;
-    let mut found: BTreeMap<i32, Vec<Found>> = BTreeMap::new();
+/// Returns the next page of matches, oldest first, and advances the ranges.
+async fn scan_forward(
+    reader: &TopicReader,
+    ranges: &mut [ScanRange],
+) -> Result<Vec<MatchedRecord>, ConsoleError> {
+    let deadline = Instant::now() + TIME_BUDGET;
+    let mut matches: BTreeMap<i32, Vec<MatchedRecord>> = BTreeMap::new();
     while Instant::now() < deadline {
-        // Of all partitions the same share, so that messages of one time come together.
-        let is_full = |way: &Way| found.get(&way.partition).is_some_and(|it| it.len() >= MESSAGES);
-        let left = ways.iter_mut().filter(|way| way.is_left() && !is_full(way));
-        let Some(way) = left.max_by_key(|way| way.share_left()) else { break };
-        let piece = reader.read(way.partition, way.start..way.end, End::First).await?;
-        way.start = if piece.next > way.start { piece.next } else { way.end };
-        found.entry(way.partition).or_default().extend(piece.found);
+        // Advance all partitions proportionally, so that a page holds messages from about the same
+        // time.
+        let is_full = |range: &ScanRange| {
+            matches.get(&range.partition).is_some_and(|records| records.len() >= PAGE_SIZE)
+        };
+        let candidates = ranges.iter_mut().filter(|range| range.has_remaining() && !is_full(range));
+        let Some(range) = candidates.max_by_key(|range| range.remaining_permille()) else { break };
+        let scan =
+            reader.read(range.partition, range.start..range.end, MatchesToKeep::First).await?;
+        range.start = if scan.next_offset > range.start { scan.next_offset } else { range.end };
+        matches.entry(range.partition).or_default().extend(scan.matches);
     }
-    let (merged, left) = merge(found.into_values().collect(), |message| message.time_ms);
-    for message in left {
-        if let Some(way) = ways.iter_mut().find(|way| way.partition == message.partition) {
-            way.start = message.offset;
+    let (merged, next_unreturned) =
+        merge_partitions(matches.into_values().collect(), |message| message.time_ms);
+    for message in next_unreturned {
+        if let Some(range) = ranges.iter_mut().find(|range| range.partition == message.partition) {
+            range.start = message.offset;
         }
     }
     Ok(merged)
 }
 
-/// The next messages, the newest first.
-async fn backwards(reader: &Reader, ways: &mut [Way]) -> Result<Vec<Found>, Problem> {
-    let deadline = Instant::now() + PATIENCE;
-    let reads = ways.iter().copied().map(|way| last(reader, way, deadline));
-    let read: Vec<_> = stream::iter(reads).buffered(AT_ONCE).try_collect().await?;
-    let (ends, found): (Vec<_>, Vec<_>) = read.into_iter().unzip();
-    let (merged, left) = merge(found, |message| Reverse(message.time_ms));
-    for (way, end) in ways.iter_mut().zip(ends) {
-        let left = left.iter().find(|message| message.partition == way.partition);
-        way.end = left.map_or(end, |message| message.offset + 1);
+/// Returns the next page of matches, newest first, and shrinks the ranges.
+async fn scan_backward(
+    reader: &TopicReader,
+    ranges: &mut [ScanRange],
+) -> Result<Vec<MatchedRecord>, ConsoleError> {
+    let deadline = Instant::now() + TIME_BUDGET;
+    let reads = ranges.iter().copied().map(|range| scan_range_tail(reader, range, deadline));
+    let results: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).try_collect().await?;
+    let (ends, matches): (Vec<_>, Vec<_>) = results.into_iter().unzip();
+    let (merged, next_unreturned) = merge_partitions(matches, |message| Reverse(message.time_ms));
+    for (range, end) in ranges.iter_mut().zip(ends) {
+        let next = next_unreturned.iter().find(|message| message.partition == range.partition);
+        range.end = next.map_or(end, |message| message.offset + 1);
     }
     Ok(merged)
 }
 
-/// The last messages of a way, the newest first, and the offset up to which it is left. Nobody knows how many records there are between
-/// two offsets, nor how large they are. So each step back is as long as the last one lets expect.
-async fn last(reader: &Reader, way: Way, deadline: Instant) -> Result<(i64, Vec<Found>), Problem> {
-    let (mut found, mut end, mut step) = (Vec::new(), way.end, STEP);
-    let is_begun = |end, step| end == way.end && step < STEP; // Else it might never get on.
-    while found.len() < MESSAGES
-        && end > way.start
-        && (is_begun(end, step) || Instant::now() < deadline)
+/// Scans a range from its end. Returns the range's new end offset and the matches, newest first.
+///
+/// The number and size of the records between two offsets are unknown, so each step is sized from
+/// the result of the previous one.
+async fn scan_range_tail(
+    reader: &TopicReader,
+    range: ScanRange,
+    deadline: Instant,
+) -> Result<(i64, Vec<MatchedRecord>), ConsoleError> {
+    let (mut matches, mut end, mut step) = (Vec::new(), range.end, INITIAL_STEP);
+    let is_retrying_first_step = |end, step| end == range.end && step < INITIAL_STEP; // Ignores the deadline, to guarantee progress.
+    while matches.len() < PAGE_SIZE
+        && end > range.start
+        && (is_retrying_first_step(end, step) || Instant::now() < deadline)
     {
-        let start = end.saturating_sub(step).max(way.start);
-        let piece = reader.read(way.partition, start..end, End::Last).await?;
-        if piece.next < end && step > 1 {
-            step = (piece.next.saturating_sub(start) / 2).clamp(1, step / 2); // It has more than is read at once.
+        let start = end.saturating_sub(step).max(range.start);
+        let scan = reader.read(range.partition, start..end, MatchesToKeep::Last).await?;
+        if scan.next_offset < end && step > 1 {
+            step = (scan.next_offset.saturating_sub(start) / 2).clamp(1, step / 2); // The step exceeded one read.
             continue;
         }
-        if piece.bytes < ENOUGH_BYTES {
+        if scan.scanned_bytes < TARGET_READ_BYTES {
             step = step.saturating_mul(4);
         }
-        // There may be more than were found, but only before them.
-        let is_full = piece.found.len() == MESSAGES;
-        end = piece.found.front().filter(|_| is_full).map_or(start, |first| first.offset);
-        found.extend(piece.found.into_iter().rev());
+        // A full page may have dropped matches, but only ones before its first offset.
+        let is_full = scan.matches.len() == PAGE_SIZE;
+        end = scan.matches.front().filter(|_| is_full).map_or(start, |first| first.offset);
+        matches.extend(scan.matches.into_iter().rev());
     }
-    Ok((end, found))
+    Ok((end, matches))
 }
 
-/// A message with all that a page can show.
-pub(super) async fn one(guest: &Guest, asked: One) -> Result<Value, Problem> {
-    let One { topic, partition, offset } = asked;
-    let (guest, filter) = (guest.clone(), Arc::default());
-    let reader = Reader { guest, topic, filter, shown_bytes: WHOLE_BYTES };
-    let piece = reader.read(partition, offset..offset.saturating_add(1), End::First).await?;
-    let gone = || Problem::wrong("This message is not there any more.");
-    Ok(piece.found.into_iter().next().ok_or_else(gone)?.shown)
+/// Returns a single message, truncated only at [`DETAIL_BYTES`].
+pub(super) async fn get_message(
+    session: &ConsoleSession,
+    query: MessageQuery,
+) -> Result<Value, ConsoleError> {
+    let MessageQuery { topic, partition, offset } = query;
+    let (session, filter) = (session.clone(), Arc::default());
+    let reader = TopicReader { session, topic, filter, max_display_bytes: DETAIL_BYTES };
+    let scan =
+        reader.read(partition, offset..offset.saturating_add(1), MatchesToKeep::First).await?;
+    let not_found = || ConsoleError::bad_request("This message no longer exists.");
+    Ok(scan.matches.into_iter().next().ok_or_else(not_found)?.json)
 }
 
-/// Puts the messages of partitions together by an order, as many as an answer has. Those of one partition stay in theirs. Returns also
-/// the next message of each partition that has more.
-fn merge<T: Ord>(
-    partitions: Vec<Vec<Found>>,
-    order: impl Fn(&Found) -> T,
-) -> (Vec<Found>, Vec<Found>) {
-    let all = partitions.into_iter().map(|messages| messages.into_iter().peekable());
-    let mut all: Vec<Peekable<IntoIter<Found>>> = all.collect();
+/// Merges the matches of all partitions by `sort_key` into one page, preserving the order within
+/// each partition. Also returns the first leftover match of each partition that has one.
+fn merge_partitions<T: Ord>(
+    partitions: Vec<Vec<MatchedRecord>>,
+    sort_key: impl Fn(&MatchedRecord) -> T,
+) -> (Vec<MatchedRecord>, Vec<MatchedRecord>) {
+    let iterators = partitions.into_iter().map(|messages| messages.into_iter().peekable());
+    let mut iterators: Vec<Peekable<IntoIter<MatchedRecord>>> = iterators.collect();
     let mut merged = Vec::new();
-    while merged.len() < MESSAGES {
-        let next = all.iter_mut().filter_map(|messages| Some((order(messages.peek()?), messages)));
-        let next =
-            next.min_by(|one, other| one.0.cmp(&other.0)).and_then(|(_, messages)| messages.next());
+    while merged.len() < PAGE_SIZE {
+        let next = iterators
+            .iter_mut()
+            .filter_map(|messages| Some((sort_key(messages.peek()?), messages)));
+        let next = next.min_by(|a, b| a.0.cmp(&b.0)).and_then(|(_, messages)| messages.next());
         let Some(next) = next else { break };
         merged.push(next);
     }
-    (merged, all.into_iter().filter_map(|mut messages| messages.next()).collect())
+    (merged, iterators.into_iter().filter_map(|mut messages| messages.next()).collect())
 }

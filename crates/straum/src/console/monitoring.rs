@@ -1,4 +1,4 @@
-//! The pages for monitoring: `/metrics`, `/livez` and `/readyz`.
+//! The monitoring endpoints: `/metrics`, `/livez` and `/readyz`.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -8,83 +8,100 @@ use axum::Router;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use straum_engine::platform;
 use tokio::time::timeout;
 
-use crate::api::server::Server;
+use crate::api::server::ServerState;
 use crate::broker::Broker;
 use crate::cleaner::compaction::dirty_bytes;
-use crate::console::ask::Problem;
-use crate::console::doors::Door;
-use crate::console::guard::check_host;
+use crate::console::client::ConsoleError;
+use crate::console::csrf::check_host;
+use crate::console::listeners::ListenerInfo;
 use crate::groups::offsets::lag;
 
-/// A broker whose thread takes longer is replaying the shared journal, or is in trouble.
+/// The timeout for a read on the broker thread. A slower broker is replaying the shared journal or
+/// is unhealthy.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The pages of a broker. If only its own machine reaches them, `doors` has the names by which a browser there may ask for metrics.
-pub(super) fn routes(server: &Arc<Server>, doors: Option<Vec<Door>>) -> Router {
-    let (ready, measured) = (Arc::clone(server), Arc::clone(server));
+/// Returns the monitoring routes. `listeners` is `Some` if the HTTP server is bound to loopback;
+/// `/metrics` then checks the `Host` header against their names.
+pub(super) fn routes(server: &Arc<ServerState>, listeners: Option<Vec<ListenerInfo>>) -> Router {
+    let (ready_server, metrics_server) = (Arc::clone(server), Arc::clone(server));
     let metrics = async move |headers: HeaderMap| {
-        if let Some(doors) = doors.filter(|_| headers.contains_key(header::HOST)) {
-            check_host(&headers, &doors)?;
+        if let Some(listeners) = listeners.filter(|_| headers.contains_key(header::HOST)) {
+            check_host(&headers, &listeners)?;
         }
-        Ok::<_, Problem>(metrics(measured).await)
+        Ok::<_, ConsoleError>(handle_metrics(metrics_server).await)
     };
     Router::new()
-        .route("/livez", get(|| async { "the process lives\n" }))
-        .route("/readyz", get(move || is_ready(Arc::clone(&ready))))
+        .route("/livez", get(|| async { "ok\n" }))
+        .route("/readyz", get(move || handle_readyz(Arc::clone(&ready_server))))
         .route("/metrics", get(metrics))
 }
 
-/// A local read, which needs no storage; `None` if the broker has stopped or is too slow.
+/// Runs a read that needs no storage access. Returns `None` if the broker has stopped or the read
+/// times out.
 async fn read_local<T: Send + 'static>(
-    server: &Server,
+    server: &ServerState,
     read: impl FnOnce(&Broker) -> T + Send + 'static,
 ) -> Option<T> {
     timeout(READ_TIMEOUT, server.broker.read_local(read)).await.ok()?.ok()
 }
 
-/// The broker is ready if its thread responds and it is not stale.
-async fn is_ready(server: Arc<Server>) -> Response {
+/// Reports ready if the broker thread responds and the broker is not stale.
+async fn handle_readyz(server: Arc<ServerState>) -> Response {
     let reason = match read_local(&server, |_| ()).await {
         Some(()) if server.broker.fresh_image().is_some() => {
-            return "clients are served\n".into_response();
+            return "ready\n".into_response();
         }
-        Some(()) => "the store cannot be reached\n",
-        None => "the broker catches up, or ends\n",
+        Some(()) => "not ready: object storage is unreachable\n",
+        None => "not ready: the broker is catching up or shutting down\n",
     };
     (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
 }
 
-async fn metrics(server: Arc<Server>) -> Response {
-    let gauges =
-        |broker: &Broker| logs(broker) + &dirty(broker) + &groups(broker) + &transactions(broker);
-    let logs = match server.broker.fresh_image() {
+async fn handle_metrics(server: Arc<ServerState>) -> Response {
+    let gauges = |broker: &Broker| {
+        render_partition_gauges(broker)
+            + &render_compaction_gauges(broker)
+            + &render_group_lag(broker)
+            + &render_transaction_gauges(broker)
+    };
+    let broker_gauges = match server.broker.fresh_image() {
         Some(_) => read_local(&server, gauges).await.unwrap_or_default(),
         None => String::new(), // Other brokers report the same partitions, with current values.
     };
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let all = server.metrics.text().replace("# EOF\n", "") + &logs + &memory() + "# EOF\n";
-    ([(header::CONTENT_TYPE, kind)], all).into_response()
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    let body = server.metrics.to_open_metrics().replace("# EOF\n", "")
+        + &broker_gauges
+        + &render_memory_gauge()
+        + "# EOF\n";
+    ([(header::CONTENT_TYPE, content_type)], body).into_response()
 }
 
-/// The value of a metric for a log.
-type Value = fn(&straum_engine::LogBounds) -> u64;
+/// A function that computes a gauge from a log's bounds.
+type LogGaugeFn = fn(&straum_engine::LogBounds) -> u64;
 
-/// Start, end and size of each partition that this broker leads.
-fn logs(broker: &Broker) -> String {
+/// Renders the offset and size gauges of each partition that this broker leads.
+fn render_partition_gauges(broker: &Broker) -> String {
     let mut text = String::new();
-    let metrics: [(&str, &str, Value); 4] = [
-        ("log_start_offset", "The first offset of a partition", |log| log.start_offset),
-        ("high_watermark", "The offset after the last record that can be read", |log| {
-            log.high_watermark
-        }),
+    let metrics: [(&str, &str, LogGaugeFn); 4] = [
+        (
+            "log_start_offset",
+            "Log start offset of the partition: the earliest offset that can be fetched",
+            |log| log.start_offset,
+        ),
+        (
+            "high_watermark",
+            "High watermark of the partition: the offset after the last record that consumers can read",
+            |log| log.high_watermark,
+        ),
         (
             "last_stable_offset",
-            "The end for read_committed consumers: the first offset of an open transaction",
-            |log| log.last_stable,
+            "Last stable offset of the partition: the first offset of its oldest open transaction, or the high watermark if none is open",
+            |log| log.last_stable_offset,
         ),
-        ("log_size_bytes", "About how many bytes the records of a partition have", |log| {
+        ("log_size_bytes", "Approximate size of the records in the partition, in bytes", |log| {
             log.size_bytes
         }),
     ];
@@ -92,7 +109,7 @@ fn logs(broker: &Broker) -> String {
         writeln!(text, "# HELP straum_{name} {help}.\n# TYPE straum_{name} gauge").ok();
         for topic in broker.image().topics_from("") {
             for (partition, log) in (0..).zip(&*topic.logs) {
-                if !broker.leads(topic, partition) {
+                if !broker.is_partition_leader(topic, partition) {
                     continue;
                 }
                 let value = broker.engine().bounds(log).map_or(0, |bounds| value(&bounds));
@@ -104,11 +121,11 @@ fn logs(broker: &Broker) -> String {
     text
 }
 
-/// The size of what was never compacted, of each partition that this broker compacts.
-fn dirty(broker: &Broker) -> String {
+/// Renders the uncompacted size of each partition that this broker compacts.
+fn render_compaction_gauges(broker: &Broker) -> String {
     let name = "compaction_dirty_bytes";
     let mut text = format!(
-        "# HELP straum_{name} About how many bytes of a partition were never compacted.\n\
+        "# HELP straum_{name} Approximate size of the records in the partition that have not been compacted yet, in bytes.\n\
          # TYPE straum_{name} gauge\n"
     );
     for topic in broker.image().topics_from("") {
@@ -122,16 +139,17 @@ fn dirty(broker: &Broker) -> String {
     text
 }
 
-/// The lag of the consumer groups that this broker coordinates, by their committed offsets.
-fn groups(broker: &Broker) -> String {
+/// Renders the lag of each consumer group that this broker coordinates.
+fn render_group_lag(broker: &Broker) -> String {
     let mut text = String::from(
-        "# HELP straum_group_lag Records of a partition that a group has not committed.\n\
+        "# HELP straum_group_lag Consumer group lag in the partition: the high watermark minus the committed offset.\n\
          # TYPE straum_group_lag gauge\n",
     );
-    for group in broker.engine().groups().filter(|group| broker.coordinated(group).is_some()) {
+    for group in broker.engine().groups().filter(|group| broker.coordinated_shard(group).is_some())
+    {
         let name = group.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        for (log, committed) in broker.engine().commits(group) {
-            let Some((topic, partition)) = broker.image().partition_of(log) else { continue };
+        for (log, committed) in broker.engine().committed_offsets(group) {
+            let Some((topic, partition)) = broker.image().partition_for_log(log) else { continue };
             let topic = &topic.name;
             let lag = broker.engine().bounds(log).map_or(0, |bounds| lag(&bounds, &committed));
             let labels = format!("group=\"{name}\",topic=\"{topic}\",partition=\"{partition}\"");
@@ -141,30 +159,30 @@ fn groups(broker: &Broker) -> String {
     text
 }
 
-/// The open transactions that this broker looks after.
-fn transactions(broker: &Broker) -> String {
-    let open =
-        broker.engine().open_transactions().filter(|(id, _)| broker.coordinated(id).is_some());
-    let begun_ms = open.filter_map(|(_, open)| open.begun_ms);
-    let (count, oldest) =
-        begun_ms.fold((0, u64::MAX), |(count, oldest), at| (count + 1, oldest.min(at)));
+/// Renders the count and maximum age of the open transactions that this broker coordinates.
+fn render_transaction_gauges(broker: &Broker) -> String {
+    let open = broker
+        .engine()
+        .open_transactions()
+        .filter(|(id, _)| broker.coordinated_shard(id).is_some());
+    let start_times_ms = open.filter_map(|(_, open)| open.started_at_ms);
+    let (count, oldest) = start_times_ms
+        .fold((0, u64::MAX), |(count, oldest), start_ms| (count + 1, oldest.min(start_ms)));
     let seconds = broker.now().time_ms.saturating_sub(oldest) / 1_000;
     format!(
-        "# HELP straum_open_transactions Transactions that are neither committed nor aborted.\n\
+        "# HELP straum_open_transactions Number of open transactions that this broker coordinates.\n\
          # TYPE straum_open_transactions gauge\nstraum_open_transactions {count}\n\
-         # HELP straum_oldest_transaction_seconds Age of the oldest open transaction.\n\
+         # HELP straum_oldest_transaction_seconds Age of the oldest open transaction that this broker coordinates, in seconds, or 0 if none is open.\n\
          # TYPE straum_oldest_transaction_seconds gauge\nstraum_oldest_transaction_seconds {seconds}\n"
     )
 }
 
-/// The resident memory of the process.
-fn memory() -> String {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = resident.and_then(|rest| rest.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    let bytes = kib.unwrap_or(0) * 1024;
-    let (name, help) = ("straum_resident_memory_bytes", "Resident memory of the process");
-    format!("# HELP {name} {help}.\n# TYPE {name} gauge\n{name} {bytes}\n")
+/// Renders the resident memory of the process.
+fn render_memory_gauge() -> String {
+    let name = "straum_resident_memory_bytes";
+    let help = "Resident memory of the broker process, in bytes (Linux only)";
+    let sample = platform::resident_memory_bytes().map(|bytes| format!("{name} {bytes}\n"));
+    format!("# HELP {name} {help}.\n# TYPE {name} gauge\n{}", sample.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -179,16 +197,19 @@ mod tests {
     use crate::metrics::Metrics;
 
     #[tokio::test]
-    async fn a_broker_that_does_not_answer_is_not_ready() {
+    async fn unresponsive_broker_is_not_ready() {
         let broker =
             Broker::standalone(Engine::in_memory(), BrokerOptions::default(), Now::default());
         let (broker, _) = BrokerHandle::start(broker.unwrap(), Metrics::default()).unwrap();
-        let server = Arc::new(Server::new(broker, Metrics::default(), 1));
-        let (end, is_busy) = channel::<()>();
-        let busy = server.broker.read_local(move |_| is_busy.recv().is_err());
-        assert_eq!(is_ready(Arc::clone(&server)).await.status(), StatusCode::SERVICE_UNAVAILABLE);
-        drop(end);
+        let server = Arc::new(ServerState::new(broker, Metrics::default(), 1));
+        let (release, blocker) = channel::<()>();
+        let busy = server.broker.read_local(move |_| blocker.recv().is_err());
+        assert_eq!(
+            handle_readyz(Arc::clone(&server)).await.status(),
+            StatusCode::SERVICE_UNAVAILABLE
+        );
+        drop(release);
         assert!(busy.await.unwrap());
-        assert_eq!(is_ready(server).await.status(), StatusCode::OK);
+        assert_eq!(handle_readyz(server).await.status(), StatusCode::OK);
     }
 }

@@ -1,4 +1,5 @@
-//! The records of one partition, as people read them. Each read takes some MB at most, and looks into them on a thread for such work.
+//! Fetches, filters and renders the records of one partition. Each read is limited to a few MiB and
+//! is scanned on the blocking thread pool.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,303 +10,323 @@ use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::{Value, json};
-use straum_engine::{AbortedTransaction, Record};
+use straum_engine::{AbortedTransaction, Payload};
 
 use crate::api::call::CloseConnection;
 use crate::broker::handle::run_blocking;
-use crate::cleaner::compaction::aborted::Aborted;
-use crate::console::ask::{Guest, Problem, check};
+use crate::cleaner::compaction::aborted::AbortedBatchFilter;
+use crate::console::client::{ConsoleError, ConsoleSession, check_error_code};
 use crate::console::offsets::{READ_COMMITTED, topic_name};
-use crate::protocol::batch::{fetched, is_control, read_header};
-use crate::protocol::content::Content;
-use crate::protocol::records::{Records, decompress};
+use crate::protocol::batch::{is_control, read_header, split_batches};
+use crate::protocol::record_content::RecordContent;
+use crate::protocol::records::{RecordIter, decompress};
 
-/// The largest number of messages that are found at once.
-pub(super) const MESSAGES: usize = 50;
+/// The maximum number of matches per read and per response.
+pub(super) const PAGE_SIZE: usize = 50;
 
-/// The size of a read, in bytes, but for its first batch.
-const READ_BYTES: i32 = 4 * 1024 * 1024;
+/// The fetch size limit, in bytes. The first batch may exceed it.
+const MAX_FETCH_BYTES: i32 = 4 * 1024 * 1024;
 
-/// The size of what is decompressed for a read, in bytes, but for the last batch.
-const MAX_UNPACKED_BYTES: usize = 32 * 1024 * 1024;
+/// The limit on decompressed bytes per read. The last batch may exceed it.
+const MAX_DECOMPRESSED_BYTES: usize = 32 * 1024 * 1024;
 
-/// The largest number of headers that are shown of a message.
+/// The maximum number of headers shown per message.
 const MAX_HEADERS: usize = 100;
 
-/// The size that is shown of binary data, in bytes.
+/// The maximum number of bytes of binary data shown as hex.
 const MAX_HEX_BYTES: usize = 256;
 
-/// The records that are looked for.
+/// The criteria that a record must meet to match a search.
 #[derive(Debug, Default)]
-pub(super) struct Filter {
+pub(super) struct RecordFilter {
     key: Option<Vec<u8>>,
     text: Option<Regex>,
 }
 
-impl Filter {
-    /// Records with this key, and with this text in the key, the value or a header, in capitals or not.
-    pub(super) fn new(key: Option<String>, text: Option<&str>) -> Result<Self, Problem> {
+impl RecordFilter {
+    /// Creates a filter for records that have exactly this key and contain this text in their key,
+    /// value or headers, ignoring ASCII case.
+    pub(super) fn new(key: Option<String>, text: Option<&str>) -> Result<Self, ConsoleError> {
         let text = text.filter(|text| !text.is_empty()).map(|text| {
             let pattern = RegexBuilder::new(&regex::escape(text))
                 .unicode(false)
                 .case_insensitive(true)
                 .build();
-            pattern.map_err(|_| Problem::wrong("The text to look for is too long."))
+            pattern.map_err(|_| ConsoleError::bad_request("The search text is too long."))
         });
         Ok(Self { key: key.map(String::into_bytes), text: text.transpose()? })
     }
 
-    fn takes(&self, content: &Content<'_>) -> bool {
+    fn matches(&self, content: &RecordContent<'_>) -> bool {
         let has_text = |text: &Regex| {
             let headers = content.headers.clone().flat_map(|(name, value)| [Some(name), value]);
-            let all = [content.key, content.value].into_iter().chain(headers);
-            all.flatten().any(|bytes| text.is_match(bytes))
+            let fields = [content.key, content.value].into_iter().chain(headers);
+            fields.flatten().any(|bytes| text.is_match(bytes))
         };
         self.key.as_deref().is_none_or(|key| content.key == Some(key))
             && self.text.as_ref().is_none_or(has_text)
     }
 }
 
-/// A record for the page.
+/// A record that matched the filter, rendered as JSON.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct MatchedRecord {
     pub(super) partition: i32,
     pub(super) offset: i64,
     pub(super) time_ms: i64,
-    pub(super) shown: Value,
+    pub(super) json: Value,
 }
 
-/// The records that a read has found, and the offset after all that it has seen.
+/// The result of scanning one fetch response.
 #[derive(Default)]
-pub(super) struct Piece {
-    pub(super) found: VecDeque<Found>,
-    pub(super) next: i64,
-    /// The size of what it has seen, as it was read and decompressed.
-    pub(super) bytes: usize,
-    unpacked_bytes: usize,
+pub(super) struct ScanResult {
+    pub(super) matches: VecDeque<MatchedRecord>,
+    /// The offset after the last one scanned.
+    pub(super) next_offset: i64,
+    /// The total size of the scanned batches, as fetched.
+    pub(super) scanned_bytes: usize,
+    decompressed_bytes: usize,
 }
 
-/// The end of a read at which records are wanted, if there are too many.
+/// The matches to keep when a read finds more than [`PAGE_SIZE`].
 #[derive(Clone, Copy, Debug)]
-pub(super) enum End {
+pub(super) enum MatchesToKeep {
     First,
     Last,
 }
 
-/// A way to read a topic.
-pub(super) struct Reader {
-    pub(super) guest: Guest,
+/// A filtering reader for one topic.
+pub(super) struct TopicReader {
+    pub(super) session: ConsoleSession,
     pub(super) topic: String,
-    pub(super) filter: Arc<Filter>,
-    /// The size that is shown of a text, in bytes.
-    pub(super) shown_bytes: usize,
+    pub(super) filter: Arc<RecordFilter>,
+    /// The number of bytes at which keys and values are truncated.
+    pub(super) max_display_bytes: usize,
 }
 
-impl Reader {
-    /// Reads some records of a partition, and finds up to [`MESSAGES`]: the first ones, or the last ones. Those of open and aborted
-    /// transactions are left out.
+impl TopicReader {
+    /// Fetches once from a partition and returns up to [`PAGE_SIZE`] matches, either the first or
+    /// the last ones. Skips records of open and aborted transactions.
     pub(super) async fn read(
         &self,
         partition: i32,
-        wanted: Range<i64>,
-        end: End,
-    ) -> Result<Piece, Problem> {
-        let place = FetchPartition::default()
+        range: Range<i64>,
+        selection: MatchesToKeep,
+    ) -> Result<ScanResult, ConsoleError> {
+        let fetch_partition = FetchPartition::default()
             .with_partition(partition)
-            .with_fetch_offset(wanted.start)
-            .with_partition_max_bytes(READ_BYTES);
+            .with_fetch_offset(range.start)
+            .with_partition_max_bytes(MAX_FETCH_BYTES);
         let topic = FetchTopic::default().with_topic(topic_name(&self.topic));
         let request = FetchRequest::default()
-            .with_max_bytes(READ_BYTES)
+            .with_max_bytes(MAX_FETCH_BYTES)
             .with_isolation_level(READ_COMMITTED)
-            .with_topics(vec![topic.with_partitions(vec![place])]);
-        let mut response = self.guest.ask(12, &request).await?;
-        check(response.error_code)?;
+            .with_topics(vec![topic.with_partitions(vec![fetch_partition])]);
+        let mut response = self.session.send(12, &request).await?;
+        check_error_code(response.error_code)?;
         let topic = response.responses.pop();
-        let Some(answer) = topic.and_then(|mut topic| topic.partitions.pop()) else {
-            return Ok(Piece { next: wanted.end, ..Piece::default() });
+        let Some(data) = topic.and_then(|mut topic| topic.partitions.pop()) else {
+            return Ok(ScanResult { next_offset: range.end, ..ScanResult::default() });
         };
-        if answer.error_code == ResponseError::OffsetOutOfRange.code() {
-            // Its records were just removed.
-            let next = answer.log_start_offset.max(wanted.start);
-            return Ok(Piece { next, ..Piece::default() });
+        if data.error_code == ResponseError::OffsetOutOfRange.code() {
+            // The records were deleted after the search started.
+            let next_offset = data.log_start_offset.max(range.start);
+            return Ok(ScanResult { next_offset, ..ScanResult::default() });
         }
-        check(answer.error_code)?;
-        let aborted = answer.aborted_transactions.unwrap_or_default().into_iter().map(|it| {
-            let (producer, first_offset) =
-                (it.producer_id.cast_unsigned(), it.first_offset.cast_unsigned());
-            AbortedTransaction { producer, first_offset }
-        });
+        check_error_code(data.error_code)?;
+        let aborted =
+            data.aborted_transactions.unwrap_or_default().into_iter().map(|transaction| {
+                let (producer, first_offset) = (
+                    transaction.producer_id.cast_unsigned(),
+                    transaction.first_offset.cast_unsigned(),
+                );
+                AbortedTransaction { producer, first_offset }
+            });
         let (aborted, bytes) =
-            (Aborted::new(aborted.collect()), answer.records.unwrap_or_default());
-        let asked = Arc::new(()); // Goes when the visitor does.
-        let look = Look {
+            (AbortedBatchFilter::new(aborted.collect()), data.records.unwrap_or_default());
+        let caller = Arc::new(()); // Dropped if the HTTP request is canceled.
+        let scanner = BatchScanner {
             filter: Arc::clone(&self.filter),
-            shown_bytes: self.shown_bytes,
+            max_display_bytes: self.max_display_bytes,
             partition,
-            wanted,
-            end,
-            asked: Arc::downgrade(&asked),
+            range,
+            selection,
+            caller: Arc::downgrade(&caller),
         };
-        let permit = Arc::clone(&self.guest.server.limits.scan_permits).acquire_owned().await;
+        let permit = Arc::clone(&self.session.server.limits.scan_permits).acquire_owned().await;
         let work = move || {
-            let _permit = permit; // Until the end of the work, even if nobody waits for it.
-            look.at(&bytes, aborted)
+            let _permit = permit; // Held until the scan ends, even if the caller is gone.
+            scanner.scan(&bytes, aborted)
         };
         Ok(run_blocking(work).await.map_err(CloseConnection::from)?)
     }
 }
 
-/// A look for records in what was read of a partition.
-struct Look {
-    filter: Arc<Filter>,
-    shown_bytes: usize,
+/// A scanner that finds the records matching a filter in fetched batches.
+struct BatchScanner {
+    filter: Arc<RecordFilter>,
+    max_display_bytes: usize,
     partition: i32,
-    wanted: Range<i64>,
-    end: End,
-    /// Is gone when nobody waits for the records.
-    asked: Weak<()>,
+    range: Range<i64>,
+    selection: MatchesToKeep,
+    /// A weak reference to the caller. The scan is canceled once the caller is dropped.
+    caller: Weak<()>,
 }
 
-impl Look {
-    fn at(&self, bytes: &[u8], mut aborted: Aborted) -> Piece {
-        let mut piece = Piece { next: self.wanted.start, ..Piece::default() };
-        for (offsets, bytes) in fetched(bytes) {
-            if offsets.start.cast_signed() >= self.wanted.end {
-                piece.next = piece.next.max(self.wanted.end);
+impl BatchScanner {
+    fn scan(&self, bytes: &[u8], mut aborted: AbortedBatchFilter) -> ScanResult {
+        let mut result = ScanResult { next_offset: self.range.start, ..ScanResult::default() };
+        for (offsets, bytes) in split_batches(bytes) {
+            if offsets.start.cast_signed() >= self.range.end {
+                result.next_offset = result.next_offset.max(self.range.end);
                 break;
             }
-            if piece.unpacked_bytes >= MAX_UNPACKED_BYTES {
+            if result.decompressed_bytes >= MAX_DECOMPRESSED_BYTES {
                 break;
             }
-            piece.bytes += bytes.len();
+            result.scanned_bytes += bytes.len();
             let count = u32::try_from(offsets.end - offsets.start).unwrap_or(u32::MAX);
             let is_aborted =
-                aborted.has(&Record { offset: offsets.start, count, time_ms: 0, bytes });
+                aborted.is_aborted(&Payload { offset: offsets.start, count, time_ms: 0, bytes });
             if !is_aborted
                 && !is_control(bytes)
-                && !self.look_into((offsets.start, bytes), &mut piece)
+                && !self.scan_batch((offsets.start, bytes), &mut result)
             {
                 break;
             }
-            piece.next = offsets.end.cast_signed().max(piece.next);
+            result.next_offset = offsets.end.cast_signed().max(result.next_offset);
         }
-        piece
+        result
     }
 
-    /// Looks into a batch. Returns false if there are enough records, or nobody waits for them.
-    fn look_into(&self, (base, batch): (u64, &[u8]), piece: &mut Piece) -> bool {
+    /// Scans one batch. Returns `false` if the page is full or the scan was canceled.
+    fn scan_batch(&self, (base_offset, batch): (u64, &[u8]), result: &mut ScanResult) -> bool {
         let Some(header) = read_header(batch) else { return true };
         let Ok(body) = decompress(&header, batch) else { return true };
-        piece.unpacked_bytes += body.len();
+        result.decompressed_bytes += body.len();
         let producer = header.producer.map(|producer| producer.id);
-        for record in Records::new(header, &body) {
-            if self.asked.strong_count() == 0 {
+        for record in RecordIter::new(header, &body) {
+            if self.caller.strong_count() == 0 {
                 return false;
             }
-            let offset = (base + u64::from(record.delta)).cast_signed();
-            let content = Content::read(record.content).filter(|_| self.wanted.contains(&offset));
-            let Some(content) = content.filter(|content| self.filter.takes(content)) else {
+            let offset = (base_offset + u64::from(record.offset_delta)).cast_signed();
+            let content =
+                RecordContent::parse(record.content).filter(|_| self.range.contains(&offset));
+            let Some(content) = content.filter(|content| self.filter.matches(content)) else {
                 continue;
             };
-            let shown = self.shown(content, (offset, record.time_ms), producer);
+            let json = self.record_to_json(content, (offset, record.time_ms), producer);
             let partition = self.partition;
-            piece.found.push_back(Found { partition, offset, time_ms: record.time_ms, shown });
-            match self.end {
-                End::First if piece.found.len() == MESSAGES => {
-                    piece.next = offset + 1;
+            result.matches.push_back(MatchedRecord {
+                partition,
+                offset,
+                time_ms: record.time_ms,
+                json,
+            });
+            match self.selection {
+                MatchesToKeep::First if result.matches.len() == PAGE_SIZE => {
+                    result.next_offset = offset + 1;
                     return false;
                 }
-                End::Last if piece.found.len() > MESSAGES => _ = piece.found.pop_front(),
+                MatchesToKeep::Last if result.matches.len() > PAGE_SIZE => {
+                    _ = result.matches.pop_front();
+                }
                 _ => {}
             }
         }
         true
     }
 
-    /// A record for the page. All headers together are shown up to the size that is shown of a value.
-    fn shown(
+    /// Renders a record as JSON. All headers together share the size limit of one value.
+    fn record_to_json(
         &self,
-        content: Content<'_>,
+        content: RecordContent<'_>,
         (offset, time_ms): (i64, i64),
         producer: Option<u64>,
     ) -> Value {
-        let whole = |bytes: Option<&[u8]>| bytes.map(|bytes| text(bytes, self.shown_bytes));
-        let mut left = self.shown_bytes;
-        let mut part = |bytes: &[u8]| {
-            let shown = text(bytes, left);
-            left = left.saturating_sub(bytes.len());
-            shown
+        let render_field =
+            |bytes: Option<&[u8]>| bytes.map(|bytes| bytes_to_json(bytes, self.max_display_bytes));
+        let mut header_budget = self.max_display_bytes;
+        let mut render_header_part = |bytes: &[u8]| {
+            let rendered = bytes_to_json(bytes, header_budget);
+            header_budget = header_budget.saturating_sub(bytes.len());
+            rendered
         };
         let mut rest = content.headers;
         let headers = rest.by_ref().take(MAX_HEADERS);
-        let headers: Vec<_> =
-            headers.map(|(name, value)| json!([part(name), value.map(&mut part)])).collect();
+        let headers: Vec<_> = headers
+            .map(|(name, value)| {
+                json!([render_header_part(name), value.map(&mut render_header_part)])
+            })
+            .collect();
         json!({
             "partition": self.partition, "offset": offset, "time": time_ms, "producer": producer,
-            "key": whole(content.key), "value": whole(content.value), "headers": headers, "moreHeaders": rest.count(),
+            "key": render_field(content.key), "value": render_field(content.value), "headers": headers, "moreHeaders": rest.count(),
         })
     }
 }
 
-/// Bytes for the page: as text if they are one, else in hexadecimal. `size` is that of all bytes, of which the first are shown.
-fn text(bytes: &[u8], most: usize) -> Value {
-    let shown = &bytes[..bytes.len().min(most)];
-    let text = match str::from_utf8(shown) {
+/// Renders up to `max_bytes` bytes as text if they are printable UTF-8, and as hex otherwise.
+/// `size` is the length before truncation.
+fn bytes_to_json(bytes: &[u8], max_bytes: usize) -> Value {
+    let prefix = &bytes[..bytes.len().min(max_bytes)];
+    let text = match str::from_utf8(prefix) {
         Ok(text) => Some(text),
-        // A letter may be cut in two.
-        Err(error) if error.error_len().is_none() && shown.len() < bytes.len() => {
-            str::from_utf8(&shown[..error.valid_up_to()]).ok()
+        // Truncation may have split a multi-byte character.
+        Err(error) if error.error_len().is_none() && prefix.len() < bytes.len() => {
+            str::from_utf8(&prefix[..error.valid_up_to()]).ok()
         }
         Err(_) => None,
     };
-    let is_binary = |letter: char| letter.is_control() && !"\n\r\t".contains(letter);
+    let is_binary = |c: char| c.is_control() && !"\n\r\t".contains(c);
     if let Some(text) = text.filter(|text| !text.contains(is_binary)) {
         return json!({ "size": bytes.len(), "text": text });
     }
-    let digits = shown.iter().take(MAX_HEX_BYTES).map(|byte| format!("{byte:02x}"));
+    let digits = prefix.iter().take(MAX_HEX_BYTES).map(|byte| format!("{byte:02x}"));
     json!({ "size": bytes.len(), "hex": digits.collect::<String>() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::batch::{Header, NO_RECORDS, new_header, put_prefix, with_records};
-    use crate::protocol::content::content_bytes;
+    use crate::protocol::batch::{
+        BatchHeader, EMPTY_HEADER, encode_header, put_prefix, rebuild_with_records,
+    };
+    use crate::protocol::record_content::encode_content;
     use crate::protocol::records::put_record;
 
-    /// Batches of one record each, as a response has them.
-    fn response(values: &[&[u8]]) -> Vec<u8> {
-        let mut all = Vec::new();
+    /// Builds the records of a fetch response, with one batch per value.
+    fn encode_fetched_batches(values: &[&[u8]]) -> Vec<u8> {
+        let mut batches = Vec::new();
         for (offset, value) in (0..).zip(values) {
             let mut record = Vec::new();
-            put_record(0, 0, &content_bytes(None, Some(value), &[]), &mut record);
-            let header = new_header(&Header { count: 1, ..NO_RECORDS }, 0);
-            let batch = with_records(&header, 0, &record).unwrap();
-            let rest = put_prefix(&batch, offset, &mut all).to_vec();
-            all.extend(rest);
+            put_record(0, 0, &encode_content(None, Some(value), &[]), &mut record);
+            let header = encode_header(&BatchHeader { count: 1, ..EMPTY_HEADER }, 0);
+            let batch = rebuild_with_records(&header, 0, &record).unwrap();
+            let rest = put_prefix(&batch, offset, &mut batches).to_vec();
+            batches.extend(rest);
         }
-        all
+        batches
     }
 
-    fn look(asked: &Arc<()>) -> Look {
-        Look {
+    fn scanner(caller: &Arc<()>) -> BatchScanner {
+        BatchScanner {
             filter: Arc::default(),
-            shown_bytes: 1,
+            max_display_bytes: 1,
             partition: 0,
-            wanted: 0..9,
-            end: End::Last,
-            asked: Arc::downgrade(asked),
+            range: 0..9,
+            selection: MatchesToKeep::Last,
+            caller: Arc::downgrade(caller),
         }
     }
 
     #[test]
-    fn a_look_ends_when_it_has_decompressed_much_and_when_nobody_waits_for_it() {
-        let large = vec![0; MAX_UNPACKED_BYTES / 2];
-        let bytes = response(&[&large, &large, &large]);
-        let (asked, none) = (Arc::new(()), || Aborted::new(Vec::new()));
-        assert_eq!(look(&asked).at(&bytes, none()).next, 2);
-        let abandoned = look(&Arc::new(()));
-        assert_eq!(abandoned.at(&bytes, none()).next, 0);
+    fn scan_stops_at_decompression_limit_and_on_cancellation() {
+        let large = vec![0; MAX_DECOMPRESSED_BYTES / 2];
+        let bytes = encode_fetched_batches(&[&large, &large, &large]);
+        let (caller, no_aborts) = (Arc::new(()), || AbortedBatchFilter::new(Vec::new()));
+        assert_eq!(scanner(&caller).scan(&bytes, no_aborts()).next_offset, 2);
+        let abandoned = scanner(&Arc::new(()));
+        assert_eq!(abandoned.scan(&bytes, no_aborts()).next_offset, 0);
     }
 }

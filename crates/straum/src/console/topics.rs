@@ -1,4 +1,5 @@
-//! Topics with their sizes and retention. The page makes rates of two looks.
+//! The topics API: offsets, sizes and configs. The page derives message rates from successive
+//! polls.
 
 use std::collections::HashMap;
 
@@ -9,59 +10,65 @@ use kafka_protocol::protocol::StrBytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::console::ask::{Guest, Problem, check};
-use crate::console::offsets::{Offsets, Place, find, partitions, sum, topic_name};
+use crate::console::client::{ConsoleError, ConsoleSession, check_error_code};
+use crate::console::offsets::{
+    OffsetSpec, PartitionOffsets, list_partitions, resolve_offsets, saturating_sum, topic_name,
+};
 
-/// The largest number of topics in an answer.
+/// The maximum number of topics in a response.
 const MAX_TOPICS: usize = 100;
 
-/// Kafka's number for topics, as a type of resource.
-const TOPIC: i8 = 2;
+/// Kafka's config resource type for topics.
+const TOPIC_RESOURCE_TYPE: i8 = 2;
 
-/// Kafka's number for a configuration that nobody has changed.
+/// Kafka's config source for a default value.
 const DEFAULT_CONFIG: i8 = 5;
 
-/// The configurations that a list of topics shows.
-const SHOWN: [&str; 3] = ["cleanup.policy", "retention.ms", "retention.bytes"];
+/// The configs included in the topic list.
+const LISTED_CONFIGS: [&str; 3] = ["cleanup.policy", "retention.ms", "retention.bytes"];
 
 #[derive(Deserialize)]
-pub(super) struct Wanted {
-    /// A part of the names.
+pub(super) struct TopicListQuery {
+    /// A case-insensitive substring of the topic name.
     #[serde(default)]
     name: String,
-    /// How many of them were shown before.
+    /// The number of matching topics to skip, for pagination.
     #[serde(default)]
     skip: usize,
 }
 
 #[derive(Deserialize)]
-pub(super) struct One {
+pub(super) struct TopicQuery {
     topic: String,
 }
 
-/// Some topics, by their names.
-pub(super) async fn list(guest: &Guest, wanted: Wanted) -> Result<Value, Problem> {
-    let all = guest.ask(12, &MetadataRequest::default().with_topics(None)).await?.topics;
-    let named =
-        all.into_iter().filter_map(|topic| Some((topic.name?.to_string(), topic.partitions.len())));
-    let lower = wanted.name.to_lowercase();
-    let mut named: Vec<_> =
-        named.filter(|(name, _)| name.to_lowercase().contains(&lower)).collect();
-    named.sort_unstable();
-    let count = named.len();
-    let named: Vec<_> = named.into_iter().skip(wanted.skip).take(MAX_TOPICS).collect();
+/// Lists one page of the matching topics, sorted by name.
+pub(super) async fn list_topics(
+    session: &ConsoleSession,
+    query: TopicListQuery,
+) -> Result<Value, ConsoleError> {
+    let metadata = session.send(12, &MetadataRequest::default().with_topics(None)).await?.topics;
+    let all_topics = metadata
+        .into_iter()
+        .filter_map(|topic| Some((topic.name?.to_string(), topic.partitions.len())));
+    let needle = query.name.to_lowercase();
+    let mut matching: Vec<_> =
+        all_topics.filter(|(name, _)| name.to_lowercase().contains(&needle)).collect();
+    matching.sort_unstable();
+    let count = matching.len();
+    let page: Vec<_> = matching.into_iter().skip(query.skip).take(MAX_TOPICS).collect();
     let partitions =
-        named.iter().flat_map(|(name, count)| (0..).take(*count).map(|it| (name.clone(), it)));
+        page.iter().flat_map(|(name, count)| (0..).take(*count).map(|index| (name.clone(), index)));
     let partitions: Vec<_> = partitions.collect();
-    let starts = find(guest, &partitions, Place::Earliest).await?;
-    let ends = find(guest, &partitions, Place::Latest).await?;
-    let sizes = sizes(guest, &partitions).await.unwrap_or_default();
-    let shown: Vec<_> = named.iter().map(|(name, _)| name.as_str()).collect();
-    let mut configs = configs(guest, &shown, &SHOWN).await?;
-    let topics = named.iter().map(|(name, count)| {
-        let total = |offsets: &Offsets| -> Option<i64> {
-            let all = (0..).take(*count).map(|it| offsets.get(&(name.clone(), it)).copied());
-            all.collect::<Option<Vec<_>>>().map(sum)
+    let starts = resolve_offsets(session, &partitions, OffsetSpec::Earliest).await?;
+    let ends = resolve_offsets(session, &partitions, OffsetSpec::Latest).await?;
+    let sizes = partition_sizes(session, &partitions).await.unwrap_or_default();
+    let names: Vec<_> = page.iter().map(|(name, _)| name.as_str()).collect();
+    let mut configs = describe_configs(session, &names, &LISTED_CONFIGS).await?;
+    let topics = page.iter().map(|(name, count)| {
+        let total = |offsets: &PartitionOffsets| -> Option<i64> {
+            let values = (0..).take(*count).map(|index| offsets.get(&(name.clone(), index)).copied());
+            values.collect::<Option<Vec<_>>>().map(saturating_sum)
         };
         json!({
             "name": name, "partitions": count, "start": total(&starts), "end": total(&ends), "bytes": total(&sizes),
@@ -71,25 +78,31 @@ pub(super) async fn list(guest: &Guest, wanted: Wanted) -> Result<Value, Problem
     Ok(json!({ "topics": topics.collect::<Vec<_>>(), "count": count }))
 }
 
-/// A topic with its partitions and all its configurations.
-pub(super) async fn one(guest: &Guest, One { topic }: One) -> Result<Value, Problem> {
-    let partitions = partitions(guest, &topic).await?;
-    let starts = find(guest, &partitions, Place::Earliest).await?;
-    let ends = find(guest, &partitions, Place::Latest).await?;
-    let stable = find(guest, &partitions, Place::Stable).await?;
-    let sizes = sizes(guest, &partitions).await.unwrap_or_default();
-    let mut configs = configs(guest, &[&topic], &[]).await?;
-    let partitions = partitions.iter().map(|it| {
+/// Describes a topic's partitions and all its configs.
+pub(super) async fn describe_topic(
+    session: &ConsoleSession,
+    TopicQuery { topic }: TopicQuery,
+) -> Result<Value, ConsoleError> {
+    let partitions = list_partitions(session, &topic).await?;
+    let starts = resolve_offsets(session, &partitions, OffsetSpec::Earliest).await?;
+    let ends = resolve_offsets(session, &partitions, OffsetSpec::Latest).await?;
+    let stable = resolve_offsets(session, &partitions, OffsetSpec::Stable).await?;
+    let sizes = partition_sizes(session, &partitions).await.unwrap_or_default();
+    let mut configs = describe_configs(session, &[&topic], &[]).await?;
+    let partitions = partitions.iter().map(|partition| {
         json!({
-            "partition": it.1, "start": starts.get(it), "end": ends.get(it), "stable": stable.get(it), "bytes": sizes.get(it),
+            "partition": partition.1, "start": starts.get(partition), "end": ends.get(partition), "stable": stable.get(partition), "bytes": sizes.get(partition),
         })
     });
     let partitions: Vec<_> = partitions.collect();
     Ok(json!({ "name": topic, "partitions": partitions, "configs": configs.remove(&topic) }))
 }
 
-/// The sizes of partitions, in bytes: of those that this broker leads.
-async fn sizes(guest: &Guest, partitions: &[(String, i32)]) -> Result<Offsets, Problem> {
+/// Returns the size in bytes of each partition that this broker leads.
+async fn partition_sizes(
+    session: &ConsoleSession,
+    partitions: &[(String, i32)],
+) -> Result<PartitionOffsets, ConsoleError> {
     let mut topics = HashMap::<&str, Vec<i32>>::new();
     for (topic, partition) in partitions {
         topics.entry(topic).or_default().push(*partition);
@@ -98,40 +111,39 @@ async fn sizes(guest: &Guest, partitions: &[(String, i32)]) -> Result<Offsets, P
         DescribableLogDirTopic::default().with_topic(topic_name(topic)).with_partitions(partitions)
     });
     let request = DescribeLogDirsRequest::default().with_topics(Some(topics.collect()));
-    let response = guest.ask(4, &request).await?;
-    check(response.error_code)?;
-    let topics = response.results.iter().flat_map(|folder| &folder.topics);
+    let response = session.send(4, &request).await?;
+    check_error_code(response.error_code)?;
+    let topics = response.results.iter().flat_map(|dir| &dir.topics);
     let sizes = topics.flat_map(|topic| {
-        topic
-            .partitions
-            .iter()
-            .map(|it| ((topic.name.to_string(), it.partition_index), it.partition_size))
+        topic.partitions.iter().map(|partition| {
+            ((topic.name.to_string(), partition.partition_index), partition.partition_size)
+        })
     });
     Ok(sizes.collect())
 }
 
-/// The configurations of topics, by their names: each with its value, and whether it is the default. None for a topic whose
-/// configurations the visitor may not see.
-async fn configs(
-    guest: &Guest,
+/// Returns each topic's configs as `name: [value, is_default]`: those in `names`, or all if it is
+/// empty. Omits topics whose configs the user is not authorized to describe.
+async fn describe_configs(
+    session: &ConsoleSession,
     topics: &[&str],
     names: &[&'static str],
-) -> Result<HashMap<String, Value>, Problem> {
+) -> Result<HashMap<String, Value>, ConsoleError> {
     let names: Vec<_> = names.iter().map(|name| StrBytes::from_static_str(name)).collect();
     let resources = topics.iter().map(|topic| {
         DescribeConfigsResource::default()
-            .with_resource_type(TOPIC)
+            .with_resource_type(TOPIC_RESOURCE_TYPE)
             .with_resource_name(StrBytes::from_string((*topic).to_owned()))
             .with_configuration_keys(Some(names.clone()).filter(|names| !names.is_empty()))
     });
     let request = DescribeConfigsRequest::default().with_resources(resources.collect());
-    let results = guest.ask(4, &request).await?.results;
-    let known = results.into_iter().filter(|result| result.error_code == 0).map(|result| {
+    let results = session.send(4, &request).await?.results;
+    let described = results.into_iter().filter(|result| result.error_code == 0).map(|result| {
         let configs = result.configs.iter().map(|config| {
             let value = json!([config.value.as_deref(), config.config_source == DEFAULT_CONFIG]);
             (config.name.to_string(), value)
         });
         (result.resource_name.to_string(), configs.collect())
     });
-    Ok(known.collect())
+    Ok(described.collect())
 }

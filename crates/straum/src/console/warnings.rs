@@ -1,4 +1,4 @@
-//! The newest warnings and errors of the log, for those who look at the console and not at the log.
+//! Retains the most recent warnings and errors from the log, so that the console can show them.
 
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write};
@@ -11,21 +11,20 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// The number of lines that are kept.
 const MAX_LINES: usize = 50;
 
-/// The newest lines that differ: the last time of each in milliseconds since 1970, how often it came, and its words. There is one log in a
-/// process.
-static NEWEST: Mutex<VecDeque<(u64, u64, String)>> = Mutex::new(VecDeque::new());
+/// The most recent distinct lines: when each last occurred (milliseconds since the Unix epoch), how
+/// often, and its text. This is global because the log is.
+static RECENT: Mutex<VecDeque<(u64, u64, String)>> = Mutex::new(VecDeque::new());
 
-/// Keeps warnings and errors, as a part of the log.
+/// A `tracing` layer that records warnings and errors for the console.
 #[derive(Debug)]
-pub struct KeepWarnings;
+pub struct RecentWarningsLayer;
 
-/// The text of a log line: its message, and then its fields.
-struct Words(String);
+/// Formats an event as its message followed by its fields.
+struct LineFormatter(String);
 
-impl Visit for Words {
+impl Visit for LineFormatter {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if field.name() == "message" {
             self.0.insert_str(0, &format!("{value:?}"));
@@ -35,26 +34,28 @@ impl Visit for Words {
     }
 }
 
-impl<S: Subscriber> Layer<S> for KeepWarnings {
+impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         if *event.metadata().level() > Level::WARN {
             return;
         }
-        let mut words = Words(String::new());
-        event.record(&mut words);
-        let mut newest = NEWEST.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = newest.iter().position(|line| line.2 == words.0);
-        let times = known.and_then(|known| newest.remove(known)).map_or(0, |line| line.1);
-        newest.truncate(MAX_LINES - 1);
-        newest.push_front((system::now().time_ms, times + 1, words.0));
+        let mut line = LineFormatter(String::new());
+        event.record(&mut line);
+        let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = recent.iter().position(|(_, _, text)| *text == line.0);
+        let count = index.and_then(|index| recent.remove(index)).map_or(0, |(_, count, _)| count);
+        recent.truncate(MAX_LINES - 1);
+        recent.push_front((system::now().time_ms, count + 1, line.0));
     }
 }
 
-/// The newest lines, the newest first.
-pub(super) fn newest() -> Vec<Value> {
-    let newest = NEWEST.lock().unwrap_or_else(PoisonError::into_inner);
-    let newest = newest.iter();
-    newest.map(|(at, times, words)| json!({ "time": at, "times": times, "words": words })).collect()
+/// Returns the retained lines as JSON, most recent first.
+pub(super) fn recent_warnings() -> Vec<Value> {
+    let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    recent
+        .iter()
+        .map(|(time_ms, count, text)| json!({ "time": time_ms, "count": count, "message": text }))
+        .collect()
 }
 
 #[cfg(test)]
@@ -64,16 +65,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_that_comes_again_takes_no_other_line() {
-        let log = tracing_subscriber::registry().with(KeepWarnings);
+    fn repeated_warning_is_counted_not_duplicated() {
+        let log = tracing_subscriber::registry().with(RecentWarningsLayer);
         tracing::subscriber::with_default(log, || {
-            for words in ["the same", "another", "the same"] {
-                tracing::warn!(partition = 3, "{words}");
+            for message in ["repeated", "unique", "repeated"] {
+                tracing::warn!(partition = 3, "{message}");
             }
         });
-        let lines: Vec<_> =
-            newest().iter().map(|it| (it["times"].clone(), it["words"].clone())).collect();
-        let expected = [(2, "the same partition=3"), (1, "another partition=3")];
-        assert_eq!(lines, expected.map(|(times, text)| (json!(times), json!(text))));
+        let lines: Vec<_> = recent_warnings()
+            .iter()
+            .map(|line| (line["count"].clone(), line["message"].clone()))
+            .collect();
+        let expected = [(2, "repeated partition=3"), (1, "unique partition=3")];
+        assert_eq!(lines, expected.map(|(count, text)| (json!(count), json!(text))));
     }
 }

@@ -1,7 +1,8 @@
-//! Classic groups, whose members assign the partitions. For each generation all members join, the leader decides who gets which
-//! partitions, and all members sync to get theirs.
+//! Classic groups, which assign partitions on the client side. In each generation all members join,
+//! the leader computes the assignment, and all members sync to receive theirs.
 //!
-//! States and errors are those of Apache Kafka, but for one: a member whose client is gone while it waits has not joined.
+//! States and errors match Apache Kafka, with one exception: a member that disconnects while it
+//! waits for its `JoinGroup` response does not count as joined.
 
 mod member;
 pub(super) mod migration;
@@ -18,72 +19,78 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use tokio::sync::oneshot;
 
-use super::stored::{StoredGroup, StoredMember, text};
-use super::{ClientInfo, Committer, Group, Pending, at_once, metadata, most_frequent, own};
-use member::Member;
+use super::stored::{StoredGroup, StoredMember, to_str_bytes};
+use super::{
+    ClientInfo, DelayedResponse, Group, OffsetCommitter, consumer_protocol, copy_str,
+    most_frequent, ready_response,
+};
+use member::ClassicMember;
 
-/// The first generation waits so long after each member that joins, so that members that start together share it.
+/// How long the first rebalance waits after each new member, in milliseconds, so that members that
+/// start together join the same generation.
 const INITIAL_REBALANCE_DELAY_MS: u64 = 200;
 
-/// The first version of `JoinGroup` in which a member gets its id before it joins (KIP-394). A client that never hears of its id
-/// leaves no member behind.
+/// The first `JoinGroup` version in which a member gets its id before it joins (KIP-394). A client
+/// that never receives its id then leaves no member behind.
 const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
 
-/// The first version of `JoinGroup` that can tell a leader to assign nothing (KIP-814).
+/// The first `JoinGroup` version that can tell the leader to skip the assignment (KIP-814).
 const SKIP_ASSIGNMENT_VERSION: i16 = 9;
 
-/// The protocol type of consumers. The workers of Kafka Connect have another one.
-pub(super) const CONSUMER: &str = "consumer";
+/// The protocol type of consumers. Kafka Connect workers use a different one.
+pub(super) const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
 
 /// A classic group. Times are in milliseconds of the monotonic clock.
 #[derive(Debug, Default)]
 pub struct ClassicGroup {
-    state: State,
+    state: ClassicGroupState,
     generation: i32,
-    /// The next generation has a higher number than this, too.
+    /// The highest epoch before a downgrade. The next generation must exceed it.
     highest_generation: i32,
-    /// The kind of the members: `consumer`, `connect` and so on.
+    /// The protocol type, such as `consumer` or `connect`.
     protocol_type: StrBytes,
     /// The assignment protocol of this generation.
     protocol: StrBytes,
     leader: StrBytes,
-    members: BTreeMap<StrBytes, Member>,
-    /// The ids of static members, by their instance ids (KIP-345).
+    members: BTreeMap<StrBytes, ClassicMember>,
+    /// The member ids of static members, by instance id (KIP-345).
     static_members: HashMap<StrBytes, StrBytes>,
-    /// Ids that clients have got but not used yet, with the times at which they expire.
-    reserved_ids: BTreeMap<StrBytes, u64>,
+    /// Member ids that were issued but not used yet, with their expiration times.
+    pending_member_ids: BTreeMap<StrBytes, u64>,
 }
 
-/// The longest time for which an id is kept that a client has not used, in milliseconds. Clients come back with it at once.
-const MAX_RESERVED_MS: u64 = 60_000;
+/// The maximum lifetime of an unused member id, in milliseconds. Clients rejoin with it
+/// immediately.
+const MAX_PENDING_MEMBER_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum ClassicGroupState {
     #[default]
     Empty,
-    /// Members join until `until_ms`. The first generation may put that off up to `max_until_ms`.
+    /// Members may join until `until_ms`. The first rebalance may extend that up to `max_until_ms`.
     PreparingRebalance { until_ms: u64, max_until_ms: Option<u64> },
-    /// The members wait for their leader.
+    /// The members are waiting for the leader's assignment.
     CompletingRebalance,
     /// Every member can get its assignment.
     Stable,
 }
 
 impl ClassicGroup {
-    /// The group in registers. If a rebalance was under way, all members must join again.
+    /// Restores a group from its registers. If a rebalance was in progress, all members must
+    /// rejoin.
     pub(super) fn restore(stored: &StoredGroup, members: &[StoredMember], now_ms: u64) -> Self {
-        let members = members.iter().map(|it| Member::restore(it, now_ms)).collect();
+        let members = members.iter().map(|member| ClassicMember::restore(member, now_ms)).collect();
         let mut group = Self {
             generation: stored.generation,
-            protocol_type: text(&stored.protocol_type),
-            protocol: text(&stored.protocol),
-            leader: text(&stored.leader),
-            static_members: static_members(&members),
+            protocol_type: to_str_bytes(&stored.protocol_type),
+            protocol: to_str_bytes(&stored.protocol),
+            leader: to_str_bytes(&stored.leader),
+            static_members: index_static_members(&members),
             members,
             ..Self::default()
         };
         if !group.members.is_empty() {
-            group.state = State::Stable;
+            group.state = ClassicGroupState::Stable;
             if !stored.is_stable {
                 group.prepare_rebalance(now_ms);
             }
@@ -91,8 +98,8 @@ impl ClassicGroup {
         group
     }
 
-    /// Lets a member join the next generation, or tells it about this one if nothing has changed. `new_id` is for a member that
-    /// has no id yet.
+    /// Handles `JoinGroup`: adds a member to the next generation, or returns the current one if
+    /// nothing has changed. `new_id` is the id for a member that has none yet.
     pub(super) fn join(
         &mut self,
         request: &JoinGroupRequest,
@@ -100,7 +107,7 @@ impl ClassicGroup {
         client: ClientInfo,
         new_id: Option<StrBytes>,
         now_ms: u64,
-    ) -> Result<Pending<JoinGroupResponse>, ResponseError> {
+    ) -> Result<DelayedResponse<JoinGroupResponse>, ResponseError> {
         let instance = request.group_instance_id.as_ref();
         if !self.has_common_protocol(request) {
             return Err(ResponseError::InconsistentGroupProtocol);
@@ -108,75 +115,82 @@ impl ClassicGroup {
         let id = match (new_id, instance) {
             (Some(id), None) if version >= MEMBER_ID_REQUIRED_VERSION => {
                 let session_timeout_ms = u64::try_from(request.session_timeout_ms).unwrap_or(0);
-                let reserved_ms = session_timeout_ms.min(MAX_RESERVED_MS);
-                self.reserved_ids.insert(id.clone(), now_ms + reserved_ms);
+                let reserved_ms = session_timeout_ms.min(MAX_PENDING_MEMBER_MS);
+                self.pending_member_ids.insert(id.clone(), now_ms + reserved_ms);
                 let error = ResponseError::MemberIdRequired.code();
                 let response = JoinGroupResponse::default().with_error_code(error);
-                return Ok(at_once(response.with_member_id(id)));
+                return Ok(ready_response(response.with_member_id(id)));
             }
             (Some(id), _) => id,
             (None, _) => {
-                let is_reserved = self.reserved_ids.remove(&request.member_id).is_some();
+                let is_reserved = self.pending_member_ids.remove(&request.member_id).is_some();
                 if !is_reserved {
                     self.check_member(&request.member_id, instance)?;
                 }
-                own(&request.member_id)
+                copy_str(&request.member_id)
             }
         };
         if self.members.is_empty() {
-            self.protocol_type = own(&request.protocol_type);
+            self.protocol_type = copy_str(&request.protocol_type);
         }
-        let is_back = instance.is_some_and(|instance| self.replace_static(instance, &id));
+        let is_static_rejoin =
+            instance.is_some_and(|instance| self.replace_static_member(instance, &id));
         let is_new = !self.members.contains_key(&id);
         let member = self.members.entry(id.clone()).or_default();
-        let has_lost = member.has_lost_partitions(&self.protocol);
+        let has_lost_partitions = member.has_lost_partitions(&self.protocol);
         let has_changed = member.update(request, client, now_ms);
-        member.refuse(ResponseError::RebalanceInProgress); // The client no longer waits for an earlier request.
+        member.fail_pending_requests(ResponseError::RebalanceInProgress); // Supersedes any earlier request.
         match self.state {
-            State::Stable if is_back && !has_lost && self.choose_protocol() == self.protocol => {
-                return Ok(at_once(self.rejoin_response(&id, version)));
+            ClassicGroupState::Stable
+                if is_static_rejoin
+                    && !has_lost_partitions
+                    && self.select_protocol() == self.protocol =>
+            {
+                return Ok(ready_response(self.rejoin_response(&id, version)));
             }
-            // A leader joins again when it has seen new partitions.
-            State::Stable if !is_back && !has_changed && id != self.leader => {
-                return Ok(at_once(self.join_response(&id)));
+            // The leader rejoins to trigger a rebalance when it sees new partitions.
+            ClassicGroupState::Stable if !is_static_rejoin && !has_changed && id != self.leader => {
+                return Ok(ready_response(self.join_response(&id)));
             }
-            State::CompletingRebalance if !is_back && !has_changed => {
-                return Ok(at_once(self.join_response(&id)));
+            ClassicGroupState::CompletingRebalance if !is_static_rejoin && !has_changed => {
+                return Ok(ready_response(self.join_response(&id)));
             }
             _ => {}
         }
-        let (joining, joined) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         if let Some(member) = self.members.get_mut(&id) {
-            member.joining = Some(joining);
+            member.awaiting_join = Some(sender);
         }
         self.prepare_rebalance(now_ms);
-        if let State::PreparingRebalance { until_ms, max_until_ms: Some(max_ms) } = &mut self.state
+        if let ClassicGroupState::PreparingRebalance { until_ms, max_until_ms: Some(max_ms) } =
+            &mut self.state
             && is_new
         {
             *until_ms = (now_ms + INITIAL_REBALANCE_DELAY_MS).min(*max_ms);
         }
-        self.complete_join(now_ms);
-        Ok(joined)
+        self.try_complete_join(now_ms);
+        Ok(response)
     }
 
-    /// Whether all other members support one of the protocols in a request.
+    /// Returns whether all other members support one of the request's protocols.
     fn has_common_protocol(&self, request: &JoinGroupRequest) -> bool {
         let others = self.members.iter().filter(|(id, _)| **id != request.member_id);
         let others: Vec<_> = others.map(|(_, member)| member).collect();
         if others.is_empty() {
             return !request.protocol_type.is_empty() && !request.protocols.is_empty();
         }
-        let is_common = |name| others.iter().all(|member| member.supports(name));
+        let is_common = |name| others.iter().all(|member| member.supports_protocol(name));
         request.protocol_type == self.protocol_type
             && request.protocols.iter().any(|protocol| is_common(&protocol.name))
     }
 
-    /// Notes the id of a static member. If it had another id before, the new one takes its place: then this returns true.
-    fn replace_static(&mut self, instance: &StrBytes, id: &StrBytes) -> bool {
-        let old_id = self.static_members.insert(own(instance), id.clone());
+    /// Records the member id of a static member. Returns true if it replaces an earlier id, which
+    /// is fenced.
+    fn replace_static_member(&mut self, instance: &StrBytes, id: &StrBytes) -> bool {
+        let old_id = self.static_members.insert(copy_str(instance), id.clone());
         let Some(old_id) = old_id.filter(|old_id| old_id != id) else { return false };
         let Some(mut member) = self.members.remove(&old_id) else { return false };
-        member.refuse(ResponseError::FencedInstanceId);
+        member.fail_pending_requests(ResponseError::FencedInstanceId);
         member.is_unsaved = member.had_generation;
         self.members.insert(id.clone(), member);
         if self.leader == old_id {
@@ -185,17 +199,19 @@ impl ClassicGroup {
         true
     }
 
-    /// The response to a static member that comes back to an unchanged generation. Nobody is to assign anything.
+    /// Builds the response to a static member that rejoins an unchanged generation. No new
+    /// assignment is needed.
     fn rejoin_response(&self, id: &StrBytes, version: i16) -> JoinGroupResponse {
         let response = self.join_response(id);
         if *id != self.leader || version >= SKIP_ASSIGNMENT_VERSION {
             return response.with_skip_assignment(*id == self.leader);
         }
-        // An old client that knows it is the leader would assign.
+        // An old client would compute an assignment if it learned that it is the leader.
         response.with_leader(StrBytes::default()).with_members(Vec::new())
     }
 
-    /// The response to a member of this generation. Only the leader's lists the members.
+    /// Builds the `JoinGroup` response for this generation. Only the leader's response lists the
+    /// members.
     fn join_response(&self, id: &StrBytes) -> JoinGroupResponse {
         let response = JoinGroupResponse::default()
             .with_generation_id(self.generation)
@@ -215,23 +231,23 @@ impl ClassicGroup {
         response.with_members(members.collect())
     }
 
-    /// Has all members join the next generation, unless they do so already.
+    /// Starts a rebalance, unless one is already being prepared.
     fn prepare_rebalance(&mut self, now_ms: u64) {
-        if let State::PreparingRebalance { .. } = self.state {
+        if let ClassicGroupState::PreparingRebalance { .. } = self.state {
             return;
         }
         for member in self.members.values_mut() {
-            member.sync_by_ms = None;
-            if member.syncing.is_some() {
-                member.last_seen_ms = now_ms; // It was there all the time.
-                member.refuse(ResponseError::RebalanceInProgress);
+            member.sync_deadline_ms = None;
+            if member.awaiting_sync.is_some() {
+                member.last_seen_ms = now_ms; // It was alive while it waited.
+                member.fail_pending_requests(ResponseError::RebalanceInProgress);
             }
         }
-        let by_ms = now_ms + self.join_timeout_ms();
-        let is_first = self.state == State::Empty;
-        let until_ms = if is_first { now_ms + INITIAL_REBALANCE_DELAY_MS } else { by_ms };
-        let max_until_ms = is_first.then_some(by_ms);
-        self.state = State::PreparingRebalance { until_ms, max_until_ms };
+        let deadline_ms = now_ms + self.join_timeout_ms();
+        let is_first = self.state == ClassicGroupState::Empty;
+        let until_ms = if is_first { now_ms + INITIAL_REBALANCE_DELAY_MS } else { deadline_ms };
+        let max_until_ms = is_first.then_some(deadline_ms);
+        self.state = ClassicGroupState::PreparingRebalance { until_ms, max_until_ms };
     }
 
     fn join_timeout_ms(&self) -> u64 {
@@ -239,62 +255,66 @@ impl ClassicGroup {
         timeouts_ms.max().unwrap_or(0).max(INITIAL_REBALANCE_DELAY_MS)
     }
 
-    /// Begins the next generation if all members have joined, or the time for that is over.
-    fn complete_join(&mut self, now_ms: u64) {
-        let State::PreparingRebalance { until_ms, max_until_ms } = self.state else { return };
+    /// Starts the next generation if all members have joined or the rebalance timeout has expired.
+    fn try_complete_join(&mut self, now_ms: u64) {
+        let ClassicGroupState::PreparingRebalance { until_ms, max_until_ms } = self.state else {
+            return;
+        };
         for member in self.members.values_mut() {
-            if member.joining.as_ref().is_some_and(oneshot::Sender::is_closed) {
-                member.joining = None;
+            if member.awaiting_join.as_ref().is_some_and(oneshot::Sender::is_closed) {
+                member.awaiting_join = None;
                 member.last_seen_ms = now_ms;
             }
         }
-        let has_joined = |member: &Member| member.joining.is_some();
-        self.retain(|member| has_joined(member) || member.had_generation);
-        let have_all = self.members.values().all(has_joined);
-        if now_ms < until_ms && (max_until_ms.is_some() || !have_all) {
+        let has_joined = |member: &ClassicMember| member.awaiting_join.is_some();
+        self.retain_members(|member| has_joined(member) || member.had_generation);
+        let all_joined = self.members.values().all(has_joined);
+        if now_ms < until_ms && (max_until_ms.is_some() || !all_joined) {
             return;
         }
-        self.retain(|member| has_joined(member) || member.info.instance_id.is_some());
+        self.retain_members(|member| has_joined(member) || member.info.instance_id.is_some());
         if self.members.is_empty() {
-            self.state = State::Empty;
+            self.state = ClassicGroupState::Empty;
             self.generation += 1;
             self.protocol = StrBytes::default();
             return;
         }
         let Some((first, _)) = self.members.iter().find(|(_, member)| has_joined(member)) else {
-            // Only static members are left, and none is back. Their sessions end before this deadline.
+            // Only static members are left, and none has rejoined. Their sessions expire before
+            // this deadline.
             let until_ms = now_ms + self.join_timeout_ms();
-            self.state = State::PreparingRebalance { until_ms, max_until_ms: None };
+            self.state = ClassicGroupState::PreparingRebalance { until_ms, max_until_ms: None };
             return;
         };
         if !self.members.get(&self.leader).is_some_and(has_joined) {
             self.leader = first.clone();
         }
-        self.begin_generation(now_ms);
+        self.start_generation(now_ms);
     }
 
-    fn begin_generation(&mut self, now_ms: u64) {
+    fn start_generation(&mut self, now_ms: u64) {
         self.generation = self.generation.max(self.highest_generation) + 1;
-        self.protocol = self.choose_protocol();
-        self.state = State::CompletingRebalance;
+        self.protocol = self.select_protocol();
+        self.state = ClassicGroupState::CompletingRebalance;
         let mut joined = Vec::new();
         for (id, member) in &mut self.members {
             member.assignment = Bytes::new();
             (member.had_generation, member.is_unsaved) = (true, true);
-            member.sync_by_ms = Some(now_ms + member.info.rebalance_timeout_ms);
-            if let Some(joining) = member.joining.take() {
+            member.sync_deadline_ms = Some(now_ms + member.info.rebalance_timeout_ms);
+            if let Some(sender) = member.awaiting_join.take() {
                 member.last_seen_ms = now_ms;
-                joined.push((id.clone(), joining));
+                joined.push((id.clone(), sender));
             }
         }
-        for (id, joining) in joined {
-            joining.send(self.join_response(&id)).ok();
+        for (id, sender) in joined {
+            sender.send(self.join_response(&id)).ok();
         }
     }
 
-    /// The protocol that most members prefer, among those that all members support.
-    fn choose_protocol(&self) -> StrBytes {
-        let is_common = |name: &StrBytes| self.members.values().all(|member| member.supports(name));
+    /// Selects the protocol that most members prefer, among those that all members support.
+    fn select_protocol(&self) -> StrBytes {
+        let is_common =
+            |name: &StrBytes| self.members.values().all(|member| member.supports_protocol(name));
         let preferred = self.members.values().filter_map(|member| {
             let mut names = member.info.protocols.iter().map(|protocol| &protocol.name);
             names.find(|name| is_common(name))
@@ -302,57 +322,59 @@ impl ClassicGroup {
         most_frequent(preferred).cloned().unwrap_or_default()
     }
 
-    /// Gives a member its assignment of this generation, as soon as the leader has sent it.
+    /// Handles `SyncGroup`. The response is ready once the leader has sent the assignment.
     pub(super) fn sync(
         &mut self,
         request: &SyncGroupRequest,
         now_ms: u64,
-    ) -> Result<Pending<SyncGroupResponse>, ResponseError> {
+    ) -> Result<DelayedResponse<SyncGroupResponse>, ResponseError> {
         let (id, instance) = (&request.member_id, request.group_instance_id.as_ref());
         self.check_generation(id, instance, request.generation_id)?;
-        let differs = |given: &Option<StrBytes>, ours| given.as_ref().is_some_and(|it| it != ours);
+        let differs = |requested: &Option<StrBytes>, actual| {
+            requested.as_ref().is_some_and(|name| name != actual)
+        };
         if differs(&request.protocol_type, &self.protocol_type)
             || differs(&request.protocol_name, &self.protocol)
         {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
-        if let State::PreparingRebalance { .. } = self.state {
+        if let ClassicGroupState::PreparingRebalance { .. } = self.state {
             return Err(ResponseError::RebalanceInProgress);
         }
-        let (syncing, synced) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
-        member.refuse(ResponseError::RebalanceInProgress); // The client no longer waits for an earlier request.
-        member.syncing = Some(syncing);
-        member.sync_by_ms = None;
+        member.fail_pending_requests(ResponseError::RebalanceInProgress); // Supersedes any earlier request.
+        member.awaiting_sync = Some(sender);
+        member.sync_deadline_ms = None;
         member.last_seen_ms = now_ms;
-        if self.state == State::CompletingRebalance && *id == self.leader {
+        if self.state == ClassicGroupState::CompletingRebalance && *id == self.leader {
             for assigned in &request.assignments {
                 if let Some(member) = self.members.get_mut(&assigned.member_id) {
                     member.assignment = Bytes::copy_from_slice(&assigned.assignment);
                     member.is_unsaved = true;
                 }
             }
-            self.state = State::Stable;
+            self.state = ClassicGroupState::Stable;
         }
-        if self.state == State::Stable {
+        if self.state == ClassicGroupState::Stable {
             self.send_assignments(now_ms);
         }
-        Ok(synced)
+        Ok(response)
     }
 
     fn send_assignments(&mut self, now_ms: u64) {
         for member in self.members.values_mut() {
-            let Some(syncing) = member.syncing.take() else { continue };
+            let Some(sender) = member.awaiting_sync.take() else { continue };
             member.last_seen_ms = now_ms;
-            let synced = SyncGroupResponse::default()
+            let response = SyncGroupResponse::default()
                 .with_protocol_type(Some(self.protocol_type.clone()))
                 .with_protocol_name(Some(self.protocol.clone()))
                 .with_assignment(member.assignment.clone());
-            syncing.send(synced).ok();
+            sender.send(response).ok();
         }
     }
 
-    /// Prolongs the session of a member.
+    /// Handles `Heartbeat`, which renews the member's session.
     pub(super) fn heartbeat(
         &mut self,
         request: &HeartbeatRequest,
@@ -360,20 +382,21 @@ impl ClassicGroup {
     ) -> Result<(), ResponseError> {
         let instance = request.group_instance_id.as_ref();
         self.check_generation(&request.member_id, instance, request.generation_id)?;
-        self.prolong_session(&request.member_id, now_ms);
+        self.renew_session(&request.member_id, now_ms);
         match self.state {
-            State::PreparingRebalance { .. } => Err(ResponseError::RebalanceInProgress),
+            ClassicGroupState::PreparingRebalance { .. } => Err(ResponseError::RebalanceInProgress),
             _ => Ok(()),
         }
     }
 
-    fn prolong_session(&mut self, id: &StrBytes, now_ms: u64) {
+    fn renew_session(&mut self, id: &StrBytes, now_ms: u64) {
         if let Some(member) = self.members.get_mut(id) {
             member.last_seen_ms = now_ms;
         }
     }
 
-    /// Removes a member that leaves. For a static member, the instance id is enough.
+    /// Handles `LeaveGroup` for one member. A static member may be identified by its instance id
+    /// alone.
     pub(super) fn leave(
         &mut self,
         id: &StrBytes,
@@ -385,31 +408,34 @@ impl ClassicGroup {
             _ => Some(id.clone()),
         };
         let id = id.ok_or(ResponseError::UnknownMemberId)?;
-        if self.reserved_ids.remove(&id).is_none() {
+        if self.pending_member_ids.remove(&id).is_none() {
             self.check_member(&id, instance)?;
-            self.remove(&[id]);
+            self.remove_members(&[id]);
             self.prepare_rebalance(now_ms);
         }
-        self.complete_join(now_ms);
+        self.try_complete_join(now_ms);
         Ok(())
     }
 
-    /// Checks whether the sender of a commit may commit offsets.
-    pub(super) fn check_commit(
+    /// Checks whether the sender may commit offsets.
+    pub(super) fn validate_offset_commit(
         &mut self,
-        by: &Committer<'_>,
+        committer: &OffsetCommitter<'_>,
         now_ms: u64,
     ) -> Result<(), ResponseError> {
-        if by.generation < 0 && self.state == State::Empty {
-            return Ok(()); // Tools, and consumers that choose their partitions themselves.
+        if committer.generation < 0 && self.state == ClassicGroupState::Empty {
+            return Ok(()); // Admin clients, and consumers with manually assigned partitions.
         }
-        if by.generation < 0 && by.member_id.is_empty() && by.instance_id.is_none() {
+        if committer.generation < 0
+            && committer.member_id.is_empty()
+            && committer.instance_id.is_none()
+        {
             return Err(ResponseError::UnknownMemberId);
         }
-        self.check_generation(by.member_id, by.instance_id, by.generation)?;
-        self.prolong_session(by.member_id, now_ms);
+        self.check_generation(committer.member_id, committer.instance_id, committer.generation)?;
+        self.renew_session(committer.member_id, now_ms);
         match self.state {
-            State::CompletingRebalance => Err(ResponseError::RebalanceInProgress),
+            ClassicGroupState::CompletingRebalance => Err(ResponseError::RebalanceInProgress),
             _ => Ok(()),
         }
     }
@@ -430,59 +456,61 @@ impl ClassicGroup {
         instance: Option<&StrBytes>,
     ) -> Result<(), ResponseError> {
         match instance.map(|instance| self.static_members.get(instance)) {
-            Some(Some(known)) if known != id => Err(ResponseError::FencedInstanceId),
+            Some(Some(current_id)) if current_id != id => Err(ResponseError::FencedInstanceId),
             Some(None) => Err(ResponseError::UnknownMemberId),
             _ if self.members.contains_key(id) => Ok(()),
             _ => Err(ResponseError::UnknownMemberId),
         }
     }
 
-    /// Removes members whose sessions have ended, and completes a rebalance that is due.
+    /// Removes members whose sessions have expired, and completes a rebalance that is due.
     pub(super) fn tick(&mut self, now_ms: u64) {
-        self.reserved_ids.retain(|_, expires_at_ms| *expires_at_ms > now_ms);
-        let has_expired = |(_, member): &(&StrBytes, &Member)| member.expires_at_ms() <= now_ms;
+        self.pending_member_ids.retain(|_, expires_at_ms| *expires_at_ms > now_ms);
+        let has_expired =
+            |(_, member): &(&StrBytes, &ClassicMember)| member.expires_at_ms() <= now_ms;
         let expired = self.members.iter().filter(has_expired);
         let expired: Vec<_> = expired.map(|(id, _)| id.clone()).collect();
         if !expired.is_empty() {
-            self.remove(&expired);
+            self.remove_members(&expired);
             self.prepare_rebalance(now_ms);
         }
-        self.complete_join(now_ms);
+        self.try_complete_join(now_ms);
     }
 
-    fn remove(&mut self, ids: &[StrBytes]) {
+    fn remove_members(&mut self, ids: &[StrBytes]) {
         for id in ids {
             if let Some(mut member) = self.members.remove(id) {
-                member.refuse(ResponseError::UnknownMemberId);
+                member.fail_pending_requests(ResponseError::UnknownMemberId);
             }
         }
-        self.retain(|_| true);
+        self.retain_members(|_| true);
     }
 
-    fn retain(&mut self, stays: impl Fn(&Member) -> bool) {
-        self.members.retain(|_, member| stays(member));
+    fn retain_members(&mut self, predicate: impl Fn(&ClassicMember) -> bool) {
+        self.members.retain(|_, member| predicate(member));
         self.static_members.retain(|_, id| self.members.contains_key(id));
     }
 
-    /// The kind of the members: `consumer`, `connect` and so on.
+    /// Returns the protocol type, such as `consumer` or `connect`.
     pub fn protocol_type(&self) -> &StrBytes {
         &self.protocol_type
     }
 
-    /// The names of the topics to which members subscribe; `None` if a subscription cannot be read, as that of members that are no
-    /// consumers.
+    /// Returns the names of the subscribed topics, or `None` if a subscription cannot be parsed, as
+    /// with members that are not consumers.
     pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         let mut topics = BTreeSet::new();
         for member in self.members.values() {
-            let subscription = metadata::subscription(&member.metadata(&self.protocol))?;
+            let subscription =
+                consumer_protocol::decode_subscription(&member.metadata(&self.protocol))?;
             topics.extend(subscription.topics.iter().map(ToString::to_string));
         }
         Some(topics)
     }
 
-    /// The description of the group, without its id.
+    /// Describes the group for `DescribeGroups`. The group id is left unset.
     pub fn describe(&self) -> DescribedGroup {
-        let is_stable = self.state == State::Stable;
+        let is_stable = self.state == ClassicGroupState::Stable;
         let members = self.members.iter().map(|(id, member)| {
             let described = DescribedGroupMember::default()
                 .with_member_id(id.clone())
@@ -517,10 +545,10 @@ impl Group for ClassicGroup {
 
     fn state(&self) -> &'static str {
         match self.state {
-            State::Empty => "Empty",
-            State::PreparingRebalance { .. } => "PreparingRebalance",
-            State::CompletingRebalance => "CompletingRebalance",
-            State::Stable => "Stable",
+            ClassicGroupState::Empty => "Empty",
+            ClassicGroupState::PreparingRebalance { .. } => "PreparingRebalance",
+            ClassicGroupState::CompletingRebalance => "CompletingRebalance",
+            ClassicGroupState::Stable => "Stable",
         }
     }
 
@@ -528,28 +556,30 @@ impl Group for ClassicGroup {
         self.generation
     }
 
-    fn alarm_ms(&self) -> u64 {
-        let members = self.members.values().map(Member::expires_at_ms);
-        let joining = match self.state {
-            State::PreparingRebalance { until_ms, .. } => Some(until_ms),
+    fn next_deadline_ms(&self) -> u64 {
+        let members = self.members.values().map(ClassicMember::expires_at_ms);
+        let join_deadline_ms = match self.state {
+            ClassicGroupState::PreparingRebalance { until_ms, .. } => Some(until_ms),
             _ => None,
         };
-        let all = members.chain(self.reserved_ids.values().copied()).chain(joining);
-        all.min().unwrap_or(u64::MAX)
+        let deadlines =
+            members.chain(self.pending_member_ids.values().copied()).chain(join_deadline_ms);
+        deadlines.min().unwrap_or(u64::MAX)
     }
 
     fn memory_bytes(&self) -> usize {
         let protocols = self.members.values().flat_map(|member| &member.info.protocols);
-        let protocols = protocols.map(|it| it.name.len() + it.metadata.len() + size_of_val(it));
+        let protocols = protocols
+            .map(|protocol| protocol.name.len() + protocol.metadata.len() + size_of_val(protocol));
         let assignments = self.members.values().map(|member| member.assignment.len());
-        let reserved_ids = self.reserved_ids.keys().map(|id| size_of_val(id) + id.len());
+        let reserved_ids = self.pending_member_ids.keys().map(|id| size_of_val(id) + id.len());
         protocols.chain(assignments).chain(reserved_ids).sum()
     }
 
-    fn stored(&self) -> StoredGroup {
+    fn to_stored(&self) -> StoredGroup {
         StoredGroup {
             generation: self.generation,
-            is_stable: self.state == State::Stable,
+            is_stable: self.state == ClassicGroupState::Stable,
             protocol_type: self.protocol_type.to_string(),
             protocol: self.protocol.to_string(),
             leader: self.leader.to_string(),
@@ -562,9 +592,12 @@ impl Group for ClassicGroup {
     }
 }
 
-/// The ids of static members, by their instance ids.
-fn static_members(members: &BTreeMap<StrBytes, Member>) -> HashMap<StrBytes, StrBytes> {
-    let static_member =
-        |(id, member): (&StrBytes, &Member)| Some((member.info.instance_id.clone()?, id.clone()));
+/// Maps the instance id of each static member to its member id.
+fn index_static_members(
+    members: &BTreeMap<StrBytes, ClassicMember>,
+) -> HashMap<StrBytes, StrBytes> {
+    let static_member = |(id, member): (&StrBytes, &ClassicMember)| {
+        Some((member.info.instance_id.clone()?, id.clone()))
+    };
     members.iter().filter_map(static_member).collect()
 }

@@ -1,6 +1,7 @@
-//! Consumer groups, whose partitions the broker assigns (KIP-848). With each heartbeat a member reports its subscription and its
-//! partitions, and gets its assignment. A partition goes to its next owner when the last one has given it up. Meanwhile all
-//! members go on.
+//! Consumer groups, whose partitions the broker assigns (KIP-848). In each heartbeat a member
+//! reports its subscription and owned partitions, and receives its assignment. A partition moves to
+//! its new owner only after the previous owner has revoked it. All members keep consuming during a
+//! rebalance.
 
 mod classic_members;
 mod member;
@@ -17,71 +18,74 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
-use super::assignor::{Assignor, Partition, PartitionCounts, Subscriber, assign};
+use super::assignor::{Assignor, PartitionCounts, PartitionId, Subscriber, assign};
 use super::member::MemberInfo;
-use super::stored::{StoredGroup, StoredMember, text};
-use super::{ClientInfo, Committer, Group, most_frequent, own};
+use super::stored::{StoredGroup, StoredMember, to_str_bytes};
+use super::{ClientInfo, Group, OffsetCommitter, copy_str, most_frequent};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::patterns::MAX_COMPILED_BYTES;
-use crate::protocol::batch::Refusal;
-use member::{Member, Pattern};
+use crate::protocol::batch::StaticApiError;
+use member::{ConsumerMember, TopicPattern};
 
-/// The time between the heartbeats of a member, in milliseconds: Kafka's default.
-const HEARTBEAT_MS: i32 = 5_000;
+/// The heartbeat interval, in milliseconds. This is Kafka's default.
+const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
 
-/// The time after which a silent member is removed, in milliseconds: Kafka's default.
-const SESSION_MS: u64 = 45_000;
+/// The session timeout, in milliseconds. This is Kafka's default.
+const SESSION_TIMEOUT_MS: u64 = 45_000;
 
 /// The epoch with which a member joins.
 const JOIN_EPOCH: i32 = 0;
 
-/// The epoch with which a static member leaves for a while. With -1 a member leaves for good.
+/// The epoch with which a static member leaves temporarily. Epoch -1 leaves permanently.
 const STATIC_LEAVE_EPOCH: i32 = -2;
 
-const UNKNOWN: Refusal = (ResponseError::UnknownMemberId, "it is no member of the group");
+const UNKNOWN_MEMBER: StaticApiError =
+    (ResponseError::UnknownMemberId, "the member is not in the group");
 
 /// A consumer group.
 #[derive(Debug, Default)]
 pub struct ConsumerGroup {
-    /// The number of the newest target assignment.
+    /// The group epoch, which identifies the latest target assignment.
     epoch: i32,
     assignor: Assignor,
-    members: BTreeMap<StrBytes, Member>,
-    /// The topics to which members subscribe, as they were at the newest target assignment.
+    members: BTreeMap<StrBytes, ConsumerMember>,
+    /// The subscribed topics as of the latest target assignment.
     topics: PartitionCounts,
     /// The [`MetadataImage::topics_version`] from which the target assignment was computed.
     topics_version: u64,
 }
 
 impl ConsumerGroup {
-    /// The group in registers.
+    /// Restores a group from its registers.
     pub(super) fn restore(stored: &StoredGroup, members: &[StoredMember], now_ms: u64) -> Self {
-        let mut patterns = BTreeMap::new(); // Most members have the same one.
-        let mut pattern = |its: &str| {
-            let known = patterns.entry(its.to_owned());
-            known.or_insert_with_key(|its| Pattern::new(&text(its)).ok()).clone()
+        let mut patterns = BTreeMap::new(); // Most members share the same pattern.
+        let mut pattern = |regex: &str| {
+            let entry = patterns.entry(regex.to_owned());
+            entry.or_insert_with_key(|regex| TopicPattern::new(&to_str_bytes(regex)).ok()).clone()
         };
-        let members = members.iter().map(|it| Member::restore(it, &mut pattern, now_ms));
+        let members =
+            members.iter().map(|member| ConsumerMember::restore(member, &mut pattern, now_ms));
         let members: BTreeMap<_, _> = members.collect();
         let mut topics = PartitionCounts::default();
         if members.values().all(|member| member.has_reached_target(stored.generation)) {
-            // If these are all partitions, the targets stay. Else some were on their way.
+            // The targets stay valid if these are all the partitions. Otherwise some were being
+            // moved.
             let assigned = members.values().flat_map(|member| &member.assigned);
             assigned.for_each(|(topic, _)| *topics.entry(*topic).or_default() += 1);
         }
         Self { epoch: stored.generation, members, topics, ..Self::default() }
     }
 
-    /// Handles a heartbeat, by which a member also joins and leaves.
+    /// Handles `ConsumerGroupHeartbeat`, which also joins and leaves the group.
     pub(super) fn heartbeat(
         &mut self,
         request: &ConsumerGroupHeartbeatRequest,
         client: ClientInfo,
         image: &MetadataImage,
         now_ms: u64,
-    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
-        let id = own(&request.member_id);
-        self.check_instance(request)?;
+    ) -> Result<ConsumerGroupHeartbeatResponse, StaticApiError> {
+        let id = copy_str(&request.member_id);
+        self.check_instance_id(request)?;
         if request.member_epoch < JOIN_EPOCH {
             self.leave(request, image)?;
             let response = ConsumerGroupHeartbeatResponse::default();
@@ -94,88 +98,101 @@ impl ConsumerGroup {
             partitions.collect::<BTreeSet<_>>()
         });
         let pattern = request.subscribed_topic_regex.as_ref();
-        let pattern = pattern.map(|text| self.pattern(text)).transpose()?;
-        let joins = request.member_epoch == JOIN_EPOCH;
+        let pattern = pattern.map(|text| self.compile_pattern(text)).transpose()?;
+        let is_joining = request.member_epoch == JOIN_EPOCH;
         let (instance, rack) = (request.instance_id.as_ref(), request.rack_id.as_ref());
-        let is_new = joins && self.add_member(&id, instance, rack);
-        let member = self.members.get_mut(&id).ok_or(UNKNOWN)?;
-        // A response with a new epoch may have been lost. Then the member has no more partitions than before.
+        let is_new = is_joining && self.add_member(&id, instance, rack);
+        let member = self.members.get_mut(&id).ok_or(UNKNOWN_MEMBER)?;
+        // The response with the new epoch may have been lost. If so, the member owns no partition
+        // outside its assignment.
         let is_behind = request.member_epoch == member.previous_epoch
             && owned.as_ref().is_some_and(|owned| owned.is_subset(&member.assigned));
-        if !joins && request.member_epoch != member.epoch && !is_behind {
-            let reason = "it is to give up all partitions and join";
+        if !is_joining && request.member_epoch != member.epoch && !is_behind {
+            let reason =
+                "the member epoch is fenced; the member must abandon all its partitions and rejoin";
             return Err((ResponseError::FencedMemberEpoch, reason));
         }
         member.last_seen_ms = now_ms;
-        member.info.session_timeout_ms = SESSION_MS;
+        member.info.session_timeout_ms = SESSION_TIMEOUT_MS;
         member.info.client = client;
-        let before = member.assigned.clone();
+        let previously_assigned = member.assigned.clone();
         let has_changed = member.update(request, pattern);
-        self.update_targets(image, is_new || has_changed);
+        self.update_target_assignment(image, is_new || has_changed);
         self.reconcile(&id, owned.as_ref(), now_ms);
         let member = &self.members[&id];
-        // A member that reports its partitions gets its assignment again, as an earlier response may have been lost.
-        let assignment = (owned.is_some() || member.assigned != before).then(|| {
+        // Resend the assignment to a member that reports its partitions: an earlier response may
+        // have been lost.
+        let assignment = (owned.is_some() || member.assigned != previously_assigned).then(|| {
             Assignment::default()
-                .with_topic_partitions(by_topic(&member.assigned, |id, numbers| {
+                .with_topic_partitions(group_by_topic(&member.assigned, |id, numbers| {
                     TopicPartitions::default().with_topic_id(id).with_partitions(numbers)
                 }))
         });
         Ok(ConsumerGroupHeartbeatResponse::default()
             .with_member_id(Some(id))
             .with_member_epoch(member.epoch)
-            .with_heartbeat_interval_ms(HEARTBEAT_MS)
+            .with_heartbeat_interval_ms(HEARTBEAT_INTERVAL_MS)
             .with_assignment(assignment))
     }
 
     /// Compiles a pattern, unless another member has the same one.
-    fn pattern(&self, text: &StrBytes) -> Result<Pattern, Refusal> {
-        let mut known = self.members.values().filter_map(|member| member.pattern.as_ref());
-        known.find(|known| known.text == *text).cloned().map_or_else(|| Pattern::new(text), Ok)
+    fn compile_pattern(&self, text: &StrBytes) -> Result<TopicPattern, StaticApiError> {
+        let mut compiled = self.members.values().filter_map(|member| member.pattern.as_ref());
+        compiled
+            .find(|pattern| pattern.text == *text)
+            .cloned()
+            .map_or_else(|| TopicPattern::new(text), Ok)
     }
 
-    /// Refuses a member whose instance id belongs to another one.
-    fn check_instance(&self, request: &ConsumerGroupHeartbeatRequest) -> Result<(), Refusal> {
+    /// Rejects a request whose instance id belongs to another member.
+    fn check_instance_id(
+        &self,
+        request: &ConsumerGroupHeartbeatRequest,
+    ) -> Result<(), StaticApiError> {
         let Some(instance) = &request.instance_id else { return Ok(()) };
-        let joins = request.member_epoch == JOIN_EPOCH;
+        let is_joining = request.member_epoch == JOIN_EPOCH;
         match self.static_member(instance) {
             Some((id, _)) if *id == request.member_id => Ok(()),
-            Some((_, member)) if joins && member.is_away => Ok(()),
-            Some(_) if joins => {
-                Err((ResponseError::UnreleasedInstanceId, "another member has this instance id"))
-            }
-            Some(_) => {
-                Err((ResponseError::FencedInstanceId, "another member has this instance id now"))
-            }
-            None if joins => Ok(()),
-            None => Err(UNKNOWN),
+            Some((_, member)) if is_joining && member.has_left_temporarily => Ok(()),
+            Some(_) if is_joining => Err((
+                ResponseError::UnreleasedInstanceId,
+                "the instance id is still in use by another member",
+            )),
+            Some(_) => Err((
+                ResponseError::FencedInstanceId,
+                "the member was fenced by another member with the same instance id",
+            )),
+            None if is_joining => Ok(()),
+            None => Err(UNKNOWN_MEMBER),
         }
     }
 
-    fn static_member(&self, instance: &StrBytes) -> Option<(&StrBytes, &Member)> {
+    fn static_member(&self, instance: &StrBytes) -> Option<(&StrBytes, &ConsumerMember)> {
         self.members.iter().find(|(_, member)| member.info.instance_id.as_ref() == Some(instance))
     }
 
-    /// Adds a member without partitions. If it was there before, it keeps its subscription and its target, and this returns false.
+    /// Adds a member without partitions. A rejoining member keeps its subscription and target
+    /// assignment. Returns whether the member is new.
     fn add_member(
         &mut self,
         id: &StrBytes,
         instance: Option<&StrBytes>,
         rack: Option<&StrBytes>,
     ) -> bool {
-        let before = instance.and_then(|instance| self.static_member(instance));
-        let before = before.map_or_else(|| id.clone(), |(before, _)| before.clone());
-        let before = self.members.remove(&before);
-        let is_new = before.is_none();
-        let Member { topic_names, pattern, assignor, target, .. } = before.unwrap_or_default();
-        let member = Member {
-            info: MemberInfo { instance_id: instance.map(own), ..MemberInfo::default() },
-            rack_id: rack.map(own),
+        let replaced = instance.and_then(|instance| self.static_member(instance));
+        let previous_id = replaced.map_or_else(|| id.clone(), |(old_id, _)| old_id.clone());
+        let previous = self.members.remove(&previous_id);
+        let is_new = previous.is_none();
+        let ConsumerMember { topic_names, pattern, assignor, target, .. } =
+            previous.unwrap_or_default();
+        let member = ConsumerMember {
+            info: MemberInfo { instance_id: instance.map(copy_str), ..MemberInfo::default() },
+            rack_id: rack.map(copy_str),
             topic_names,
             pattern,
             assignor,
             target,
-            ..Member::default()
+            ..ConsumerMember::default()
         };
         self.members.insert(id.clone(), member);
         is_new
@@ -185,33 +202,33 @@ impl ConsumerGroup {
         &mut self,
         request: &ConsumerGroupHeartbeatRequest,
         image: &MetadataImage,
-    ) -> Result<(), Refusal> {
-        let member = self.members.get_mut(&request.member_id).ok_or(UNKNOWN)?;
+    ) -> Result<(), StaticApiError> {
+        let member = self.members.get_mut(&request.member_id).ok_or(UNKNOWN_MEMBER)?;
         if request.member_epoch == STATIC_LEAVE_EPOCH {
-            // The member keeps its partitions until its session ends.
-            (member.is_away, member.is_unsaved) = (true, true);
+            // The member keeps its partitions until its session expires.
+            (member.has_left_temporarily, member.is_unsaved) = (true, true);
             return Ok(());
         }
         self.members.remove(&request.member_id);
-        self.update_targets(image, true);
+        self.update_target_assignment(image, true);
         Ok(())
     }
 
-    /// Assigns all partitions anew if members, subscriptions or topics have changed.
-    fn update_targets(&mut self, image: &MetadataImage, has_changed: bool) {
+    /// Recomputes the target assignment if members, subscriptions or topics have changed.
+    fn update_target_assignment(&mut self, image: &MetadataImage, has_changed: bool) {
         if !has_changed && image.topics_version() == self.topics_version {
             return;
         }
         self.topics_version = image.topics_version();
-        let (subscriptions, all) = self.subscriptions(image);
-        if !has_changed && all == self.topics {
+        let (subscriptions, all_topics) = self.subscriptions(image);
+        if !has_changed && all_topics == self.topics {
             return;
         }
-        self.topics = all;
+        self.topics = all_topics;
         self.epoch += 1;
         let assignors = self.members.values().filter_map(|member| member.assignor);
         self.assignor = most_frequent(assignors).unwrap_or_default();
-        let subscriber = |(member, topics): (&Member, _)| {
+        let subscriber = |(member, topics): (&ConsumerMember, _)| {
             let partitions = member.target.clone();
             Subscriber { topics, partitions }
         };
@@ -223,24 +240,25 @@ impl ConsumerGroup {
         }
     }
 
-    /// The topics of each member, and those of all. Members with the same subscription, and the same rights, share
-    /// one lookup.
+    /// Returns the subscribed topics of each member, and their union. Members with the same
+    /// subscription and permissions share one lookup.
     fn subscriptions(&self, image: &MetadataImage) -> (Vec<Rc<PartitionCounts>>, PartitionCounts) {
-        let mut known = BTreeMap::new();
+        let mut cache = BTreeMap::new();
         let mut subscriptions = Vec::new();
         for member in self.members.values() {
             let pattern = member.pattern.as_ref().map(|pattern| &pattern.text);
             let look_up = || Rc::new(member.subscribed_topics(image));
-            let user = image.acls().are_enforced().then(|| member.info.client.user());
+            let user = image.acls().are_enforced().then(|| member.info.client.identity());
             let subscription = (&member.topic_names, pattern, user);
-            let subscribed = known.entry(subscription).or_insert_with(look_up);
+            let subscribed = cache.entry(subscription).or_insert_with(look_up);
             subscriptions.push(Rc::clone(subscribed));
         }
-        let all = known.values().flat_map(|it| it.iter()).map(|(id, count)| (*id, *count));
-        (subscriptions, all.collect())
+        let union =
+            cache.values().flat_map(|topics| topics.iter()).map(|(id, count)| (*id, *count));
+        (subscriptions, union.collect())
     }
 
-    fn reconcile(&mut self, id: &StrBytes, owned: Option<&BTreeSet<Partition>>, now_ms: u64) {
+    fn reconcile(&mut self, id: &StrBytes, owned: Option<&BTreeSet<PartitionId>>, now_ms: u64) {
         let epoch = self.epoch;
         let Some(member) = self.members.get(id) else { return };
         if member.has_reached_target(epoch) {
@@ -255,20 +273,22 @@ impl ConsumerGroup {
         }
     }
 
-    /// Checks whether the sender of a commit may commit an offset of a partition. An earlier epoch is accepted if the member has
-    /// had the partition since then, as its commit may have been on its way (KIP-1251).
-    pub(super) fn check_commit(
+    /// Checks whether the sender may commit an offset for a partition. An earlier epoch is accepted
+    /// if the member has owned the partition since that epoch, because the request may have been in
+    /// flight (KIP-1251).
+    pub(super) fn validate_offset_commit(
         &self,
-        by: &Committer<'_>,
-        partition: Partition,
+        committer: &OffsetCommitter<'_>,
+        partition: PartitionId,
     ) -> Result<(), ResponseError> {
-        if by.generation < 0 && self.members.is_empty() {
-            return Ok(()); // Tools, and consumers that choose their partitions themselves.
+        if committer.generation < 0 && self.members.is_empty() {
+            return Ok(()); // Admin clients, and consumers with manually assigned partitions.
         }
-        let member = self.members.get(by.member_id).ok_or(ResponseError::UnknownMemberId)?;
-        let since = member.assigned_since.get(&partition);
-        if member.epoch == by.generation
-            || since.is_some_and(|since| (*since..member.epoch).contains(&by.generation))
+        let member = self.members.get(committer.member_id).ok_or(ResponseError::UnknownMemberId)?;
+        let assignment_epoch = member.assignment_epochs.get(&partition);
+        if member.epoch == committer.generation
+            || assignment_epoch
+                .is_some_and(|since| (*since..member.epoch).contains(&committer.generation))
         {
             Ok(())
         } else if member.is_classic() {
@@ -278,46 +298,51 @@ impl ConsumerGroup {
         }
     }
 
-    /// Checks whether a member may read the committed offsets.
+    /// Checks whether a member may fetch committed offsets.
     ///
     /// # Errors
-    /// The error code for the client.
-    pub fn check_fetch(&self, member_id: &StrBytes, epoch: i32) -> Result<(), ResponseError> {
+    /// Returns the error code for the client.
+    pub fn validate_offset_fetch(
+        &self,
+        member_id: &StrBytes,
+        epoch: i32,
+    ) -> Result<(), ResponseError> {
         let member = self.members.get(member_id).ok_or(ResponseError::UnknownMemberId)?;
         if member.epoch == epoch { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
     }
 
-    /// Removes members whose sessions have ended, or that do not give up their revoked partitions.
+    /// Removes members whose sessions have expired, or that failed to revoke partitions in time.
     pub(super) fn tick(&mut self, image: &MetadataImage, now_ms: u64) {
-        let before = self.members.len();
+        let previous_count = self.members.len();
         self.members.retain(|_, member| member.expires_at_ms() > now_ms);
-        if self.members.len() < before {
-            self.update_targets(image, true);
+        if self.members.len() < previous_count {
+            self.update_target_assignment(image, true);
         }
     }
 
-    /// The names of the topics to which members subscribe.
+    /// Returns the names of the subscribed topics.
     pub(super) fn subscribed_topics(&self, image: &MetadataImage) -> BTreeSet<String> {
-        let (_, all) = self.subscriptions(image);
-        all.keys().filter_map(|id| Some(image.topic_by_id(*id)?.name.to_string())).collect()
+        let (_, all_topics) = self.subscriptions(image);
+        all_topics.keys().filter_map(|id| Some(image.topic_by_id(*id)?.name.to_string())).collect()
     }
 
-    /// The highest epoch that a member has reached.
-    pub(super) fn known_epoch(&self) -> i32 {
+    /// Returns the highest epoch that any member has reached.
+    pub(super) fn max_member_epoch(&self) -> i32 {
         self.members.values().map(|member| member.epoch).max().unwrap_or(self.epoch)
     }
 
-    /// The description of the group, without its id.
+    /// Describes the group for `ConsumerGroupDescribe`. The group id is left unset.
     pub fn describe(&self, image: &MetadataImage) -> described::DescribedGroup {
         let assignment = |partitions| {
-            let of_topic = |id, numbers| {
+            let describe_topic = |id, numbers| {
                 let name = image.topic_by_id(id).map_or("", |topic| &topic.name);
                 described::TopicPartitions::default()
                     .with_topic_id(id)
-                    .with_topic_name(TopicName(text(name)))
+                    .with_topic_name(TopicName(to_str_bytes(name)))
                     .with_partitions(numbers)
             };
-            described::Assignment::default().with_topic_partitions(by_topic(partitions, of_topic))
+            described::Assignment::default()
+                .with_topic_partitions(group_by_topic(partitions, describe_topic))
         };
         let members = self.members.iter().map(|(id, member)| {
             let pattern = member.pattern.as_ref().map(|pattern| pattern.text.clone());
@@ -366,12 +391,12 @@ impl Group for ConsumerGroup {
         self.epoch
     }
 
-    fn alarm_ms(&self) -> u64 {
-        self.members.values().map(Member::expires_at_ms).min().unwrap_or(u64::MAX)
+    fn next_deadline_ms(&self) -> u64 {
+        self.members.values().map(ConsumerMember::expires_at_ms).min().unwrap_or(u64::MAX)
     }
 
     fn memory_bytes(&self) -> usize {
-        let of_member = |(id, member): (&StrBytes, &Member)| {
+        let member_bytes = |(id, member): (&StrBytes, &ConsumerMember)| {
             let info = &member.info;
             let names = member.topic_names.iter().map(|name| name.len() + size_of::<TopicName>());
             let texts = [
@@ -381,15 +406,15 @@ impl Group for ConsumerGroup {
                 member.rack_id.as_ref(),
             ];
             let texts = texts.into_iter().flatten().map(|text| text.len());
-            let protocols = info.protocols.iter().map(|it| it.metadata.len());
-            size_of::<Member>() + names.chain(texts).chain(protocols).sum::<usize>()
+            let protocols = info.protocols.iter().map(|protocol| protocol.metadata.len());
+            size_of::<ConsumerMember>() + names.chain(texts).chain(protocols).sum::<usize>()
         };
         let patterns = self.members.values().filter_map(|member| member.pattern.as_ref());
         let patterns: BTreeSet<_> = patterns.map(|pattern| &pattern.text).collect();
-        patterns.len() * MAX_COMPILED_BYTES + self.members.iter().map(of_member).sum::<usize>()
+        patterns.len() * MAX_COMPILED_BYTES + self.members.iter().map(member_bytes).sum::<usize>()
     }
 
-    fn stored(&self) -> StoredGroup {
+    fn to_stored(&self) -> StoredGroup {
         StoredGroup { is_consumer: true, generation: self.epoch, ..StoredGroup::default() }
     }
 
@@ -399,10 +424,13 @@ impl Group for ConsumerGroup {
 }
 
 /// Groups partitions by topic, as Kafka's messages do.
-fn by_topic<T>(partitions: &BTreeSet<Partition>, of_topic: impl Fn(Uuid, Vec<i32>) -> T) -> Vec<T> {
+fn group_by_topic<T>(
+    partitions: &BTreeSet<PartitionId>,
+    build: impl Fn(Uuid, Vec<i32>) -> T,
+) -> Vec<T> {
     let mut topics: BTreeMap<Uuid, Vec<i32>> = BTreeMap::new();
     for (topic, number) in partitions {
         topics.entry(*topic).or_default().push(*number);
     }
-    topics.into_iter().map(|(topic, numbers)| of_topic(topic, numbers)).collect()
+    topics.into_iter().map(|(topic, numbers)| build(topic, numbers)).collect()
 }

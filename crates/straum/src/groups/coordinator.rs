@@ -14,26 +14,26 @@ use straum_engine::{Engine, Now, RegisterVersion, WriteBatch};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use crate::groups::{Groups, long_values};
+use crate::groups::{Groups, multipart_values};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::registers::{GROUP_PREFIX, MEMBER_PREFIX, UnreadableRegister};
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 
-/// One period during which a shard's groups are in memory.
+/// A shard whose groups are in memory. Valid until the shard is unloaded.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadedShard {
-    /// Distinguishes this load from every other in the process, also within one epoch.
+    /// Distinguishes this load from every other in the process, even within one epoch.
     pub id: u64,
     /// When the shard was loaded.
-    pub since: Now,
+    pub loaded_at: Now,
     shard: Shard,
     epoch: RegisterVersion,
 }
 
 impl LoadedShard {
-    /// Makes a batch conditional on the coordinator epoch.
+    /// Makes a write batch conditional on the coordinator epoch.
     pub fn fence(&self, batch: &mut WriteBatch) {
-        batch.require(self.shard.register(), self.epoch);
+        batch.require_version(self.shard.register_name(), self.epoch);
     }
 }
 
@@ -46,32 +46,33 @@ struct ShardState {
 
 /// The group coordinator. It does no I/O: the caller proposes its writes and reports the results.
 #[derive(Debug)]
-pub struct Coordinator {
+pub struct GroupCoordinator {
     groups: Groups,
     shards: [ShardState; SHARD_COUNT],
     last_load_id: u64,
 }
 
-impl Default for Coordinator {
+impl Default for GroupCoordinator {
     fn default() -> Self {
         let shards = std::array::from_fn(|_| ShardState::default());
         Self { groups: Groups::new(Uuid::new_v4()), shards, last_load_id: 0 }
     }
 }
 
-impl Coordinator {
-    /// The groups of all loaded shards.
+impl GroupCoordinator {
+    /// Returns the groups of all loaded shards.
     pub fn groups(&self) -> &Groups {
         &self.groups
     }
 
-    /// The groups, for changes in loaded shards. [`take_writes`](Self::take_writes) must follow.
+    /// Returns the groups for modification. Only groups of loaded shards may be modified, and
+    /// [`take_writes`](Self::take_writes) must be called afterward.
     pub fn groups_mut(&mut self) -> &mut Groups {
         &mut self.groups
     }
 
-    /// The current load of a shard; `None` if this broker does not coordinate it.
-    pub fn loaded(&self, shard: Shard) -> Option<LoadedShard> {
+    /// Returns the loaded shard, or `None` if this broker does not coordinate it.
+    pub fn loaded_shard(&self, shard: Shard) -> Option<LoadedShard> {
         self.shards[shard.index()].loaded
     }
 
@@ -79,7 +80,7 @@ impl Coordinator {
     /// accepts. `image` must be the image of `engine`. Members of a loaded group get new sessions.
     ///
     /// # Errors
-    /// [`UnreadableRegister`].
+    /// Fails if a group's register is unreadable.
     pub fn reconcile(
         &mut self,
         engine: &Engine,
@@ -90,23 +91,25 @@ impl Coordinator {
         let mut added = BTreeSet::new();
         for shard in Shard::all() {
             let owner @ ShardOwner { epoch, .. } = image.shard_owner(shard);
-            if self.loaded(shard).is_some_and(|loaded| loaded.epoch != epoch || !owns(owner)) {
+            if self.loaded_shard(shard).is_some_and(|loaded| loaded.epoch != epoch || !owns(owner))
+            {
                 self.unload(shard);
             }
             let state = &mut self.shards[shard.index()];
             if owns(owner) && state.loaded.is_none() && state.writes.is_empty() {
                 self.last_load_id += 1;
                 state.loaded =
-                    Some(LoadedShard { id: self.last_load_id, since: now, shard, epoch });
+                    Some(LoadedShard { id: self.last_load_id, loaded_at: now, shard, epoch });
                 added.insert(shard);
             }
         }
         if added.is_empty() {
             return Ok(());
         }
-        let is_added = |name| Shard::of_groups_register(name).is_some_and(|it| added.contains(&it));
+        let is_added =
+            |name| Shard::from_group_register(name).is_some_and(|shard| added.contains(&shard));
         let prefixes = [GROUP_PREFIX, MEMBER_PREFIX].into_iter();
-        let stored = prefixes.flat_map(|prefix| long_values::all(engine, prefix));
+        let stored = prefixes.flat_map(|prefix| multipart_values::scan_prefix(engine, prefix));
         let stored: Vec<_> = stored.filter(|(name, _)| is_added(name)).collect();
         self.groups.restore(stored.iter().map(|(name, value)| (*name, &**value)), now)
     }
@@ -115,23 +118,25 @@ impl Coordinator {
     pub fn unload(&mut self, shard: Shard) {
         let state = &mut self.shards[shard.index()];
         for waiter in state.writes.iter_mut().flat_map(|waiters| waiters.drain(..)) {
-            waiter.send(false).ok(); // The client may be gone.
+            waiter.send(false).ok(); // The client may have disconnected.
         }
         if state.loaded.take().is_some() {
-            self.groups.unload(shard);
+            self.groups.unload_shard(shard);
         }
     }
 
-    /// Takes the membership changes since the last call, as one atomic batch per shard. The caller
-    /// proposes each at once, and reports it as [`rejected`](Self::rejected) or
-    /// [`decided`](Self::decided).
+    /// Takes the membership changes since the last call, as one atomic write batch per shard. The
+    /// caller must propose each immediately, then call
+    /// [`on_write_rejected`](Self::on_write_rejected) or
+    /// [`on_write_completed`](Self::on_write_completed).
     ///
     /// # Panics
-    /// If a group was changed whose shard is not loaded.
+    /// Panics if a group of an unloaded shard was modified.
     pub fn take_writes(&mut self, engine: &Engine) -> BTreeMap<Shard, WriteBatch> {
         let mut batches = BTreeMap::<Shard, WriteBatch>::new();
         for (name, value) in self.groups.take_unsaved() {
-            let loaded = Shard::of_groups_register(&name).and_then(|shard| self.loaded(shard));
+            let loaded =
+                Shard::from_group_register(&name).and_then(|shard| self.loaded_shard(shard));
             let Some(loaded) = loaded else { unreachable!("{name} changed in an unloaded shard") };
             let batch = batches.entry(loaded.shard).or_insert_with(|| {
                 self.shards[loaded.shard.index()].writes.push_back(Vec::new());
@@ -139,33 +144,34 @@ impl Coordinator {
                 loaded.fence(&mut batch);
                 batch
             });
-            long_values::put(batch, engine, &name, value.as_deref());
+            multipart_values::push_write_commands(batch, engine, &name, value.as_deref());
         }
         batches
     }
 
-    /// Resolves to `true` when the shard's membership writes so far are applied, and to `false` if
-    /// the shard is unloaded first. `None` if no write is in flight.
-    pub fn pending_writes(&mut self, shard: Shard) -> Option<oneshot::Receiver<bool>> {
+    /// Returns a receiver that resolves to `true` when the shard's membership writes so far are
+    /// applied, or to `false` if the shard is unloaded first. Returns `None` if no write is in
+    /// flight.
+    pub fn watch_pending_writes(&mut self, shard: Shard) -> Option<oneshot::Receiver<bool>> {
         let waiters = self.shards[shard.index()].writes.back_mut()?;
         let (waiter, written) = oneshot::channel();
         waiters.push(waiter);
         Some(written)
     }
 
-    /// The shard's newest write was rejected, and will never be applied.
-    pub fn rejected(&mut self, shard: Shard) {
+    /// Records that the shard's newest write was rejected and will never be applied.
+    pub fn on_write_rejected(&mut self, shard: Shard) {
         self.unload(shard);
         self.shards[shard.index()].writes.pop_back();
     }
 
-    /// The shard's oldest write was applied, or its condition failed.
-    pub fn decided(&mut self, shard: Shard, is_applied: bool) {
+    /// Records that the shard's oldest write was applied, or that its condition failed.
+    pub fn on_write_completed(&mut self, shard: Shard, is_applied: bool) {
         if !is_applied {
             self.unload(shard);
         }
         for waiter in self.shards[shard.index()].writes.pop_front().into_iter().flatten() {
-            waiter.send(true).ok(); // The client may be gone.
+            waiter.send(true).ok(); // The client may have disconnected.
         }
     }
 }

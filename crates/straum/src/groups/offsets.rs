@@ -1,5 +1,5 @@
-//! Committed offsets. The engine stores each with opaque metadata: here the partition leader epoch
-//! in 4 bytes, followed by the client's metadata string.
+//! Committed offsets. The engine stores opaque metadata with each: here, the 4-byte partition
+//! leader epoch followed by the client's metadata string.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
@@ -23,11 +23,11 @@ pub struct OffsetCommit<'a> {
 }
 
 impl<'a> OffsetCommit<'a> {
-    /// An offset to commit, with its leader epoch and metadata. Some clients commit -1 and -2 for
-    /// the end and the start of the log, and read them back.
+    /// Creates an offset commit with a leader epoch and metadata. Negative offsets are preserved:
+    /// some clients commit -1 and -2 for the end and the start of the log, and read them back.
     ///
     /// # Errors
-    /// `OFFSET_METADATA_TOO_LARGE`.
+    /// Returns `OFFSET_METADATA_TOO_LARGE` if the metadata exceeds 4,096 bytes.
     pub fn new(
         log: &'a str,
         offset: i64,
@@ -42,60 +42,75 @@ impl<'a> OffsetCommit<'a> {
         Ok(Self { log, offset: offset.cast_unsigned(), metadata })
     }
 
-    /// The command that commits the offset for a group.
-    pub fn command<'b>(&'b self, group: &'b str) -> Command<'b> {
+    /// Returns the command that commits the offset for a group.
+    pub fn commit_command<'b>(&'b self, group: &'b str) -> Command<'b> {
         let Self { log, offset, metadata } = self;
-        Command::Commit { group, log, offset: *offset, metadata, mode: OffsetCommitMode::Set }
+        Command::CommitOffset {
+            group,
+            log,
+            offset: *offset,
+            metadata,
+            mode: OffsetCommitMode::Overwrite,
+        }
     }
 
-    /// The command that commits the offset for a group when the producer's transaction is
-    /// committed.
-    pub fn stage<'b>(&'b self, group: &'b str, by: TransactionalProducer<'b>) -> Command<'b> {
+    /// Returns the command that stages the offset, to be committed with the producer's transaction.
+    pub fn transactional_commit_command<'b>(
+        &'b self,
+        group: &'b str,
+        issuer: TransactionalProducer<'b>,
+    ) -> Command<'b> {
         let Self { log, offset, metadata } = self;
-        Command::Stage { by, group, log, offset: *offset, metadata }
+        Command::StageOffset { issuer, group, log, offset: *offset, metadata }
     }
 }
 
-/// The leader epoch and the metadata of a committed offset.
-pub fn epoch_and_metadata(committed: &CommittedOffset<'_>) -> (i32, StrBytes) {
+/// Decodes the leader epoch and the metadata of a committed offset.
+pub fn decode_epoch_and_metadata(committed: &CommittedOffset<'_>) -> (i32, StrBytes) {
     let (epoch, metadata) = committed.metadata.split_first_chunk().unwrap_or((&[0xFF; 4], b""));
     let metadata = String::from_utf8_lossy(metadata).into_owned();
     (i32::from_be_bytes(*epoch), StrBytes::from_string(metadata))
 }
 
-/// A group's lag in a log, in records. Offset -1 means the end of the log, and any other negative
-/// one its start; see [`OffsetCommit::new`].
-pub fn lag(log: &LogBounds, committed: &CommittedOffset<'_>) -> u64 {
+/// Returns a group's lag in a log, in records. Offset -1 means the end of the log, and any other
+/// negative offset means its start; see [`OffsetCommit::new`].
+pub fn lag(bounds: &LogBounds, committed: &CommittedOffset<'_>) -> u64 {
     let next = match committed.offset.cast_signed() {
-        -1 => log.high_watermark,
-        ..0 => log.start_offset,
+        -1 => bounds.high_watermark,
+        ..0 => bounds.start_offset,
         _ => committed.offset,
     };
-    log.high_watermark.saturating_sub(next)
+    bounds.high_watermark.saturating_sub(next)
 }
 
-/// The commands that delete a group's expired offsets (`offsets.retention.minutes`, KIP-211): those
-/// of a group that has been empty for that long, and old ones of topics that it no longer consumes.
-pub fn expired<'a>(
+/// Returns the commands that delete a group's expired offsets (`offsets.retention.minutes`,
+/// KIP-211). An offset expires if the group has been empty for the retention period, or if it is
+/// that old and the group no longer subscribes to its topic.
+pub fn expiration_commands<'a>(
     group: &'a GroupId,
     groups: &Groups,
     engine: &'a Engine,
     image: &MetadataImage,
     now_ms: u64,
 ) -> Vec<Command<'a>> {
-    let is_settled = groups.get(group).is_none_or(AnyGroup::is_settled);
-    let Some(subscribed) = groups.subscribed_topics(group, image).filter(|_| is_settled) else {
+    let is_empty_or_stable = groups.get(group).is_none_or(AnyGroup::is_empty_or_stable);
+    let Some(subscribed) = groups.subscribed_topics(group, image).filter(|_| is_empty_or_stable)
+    else {
         return Vec::new();
     };
     let empty_since_ms = groups.empty_since_ms(group).unwrap_or(0);
     let retention_ms = image.broker_configs().offsets_retention_ms();
-    let expired = engine.commits(group).filter(|(log, committed)| {
+    let expired = engine.committed_offsets(group).filter(|(log, committed)| {
         now_ms >= committed.time_ms.max(empty_since_ms).saturating_add(retention_ms)
-            && !image.partition_of(log).is_some_and(|(topic, _)| subscribed.contains(&*topic.name))
-            && !engine.is_staged(group, log)
+            && !image
+                .partition_for_log(log)
+                .is_some_and(|(topic, _)| subscribed.contains(&*topic.name))
+            && !engine.has_staged_offset(group, log)
     });
-    // The time protects an offset that a transaction commits before this command is applied.
-    expired.map(|(log, it)| Command::Expire { group, log, time_ms: it.time_ms }).collect()
+    // The timestamp protects an offset that a transaction commits before this command is applied.
+    expired
+        .map(|(log, committed)| Command::ExpireOffset { group, log, time_ms: committed.time_ms })
+        .collect()
 }
 
 #[cfg(test)]
@@ -105,19 +120,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_counts_from_the_log_start_offset_for_the_earliest_sentinel() {
+    fn lag_handles_sentinel_offsets() {
         let mut engine = Engine::in_memory();
         for _ in 0..100 {
             engine.append("t/0", b"m").unwrap();
         }
-        engine.apply(&Command::Cut { log: "t/0", before: 10 }).unwrap();
+        engine.apply(&Command::Truncate { log: "t/0", before: 10 }).unwrap();
         engine.sync(Now::default()).unwrap();
-        for (offset, left) in [(-2, 90), (-1, 0), (10, 90), (50, 50), (100, 0), (200, 0)] {
+        for (offset, expected) in [(-2, 90), (-1, 0), (10, 90), (50, 50), (100, 0), (200, 0)] {
             engine
-                .apply(&OffsetCommit::new("t/0", offset, -1, None).unwrap().command("g"))
+                .apply(&OffsetCommit::new("t/0", offset, -1, None).unwrap().commit_command("g"))
                 .unwrap();
-            let log = engine.bounds("t/0").unwrap();
-            assert_eq!(lag(&log, &engine.committed("g", "t/0").unwrap()), left, "at {offset}");
+            let bounds = engine.bounds("t/0").unwrap();
+            assert_eq!(
+                lag(&bounds, &engine.committed_offset("g", "t/0").unwrap()),
+                expected,
+                "at {offset}"
+            );
         }
     }
 }

@@ -6,31 +6,31 @@ use std::net::IpAddr;
 use kafka_protocol::protocol::StrBytes;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::clients::User;
+use crate::metadata::clients::ClientIdentity;
 
 /// The wildcard for resource names, users and hosts.
-pub const ALL: &str = "*";
+pub const WILDCARD: &str = "*";
 
 /// The wildcard principal.
-const ALL_USERS: &str = "User:*";
+const WILDCARD_PRINCIPAL: &str = "User:*";
 
-/// The name of the cluster as a resource.
-pub const CLUSTER: &str = "kafka-cluster";
+/// The resource name of the cluster.
+pub const CLUSTER_RESOURCE_NAME: &str = "kafka-cluster";
 
-/// An enum with Kafka's codes and names.
-macro_rules! numbered {
-    ($(#[$doc:meta])* $name:ident { $($(#[$one:meta])* $variant:ident = $number:literal,)* }) => {
+/// Defines an enum with Kafka's codes and names.
+macro_rules! kafka_enum {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $number:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
         #[repr(i8)]
-        #[allow(missing_docs, reason = "they are Kafka's names")]
-        pub enum $name { $($(#[$one])* $variant = $number,)* }
+        #[allow(missing_docs, reason = "the variants have Kafka's names")]
+        pub enum $name { $($(#[$variant_doc])* $variant = $number,)* }
 
         impl $name {
-            /// The value with this code.
-            pub fn of(number: i8) -> Option<Self> {
-                match number {
+            /// Returns the variant with this code.
+            pub fn from_code(code: i8) -> Option<Self> {
+                match code {
                     $($number => Some(Self::$variant),)*
                     _ => None,
                 }
@@ -39,17 +39,17 @@ macro_rules! numbered {
     };
 }
 
-numbered! {
+kafka_enum! {
     /// The type of a resource.
     ResourceType { Topic = 2, Group = 3, Cluster = 4, TransactionalId = 5, DelegationToken = 6, User = 7, }
 }
 
-numbered! {
+kafka_enum! {
     /// How a binding matches resource names.
     PatternType { Literal = 3, Prefixed = 4, }
 }
 
-numbered! {
+kafka_enum! {
     /// An operation on a resource.
     Operation {
         All = 2,
@@ -69,42 +69,46 @@ numbered! {
     }
 }
 
-numbered! {
+kafka_enum! {
     /// The effect of a binding.
     Permission { Deny = 2, Allow = 3, }
 }
 
 /// The resources that a binding applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Pattern {
-    /// Their type.
+pub struct ResourcePattern {
+    /// The resource type.
     pub resource: ResourceType,
     /// Whether `name` is a literal name or a prefix.
     pub pattern: PatternType,
-    /// A name, or [`ALL`].
+    /// A resource name or prefix, or [`WILDCARD`].
     pub name: String,
 }
 
-/// The principals and operations that a binding applies to.
+/// An access control entry: the principal, host and operation that a binding allows or denies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Entry {
-    /// A user, such as `User:alice`, or `User:*` for all.
+pub struct AccessControlEntry {
+    /// A principal, such as `User:alice`, or `User:*` for all users.
     pub principal: String,
-    /// The client's IP address, or [`ALL`].
+    /// The client's IP address, or [`WILDCARD`].
     pub host: String,
     /// The operation.
     pub operation: Operation,
-    /// Whether it is allowed or denied.
+    /// Whether the operation is allowed or denied.
     pub permission: Permission,
 }
 
-impl Entry {
-    /// The effect on a client's operation; `None` if the entry does not apply. Allowing an
-    /// operation that changes or uses a resource implies allowing to describe it; denying one
-    /// implies nothing.
-    pub fn effect(&self, user: User<'_>, operation: Operation) -> Option<Permission> {
+impl AccessControlEntry {
+    /// Returns whether the entry allows or denies a user's operation, or `None` if it does not
+    /// apply. Allowing an operation that uses or changes a resource also allows describing it. A
+    /// denial implies nothing.
+    pub fn permission_for(
+        &self,
+        user: ClientIdentity<'_>,
+        operation: Operation,
+    ) -> Option<Permission> {
         use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
-        let is_about = match (self.permission, operation) {
+        let matches_operation = match (self.permission, operation) {
             (_, operation) if self.operation == operation => true,
             (Permission::Allow, Describe) => {
                 matches!(self.operation, All | Read | Write | Delete | Alter)
@@ -112,30 +116,30 @@ impl Entry {
             (Permission::Allow, DescribeConfigs) => matches!(self.operation, All | AlterConfigs),
             _ => self.operation == All,
         };
-        (is_about && self.is_for(user)).then_some(self.permission)
+        (matches_operation && self.matches_user(user)).then_some(self.permission)
     }
 
-    /// Whether the entry matches a client's principal and host.
-    pub fn is_for(&self, user: User<'_>) -> bool {
+    /// Returns whether the entry matches a user's principal and host.
+    pub fn matches_user(&self, user: ClientIdentity<'_>) -> bool {
         let host = user.host.strip_prefix('/').unwrap_or(user.host);
-        (self.principal == user.principal || self.principal == ALL_USERS)
-            && (self.host == ALL || self.host == host)
+        (self.principal == user.principal || self.principal == WILDCARD_PRINCIPAL)
+            && (self.host == WILDCARD || self.host == host)
     }
 }
 
 /// An ACL binding.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AclBinding {
-    /// The resources.
+    /// The resource pattern.
     #[serde(flatten)]
-    pub resources: Pattern,
+    pub resources: ResourcePattern,
     /// The access control entry.
     #[serde(flatten)]
-    pub entry: Entry,
+    pub entry: AccessControlEntry,
 }
 
-/// Normalizes an IP address. Java writes IPv6 in a longer form.
-pub fn host(text: &str) -> String {
+/// Normalizes an IP address. Java formats IPv6 addresses in a longer form.
+pub fn normalize_host(text: &str) -> String {
     text.parse().map_or_else(|_| text.to_owned(), |ip: IpAddr| ip.to_canonical().to_string())
 }
 
@@ -143,15 +147,15 @@ pub fn host(text: &str) -> String {
 const ANY: i8 = 1;
 
 /// Kafka's code for all patterns that match a resource name.
-const MATCHING: i8 = 2;
+const MATCH: i8 = 2;
 
 /// An ACL filter from a request. Unknown codes match nothing.
 #[derive(Clone, Debug)]
-pub struct Filter {
+pub struct AclBindingFilter {
     /// A [`ResourceType`], or 1 for any.
-    pub resource: i8,
+    pub resource_type: i8,
     /// A [`PatternType`], 1 for any, or 2 for all bindings that apply to the resource `name`.
-    pub pattern: i8,
+    pub pattern_type: i8,
     /// The name in the binding, or of a resource; `None` for any.
     pub name: Option<StrBytes>,
     /// The principal; `None` for any.
@@ -164,25 +168,28 @@ pub struct Filter {
     pub permission: i8,
 }
 
-impl Filter {
-    /// Whether a binding matches.
-    pub fn chooses(&self, AclBinding { resources, entry }: &AclBinding) -> bool {
-        let is = |wanted: i8, number: i8| wanted == ANY || wanted == number;
-        let is_text = |wanted: &Option<StrBytes>, text: &str| {
-            wanted.as_ref().is_none_or(|wanted| **wanted == *text)
+impl AclBindingFilter {
+    /// Returns whether a binding matches the filter.
+    pub fn matches(&self, AclBinding { resources, entry }: &AclBinding) -> bool {
+        let matches_code = |filter: i8, code: i8| filter == ANY || filter == code;
+        let matches_text = |filter: &Option<StrBytes>, text: &str| {
+            filter.as_ref().is_none_or(|filter| **filter == *text)
         };
-        let has_name = |name: &StrBytes| match resources.pattern {
+        let matches_name = |name: &StrBytes| match resources.pattern {
             _ if **name == *resources.name => true,
-            PatternType::Literal => self.pattern == MATCHING && resources.name == ALL,
-            PatternType::Prefixed => self.pattern == MATCHING && name.starts_with(&resources.name),
+            PatternType::Literal => self.pattern_type == MATCH && resources.name == WILDCARD,
+            PatternType::Prefixed => {
+                self.pattern_type == MATCH && name.starts_with(&resources.name)
+            }
         };
-        let host_wanted = self.host.as_deref().map(host);
-        is(self.resource, resources.resource as i8)
-            && (self.pattern == MATCHING || is(self.pattern, resources.pattern as i8))
-            && self.name.as_ref().is_none_or(has_name)
-            && is_text(&self.principal, &entry.principal)
-            && host_wanted.is_none_or(|wanted| wanted == entry.host)
-            && is(self.operation, entry.operation as i8)
-            && is(self.permission, entry.permission as i8)
+        let host_filter = self.host.as_deref().map(normalize_host);
+        matches_code(self.resource_type, resources.resource as i8)
+            && (self.pattern_type == MATCH
+                || matches_code(self.pattern_type, resources.pattern as i8))
+            && self.name.as_ref().is_none_or(matches_name)
+            && matches_text(&self.principal, &entry.principal)
+            && host_filter.is_none_or(|filter| filter == entry.host)
+            && matches_code(self.operation, entry.operation as i8)
+            && matches_code(self.permission, entry.permission as i8)
     }
 }

@@ -1,5 +1,5 @@
-//! The authorizer. It decides like Kafka's `StandardAuthorizer`: a matching DENY binding wins, then
-//! a matching ALLOW binding, and otherwise access is denied. Super users are always allowed.
+//! The authorizer. It follows Kafka's `StandardAuthorizer`: a matching DENY binding wins, then a
+//! matching ALLOW binding, and otherwise access is denied. Super users are always allowed.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -9,9 +9,10 @@ use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use straum_engine::RegisterVersion;
 
 use crate::metadata::acl_binding::{
-    ALL, AclBinding, CLUSTER, Entry, Filter, Operation, PatternType, Permission, ResourceType,
+    AccessControlEntry, AclBinding, AclBindingFilter, CLUSTER_RESOURCE_NAME, Operation,
+    PatternType, Permission, ResourceType, WILDCARD,
 };
-use crate::metadata::clients::{ANONYMOUS, User};
+use crate::metadata::clients::{ANONYMOUS, ClientIdentity};
 use crate::metadata::registers::{ACL_PREFIX, to_json};
 
 /// A named resource to authorize.
@@ -28,17 +29,17 @@ pub enum Resource<'a> {
 }
 
 impl<'a> Resource<'a> {
-    fn parts(self) -> (ResourceType, &'a str) {
+    fn type_and_name(self) -> (ResourceType, &'a str) {
         match self {
             Self::Topic(name) => (ResourceType::Topic, name),
             Self::Group(name) => (ResourceType::Group, name),
             Self::TransactionalId(name) => (ResourceType::TransactionalId, name),
-            Self::Cluster => (ResourceType::Cluster, CLUSTER),
+            Self::Cluster => (ResourceType::Cluster, CLUSTER_RESOURCE_NAME),
         }
     }
 
-    /// The error when authorization fails.
-    pub fn refusal(self) -> ResponseError {
+    /// Returns the error code for an authorization failure on this resource.
+    pub fn authorization_error(self) -> ResponseError {
         match self {
             Self::Topic(_) => ResponseError::TopicAuthorizationFailed,
             Self::Group(_) => ResponseError::GroupAuthorizationFailed,
@@ -47,8 +48,8 @@ impl<'a> Resource<'a> {
         }
     }
 
-    /// The operations that apply to this resource type.
-    fn operations(self) -> &'static [Operation] {
+    /// Returns the operations that apply to this resource type.
+    fn supported_operations(self) -> &'static [Operation] {
         use Operation::{
             Alter, AlterConfigs, ClusterAction, Create, Delete, Describe, DescribeConfigs,
             IdempotentWrite, Read, Write,
@@ -73,20 +74,24 @@ impl<'a> Resource<'a> {
 }
 
 /// ACL entries by resource name or prefix.
-type EntriesByName = HashTrieMapSync<Box<str>, Vec<Entry>>;
+type EntriesByName = HashTrieMapSync<Box<str>, Vec<AccessControlEntry>>;
 
 /// The bindings of one resource type, indexed for authorization.
 #[derive(Clone, Debug, Default)]
-struct Patterns {
+struct AclIndex {
     literal: EntriesByName,
     prefixed: EntriesByName,
     /// The number of prefixed bindings for each prefix length, in bytes.
     prefix_lengths: RedBlackTreeMapSync<usize, usize>,
 }
 
-impl Patterns {
+impl AclIndex {
     /// Adds a binding that is absent, or removes one that is present.
-    fn set(&mut self, AclBinding { resources, entry }: &AclBinding, is_added: bool) {
+    fn add_or_remove_binding(
+        &mut self,
+        AclBinding { resources, entry }: &AclBinding,
+        is_added: bool,
+    ) {
         let name = resources.name.as_str();
         let by_name = match resources.pattern {
             PatternType::Literal => &mut self.literal,
@@ -102,25 +107,33 @@ impl Patterns {
         match by_name.get_mut(name) {
             None => by_name.insert_mut(name.into(), vec![entry.clone()]),
             Some(entries) if is_added => entries.push(entry.clone()),
-            Some(entries) if entries.len() > 1 => entries.retain(|it| it != entry),
+            Some(entries) if entries.len() > 1 => entries.retain(|existing| existing != entry),
             Some(_) => _ = by_name.remove_mut(name),
         }
     }
 
-    /// The prefixes of `name` for which there may be bindings.
-    fn prefixes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    /// Returns the prefixes of `name` that may have bindings.
+    fn candidate_prefixes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.prefix_lengths.range(..=name.len()).filter_map(|(length, _)| name.get(..*length))
     }
 
-    /// The entries that apply to a resource.
-    fn matching<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Entry> {
-        let prefixed = self.prefixes(name).filter_map(|prefix| self.prefixed.get(prefix));
-        [name, ALL].into_iter().filter_map(|name| self.literal.get(name)).chain(prefixed).flatten()
+    /// Returns the entries that apply to a resource.
+    fn matching_entries<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a AccessControlEntry> {
+        let prefixed = self.candidate_prefixes(name).filter_map(|prefix| self.prefixed.get(prefix));
+        [name, WILDCARD]
+            .into_iter()
+            .filter_map(|name| self.literal.get(name))
+            .chain(prefixed)
+            .flatten()
     }
 }
 
-/// The name of a binding's register. One register per binding lets concurrent changes commute.
-pub fn register(binding: &AclBinding) -> String {
+/// Returns the name of a binding's register. With one register per binding, concurrent changes
+/// commute.
+pub fn register_name(binding: &AclBinding) -> String {
     format!("{ACL_PREFIX}{}", to_json(binding))
 }
 
@@ -131,11 +144,12 @@ pub struct Acls {
     super_users: Arc<HashSet<String>>,
     /// Each binding with the version of its register.
     bindings: RedBlackTreeMapSync<AclBinding, RegisterVersion>,
-    by_type: BTreeMap<ResourceType, Patterns>,
+    by_type: BTreeMap<ResourceType, AclIndex>,
 }
 
 impl Acls {
-    /// No bindings, not enforced. Super users are principals such as `User:admin`.
+    /// Creates an empty set of ACLs that is not enforced. Super users are principals such as
+    /// `User:admin`.
     pub(super) fn new(super_users: HashSet<String>) -> Self {
         Self {
             are_enforced: false,
@@ -145,9 +159,10 @@ impl Acls {
         }
     }
 
-    /// Applies a change of a binding's register or of [`ACLS`](super::registers::ACLS). The version
-    /// is `None` if the register was deleted.
-    pub(super) fn update(
+    /// Applies a change to a binding's register or to
+    /// [`ACLS_ENFORCED`](super::registers::ACLS_ENFORCED). The version is `None` if the register
+    /// was deleted.
+    pub(super) fn apply_register_change(
         &mut self,
         register: &str,
         version: Option<RegisterVersion>,
@@ -158,8 +173,8 @@ impl Acls {
         };
         let binding: AclBinding = serde_json::from_str(json)?;
         if self.bindings.contains_key(&binding) != version.is_some() {
-            let patterns = self.by_type.entry(binding.resources.resource).or_default();
-            patterns.set(&binding, version.is_some());
+            let index = self.by_type.entry(binding.resources.resource).or_default();
+            index.add_or_remove_binding(&binding, version.is_some());
         }
         match version {
             Some(version) => self.bindings.insert_mut(binding, version),
@@ -168,36 +183,49 @@ impl Acls {
         Ok(())
     }
 
-    /// Whether ACLs are enforced. If not, every operation is allowed.
+    /// Returns whether ACLs are enforced. If not, every operation is allowed.
     pub fn are_enforced(&self) -> bool {
         self.are_enforced
     }
 
-    /// Whether a client may do everything.
-    pub fn is_super_user(&self, user: User<'_>) -> bool {
+    /// Returns whether a user bypasses ACLs.
+    pub fn is_super_user(&self, user: ClientIdentity<'_>) -> bool {
         self.super_users.contains(user.principal)
     }
 
-    /// Whether a client may change users and ACLs. Until ACLs are enforced, only super users may,
-    /// or anybody could set an administrator's password. If there are none, anonymous clients may.
-    pub fn may_administer(&self, user: User<'_>) -> bool {
+    /// Returns whether a user may change users and ACLs. While ACLs are not enforced, only super
+    /// users may; otherwise anyone could set an administrator's password. If no super users are
+    /// configured, anonymous clients may.
+    pub fn can_administer(&self, user: ClientIdentity<'_>) -> bool {
         if self.are_enforced {
-            return self.may(user, Operation::Alter, Resource::Cluster);
+            return self.is_authorized(user, Operation::Alter, Resource::Cluster);
         }
         self.is_super_user(user) || self.super_users.is_empty() && user.principal == &*ANONYMOUS
     }
 
-    /// Authorizes an operation on a resource.
-    pub fn may(&self, user: User<'_>, operation: Operation, resource: Resource<'_>) -> bool {
-        !self.are_enforced || self.is_super_user(user) || self.is_allowed(user, operation, resource)
+    /// Returns whether a user is authorized to perform an operation on a resource.
+    pub fn is_authorized(
+        &self,
+        user: ClientIdentity<'_>,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> bool {
+        !self.are_enforced
+            || self.is_super_user(user)
+            || self.is_allowed_by_bindings(user, operation, resource)
     }
 
-    fn is_allowed(&self, user: User<'_>, operation: Operation, resource: Resource<'_>) -> bool {
-        let (kind, name) = resource.parts();
-        let Some(patterns) = self.by_type.get(&kind) else { return false };
+    fn is_allowed_by_bindings(
+        &self,
+        user: ClientIdentity<'_>,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> bool {
+        let (resource_type, name) = resource.type_and_name();
+        let Some(index) = self.by_type.get(&resource_type) else { return false };
         let mut is_allowed = false;
-        for entry in patterns.matching(name) {
-            match entry.effect(user, operation) {
+        for entry in index.matching_entries(name) {
+            match entry.permission_for(user, operation) {
                 Some(Permission::Deny) => return false,
                 Some(Permission::Allow) => is_allowed = true,
                 None => {}
@@ -206,44 +234,50 @@ impl Acls {
         is_allowed
     }
 
-    /// Whether an operation is authorized on at least one possible topic (KIP-679).
-    pub fn may_with_some_topic(&self, user: User<'_>, operation: Operation) -> bool {
+    /// Returns whether an operation is authorized on at least one possible topic (KIP-679).
+    pub fn is_authorized_on_any_topic(
+        &self,
+        user: ClientIdentity<'_>,
+        operation: Operation,
+    ) -> bool {
         if !self.are_enforced || self.is_super_user(user) {
             return true;
         }
         let Some(topics) = self.by_type.get(&ResourceType::Topic) else { return false };
-        let has = |named: &EntriesByName, name: &str, permission| {
-            named.get(name).into_iter().flatten().any(|entry| {
-                let is_about = [operation, Operation::All].contains(&entry.operation);
-                is_about && entry.permission == permission && entry.is_for(user)
+        let has_entry = |entries: &EntriesByName, name: &str, permission| {
+            entries.get(name).into_iter().flatten().any(|entry| {
+                let matches_operation = [operation, Operation::All].contains(&entry.operation);
+                matches_operation && entry.permission == permission && entry.matches_user(user)
             })
         };
-        let is_denied = |named, name: &str| has(named, name, Permission::Deny);
-        let is_prefix_denied =
-            |name: &str| topics.prefixes(name).any(|it| is_denied(&topics.prefixed, it));
-        let is_allowed =
-            |named, name: &str| has(named, name, Permission::Allow) && !is_prefix_denied(name);
-        !is_denied(&topics.literal, ALL)
-            && (has(&topics.literal, ALL, Permission::Allow)
+        let is_denied = |entries, name: &str| has_entry(entries, name, Permission::Deny);
+        let is_prefix_denied = |name: &str| {
+            topics.candidate_prefixes(name).any(|prefix| is_denied(&topics.prefixed, prefix))
+        };
+        let is_allowed = |entries, name: &str| {
+            has_entry(entries, name, Permission::Allow) && !is_prefix_denied(name)
+        };
+        !is_denied(&topics.literal, WILDCARD)
+            && (has_entry(&topics.literal, WILDCARD, Permission::Allow)
                 || topics.prefixed.keys().any(|name| is_allowed(&topics.prefixed, name))
                 || topics.literal.keys().any(|name| {
                     is_allowed(&topics.literal, name) && !is_denied(&topics.literal, name)
                 }))
     }
 
-    /// The authorized operations on a resource, as a bit set.
-    pub fn operations(&self, user: User<'_>, resource: Resource<'_>) -> i32 {
-        let all = resource.operations().iter();
-        let allowed = all.filter(|operation| self.may(user, **operation, resource));
+    /// Returns the authorized operations on a resource, as a bit set.
+    pub fn authorized_operations(&self, user: ClientIdentity<'_>, resource: Resource<'_>) -> i32 {
+        let supported = resource.supported_operations().iter();
+        let allowed = supported.filter(|operation| self.is_authorized(user, **operation, resource));
         allowed.fold(0, |bits, operation| bits | 1 << *operation as i32)
     }
 
-    /// The bindings that match a filter, in order, each with the version of its register.
-    pub fn matching<'a>(
+    /// Returns the bindings that match a filter, in order, each with the version of its register.
+    pub fn matching_bindings<'a>(
         &'a self,
-        filter: &'a Filter,
+        filter: &'a AclBindingFilter,
     ) -> impl Iterator<Item = (&'a AclBinding, RegisterVersion)> {
-        let matching = self.bindings.iter().filter(|(binding, _)| filter.chooses(binding));
+        let matching = self.bindings.iter().filter(|(binding, _)| filter.matches(binding));
         matching.map(|(binding, version)| (binding, *version))
     }
 }
@@ -253,100 +287,115 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::metadata::acl_binding::Pattern;
-    use crate::metadata::registers::ACLS;
+    use crate::metadata::acl_binding::ResourcePattern;
+    use crate::metadata::registers::ACLS_ENFORCED;
     use PatternType::{Literal, Prefixed};
     use Permission::{Allow, Deny};
 
-    const ALICE: User<'_> = User { principal: "User:alice", host: "/127.0.0.1" };
+    const ALICE: ClientIdentity<'_> =
+        ClientIdentity { principal: "User:alice", host: "/127.0.0.1" };
 
-    fn enforced(bindings: impl IntoIterator<Item = AclBinding>) -> Acls {
+    fn enforced_acls(bindings: impl IntoIterator<Item = AclBinding>) -> Acls {
         let mut acls = Acls::new(HashSet::new());
-        for name in bindings.into_iter().map(|it| register(&it)).chain([ACLS.into()]) {
-            acls.update(&name, Some(1)).unwrap();
+        for name in bindings
+            .into_iter()
+            .map(|binding| register_name(&binding))
+            .chain([ACLS_ENFORCED.into()])
+        {
+            acls.apply_register_change(&name, Some(1)).unwrap();
         }
         acls
     }
 
-    fn any<T: Clone>(random: &mut fastrand::Rng, all: &[T]) -> T {
-        all[random.usize(..all.len())].clone()
+    fn choose<T: Clone>(rng: &mut fastrand::Rng, options: &[T]) -> T {
+        options[rng.usize(..options.len())].clone()
     }
 
-    fn any_rule(random: &mut fastrand::Rng) -> AclBinding {
+    fn random_binding(rng: &mut fastrand::Rng) -> AclBinding {
         let text = |text: &str| text.to_owned();
-        let resources = Pattern {
-            resource: any(random, &[ResourceType::Topic, ResourceType::Group]),
-            pattern: any(random, &[Literal, Prefixed]),
-            name: any(random, &["a", "ab", "abc", "é", "*"].map(text)),
+        let resources = ResourcePattern {
+            resource: choose(rng, &[ResourceType::Topic, ResourceType::Group]),
+            pattern: choose(rng, &[Literal, Prefixed]),
+            name: choose(rng, &["a", "ab", "abc", "é", "*"].map(text)),
         };
-        let entry = Entry {
-            principal: any(random, &["User:alice", "User:bob", "User:*"].map(text)),
-            host: any(random, &["127.0.0.1", "10.0.0.1", "*"].map(text)),
-            operation: any(random, &[Operation::Read, Operation::Write, Operation::All]),
-            permission: any(random, &[Allow, Allow, Deny]),
+        let entry = AccessControlEntry {
+            principal: choose(rng, &["User:alice", "User:bob", "User:*"].map(text)),
+            host: choose(rng, &["127.0.0.1", "10.0.0.1", "*"].map(text)),
+            operation: choose(rng, &[Operation::Read, Operation::Write, Operation::All]),
+            permission: choose(rng, &[Allow, Allow, Deny]),
         };
         AclBinding { resources, entry }
     }
 
-    /// The decision as Kafka's documentation has it: all rules are looked at.
-    fn is_allowed(rules: &BTreeSet<AclBinding>, operation: Operation, name: &str) -> bool {
-        let mut effects = rules.iter().filter_map(|AclBinding { resources, entry }| {
-            let is_meant = match resources.pattern {
-                Literal => resources.name == name || resources.name == ALL,
+    /// A reference implementation that follows Kafka's documentation and scans all bindings.
+    fn reference_is_allowed(
+        bindings: &BTreeSet<AclBinding>,
+        operation: Operation,
+        name: &str,
+    ) -> bool {
+        let mut effects = bindings.iter().filter_map(|AclBinding { resources, entry }| {
+            let matches_name = match resources.pattern {
+                Literal => resources.name == name || resources.name == WILDCARD,
                 Prefixed => name.starts_with(&resources.name),
             };
-            let is_meant = is_meant && resources.resource == ResourceType::Topic;
-            is_meant.then(|| entry.effect(ALICE, operation))?
+            let matches_resource = matches_name && resources.resource == ResourceType::Topic;
+            matches_resource.then(|| entry.permission_for(ALICE, operation))?
         });
         let effects: Vec<_> = effects.by_ref().collect();
         effects.contains(&Allow) && !effects.contains(&Deny)
     }
 
     #[test]
-    fn rules_decide_as_if_all_were_looked_at_also_after_a_restart() {
+    fn index_agrees_with_linear_scan_before_and_after_reload() {
         for seed in 0..200 {
-            let random = &mut fastrand::Rng::with_seed(seed);
-            let (mut acls, mut all) = (enforced([]), BTreeSet::new());
+            let rng = &mut fastrand::Rng::with_seed(seed);
+            let (mut acls, mut all) = (enforced_acls([]), BTreeSet::new());
             for _ in 0..30 {
-                let rule = any_rule(random);
-                let is_new = random.u8(..4) > 0;
-                let chosen = if is_new { rule } else { all.pop_first().unwrap_or(rule) };
-                acls.update(&register(&chosen), is_new.then_some(1)).unwrap();
+                let binding = random_binding(rng);
+                let is_new = rng.u8(..4) > 0;
+                let chosen = if is_new { binding } else { all.pop_first().unwrap_or(binding) };
+                acls.apply_register_change(&register_name(&chosen), is_new.then_some(1)).unwrap();
                 if is_new {
                     all.insert(chosen);
                 }
             }
-            let again = enforced(all.clone());
+            let reloaded = enforced_acls(all.clone());
             for name in ["a", "ab", "abc", "abcd", "é", "éa", "b", "*"] {
                 for operation in [Operation::Read, Operation::Write, Operation::Describe] {
-                    let may = |acls: &Acls| acls.may(ALICE, operation, Resource::Topic(name));
-                    let expected = is_allowed(&all, operation, name);
-                    assert_eq!([may(&acls), may(&again)], [expected; 2], "{seed} {name} {all:?}");
+                    let is_authorized =
+                        |acls: &Acls| acls.is_authorized(ALICE, operation, Resource::Topic(name));
+                    let expected = reference_is_allowed(&all, operation, name);
+                    assert_eq!(
+                        [is_authorized(&acls), is_authorized(&reloaded)],
+                        [expected; 2],
+                        "{seed} {name} {all:?}"
+                    );
                 }
             }
         }
     }
 
     #[test]
-    fn some_topic_can_be_written_to_unless_a_denial_covers_all_that_is_allowed() {
-        let may = |rules: &[(Permission, PatternType, &str)]| {
-            let bindings = rules.iter().map(|(permission, pattern, name)| {
-                let (principal, host) = (ALICE.principal.to_owned(), ALL.to_owned());
+    fn any_topic_is_authorized_unless_denials_cover_all_grants() {
+        let is_authorized = |specs: &[(Permission, PatternType, &str)]| {
+            let bindings = specs.iter().map(|(permission, pattern, name)| {
+                let (principal, host) = (ALICE.principal.to_owned(), WILDCARD.to_owned());
                 let (resource, name) = (ResourceType::Topic, (*name).to_owned());
-                let resources = Pattern { resource, pattern: *pattern, name };
+                let resources = ResourcePattern { resource, pattern: *pattern, name };
                 let operation = Operation::Write;
-                let entry = Entry { principal, host, operation, permission: *permission };
+                let entry =
+                    AccessControlEntry { principal, host, operation, permission: *permission };
                 AclBinding { resources, entry }
             });
-            enforced(bindings).may_with_some_topic(ALICE, Operation::Write)
+            enforced_acls(bindings).is_authorized_on_any_topic(ALICE, Operation::Write)
         };
-        assert!(!may(&[]));
-        assert!(may(&[(Allow, Literal, "a"), (Deny, Literal, "b")]));
-        assert!(!may(&[(Allow, Literal, "a"), (Deny, Literal, "a")]));
-        assert!(!may(&[(Allow, Literal, "ab"), (Deny, Prefixed, "a")]));
-        assert!(may(&[(Allow, Prefixed, "a"), (Deny, Prefixed, "ab")]));
-        assert!(!may(&[(Allow, Prefixed, "ab"), (Deny, Prefixed, "a")]));
-        assert!(!may(&[(Allow, Literal, "*"), (Deny, Literal, "*")]));
-        assert!(may(&[(Allow, Literal, "*"), (Deny, Prefixed, "a")]));
+        assert!(!is_authorized(&[]));
+        assert!(is_authorized(&[(Allow, Literal, "a"), (Deny, Literal, "b")]));
+        assert!(!is_authorized(&[(Allow, Literal, "a"), (Deny, Literal, "a")]));
+        assert!(!is_authorized(&[(Allow, Literal, "ab"), (Deny, Prefixed, "a")]));
+        assert!(is_authorized(&[(Allow, Prefixed, "a"), (Deny, Prefixed, "ab")]));
+        assert!(!is_authorized(&[(Allow, Prefixed, "ab"), (Deny, Prefixed, "a")]));
+        assert!(!is_authorized(&[(Allow, Literal, "*"), (Deny, Literal, "*")]));
+        assert!(is_authorized(&[(Allow, Literal, "*"), (Deny, Prefixed, "a")]));
     }
 }

@@ -8,16 +8,16 @@ use crate::metadata::security_protocol::SecurityProtocol;
 /// The principal of unauthenticated clients.
 pub const ANONYMOUS: StrBytes = StrBytes::from_static_str("User:ANONYMOUS");
 
-/// The identity by which ACLs match a client.
+/// The principal and host that ACLs are matched against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct User<'a> {
+pub struct ClientIdentity<'a> {
     /// The principal, such as `User:alice`.
     pub principal: &'a str,
     /// The IP address, with a leading slash.
     pub host: &'a str,
 }
 
-/// A client of this broker.
+/// A client connected to this broker.
 #[derive(Clone, Debug)]
 pub struct Client {
     /// The principal, such as `User:alice`.
@@ -25,8 +25,8 @@ pub struct Client {
     /// The client's IP address, with a leading slash as in Kafka's tools.
     pub host: StrBytes,
     /// Whether the connection is confidential: it uses TLS, or comes from the same machine.
-    pub is_private: bool,
-    /// The index of the listener that accepted it.
+    pub is_confidential: bool,
+    /// The index of the listener that accepted the connection.
     pub listener: usize,
     /// The protocol of that listener.
     pub protocol: SecurityProtocol,
@@ -35,8 +35,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// The identity by which ACLs match this client.
-    pub fn user(&self) -> User<'_> {
-        User { principal: &self.principal, host: &self.host }
+    /// Returns the identity that ACLs are matched against.
+    pub fn identity(&self) -> ClientIdentity<'_> {
+        ClientIdentity { principal: &self.principal, host: &self.host }
     }
 }

@@ -1,30 +1,31 @@
-//! The definitions of all configs, with Kafka's names, defaults and values. Parsing,
-//! `DescribeConfigs`, the command line and `docs/kafka.md` derive from `CONFIG_DEFS`. Configs
-//! without an effect are stored and reported, since tools copy them between clusters.
+//! The definitions of all configs, with Kafka's names, defaults and valid values. Validation,
+//! `DescribeConfigs`, the command line and the configuration reference are derived from
+//! `CONFIG_DEFS`. Configs without an effect are still stored and reported, because tools copy them
+//! between clusters.
 
 use std::ops::RangeInclusive;
 
 use crate::metadata::topics::MAX_PARTITIONS;
 
-/// The definition of a configuration.
+/// The definition of a config.
 #[derive(Debug)]
 pub struct ConfigDef {
-    /// Kafka's name for the topic config; `None` if only brokers have it.
+    /// Kafka's name for the topic config; `None` for a broker-only config.
     pub topic: Option<&'static str>,
-    /// Kafka's name for the broker config, which is the default for topics; `None` if there is
-    /// none.
+    /// Kafka's name for the broker config, which is the default for topics; `None` for a topic-only
+    /// config.
     pub broker: Option<&'static str>,
     /// The default value.
     pub default: &'static str,
-    /// The values that are accepted.
-    pub values: Values,
-    /// The effect of the configuration, or the reason why it has none.
-    pub effect: Effect,
+    /// The valid values.
+    pub values: ValidValues,
+    /// Whether the config takes effect, and its documentation.
+    pub effect: ConfigEffect,
 }
 
-/// The values that a configuration can have.
+/// The type and valid range of a config.
 #[derive(Clone, Debug)]
-pub enum Values {
+pub enum ValidValues {
     /// `true` or `false`.
     Bool,
     /// `false` only.
@@ -45,147 +46,155 @@ pub enum Values {
     OneOf(&'static [&'static str]),
     /// A comma-separated list of these strings.
     List(&'static [&'static str]),
-    /// `*`, or partitions with their brokers, as `0:1,1:1`.
+    /// `*`, or a list of partition and broker pairs, such as `0:1,1:1`.
     Replicas,
 }
 
-/// The effect of a configuration.
+/// The effect of a config, with its documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// It has the described effect.
-    Has(&'static str),
-    /// It is stored but ignored, for this reason.
-    None(&'static str),
-    /// It describes the broker, and is read-only.
-    Fixed(&'static str),
+pub enum ConfigEffect {
+    /// The config is supported. Holds its description, in full sentences.
+    Supported(&'static str),
+    /// The config is stored but ignored. The string says why, as a sentence fragment.
+    Ignored(&'static str),
+    /// The config is read-only. Holds its description, in full sentences.
+    ReadOnly(&'static str),
 }
 
-use Effect::{Fixed, Has};
-use Values::{Bool, False, Int, List, Long, MinusOneOr, OneOf, Rate, Ratio, Replicas, Retention};
+use ConfigEffect::{ReadOnly, Supported};
+use ValidValues::{
+    Bool, False, Int, List, Long, MinusOneOr, OneOf, Rate, Ratio, Replicas, Retention,
+};
 
-const fn both(
+const fn topic_and_broker_def(
     topic: &'static str,
     broker: &'static str,
     default: &'static str,
-    values: Values,
-    effect: Effect,
+    values: ValidValues,
+    effect: ConfigEffect,
 ) -> ConfigDef {
     ConfigDef { topic: Some(topic), broker: Some(broker), default, values, effect }
 }
 
-const fn topics(
+const fn topic_only_def(
     name: &'static str,
     default: &'static str,
-    values: Values,
-    effect: Effect,
+    values: ValidValues,
+    effect: ConfigEffect,
 ) -> ConfigDef {
     ConfigDef { topic: Some(name), broker: None, default, values, effect }
 }
 
-const fn brokers(
+const fn broker_only_def(
     name: &'static str,
     default: &'static str,
-    values: Values,
-    effect: Effect,
+    values: ValidValues,
+    effect: ConfigEffect,
 ) -> ConfigDef {
     ConfigDef { topic: None, broker: Some(name), default, values, effect }
 }
 
-const FILES: Effect = Effect::None("partitions have no files of their own");
-const SYNC: Effect =
-    Effect::None("records are on the disk or in the store before they are acknowledged");
-const REPLICAS: Effect = Effect::None("there is one copy, on the disk or in the store");
-const TIERS: Effect =
-    Effect::None("there is no tiered storage; `--store` keeps everything in an object store");
-const LEVEL: Effect = Effect::None("this codec has one level");
+const NO_SEGMENT_FILES: ConfigEffect =
+    ConfigEffect::Ignored("partitions do not have their own segment files");
+const ALWAYS_DURABLE: ConfigEffect = ConfigEffect::Ignored(
+    "records are always durable, on disk or in object storage, before they are acknowledged",
+);
+const NO_REPLICATION: ConfigEffect = ConfigEffect::Ignored(
+    "brokers do not replicate partitions; data is stored once, on disk or in object storage",
+);
+const NO_TIERED_STORAGE: ConfigEffect = ConfigEffect::Ignored(
+    "tiered storage is not supported; use `--store` to keep all data in object storage",
+);
+const SINGLE_LEVEL: ConfigEffect =
+    ConfigEffect::Ignored("the broker supports only one compression level for this codec");
 
-const FOREVER: &str = "9223372036854775807";
+const LONG_MAX: &str = "9223372036854775807";
 const CODECS: &[&str] = &["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"];
-const TIMES: &[&str] = &["CreateTime", "LogAppendTime"];
+const TIMESTAMP_TYPES: &[&str] = &["CreateTime", "LogAppendTime"];
 
 /// All configs: topic configs ordered by name, then broker-only configs.
-#[rustfmt::skip] // One config per line or two.
+#[rustfmt::skip] // Keeps each config on one or two lines.
 pub const CONFIG_DEFS: &[ConfigDef] = &[
-    both("cleanup.policy", "log.cleanup.policy", "delete", List(&["compact", "delete"]),
-        Has("delete: records go as retention.ms and retention.bytes say. compact: every record needs a key, and goes when its key has a newer one. Both: they go for either reason")),
-    both("compression.gzip.level", "compression.gzip.level", "-1", MinusOneOr(1..=9), Has("the level of compression.type=gzip; -1 is 6")),
-    both("compression.lz4.level", "compression.lz4.level", "9", Int(1..=17), LEVEL),
-    both("compression.type", "compression.type", "producer", OneOf(CODECS),
-        Has("producer: batches are kept as they came. Any other: the broker compresses those anew that came with another codec")),
-    both("compression.zstd.level", "compression.zstd.level", "3", Int(-131_072..=22), LEVEL),
-    both("delete.retention.ms", "log.cleaner.delete.retention.ms", "86400000", Long(0),
-        Has("a record without a value deletes its key, and goes so many milliseconds after the first compaction that came to it")),
-    topics("errors.deadletterqueue.group.enable", "false", Bool, Effect::None("there are no share groups")),
-    both("file.delete.delay.ms", "log.segment.delete.delay.ms", "60000", Long(0), FILES),
-    both("flush.messages", "log.flush.interval.messages", FOREVER, Long(1), SYNC),
-    both("flush.ms", "log.flush.interval.ms", FOREVER, Long(0), SYNC),
-    topics("follower.replication.throttled.replicas", "", Replicas, REPLICAS),
-    both("index.interval.bytes", "log.index.interval.bytes", "4096", Int(0..=i32::MAX), FILES),
-    topics("leader.replication.throttled.replicas", "", Replicas, REPLICAS),
-    both("local.retention.bytes", "log.local.retention.bytes", "-2", Long(-2), TIERS),
-    both("local.retention.ms", "log.local.retention.ms", "-2", Long(-2), TIERS),
-    both("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", FOREVER, Long(1),
-        Has("a partition with anything new is compacted when the last time is so many milliseconds ago, however little is new")),
-    both("max.decompressed.message.bytes", "max.decompressed.message.bytes", "2147483639", Int(1..=2_147_483_639),
-        Effect::None("the records of a batch have at most 100 MiB together")),
-    both("max.message.bytes", "message.max.bytes", "1048588", Int(0..=i32::MAX),
-        Has("the largest record batch, in bytes. No request has more than 100 MiB")),
-    both("message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", "3600000", Long(0),
-        Has("a record is refused whose time is further ahead of the broker's clock")),
-    both("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", FOREVER, Long(0),
-        Has("a record is refused whose time is further behind the broker's clock")),
-    both("message.timestamp.type", "log.message.timestamp.type", "CreateTime", OneOf(TIMES),
-        Has("CreateTime: records have the time that their producer gave them. LogAppendTime: that at which they were appended")),
-    both("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", "0.5", Ratio,
-        Has("a partition is compacted when more than this share of its bytes is new. Less than 1 MiB waits for segment.ms")),
-    both("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", "0", Long(0),
-        Has("compaction leaves records alone that are younger, and all behind them")),
-    both("min.insync.replicas", "min.insync.replicas", "1", Int(1..=i32::MAX), REPLICAS),
-    both("preallocate", "log.preallocate", "false", Bool, FILES),
-    both("remote.copy.lag.bytes", "log.remote.copy.lag.bytes", "-1", Long(-1), TIERS),
-    both("remote.copy.lag.ms", "log.remote.copy.lag.ms", "0", Long(-1), TIERS),
-    topics("remote.log.copy.disable", "false", Bool, TIERS),
-    topics("remote.log.delete.on.disable", "false", Bool, TIERS),
-    topics("remote.storage.enable", "false", False, TIERS),
-    both("retention.bytes", "log.retention.bytes", "-1", Long(i64::MIN),
-        Has("the oldest record batches of a partition go when it has more bytes. -1: never")),
-    both("retention.ms", "log.retention.ms", "604800000", Long(-1),
-        Has("record batches go so many milliseconds after their time. -1: never")),
-    both("segment.bytes", "log.segment.bytes", "1073741824", Int(1_048_576..=i32::MAX), FILES),
-    both("segment.index.bytes", "log.index.size.max.bytes", "10485760", Int(4..=i32::MAX), FILES),
-    both("segment.jitter.ms", "log.roll.jitter.ms", "0", Long(0), FILES),
-    both("segment.ms", "log.roll.ms", "604800000", Long(1),
-        Has("less than 1 MiB of new records in a compacted partition waits so many milliseconds after the last compaction, or after the broker's start")),
-    both("unclean.leader.election.enable", "unclean.leader.election.enable", "false", Bool, REPLICAS),
+    topic_and_broker_def("cleanup.policy", "log.cleanup.policy", "delete", List(&["compact", "delete"]),
+        Supported("The retention policy. `delete` discards records when `retention.ms` or `retention.bytes` is exceeded. `compact` retains the latest record for each key, and requires every record to have a key. `compact,delete` applies both policies.")),
+    topic_and_broker_def("compression.gzip.level", "compression.gzip.level", "-1", MinusOneOr(1..=9), Supported("The compression level to use if `compression.type` is `gzip`. The value -1 selects level 6.")),
+    topic_and_broker_def("compression.lz4.level", "compression.lz4.level", "9", Int(1..=17), SINGLE_LEVEL),
+    topic_and_broker_def("compression.type", "compression.type", "producer", OneOf(CODECS),
+        Supported("The compression codec for stored record batches. `producer` retains the codec chosen by the producer. With any other value, the broker recompresses batches that arrive with a different codec.")),
+    topic_and_broker_def("compression.zstd.level", "compression.zstd.level", "3", Int(-131_072..=22), SINGLE_LEVEL),
+    topic_and_broker_def("delete.retention.ms", "log.cleaner.delete.retention.ms", "86400000", Long(0),
+        Supported("How long tombstones are retained in a compacted topic, in milliseconds, measured from the first compaction that processes them.")),
+    topic_only_def("errors.deadletterqueue.group.enable", "false", Bool, ConfigEffect::Ignored("share groups are not supported")),
+    topic_and_broker_def("file.delete.delay.ms", "log.segment.delete.delay.ms", "60000", Long(0), NO_SEGMENT_FILES),
+    topic_and_broker_def("flush.messages", "log.flush.interval.messages", LONG_MAX, Long(1), ALWAYS_DURABLE),
+    topic_and_broker_def("flush.ms", "log.flush.interval.ms", LONG_MAX, Long(0), ALWAYS_DURABLE),
+    topic_only_def("follower.replication.throttled.replicas", "", Replicas, NO_REPLICATION),
+    topic_and_broker_def("index.interval.bytes", "log.index.interval.bytes", "4096", Int(0..=i32::MAX), NO_SEGMENT_FILES),
+    topic_only_def("leader.replication.throttled.replicas", "", Replicas, NO_REPLICATION),
+    topic_and_broker_def("local.retention.bytes", "log.local.retention.bytes", "-2", Long(-2), NO_TIERED_STORAGE),
+    topic_and_broker_def("local.retention.ms", "log.local.retention.ms", "-2", Long(-2), NO_TIERED_STORAGE),
+    topic_and_broker_def("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", LONG_MAX, Long(1),
+        Supported("The maximum time between compactions, in milliseconds. After this time, a partition with new records is compacted regardless of its dirty ratio.")),
+    topic_and_broker_def("max.decompressed.message.bytes", "max.decompressed.message.bytes", "2147483639", Int(1..=2_147_483_639),
+        ConfigEffect::Ignored("the decompressed size of a record batch is always limited to 100 MiB")),
+    topic_and_broker_def("max.message.bytes", "message.max.bytes", "1048588", Int(0..=i32::MAX),
+        Supported("The maximum size of a record batch, in bytes. Requests are limited to 100 MiB regardless of this setting.")),
+    topic_and_broker_def("message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", "3600000", Long(0),
+        Supported("The maximum time by which a record's timestamp may be ahead of the broker's clock, in milliseconds. Records that exceed it are rejected.")),
+    topic_and_broker_def("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", LONG_MAX, Long(0),
+        Supported("The maximum time by which a record's timestamp may be behind the broker's clock, in milliseconds. Records that exceed it are rejected.")),
+    topic_and_broker_def("message.timestamp.type", "log.message.timestamp.type", "CreateTime", OneOf(TIMESTAMP_TYPES),
+        Supported("The source of record timestamps. `CreateTime` uses the timestamp set by the producer. `LogAppendTime` uses the time at which the broker appends the record.")),
+    topic_and_broker_def("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", "0.5", Ratio,
+        Supported("A partition is compacted when its dirty ratio (uncompacted bytes / total bytes) exceeds this value, from 0 to 1. If less than 1 MiB is uncompacted, compaction also waits until `segment.ms` (`log.roll.ms`) has elapsed.")),
+    topic_and_broker_def("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", "0", Long(0),
+        Supported("The minimum time a record remains uncompacted, in milliseconds. Compaction stops at the first record that is younger than this.")),
+    topic_and_broker_def("min.insync.replicas", "min.insync.replicas", "1", Int(1..=i32::MAX), NO_REPLICATION),
+    topic_and_broker_def("preallocate", "log.preallocate", "false", Bool, NO_SEGMENT_FILES),
+    topic_and_broker_def("remote.copy.lag.bytes", "log.remote.copy.lag.bytes", "-1", Long(-1), NO_TIERED_STORAGE),
+    topic_and_broker_def("remote.copy.lag.ms", "log.remote.copy.lag.ms", "0", Long(-1), NO_TIERED_STORAGE),
+    topic_only_def("remote.log.copy.disable", "false", Bool, NO_TIERED_STORAGE),
+    topic_only_def("remote.log.delete.on.disable", "false", Bool, NO_TIERED_STORAGE),
+    topic_only_def("remote.storage.enable", "false", False, NO_TIERED_STORAGE),
+    topic_and_broker_def("retention.bytes", "log.retention.bytes", "-1", Long(i64::MIN),
+        Supported("The maximum size of a partition, in bytes, before its oldest record batches are deleted. If set to -1, no size limit is applied.")),
+    topic_and_broker_def("retention.ms", "log.retention.ms", "604800000", Long(-1),
+        Supported("How long a record batch is retained before it is deleted, in milliseconds, measured from its timestamp. If set to -1, no time limit is applied.")),
+    topic_and_broker_def("segment.bytes", "log.segment.bytes", "1073741824", Int(1_048_576..=i32::MAX), NO_SEGMENT_FILES),
+    topic_and_broker_def("segment.index.bytes", "log.index.size.max.bytes", "10485760", Int(4..=i32::MAX), NO_SEGMENT_FILES),
+    topic_and_broker_def("segment.jitter.ms", "log.roll.jitter.ms", "0", Long(0), NO_SEGMENT_FILES),
+    topic_and_broker_def("segment.ms", "log.roll.ms", "604800000", Long(1),
+        Supported("How long compaction waits if less than 1 MiB of a partition is uncompacted, in milliseconds. The wait starts at the last compaction or at broker startup. Unlike in Kafka, this does not roll segments.")),
+    topic_and_broker_def("unclean.leader.election.enable", "unclean.leader.election.enable", "false", Bool, NO_REPLICATION),
 
-    brokers("auto.create.topics.enable", "true", Bool, Has("topics are created when `Metadata` first names them")),
-    brokers("log.cleaner.enable", "true", Bool, Has("false: no topic is compacted, whatever its cleanup.policy says")),
-    brokers("log.cleaner.io.max.bytes.per.second", "67108864", Rate, Has("compaction reads and writes so many bytes a second at most. Kafka's default is no limit")),
-    brokers("log.retention.hours", "168", MinusOneOr(1..=i32::MAX), Has("log.retention.ms in hours, where that is not given")),
-    brokers("log.retention.minutes", "10080", MinusOneOr(1..=i32::MAX), Has("log.retention.ms in minutes, where that is not given")),
-    brokers("num.partitions", "1", Int(1..=MAX_PARTITIONS.cast_signed()), Has("the partitions of a new topic, if the request does not say")),
-    brokers("offsets.retention.minutes", "10080", Int(1..=i32::MAX),
-        Has("committed offsets are kept for so long after the last member of their group has left")),
-    brokers("connections.max.idle.ms", "600000", Long(0), Fixed("a connection without requests is closed after this time")),
-    brokers("default.replication.factor", "1", Int(1..=1), Fixed("there is one copy, on the disk or in the store")),
-    brokers("delete.topic.enable", "true", Bool, Fixed("topics can be deleted")),
-    brokers("group.consumer.heartbeat.interval.ms", "5000", Int(1..=i32::MAX), Fixed("members with KIP-848 send a heartbeat so often")),
-    brokers("group.consumer.session.timeout.ms", "45000", Int(1..=i32::MAX), Fixed("the session of members with KIP-848")),
-    brokers("group.initial.rebalance.delay.ms", "200", Int(0..=i32::MAX), Fixed("the first rebalance waits so long for each next member")),
-    brokers("group.max.session.timeout.ms", "1800000", Int(0..=i32::MAX), Fixed("the longest session of a classic member")),
-    brokers("group.min.session.timeout.ms", "6000", Int(0..=i32::MAX), Fixed("the shortest session of a classic member")),
-    brokers("offset.metadata.max.bytes", "4096", Int(0..=i32::MAX), Fixed("the largest metadata of a committed offset")),
-    brokers("offsets.topic.replication.factor", "1", Int(1..=1), Fixed("committed offsets are where the records are")),
-    brokers("socket.request.max.bytes", "104857600", Int(1..=i32::MAX), Fixed("the largest request")),
-    brokers("transaction.state.log.replication.factor", "1", Int(1..=1), Fixed("the journal has the state of transactions")),
-    brokers("transaction.max.timeout.ms", "900000", Int(1..=i32::MAX),
-        Has("a producer cannot ask for a longer transaction.timeout.ms")),
+    broker_only_def("auto.create.topics.enable", "true", Bool, Supported("Whether a topic is created automatically when a `Metadata` request names it.")),
+    broker_only_def("log.cleaner.enable", "true", Bool, Supported("Whether log compaction is enabled. If false, no topic is compacted, regardless of its `cleanup.policy`.")),
+    broker_only_def("log.cleaner.io.max.bytes.per.second", "67108864", Rate, Supported("The maximum combined read and write throughput of compaction, in bytes per second. Kafka has no limit by default.")),
+    broker_only_def("log.retention.hours", "168", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in hours. Used only if neither `log.retention.ms` nor `log.retention.minutes` is set. If set to -1, no time limit is applied.")),
+    broker_only_def("log.retention.minutes", "10080", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in minutes. Used only if `log.retention.ms` is not set. If set to -1, no time limit is applied.")),
+    broker_only_def("num.partitions", "1", Int(1..=MAX_PARTITIONS.cast_signed()), Supported("The default number of partitions for a new topic.")),
+    broker_only_def("offsets.retention.minutes", "10080", Int(1..=i32::MAX),
+        Supported("How long a group's committed offsets are retained after its last member leaves, in minutes.")),
+    broker_only_def("connections.max.idle.ms", "600000", Long(0), ReadOnly("The time after which an idle connection is closed, in milliseconds.")),
+    broker_only_def("default.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor of new topics. It is always 1: data is stored once, on disk or in object storage.")),
+    broker_only_def("delete.topic.enable", "true", Bool, ReadOnly("Whether topics can be deleted. Deletion is always enabled.")),
+    broker_only_def("group.consumer.heartbeat.interval.ms", "5000", Int(1..=i32::MAX), ReadOnly("The heartbeat interval for members that use the consumer group protocol (KIP-848), in milliseconds.")),
+    broker_only_def("group.consumer.session.timeout.ms", "45000", Int(1..=i32::MAX), ReadOnly("The session timeout for members that use the consumer group protocol (KIP-848), in milliseconds.")),
+    broker_only_def("group.initial.rebalance.delay.ms", "200", Int(0..=i32::MAX), ReadOnly("How long the first rebalance of a classic group waits for another member to join, in milliseconds.")),
+    broker_only_def("group.max.session.timeout.ms", "1800000", Int(0..=i32::MAX), ReadOnly("The maximum session timeout allowed for members of a classic group, in milliseconds.")),
+    broker_only_def("group.min.session.timeout.ms", "6000", Int(0..=i32::MAX), ReadOnly("The minimum session timeout allowed for members of a classic group, in milliseconds.")),
+    broker_only_def("offset.metadata.max.bytes", "4096", Int(0..=i32::MAX), ReadOnly("The maximum size of the metadata stored with a committed offset, in bytes.")),
+    broker_only_def("offsets.topic.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor for committed offsets. It is always 1: offsets are kept in the same storage as records.")),
+    broker_only_def("socket.request.max.bytes", "104857600", Int(1..=i32::MAX), ReadOnly("The maximum size of a request, in bytes.")),
+    broker_only_def("transaction.state.log.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor for transaction state. It is always 1: transaction state is kept in the same storage as records.")),
+    broker_only_def("transaction.max.timeout.ms", "900000", Int(1..=i32::MAX),
+        Supported("The maximum `transaction.timeout.ms` that a producer may request, in milliseconds.")),
 ];
 
 impl ConfigDef {
-    /// The values accepted under one of the config's names. A topic's retention may be zero, but
-    /// the broker default may not.
-    pub fn values_of(&self, name: &str) -> Values {
+    /// Returns the valid values under one of the config's names. A topic's retention may be zero,
+    /// but the broker default may not.
+    pub fn valid_values(&self, name: &str) -> ValidValues {
         match name {
             "log.retention.ms" => Retention,
             _ => self.values.clone(),
@@ -193,8 +202,8 @@ impl ConfigDef {
     }
 }
 
-impl Values {
-    /// Kafka's code for the type.
+impl ValidValues {
+    /// Returns Kafka's code for the config type.
     pub fn config_type(&self) -> i8 {
         match self {
             Bool | False => 1,
@@ -206,64 +215,70 @@ impl Values {
         }
     }
 
-    /// Whether a value is valid, as in Kafka.
-    pub fn contain(&self, value: &str) -> bool {
+    /// Returns whether a value is valid, as in Kafka.
+    pub fn accepts(&self, value: &str) -> bool {
         let value = value.trim();
         match self {
-            Bool => ["true", "false"].iter().any(|it| value.eq_ignore_ascii_case(it)),
+            Bool => ["true", "false"].iter().any(|literal| value.eq_ignore_ascii_case(literal)),
             False => value.eq_ignore_ascii_case("false"),
             Int(range) => value.parse().is_ok_and(|value| range.contains(&value)),
             MinusOneOr(range) => {
                 value.parse().is_ok_and(|value| value == -1 || range.contains(&value))
             }
-            Long(least) => value.parse().is_ok_and(|value: i64| value >= *least),
+            Long(min) => value.parse().is_ok_and(|value: i64| value >= *min),
             Retention => value.parse().is_ok_and(|value: i64| value == -1 || value >= 1),
             Ratio => value.parse().is_ok_and(|value: f64| (0.0..=1.0).contains(&value)),
             Rate => value.parse().is_ok_and(|value: f64| value > 0.0),
-            OneOf(all) => all.contains(&value),
-            List(all) => value.is_empty() || items(value).all(|item| all.contains(&item)),
-            Replicas => ["", "*"].contains(&value) || items(value).all(is_replica),
+            OneOf(options) => options.contains(&value),
+            List(options) => {
+                value.is_empty() || split_list(value).all(|item| options.contains(&item))
+            }
+            Replicas => {
+                ["", "*"].contains(&value) || split_list(value).all(is_partition_broker_pair)
+            }
         }
     }
 
-    /// The values in words, as in "it can be …".
-    pub fn in_words(&self) -> String {
+    /// Describes the valid values, to follow "expected" in an error message.
+    pub fn describe(&self) -> String {
         match self {
             Bool => "true or false".into(),
             False => "false".into(),
-            Int(range) if *range.end() == i32::MAX => format!("a number from {} on", range.start()),
-            Int(range) => format!("a number from {} to {}", range.start(), range.end()),
-            MinusOneOr(range) => {
-                format!("-1, or a number from {} to {}", range.start(), range.end())
+            Int(range) if *range.end() == i32::MAX => {
+                format!("an integer of at least {}", range.start())
             }
-            Long(least) => format!("a number from {least} on"),
-            Retention => "-1, or a number from 1 on".into(),
+            Int(range) => format!("an integer from {} to {}", range.start(), range.end()),
+            MinusOneOr(range) => {
+                format!("-1 or an integer from {} to {}", range.start(), range.end())
+            }
+            Long(min) => format!("an integer of at least {min}"),
+            Retention => "-1 or an integer of at least 1".into(),
             Ratio => "a number from 0 to 1".into(),
-            Rate => "a number above 0".into(),
-            OneOf(all) => all.join(", "),
-            List(all) => format!("{}, or several with commas", all.join(", ")),
-            Replicas => "*, or partitions with their brokers, as 0:1,1:1".into(),
+            Rate => "a number greater than 0".into(),
+            OneOf(options) => format!("one of {}", options.join(", ")),
+            List(options) => format!("a comma-separated list of {}", options.join(", ")),
+            Replicas => "* or a list of partition:broker pairs, such as 0:1,1:1".into(),
         }
     }
 }
 
-fn is_replica(item: &str) -> bool {
+fn is_partition_broker_pair(item: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     item.split_once(':')
         .is_some_and(|(partition, broker)| is_number(partition) && is_number(broker))
 }
 
-/// The items of a list.
-pub fn items(list: &str) -> impl Iterator<Item = &str> {
+/// Splits a comma-separated list into trimmed items.
+pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
-impl Effect {
-    /// The effect in a sentence.
-    pub fn in_words(self) -> String {
+impl ConfigEffect {
+    /// Returns the config's documentation, in full sentences.
+    pub fn documentation(self) -> String {
         match self {
-            Has(effect) | Fixed(effect) => format!("{effect}."),
-            Self::None(reason) => format!("No effect: {reason}."),
+            Supported(effect) | ReadOnly(effect) => effect.to_owned(),
+            Self::Ignored(reason) => format!("No effect: {reason}."),
         }
     }
 }

@@ -5,135 +5,174 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::config_defs::{CONFIG_DEFS, ConfigDef, Effect, Values, items};
+use super::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect, ValidValues, split_list};
 use crate::protocol::compression::Codec;
 
 /// Explicitly set configs, by name.
-pub type Given = BTreeMap<String, String>;
+pub type ConfigMap = BTreeMap<String, String>;
 
 /// The source of a config's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum ConfigSource {
     /// A topic override.
     Topic,
     /// A cluster-wide dynamic broker config.
-    AllBrokers,
+    DynamicBroker,
     /// A static broker config.
-    Start,
+    StaticBroker,
     /// The default.
     Default,
 }
 
 /// The broker's retention time configs in order of precedence, with their units in milliseconds.
-const RETENTION_TIMES: [(&str, i64); 3] = [
+const RETENTION_TIME_CONFIGS: [(&str, i64); 3] = [
     ("log.retention.ms", 1),
     ("log.retention.minutes", 60_000),
     ("log.retention.hours", 3_600_000),
 ];
 
-/// The configurations of brokers.
+/// The dynamic and static broker configs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokerConfigs {
     /// The dynamic configs, shared by the cluster.
-    pub shared: Given,
+    pub dynamic_configs: ConfigMap,
     /// The static configs of this broker.
-    pub at_start: Given,
+    pub static_configs: ConfigMap,
 }
 
-/// The retention time, if set in any unit, in milliseconds.
-fn retention_ms(given: &Given) -> Option<i64> {
+/// Returns the retention time in milliseconds, if it is set in any unit.
+fn retention_ms(configs: &ConfigMap) -> Option<i64> {
     let time = |(name, unit_ms): &(&str, i64)| {
-        Some(given.get(*name)?.trim().parse::<i64>().ok()?.saturating_mul(*unit_ms).max(-1))
+        Some(configs.get(*name)?.trim().parse::<i64>().ok()?.saturating_mul(*unit_ms).max(-1))
     };
-    RETENTION_TIMES.iter().find_map(time)
+    RETENTION_TIME_CONFIGS.iter().find_map(time)
 }
 
 impl BrokerConfigs {
-    /// The value of a config, and its source.
-    pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, Source) {
+    /// Returns the effective value of a config, and its source.
+    pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
         let name = def.broker.unwrap_or_default();
-        let look_up = |given| match name {
-            "log.retention.ms" => retention_ms(given).map(|ms| ms.to_string().into()),
-            _ => Given::get(given, name).map(|value| Cow::Borrowed(value.as_str())),
+        let look_up = |configs| match name {
+            "log.retention.ms" => retention_ms(configs).map(|ms| ms.to_string().into()),
+            _ => ConfigMap::get(configs, name).map(|value| Cow::Borrowed(value.as_str())),
         };
-        let shared = look_up(&self.shared).map(|value| (value, Source::AllBrokers));
-        let given = shared.or_else(|| Some((look_up(&self.at_start)?, Source::Start)));
-        given.unwrap_or((def.default.into(), Source::Default))
+        let dynamic =
+            look_up(&self.dynamic_configs).map(|value| (value, ConfigSource::DynamicBroker));
+        let explicit =
+            dynamic.or_else(|| Some((look_up(&self.static_configs)?, ConfigSource::StaticBroker)));
+        explicit.unwrap_or((def.default.into(), ConfigSource::Default))
     }
 
-    /// The value of the configuration that has this name.
-    fn value_of(&self, name: &str) -> Cow<'_, str> {
+    /// Returns the effective value of the config with this name.
+    fn value_by_name(&self, name: &str) -> Cow<'_, str> {
         let def = CONFIG_DEFS.iter().find(|def| def.broker == Some(name));
         def.map_or(Cow::Borrowed(""), |def| self.value(def).0)
     }
 
-    fn number(&self, name: &str) -> u64 {
-        self.value_of(name).trim().parse().unwrap_or(0)
+    fn parse_u64(&self, name: &str) -> u64 {
+        self.value_by_name(name).trim().parse().unwrap_or(0)
     }
 
-    /// Whether a topic is created when `Metadata` first names it.
-    pub fn creates_topics(&self) -> bool {
-        self.value_of("auto.create.topics.enable").trim().eq_ignore_ascii_case("true")
+    /// Returns whether topics are auto-created (`auto.create.topics.enable`).
+    pub fn auto_creates_topics(&self) -> bool {
+        self.value_by_name("auto.create.topics.enable").trim().eq_ignore_ascii_case("true")
     }
 
-    /// The retention time and size, in words.
-    pub fn retention(&self) -> String {
-        let Parsed { retention_ms, retention_bytes, .. } = Parsed::of(&Given::new(), self);
+    /// Describes the default retention time and size, such as "for 7 days".
+    pub fn describe_retention(&self) -> String {
+        let ParsedTopicConfigs { retention_ms, retention_bytes, .. } =
+            ParsedTopicConfigs::parse(&ConfigMap::new(), self);
         let units = [("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000), ("ms", 1)];
         let in_units = |ms: u64| {
             let unit = units.iter().find(|(_, unit_ms)| ms.is_multiple_of(*unit_ms));
             unit.map_or_else(String::new, |(unit, unit_ms)| format!("for {} {unit}", ms / unit_ms))
         };
-        let time = retention_ms.map_or_else(|| "for ever".into(), in_units);
+        let time = retention_ms.map_or_else(|| "indefinitely".into(), in_units);
         match retention_bytes {
-            Some(bytes) => format!("{time}, and up to {bytes} bytes of each partition"),
+            Some(bytes) => format!("{time}, up to {bytes} bytes per partition"),
             None => time,
         }
     }
 
-    /// The I/O rate limit of compaction, in bytes per second; `None` if it is disabled.
-    pub fn compaction_rate(&self) -> Option<f64> {
-        let is_on = self.value_of("log.cleaner.enable").trim().eq_ignore_ascii_case("true");
-        is_on.then(|| self.value_of("log.cleaner.io.max.bytes.per.second").trim().parse().ok())?
+    /// Returns the I/O rate limit of compaction, in bytes per second, or `None` if compaction is
+    /// disabled.
+    pub fn compaction_rate_limit(&self) -> Option<f64> {
+        let is_enabled =
+            self.value_by_name("log.cleaner.enable").trim().eq_ignore_ascii_case("true");
+        is_enabled.then(|| {
+            self.value_by_name("log.cleaner.io.max.bytes.per.second").trim().parse().ok()
+        })?
     }
 
-    /// The default partition count of a new topic, at least 1.
-    pub fn partitions(&self) -> u32 {
-        u32::try_from(self.number("num.partitions")).unwrap_or(u32::MAX).max(1)
+    /// Returns the default partition count of a new topic, at least 1.
+    pub fn default_partition_count(&self) -> u32 {
+        u32::try_from(self.parse_u64("num.partitions")).unwrap_or(u32::MAX).max(1)
     }
 
-    /// How long committed offsets are retained after their group becomes empty, in milliseconds.
+    /// Returns how long committed offsets are retained after their group becomes empty, in
+    /// milliseconds.
     pub fn offsets_retention_ms(&self) -> u64 {
-        self.number("offsets.retention.minutes").saturating_mul(60_000)
+        self.parse_u64("offsets.retention.minutes").saturating_mul(60_000)
     }
 
-    /// The maximum transaction timeout that a producer may request, in milliseconds.
+    /// Returns the maximum transaction timeout that a producer may request, in milliseconds.
     pub fn max_transaction_timeout_ms(&self) -> u32 {
-        u32::try_from(self.number("transaction.max.timeout.ms")).unwrap_or(u32::MAX)
+        u32::try_from(self.parse_u64("transaction.max.timeout.ms")).unwrap_or(u32::MAX)
     }
+}
+
+/// The reason why a config change is invalid. Clients receive it with `INVALID_CONFIG`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// No config has this name.
+    #[error("unknown configuration {0}; use DescribeConfigs to list the valid names")]
+    Unknown(String),
+    /// The config cannot be changed.
+    #[error("configuration {0} is read-only")]
+    ReadOnly(String),
+    /// A list operation was applied to a scalar config.
+    #[error("cannot append to or subtract from configuration {0}: it is not a list")]
+    NotAList(String),
+    /// The value has the wrong type or is out of range.
+    #[error(
+        "invalid value {value:?} for configuration {name}: expected {expected}. {documentation}"
+    )]
+    InvalidValue {
+        /// The config's name.
+        name: String,
+        /// The rejected value.
+        value: String,
+        /// A description of the valid values.
+        expected: String,
+        /// The config's documentation.
+        documentation: String,
+    },
+    /// The minimum compaction lag exceeds the maximum.
+    #[error("min.compaction.lag.ms ({0}) must not exceed max.compaction.lag.ms ({1})")]
+    InvertedCompactionLag(i64, i64),
 }
 
 /// Finds the definition of a config that can be set.
 ///
 /// # Errors
-/// A message that says why it cannot.
-fn find(
+/// Fails if the config is unknown or read-only.
+fn find_writable_def(
     name: &str,
     name_of: impl Fn(&ConfigDef) -> Option<&'static str>,
-) -> Result<&'static ConfigDef, String> {
+) -> Result<&'static ConfigDef, ConfigError> {
     let def = CONFIG_DEFS.iter().find(|def| name_of(def) == Some(name));
     match def {
-        Some(ConfigDef { effect: Effect::Fixed(reason), .. }) => {
-            Err(format!("{name} cannot be changed: {reason}"))
+        Some(ConfigDef { effect: ConfigEffect::ReadOnly(_), .. }) => {
+            Err(ConfigError::ReadOnly(name.to_owned()))
         }
         Some(def) => Ok(def),
-        None => Err(format!("Kafka has no configuration {name} here; DescribeConfigs lists all")),
+        None => Err(ConfigError::Unknown(name.to_owned())),
     }
 }
 
 /// A change to a config.
 #[derive(Clone, Copy, Debug)]
-pub enum Change<'a> {
+pub enum ConfigChange<'a> {
     /// Sets a value.
     Set(&'a str),
     /// Reverts to the default.
@@ -144,39 +183,46 @@ pub enum Change<'a> {
     Subtract(&'a str),
 }
 
-/// Changes the config `name`, whose current value is `value`.
-fn change(
-    given: &mut Given,
+/// Applies a change to the config `name`, whose current value is `value`.
+fn apply_change(
+    configs: &mut ConfigMap,
     def: &ConfigDef,
     name: &str,
     value: &str,
-    change: Change<'_>,
-) -> Result<(), String> {
-    let is_list = matches!(def.values, Values::List(_) | Values::Replicas);
+    change: ConfigChange<'_>,
+) -> Result<(), ConfigError> {
+    let is_list = matches!(def.values, ValidValues::List(_) | ValidValues::Replicas);
     let value: Cow<'_, str> = match change {
-        Change::Set(value) => value.into(),
-        Change::Reset => {
-            given.remove(name);
+        ConfigChange::Set(value) => value.into(),
+        ConfigChange::Reset => {
+            configs.remove(name);
             return Ok(());
         }
-        _ if !is_list => return Err(format!("{name} is no list: it can be set and deleted")),
-        Change::Append(added) => {
-            let mut list: Vec<_> = items(value).filter(|item| !item.is_empty()).collect();
-            let new: Vec<_> = items(added).filter(|item| !list.contains(item)).collect();
+        _ if !is_list => {
+            return Err(ConfigError::NotAList(name.to_owned()));
+        }
+        ConfigChange::Append(added) => {
+            let mut list: Vec<_> = split_list(value).filter(|item| !item.is_empty()).collect();
+            let new: Vec<_> = split_list(added).filter(|item| !list.contains(item)).collect();
             list.extend(new);
             list.join(",").into()
         }
-        Change::Subtract(removed) => {
-            let stays = |item: &&str| !items(removed).any(|it| it == *item);
-            items(value).filter(stays).collect::<Vec<_>>().join(",").into()
+        ConfigChange::Subtract(removed) => {
+            let is_retained =
+                |item: &&str| !split_list(removed).any(|removed_item| removed_item == *item);
+            split_list(value).filter(is_retained).collect::<Vec<_>>().join(",").into()
         }
     };
-    let values = def.values_of(name);
-    if !values.contain(&value) {
-        let (values, effect) = (values.in_words(), def.effect.in_words());
-        return Err(format!("{name} cannot be {value:?}. It can be {values}. {effect}"));
+    let values = def.valid_values(name);
+    if !values.accepts(&value) {
+        return Err(ConfigError::InvalidValue {
+            name: name.to_owned(),
+            value: value.into_owned(),
+            expected: values.describe(),
+            documentation: def.effect.documentation(),
+        });
     }
-    given.insert(name.to_owned(), value.into_owned());
+    configs.insert(name.to_owned(), value.into_owned());
     Ok(())
 }
 
@@ -184,20 +230,20 @@ impl BrokerConfigs {
     /// Changes a cluster-wide dynamic config.
     ///
     /// # Errors
-    /// A message that says what is wrong. Nothing has changed.
-    pub fn change(&mut self, name: &str, how: Change<'_>) -> Result<(), String> {
-        let def = find(name, |def| def.broker)?;
+    /// Fails if the name or the value is invalid. The configs are then unchanged.
+    pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
+        let def = find_writable_def(name, |def| def.broker)?;
         let value = self.value(def).0.into_owned();
-        change(&mut self.shared, def, name, &value, how)
+        apply_change(&mut self.dynamic_configs, def, name, &value, change)
     }
 }
 
-/// The configurations of a topic.
+/// The configs of a topic: its overrides, backed by the broker defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Configs {
-    given: Given,
+pub struct TopicConfigs {
+    overrides: ConfigMap,
     broker: Arc<BrokerConfigs>,
-    parsed: Parsed,
+    parsed: ParsedTopicConfigs,
 }
 
 /// A topic's compaction configs.
@@ -209,84 +255,91 @@ pub struct CompactionConfigs {
     pub min_lag_ms: u64,
     /// The maximum time until new records are compacted, in milliseconds.
     pub max_lag_ms: u64,
-    /// How long a small dirty range waits, in milliseconds.
+    /// How long a dirty range of less than 1 MiB waits to be compacted, in milliseconds.
     pub segment_ms: u64,
     /// How long tombstones are retained, in milliseconds.
     pub delete_retention_ms: u64,
 }
 
-/// The values needed for each record, parsed once per change.
+/// The topic configs used on the hot path, parsed once per change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Parsed {
+struct ParsedTopicConfigs {
     is_compacted: bool,
-    removes_old: bool,
+    has_delete_policy: bool,
     codec: Option<Codec>,
     max_message_bytes: usize,
-    has_append_time: bool,
-    max_ahead_ms: u64,
-    max_behind_ms: u64,
+    uses_log_append_time: bool,
+    timestamp_after_max_ms: u64,
+    timestamp_before_max_ms: u64,
     retention_bytes: Option<u64>,
     retention_ms: Option<u64>,
 }
 
-impl Default for Parsed {
+impl Default for ParsedTopicConfigs {
     fn default() -> Self {
-        Self::of(&Given::new(), &BrokerConfigs::default())
+        Self::parse(&ConfigMap::new(), &BrokerConfigs::default())
     }
 }
 
-impl Parsed {
-    fn of(given: &Given, broker: &BrokerConfigs) -> Self {
-        let value = |name| value(given, broker, name);
+impl ParsedTopicConfigs {
+    fn parse(overrides: &ConfigMap, broker: &BrokerConfigs) -> Self {
+        let value = |name| effective_value(overrides, broker, name);
         let number = |name| value(name).trim().parse::<u64>();
         let policy = value("cleanup.policy");
-        let removes_old = items(&policy).any(|item| item == "delete");
+        let has_delete_policy = split_list(&policy).any(|item| item == "delete");
         // A negative value means no limit.
-        let retention = |name| number(name).ok().filter(|_| removes_old);
+        let retention = |name| number(name).ok().filter(|_| has_delete_policy);
         Self {
-            is_compacted: items(&policy).any(|item| item == "compact"),
-            removes_old,
-            codec: Codec::new(value("compression.type").trim(), &value("compression.gzip.level")),
+            is_compacted: split_list(&policy).any(|item| item == "compact"),
+            has_delete_policy,
+            codec: Codec::from_config(
+                value("compression.type").trim(),
+                &value("compression.gzip.level"),
+            ),
             max_message_bytes: value("max.message.bytes").trim().parse().unwrap_or(usize::MAX),
-            has_append_time: value("message.timestamp.type").trim() == "LogAppendTime",
-            max_ahead_ms: number("message.timestamp.after.max.ms").unwrap_or(u64::MAX),
-            max_behind_ms: number("message.timestamp.before.max.ms").unwrap_or(u64::MAX),
+            uses_log_append_time: value("message.timestamp.type").trim() == "LogAppendTime",
+            timestamp_after_max_ms: number("message.timestamp.after.max.ms").unwrap_or(u64::MAX),
+            timestamp_before_max_ms: number("message.timestamp.before.max.ms").unwrap_or(u64::MAX),
             retention_bytes: retention("retention.bytes"),
             retention_ms: retention("retention.ms"),
         }
     }
 }
 
-fn value<'a>(given: &'a Given, broker: &'a BrokerConfigs, name: &str) -> Cow<'a, str> {
+fn effective_value<'a>(
+    overrides: &'a ConfigMap,
+    broker: &'a BrokerConfigs,
+    name: &str,
+) -> Cow<'a, str> {
     let by_default = || {
         let def = CONFIG_DEFS.iter().find(|def| def.topic == Some(name));
         def.map_or(Cow::Borrowed(""), |def| broker.value(def).0)
     };
-    given.get(name).map_or_else(by_default, |value| Cow::Borrowed(value))
+    overrides.get(name).map_or_else(by_default, |value| Cow::Borrowed(value))
 }
 
-impl Configs {
-    /// The configs of a topic with these overrides.
-    pub fn new(given: Given, broker: Arc<BrokerConfigs>) -> Self {
-        let parsed = Parsed::of(&given, &broker);
-        Self { given, broker, parsed }
+impl TopicConfigs {
+    /// Creates the configs of a topic with these overrides.
+    pub fn new(overrides: ConfigMap, broker: Arc<BrokerConfigs>) -> Self {
+        let parsed = ParsedTopicConfigs::parse(&overrides, &broker);
+        Self { overrides, broker, parsed }
     }
 
-    /// The same overrides, with other broker defaults.
+    /// Returns the same overrides with different broker defaults.
     #[must_use]
-    pub fn with_defaults(self, broker: &Arc<BrokerConfigs>) -> Self {
-        if self.broker == *broker { self } else { Self::new(self.given, Arc::clone(broker)) }
+    pub fn with_broker_defaults(self, broker: &Arc<BrokerConfigs>) -> Self {
+        if self.broker == *broker { self } else { Self::new(self.overrides, Arc::clone(broker)) }
     }
 
-    /// The topic's overrides.
-    pub fn given(&self) -> &Given {
-        &self.given
+    /// Returns the topic's overrides.
+    pub fn overrides(&self) -> &ConfigMap {
+        &self.overrides
     }
 
-    /// The value of a config, and its source.
-    pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, Source) {
-        match def.topic.and_then(|name| self.given.get(name)) {
-            Some(value) => (value.into(), Source::Topic),
+    /// Returns the effective value of a config, and its source.
+    pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
+        match def.topic.and_then(|name| self.overrides.get(name)) {
+            Some(value) => (value.into(), ConfigSource::Topic),
             None => self.broker.value(def),
         }
     }
@@ -294,70 +347,68 @@ impl Configs {
     /// Changes a config.
     ///
     /// # Errors
-    /// A message that says what is wrong. Nothing has changed.
-    pub fn change(&mut self, name: &str, how: Change<'_>) -> Result<(), String> {
-        let def = find(name, |def| def.topic)?;
+    /// Fails if the name or the value is invalid. The configs are then unchanged.
+    pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
+        let def = find_writable_def(name, |def| def.topic)?;
         let value = self.value(def).0.into_owned();
-        change(&mut self.given, def, name, &value, how)?;
-        self.parsed = Parsed::of(&self.given, &self.broker);
+        apply_change(&mut self.overrides, def, name, &value, change)?;
+        self.parsed = ParsedTopicConfigs::parse(&self.overrides, &self.broker);
         Ok(())
     }
 
     /// Sets a config, or resets it to its default.
     ///
     /// # Errors
-    /// A message that says what is wrong. Nothing has changed.
-    pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), String> {
-        self.change(name, value.map_or(Change::Reset, Change::Set))
+    /// Fails if the name or the value is invalid. The configs are then unchanged.
+    pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), ConfigError> {
+        self.alter(name, value.map_or(ConfigChange::Reset, ConfigChange::Set))
     }
 
     /// Checks that the configs do not conflict.
     ///
     /// # Errors
-    /// A message that names the conflict.
-    pub fn check(&self) -> Result<(), String> {
-        let lag = |name| value(&self.given, &self.broker, name).trim().parse::<i64>();
+    /// Fails if `min.compaction.lag.ms` exceeds `max.compaction.lag.ms`.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let lag = |name| effective_value(&self.overrides, &self.broker, name).trim().parse::<i64>();
         match (lag("min.compaction.lag.ms"), lag("max.compaction.lag.ms")) {
-            (Ok(least), Ok(most)) if least > most => Err(format!(
-                "min.compaction.lag.ms ({least}) is above max.compaction.lag.ms ({most})"
-            )),
+            (Ok(min), Ok(max)) if min > max => Err(ConfigError::InvertedCompactionLag(min, max)),
             _ => Ok(()),
         }
     }
 
-    /// The codec in which batches are stored; `None` keeps the producer's.
+    /// Returns the codec in which batches are stored, or `None` to keep the producer's.
     pub fn codec(&self) -> Option<Codec> {
         self.parsed.codec
     }
 
-    /// The maximum size of a record batch, in bytes.
+    /// Returns the maximum size of a record batch, in bytes.
     pub fn max_message_bytes(&self) -> usize {
         self.parsed.max_message_bytes
     }
 
-    /// Whether the topic uses `LogAppendTime`.
-    pub fn has_append_time(&self) -> bool {
-        self.parsed.has_append_time
+    /// Returns whether the topic uses `LogAppendTime`.
+    pub fn uses_log_append_time(&self) -> bool {
+        self.parsed.uses_log_append_time
     }
 
-    /// How far a record's timestamp may be ahead of the broker's clock, in milliseconds.
-    pub fn max_ahead_ms(&self) -> u64 {
-        self.parsed.max_ahead_ms
+    /// Returns how far a record's timestamp may be ahead of the broker's clock, in milliseconds.
+    pub fn timestamp_after_max_ms(&self) -> u64 {
+        self.parsed.timestamp_after_max_ms
     }
 
-    /// How far a record's timestamp may be behind the broker's clock, in milliseconds.
-    pub fn max_behind_ms(&self) -> u64 {
-        self.parsed.max_behind_ms
+    /// Returns how far a record's timestamp may be behind the broker's clock, in milliseconds.
+    pub fn timestamp_before_max_ms(&self) -> u64 {
+        self.parsed.timestamp_before_max_ms
     }
 
-    /// Whether every record needs a key.
+    /// Returns whether `cleanup.policy` includes `compact`. If so, every record needs a key.
     pub fn is_compacted(&self) -> bool {
         self.parsed.is_compacted
     }
 
-    /// The compaction configs; `None` if the topic is not compacted.
+    /// Returns the compaction configs, or `None` if the topic is not compacted.
     pub fn compaction(&self) -> Option<CompactionConfigs> {
-        let value = |name| value(&self.given, &self.broker, name);
+        let value = |name| effective_value(&self.overrides, &self.broker, name);
         let number = |name| value(name).trim().parse().unwrap_or(u64::MAX);
         self.is_compacted().then(|| CompactionConfigs {
             min_dirty_ratio: value("min.cleanable.dirty.ratio").trim().parse().unwrap_or(0.5),
@@ -368,17 +419,18 @@ impl Configs {
         })
     }
 
-    /// Whether retention and `DeleteRecords` may delete records.
-    pub fn removes_old(&self) -> bool {
-        self.parsed.removes_old
+    /// Returns whether `cleanup.policy` includes `delete`, which lets retention and `DeleteRecords`
+    /// delete records.
+    pub fn has_delete_policy(&self) -> bool {
+        self.parsed.has_delete_policy
     }
 
-    /// The maximum size of a partition, in bytes; `None` if there is no limit.
+    /// Returns the maximum size of a partition, in bytes, or `None` if there is no limit.
     pub fn retention_bytes(&self) -> Option<u64> {
         self.parsed.retention_bytes
     }
 
-    /// The maximum age of a record, in milliseconds; `None` if there is no limit.
+    /// Returns the maximum age of a record, in milliseconds, or `None` if there is no limit.
     pub fn retention_ms(&self) -> Option<u64> {
         self.parsed.retention_ms
     }
@@ -388,13 +440,13 @@ impl Configs {
 mod tests {
     use super::*;
 
-    fn given<const N: usize>(configs: [(&str, &str); N]) -> Given {
+    fn config_map<const N: usize>(configs: [(&str, &str); N]) -> ConfigMap {
         configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
     }
 
     #[test]
-    fn every_default_is_valid_and_every_name_is_there_once() {
-        assert!(CONFIG_DEFS.iter().all(|def| def.values.contain(def.default)));
+    fn defaults_are_valid_and_names_are_unique() {
+        assert!(CONFIG_DEFS.iter().all(|def| def.values.accepts(def.default)));
         for name_of in [|def: &ConfigDef| def.topic, |def: &ConfigDef| def.broker] {
             let mut names: Vec<_> = CONFIG_DEFS.iter().filter_map(name_of).collect();
             let count = names.len();
@@ -405,8 +457,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_from_a_topic_that_is_only_compacted() {
-        let mut configs = Configs::default();
+    fn compact_only_topic_has_no_retention_limits() {
+        let mut configs = TopicConfigs::default();
         configs.set("retention.bytes", Some("5")).unwrap();
         assert_eq!(
             (configs.retention_bytes(), configs.retention_ms()),
@@ -418,56 +470,61 @@ mod tests {
     }
 
     #[test]
-    fn retention_can_be_given_in_three_units_and_the_finest_counts() {
-        let retention = |at_start, shared| {
-            let configs = BrokerConfigs { shared, at_start };
+    fn finest_retention_unit_takes_precedence() {
+        let retention = |static_configs, dynamic_configs| {
+            let configs = BrokerConfigs { dynamic_configs, static_configs };
             (
-                Configs::new(Given::new(), Arc::new(configs.clone())).retention_ms(),
-                configs.retention(),
+                TopicConfigs::new(ConfigMap::new(), Arc::new(configs.clone())).retention_ms(),
+                configs.describe_retention(),
             )
         };
         let hours = ("log.retention.hours", "48");
         assert_eq!(
-            retention(given([hours]), Given::new()),
+            retention(config_map([hours]), ConfigMap::new()),
             (Some(172_800_000), "for 2 days".into())
         );
-        let minutes = given([hours, ("log.retention.minutes", "90")]);
+        let minutes = config_map([hours, ("log.retention.minutes", "90")]);
         assert_eq!(
-            retention(minutes.clone(), Given::new()),
+            retention(minutes.clone(), ConfigMap::new()),
             (Some(5_400_000), "for 90 minutes".into())
         );
-        let shared = given([("log.retention.ms", "-1"), ("log.retention.bytes", "5")]);
-        let told = "for ever, and up to 5 bytes of each partition";
-        assert_eq!(retention(minutes, shared), (None, told.into()));
+        let dynamic_configs =
+            config_map([("log.retention.ms", "-1"), ("log.retention.bytes", "5")]);
+        let expected = "indefinitely, up to 5 bytes per partition";
+        assert_eq!(retention(minutes, dynamic_configs), (None, expected.into()));
     }
 
-    /// A typing error would clear all topics.
+    /// Otherwise a typo would empty every topic.
     #[test]
-    fn records_of_all_topics_cannot_be_kept_for_no_time() {
+    fn zero_default_retention_is_rejected() {
         let mut configs = BrokerConfigs::default();
         for name in ["log.retention.ms", "log.retention.minutes", "log.retention.hours"] {
             assert!(
-                configs.change(name, Change::Set("0")).unwrap_err().contains("-1, or a number")
+                configs
+                    .alter(name, ConfigChange::Set("0"))
+                    .unwrap_err()
+                    .to_string()
+                    .contains("-1 or an integer")
             );
-            configs.change(name, Change::Set("-1")).unwrap();
+            configs.alter(name, ConfigChange::Set("-1")).unwrap();
         }
-        assert!(configs.change("log.retention.hours", Change::Set("3000000000")).is_err());
-        assert!(Configs::default().set("retention.ms", Some("0")).is_ok());
+        assert!(configs.alter("log.retention.hours", ConfigChange::Set("3000000000")).is_err());
+        assert!(TopicConfigs::default().set("retention.ms", Some("0")).is_ok());
     }
 
     #[test]
-    fn lists_can_be_added_to_and_removed_from() {
-        let mut configs = Configs::default();
-        let mut change = |how| {
-            configs.change("cleanup.policy", how).unwrap();
-            configs.given()["cleanup.policy"].clone()
+    fn list_configs_support_append_and_subtract() {
+        let mut configs = TopicConfigs::default();
+        let mut change = |operation| {
+            configs.alter("cleanup.policy", operation).unwrap();
+            configs.overrides()["cleanup.policy"].clone()
         };
-        assert_eq!(change(Change::Append("compact")), "delete,compact");
-        assert_eq!(change(Change::Append("delete,compact")), "delete,compact");
-        assert_eq!(change(Change::Subtract("delete")), "compact");
-        assert_eq!(change(Change::Subtract("compact")), "");
-        assert_eq!(change(Change::Append("delete")), "delete");
-        assert!(configs.change("cleanup.policy", Change::Append("burn")).is_err());
-        assert!(configs.change("retention.ms", Change::Append("5")).is_err());
+        assert_eq!(change(ConfigChange::Append("compact")), "delete,compact");
+        assert_eq!(change(ConfigChange::Append("delete,compact")), "delete,compact");
+        assert_eq!(change(ConfigChange::Subtract("delete")), "compact");
+        assert_eq!(change(ConfigChange::Subtract("compact")), "");
+        assert_eq!(change(ConfigChange::Append("delete")), "delete");
+        assert!(configs.alter("cleanup.policy", ConfigChange::Append("burn")).is_err());
+        assert!(configs.alter("retention.ms", ConfigChange::Append("5")).is_err());
     }
 }

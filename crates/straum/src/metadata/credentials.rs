@@ -1,5 +1,5 @@
-//! SCRAM credentials (RFC 5802), which verify a password without storing it. Each is a register of
-//! the journal, so all brokers have it.
+//! SCRAM credentials (RFC 5802), which verify a password without storing it. Each credential is a
+//! register in the journal, so all brokers share it.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 use straum_engine::RegisterVersion;
 use subtle::ConstantTimeEq;
 
-use crate::metadata::registers::{USER_PREFIX, USERS_SECRET, UnreadableRegister, to_json};
+use crate::metadata::registers::{
+    FAKE_CREDENTIAL_SECRET, USER_PREFIX, UnreadableRegister, to_json,
+};
 use crate::metadata::secret::Secret;
 
 /// The minimum iteration count, as in Kafka. It is also used for passwords from a file.
@@ -22,20 +24,20 @@ pub const MIN_ITERATIONS: i32 = 4_096;
 /// The maximum iteration count, as in Kafka: clients derive a key for each connection.
 pub const MAX_ITERATIONS: i32 = 16_384;
 
-/// A SCRAM mechanism, by its hash function.
+/// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scram {
+pub enum ScramMechanism {
     /// SCRAM-SHA-256.
     Sha256,
     /// SCRAM-SHA-512.
     Sha512,
 }
 
-impl Scram {
-    /// Both, the more widely supported one first.
+impl ScramMechanism {
+    /// All mechanisms, the most widely supported first.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// The name of the mechanism.
+    /// Returns the SASL name of the mechanism.
     pub fn name(self) -> &'static str {
         match self {
             Self::Sha256 => "SCRAM-SHA-256",
@@ -43,82 +45,83 @@ impl Scram {
         }
     }
 
-    /// Kafka's code for the mechanism.
-    pub fn number(self) -> i8 {
+    /// Returns Kafka's code for the mechanism.
+    pub fn code(self) -> i8 {
         match self {
             Self::Sha256 => 1,
             Self::Sha512 => 2,
         }
     }
 
-    fn hmac(self) -> hmac::Algorithm {
+    fn hmac_algorithm(self) -> hmac::Algorithm {
         match self {
             Self::Sha256 => hmac::HMAC_SHA256,
             Self::Sha512 => hmac::HMAC_SHA512,
         }
     }
 
-    fn pbkdf2(self) -> pbkdf2::Algorithm {
+    fn pbkdf2_algorithm(self) -> pbkdf2::Algorithm {
         match self {
             Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
             Self::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
         }
     }
 
-    /// The length of a hash, in bytes.
-    pub fn hash_bytes(self) -> usize {
-        self.hmac().digest_algorithm().output_len()
+    /// Returns the length of a hash, in bytes.
+    pub fn hash_len(self) -> usize {
+        self.hmac_algorithm().digest_algorithm().output_len()
     }
 
-    /// The HMAC of a message.
+    /// Returns the HMAC of a message.
     pub fn sign(self, key: &[u8], message: &[u8]) -> hmac::Tag {
-        hmac::sign(&hmac::Key::new(self.hmac(), key), message)
+        hmac::sign(&hmac::Key::new(self.hmac_algorithm(), key), message)
     }
 }
 
-/// Cryptographically secure random bytes. `None` if the system's generator fails.
-pub fn random<const BYTES: usize>() -> Option<[u8; BYTES]> {
+/// Returns cryptographically secure random bytes, or `None` if the system's generator fails.
+pub fn secure_random<const BYTES: usize>() -> Option<[u8; BYTES]> {
     let mut bytes = [0; BYTES];
     SystemRandom::new().fill(&mut bytes).ok()?;
     Some(bytes)
 }
 
-/// A salt as Kafka's tools generate it: 130 bits in base 36. So it reveals neither how a user was
-/// created nor whether it exists.
-fn salt(random: [u8; 17]) -> Vec<u8> {
+/// Encodes a salt as Kafka's tools do: 130 bits in base 36. A salt then reveals neither how a user
+/// was created nor whether the user exists.
+fn encode_salt(random: [u8; 17]) -> Vec<u8> {
     let mut number = random;
     number[0] &= 3;
     let mut digits = Vec::new();
     while number != [0; 17] {
-        let mut rest = 0;
+        let mut remainder = 0;
         for byte in &mut number {
-            let part = rest << 8 | u32::from(*byte);
+            let part = remainder << 8 | u32::from(*byte);
             *byte = u8::try_from(part / 36).unwrap_or_default();
-            rest = part % 36;
+            remainder = part % 36;
         }
-        digits.extend(char::from_digit(rest, 36).map(|digit| digit as u8));
+        digits.extend(char::from_digit(remainder, 36).map(|digit| digit as u8));
     }
     digits.reverse();
     digits
 }
 
-/// The data that the server stores to verify a password.
+/// The data that the broker stores to verify a password.
 #[derive(Clone, Debug)]
-pub struct Credential {
-    /// The hash function.
-    pub scram: Scram,
+pub struct ScramCredential {
+    /// The mechanism.
+    pub mechanism: ScramMechanism,
     /// The random salt.
     pub salt: Vec<u8>,
     /// The PBKDF2 iteration count.
     pub iterations: u32,
-    /// The hash of the key by which a client proves that it knows the password.
+    /// SCRAM's `StoredKey`: the hash of the key with which a client proves that it knows the
+    /// password.
     stored_key: Secret,
-    /// The key by which the server proves that it knows the credential.
+    /// SCRAM's `ServerKey`, with which the broker proves that it knows the credential.
     server_key: Secret,
 }
 
-/// A credential as its register holds it, in JSON with Base64. Fields may be added; none may change
-/// its meaning.
+/// The stored form of a credential: JSON with Base64 values. Fields may be added, but an existing
+/// field must never change its meaning.
 #[derive(Serialize, Deserialize)]
 struct StoredCredential {
     salt: String,
@@ -127,39 +130,43 @@ struct StoredCredential {
     server_key: String,
 }
 
-/// The name of the register with a credential.
-pub fn register(scram: Scram, user: &str) -> String {
-    format!("{USER_PREFIX}{}/{user}", scram.name())
+/// Returns the name of a credential's register.
+pub fn register_name(mechanism: ScramMechanism, user: &str) -> String {
+    format!("{USER_PREFIX}{}/{user}", mechanism.name())
 }
 
 /// The users that have SCRAM credentials.
 #[derive(Clone, Debug, Default)]
-pub struct Users {
-    /// For each mechanism of [`Scram::ALL`], the credentials by user name, with their versions.
-    credentials: [RedBlackTreeMapSync<Box<str>, (RegisterVersion, Credential)>; 2],
+pub struct ScramUsers {
+    /// For each mechanism of [`ScramMechanism::ALL`], the credentials by user name, with their
+    /// versions.
+    credentials: [RedBlackTreeMapSync<Box<str>, (RegisterVersion, ScramCredential)>; 2],
     secret: Option<Arc<Secret>>,
 }
 
-impl Users {
-    /// Applies a change of a credential's register or of [`USERS_SECRET`].
-    pub(super) fn update(
+impl ScramUsers {
+    /// Applies a change to a credential's register or to [`FAKE_CREDENTIAL_SECRET`].
+    pub(super) fn apply_register_change(
         &mut self,
         register: &str,
         stored: Option<(RegisterVersion, &[u8])>,
     ) -> Result<(), UnreadableRegister> {
-        if register == USERS_SECRET {
+        if register == FAKE_CREDENTIAL_SECRET {
             self.secret = stored.map(|(_, secret)| Arc::new(secret.into()));
             return Ok(());
         }
-        let unreadable = || UnreadableRegister::new(register, &"it is not a SCRAM credential");
-        let (mechanism, user) =
+        let unreadable = || UnreadableRegister::new(register, &"invalid SCRAM credential");
+        let (mechanism_name, user) =
             register[USER_PREFIX.len()..].split_once('/').ok_or_else(unreadable)?;
-        let scram =
-            Scram::ALL.into_iter().find(|it| it.name() == mechanism).ok_or_else(unreadable)?;
-        let credentials = &mut self.credentials[scram as usize];
+        let mechanism = ScramMechanism::ALL
+            .into_iter()
+            .find(|candidate| candidate.name() == mechanism_name)
+            .ok_or_else(unreadable)?;
+        let credentials = &mut self.credentials[mechanism as usize];
         match stored {
             Some((version, value)) => {
-                let credential = Credential::read(scram, value).ok_or_else(unreadable)?;
+                let credential =
+                    ScramCredential::decode(mechanism, value).ok_or_else(unreadable)?;
                 credentials.insert_mut(user.into(), (version, credential));
             }
             None => _ = credentials.remove_mut(user),
@@ -167,36 +174,36 @@ impl Users {
         Ok(())
     }
 
-    /// A user's credential for a mechanism.
-    pub fn credential(&self, scram: Scram, user: &str) -> Option<&Credential> {
-        self.credentials[scram as usize].get(user).map(|(_, credential)| credential)
+    /// Returns a user's credential for a mechanism.
+    pub fn credential(&self, mechanism: ScramMechanism, user: &str) -> Option<&ScramCredential> {
+        self.credentials[mechanism as usize].get(user).map(|(_, credential)| credential)
     }
 
-    /// The version of a credential's register; 0 if there is no such credential.
-    pub fn version(&self, scram: Scram, user: &str) -> RegisterVersion {
-        self.credentials[scram as usize].get(user).map_or(0, |(version, _)| *version)
+    /// Returns the version of a credential's register, or 0 if there is no such credential.
+    pub fn credential_version(&self, mechanism: ScramMechanism, user: &str) -> RegisterVersion {
+        self.credentials[mechanism as usize].get(user).map_or(0, |(version, _)| *version)
     }
 
-    /// Whether a user has any credential.
+    /// Returns whether a user has any credential.
     pub fn contains(&self, user: &str) -> bool {
         self.credentials.iter().any(|credentials| credentials.contains_key(user))
     }
 
-    /// The user names, once for each credential.
+    /// Returns the user names, once for each credential.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.credentials.iter().flat_map(|credentials| credentials.keys().map(|name| &**name))
     }
 
-    /// A credential for an unknown user, which no password matches. It resembles real ones and is
-    /// the same at every broker, so authentication does not reveal whether a user exists.
-    pub fn fake_credential(&self, scram: Scram, user: &str) -> Credential {
+    /// Returns a credential for an unknown user, which no password matches. It resembles a real one
+    /// and is the same on every broker, so authentication does not reveal whether a user exists.
+    pub fn fake_credential(&self, mechanism: ScramMechanism, user: &str) -> ScramCredential {
         let secret = self.secret.as_deref().map_or(&[][..], |secret| secret);
-        let bytes = |word: &str| scram.sign(secret, format!("{word} {user}").as_bytes());
-        let real = self.credentials[scram as usize].values().next();
+        let bytes = |label: &str| mechanism.sign(secret, format!("{label} {user}").as_bytes());
+        let real = self.credentials[mechanism as usize].values().next();
         let random = bytes("salt").as_ref().first_chunk().copied().unwrap_or_default();
-        Credential {
-            scram,
-            salt: salt(random),
+        ScramCredential {
+            mechanism,
+            salt: encode_salt(random),
             iterations: real.map_or(MIN_ITERATIONS.unsigned_abs(), |(_, real)| real.iterations),
             stored_key: bytes("stored").as_ref().into(),
             server_key: bytes("server").as_ref().into(),
@@ -204,11 +211,16 @@ impl Users {
     }
 }
 
-/// SCRAM's `SaltedPassword`, derived with PBKDF2.
-fn salted(scram: Scram, salt: &[u8], iterations: u32, password: &[u8]) -> Secret {
-    let mut salted = Secret::from(&*vec![0; scram.hash_bytes()]);
+/// Derives SCRAM's `SaltedPassword` with PBKDF2.
+fn salt_password(
+    mechanism: ScramMechanism,
+    salt: &[u8],
+    iterations: u32,
+    password: &[u8],
+) -> Secret {
+    let mut salted = Secret::from(&*vec![0; mechanism.hash_len()]);
     let iterations = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
-    pbkdf2::derive(scram.pbkdf2(), iterations, salt, password, &mut salted);
+    pbkdf2::derive(mechanism.pbkdf2_algorithm(), iterations, salt, password, &mut salted);
     salted
 }
 
@@ -216,36 +228,57 @@ fn xor(a: &[u8], b: &[u8]) -> Vec<u8> {
     a.iter().zip(b).map(|(a, b)| a ^ b).collect()
 }
 
-impl Credential {
-    /// The credential for a password that the client has already salted.
-    pub fn new(scram: Scram, salt: &[u8], iterations: u32, salted_password: &[u8]) -> Self {
-        let client_key = scram.sign(salted_password, b"Client Key");
-        let algorithm = scram.hmac().digest_algorithm();
+impl ScramCredential {
+    /// Creates a credential from a password that the client has already salted.
+    pub fn new(
+        mechanism: ScramMechanism,
+        salt: &[u8],
+        iterations: u32,
+        salted_password: &[u8],
+    ) -> Self {
+        let client_key = mechanism.sign(salted_password, b"Client Key");
+        let algorithm = mechanism.hmac_algorithm().digest_algorithm();
         Self {
-            scram,
+            mechanism,
             salt: salt.to_vec(),
             iterations,
             stored_key: digest::digest(algorithm, client_key.as_ref()).as_ref().into(),
-            server_key: scram.sign(salted_password, b"Server Key").as_ref().into(),
+            server_key: mechanism.sign(salted_password, b"Server Key").as_ref().into(),
         }
     }
 
-    /// A credential for a password. This takes milliseconds. `None` if no salt can be generated.
-    pub fn of_password(scram: Scram, password: &[u8]) -> Option<Self> {
-        let salt = salt(random()?);
-        Some(Self::with_salt(scram, &salt, MIN_ITERATIONS.unsigned_abs(), password))
+    /// Derives a credential from a password with a random salt, which takes a few milliseconds.
+    /// Returns `None` if no salt can be generated.
+    pub fn from_password(mechanism: ScramMechanism, password: &[u8]) -> Option<Self> {
+        let salt = encode_salt(secure_random()?);
+        Some(Self::from_password_and_salt(
+            mechanism,
+            &salt,
+            MIN_ITERATIONS.unsigned_abs(),
+            password,
+        ))
     }
 
-    /// The credential for a password with this salt. This takes some milliseconds.
-    pub fn with_salt(scram: Scram, salt: &[u8], iterations: u32, password: &[u8]) -> Self {
-        Self::new(scram, salt, iterations, &salted(scram, salt, iterations, password))
+    /// Derives a credential from a password and a salt, which takes a few milliseconds.
+    pub fn from_password_and_salt(
+        mechanism: ScramMechanism,
+        salt: &[u8],
+        iterations: u32,
+        password: &[u8],
+    ) -> Self {
+        Self::new(
+            mechanism,
+            salt,
+            iterations,
+            &salt_password(mechanism, salt, iterations, password),
+        )
     }
 
-    fn read(scram: Scram, value: &[u8]) -> Option<Self> {
+    fn decode(mechanism: ScramMechanism, value: &[u8]) -> Option<Self> {
         let stored: StoredCredential = serde_json::from_slice(value).ok()?;
         let bytes = |text: &str| STANDARD.decode(text).ok();
         Some(Self {
-            scram,
+            mechanism,
             salt: bytes(&stored.salt)?,
             iterations: stored.iterations,
             stored_key: bytes(&stored.stored_key)?.as_slice().into(),
@@ -253,8 +286,8 @@ impl Credential {
         })
     }
 
-    /// The value of its register.
-    pub fn stored(&self) -> Vec<u8> {
+    /// Encodes the credential for its register.
+    pub fn encode(&self) -> Vec<u8> {
         let stored = StoredCredential {
             salt: STANDARD.encode(&self.salt),
             iterations: self.iterations,
@@ -264,35 +297,36 @@ impl Credential {
         to_json(&stored).into_bytes()
     }
 
-    /// Whether this is the password. This takes some milliseconds.
-    pub fn is_for(&self, password: &[u8]) -> bool {
-        let other = Self::with_salt(self.scram, &self.salt, self.iterations, password);
+    /// Returns whether a password matches, which takes a few milliseconds.
+    pub fn verify_password(&self, password: &[u8]) -> bool {
+        let other =
+            Self::from_password_and_salt(self.mechanism, &self.salt, self.iterations, password);
         other.stored_key.ct_eq(&self.stored_key).into()
     }
 
-    /// SCRAM's `ClientProof` for a conversation. This takes some milliseconds.
-    pub fn prove(
-        scram: Scram,
+    /// Computes SCRAM's `ClientProof` for an `AuthMessage`, which takes a few milliseconds.
+    pub fn client_proof(
+        mechanism: ScramMechanism,
         password: &[u8],
         (salt, iterations): (&[u8], u32),
-        conversation: &[u8],
+        auth_message: &[u8],
     ) -> Vec<u8> {
-        let salted = salted(scram, salt, iterations, password);
-        let credential = Self::new(scram, salt, iterations, &salted);
-        let signature = scram.sign(&credential.stored_key, conversation);
-        xor(scram.sign(&salted, b"Client Key").as_ref(), signature.as_ref())
+        let salted = salt_password(mechanism, salt, iterations, password);
+        let credential = Self::new(mechanism, salt, iterations, &salted);
+        let signature = mechanism.sign(&credential.stored_key, auth_message);
+        xor(mechanism.sign(&salted, b"Client Key").as_ref(), signature.as_ref())
     }
 
     /// Verifies a client's proof. Returns the server's signature, or `None` if the proof is wrong.
-    pub fn check(&self, conversation: &[u8], proof: &[u8]) -> Option<hmac::Tag> {
-        let signature = self.scram.sign(&self.stored_key, conversation);
+    pub fn verify_proof(&self, auth_message: &[u8], proof: &[u8]) -> Option<hmac::Tag> {
+        let signature = self.mechanism.sign(&self.stored_key, auth_message);
         if proof.len() != signature.as_ref().len() {
             return None;
         }
         let client_key = Secret::from(&*xor(proof, signature.as_ref()));
-        let hash = digest::digest(self.scram.hmac().digest_algorithm(), &client_key);
-        let is_right: bool = hash.as_ref().ct_eq(&self.stored_key).into();
-        is_right.then(|| self.scram.sign(&self.server_key, conversation))
+        let hash = digest::digest(self.mechanism.hmac_algorithm().digest_algorithm(), &client_key);
+        let is_valid: bool = hash.as_ref().ct_eq(&self.stored_key).into();
+        is_valid.then(|| self.mechanism.sign(&self.server_key, auth_message))
     }
 }
 
@@ -301,9 +335,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_salt_looks_like_those_of_kafkas_tools() {
-        assert_eq!(salt([0xFF; 17]), b"1omfro7zwmumr3umxudzyj6scf"); // 2¹³⁰ − 1.
+    fn salt_format_matches_kafka_tools() {
+        assert_eq!(encode_salt([0xFF; 17]), b"1omfro7zwmumr3umxudzyj6scf"); // 2¹³⁰ − 1.
         let number = [2, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
-        assert_eq!(salt(number), b"ub86pl9fpmpbs6i2xfs0ifs3z");
+        assert_eq!(encode_salt(number), b"ub86pl9fpmpbs6i2xfs0ifs3z");
     }
 }

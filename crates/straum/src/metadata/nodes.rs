@@ -1,4 +1,4 @@
-//! Brokers as clients see them, and the choice of brokers for each partition.
+//! Brokers as clients see them, and the selection of brokers for each partition.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -13,7 +13,7 @@ use crate::metadata::security_protocol::SecurityProtocol;
 
 /// A broker's advertised addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Address {
+pub struct BrokerAddress {
     /// A host name or an IP address.
     pub host: String,
     /// The port.
@@ -22,62 +22,68 @@ pub struct Address {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
     /// The advertised hosts and ports of the listeners after the first.
+    #[serde(rename = "further")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub further: Vec<(String, u16)>,
+    pub additional_listeners: Vec<(String, u16)>,
     /// The protocol of each listener. The default is `PLAINTEXT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub protocols: Vec<SecurityProtocol>,
 }
 
-impl Address {
-    /// The node id of the broker at this address. It is stable across restarts, since some clients
-    /// cache ids for minutes. It is at least 2, so it never equals a standalone broker's id.
+impl BrokerAddress {
+    /// Returns the node id of the broker at this address. It is stable across restarts, because
+    /// some clients cache ids for minutes. It is at least 2, so it never equals a standalone
+    /// broker's id.
     pub fn node_id(&self) -> i32 {
         let checksum = crc32c::crc32c(self.host.as_bytes());
         let checksum = crc32c::crc32c_append(checksum, &self.port.to_be_bytes());
         (checksum >> 1).cast_signed().max(2)
     }
 
-    /// The protocol, the host and the port of each listener.
+    /// Returns the protocol, host and port of each listener.
     fn listeners(&self) -> impl Iterator<Item = (SecurityProtocol, &str, u16)> {
-        let further = self.further.iter().map(|(host, port)| (host.as_str(), *port));
-        let all = iter::once((self.host.as_str(), self.port)).chain(further);
+        let additional =
+            self.additional_listeners.iter().map(|(host, port)| (host.as_str(), *port));
+        let endpoints = iter::once((self.host.as_str(), self.port)).chain(additional);
         let protocols =
             self.protocols.iter().copied().chain(iter::repeat(SecurityProtocol::default()));
-        all.zip(protocols).map(|((host, port), protocol)| (protocol, host, port))
+        endpoints.zip(protocols).map(|((host, port), protocol)| (protocol, host, port))
     }
 
-    /// The kind of a listener. Brokers may have different listeners, which allows rolling changes.
-    pub fn kind(&self, listener: usize) -> ListenerKind {
+    /// Returns the key that matches a listener with its counterparts on other brokers. Brokers may
+    /// have different listeners, which allows rolling changes.
+    pub fn listener_key(&self, listener: usize) -> ListenerKey {
         let protocols = || self.listeners().map(|(protocol, ..)| protocol);
         let protocol = protocols().nth(listener).unwrap_or_default();
-        (protocol, protocols().take(listener).filter(|before| *before == protocol).count())
+        (protocol, protocols().take(listener).filter(|earlier| *earlier == protocol).count())
     }
 
-    /// The advertised host and port of a kind of listener. `None` if this broker has none.
-    fn at(&self, (wanted, before): ListenerKind) -> Option<(&str, u16)> {
-        let mut all = self.listeners().filter(|(protocol, ..)| *protocol == wanted);
-        all.nth(before).map(|(_, host, port)| (host, port))
+    /// Returns the advertised host and port of a listener, or `None` if this broker has no such
+    /// listener.
+    fn endpoint(&self, (key_protocol, index): ListenerKey) -> Option<(&str, u16)> {
+        let mut matching = self.listeners().filter(|(protocol, ..)| *protocol == key_protocol);
+        matching.nth(index).map(|(_, host, port)| (host, port))
     }
 
-    /// The address for inter-broker connections, preferring TLS.
-    pub fn for_broker(&self, id: i32) -> PeerAddress {
+    /// Returns the address for inter-broker connections, preferring TLS.
+    pub fn peer_address(&self, id: i32) -> PeerAddress {
         let with_tls = self.listeners().find(|(protocol, ..)| protocol.has_tls());
         let (host, port) =
             with_tls.map_or((&*self.host, self.port), |(_, host, port)| (host, port));
         PeerAddress { id, host: host.to_owned(), port, has_tls: with_tls.is_some() }
     }
 
-    /// The protocols of all listeners, for display, in a stable order.
-    pub fn protocols_in_words(&self) -> String {
-        let mut all: Vec<_> = self.listeners().map(|(protocol, ..)| protocol.name()).collect();
-        all.sort_unstable();
-        all.join(", ")
+    /// Formats the protocols of all listeners, in sorted order.
+    pub fn format_protocols(&self) -> String {
+        let mut names: Vec<_> = self.listeners().map(|(protocol, ..)| protocol.name()).collect();
+        names.sort_unstable();
+        names.join(", ")
     }
 }
 
-/// A protocol, and the number of listeners with it that come before this one.
-pub type ListenerKind = (SecurityProtocol, usize);
+/// Identifies a listener across brokers: its protocol, and its index among the listeners with that
+/// protocol.
+pub type ListenerKey = (SecurityProtocol, usize);
 
 /// A broker's address for inter-broker connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +98,7 @@ pub struct PeerAddress {
     pub has_tls: bool,
 }
 
-/// A broker, as responses describe it.
+/// A broker as described in responses to clients.
 #[derive(Clone, Debug)]
 pub struct Node {
     /// The broker's id.
@@ -107,16 +113,21 @@ pub struct Node {
 
 impl Node {
     /// The node id of a standalone broker.
-    pub(crate) const ONLY_ID: i32 = 1;
+    pub(crate) const STANDALONE_ID: i32 = 1;
 
-    /// A standalone broker.
-    pub fn alone(host: String, port: u16) -> Self {
-        Self { id: Self::ONLY_ID, host: StrBytes::from_string(host), port: port.into(), rack: None }
+    /// Creates the node of a standalone broker.
+    pub fn standalone(host: String, port: u16) -> Self {
+        Self {
+            id: Self::STANDALONE_ID,
+            host: StrBytes::from_string(host),
+            port: port.into(),
+            rack: None,
+        }
     }
 
-    /// A broker as advertised on a kind of listener. `None` if it has none.
-    pub fn new(address: &Address, listener: ListenerKind) -> Option<Self> {
-        let (host, port) = address.at(listener)?;
+    /// Returns a broker as advertised on a listener, or `None` if it has no such listener.
+    pub fn new(address: &BrokerAddress, listener: ListenerKey) -> Option<Self> {
+        let (host, port) = address.endpoint(listener)?;
         Some(Self {
             id: address.node_id(),
             host: StrBytes::from_string(host.to_owned()),
@@ -126,36 +137,37 @@ impl Node {
     }
 }
 
-/// The weight of a broker for a partition. The broker with the highest weight leads it (rendezvous
-/// hashing).
-pub(crate) fn weight(id: i32, topic: Uuid, partition: i32) -> u64 {
+/// Returns the rendezvous hashing weight of a broker for a partition. The broker with the highest
+/// weight is the leader.
+pub(crate) fn leader_weight(id: i32, topic: Uuid, partition: i32) -> u64 {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     hasher.hash_one((topic.as_bytes(), partition, id))
 }
 
-/// The brokers that serve a partition: its leader, then one in each other rack for consumers there.
-/// All brokers choose the same. When a broker joins or leaves, few partitions move.
-pub fn replicas(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<&Node> {
-    let mut all: Vec<_> = nodes.iter().collect();
-    all.sort_by_cached_key(|node| Reverse(weight(node.id, topic, partition)));
+/// Returns the brokers advertised for a partition: its leader, then one in each other rack for the
+/// consumers there. All brokers compute the same result, and few partitions move when a broker
+/// joins or leaves.
+pub fn advertised_replicas(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<&Node> {
+    let mut replicas: Vec<_> = nodes.iter().collect();
+    replicas.sort_by_cached_key(|node| Reverse(leader_weight(node.id, topic, partition)));
     let mut racks = HashSet::new();
-    all.retain(|node| racks.insert(&node.rack));
-    all
+    replicas.retain(|node| racks.insert(&node.rack));
+    replicas
 }
 
-/// The broker from which consumers in `rack` read a partition. `None` if the rack has no broker, or
-/// the first of `nodes`, which is this broker, is in it.
+/// Returns the broker from which consumers in `rack` should read a partition. Returns `None` if the
+/// rack has no broker, or if this broker (the first of `nodes`) is in it.
 pub fn preferred_read_replica(
     nodes: &[Node],
     rack: &StrBytes,
     topic: Uuid,
     partition: i32,
 ) -> Option<i32> {
-    let is_there = |node: &&Node| node.rack.as_ref() == Some(rack);
-    if rack.is_empty() || nodes.first().is_none_or(|own| is_there(&own)) {
+    let is_in_rack = |node: &&Node| node.rack.as_ref() == Some(rack);
+    if rack.is_empty() || nodes.first().is_none_or(|this_broker| is_in_rack(&this_broker)) {
         return None;
     }
-    replicas(nodes, topic, partition).into_iter().find(is_there).map(|node| node.id)
+    advertised_replicas(nodes, topic, partition).into_iter().find(is_in_rack).map(|node| node.id)
 }
 
 #[cfg(test)]
@@ -169,55 +181,60 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_a_listener_find_each_broker_at_its_address_for_that_listener() {
-        let alone: Address = serde_json::from_str(r#"{"host":"a","port":1}"#).unwrap();
-        let further = vec![("b".to_owned(), 2)];
-        let both = Address { further, ..alone.clone() };
+    fn each_listener_resolves_to_its_own_endpoint() {
+        let single: BrokerAddress = serde_json::from_str(r#"{"host":"a","port":1}"#).unwrap();
+        let additional_listeners = vec![("b".to_owned(), 2)];
+        let both = BrokerAddress { additional_listeners, ..single.clone() };
         let stored = serde_json::to_vec(&both).unwrap();
-        assert_eq!(serde_json::from_slice::<Address>(&stored).unwrap(), both);
-        let at = |listener| both.at(both.kind(listener));
-        assert_eq!([at(0), at(1)], [Some(("a", 1)), Some(("b", 2))]);
-        assert_eq!(alone.at(both.kind(1)), None);
+        assert_eq!(serde_json::from_slice::<BrokerAddress>(&stored).unwrap(), both);
+        let endpoint = |listener| both.endpoint(both.listener_key(listener));
+        assert_eq!([endpoint(0), endpoint(1)], [Some(("a", 1)), Some(("b", 2))]);
+        assert_eq!(single.endpoint(both.listener_key(1)), None);
     }
 
-    /// Else a client would send its password where anybody can read it, or TLS where nobody understands it.
+    /// Otherwise a client could send its password in plaintext, or start TLS on a plaintext port.
     #[test]
-    fn a_client_is_told_the_ports_of_others_that_speak_as_its_own_wherever_they_stand() {
-        let broker = |host: &str, protocols: &[SecurityProtocol]| Address {
+    fn listeners_are_matched_by_protocol_not_position() {
+        let broker = |host: &str, protocols: &[SecurityProtocol]| BrokerAddress {
             host: host.to_owned(),
             port: 1,
             rack: None,
-            further: (2..=3).map(|port| (host.to_owned(), port)).collect(),
+            additional_listeners: (2..=3).map(|port| (host.to_owned(), port)).collect(),
             protocols: protocols.to_vec(),
         };
         let own = broker("own", &[Plaintext, Ssl, Ssl]);
         let other = broker("other", &[Ssl, SaslSsl, Ssl]);
-        let told = |listener| other.at(own.kind(listener)).map(|(_, port)| port);
-        assert_eq!([0, 1, 2].map(told), [None, Some(1), Some(3)]);
-        let links = [own.for_broker(7), other.for_broker(8)];
-        assert_eq!(links.map(|link| (link.port, link.has_tls)), [(2, true), (1, true)]);
-        assert!(!broker("plain", &[]).for_broker(9).has_tls);
+        let advertised_port =
+            |listener| other.endpoint(own.listener_key(listener)).map(|(_, port)| port);
+        assert_eq!([0, 1, 2].map(advertised_port), [None, Some(1), Some(3)]);
+        let peers = [own.peer_address(7), other.peer_address(8)];
+        assert_eq!(peers.map(|peer| (peer.port, peer.has_tls)), [(2, true), (1, true)]);
+        assert!(!broker("plain", &[]).peer_address(9).has_tls);
     }
 
     #[test]
-    fn a_partition_is_in_each_rack_once_and_led_by_few_others_when_a_broker_goes() {
+    fn replicas_cover_each_rack_once_and_leaders_are_stable() {
         let all = [node(2, Some("a")), node(3, Some("a")), node(4, Some("b")), node(5, None)];
-        let leader = |nodes: &[Node], partition| replicas(nodes, Uuid::nil(), partition)[0].id;
-        let mut led = [0; 6];
+        let leader =
+            |nodes: &[Node], partition| advertised_replicas(nodes, Uuid::nil(), partition)[0].id;
+        let mut leader_counts = [0; 6];
         for partition in 0..1_000 {
-            let racks = replicas(&all, Uuid::nil(), partition);
+            let racks = advertised_replicas(&all, Uuid::nil(), partition);
             let mut racks: Vec<_> = racks.iter().map(|node| node.rack.as_deref()).collect();
             racks.sort_unstable();
             assert_eq!(racks, [None, Some("a"), Some("b")]);
             let first = leader(&all, partition);
-            led[usize::try_from(first).unwrap()] += 1;
+            leader_counts[usize::try_from(first).unwrap()] += 1;
             assert!(first == 5 || leader(&all[..3], partition) == first);
         }
-        assert!(led[2..].iter().all(|count| (150..350).contains(count)), "{led:?}");
+        assert!(
+            leader_counts[2..].iter().all(|count| (150..350).contains(count)),
+            "{leader_counts:?}"
+        );
     }
 
     #[test]
-    fn a_consumer_is_sent_to_its_own_rack_unless_it_is_there_or_has_none() {
+    fn preferred_read_replica_is_in_consumer_rack() {
         let all = [node(2, Some("a")), node(3, Some("b")), node(4, None)];
         let choose =
             |rack| preferred_read_replica(&all, &StrBytes::from_static_str(rack), Uuid::nil(), 0);

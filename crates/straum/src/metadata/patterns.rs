@@ -1,28 +1,30 @@
-//! Regular expressions for topic names and transactional ids. Clients send them, and the broker's
-//! thread compiles them.
+//! Client-supplied regular expressions for topic names and transactional ids. They are compiled on
+//! the broker thread, so their cost is bounded.
 
 use regex::bytes::{Regex, RegexBuilder};
 
 /// The maximum length of a pattern, in bytes.
-const MAX_TEXT_BYTES: usize = 16 * 1024;
+const MAX_PATTERN_BYTES: usize = 16 * 1024;
 
-/// The maximum compiled size, in bytes. Compiling that takes milliseconds.
+/// The maximum compiled size, in bytes. A pattern of this size compiles in milliseconds.
 pub const MAX_COMPILED_BYTES: usize = 512 * 1024;
 
-/// Compiles a pattern that matches whole names. Classes are ASCII, like topic names: a few
-/// kilobytes of Unicode classes would block all clients for seconds.
+/// Compiles a pattern that matches whole names. Character classes are ASCII-only, like topic names:
+/// a few kilobytes of Unicode classes would block all clients for seconds.
 ///
 /// # Errors
-/// Why the pattern is rejected.
+/// Fails if the pattern is invalid, too long or too complex.
 pub fn compile(text: &str) -> Result<Regex, &'static str> {
-    if text.len() > MAX_TEXT_BYTES {
+    if text.len() > MAX_PATTERN_BYTES {
         return Err("the pattern is longer than 16 KiB");
     }
     let pattern = RegexBuilder::new(&format!("^(?:{text})$"))
         .unicode(false)
         .size_limit(MAX_COMPILED_BYTES)
         .build();
-    pattern.map_err(|_| "it is no RE2 pattern for ASCII names, or one that would take long")
+    pattern.map_err(
+        |_| "the pattern is not a valid ASCII-only RE2 regular expression, or is too complex",
+    )
 }
 
 #[cfg(test)]
@@ -30,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_whole_names_and_none_takes_long() {
+    fn patterns_match_whole_names_and_expensive_ones_are_rejected() {
         let matches =
             |pattern: &str, name: &str| compile(pattern).unwrap().is_match(name.as_bytes());
         assert!(matches("(?i)ORDERS-[0-9]+|x", "orders-12"));

@@ -15,22 +15,22 @@ pub const CLUSTER_VERSION: &str = "cluster/version";
 pub const COORDINATOR_PREFIX: &str = "coordinator/";
 
 /// The secret that authenticates inter-broker connections.
-pub const LINKS_SECRET: &str = "links/secret";
+pub const PEER_SECRET: &str = "links/secret";
 
-/// The cluster-wide dynamic broker configs, in JSON. They are the defaults of topic configs.
-pub const CONFIGS: &str = "configs";
+/// The cluster-wide dynamic broker configs, in JSON. They are the defaults for topic configs.
+pub const BROKER_CONFIGS: &str = "configs";
 
 /// An empty register whose presence enforces ACLs cluster-wide.
-pub const ACLS: &str = "acls";
+pub const ACLS_ENFORCED: &str = "acls";
 
 /// The prefix of ACL bindings. The binding is the rest of the name, in JSON; the value is empty.
 pub const ACL_PREFIX: &str = "acl/";
 
 /// An empty register that exists once the `--users` file has been imported.
-pub const USERS: &str = "users";
+pub const USERS_IMPORTED: &str = "users";
 
 /// The secret from which all brokers derive the same fake credential for an unknown user.
-pub const USERS_SECRET: &str = "users/secret";
+pub const FAKE_CREDENTIAL_SECRET: &str = "users/secret";
 
 /// The prefix of SCRAM credentials: `user/MECHANISM/NAME`.
 pub const USER_PREFIX: &str = "user/";
@@ -45,33 +45,34 @@ pub const GROUP_PREFIX: &str = "group/";
 pub const MEMBER_PREFIX: &str = "member/";
 
 /// The prefix of the continuation registers of group and member values that exceed one register.
-pub const REST_PREFIX: &str = "member/rest/";
+pub const CONTINUATION_PREFIX: &str = "member/rest/";
 
-/// The name of a member's register. The length of the group id disambiguates ids with slashes.
+/// Returns the name of a member's register. The length of the group id disambiguates ids that
+/// contain slashes.
 pub fn member_register(group: &str, member: &str) -> String {
     format!("{MEMBER_PREFIX}{}/{group}/{member}", group.len())
 }
 
-/// The command that writes a register.
-pub fn set<'a>(name: &'a str, value: &'a [u8]) -> Command<'a> {
-    Command::Set { name, value: Some(value) }
+/// Returns the command that writes a register.
+pub fn set_register<'a>(name: &'a str, value: &'a [u8]) -> Command<'a> {
+    Command::SetRegister { name, value: Some(value) }
 }
 
-/// The command that deletes a register.
-pub fn delete(name: &str) -> Command<'_> {
-    Command::Set { name, value: None }
+/// Returns the command that deletes a register.
+pub fn delete_register(name: &str) -> Command<'_> {
+    Command::SetRegister { name, value: None }
 }
 
 /// Serializes a register's value.
 ///
 /// # Panics
-/// If the type has no JSON form, such as a map whose keys are not strings.
-#[expect(clippy::expect_used, reason = "it depends on the type alone, not on input")]
+/// Panics if the type has no JSON form, such as a map whose keys are not strings.
+#[expect(clippy::expect_used, reason = "failure depends only on the type, not on input")]
 pub fn to_json(value: &impl serde::Serialize) -> String {
     serde_json::to_string(value).expect("stored types serialize to JSON")
 }
 
-/// A register holds a value that this build cannot interpret. The broker must not serve from it.
+/// The error for a register whose value this build cannot interpret. The broker must stop serving.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnreadableRegister {
     register: String,
@@ -79,7 +80,7 @@ pub struct UnreadableRegister {
 }
 
 impl UnreadableRegister {
-    /// An error that names the register and the cause.
+    /// Creates an error that names the register and the cause.
     pub fn new(register: &str, reason: &impl fmt::Display) -> Self {
         Self { register: register.into(), reason: reason.to_string() }
     }

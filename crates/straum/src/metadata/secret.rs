@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 
 use zeroize::Zeroizing;
 
-/// Secret bytes. They are overwritten when this is dropped.
+/// Secret bytes, which are zeroed on drop and redacted in `Debug` output.
 #[derive(Clone)]
 pub struct Secret(Zeroizing<Vec<u8>>);
 

@@ -24,17 +24,17 @@ impl SecurityProtocol {
     /// All protocols.
     pub const ALL: [Self; 4] = [Self::Plaintext, Self::Ssl, Self::SaslPlaintext, Self::SaslSsl];
 
-    /// Whether connections begin with TLS.
+    /// Returns whether connections use TLS.
     pub fn has_tls(self) -> bool {
         matches!(self, Self::Ssl | Self::SaslSsl)
     }
 
-    /// Whether clients must authenticate with SASL.
+    /// Returns whether clients must authenticate with SASL.
     pub fn has_sasl(self) -> bool {
         matches!(self, Self::SaslPlaintext | Self::SaslSsl)
     }
 
-    /// Kafka's name for it.
+    /// Returns Kafka's name for the protocol.
     pub fn name(self) -> &'static str {
         match self {
             Self::Plaintext => "PLAINTEXT",
@@ -51,13 +51,20 @@ impl fmt::Display for SecurityProtocol {
     }
 }
 
-impl FromStr for SecurityProtocol {
-    type Err = String;
+/// The error for a name that is not a security protocol.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "unknown security protocol {}; expected one of {}",
+    .0,
+    SecurityProtocol::ALL.map(SecurityProtocol::name).join(", ")
+)]
+pub struct UnknownSecurityProtocol(String);
 
-    fn from_str(name: &str) -> Result<Self, String> {
-        let all = Self::ALL.into_iter();
-        let known = all.clone().find(|known| known.name().eq_ignore_ascii_case(name));
-        let names = || all.map(Self::name).collect::<Vec<_>>().join(", ");
-        known.ok_or_else(|| format!("{name} is no protocol: there are {}", names()))
+impl FromStr for SecurityProtocol {
+    type Err = UnknownSecurityProtocol;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        let protocol = Self::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(name));
+        protocol.ok_or_else(|| UnknownSecurityProtocol(name.to_owned()))
     }
 }

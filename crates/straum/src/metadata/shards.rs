@@ -1,12 +1,14 @@
-//! Shards: consumer groups and transactional ids, hashed into 64 sets. In a cluster each shard has
-//! a register that names the broker that coordinates it.
+//! Coordinator shards. Consumer groups and transactional ids are hashed into 64 shards. In a
+//! cluster, each shard has a register that names its coordinator.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use straum_engine::RegisterVersion;
 
-use crate::metadata::registers::{COORDINATOR_PREFIX, GROUP_PREFIX, MEMBER_PREFIX, REST_PREFIX};
+use crate::metadata::registers::{
+    CONTINUATION_PREFIX, COORDINATOR_PREFIX, GROUP_PREFIX, MEMBER_PREFIX,
+};
 
 /// The number of shards. Changing it would move groups between shards.
 pub const SHARD_COUNT: usize = 64;
@@ -16,16 +18,16 @@ pub const SHARD_COUNT: usize = 64;
 pub struct ShardOwner {
     /// The instance id of the owner; `None` if the register was never written.
     pub broker: Option<i32>,
-    /// The coordinator epoch: the version of the register. Every change of owner raises it.
+    /// The coordinator epoch: the version of the register. It increases with every change of owner.
     pub epoch: RegisterVersion,
 }
 
 /// The names of the shards' registers.
-static REGISTERS: LazyLock<Vec<String>> = LazyLock::new(|| {
+static REGISTER_NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
     (0..SHARD_COUNT).map(|shard| format!("{COORDINATOR_PREFIX}{shard:02}")).collect()
 });
 
-/// A shard.
+/// A set of consumer groups and transactional ids that share a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shard(usize);
 
@@ -33,58 +35,59 @@ impl Shard {
     /// The first shard. Its owner also runs the cluster's singleton tasks.
     pub const FIRST: Self = Self(0);
 
-    /// All shards, in order.
+    /// Returns all shards, in order.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..SHARD_COUNT).map(Self)
     }
 
-    /// The shard's number, below [`SHARD_COUNT`].
+    /// Returns the shard's index, which is less than [`SHARD_COUNT`].
     pub fn index(self) -> usize {
         self.0
     }
 
-    /// The shard of a consumer group or a transactional id.
-    pub fn of(name: &str) -> Self {
-        Self(crc32c::crc32c(name.as_bytes()) as usize % SHARD_COUNT)
+    /// Returns the shard of a group id or a transactional id.
+    pub fn for_id(id: &str) -> Self {
+        Self(crc32c::crc32c(id.as_bytes()) as usize % SHARD_COUNT)
     }
 
-    /// The name of the register with the id of the broker that coordinates the shard.
-    pub fn register(self) -> &'static str {
-        &REGISTERS[self.0]
+    /// Returns the name of the register that holds the id of the shard's coordinator.
+    pub fn register_name(self) -> &'static str {
+        &REGISTER_NAMES[self.0]
     }
 
-    /// The shard that has this register.
-    pub fn of_register(name: &str) -> Option<Self> {
+    /// Returns the shard whose owner is stored in this register.
+    pub fn from_owner_register(name: &str) -> Option<Self> {
         let shard = name.strip_prefix(COORDINATOR_PREFIX)?.parse().ok()?;
         (shard < SHARD_COUNT).then_some(Self(shard))
     }
 
-    /// The shard of the group that a group or member register belongs to.
-    pub fn of_groups_register(name: &str) -> Option<Self> {
-        if let Some(rest) = name.strip_prefix(REST_PREFIX) {
-            return Self::of_groups_register(rest.split_once('/')?.1);
+    /// Returns the shard of the group that a group or member register belongs to.
+    pub fn from_group_register(name: &str) -> Option<Self> {
+        if let Some(rest) = name.strip_prefix(CONTINUATION_PREFIX) {
+            return Self::from_group_register(rest.split_once('/')?.1);
         }
         if let Some(group) = name.strip_prefix(GROUP_PREFIX) {
-            return Some(Self::of(group));
+            return Some(Self::for_id(group));
         }
         let (length, rest) = name.strip_prefix(MEMBER_PREFIX)?.split_once('/')?;
-        Some(Self::of(rest.get(..length.parse().ok()?)?))
+        Some(Self::for_id(rest.get(..length.parse().ok()?)?))
     }
 
-    /// Assigns the shards to brokers, given as instance id and node id. Each shard goes to the
-    /// broker with the highest weight (rendezvous hashing) that is below its quota. So the load is
-    /// even, and few shards move when a broker joins or leaves. All releases must compute the same
-    /// result.
-    pub fn share_out(brokers: &[(i32, i32)]) -> BTreeMap<Self, i32> {
-        let full = SHARD_COUNT.div_ceil(brokers.len().max(1));
+    /// Assigns the shards to brokers, given as pairs of instance id and node id. Each shard goes to
+    /// the broker with the highest weight (rendezvous hashing) that is below its quota. The load is
+    /// therefore even, and few shards move when a broker joins or leaves. All releases must compute
+    /// the same result.
+    pub fn assign_to_brokers(brokers: &[(i32, i32)]) -> BTreeMap<Self, i32> {
+        let quota = SHARD_COUNT.div_ceil(brokers.len().max(1));
         let mut counts = BTreeMap::new();
-        let find = |shard: Self| {
-            let free = brokers.iter().filter(|(id, _)| counts.get(id).is_none_or(|it| *it < full));
+        let assign = |shard: Self| {
+            let free =
+                brokers.iter().filter(|(id, _)| counts.get(id).is_none_or(|count| *count < quota));
             let (id, _) = free.max_by_key(|(id, node_id)| (shard.weight(*node_id), *id))?;
             *counts.entry(*id).or_insert(0) += 1;
             Some((shard, *id))
         };
-        Self::all().filter_map(find).collect()
+        Self::all().filter_map(assign).collect()
     }
 
     fn weight(self, node_id: i32) -> u64 {
@@ -101,48 +104,48 @@ mod tests {
     use super::*;
     use crate::metadata::registers::member_register;
 
-    /// Brokers of two versions would else hand shards to and fro for ever.
+    /// Otherwise brokers of different versions would move shards back and forth forever.
     #[test]
-    fn shards_and_weights_are_those_of_the_release_before() {
-        let shards = ["", "billing", "orders-eu", "é"].map(Shard::of);
+    fn shard_hashes_and_weights_are_stable_across_releases() {
+        let shards = ["", "billing", "orders-eu", "é"].map(Shard::for_id);
         assert_eq!(shards.map(|shard| shard.0), [0, 8, 1, 28]);
         let weights = [2, 3].map(|node| Shard(5).weight(node));
         assert_eq!(weights, [0x56eb_0899_6e12_a330, 0x9b20_fbbd_fa12_163d]);
     }
 
     #[test]
-    fn registers_of_a_group_and_its_members_are_in_its_shard() {
+    fn group_and_member_registers_map_to_group_shard() {
         for group in ["g", "a/b", "12/x"] {
             let member = member_register(group, "m/n");
-            let rest = format!("{REST_PREFIX}3/{member}");
+            let rest = format!("{CONTINUATION_PREFIX}3/{member}");
             for register in [&format!("{GROUP_PREFIX}{group}"), &member, &rest] {
                 assert_eq!(
-                    Shard::of_groups_register(register),
-                    Some(Shard::of(group)),
+                    Shard::from_group_register(register),
+                    Some(Shard::for_id(group)),
                     "{register}"
                 );
             }
         }
-        assert_eq!(Shard::of_groups_register("topic/g"), None);
+        assert_eq!(Shard::from_group_register("topic/g"), None);
         for shard in Shard::all() {
-            assert_eq!(Shard::of_register(shard.register()), Some(shard));
+            assert_eq!(Shard::from_owner_register(shard.register_name()), Some(shard));
         }
-        assert_eq!(Shard::of_register("coordinator/64"), None);
+        assert_eq!(Shard::from_owner_register("coordinator/64"), None);
     }
 
     #[test]
-    fn all_brokers_have_as_many_shards_and_few_move_when_one_comes() {
+    fn assignment_is_balanced_and_few_shards_move_on_join() {
         let mut brokers = vec![(1, 1_234_567_890), (2, 987_654_321), (3, 555_555_555)];
-        let before = Shard::share_out(&brokers);
+        let before = Shard::assign_to_brokers(&brokers);
         brokers.push((4, 42));
-        let after = Shard::share_out(&brokers);
-        let counts = |shares: &BTreeMap<Shard, i32>| {
-            [1, 2, 3, 4].map(|id| shares.values().filter(|its| **its == id).count())
+        let after = Shard::assign_to_brokers(&brokers);
+        let counts = |assignment: &BTreeMap<Shard, i32>| {
+            [1, 2, 3, 4].map(|id| assignment.values().filter(|owner| **owner == id).count())
         };
         assert!(counts(&before)[..3].iter().all(|count| (20..=22).contains(count)));
         assert_eq!(counts(&after), [16; 4]);
         let moved = before.iter().filter(|(shard, id)| after[*shard] != **id).count();
-        assert!(moved <= 24, "{moved}"); // 16 at least.
-        assert!(Shard::share_out(&[]).is_empty());
+        assert!(moved <= 24, "{moved}"); // The minimum is 16.
+        assert!(Shard::assign_to_brokers(&[]).is_empty());
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use straum_engine::{Command, RegisterVersion, StoredTopic, WriteBatch, partition_log};
 use uuid::Uuid;
 
-use crate::metadata::configs::{BrokerConfigs, Configs};
+use crate::metadata::configs::{BrokerConfigs, TopicConfigs};
 use crate::metadata::registers::{TOPIC_PREFIX, to_json};
 
 /// The maximum number of partitions of one topic.
@@ -22,19 +22,19 @@ pub const INTERNAL_TOPICS: [&str; 3] =
 /// A topic, as of one version of its register.
 #[derive(Clone, Debug)]
 pub struct Topic {
-    /// The name.
+    /// The topic name.
     pub name: Arc<str>,
-    /// An id that no other topic ever has, not even a later one of the same name.
+    /// The topic id. It is never reused, even by a later topic with the same name.
     pub id: Uuid,
     /// The version of the topic's register.
     pub version: RegisterVersion,
     /// The topic's configs, backed by the broker defaults.
-    pub configs: Configs,
+    pub configs: TopicConfigs,
     /// The name of each partition's log, by partition index.
     pub logs: Arc<[Box<str>]>,
 }
 
-/// Whether Kafka accepts this topic name.
+/// Returns whether Kafka accepts this topic name.
 pub fn is_valid_name(name: &str) -> bool {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=249).contains(&name.len())
@@ -44,20 +44,27 @@ pub fn is_valid_name(name: &str) -> bool {
         && name != "__cluster_metadata" // Kafka's metadata log.
 }
 
-/// The name of a topic's register.
-pub fn register(topic: &str) -> String {
+/// Returns the name of a topic's register.
+pub fn register_name(topic: &str) -> String {
     format!("{TOPIC_PREFIX}{topic}")
 }
 
 /// Adds the command that creates or updates a topic. Its outcome is
-/// [`TooManyPartitions`](straum_engine::Outcome::TooManyPartitions) beyond [`MAX_TOTAL_PARTITIONS`].
-pub fn put(batch: &mut WriteBatch, name: &str, id: Uuid, partitions: u32, configs: &Configs) {
+/// [`TooManyPartitions`](straum_engine::Outcome::TooManyPartitions) if the cluster would exceed
+/// [`MAX_TOTAL_PARTITIONS`].
+pub fn push_upsert_command(
+    batch: &mut WriteBatch,
+    name: &str,
+    id: Uuid,
+    partitions: u32,
+    configs: &TopicConfigs,
+) {
     batch.push(&Command::PutTopic {
-        register: &register(name),
+        register: &register_name(name),
         id: id.as_u128(),
         partitions,
         max_total_partitions: MAX_TOTAL_PARTITIONS,
-        metadata: to_json(configs.given()).as_bytes(),
+        metadata: to_json(configs.overrides()).as_bytes(),
     });
 }
 
@@ -74,20 +81,23 @@ impl Topic {
             Some(topic) if topic.id == id && topic.partition_count() == stored.partitions => {
                 Arc::clone(&topic.logs)
             }
-            _ => (0..stored.partitions).map(|it| partition_log(stored.id, it).into()).collect(),
+            _ => (0..stored.partitions)
+                .map(|partition| partition_log(stored.id, partition).into())
+                .collect(),
         };
-        let configs = Configs::new(serde_json::from_slice(stored.metadata)?, Arc::clone(defaults));
+        let configs =
+            TopicConfigs::new(serde_json::from_slice(stored.metadata)?, Arc::clone(defaults));
         Ok(Self { name: name.into(), id, version: stored.version, configs, logs })
     }
 
-    /// The number of partitions, from 1 to [`MAX_PARTITIONS`].
+    /// Returns the number of partitions, from 1 to [`MAX_PARTITIONS`].
     #[expect(clippy::cast_possible_truncation, reason = "the logs were built from a u32")]
     pub fn partition_count(&self) -> u32 {
         self.logs.len() as u32
     }
 
-    /// The name of a partition's log; `None` if there is no such partition.
-    pub fn log(&self, partition: i32) -> Option<&str> {
+    /// Returns the name of a partition's log, or `None` if there is no such partition.
+    pub fn log_name(&self, partition: i32) -> Option<&str> {
         Some(self.logs.get(usize::try_from(partition).ok()?)?)
     }
 }
@@ -97,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn valid_names_are_those_that_kafka_accepts() {
+    fn name_validation_matches_kafka() {
         let internal = ["__consumer_offsets", "__debezium-heartbeat.shop", "__"];
         for name in
             ["a", "fruit.2026_eu-west", "_x", "...", &"n".repeat(249)].iter().chain(&internal)

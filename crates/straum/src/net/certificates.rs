@@ -1,4 +1,4 @@
-//! The subject and the expiry time of an X.509 certificate. Nothing is verified here: rustls does that.
+//! Extracts the subject and expiry time of an X.509 certificate. Verification is left to rustls.
 
 use std::fmt::Write;
 
@@ -25,15 +25,16 @@ fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     parser.parse(der).ok().map(|(_, certificate)| certificate)
 }
 
-/// The expiry time of a certificate, in seconds since 1970. `None` if the certificate is malformed.
-pub(super) fn expires_s(certificate: &[u8]) -> Option<i64> {
+/// Returns a certificate's expiry time in Unix seconds, or `None` if the certificate is malformed.
+pub(super) fn expiry_time_s(certificate: &[u8]) -> Option<i64> {
     Some(parse(certificate)?.validity().not_after.timestamp())
 }
 
-/// The subject of a certificate in RFC 2253 form, such as `CN=alice,O=acme`. `None` if the certificate is malformed.
+/// Returns a certificate's subject in RFC 2253 form, such as `CN=alice,O=acme`, or `None` if the
+/// certificate is malformed.
 ///
-/// ACLs must match the principal that Kafka derives, so this follows Java. The parser's own `Display` uses another order and
-/// does not escape.
+/// ACLs must match the principal that Kafka derives, so the format follows Java's. The parser's own
+/// `Display` uses a different order and does not escape.
 pub(super) fn subject(certificate: &[u8]) -> Option<String> {
     let certificate = parse(certificate)?;
     let mut names = Vec::new();
@@ -45,12 +46,14 @@ pub(super) fn subject(certificate: &[u8]) -> Option<String> {
     Some(names.join(","))
 }
 
-/// Formats `TYPE=value`. The value is hexadecimal DER if the type has no keyword or the value is not a string.
+/// Formats `TYPE=value`. The value is hexadecimal DER if the type has no keyword or the value is
+/// not a string.
 fn format_attribute(attribute: &AttributeTypeAndValue) -> Option<String> {
     let (oid, value) = (attribute.attr_type().to_id_string(), attribute.attr_value());
-    let keyword = KEYWORDS.iter().find(|(known, _)| *known == oid).map(|(_, keyword)| *keyword);
+    let keyword =
+        KEYWORDS.iter().find(|(keyword_oid, _)| *keyword_oid == oid).map(|(_, keyword)| *keyword);
     if let (Some(keyword), Some(text)) = (keyword, decode_string(value)) {
-        return Some(format!("{keyword}={}", escaped(&text)));
+        return Some(format!("{keyword}={}", escape_value(&text)));
     }
     let mut formatted = format!("{}=#", keyword.unwrap_or(&oid));
     for byte in value.to_der_vec().ok()? {
@@ -64,7 +67,8 @@ fn decode_string(value: &Any) -> Option<String> {
         Tag::Utf8String => Some(value.as_utf8string().ok()?.string()),
         Tag::BmpString => Some(value.as_bmpstring().ok()?.string()),
         Tag::UniversalString => Some(value.as_universalstring().ok()?.string()),
-        // Latin-1. The parser would reject characters outside each type's alphabet, which real certificates contain.
+        // Decode as Latin-1. The parser would reject characters outside each type's alphabet, which
+        // real certificates contain.
         Tag::PrintableString | Tag::T61String | Tag::Ia5String | Tag::GeneralString => {
             Some(value.data.iter().copied().map(char::from).collect())
         }
@@ -72,20 +76,20 @@ fn decode_string(value: &Any) -> Option<String> {
     }
 }
 
-/// A value with a backslash before each character that means something in RFC 2253, and before spaces at its ends.
-fn escaped(text: &str) -> String {
+/// Escapes RFC 2253 special characters, and leading and trailing spaces, with a backslash.
+fn escape_value(text: &str) -> String {
     let end = text.trim_end_matches(' ').len();
     let start = end - text[..end].trim_start_matches(' ').len();
     let mut escaped = String::new();
-    for (at, letter) in text.char_indices() {
-        if letter == '\0' {
+    for (index, character) in text.char_indices() {
+        if character == '\0' {
             escaped.push_str("\\00");
             continue;
         }
-        if ",=+<>#;\"\\".contains(letter) || at < start || at >= end {
+        if ",=+<>#;\"\\".contains(character) || index < start || index >= end {
             escaped.push('\\');
         }
-        escaped.push(letter);
+        escaped.push(character);
     }
     escaped
 }
@@ -97,7 +101,8 @@ mod tests {
 
     use super::*;
 
-    /// Made by `openssl req -x509 -utf8 -subj '/C=DE/DC=example/O=Acme, Inc./OU= a=b\+c /OU=x+UID=j/CN=Jörg "J" #1;<x>\\y/emailAddress=…'`.
+    /// Generated with `openssl req -x509 -utf8 -subj '/C=DE/DC=example/O=Acme, Inc./OU= a=b\+c
+    /// /OU=x+UID=j/CN=Jörg "J" #1;<x>\\y/emailAddress=…'`.
     const CERTIFICATE: &[u8] = b"\
 -----BEGIN CERTIFICATE-----
 MIICpDCCAkugAwIBAgIUTZRBs8X6r5jb1H9b7aBTuAzuWEwwCgYIKoZIzj0EAwIw
@@ -118,26 +123,26 @@ CKhEZvWvpeY=
 -----END CERTIFICATE-----";
 
     #[test]
-    fn the_subject_of_a_certificate_is_written_as_java_writes_it() {
+    fn subject_format_matches_java() {
         let certificate = CertificateDer::from_pem_slice(CERTIFICATE).unwrap();
         let subject = subject(&certificate).unwrap();
         let name = r#"CN=Jörg \"J\" \#1\;\<x\>\\y,OU=x+UID=j,OU=\ a\=b\+c\ ,O=Acme\, Inc.,DC=example,C=DE"#;
         let address = "1.2.840.113549.1.9.1=#160e6a4061636d652e6578616d706c65";
         assert_eq!(subject, format!("{address},{name}"));
-        assert_eq!(expires_s(&certificate), Some(4_390_072_416));
+        assert_eq!(expiry_time_s(&certificate), Some(4_390_072_416));
     }
 
     #[test]
-    fn half_a_certificate_has_no_subject_and_harms_nobody() {
+    fn truncated_or_corrupt_certificate_does_not_panic() {
         let certificate = CertificateDer::from_pem_slice(CERTIFICATE).unwrap();
         for length in 0..certificate.len() {
             assert_eq!(subject(&certificate[..length]), None);
         }
         for byte in 0..certificate.len() {
-            let mut changed = certificate.to_vec();
-            changed[byte] ^= 0xff;
-            subject(&changed);
-            expires_s(&changed);
+            let mut corrupt = certificate.to_vec();
+            corrupt[byte] ^= 0xff;
+            subject(&corrupt);
+            expiry_time_s(&corrupt);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The connection of one client. Requests come in frames, and responses go out in the order of the requests. Never
-//! looks into a request, but for its kind.
+//! A client connection: reads request frames and writes the responses in request order. Inspects
+//! only the API key of a request.
 
 use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
@@ -19,130 +19,134 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zeroize::Zeroize;
 
-use super::parts_left::PartsLeft;
+use super::frame_reader::ResponseFrameReader;
 use crate::api;
 use crate::api::call::{CloseConnection, PendingResponse, Response};
-use crate::api::server::Server;
+use crate::api::server::ServerState;
 use crate::api::session::Session;
-use crate::limits::memory::{MemoryPool, Reservation, SCARCE_TIMEOUT, SMALL_BYTES};
+use crate::limits::memory::{MemoryPool, MemoryReservation, SMALL_FRAME_BYTES, STALL_TIMEOUT};
 
-/// The largest request, in bytes, as in Kafka (`socket.request.max.bytes`).
+/// The maximum request size, in bytes, as in Kafka (`socket.request.max.bytes`).
 const MAX_FRAME_BYTES: usize = 100 * 1024 * 1024;
 
-/// The largest request on an unauthenticated connection, in bytes. It fits all common tokens, and
-/// bounds the memory of clients that never authenticate.
+/// The maximum request size on an unauthenticated connection, in bytes. It fits all common tokens,
+/// and bounds the memory of clients that never authenticate.
 const MAX_UNAUTHENTICATED_FRAME_BYTES: usize = 32 * 1024;
 
 /// The size of the read buffer of an idle connection, in bytes.
-const READ_BYTES: usize = 4 * 1024;
+const IDLE_BUFFER_BYTES: usize = 4 * 1024;
 
-/// The largest number of requests in flight per connection.
+/// The maximum number of in-flight requests per connection.
 const MAX_IN_FLIGHT: usize = 32;
 
-/// A connection without requests is closed after this time. Kafka's default (`connections.max.idle.ms`) is the same.
+/// The time after which an idle connection is closed, as in Kafka (`connections.max.idle.ms`).
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// The time within which a request must arrive whole.
+/// The time allowed for receiving a complete request.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A connection is closed when its client takes nothing of a response for this time.
+/// The time after which a connection is closed if the client does not read any of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// A client that has closed its side still gets the responses that are ready within this time.
-const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long responses are still sent after the client has half-closed the connection.
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason why the server ends a connection.
+/// The reason a connection was closed.
 #[derive(Debug)]
-pub enum Error {
-    /// The client is gone, or too slow.
+pub enum ConnectionError {
+    /// The client disconnected or timed out.
     Io(io::Error),
-    /// The client sent something that has no response.
+    /// The client sent a request that cannot get a response.
     CloseConnection(CloseConnection),
-    /// The client may do nothing more: its user was removed, or its time is over.
+    /// The client's user was deleted, or its SASL session expired.
     Revoked,
 }
 
-impl From<io::Error> for Error {
+impl From<io::Error> for ConnectionError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
 }
 
-impl From<CloseConnection> for Error {
-    fn from(closed: CloseConnection) -> Self {
-        Self::CloseConnection(closed)
+impl From<CloseConnection> for ConnectionError {
+    fn from(error: CloseConnection) -> Self {
+        Self::CloseConnection(error)
     }
 }
 
 /// A request in flight.
 struct PendingRequest {
-    key: i16,
-    since: Instant,
+    api_key: i16,
+    received_at: Instant,
     response: PendingResponse,
-    /// The end of the time in which the client may do this, if its login has one.
-    until: Option<Instant>,
-    /// The memory that a large request takes until it is answered.
-    memory: Reservation,
+    /// When the SASL session that admitted the request expires, if ever.
+    session_expires_at: Option<Instant>,
+    /// The memory reserved for a large request until its response is written.
+    memory: MemoryReservation,
 }
 
-/// The way of requests from the reader of a connection to its writer.
-struct Queue {
-    begun: mpsc::Sender<PendingRequest>,
-    /// The number of large requests in it.
-    large: Arc<AtomicUsize>,
+/// The queue of in-flight requests from a connection's reader to its writer.
+struct InFlightQueue {
+    sender: mpsc::Sender<PendingRequest>,
+    /// The number of queued requests that hold reserved memory.
+    large_requests: Arc<AtomicUsize>,
 }
 
-impl Queue {
-    /// Returns false if the writer has ended.
+impl InFlightQueue {
+    /// Enqueues a request. Returns `false` if the writer has stopped.
     async fn send(&self, request: PendingRequest) -> bool {
-        self.large.fetch_add(usize::from(request.memory.is_some()), Ordering::Relaxed);
-        self.begun.send(request).await.is_ok()
+        self.large_requests
+            .fetch_add(usize::from(request.memory.holds_memory()), Ordering::Relaxed);
+        self.sender.send(request).await.is_ok()
     }
 }
 
-/// Serves a client until it is gone, or the server ends.
+/// Serves a client until it disconnects or the broker shuts down.
 ///
 /// # Errors
-/// [`Error`].
+/// Returns a [`ConnectionError`] if the connection ends abnormally.
 pub async fn serve(
-    server: &Arc<Server>,
+    server: &Arc<ServerState>,
     (input, output): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     mut session: Session,
-) -> Result<(), Error> {
-    let (begun, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
-    let queue = Queue { begun, large: Arc::default() };
-    let large = Arc::clone(&queue.large);
-    let (end, ended) = oneshot::channel::<()>();
-    // Each side ends the other: the writer when no request is left, the reader when the client takes no responses.
+) -> Result<(), ConnectionError> {
+    let (sender, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
+    let queue = InFlightQueue { sender, large_requests: Arc::default() };
+    let large_requests = Arc::clone(&queue.large_requests);
+    let (stop_writer, writer_stop) = oneshot::channel::<()>();
+    // Each half stops the other: the writer stops when no requests remain, and the reader stops
+    // when responses can no longer be written.
     let reading = async {
         let mut reader = RequestReader { input, buffer: BytesMut::new() };
-        let (read, is_gone) = tokio::select! {
-            read = reader.read(server, &mut session, &queue) => (read, true),
-            () = server.stopped() => (Ok(()), false),
-            () = queue.begun.closed() => (Ok(()), false),
+        let (read, is_disconnected) = tokio::select! {
+            read = reader.read_requests(server, &mut session, &queue) => (read, true),
+            () = server.wait_for_shutdown() => (Ok(()), false),
+            () = queue.sender.closed() => (Ok(()), false),
         };
         drop(queue);
-        if matches!(read, Err(Error::Revoked)) {
-            end.send(()).ok();
+        if matches!(read, Err(ConnectionError::Revoked)) {
+            stop_writer.send(()).ok();
             return (read, None);
         }
-        (read, (!is_gone).then_some(end))
+        (read, (!is_disconnected).then_some(stop_writer))
     };
     let writing = async {
         tokio::select! {
-            written = write_responses(server, output, in_flight, &large) => written,
-            () = client_ended(ended) => Ok(()),
+            written = write_responses(server, output, in_flight, &large_requests) => written,
+            () = wait_for_writer_stop(writer_stop) => Ok(()),
         }
     };
-    let ((read, _end), written) = join_in_order(pin!(reading), pin!(writing)).await;
+    let ((read, _stop_writer), written) =
+        join_with_ordered_polling(pin!(reading), pin!(writing)).await;
     written.and(read)
 }
 
 /// Runs two futures to completion, always polling `second` right after `first`.
 ///
-/// So when `first` wakes `second`, the task need not be woken. That matters because the reader wakes
-/// the writer for each request, and a task that wakes itself also wakes another worker thread.
-async fn join_in_order<A, B>(
+/// When `first` wakes `second`, the task therefore does not need to be woken. This matters because
+/// the reader wakes the writer for each request, and a task that wakes itself also wakes another
+/// worker thread.
+async fn join_with_ordered_polling<A, B>(
     mut first: Pin<&mut impl Future<Output = A>>,
     mut second: Pin<&mut impl Future<Output = B>>,
 ) -> (A, B) {
@@ -170,10 +174,11 @@ async fn join_in_order<A, B>(
     .await
 }
 
-/// The waker of a future. It wakes the task unless the future is about to be polled anyway.
+/// A waker that wakes the task unless the future is about to be polled anyway.
 #[derive(Default)]
 struct WakeFilter {
-    /// Only accessed by read-modify-write, so the poll sees all that preceded a filtered wake.
+    /// Accessed only by read-modify-write, so that the poll sees everything that happened before a
+    /// suppressed wakeup.
     is_poll_due: AtomicBool,
     task: AtomicWaker,
 }
@@ -186,56 +191,57 @@ impl Wake for WakeFilter {
     }
 }
 
-/// Returns when the client has closed its side, and had time for its last responses; or at once when it was told that it may do nothing
-/// more. Else requests that wait for their turn would still be carried out.
-async fn client_ended(ended: oneshot::Receiver<()>) {
-    if ended.await.is_err() {
-        sleep(LAST_RESPONSES_TIMEOUT).await;
+/// Resolves when the writer must stop: [`HALF_CLOSE_TIMEOUT`] after a half-close, or immediately
+/// after a revocation, so that queued requests are not executed.
+async fn wait_for_writer_stop(stop: oneshot::Receiver<()>) {
+    if stop.await.is_err() {
+        sleep(HALF_CLOSE_TIMEOUT).await;
     }
 }
 
-/// The reason why a request is not read. Its first bytes may be a greeting of TLS or an alert: the kind 22 or 21,
-/// the version 3, and the length.
-fn too_large(bytes: usize, limit: usize) -> CloseConnection {
+/// Builds the error for an oversized frame. The length prefix may really be the start of a TLS
+/// record: content type 22 (handshake) or 21 (alert), then major version 3.
+fn frame_too_large_error(bytes: usize, limit: usize) -> CloseConnection {
     CloseConnection(match bytes >> 16 {
-        0x1503 | 0x1603 => "it begins with TLS, and this port has none: the client needs another security.protocol, or another port".into(),
-        _ => format!("a request of {bytes} bytes is larger than {limit}"),
+        0x1503 | 0x1603 => "received a TLS handshake on a plaintext listener: check the client's security.protocol and port".into(),
+        _ => format!("request size of {bytes} bytes exceeds the limit of {limit} bytes"),
     })
 }
 
-/// Returns when a deadline has passed. Never returns if there is none.
-async fn passed(deadline: Option<Instant>) {
+/// Resolves at the deadline, or never for `None`.
+async fn wait_for_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,
     }
 }
 
-/// Overwrites a request that may have had a password in it.
-fn wipe(frame: Bytes) {
+/// Zeroes a request frame that may contain a password.
+fn zeroize_frame(frame: Bytes) {
     if let Ok(mut frame) = frame.try_into_mut() {
         frame[..].zeroize();
     }
 }
 
-/// The bytes that a client has moved lately.
-struct Pace {
-    since: Instant,
+/// A counter of the bytes that a client has transferred in the current time window.
+struct TransferRateMonitor {
+    window_start: Instant,
     bytes: usize,
 }
 
-impl Pace {
-    fn begin() -> Self {
-        Self { since: Instant::now(), bytes: 0 }
+impl TransferRateMonitor {
+    fn new() -> Self {
+        Self { window_start: Instant::now(), bytes: 0 }
     }
 
-    /// Adds bytes. Returns whether the client is too slow to keep memory that others wait for.
-    fn is_slow(&mut self, bytes: usize) -> bool {
+    /// Records transferred bytes. Returns whether the client is too slow to keep memory that others
+    /// are waiting for.
+    fn record_and_check_slow(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
-        if self.since.elapsed() < SCARCE_TIMEOUT {
+        if self.window_start.elapsed() < STALL_TIMEOUT {
             return false;
         }
-        mem::replace(self, Self::begin()).bytes < SMALL_BYTES
+        mem::replace(self, Self::new()).bytes < SMALL_FRAME_BYTES
     }
 }
 
@@ -245,81 +251,87 @@ struct RequestReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> RequestReader<R> {
-    async fn read(
+    async fn read_requests(
         &mut self,
-        server: &Arc<Server>,
+        server: &Arc<ServerState>,
         session: &mut Session,
-        queue: &Queue,
-    ) -> Result<(), Error> {
+        queue: &InFlightQueue,
+    ) -> Result<(), ConnectionError> {
         let mut revoked: BoxFuture<'_, ()> = Box::pin(pending());
         loop {
-            let deadline = session.login_deadline();
+            let deadline = session.authentication_deadline();
             tokio::select! {
-                goes_on = self.begin_next(server, session, queue) => if !goes_on? { return Ok(()) },
-                () = &mut revoked => return Err(Error::Revoked),
-                // It may also hold up its own requests, by taking no answers.
-                () = passed(deadline) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+                is_open = self.dispatch_next(server, session, queue) => if !is_open? { return Ok(()) },
+                () = &mut revoked => return Err(ConnectionError::Revoked),
+                // A client can also stall its own requests by not reading responses.
+                () = wait_for_deadline(deadline) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
             }
-            if let Some(user) = session.take_new_user() {
-                revoked = Box::pin(user.removed(&server.auth));
+            if let Some(user) = session.take_newly_authenticated_user() {
+                revoked = Box::pin(user.wait_until_deleted(&server.auth));
             }
         }
     }
 
-    /// Reads a request and begins it. Returns false if no other one can follow.
-    async fn begin_next(
+    /// Reads the next request and dispatches it. Returns `false` if no further request can follow.
+    async fn dispatch_next(
         &mut self,
-        server: &Arc<Server>,
+        server: &Arc<ServerState>,
         session: &mut Session,
-        queue: &Queue,
-    ) -> Result<bool, Error> {
-        let Some((frame, memory)) = self.next(server, session).await? else { return Ok(false) };
-        server.metrics.received(frame.len() + 4);
-        let since = Instant::now();
-        let is_unauthenticated = session.login_deadline().is_some();
-        let begun_request = api::begin(&frame, server, session).await?;
+        queue: &InFlightQueue,
+    ) -> Result<bool, ConnectionError> {
+        let Some((frame, memory)) = self.read_frame(server, session).await? else {
+            return Ok(false);
+        };
+        server.metrics.record_bytes_received(frame.len() + 4);
+        let received_at = Instant::now();
+        let is_unauthenticated = session.authentication_deadline().is_some();
+        let dispatched = api::dispatch(&frame, server, session).await?;
         if is_unauthenticated {
-            session.release_slot();
-            wipe(frame);
+            session.release_slot_after_auth();
+            zeroize_frame(frame);
         }
-        let Some((key, response)) = begun_request else { return Ok(false) };
-        let is_login =
-            [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&key);
-        let until = session.until().filter(|until| since < *until && !is_login);
-        let request = PendingRequest { key, since, response, until, memory };
-        Ok(queue.send(request).await && !session.is_over())
+        let Some((api_key, response)) = dispatched else { return Ok(false) };
+        let is_sasl_request =
+            [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
+        let session_expires_at =
+            session.expires_at().filter(|expiry| received_at < *expiry && !is_sasl_request);
+        let request = PendingRequest { api_key, received_at, response, session_expires_at, memory };
+        Ok(queue.send(request).await && !session.has_failed_authentication())
     }
 
-    /// The next request, with its memory; `None` if the client has closed its side.
-    async fn next(
+    /// Reads the next request frame and reserves its memory. Returns `None` at end of stream.
+    async fn read_frame(
         &mut self,
-        server: &Server,
+        server: &ServerState,
         session: &mut Session,
-    ) -> Result<Option<(Bytes, Reservation)>, Error> {
-        if let Some(deadline) = session.login_deadline() {
-            let has_spoken = session.slot.as_ref().is_none_or(|slot| slot.has_spoken);
-            let timed_out = server.auth.unauthenticated.timed_out(deadline, has_spoken);
-            let frame = self.unauthenticated_frame(timed_out).await?;
-            session.has_spoken();
-            return Ok(frame.map(|frame| (frame, Reservation::default())));
+    ) -> Result<Option<(Bytes, MemoryReservation)>, ConnectionError> {
+        if let Some(deadline) = session.authentication_deadline() {
+            let has_sent_message = session.slot.as_ref().is_none_or(|slot| slot.has_sent_message);
+            let timed_out =
+                server.auth.unauthenticated.wait_for_timeout(deadline, has_sent_message);
+            let frame = self.read_unauthenticated_frame(timed_out).await?;
+            session.record_message_received();
+            return Ok(frame.map(|frame| (frame, MemoryReservation::default())));
         }
-        self.frame(server).await
+        self.read_authenticated_frame(server).await
     }
 
-    /// The next request on an unauthenticated connection; `None` if the client has closed its side.
-    async fn unauthenticated_frame(
+    /// Reads the next frame on an unauthenticated connection. Returns `None` at end of stream.
+    async fn read_unauthenticated_frame(
         &mut self,
         timed_out: impl Future<Output = ()>,
-    ) -> Result<Option<Bytes>, Error> {
+    ) -> Result<Option<Bytes>, ConnectionError> {
         let mut timed_out = pin!(timed_out);
         loop {
-            if let Some((length, sent)) = self.buffer.split_first_chunk() {
+            if let Some((length, received)) = self.buffer.split_first_chunk() {
                 let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(usize::MAX);
                 if length > MAX_UNAUTHENTICATED_FRAME_BYTES {
-                    return Err(too_large(length, MAX_UNAUTHENTICATED_FRAME_BYTES).into());
+                    return Err(
+                        frame_too_large_error(length, MAX_UNAUTHENTICATED_FRAME_BYTES).into()
+                    );
                 }
-                if let Some((_, rest)) = sent.split_at_checked(length) {
-                    // The frame does not share its memory, so it can be wiped.
+                if let Some((_, rest)) = received.split_at_checked(length) {
+                    // Give the frame its own allocation, so that it can be zeroed.
                     let rest = BytesMut::from(rest);
                     let mut frame = mem::replace(&mut self.buffer, rest);
                     frame.truncate(4 + length);
@@ -338,68 +350,74 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         }
     }
 
-    /// The next request, with its memory; `None` if the client has closed its side.
-    async fn frame(&mut self, server: &Server) -> Result<Option<(Bytes, Reservation)>, Error> {
+    /// Reads the next frame on an authenticated connection and reserves its memory. Returns `None`
+    /// at end of stream.
+    async fn read_authenticated_frame(
+        &mut self,
+        server: &ServerState,
+    ) -> Result<Option<(Bytes, MemoryReservation)>, ConnectionError> {
         let memory = &server.limits.request_memory;
         if self.buffer.is_empty() {
-            self.buffer = BytesMut::with_capacity(READ_BYTES); // An idle connection keeps no large buffer.
+            self.buffer = BytesMut::with_capacity(IDLE_BUFFER_BYTES); // An idle connection keeps no large buffer.
             let read = timeout(IDLE_TIMEOUT, self.input.read_buf(&mut self.buffer)).await;
             if read.map_err(io::Error::from)?? == 0 {
                 return Ok(None);
             }
         }
         let mut deadline = Instant::now() + REQUEST_TIMEOUT;
-        let mut held = Reservation::default();
+        let mut reservation = MemoryReservation::default();
         while self.buffer.len() < 4 {
-            self.read_more(memory, &held, deadline).await?;
+            self.read_more(memory, &reservation, deadline).await?;
         }
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
         if length > MAX_FRAME_BYTES {
-            return Err(too_large(length, MAX_FRAME_BYTES).into());
+            return Err(frame_too_large_error(length, MAX_FRAME_BYTES).into());
         }
         let produce = (ApiKey::Produce as i16).to_be_bytes();
         while self.buffer.len() < length.min(produce.len()) {
-            self.read_more(memory, &held, deadline).await?;
+            self.read_more(memory, &reservation, deadline).await?;
         }
         if self.buffer.starts_with(&produce) {
-            server.limits.backlog.room(length).await;
+            server.limits.backlog.wait_for_capacity(length).await;
             deadline = Instant::now() + REQUEST_TIMEOUT;
         }
-        // A client must send this much before it gets memory for the rest. Announcing a large request is not enough.
-        let small_bytes = length.min(SMALL_BYTES);
+        // A client must send this much before memory is reserved for the rest. Announcing a large
+        // request is not enough.
+        let small_bytes = length.min(SMALL_FRAME_BYTES);
         while self.buffer.len() < small_bytes {
             self.buffer.reserve(small_bytes - self.buffer.len());
-            self.read_more(memory, &held, deadline).await?;
+            self.read_more(memory, &reservation, deadline).await?;
         }
         if self.buffer.len() < length {
-            held = memory.reserve(length).await;
-            deadline = Instant::now() + REQUEST_TIMEOUT; // The time so far was not the client's.
+            reservation = memory.reserve(length).await;
+            deadline = Instant::now() + REQUEST_TIMEOUT; // Waiting for memory does not count against the client.
             self.buffer.reserve(length - self.buffer.len());
         }
-        let mut pace = Pace::begin();
+        let mut rate = TransferRateMonitor::new();
         while self.buffer.len() < length {
             let before_bytes = self.buffer.len();
-            self.read_more(memory, &held, deadline).await?;
-            if pace.is_slow(self.buffer.len() - before_bytes) && memory.is_scarce() {
+            self.read_more(memory, &reservation, deadline).await?;
+            if rate.record_and_check_slow(self.buffer.len() - before_bytes) && memory.has_waiters()
+            {
                 return Err(io::Error::from(io::ErrorKind::TimedOut).into());
             }
         }
-        Ok(Some((self.buffer.split_to(length).freeze(), held)))
+        Ok(Some((self.buffer.split_to(length).freeze(), reservation)))
     }
 
-    /// Reads more bytes of a request that has begun.
+    /// Reads more bytes of a partially received request.
     async fn read_more(
         &mut self,
         memory: &MemoryPool,
-        held: &Reservation,
+        reservation: &MemoryReservation,
         deadline: Instant,
     ) -> io::Result<()> {
         loop {
-            let patience = deadline.min(Instant::now() + SCARCE_TIMEOUT);
-            match timeout_at(patience, self.input.read_buf(&mut self.buffer)).await {
+            let next_check = deadline.min(Instant::now() + STALL_TIMEOUT);
+            match timeout_at(next_check, self.input.read_buf(&mut self.buffer)).await {
                 Ok(Ok(0)) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(read) => return read.map(|_| ()),
-                Err(_) if held.is_some() && memory.is_scarce() => {}
+                Err(_) if reservation.holds_memory() && memory.has_waiters() => {}
                 Err(_) if Instant::now() < deadline => continue,
                 Err(_) => {}
             }
@@ -408,45 +426,47 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
     }
 }
 
-/// Writes the responses in the order of the requests. Small ones that are ready at the same time share a write.
+/// Writes the responses in request order. Small responses that are ready together are coalesced
+/// into one write.
 async fn write_responses(
-    server: &Server,
+    server: &ServerState,
     output: impl AsyncWrite + Unpin,
     mut in_flight: mpsc::Receiver<PendingRequest>,
-    large: &AtomicUsize,
-) -> Result<(), Error> {
-    let mut writer = ResponseWriter { output, small: Vec::new() };
+    large_requests: &AtomicUsize,
+) -> Result<(), ConnectionError> {
+    let mut writer = ResponseWriter { output, buffer: Vec::new() };
     loop {
-        let Some(mut next) = writer.write_while_waiting(in_flight.recv()).await? else {
+        let Some(mut next) = writer.flush_while_waiting(in_flight.recv()).await? else {
             break;
         };
-        if next.until.is_some_and(|until| Instant::now() >= until) {
-            return Err(Error::Revoked); // It may not even have begun.
+        if next.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
+            return Err(ConnectionError::Revoked); // An expired session's request must not start.
         }
-        large.fetch_sub(usize::from(next.memory.is_some()), Ordering::Relaxed);
-        let response = wait(&mut next.response, || {
-            large.load(Ordering::Relaxed) > 0 && server.limits.request_memory.is_scarce()
+        large_requests.fetch_sub(usize::from(next.memory.holds_memory()), Ordering::Relaxed);
+        let response = wait_for_response(&mut next.response, || {
+            large_requests.load(Ordering::Relaxed) > 0 && server.limits.request_memory.has_waiters()
         });
-        let Some(response) = writer.write_while_waiting(response).await?? else {
+        let Some(response) = writer.flush_while_waiting(response).await?? else {
             continue;
         };
-        server.metrics.answered(next.key, next.since.elapsed());
-        server.metrics.sent(response.size_bytes);
-        writer.put(response, server).await?;
+        server.metrics.record_response(next.api_key, next.received_at.elapsed());
+        server.metrics.record_bytes_sent(response.size_bytes);
+        writer.write_response(response, server).await?;
     }
-    writer.write_small().await?;
+    writer.flush_buffer().await?;
     Ok(writer.output.shutdown().await?)
 }
 
-/// Waits for a response, unless large requests behind it keep the memory that others need (`is_in_the_way`).
-async fn wait(
+/// Waits for a response. Times out if large requests queued behind it hold memory that other
+/// clients need (`blocks_others`).
+async fn wait_for_response(
     response: &mut PendingResponse,
-    is_in_the_way: impl Fn() -> bool,
-) -> Result<Option<Response>, Error> {
+    blocks_others: impl Fn() -> bool,
+) -> Result<Option<Response>, ConnectionError> {
     loop {
-        match timeout(SCARCE_TIMEOUT, &mut *response).await {
+        match timeout(STALL_TIMEOUT, &mut *response).await {
             Ok(response) => return Ok(response?),
-            Err(_) if is_in_the_way() => {
+            Err(_) if blocks_others() => {
                 return Err(io::Error::from(io::ErrorKind::TimedOut).into());
             }
             Err(_) => {}
@@ -456,79 +476,88 @@ async fn wait(
 
 struct ResponseWriter<W> {
     output: W,
-    /// Small responses that are not written yet.
-    small: Vec<u8>,
+    /// Small responses that have not been written yet.
+    buffer: Vec<u8>,
 }
 
 impl<W: AsyncWrite + Unpin> ResponseWriter<W> {
-    /// Waits for a future. If it is not ready, the small responses are written first.
-    async fn write_while_waiting<T>(&mut self, future: impl Future<Output = T>) -> io::Result<T> {
+    /// Awaits a future, flushing the buffered responses first if it is not ready.
+    async fn flush_while_waiting<T>(&mut self, future: impl Future<Output = T>) -> io::Result<T> {
         let mut future = pin!(future);
         tokio::select! {
             biased;
             output = &mut future => return Ok(output),
-            () = std::future::ready(()), if !self.small.is_empty() => {}
+            () = std::future::ready(()), if !self.buffer.is_empty() => {}
         }
-        self.write_small().await?;
+        self.flush_buffer().await?;
         Ok(future.await)
     }
 
-    async fn put(&mut self, response: Response, server: &Server) -> Result<(), Error> {
-        let Response { frame, size_bytes, memory: held } = response;
-        let is_needed = || held.is_some() && server.limits.response_memory.is_scarce();
-        let is_small = self.small.len() + size_bytes <= SMALL_BYTES;
+    async fn write_response(
+        &mut self,
+        response: Response,
+        server: &ServerState,
+    ) -> Result<(), ConnectionError> {
+        let Response { frame, size_bytes, memory: reservation } = response;
+        let blocks_others =
+            || reservation.holds_memory() && server.limits.response_memory.has_waiters();
+        let is_small = self.buffer.len() + size_bytes <= SMALL_FRAME_BYTES;
         if !is_small {
-            self.write_small().await?;
+            self.flush_buffer().await?;
         }
-        let mut left = PartsLeft::new(frame, server);
+        let mut reader = ResponseFrameReader::new(frame, server);
         loop {
-            let ready: BufList = iter::from_fn(|| left.next_ready()).collect();
-            let read = left.read_next().await?;
+            let in_memory: BufList = iter::from_fn(|| reader.take_in_memory_part()).collect();
+            let from_disk = reader.read_next_from_disk().await?;
             if is_small {
-                self.small.put(ready.chain(read));
+                self.buffer.put(in_memory.chain(from_disk));
             } else {
-                write(&mut self.output, ready.chain(read), is_needed).await?;
+                write_with_timeout(&mut self.output, in_memory.chain(from_disk), blocks_others)
+                    .await?;
             }
-            if left.is_empty() {
+            if reader.is_empty() {
                 return Ok(());
             }
         }
     }
 
-    async fn write_small(&mut self) -> io::Result<()> {
-        write(&mut self.output, &mem::take(&mut self.small)[..], || false).await
+    async fn flush_buffer(&mut self) -> io::Result<()> {
+        write_with_timeout(&mut self.output, &mem::take(&mut self.buffer)[..], || false).await
     }
 }
 
-/// Writes all bytes, unless the client takes nothing for too long, or is slow while others wait for the memory (`is_needed`).
-async fn write(
+/// Writes all bytes. Times out if the client stops reading, or reads slowly while other clients
+/// wait for its memory (`blocks_others`).
+async fn write_with_timeout(
     output: &mut (impl AsyncWrite + Unpin),
-    mut left: impl Buf,
-    is_needed: impl Fn() -> bool,
+    mut bytes: impl Buf,
+    blocks_others: impl Fn() -> bool,
 ) -> io::Result<()> {
-    let (mut moved, mut pace) = (Instant::now(), Pace::begin());
-    let mut is_flushed = !left.has_remaining();
+    let (mut last_progress_at, mut rate) = (Instant::now(), TransferRateMonitor::new());
+    let mut is_flushed = !bytes.has_remaining();
     while !is_flushed {
-        let left_before = left.remaining();
+        let remaining_before = bytes.remaining();
         let written = async {
-            if left.has_remaining() && output.write_buf(&mut left).await? == 0 {
+            if bytes.has_remaining() && output.write_buf(&mut bytes).await? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
-            if !left.has_remaining() {
-                output.flush().await?; // TLS may hold the end back.
+            if !bytes.has_remaining() {
+                output.flush().await?; // TLS may buffer the last bytes.
                 is_flushed = true;
             }
             Ok::<_, io::Error>(())
         };
-        let is_done = match timeout(SCARCE_TIMEOUT, written).await {
+        let is_done = match timeout(STALL_TIMEOUT, written).await {
             Ok(written) => written.map(|()| true)?,
             Err(_) => false,
         };
-        let taken_bytes = left_before - left.remaining();
-        if is_done || taken_bytes > 0 {
-            moved = Instant::now();
+        let written_bytes = remaining_before - bytes.remaining();
+        if is_done || written_bytes > 0 {
+            last_progress_at = Instant::now();
         }
-        if moved.elapsed() >= WRITE_TIMEOUT || pace.is_slow(taken_bytes) && is_needed() {
+        if last_progress_at.elapsed() >= WRITE_TIMEOUT
+            || rate.record_and_check_slow(written_bytes) && blocks_others()
+        {
             return Err(io::ErrorKind::TimedOut.into());
         }
     }
@@ -540,22 +569,22 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct WakeCount(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for WakeCount {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     #[test]
-    fn the_second_future_wakes_the_task_unless_the_first_one_woke_it() {
+    fn join_in_order_suppresses_only_wakeups_from_first_future() {
         let (start, started) = oneshot::channel();
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let first = pin!(async { sender.send(started.await.unwrap()).unwrap() });
         let second = pin!(async { [receiver.recv().await, receiver.recv().await] });
-        let mut both = pin!(join_in_order(first, second));
-        let count = Arc::new(WakeCount::default());
+        let mut both = pin!(join_with_ordered_polling(first, second));
+        let count = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&count));
         let mut poll = || both.as_mut().poll(&mut Context::from_waker(&waker));
         let times_woken = || count.0.load(Ordering::Relaxed);
@@ -563,7 +592,7 @@ mod tests {
         assert!(poll().is_pending());
         start.send(1).unwrap();
         assert!(poll().is_pending());
-        assert_eq!(times_woken(), 1, "only for the start");
+        assert_eq!(times_woken(), 1, "only `start` wakes the task");
         sender.send(2).unwrap();
         assert_eq!(times_woken(), 2);
         assert_eq!(poll(), Poll::Ready(((), [Some(1), Some(2)])));

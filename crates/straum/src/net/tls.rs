@@ -1,4 +1,4 @@
-//! TLS at listeners: a certificate that is read again when its files change, and the beginning of connections.
+//! TLS for listeners: performs handshakes, and reloads the certificate when its files change.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,9 +6,10 @@ use std::time::Duration;
 use std::{fs, io};
 
 use ring::digest;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{Acceptor, WebPkiClientVerifier};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{Acceptor, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -22,203 +23,244 @@ use crate::crypto::provider;
 use crate::metrics::Metrics;
 use crate::net::certificates;
 
-/// The time between two looks at the files.
-const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval between checks of the files for changes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The first byte of a connection that begins with TLS.
-const HANDSHAKE: u8 = 22;
+/// The first byte of a TLS connection: the content type of a handshake record.
+const HANDSHAKE_CONTENT_TYPE: u8 = 22;
 
-/// The files from which a server has its certificate, as PEM.
+/// The paths of the PEM files that configure TLS.
 #[derive(Clone, Debug)]
-pub struct Files {
-    /// The certificate, and those between it and a root that clients know.
+pub struct TlsFilePaths {
+    /// The certificate chain: the broker's certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The private key.
     pub key: PathBuf,
-    /// The certificates of those that sign clients' ones. With it, clients need one.
+    /// The CA certificates for verifying clients. If set, clients must present a certificate.
     pub client_ca: Option<PathBuf>,
 }
 
-/// The content of the files.
-struct Found {
+/// The contents of the PEM files.
+struct PemContents {
     certificate: Vec<u8>,
     key: Zeroizing<Vec<u8>>,
     client_ca: Option<Vec<u8>>,
 }
 
-impl Files {
-    fn read(&self) -> Result<Found, String> {
-        let read = |path: &Path| {
-            fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
-        };
-        Ok(Found {
+/// The reason why the TLS files cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file cannot be read.
+    #[error("cannot read {}: {}", .0.display(), .1)]
+    Read(PathBuf, io::Error),
+    /// A file does not contain what it should.
+    #[error("cannot load {}: {}", .0.display(), .1)]
+    Content(PathBuf, PemError),
+    /// The private key, the second path, is unsupported or does not match the certificate.
+    #[error("cannot use certificate {} with private key {}: {}", .0.display(), .1.display(), .2)]
+    KeyPair(PathBuf, PathBuf, rustls::Error),
+    /// The cryptography provider supports no TLS version.
+    #[error(transparent)]
+    Provider(rustls::Error),
+}
+
+/// The reason why the content of a PEM file is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    /// The PEM encoding is invalid, or the file has no private key.
+    #[error(transparent)]
+    Encoding(#[from] pem::Error),
+    /// The file has no certificate.
+    #[error("no PEM certificate found")]
+    NoCertificate,
+    /// The broker's certificate cannot be parsed.
+    #[error("malformed X.509 certificate")]
+    MalformedCertificate,
+    /// A client CA certificate is invalid.
+    #[error(transparent)]
+    InvalidRoot(#[from] rustls::Error),
+    /// The client CA certificates cannot be used for verification.
+    #[error(transparent)]
+    Verifier(#[from] VerifierBuilderError),
+}
+
+impl TlsFilePaths {
+    fn read(&self) -> Result<PemContents, TlsError> {
+        let read = |path: &Path| fs::read(path).map_err(|error| TlsError::Read(path.into(), error));
+        Ok(PemContents {
             certificate: read(&self.certificate)?,
             key: Zeroizing::new(read(&self.key)?),
             client_ca: self.client_ca.as_deref().map(read).transpose()?,
         })
     }
 
-    /// The settings of new connections, and the time at which the certificate ends.
-    fn configure(&self, found: &Found) -> Result<(ServerConfig, i64), String> {
-        let wrong = |path: &Path, reason: &dyn ToString| {
-            format!("{} cannot be used: {}", path.display(), reason.to_string())
+    /// Builds the rustls configuration, and returns it with the certificate's expiry time in Unix
+    /// seconds.
+    fn build_config(&self, contents: &PemContents) -> Result<(ServerConfig, i64), TlsError> {
+        let invalid = |path: &Path, error| TlsError::Content(path.into(), error);
+        let chain = parse_certificates(&contents.certificate)
+            .map_err(|error| invalid(&self.certificate, error))?;
+        let expires_s = chain
+            .first()
+            .and_then(|leaf| certificates::expiry_time_s(leaf))
+            .ok_or_else(|| invalid(&self.certificate, PemError::MalformedCertificate))?;
+        let key = PrivateKeyDer::from_pem_slice(&contents.key)
+            .map_err(|error| invalid(&self.key, error.into()))?;
+        let builder = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(TlsError::Provider)?;
+        let builder = match (&self.client_ca, &contents.client_ca) {
+            (Some(path), Some(pem)) => builder.with_client_cert_verifier(
+                client_verifier(pem).map_err(|error| invalid(path, error))?,
+            ),
+            _ => builder.with_no_client_auth(),
         };
-        let chain = certificates_in(&found.certificate);
-        let chain = chain.map_err(|reason| wrong(&self.certificate, &reason))?;
-        let expires_s = chain.first().and_then(|own| certificates::expires_s(own));
-        let expires_s = expires_s.ok_or_else(|| wrong(&self.certificate, &"it has no end"))?;
-        let key = PrivateKeyDer::from_pem_slice(&found.key);
-        let key = key.map_err(|error| wrong(&self.key, &error))?;
-        let config = ServerConfig::builder_with_provider(provider());
-        let config = config.with_safe_default_protocol_versions();
-        let config = config.map_err(|error| error.to_string())?;
-        let config = match (&self.client_ca, &found.client_ca) {
-            (Some(path), Some(found)) => {
-                let verifier = client_verifier(found).map_err(|reason| wrong(path, &reason))?;
-                config.with_client_cert_verifier(verifier)
-            }
-            _ => config.with_no_client_auth(),
-        };
-        let config = config.with_single_cert(chain, key).map_err(|error| {
-            let files = (self.certificate.display(), self.key.display());
-            format!("{} and {} cannot be used together: {error}", files.0, files.1)
+        let config = builder.with_single_cert(chain, key).map_err(|error| {
+            TlsError::KeyPair(self.certificate.clone(), self.key.clone(), error)
         })?;
         Ok((config, expires_s))
     }
 }
 
-fn certificates_in(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let found = found.map_err(|error| error.to_string())?;
-    if found.is_empty() { Err("it has no certificate as PEM".into()) } else { Ok(found) }
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let parsed: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
+    if parsed.is_empty() { Err(PemError::NoCertificate) } else { Ok(parsed) }
 }
 
-/// Checks certificates of clients. Who has none gets through here: brokers prove in another way that they are such.
-fn client_verifier(
-    pem: &[u8],
-) -> Result<Arc<dyn rustls::server::danger::ClientCertVerifier>, String> {
+/// Builds the client certificate verifier. It accepts connections without a certificate, because
+/// brokers authenticate to each other differently.
+fn client_verifier(pem: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, PemError> {
     let mut roots = RootCertStore::empty();
-    for root in certificates_in(pem)? {
-        roots.add(root).map_err(|error| error.to_string())?;
+    for root in parse_certificates(pem)? {
+        roots.add(root)?;
     }
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider());
-    verifier.allow_unauthenticated().build().map_err(|error| error.to_string())
+    Ok(verifier.allow_unauthenticated().build()?)
 }
 
-/// TLS of a server. Connections keep the certificate with which they began.
+/// A TLS acceptor with a reloadable certificate. Established connections are not affected by a
+/// reload.
 #[derive(Debug)]
-pub struct Tls {
-    files: Files,
+pub struct TlsAcceptor {
+    files: TlsFilePaths,
     metrics: Metrics,
-    current: watch::Sender<Current>,
+    current: watch::Sender<LoadedConfig>,
 }
 
 #[derive(Debug)]
-struct Current {
+struct LoadedConfig {
     config: Arc<ServerConfig>,
-    /// The hash of what was found last in the files, or the reason why they could not be read.
-    seen: Result<Vec<u8>, String>,
+    /// The hash of the files at the last check, or `None` if they could not be read.
+    fingerprint: Option<Vec<u8>>,
 }
 
-/// A hash of all files, so that no key stays in memory a second time.
-fn hash(found: &Found) -> Vec<u8> {
+/// Hashes the files, so that changes can be detected without keeping a second copy of the private
+/// key in memory.
+fn hash_contents(contents: &PemContents) -> Vec<u8> {
     let mut context = digest::Context::new(&digest::SHA256);
-    let client_ca = found.client_ca.as_deref().unwrap_or_default();
-    for file in [&found.certificate, &*found.key, client_ca] {
+    let client_ca = contents.client_ca.as_deref().unwrap_or_default();
+    for file in [&contents.certificate, &*contents.key, client_ca] {
         context.update(&file.len().to_be_bytes());
         context.update(file);
     }
     context.finish().as_ref().to_vec()
 }
 
-/// Notes when the certificate ends, for monitoring; and in the log, if that is past.
-fn note_end(metrics: &Metrics, expires_s: i64) {
-    metrics.certificate_expires(expires_s);
+/// Exports the certificate's expiry time as a metric, and logs a warning if it has passed.
+fn report_certificate_expiry(metrics: &Metrics, expires_s: i64) {
+    metrics.set_certificate_expiry(expires_s);
     if expires_s < (straum_engine::system::now().time_ms / 1000).cast_signed() {
-        tracing::warn!("the certificate has expired: clients will not connect");
+        tracing::warn!("TLS certificate has expired: clients cannot connect");
     }
 }
 
-impl Tls {
-    /// Reads the files.
+impl TlsAcceptor {
+    /// Loads the certificate, private key and client CA.
     ///
     /// # Errors
-    /// A sentence that says which file cannot be used, and why.
-    pub fn open(files: Files, metrics: Metrics) -> Result<Self, String> {
-        let found = files.read()?;
-        let (config, expires_s) = files.configure(&found)?;
-        note_end(&metrics, expires_s);
-        let current = Current { config: Arc::new(config), seen: Ok(hash(&found)) };
+    /// Fails if a file is unreadable or invalid.
+    pub fn load(files: TlsFilePaths, metrics: Metrics) -> Result<Self, TlsError> {
+        let contents = files.read()?;
+        let (config, expires_s) = files.build_config(&contents)?;
+        report_certificate_expiry(&metrics, expires_s);
+        let current =
+            LoadedConfig { config: Arc::new(config), fingerprint: Some(hash_contents(&contents)) };
         Ok(Self { files, metrics, current: watch::Sender::new(current) })
     }
 
-    /// Whether clients need a certificate.
-    pub fn wants_certificates(&self) -> bool {
+    /// Returns whether clients must present a certificate.
+    pub fn requires_client_certificate(&self) -> bool {
         self.files.client_ca.is_some()
     }
 
-    /// Reads the files again. If they have changed and belong together, new connections get what is there now. Else the last ones that
-    /// did stay, since one file may be replaced before the other.
-    pub fn renew(&self) {
-        let found = self.files.read();
-        let seen = found.as_ref().map(hash).map_err(Clone::clone);
-        if self.current.borrow().seen == seen {
+    /// Reloads the files. If they have changed and are valid together, new connections use them.
+    /// Otherwise the last valid configuration is retained, since one file may be replaced before
+    /// the other.
+    pub fn reload(&self) {
+        let contents = self.files.read();
+        let fingerprint = contents.as_ref().ok().map(hash_contents);
+        if self.current.borrow().fingerprint == fingerprint {
             return;
         }
-        let renewed = found.and_then(|found| self.files.configure(&found));
-        self.current.send_modify(|current| current.seen = seen);
-        match renewed {
+        let reloaded = contents.and_then(|pem| self.files.build_config(&pem));
+        self.current.send_modify(|current| current.fingerprint = fingerprint);
+        match reloaded {
             Ok((config, expires_s)) => {
-                note_end(&self.metrics, expires_s);
+                report_certificate_expiry(&self.metrics, expires_s);
                 self.current.send_modify(|current| current.config = Arc::new(config));
-                tracing::info!("new connections get the certificate that is now in the files");
+                tracing::info!("TLS certificate reloaded");
             }
-            Err(reason) => tracing::warn!("the certificate stays as it was: {reason}"),
+            Err(error) => tracing::warn!(%error, "TLS reload failed: keeping the old certificate"),
         }
     }
 
-    /// Reads the files again now and then, for ever. Their times say nothing, since they may be links.
-    pub async fn keep_new(self: Arc<Self>) {
+    /// Reloads the files periodically, forever. Compares contents instead of modification times,
+    /// since the files may be symlinks.
+    pub async fn reload_periodically(self: Arc<Self>) {
         loop {
-            sleep(LOOK_INTERVAL).await;
+            sleep(RELOAD_INTERVAL).await;
             let tls = Arc::clone(&self);
-            spawn_blocking(move || tls.renew()).await.ok();
+            spawn_blocking(move || tls.reload()).await.ok();
         }
     }
 
-    /// Waits for a client's first message. A client that sends something else than TLS gets no answer: it would take an alert for the
-    /// length of one.
+    /// Waits for the `ClientHello`. A client that does not speak TLS gets no response, because it
+    /// would misread a TLS alert as a frame length.
     ///
     /// # Errors
-    /// The client is gone, or does not speak TLS.
-    pub async fn greeted(&self, stream: TcpStream) -> io::Result<StartHandshake<TcpStream>> {
+    /// Fails if the client disconnects or does not speak TLS.
+    pub async fn read_client_hello(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<StartHandshake<TcpStream>> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if first != [HANDSHAKE] {
-            let reason = "the client needs another security.protocol, or another port";
+        if first != [HANDSHAKE_CONTENT_TYPE] {
+            let reason = "received plaintext on a TLS listener: check the client's security.protocol and port";
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         LazyConfigAcceptor::new(Acceptor::default(), stream).await
     }
 
-    /// Begins TLS with a client that has sent its first message.
+    /// Completes the handshake with a client whose `ClientHello` has been read.
     ///
     /// # Errors
-    /// The client is gone, or has a certificate that is not accepted.
-    pub async fn accept(
+    /// Fails if the client disconnects or its certificate is rejected.
+    pub async fn complete_handshake(
         &self,
-        greeted: StartHandshake<TcpStream>,
+        handshake: StartHandshake<TcpStream>,
     ) -> io::Result<TlsStream<TcpStream>> {
         let config = Arc::clone(&self.current.borrow().config);
-        greeted.into_stream(config).await
+        handshake.into_stream(config).await
     }
 }
 
-/// The principal of a client's certificate, as in Kafka: `User:CN=alice,O=acme`. `None` if it has sent none.
-pub fn principal(stream: &TlsStream<TcpStream>) -> Option<String> {
-    let (_, session) = stream.get_ref();
-    let subject = certificates::subject(session.peer_certificates()?.first()?)?;
+/// Returns the principal from the client's certificate, as in Kafka: `User:CN=alice,O=acme`.
+/// Returns `None` if the client sent no certificate.
+pub fn certificate_principal(stream: &TlsStream<TcpStream>) -> Option<String> {
+    let (_, connection) = stream.get_ref();
+    let subject = certificates::subject(connection.peer_certificates()?.first()?)?;
     Some(format!("User:{subject}"))
 }

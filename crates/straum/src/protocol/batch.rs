@@ -1,19 +1,21 @@
-//! A record batch of Kafka's format 2, as producers send it. Its header is read and its checksum verified; the records
-//! stay as they came. `records.rs` reads single records, for the few requests that need them.
+//! Record batches in Kafka's message format v2. This module parses the header and verifies the
+//! checksum, but leaves the records untouched. `records.rs` parses individual records for the
+//! requests that need them.
 //!
-//! The format is that of Kafka's documentation, "Message Format". Numbers are big-endian.
+//! See "Message Format" in Kafka's documentation. Integers are big-endian.
 
 use std::io;
 use std::ops::Range;
 
 use kafka_protocol::error::ResponseError;
-use straum_engine::{Producer, ProducerEpoch, Record};
+use straum_engine::{Payload, ProducerEpoch, ProducerSequence};
 
-/// The length of a batch's header, in bytes.
+/// The size of a batch header, in bytes.
 pub const HEADER_BYTES: usize = 61;
 
-/// The length of the fields that a batch's length does not count, in bytes: the base offset, and the length itself.
-const BEFORE_LENGTH_BYTES: usize = 12;
+/// The size of the fields that the batch length excludes, in bytes: the base offset and the length
+/// itself.
+const LOG_OVERHEAD_BYTES: usize = 12;
 
 const BASE_OFFSET: Range<usize> = 0..8;
 const LENGTH: Range<usize> = 8..12;
@@ -27,126 +29,142 @@ const MAX_TIMESTAMP: Range<usize> = 35..43;
 const PRODUCER_ID: Range<usize> = 43..51;
 const PRODUCER_EPOCH: Range<usize> = 51..53;
 const BASE_SEQUENCE: Range<usize> = 53..57;
-const COUNT: Range<usize> = 57..61;
+const RECORD_COUNT: Range<usize> = 57..61;
 
 const COMPRESSION_BITS: i16 = 0x07;
 const LOG_APPEND_TIME_BIT: i16 = 0x08;
 const TRANSACTIONAL_BIT: i16 = 0x10;
 const CONTROL_BIT: i16 = 0x20;
 
-/// The reason why a request, or a batch in it, is refused: the error code for the client, and a sentence.
-pub type Refusal = (ResponseError, &'static str);
+/// A Kafka error code and a static error message, for rejecting a request or a batch.
+pub type StaticApiError = (ResponseError, &'static str);
 
-/// The header of a batch.
+/// The parsed header of a record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct BatchHeader {
     /// The number of records. Producers send at least one.
     pub count: u32,
-    /// The compression of the records: 0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd.
+    /// The compression codec: 0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd.
     pub compression: i16,
-    /// Whether the records have the time at which they were appended (`LogAppendTime`), which is then `max_time_ms`.
+    /// Whether the timestamp type is `LogAppendTime`. All records then have the timestamp
+    /// `max_time_ms`.
     pub has_append_time: bool,
-    /// The time to which each record adds its own, in milliseconds since 1970.
+    /// The base for the records' timestamp deltas, in Unix milliseconds.
     pub base_time_ms: i64,
-    /// The latest time of a record, in milliseconds since 1970; -1 if there is none.
+    /// The maximum record timestamp, in Unix milliseconds; -1 if the records have no timestamps.
     pub max_time_ms: i64,
-    /// The idempotent producer that sent it; `None` if it is not idempotent.
-    pub producer: Option<Producer>,
-    /// Whether it belongs to a transaction.
+    /// The producer id, epoch and base sequence; `None` if the producer is not idempotent.
+    pub producer: Option<ProducerSequence>,
+    /// Whether the batch is part of a transaction.
     pub is_transactional: bool,
 }
 
-fn number<const N: usize>(batch: &[u8], place: Range<usize>) -> [u8; N] {
-    batch.get(place).and_then(|bytes| bytes.first_chunk()).copied().unwrap_or([0; N])
+fn field_bytes<const N: usize>(batch: &[u8], range: Range<usize>) -> [u8; N] {
+    batch.get(range).and_then(|bytes| bytes.first_chunk()).copied().unwrap_or([0; N])
 }
 
-/// Verifies that a producer sent one whole batch for a partition, and reads its header.
+/// Validates that `batch` is exactly one intact producer batch, and returns its header.
 ///
 /// # Errors
-/// [`Refusal`].
-pub fn check(batch: &[u8]) -> Result<Header, Refusal> {
+/// Returns the error for the client if the batch is truncated, corrupt or otherwise invalid.
+pub fn validate(batch: &[u8]) -> Result<BatchHeader, StaticApiError> {
     if batch.len() <= MAGIC {
-        return Err((ResponseError::CorruptMessage, "there is no whole record batch"));
+        return Err((ResponseError::CorruptMessage, "the record batch is missing or truncated"));
     }
     if batch[MAGIC] != 2 {
         let reason =
-            "record batches have format 2 (magic byte), as Kafka's clients write since 0.11";
+            "only message format v2 (magic 2) is supported: use a client for Kafka 0.11 or later";
         return Err((ResponseError::UnsupportedForMessageFormat, reason));
     }
-    let length = usize::try_from(i32::from_be_bytes(number(batch, LENGTH))).unwrap_or(0);
-    let is_whole = length >= HEADER_BYTES - BEFORE_LENGTH_BYTES
-        && batch.len() >= length.saturating_add(BEFORE_LENGTH_BYTES);
-    if !is_whole {
-        return Err((ResponseError::CorruptMessage, "the record batch is not whole"));
+    let length = usize::try_from(i32::from_be_bytes(field_bytes(batch, LENGTH))).unwrap_or(0);
+    let is_complete = length >= HEADER_BYTES - LOG_OVERHEAD_BYTES
+        && batch.len() >= length.saturating_add(LOG_OVERHEAD_BYTES);
+    if !is_complete {
+        return Err((ResponseError::CorruptMessage, "the record batch is truncated"));
     }
-    if batch.len() > length + BEFORE_LENGTH_BYTES {
-        return Err((ResponseError::InvalidRecord, "a partition gets one record batch a request"));
+    if batch.len() > length + LOG_OVERHEAD_BYTES {
+        return Err((
+            ResponseError::InvalidRecord,
+            "a request must contain exactly one record batch per partition",
+        ));
     }
-    if crc32c::crc32c(&batch[ATTRIBUTES.start..]) != u32::from_be_bytes(number(batch, CRC)) {
-        return Err((ResponseError::CorruptMessage, "the record batch's checksum is wrong"));
+    if crc32c::crc32c(&batch[ATTRIBUTES.start..]) != u32::from_be_bytes(field_bytes(batch, CRC)) {
+        return Err((ResponseError::CorruptMessage, "the record batch is corrupt: CRC mismatch"));
     }
-    let attributes = i16::from_be_bytes(number(batch, ATTRIBUTES));
+    let attributes = i16::from_be_bytes(field_bytes(batch, ATTRIBUTES));
     if attributes & CONTROL_BIT != 0 {
-        return Err((ResponseError::InvalidRecord, "only brokers write control batches"));
+        return Err((
+            ResponseError::InvalidRecord,
+            "clients are not allowed to write control batches",
+        ));
     }
-    let header = read_header(batch)
-        .ok_or((ResponseError::InvalidRecord, "the record batch's header says what cannot be"))?;
-    let last_delta = i32::from_be_bytes(number(batch, LAST_OFFSET_DELTA));
+    let header = read_header(batch).ok_or((
+        ResponseError::InvalidRecord,
+        "invalid record count, producer id, epoch or sequence in the batch header",
+    ))?;
+    let last_delta = i32::from_be_bytes(field_bytes(batch, LAST_OFFSET_DELTA));
     if header.compression > 4 || i64::from(last_delta) + 1 != i64::from(header.count) {
         return Err((
             ResponseError::InvalidRecord,
-            "the record batch's header says what cannot be",
+            "invalid compression type or last offset delta in the batch header",
         ));
     }
     Ok(header)
 }
 
-/// The producer of a stored batch; `None` if it belongs to no transaction.
-pub fn transactional_producer(batch: &[u8]) -> Option<u64> {
-    let attributes = i16::from_be_bytes(number(batch, ATTRIBUTES));
-    (attributes & TRANSACTIONAL_BIT != 0).then(|| u64::from_be_bytes(number(batch, PRODUCER_ID)))
+/// Returns the producer id of a stored batch, or `None` if the batch is not transactional.
+pub fn transactional_producer_id(batch: &[u8]) -> Option<u64> {
+    let attributes = i16::from_be_bytes(field_bytes(batch, ATTRIBUTES));
+    (attributes & TRANSACTIONAL_BIT != 0)
+        .then(|| u64::from_be_bytes(field_bytes(batch, PRODUCER_ID)))
 }
 
-/// Whether a stored batch is the end of a transaction, and no record of a producer.
+/// Returns whether a stored batch is a control batch, which marks the end of a transaction.
 pub fn is_control(batch: &[u8]) -> bool {
-    i16::from_be_bytes(number(batch, ATTRIBUTES)) & CONTROL_BIT != 0
+    i16::from_be_bytes(field_bytes(batch, ATTRIBUTES)) & CONTROL_BIT != 0
 }
 
-/// Reads the header of a batch of a producer that was verified before; `None` if its fields are out of range, and for the end of a
-/// transaction.
-pub fn read_header(batch: &[u8]) -> Option<Header> {
-    let attributes = i16::from_be_bytes(number(batch, ATTRIBUTES));
-    let count = i32::from_be_bytes(number(batch, COUNT));
-    Some(Header {
+/// Parses a batch header without verifying the checksum. Returns `None` if a field is out of range,
+/// as it is in a control batch.
+pub fn read_header(batch: &[u8]) -> Option<BatchHeader> {
+    let attributes = i16::from_be_bytes(field_bytes(batch, ATTRIBUTES));
+    let count = i32::from_be_bytes(field_bytes(batch, RECORD_COUNT));
+    Some(BatchHeader {
         count: u32::try_from(count).ok().filter(|count| *count > 0)?,
         compression: attributes & COMPRESSION_BITS,
         has_append_time: attributes & LOG_APPEND_TIME_BIT != 0,
-        base_time_ms: i64::from_be_bytes(number(batch, BASE_TIMESTAMP)),
-        max_time_ms: i64::from_be_bytes(number(batch, MAX_TIMESTAMP)),
-        producer: match i64::from_be_bytes(number(batch, PRODUCER_ID)) {
+        base_time_ms: i64::from_be_bytes(field_bytes(batch, BASE_TIMESTAMP)),
+        max_time_ms: i64::from_be_bytes(field_bytes(batch, MAX_TIMESTAMP)),
+        producer: match i64::from_be_bytes(field_bytes(batch, PRODUCER_ID)) {
             -1 => None,
-            id => Some(Producer {
+            id => Some(ProducerSequence {
                 id: u64::try_from(id).ok()?,
-                epoch: i16::from_be_bytes(number(batch, PRODUCER_EPOCH)).try_into().ok()?,
-                first_sequence: i32::from_be_bytes(number(batch, BASE_SEQUENCE)).try_into().ok()?,
+                epoch: i16::from_be_bytes(field_bytes(batch, PRODUCER_EPOCH)).try_into().ok()?,
+                first_sequence: i32::from_be_bytes(field_bytes(batch, BASE_SEQUENCE))
+                    .try_into()
+                    .ok()?,
             }),
         },
         is_transactional: attributes & TRANSACTIONAL_BIT != 0,
     })
 }
 
-/// A copy of a batch whose records all have the time at which they are appended.
+/// Returns a copy of a batch with the timestamp type `LogAppendTime` and this timestamp.
 pub fn with_append_time(batch: &[u8], time_ms: u64) -> Vec<u8> {
-    let attributes = i16::from_be_bytes(number(batch, ATTRIBUTES)) | LOG_APPEND_TIME_BIT;
-    with_time(batch, attributes, time_ms.cast_signed())
+    let attributes = i16::from_be_bytes(field_bytes(batch, ATTRIBUTES)) | LOG_APPEND_TIME_BIT;
+    with_attributes_and_timestamp(batch, attributes, time_ms.cast_signed())
 }
 
-/// A copy of a batch with another latest time of its records.
-pub fn with_max_time(batch: &[u8], time_ms: i64) -> Vec<u8> {
-    with_time(batch, i16::from_be_bytes(number(batch, ATTRIBUTES)), time_ms)
+/// Returns a copy of a batch with a new max timestamp.
+pub fn with_max_timestamp(batch: &[u8], time_ms: i64) -> Vec<u8> {
+    with_attributes_and_timestamp(
+        batch,
+        i16::from_be_bytes(field_bytes(batch, ATTRIBUTES)),
+        time_ms,
+    )
 }
 
-fn with_time(batch: &[u8], attributes: i16, max_time_ms: i64) -> Vec<u8> {
+fn with_attributes_and_timestamp(batch: &[u8], attributes: i16, max_time_ms: i64) -> Vec<u8> {
     let mut batch = batch.to_vec();
     batch[ATTRIBUTES].copy_from_slice(&attributes.to_be_bytes());
     batch[MAX_TIMESTAMP].copy_from_slice(&max_time_ms.to_be_bytes());
@@ -154,8 +172,8 @@ fn with_time(batch: &[u8], attributes: i16, max_time_ms: i64) -> Vec<u8> {
     batch
 }
 
-/// The header of a batch without records.
-pub const NO_RECORDS: Header = Header {
+/// The header of a batch without records, used as a base for new headers.
+pub const EMPTY_HEADER: BatchHeader = BatchHeader {
     count: 0,
     compression: 0,
     has_append_time: false,
@@ -165,9 +183,9 @@ pub const NO_RECORDS: Header = Header {
     is_transactional: false,
 };
 
-/// The header of a batch that no producer sends. `last_delta` is the distance of its last record from the first one, in offsets.
-/// [`with_records`] adds all that depends on the records' bytes.
-pub fn new_header(header: &Header, last_delta: u32) -> [u8; HEADER_BYTES] {
+/// Encodes the header of a batch that the broker creates. `last_delta` is the last offset delta.
+/// [`rebuild_with_records`] fills in the fields that depend on the record bytes.
+pub fn encode_header(header: &BatchHeader, last_delta: u32) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     let attributes = if header.has_append_time { LOG_APPEND_TIME_BIT } else { 0 };
     bytes[MAGIC] = 2;
@@ -175,43 +193,46 @@ pub fn new_header(header: &Header, last_delta: u32) -> [u8; HEADER_BYTES] {
     bytes[LAST_OFFSET_DELTA].copy_from_slice(&last_delta.to_be_bytes());
     bytes[BASE_TIMESTAMP].copy_from_slice(&header.base_time_ms.to_be_bytes());
     bytes[MAX_TIMESTAMP].copy_from_slice(&header.max_time_ms.to_be_bytes());
-    bytes[PRODUCER_ID.start..BASE_SEQUENCE.end].fill(0xFF); // -1, as from a producer that is not idempotent.
-    bytes[COUNT].copy_from_slice(&header.count.to_be_bytes());
+    bytes[PRODUCER_ID.start..BASE_SEQUENCE.end].fill(0xFF); // -1, as for a non-idempotent producer.
+    bytes[RECORD_COUNT].copy_from_slice(&header.count.to_be_bytes());
     bytes
 }
 
-/// A batch with the header of another one, and its records in another compression.
+/// Builds a batch from the header of `batch` and from `records`, which are already compressed with
+/// `compression`.
 ///
 /// # Errors
-/// The batch would be larger than 2 GiB.
-pub fn with_records(batch: &[u8], compression: i16, records: &[u8]) -> io::Result<Vec<u8>> {
+/// Fails if the header is truncated or the batch would exceed 2 GiB.
+pub fn rebuild_with_records(batch: &[u8], compression: i16, records: &[u8]) -> io::Result<Vec<u8>> {
     let header = batch.get(..HEADER_BYTES).ok_or(io::ErrorKind::UnexpectedEof)?;
     let mut batch = [header, records].concat();
-    let length = i32::try_from(batch.len() - BEFORE_LENGTH_BYTES).map_err(io::Error::other)?;
+    let length = i32::try_from(batch.len() - LOG_OVERHEAD_BYTES).map_err(io::Error::other)?;
     batch[LENGTH].copy_from_slice(&length.to_be_bytes());
-    let attributes = i16::from_be_bytes(number(&batch, ATTRIBUTES)) & !COMPRESSION_BITS;
+    let attributes = i16::from_be_bytes(field_bytes(&batch, ATTRIBUTES)) & !COMPRESSION_BITS;
     batch[ATTRIBUTES].copy_from_slice(&(attributes | compression).to_be_bytes());
     write_checksum(&mut batch);
     Ok(batch)
 }
 
-/// The batch that tells consumers how a transaction ended. Its record has a version, and 1 for a commit or 0 for an abort; then a
-/// version, and the epoch of the coordinator, which is always 0 here.
-pub fn control_batch(producer: ProducerEpoch, commits: bool, time_ms: u64) -> Vec<u8> {
-    let header = Header {
+/// Builds the control batch that marks the end of a transaction. The record key is a version and
+/// the marker type: 1 for commit, 0 for abort. The value is a version and the coordinator epoch,
+/// which is always 0 here.
+pub fn control_batch(producer: ProducerEpoch, is_commit: bool, time_ms: u64) -> Vec<u8> {
+    let header = BatchHeader {
         count: 1,
         base_time_ms: time_ms.cast_signed(),
         max_time_ms: time_ms.cast_signed(),
-        ..NO_RECORDS
+        ..EMPTY_HEADER
     };
-    let mut batch = new_header(&header, 0).to_vec();
+    let mut batch = encode_header(&header, 0).to_vec();
     let attributes = TRANSACTIONAL_BIT | CONTROL_BIT;
     batch[ATTRIBUTES].copy_from_slice(&attributes.to_be_bytes());
     batch[PRODUCER_ID].copy_from_slice(&producer.id.to_be_bytes());
     batch[PRODUCER_EPOCH].copy_from_slice(&producer.epoch.to_be_bytes());
-    // Length, attributes, times, offset; the key's length and the key; the value's length, the value, and no headers.
-    batch.extend([32, 0, 0, 0, 8, 0, 0, 0, commits.into(), 12, 0, 0, 0, 0, 0, 0, 0]);
-    batch[LENGTH].copy_from_slice(&66_u32.to_be_bytes()); // It has 78 bytes.
+    // Length, attributes, timestamp delta, offset delta, key length, key, value length, value,
+    // header count.
+    batch.extend([32, 0, 0, 0, 8, 0, 0, 0, is_commit.into(), 12, 0, 0, 0, 0, 0, 0, 0]);
+    batch[LENGTH].copy_from_slice(&66_u32.to_be_bytes()); // The batch is 78 bytes in total.
     write_checksum(&mut batch);
     batch
 }
@@ -221,40 +242,42 @@ fn write_checksum(batch: &mut [u8]) {
     batch[CRC].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// The offset of the first record in a stored batch. Compaction leaves gaps, and each belongs to the batch behind it: so the log may
-/// keep a batch from an earlier offset on.
-pub fn base_offset(stored: &Record<'_>) -> u64 {
-    base_offset_before(stored.bytes, stored.offset + u64::from(stored.count))
+/// Returns the base offset of a stored batch. It can be greater than the payload's offset, because
+/// a gap left by compaction is attributed to the next batch.
+pub fn base_offset(stored: &Payload<'_>) -> u64 {
+    base_offset_from_next(stored.bytes, stored.offset + u64::from(stored.count))
 }
 
-/// The base offset of a batch, by the offset after it.
-fn base_offset_before(batch: &[u8], next_offset: u64) -> u64 {
-    let last_delta = u32::from_be_bytes(number(batch, LAST_OFFSET_DELTA));
+/// Computes a batch's base offset from the offset that follows the batch.
+fn base_offset_from_next(batch: &[u8], next_offset: u64) -> u64 {
+    let last_delta = u32::from_be_bytes(field_bytes(batch, LAST_OFFSET_DELTA));
     next_offset.saturating_sub(u64::from(last_delta) + 1)
 }
 
-/// The batches that a consumer gets, each with the offsets that it takes.
-pub fn fetched(mut bytes: &[u8]) -> impl Iterator<Item = (Range<u64>, &[u8])> {
+/// Splits the records of a `Fetch` response into batches, each with its offset range.
+pub fn split_batches(mut bytes: &[u8]) -> impl Iterator<Item = (Range<u64>, &[u8])> {
     std::iter::from_fn(move || {
         let length = u32::from_be_bytes(*bytes.get(LENGTH)?.first_chunk()?) as usize;
-        let (batch, rest) = bytes.split_at_checked(length.checked_add(BEFORE_LENGTH_BYTES)?)?;
+        let (batch, rest) = bytes.split_at_checked(length.checked_add(LOG_OVERHEAD_BYTES)?)?;
         bytes = rest;
-        let base = u64::from_be_bytes(number(batch, BASE_OFFSET));
-        let last_delta = u32::from_be_bytes(number(batch, LAST_OFFSET_DELTA));
+        let base = u64::from_be_bytes(field_bytes(batch, BASE_OFFSET));
+        let last_delta = u32::from_be_bytes(field_bytes(batch, LAST_OFFSET_DELTA));
         Some((base..base.saturating_add(u64::from(last_delta) + 1), batch))
     })
 }
 
-/// Whether a stored batch has no records: it stands for a gap that is too long for the batch behind it.
-pub fn is_gap(batch: &[u8]) -> bool {
-    number(batch, COUNT) == [0; 4]
+/// Returns whether a stored batch is an empty placeholder for a compaction gap that is too large to
+/// attribute to the next batch.
+pub fn is_gap_placeholder(batch: &[u8]) -> bool {
+    field_bytes(batch, RECORD_COUNT) == [0; 4]
 }
 
 /// The number of bytes that [`put_prefix`] appends.
 pub const PREFIX_BYTES: usize = LEADER_EPOCH.end;
 
-/// Appends the first fields of a stored batch, with its [base offset](base_offset), and returns the rest. Consumers get the rest as it is
-/// stored: the checksum covers nothing else.
+/// Appends the [base offset](base_offset), length and leader epoch of a stored batch to `out`, and
+/// returns the rest of the batch. The checksum covers only the rest, which consumers receive
+/// unchanged.
 pub fn put_prefix<'a>(batch: &'a [u8], offset: u64, out: &mut impl bytes::BufMut) -> &'a [u8] {
     out.put_u64(offset);
     out.put_slice(&batch[LENGTH]);
@@ -262,9 +285,10 @@ pub fn put_prefix<'a>(batch: &'a [u8], offset: u64, out: &mut impl bytes::BufMut
     &batch[LEADER_EPOCH.end..]
 }
 
-/// Gives a stored batch the first fields that consumers get, as [`put_prefix`] does. `next_offset` is the offset after it.
+/// Sets the base offset and leader epoch of a stored batch in place, like [`put_prefix`].
+/// `next_offset` is the offset that follows the batch.
 pub fn set_prefix(batch: &mut [u8], next_offset: u64) {
-    let base_offset = base_offset_before(batch, next_offset);
+    let base_offset = base_offset_from_next(batch, next_offset);
     if batch.len() >= LEADER_EPOCH.end {
         batch[BASE_OFFSET].copy_from_slice(&base_offset.to_be_bytes());
         batch[LEADER_EPOCH].fill(0);

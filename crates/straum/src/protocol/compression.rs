@@ -1,4 +1,5 @@
-//! Compresses the records of a batch, in the form that Kafka's own clients write: all others can read it.
+//! Compresses the records of a batch in the same formats as Kafka's Java client, which all other
+//! clients can read.
 
 use std::io::{self, Write};
 
@@ -7,37 +8,38 @@ use flate2::write::GzEncoder;
 use lz4_flex::frame::FrameEncoder;
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
-use super::batch::with_records;
+use super::batch::rebuild_with_records;
 
-use crate::convert::lossless;
+use crate::convert::lossless_cast;
 
-/// The start of snappy's stream in Java: a magic number, then its version and the lowest one that can read it.
+/// The snappy-java stream header: a magic number, the version, and the minimum compatible version.
 const SNAPPY_HEADER: &[u8] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 
-/// The size of a block in that stream before it is compressed, in bytes.
+/// The uncompressed size of a block in a snappy-java stream, in bytes.
 const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
 
-/// A codec for records, or none.
+/// A compression codec for record batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Codec {
-    /// Records as they are.
+    /// No compression.
     Uncompressed,
     /// gzip with a level from 1 to 9.
     Gzip(u32),
-    /// snappy.
+    /// Snappy, in snappy-java's stream format.
     Snappy,
-    /// lz4.
+    /// LZ4, in the frame format.
     Lz4,
-    /// zstd.
+    /// Zstandard.
     Zstd,
 }
 
 impl Codec {
-    /// The codec that a topic names in `compression.type`, with its `compression.gzip.level`; `None` for `producer`.
-    pub fn new(name: &str, gzip_level: &str) -> Option<Self> {
+    /// Parses a topic's `compression.type` and `compression.gzip.level`. Returns `None` for
+    /// `producer`.
+    pub fn from_config(name: &str, gzip_level: &str) -> Option<Self> {
         Some(match name {
             "uncompressed" => Self::Uncompressed,
-            "gzip" => Self::Gzip(gzip_level.trim().parse().unwrap_or(6)), // -1 is the usual one.
+            "gzip" => Self::Gzip(gzip_level.trim().parse().unwrap_or(6)), // -1 means the default level.
             "snappy" => Self::Snappy,
             "lz4" => Self::Lz4,
             "zstd" => Self::Zstd,
@@ -45,14 +47,14 @@ impl Codec {
         })
     }
 
-    /// The codec with this number, at its usual level; `None` if there is no such.
-    pub fn of_number(number: i16) -> Option<Self> {
-        let all = [Self::Uncompressed, Self::Gzip(6), Self::Snappy, Self::Lz4, Self::Zstd];
-        all.into_iter().find(|codec| codec.number() == number)
+    /// Returns the codec with this id at its default level, or `None` if the id is unknown.
+    pub fn from_id(id: i16) -> Option<Self> {
+        let codecs = [Self::Uncompressed, Self::Gzip(6), Self::Snappy, Self::Lz4, Self::Zstd];
+        codecs.into_iter().find(|codec| codec.id() == id)
     }
 
-    /// The number in the header of a batch.
-    pub fn number(self) -> i16 {
+    /// Returns the codec's id in the batch attributes.
+    pub fn id(self) -> i16 {
         match self {
             Self::Uncompressed => 0,
             Self::Gzip(_) => 1,
@@ -62,19 +64,20 @@ impl Codec {
         }
     }
 
-    /// A copy of a batch with its records in this codec. `records` are its records, decompressed.
+    /// Returns a copy of a batch, recompressed with this codec. `records` are its decompressed
+    /// records.
     ///
     /// # Errors
-    /// The records cannot be compressed, or are too large.
-    pub fn repack(self, batch: &[u8], records: &[u8]) -> io::Result<Vec<u8>> {
-        let packed = match self {
-            Self::Uncompressed => return with_records(batch, self.number(), records),
+    /// Fails if compression fails or the result is too large.
+    pub fn recompress(self, batch: &[u8], records: &[u8]) -> io::Result<Vec<u8>> {
+        let compressed = match self {
+            Self::Uncompressed => return rebuild_with_records(batch, self.id(), records),
             Self::Gzip(level) => {
                 let mut encoder = GzEncoder::new(Vec::new(), Compression::new(level));
                 encoder.write_all(records)?;
                 encoder.finish()?
             }
-            Self::Snappy => snappy(records)?,
+            Self::Snappy => compress_snappy(records)?,
             Self::Lz4 => {
                 let mut encoder = FrameEncoder::new(Vec::new());
                 encoder.write_all(records)?;
@@ -82,16 +85,16 @@ impl Codec {
             }
             Self::Zstd => compress_to_vec(records, CompressionLevel::Fastest),
         };
-        with_records(batch, self.number(), &packed)
+        rebuild_with_records(batch, self.id(), &compressed)
     }
 }
 
-fn snappy(records: &[u8]) -> io::Result<Vec<u8>> {
+fn compress_snappy(records: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = SNAPPY_HEADER.to_vec();
     let mut encoder = snap::raw::Encoder::new();
     for block in records.chunks(SNAPPY_BLOCK_BYTES) {
         let block = encoder.compress_vec(block)?;
-        stream.extend(lossless::<_, u32>(block.len()).to_be_bytes());
+        stream.extend(lossless_cast::<_, u32>(block.len()).to_be_bytes());
         stream.extend(block);
     }
     Ok(stream)

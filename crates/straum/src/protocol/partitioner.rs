@@ -1,15 +1,15 @@
-//! The partition of a key, as Java's producer chooses it: by murmur2 of its bytes.
+//! The default partitioner of Kafka's Java producer: the murmur2 hash of the record key.
 
-use crate::convert::lossless;
+use crate::convert::lossless_cast;
 
-/// The partition of a key among so many.
-pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
+/// Returns the partition for a key in a topic with `partitions` partitions.
+pub fn partition_for_key(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & 0x7FFF_FFFF) % partitions.max(1)
 }
 
 fn murmur2(bytes: &[u8]) -> u32 {
     const FACTOR: u32 = 0x5BD1_E995;
-    let length: u32 = lossless(bytes.len());
+    let length: u32 = lossless_cast(bytes.len());
     let (words, rest) = bytes.as_chunks();
     let mut hash = 0x9747_B28C ^ length;
     for word in words {
@@ -28,9 +28,9 @@ fn murmur2(bytes: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    /// The values of Apache Kafka's own test (`UtilsTest.testMurmur2`).
+    /// The test vectors are from Apache Kafka's `UtilsTest.testMurmur2`.
     #[test]
-    fn keys_have_the_hash_that_java_gives_them() {
+    fn murmur2_matches_java() {
         for (key, hash) in [
             ("21", -973_932_308),
             ("foobar", -790_332_482),

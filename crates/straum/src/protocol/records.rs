@@ -1,5 +1,5 @@
-//! The single records of a batch: their number, their times, and whether they have keys. Compressed ones are
-//! decompressed for that, up to a limit, as Java's consumers do it. Never changes a batch.
+//! Parses and encodes the individual records of a batch. Compressed records are decompressed the
+//! same way as in Kafka's Java consumer, up to a size limit. Never modifies a batch.
 
 use std::borrow::Cow;
 use std::io::{self, Read};
@@ -9,132 +9,133 @@ use ruzstd::decoding::errors::FrameDecoderError;
 use ruzstd::decoding::errors::ReadFrameHeaderError::SkipFrame;
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
-use super::batch::{HEADER_BYTES, Header};
+use super::batch::{BatchHeader, HEADER_BYTES};
 
-use crate::convert::lossless;
+use crate::convert::lossless_cast;
 
-/// The largest size of a batch's records when decompressed, in bytes.
-const MAX_BYTES: u64 = 100 * 1024 * 1024;
+/// The maximum decompressed size of a batch's records, in bytes.
+const MAX_DECOMPRESSED_BYTES: u64 = 100 * 1024 * 1024;
 
-/// The largest number of bytes that snappy makes of one.
-const MAX_SNAPPY_FACTOR: usize = 64;
+/// An upper bound on snappy's compression ratio.
+const MAX_SNAPPY_RATIO: usize = 64;
 
-/// The start of a stream of the Java library for snappy. Two version numbers of 4 bytes each follow, then blocks behind
-/// their lengths. Other clients write one bare block.
+/// The magic number of a snappy-java stream. It is followed by two 4-byte version numbers and then
+/// length-prefixed blocks. Other clients write a single raw block.
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 
 /// The parts of a record that the broker needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// The difference between its offset and that of the batch's first record.
-    pub delta: u32,
-    /// The time in milliseconds since 1970; -1 if it has none.
+    /// The offset relative to the batch's base offset.
+    pub offset_delta: u32,
+    /// The timestamp in Unix milliseconds; -1 if the record has none.
     pub time_ms: i64,
-    /// The key; `None` if it has none.
+    /// The key; `None` if null.
     pub key: Option<&'a [u8]>,
-    /// Whether it has a value. One with a key alone says that the key is gone.
+    /// Whether the value is not null. A record with a key and no value is a tombstone.
     pub has_value: bool,
-    /// Its key, its value and its headers, as they are in the batch.
+    /// The encoded key, value and headers.
     pub content: &'a [u8],
 }
 
-/// The bytes of a batch's records, decompressed.
+/// Returns the decompressed records of a batch.
 ///
 /// # Errors
-/// The bytes cannot be decompressed, or there are too many.
-pub fn decompress<'a>(header: &Header, batch: &'a [u8]) -> io::Result<Cow<'a, [u8]>> {
-    let packed = batch.get(HEADER_BYTES..).unwrap_or_default();
+/// Fails if the compressed data is malformed or exceeds the size limit when decompressed.
+pub fn decompress<'a>(header: &BatchHeader, batch: &'a [u8]) -> io::Result<Cow<'a, [u8]>> {
+    let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
     match header.compression {
-        0 => return Ok(Cow::Borrowed(packed)),
-        1 => read_all(flate2::read::MultiGzDecoder::new(packed)),
-        2 => snappy(packed),
-        3 => read_all(lz4_flex::frame::FrameDecoder::new(packed)), // Only the first frame, as in Java.
-        _ => zstd(packed),
+        0 => return Ok(Cow::Borrowed(compressed)),
+        1 => read_with_size_limit(flate2::read::MultiGzDecoder::new(compressed)),
+        2 => decompress_snappy(compressed),
+        3 => read_with_size_limit(lz4_flex::frame::FrameDecoder::new(compressed)), // Only the first frame, as in Java.
+        _ => decompress_zstd(compressed),
     }
     .map(Cow::Owned)
 }
 
-fn read_all(packed: impl Read) -> io::Result<Vec<u8>> {
+fn read_with_size_limit(decoder: impl Read) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
-    read_into(&mut body, packed)?;
+    append_with_size_limit(&mut body, decoder)?;
     Ok(body)
 }
 
-fn read_into(body: &mut Vec<u8>, packed: impl Read) -> io::Result<()> {
-    packed.take(MAX_BYTES + 1 - body.len() as u64).read_to_end(body)?;
-    if body.len() as u64 > MAX_BYTES { Err(too_large()) } else { Ok(()) }
+fn append_with_size_limit(body: &mut Vec<u8>, decoder: impl Read) -> io::Result<()> {
+    decoder.take(MAX_DECOMPRESSED_BYTES + 1 - body.len() as u64).read_to_end(body)?;
+    if body.len() as u64 > MAX_DECOMPRESSED_BYTES { Err(too_large_error()) } else { Ok(()) }
 }
 
-fn too_large() -> io::Error {
-    io::Error::other("the records are too large")
+fn too_large_error() -> io::Error {
+    io::Error::other("decompressed records exceed the size limit")
 }
 
-/// Decompresses one frame after the other. Skippable frames hold something else than records.
-fn zstd(mut packed: &[u8]) -> io::Result<Vec<u8>> {
+/// Decompresses concatenated zstd frames, ignoring skippable frames.
+fn decompress_zstd(mut compressed: &[u8]) -> io::Result<Vec<u8>> {
     let (mut body, mut decoder) = (Vec::new(), FrameDecoder::new());
-    while !packed.is_empty() {
-        let skipped = match StreamingDecoder::new_with_decoder(&mut packed, &mut decoder) {
-            Ok(frame) => read_into(&mut body, frame).map(|()| 0)?,
+    while !compressed.is_empty() {
+        let skipped = match StreamingDecoder::new_with_decoder(&mut compressed, &mut decoder) {
+            Ok(frame) => append_with_size_limit(&mut body, frame).map(|()| 0)?,
             Err(FrameDecoderError::ReadFrameHeaderError(SkipFrame { length, .. })) => length,
             Err(error) => return Err(io::Error::other(error)),
         };
-        packed = packed.get(skipped as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
+        compressed = compressed.get(skipped as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
     }
     Ok(body)
 }
 
-/// Decompresses one bare block, or one stream of Java's library after the other.
-fn snappy(mut packed: &[u8]) -> io::Result<Vec<u8>> {
+/// Decompresses a single raw snappy block, or concatenated snappy-java streams.
+fn decompress_snappy(mut compressed: &[u8]) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
-    if !packed.starts_with(SNAPPY_MAGIC) {
-        put_snappy_block(packed, &mut body)?;
+    if !compressed.starts_with(SNAPPY_MAGIC) {
+        decompress_snappy_block(compressed, &mut body)?;
         return Ok(body);
     }
-    while !packed.is_empty() {
-        if let Some(stream) = packed.strip_prefix(SNAPPY_MAGIC) {
-            packed = stream.get(8..).ok_or(io::ErrorKind::UnexpectedEof)?;
+    while !compressed.is_empty() {
+        if let Some(stream) = compressed.strip_prefix(SNAPPY_MAGIC) {
+            compressed = stream.get(8..).ok_or(io::ErrorKind::UnexpectedEof)?;
             continue;
         }
-        let (length, rest) = packed.split_first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (length, rest) = compressed.split_first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
         let block = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
         let (block, rest) = block.ok_or(io::ErrorKind::UnexpectedEof)?;
-        put_snappy_block(block, &mut body)?;
-        packed = rest;
+        decompress_snappy_block(block, &mut body)?;
+        compressed = rest;
     }
     Ok(body)
 }
 
-fn put_snappy_block(block: &[u8], body: &mut Vec<u8>) -> io::Result<()> {
+fn decompress_snappy_block(block: &[u8], body: &mut Vec<u8>) -> io::Result<()> {
     let start = body.len();
     let size = snap::raw::decompress_len(block)?;
-    let is_possible = size <= block.len().saturating_mul(MAX_SNAPPY_FACTOR);
-    if !is_possible || (start + size) as u64 > MAX_BYTES {
-        return Err(too_large());
+    let is_plausible = size <= block.len().saturating_mul(MAX_SNAPPY_RATIO);
+    if !is_plausible || (start + size) as u64 > MAX_DECOMPRESSED_BYTES {
+        return Err(too_large_error());
     }
     body.resize(start + size, 0);
     snap::raw::Decoder::new().decompress(block, &mut body[start..])?;
     Ok(())
 }
 
-/// The facts about all records of a batch together, which are those that its header announces.
+/// A summary of a batch's records, which have been checked against the batch header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verified {
-    /// The ranges of the indexes of records without a key.
+pub struct RecordsSummary {
+    /// The index ranges of the records without a key.
     pub keyless: Vec<Range<u32>>,
-    /// The earliest time of a record, in milliseconds since 1970; `None` if none has a time.
+    /// The minimum record timestamp, in Unix milliseconds; `None` if no record has one.
     pub min_time_ms: Option<i64>,
-    /// The latest time of a record, in milliseconds since 1970; -1 if none has a time.
+    /// The maximum record timestamp, in Unix milliseconds; -1 if no record has one.
     pub max_time_ms: i64,
 }
 
-/// Verifies that decompressed bytes are exactly the records that the header announces; `None` if they are others.
-pub fn verify(header: &Header, body: &[u8]) -> Option<Verified> {
-    let mut records = Records::new(*header, body);
+/// Checks that the decompressed `body` holds exactly the records that the header declares, and
+/// summarizes them. Returns `None` otherwise.
+pub fn validate_records(header: &BatchHeader, body: &[u8]) -> Option<RecordsSummary> {
+    let mut records = RecordIter::new(*header, body);
     let mut max_time_ms = -1;
     let mut keyless: Vec<Range<u32>> = Vec::new();
     let mut min_time_ms = i64::MAX;
     for index in 0..header.count {
-        let record = records.next().filter(|record| record.delta == index)?;
+        let record = records.next().filter(|record| record.offset_delta == index)?;
         max_time_ms = record.time_ms.max(max_time_ms);
         if record.time_ms != -1 {
             min_time_ms = min_time_ms.min(record.time_ms);
@@ -148,94 +149,99 @@ pub fn verify(header: &Header, body: &[u8]) -> Option<Verified> {
         }
     }
     let min_time_ms = (min_time_ms != i64::MAX).then_some(min_time_ms);
-    records.rest.is_empty().then_some(Verified { keyless, min_time_ms, max_time_ms })
+    records.rest.is_empty().then_some(RecordsSummary { keyless, min_time_ms, max_time_ms })
 }
 
-/// Iterates over the records of a batch, up to the first one that is broken. There may be gaps between their offsets.
+/// An iterator over the records of a batch. It stops at the first malformed record. Offsets may
+/// have gaps.
 #[derive(Debug)]
-pub struct Records<'a> {
-    header: Header,
+pub struct RecordIter<'a> {
+    header: BatchHeader,
     rest: &'a [u8],
-    /// The lowest delta that the next record can have.
-    next: u32,
+    /// The minimum offset delta of the next record.
+    min_next_delta: u32,
 }
 
-impl<'a> Records<'a> {
-    /// The records in the decompressed bytes of a batch.
-    pub fn new(header: Header, body: &'a [u8]) -> Self {
-        Self { header, rest: body, next: 0 }
+impl<'a> RecordIter<'a> {
+    /// Creates an iterator over the decompressed records of a batch.
+    pub fn new(header: BatchHeader, body: &'a [u8]) -> Self {
+        Self { header, rest: body, min_next_delta: 0 }
     }
 }
 
-impl<'a> Iterator for Records<'a> {
+impl<'a> Iterator for RecordIter<'a> {
     type Item = Record<'a>;
 
     #[inline]
     fn next(&mut self) -> Option<Record<'a>> {
-        let length = varint(&mut self.rest)?;
+        let length = read_varint(&mut self.rest)?;
         let (mut record, rest) = self.rest.split_at_checked(usize::try_from(length).ok()?)?;
         let (_attributes, fields) = record.split_first()?;
         record = fields;
-        let time = varint(&mut record)?;
-        let delta = u32::try_from(varint(&mut record)?).ok().filter(|delta| *delta >= self.next)?;
+        let timestamp_delta = read_varint(&mut record)?;
+        let offset_delta = u32::try_from(read_varint(&mut record)?)
+            .ok()
+            .filter(|offset_delta| *offset_delta >= self.min_next_delta)?;
         let content = record;
-        let key = take_bytes(&mut record).ok()?;
-        let has_value = take_bytes(&mut record).ok()?.is_some();
-        for _ in 0..varint(&mut record)? {
-            take_bytes(&mut record).ok()??; // The name of a record header, which is never null.
-            take_bytes(&mut record).ok()?;
+        let key = read_nullable_bytes(&mut record).ok()?;
+        let has_value = read_nullable_bytes(&mut record).ok()?.is_some();
+        for _ in 0..read_varint(&mut record)? {
+            read_nullable_bytes(&mut record).ok()??; // The header name, which is never null.
+            read_nullable_bytes(&mut record).ok()?;
         }
         if !record.is_empty() {
             return None;
         }
         self.rest = rest;
-        self.next = delta.checked_add(1)?;
+        self.min_next_delta = offset_delta.checked_add(1)?;
         let time_ms = if self.header.has_append_time {
             self.header.max_time_ms
         } else {
-            self.header.base_time_ms.saturating_add(time)
+            self.header.base_time_ms.saturating_add(timestamp_delta)
         };
-        Some(Record { delta, time_ms, key, has_value, content })
+        Some(Record { offset_delta, time_ms, key, has_value, content })
     }
 }
 
-/// The bytes of a record are not those of a record.
-pub(super) struct Broken;
+/// The error for bytes that are not a valid record.
+pub(super) struct MalformedRecord;
 
-/// Takes bytes with their length before them; `None` if they are null.
+/// Reads varint-length-prefixed bytes. Returns `None` if they are null.
 #[inline]
-pub(super) fn take_bytes<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Broken> {
-    let length = varint(rest).ok_or(Broken)?;
+pub(super) fn read_nullable_bytes<'a>(
+    rest: &mut &'a [u8],
+) -> Result<Option<&'a [u8]>, MalformedRecord> {
+    let length = read_varint(rest).ok_or(MalformedRecord)?;
     if length == -1 {
         return Ok(None);
     }
-    let length = usize::try_from(length).map_err(|_| Broken)?;
-    let (bytes, after) = rest.split_at_checked(length).ok_or(Broken)?;
+    let length = usize::try_from(length).map_err(|_| MalformedRecord)?;
+    let (bytes, after) = rest.split_at_checked(length).ok_or(MalformedRecord)?;
     *rest = after;
     Ok(Some(bytes))
 }
 
-/// Appends a record to those of a batch without compression. `time` and `delta` are its distances from the batch's first record, in
-/// milliseconds and in offsets.
-pub fn put_record(time: i64, delta: u32, content: &[u8], body: &mut Vec<u8>) {
-    let bytes = 1 + varint_bytes(time) + varint_bytes(delta.into()) + content.len();
-    put_varint(lossless(bytes), body);
-    body.push(0); // No attribute has a meaning yet.
-    put_varint(time, body);
-    put_varint(delta.into(), body);
+/// Appends a record to an uncompressed batch body. The deltas are relative to the batch's base
+/// timestamp, in milliseconds, and its base offset.
+pub fn put_record(timestamp_delta: i64, offset_delta: u32, content: &[u8], body: &mut Vec<u8>) {
+    let bytes = 1 + varint_size(timestamp_delta) + varint_size(offset_delta.into()) + content.len();
+    put_varint(lossless_cast(bytes), body);
+    body.push(0); // Record attributes are unused.
+    put_varint(timestamp_delta, body);
+    put_varint(offset_delta.into(), body);
     body.extend_from_slice(content);
 }
 
-fn zigzag(value: i64) -> u64 {
+fn zigzag_encode(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)).cast_unsigned()
 }
 
-fn varint_bytes(value: i64) -> usize {
-    (zigzag(value) | 1).ilog2() as usize / 7 + 1
+fn varint_size(value: i64) -> usize {
+    (zigzag_encode(value) | 1).ilog2() as usize / 7 + 1
 }
 
 pub(super) fn put_varint(value: i64, out: &mut Vec<u8>) {
-    let mut rest = zigzag(value);
+    let mut rest = zigzag_encode(value);
     while rest >= 0x80 {
         out.push(rest.to_le_bytes()[0] | 0x80);
         rest >>= 7;
@@ -243,26 +249,26 @@ pub(super) fn put_varint(value: i64, out: &mut Vec<u8>) {
     out.push(rest.to_le_bytes()[0]);
 }
 
-/// A signed varint (zigzag) of at most 64 bits.
+/// Reads a zigzag-encoded signed varint of at most 64 bits.
 #[inline]
-pub(super) fn varint(rest: &mut &[u8]) -> Option<i64> {
+pub(super) fn read_varint(rest: &mut &[u8]) -> Option<i64> {
     let value;
     (value, *rest) = match **rest {
-        [low @ ..0x80, ref left @ ..] => (low.into(), left),
-        [low, high @ ..0x80, ref left @ ..] => (u64::from(low & 0x7F) | u64::from(high) << 7, left),
-        _ => long_varint(rest)?,
+        [low @ ..0x80, ref tail @ ..] => (low.into(), tail),
+        [low, high @ ..0x80, ref tail @ ..] => (u64::from(low & 0x7F) | u64::from(high) << 7, tail),
+        _ => read_long_varint(rest)?,
     };
     let magnitude = (value >> 1).cast_signed();
     Some(if value & 1 == 0 { magnitude } else { !magnitude })
 }
 
-/// An unsigned varint of any length, and the bytes behind it.
+/// Reads an unsigned varint of any length, and returns it with the remaining bytes.
 #[cold]
-fn long_varint(mut rest: &[u8]) -> Option<(u64, &[u8])> {
+fn read_long_varint(mut rest: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
     for shift in (0..64).step_by(7) {
-        let (byte, left) = rest.split_first()?;
-        rest = left;
+        let (byte, tail) = rest.split_first()?;
+        rest = tail;
         value |= u64::from(byte & 0x7F) << shift;
         if byte & 0x80 == 0 {
             return Some((value, rest));

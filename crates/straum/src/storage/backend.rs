@@ -6,39 +6,42 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use straum_engine::Position;
-use straum_engine::shared::{Objects, PutAnswer, StorePlace};
+use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
 
 /// The number of entries in the ring. A new entry overwrites the oldest.
-pub const MAX_ENTRIES: u64 = 1 << 16;
+pub const RING_ENTRIES: u64 = 1 << 16;
 
 /// The result of looking up an entry.
 #[derive(Debug)]
 pub enum EntryLookup {
-    /// The entry.
+    /// The entry exists, with these bytes.
     Found(Bytes),
     /// There is no such entry yet.
     Absent,
     /// A later entry has overwritten it.
-    Gone,
-    /// The request has failed.
+    Overwritten,
+    /// The request failed.
     Unknown,
 }
 
 /// The object storage that a cluster shares.
-pub trait Backend: Objects {
+pub trait StorageBackend: BlockingObjectStore {
     /// Creates an object unless it exists.
-    fn put(&self, place: StorePlace, bytes: Arc<[u8]>) -> BoxFuture<'_, PutAnswer>;
+    fn put(&self, location: ObjectLocation, bytes: Arc<[u8]>) -> BoxFuture<'_, PutResponse>;
 
-    /// The entry at a position.
+    /// Reads the entry at a position.
     fn get(&self, position: Position) -> BoxFuture<'_, EntryLookup>;
 
-    /// All sorted segments, with their sizes in bytes, or why listing failed.
-    fn segments(&self) -> BoxFuture<'_, Result<Vec<(StorePlace, u64)>, String>>;
+    /// Lists all sorted segments, with their sizes in bytes.
+    fn list_segments(&self) -> BoxFuture<'_, object_store::Result<Vec<(ObjectLocation, u64)>>>;
 
-    /// All data objects and segments older than `age` by the storage's clock, or why listing
-    /// failed.
-    fn older_than(&self, age: Duration) -> BoxFuture<'_, Result<Vec<StorePlace>, String>>;
+    /// Lists the data objects and segments that are older than `age` by the storage's clock.
+    fn list_older_than(
+        &self,
+        age: Duration,
+    ) -> BoxFuture<'_, object_store::Result<Vec<ObjectLocation>>>;
 
-    /// Deletes objects. Errors are only logged: [`older_than`](Self::older_than) finds them again.
-    fn remove(&self, places: Vec<StorePlace>) -> BoxFuture<'_, ()>;
+    /// Deletes objects. Errors are only logged, because [`list_older_than`](Self::list_older_than)
+    /// finds the objects again.
+    fn delete(&self, locations: Vec<ObjectLocation>) -> BoxFuture<'_, ()>;
 }

@@ -9,12 +9,12 @@ use futures_util::future::try_join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt};
 use quick_cache::{OptionsBuilder, Weighter};
-use straum_engine::shared::StorePlace;
+use straum_engine::shared::ObjectLocation;
 use tokio::sync::Semaphore;
 
-use super::disk::DiskCache;
-use crate::convert::lossless;
-use crate::metrics::{Metrics, StoreRequest};
+use super::disk_cache::DiskCache;
+use crate::convert::lossless_cast;
+use crate::metrics::{Metrics, StoreRequestKind};
 
 /// The block size, in bytes. A smaller read would take about as long.
 pub(super) const BLOCK_BYTES: u64 = 512 * 1024;
@@ -22,29 +22,30 @@ pub(super) const BLOCK_BYTES: u64 = 512 * 1024;
 /// The capacity, in bytes.
 const CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The share of the cache for blocks read more than once. The rest must fit prefetched blocks.
-const HOT_PART: f64 = 0.5;
+/// The fraction of the cache for blocks read more than once. The rest must fit prefetched blocks.
+const HOT_FRACTION: f64 = 0.5;
 
 /// The maximum number of concurrent object storage requests.
 const MAX_REQUESTS: usize = 64;
 
-/// Ranges of fewer bytes are copied, since a slice would keep the whole block in memory.
-const SMALL_BYTES: usize = 64 * 1024;
+/// Ranges smaller than this, in bytes, are copied, because a slice would keep the whole block in
+/// memory.
+const COPY_THRESHOLD_BYTES: usize = 64 * 1024;
 
-/// An object, and the number of a block in it.
-pub(super) type Block = (StorePlace, u64);
+/// An object location and a block index within that object.
+pub(super) type BlockId = (ObjectLocation, u64);
 
 #[derive(Clone)]
-struct BlockSize;
+struct BlockWeighter;
 
-impl Weighter<Block, Bytes> for BlockSize {
-    fn weight(&self, _: &Block, block: &Bytes) -> u64 {
+impl Weighter<BlockId, Bytes> for BlockWeighter {
+    fn weight(&self, _: &BlockId, block: &Bytes) -> u64 {
         block.len() as u64 + 128
     }
 }
 
 pub(super) struct BlockCache {
-    blocks: quick_cache::sync::Cache<Block, Bytes, BlockSize>,
+    blocks: quick_cache::sync::Cache<BlockId, Bytes, BlockWeighter>,
     /// The larger disk cache behind this one, if configured.
     pub(super) disk: Option<Arc<DiskCache>>,
     requests: Semaphore,
@@ -52,34 +53,35 @@ pub(super) struct BlockCache {
 }
 
 impl BlockCache {
-    #[expect(clippy::expect_used, reason = "options lack nothing but a capacity")]
+    #[expect(clippy::expect_used, reason = "building the options fails only without a capacity")]
     pub(super) fn new(metrics: Metrics) -> Self {
-        let blocks = lossless(2 * CACHE_BYTES / BLOCK_BYTES);
+        let blocks = lossless_cast(2 * CACHE_BYTES / BLOCK_BYTES);
         let options = OptionsBuilder::new()
             .estimated_items_capacity(blocks)
             .weight_capacity(CACHE_BYTES)
             .shards(1)
-            .hot_allocation(HOT_PART)
+            .hot_allocation(HOT_FRACTION)
             .build();
-        let options = options.expect("it is given");
+        let options = options.expect("the capacity is set");
         let (hasher, lifecycle) = Default::default();
-        let blocks = quick_cache::sync::Cache::with_options(options, BlockSize, hasher, lifecycle);
+        let blocks =
+            quick_cache::sync::Cache::with_options(options, BlockWeighter, hasher, lifecycle);
         Self { blocks, disk: None, requests: Semaphore::new(MAX_REQUESTS), metrics }
     }
 
-    /// Adds an object that was just created. Fetches that wait for it will read it.
-    pub(super) fn insert(&self, place: StorePlace, object: &Bytes) {
-        let size: usize = lossless(BLOCK_BYTES);
+    /// Caches an object that was just written, because waiting fetches are about to read it.
+    pub(super) fn insert(&self, location: ObjectLocation, object: &Bytes) {
+        let size: usize = lossless_cast(BLOCK_BYTES);
         for (index, block) in (0..).zip(object.chunks(size)) {
             // A copy, since a slice would keep the whole object in memory.
-            self.blocks.insert((place, index), Bytes::copy_from_slice(block));
+            self.blocks.insert((location, index), Bytes::copy_from_slice(block));
         }
     }
 
     async fn read_block(
         &self,
         store: &Arc<dyn ObjectStore>,
-        block: Block,
+        block: BlockId,
         path: &Path,
     ) -> object_store::Result<Bytes> {
         if let Some(disk) = &self.disk
@@ -87,12 +89,12 @@ impl BlockCache {
         {
             return Ok(bytes);
         }
-        let _permit = self.requests.acquire().await.ok(); // It is never closed.
+        let _permit = self.requests.acquire().await.ok(); // The semaphore is never closed.
         let start = block.1 * BLOCK_BYTES;
-        let failed = |_: &Error| self.metrics.store_failed(StoreRequest::Get);
+        let failed = |_: &Error| self.metrics.record_store_failure(StoreRequestKind::Get);
         let range = start..start + BLOCK_BYTES;
         let bytes = store.get_range(path, range).await.inspect_err(failed)?;
-        self.metrics.store_request(StoreRequest::Get, bytes.len());
+        self.metrics.record_store_request(StoreRequestKind::Get, bytes.len());
         if let Some(disk) = &self.disk {
             disk.insert(block, bytes.clone());
         }
@@ -103,19 +105,20 @@ impl BlockCache {
     pub(super) async fn read(
         &self,
         store: &Arc<dyn ObjectStore>,
-        place: StorePlace,
+        location: ObjectLocation,
         path: &Path,
         range: Range<u64>,
     ) -> io::Result<Bytes> {
         let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let blocks = blocks.map(|index| async move {
-            let read = self.read_block(store, (place, index), path);
-            let block = self.blocks.get_or_insert_async(&(place, index), read).await?;
+            let read = self.read_block(store, (location, index), path);
+            let block = self.blocks.get_or_insert_async(&(location, index), read).await?;
             let start = index * BLOCK_BYTES;
-            let within = |at: u64| lossless(at.saturating_sub(start));
-            let (from, to) = (within(range.start), within(range.end.min(start + BLOCK_BYTES)));
+            let offset_in_block = |offset: u64| lossless_cast(offset.saturating_sub(start));
+            let (from, to) =
+                (offset_in_block(range.start), offset_in_block(range.end.min(start + BLOCK_BYTES)));
             Ok(block.get(from..to).map(|part| match part.len() {
-                ..SMALL_BYTES => Bytes::copy_from_slice(part),
+                ..COPY_THRESHOLD_BYTES => Bytes::copy_from_slice(part),
                 _ => block.slice(from..to),
             }))
         });

@@ -1,5 +1,5 @@
-//! Cloud object storage, and compatible servers. The endpoint and credentials come from each
-//! provider's standard environment variables.
+//! Clients for cloud object storage and compatible servers. The endpoint and credentials come from
+//! each provider's standard environment variables.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use object_store::{Error, ObjectStore, ObjectStoreScheme, Result, RetryConfig};
 
 use crate::crypto::provider;
 
-/// How long the library retries a request. After that the journal decides.
+/// How long the client library retries a request before the journal handles the failure.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The object storage client for a URL.
+/// Creates the object storage client for a URL.
 pub(super) fn open(scheme: &ObjectStoreScheme, url: &str) -> Result<Arc<dyn ObjectStore>> {
-    Arc::unwrap_or_clone(provider()).install_default().ok(); // One may be installed.
+    Arc::unwrap_or_clone(provider()).install_default().ok(); // Fails if a provider is already installed.
     let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     match scheme {
         ObjectStoreScheme::AmazonS3 => AmazonS3Builder::from_env()
@@ -35,6 +35,8 @@ pub(super) fn open(scheme: &ObjectStoreScheme, url: &str) -> Result<Arc<dyn Obje
             .with_retry(retry)
             .build()
             .map(|store| Arc::new(store) as _),
-        other => Err(Error::NotSupported { source: format!("{other:?} is no provider").into() }),
+        other => Err(Error::NotSupported {
+            source: format!("unsupported object storage provider {other:?}").into(),
+        }),
     }
 }

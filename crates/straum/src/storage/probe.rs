@@ -1,52 +1,52 @@
-//! Checks that object storage gives the guarantees a shared journal needs: one of many concurrent
-//! creates wins, conditional puts are enforced, and reads see the latest write. Without them,
-//! records would be lost.
+//! Checks that object storage provides the guarantees that a shared journal needs: exactly one of
+//! many concurrent creates wins, conditional puts are enforced, and reads see the latest write.
+//! Without them, records would be lost.
 
 use std::fmt;
 
 use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutMode, PutPayload, UpdateVersion};
-use straum_engine::shared::{FormatError, StorePlace, check_version};
+use straum_engine::shared::{FormatError, ObjectLocation, check_version};
 
-use super::{Store, version_of};
-use crate::metrics::StoreRequest;
+use super::{Store, object_version};
+use crate::metrics::StoreRequestKind;
 
-/// The number of competing requests.
-const RIVALS: u8 = 32;
+/// The number of concurrent puts in a race.
+const CONCURRENT_PUTS: u8 = 32;
 
-/// Why the object storage cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason the object storage cannot be used.
+#[derive(Debug)]
 pub enum ProbeError {
-    /// The number of competing puts that succeeded, if it is not 1.
-    Winners(usize),
+    /// The number of racing puts that succeeded, which should have been exactly 1.
+    WrongWinnerCount(usize),
     /// A read did not return the winner's object.
-    Stale,
+    StaleRead,
     /// A put ignored its condition.
-    Overwritten,
+    ConditionIgnored,
     /// The bucket holds a journal that this build cannot read.
     Format(FormatError),
     /// A request failed, for this reason.
-    Failed(String),
+    Failed(Error),
 }
 
 impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Winners(count) => write!(
+            Self::WrongWinnerCount(count) => write!(
                 f,
-                "of {RIVALS} requests that created a value at once, or replaced one, {count} were told that they had: \
-                 records would be lost. A newer version of the store may keep conditional puts"
+                "conditional writes are not atomic: {count} of {CONCURRENT_PUTS} concurrent writes to one object succeeded, \
+                so records would be lost; a newer version of the object storage may support conditional writes"
             ),
-            Self::Stale => f.write_str(
-                "a value was read that is not the one that was created: records would be lost. A cache may be in the way",
+            Self::StaleRead => f.write_str(
+                "a read did not return the latest write, so records would be lost; check for a cache in front of the object storage",
             ),
-            Self::Overwritten => f.write_str(
-                "a condition was ignored when a value was put: records would be lost. A newer version of the store may keep \
-                 conditional puts",
+            Self::ConditionIgnored => f.write_str(
+                "the object storage ignored the precondition of a write, so records would be lost; \
+                a newer version may support conditional writes",
             ),
             Self::Format(error) => error.fmt(f),
-            Self::Failed(reason) => f.write_str(reason),
+            Self::Failed(error) => error.fmt(f),
         }
     }
 }
@@ -55,7 +55,7 @@ impl std::error::Error for ProbeError {}
 
 impl From<Error> for ProbeError {
     fn from(error: Error) -> Self {
-        Self::Failed(error.to_string())
+        Self::Failed(error)
     }
 }
 
@@ -64,12 +64,13 @@ impl Store {
     /// reads, so call it before anything that writes.
     ///
     /// # Errors
-    /// [`ProbeError::Format`], or [`ProbeError::Failed`] if the request fails.
+    /// Returns [`ProbeError::Format`] for an unsupported format, or [`ProbeError::Failed`] if the
+    /// request fails.
     pub async fn check_format(&self) -> Result<(), ProbeError> {
-        // The first slot of the ring is never deleted. It holds a position of 8 bytes, and then the
+        // The first slot of the ring is never deleted. It holds an 8-byte position, followed by the
         // entry.
-        self.metrics.store_request(StoreRequest::Get, 0);
-        match self.inner.get_range(&self.path(StorePlace::Entry(0)), 0..9).await {
+        self.metrics.record_store_request(StoreRequestKind::Get, 0);
+        match self.inner.get_range(&self.object_key(ObjectLocation::Entry(0)), 0..9).await {
             Ok(bytes) => {
                 check_version(bytes.get(8..).unwrap_or_default()).map_err(ProbeError::Format)
             }
@@ -81,9 +82,9 @@ impl Store {
     /// Checks the guarantees with a temporary object.
     ///
     /// # Errors
-    /// [`ProbeError`].
+    /// Fails if a guarantee is violated or a request fails.
     pub async fn probe(&self) -> Result<(), ProbeError> {
-        let path = self.named(&format!("probe/{}", uuid::Uuid::new_v4().simple()));
+        let path = self.key_for_name(&format!("probe/{}", uuid::Uuid::new_v4().simple()));
         let checked = self.check_puts(&path).await;
         self.inner.delete(&path).await.or_else(|error| match error {
             Error::NotFound { .. } => Ok(()),
@@ -93,12 +94,12 @@ impl Store {
     }
 
     async fn check_puts(&self, path: &Path) -> Result<(), ProbeError> {
-        let first = self.compete(path, &PutMode::Create).await?;
-        self.compete(path, &PutMode::Update(first.clone())).await?;
-        // Neither condition holds any more, so both puts must be rejected.
+        let first = self.race_puts(path, &PutMode::Create).await?;
+        self.race_puts(path, &PutMode::Update(first.clone())).await?;
+        // Neither precondition holds anymore, so both puts must be rejected.
         for mode in [PutMode::Create, PutMode::Update(first)] {
-            match self.create(path, PutPayload::from_static(b"late"), mode).await {
-                Ok(_) => return Err(ProbeError::Overwritten),
+            match self.put_object(path, PutPayload::from_static(b"late"), mode).await {
+                Ok(_) => return Err(ProbeError::ConditionIgnored),
                 Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -107,28 +108,29 @@ impl Store {
     }
 
     /// Races many puts. Exactly one must win, and a read must return it.
-    async fn compete(&self, path: &Path, mode: &PutMode) -> Result<UpdateVersion, ProbeError> {
+    async fn race_puts(&self, path: &Path, mode: &PutMode) -> Result<UpdateVersion, ProbeError> {
         // All values differ, since versions may be derived from the content.
-        let value = |rival: u8| [rival, u8::from(*mode == PutMode::Create)];
-        let put = |rival| self.create(path, PutPayload::from(value(rival).to_vec()), mode.clone());
-        let answers = join_all((0..RIVALS).map(put)).await;
+        let value = |writer: u8| [writer, u8::from(*mode == PutMode::Create)];
+        let put =
+            |writer| self.put_object(path, PutPayload::from(value(writer).to_vec()), mode.clone());
+        let results = join_all((0..CONCURRENT_PUTS).map(put)).await;
         let mut winners = Vec::new();
-        for (rival, answer) in (0_u8..).zip(answers) {
-            match answer {
-                Ok(_) => winners.push(rival),
+        for (writer, result) in (0_u8..).zip(results) {
+            match result {
+                Ok(_) => winners.push(writer),
                 Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
         }
         let found = self.inner.get(path).await?;
-        let version = version_of(&found.meta);
+        let version = object_version(&found.meta);
         let bytes = found.bytes().await?;
         match winners[..] {
             [winner] if bytes[..] == value(winner) => Ok(version),
             // The winner's response may have been lost, and its request retried by the library.
-            [] if (0..RIVALS).any(|rival| bytes[..] == value(rival)) => Ok(version),
-            [_] => Err(ProbeError::Stale),
-            _ => Err(ProbeError::Winners(winners.len())),
+            [] if (0..CONCURRENT_PUTS).any(|writer| bytes[..] == value(writer)) => Ok(version),
+            [_] => Err(ProbeError::StaleRead),
+            _ => Err(ProbeError::WrongWinnerCount(winners.len())),
         }
     }
 }

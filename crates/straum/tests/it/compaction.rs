@@ -1,314 +1,347 @@
-//! Stories of compacted topics, told by their clients. Passes run when a test wants them, and time passes at once.
+//! Compacted topics as clients see them. The tests trigger compaction passes and advance the clock
+//! explicitly.
 
 use std::collections::BTreeMap;
 use std::env;
 use std::sync::Arc;
 
 use kafka_protocol::messages::FetchRequest;
-use straum::api::server::Server;
+use straum::api::server::ServerState;
 use straum::broker::Broker;
-use straum::cleaner::compaction::Compaction;
-use straum::cleaner::retention::Retention;
+use straum::cleaner::compaction::Compactor;
+use straum::cleaner::retention::RetentionEnforcer;
 use straum::protocol::batch::read_header;
-use straum_engine::{Budget, COPIES};
+use straum_engine::{COMPACTED_PREFIX, ReadBudget};
 
+use crate::client_scenarios::lookup_offset;
 use crate::common::{
-    ANYONE, Client, Found, OnDisk, batch, batches, compressed, fetch, log_of, records_of,
+    Client, DecodedRecords, NON_IDEMPOTENT, OnDiskBroker, batch, compressed_batch, decode_fetched,
+    fetch_request, iter_batches, partition_log_name,
 };
-use crate::configs::{TOPIC, alter};
-use crate::stories::list;
+use crate::configs::{TOPIC, alter_config};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 
-/// Configurations of a topic that is compacted as soon as there is anything new.
+/// Configs for a topic that is compacted as soon as it has new records.
 pub(crate) const COMPACTED: [(&str, &str); 2] =
     [("cleanup.policy", "compact"), ("max.compaction.lag.ms", "1")];
 
-pub(crate) fn compaction(server: &Arc<Server>) -> Compaction {
-    Compaction::new(server.broker.clone(), server.metrics.clone(), env::temp_dir())
+pub(crate) fn new_compactor(server: &Arc<ServerState>) -> Compactor {
+    Compactor::new(server.broker.clone(), server.metrics.clone(), env::temp_dir())
 }
 
-/// Lets time pass on a broker's clock.
-pub(crate) async fn pass_time(server: &Arc<Server>, passed_ms: u64) {
-    server.broker.advance_time(passed_ms).await.unwrap();
+/// Advances the broker's clock.
+pub(crate) async fn advance_time(server: &Arc<ServerState>, elapsed_ms: u64) {
+    server.broker.advance_time(elapsed_ms).await.unwrap();
 }
 
-/// Lets time pass, and then compacts all that is due.
-pub(crate) async fn compact_after(broker: &OnDisk, passed_ms: u64) {
-    pass_time(broker.server(), passed_ms).await;
-    compaction(broker.server()).compact().await.unwrap();
+/// Advances the clock, then compacts every partition that is due.
+pub(crate) async fn advance_and_compact(broker: &OnDiskBroker, elapsed_ms: u64) {
+    advance_time(broker.server(), elapsed_ms).await;
+    new_compactor(broker.server()).compact_due_partitions().await.unwrap();
 }
 
-/// Appends a batch of records with these keys and values.
-pub(crate) async fn write(
+/// Produces one batch with the given keys and values, and returns its base offset.
+pub(crate) async fn produce_keyed(
     client: &mut Client,
     topic: &str,
     records: &[(&str, Option<&str>)],
 ) -> i64 {
     let records: Vec<_> = records.iter().map(|(key, value)| (5, Some(*key), *value)).collect();
-    let produced = client.produce(topic, compressed(0, &records)).await;
+    let produced = client.produce(topic, compressed_batch(0, &records)).await;
     assert_eq!(produced.error_code, 0);
     produced.base_offset
 }
 
-/// Reads partition 0 from an offset to the end, as a consumer does. It goes on behind the last offset of each batch.
-pub(crate) async fn read_from(client: &mut Client, topic: &str, offset: u64) -> Found {
-    let (mut all, mut next) = (Found::new(), offset);
+/// Reads partition 0 from `offset` to the end. Like a consumer, it resumes after the last offset of
+/// each batch.
+pub(crate) async fn read_from(client: &mut Client, topic: &str, offset: u64) -> DecodedRecords {
+    let (mut consumed, mut next) = (DecodedRecords::new(), offset);
     loop {
         let (error, end, records) = client.fetch(topic, next.cast_signed()).await;
         assert_eq!(error, 0);
         if next == end.cast_unsigned() {
-            return all;
+            return consumed;
         }
-        let last = batches(&records).last().unwrap();
+        let last = iter_batches(&records).last().unwrap();
         let [base, delta] = [0..8, 23..27]
-            .map(|place| last[place].iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
-        all.extend(records_of(&records).into_iter().filter(|(offset, _)| *offset >= next));
+            .map(|range| last[range].iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
+        consumed.extend(decode_fetched(&records).into_iter().filter(|(offset, _)| *offset >= next));
         next = base + delta + 1;
     }
 }
 
-/// The offsets, keys and values that a consumer reads.
-pub(crate) async fn read(client: &mut Client, topic: &str) -> Vec<(u64, String, Option<String>)> {
-    let all = read_from(client, topic, 0).await.into_iter();
-    all.map(|(offset, (_, key, value))| (offset, key.unwrap_or_default(), value)).collect()
+/// Returns the offset, key and value of every record in partition 0.
+pub(crate) async fn read_all(
+    client: &mut Client,
+    topic: &str,
+) -> Vec<(u64, String, Option<String>)> {
+    let records = read_from(client, topic, 0).await.into_iter();
+    records.map(|(offset, (_, key, value))| (offset, key.unwrap_or_default(), value)).collect()
 }
 
-pub(crate) fn found(offset: u64, key: &str, value: Option<&str>) -> (u64, String, Option<String>) {
+pub(crate) fn keyed_record(
+    offset: u64,
+    key: &str,
+    value: Option<&str>,
+) -> (u64, String, Option<String>) {
     (offset, key.into(), value.map(str::to_owned))
 }
 
-/// The copies in the journal, and how many of them a log has.
-pub(crate) async fn copies(server: &Arc<Server>) -> (usize, usize) {
+/// Returns the number of compacted prefixes in the journal, and how many of them are installed in a
+/// log.
+pub(crate) async fn count_prefixes(server: &Arc<ServerState>) -> (usize, usize) {
     let count = |broker: &Broker| {
-        let journal = broker.engine();
-        let all: Vec<_> =
-            journal.keys().filter_map(|key| Some(key.split_once(COPIES)?.0)).collect();
-        (all.len(), all.iter().filter(|log| journal.copies(log).is_some()).count())
+        let engine = broker.engine();
+        let logs: Vec<_> = engine
+            .log_names()
+            .filter_map(|name| Some(name.split_once(COMPACTED_PREFIX)?.0))
+            .collect();
+        (logs.len(), logs.iter().filter(|log| engine.compacted_prefix(log).is_some()).count())
     };
     server.broker.read(count).await.unwrap()
 }
 
-pub(crate) fn read_bytes(server: &Server) -> String {
-    let text = server.metrics.text();
+/// Returns the metrics line that counts the bytes read by compaction.
+pub(crate) fn compaction_bytes_read_metric(server: &ServerState) -> String {
+    let text = server.metrics.to_open_metrics();
     let line = text.lines().find(|line| line.starts_with("straum_compaction_read_bytes_total"));
     line.unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_consumer_gets_to_the_end_also_if_the_newest_record_deletes_a_key_that_is_long_gone() {
-    let mut broker = OnDisk::new();
+async fn consumer_reaches_log_end_when_last_record_is_expired_tombstone() {
+    let mut broker = OnDiskBroker::new();
     let configs = [COMPACTED[0], COMPACTED[1], ("delete.retention.ms", "0")];
-    broker.client.create("t", 1, &configs).await;
-    write(&mut broker.client, "t", &[("a", Some("1")), ("b", Some("2")), ("b", None)]).await;
+    broker.client.create_topic("t", 1, &configs).await;
+    produce_keyed(&mut broker.client, "t", &[("a", Some("1")), ("b", Some("2")), ("b", None)])
+        .await;
     for _ in 0..3 {
-        compact_after(&broker, DAY_MS).await;
+        advance_and_compact(&broker, DAY_MS).await;
         assert_eq!(
-            read(&mut broker.client, "t").await,
-            [found(0, "a", Some("1")), found(2, "b", None)]
+            read_all(&mut broker.client, "t").await,
+            [keyed_record(0, "a", Some("1")), keyed_record(2, "b", None)]
         );
         broker.restart().await;
     }
-    write(&mut broker.client, "t", &[("a", Some("3"))]).await;
-    compact_after(&broker, DAY_MS).await;
-    assert_eq!(read(&mut broker.client, "t").await, [found(3, "a", Some("3"))]);
+    produce_keyed(&mut broker.client, "t", &[("a", Some("3"))]).await;
+    advance_and_compact(&broker, DAY_MS).await;
+    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(3, "a", Some("3"))]);
 }
 
-/// kafkajs#562 and #1072, brod#263, krafka#43.
+/// Covers kafkajs#562, kafkajs#1072, brod#263 and krafka#43.
 #[tokio::test]
-async fn from_each_offset_that_was_compacted_away_a_consumer_goes_on_with_the_next_record() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &COMPACTED).await;
+async fn fetch_from_compacted_offset_returns_next_record() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
     let long = "x".repeat(9_000);
     for n in 0..20_u64 {
-        let (odd, whole) = (format!("{}", n % 3), format!("whole {n}"));
+        let (repeated_key, unique_key) = (format!("{}", n % 3), format!("whole {n}"));
         let value = if n % 7 == 0 { &long } else { "short" };
-        write(&mut broker.client, "t", &[("a", Some("1")), (&odd, Some("2")), ("a", None)]).await;
-        write(&mut broker.client, "t", &[(&whole, Some(value))]).await;
+        produce_keyed(
+            &mut broker.client,
+            "t",
+            &[("a", Some("1")), (&repeated_key, Some("2")), ("a", None)],
+        )
+        .await;
+        produce_keyed(&mut broker.client, "t", &[(&unique_key, Some(value))]).await;
     }
-    compact_after(&broker, 1).await;
-    let all = read_from(&mut broker.client, "t", 0).await;
-    assert_eq!(all.len(), 20 + 3 + 1);
+    advance_and_compact(&broker, 1).await;
+    let records = read_from(&mut broker.client, "t", 0).await;
+    assert_eq!(records.len(), 20 + 3 + 1);
     for from in 0..80 {
-        let rest = all.iter().filter(|(offset, _)| *offset >= from).cloned();
-        assert_eq!(read_from(&mut broker.client, "t", from).await, rest.collect::<Found>());
+        let rest = records.iter().filter(|(offset, _)| *offset >= from).cloned();
+        assert_eq!(
+            read_from(&mut broker.client, "t", from).await,
+            rest.collect::<DecodedRecords>()
+        );
     }
 }
 
-/// KAFKA-4529.
+/// Covers KAFKA-4529.
 #[tokio::test]
-async fn a_deleted_key_is_seen_for_a_day_and_then_goes_and_no_older_value_comes_back() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &COMPACTED).await;
-    write(&mut broker.client, "t", &[("k", Some("old")), ("k", Some("newer")), ("k", None)]).await;
-    let (mut gone, mut passed_ms) = (0, 0);
+async fn tombstone_expires_after_one_day_without_resurrecting_older_values() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
+    produce_keyed(
+        &mut broker.client,
+        "t",
+        &[("k", Some("old")), ("k", Some("newer")), ("k", None)],
+    )
+    .await;
+    let (mut absent_hours, mut elapsed_ms) = (0, 0);
     for hour in 0..30 {
         let client = &mut broker.client;
-        let next = write(client, "t", &[("hour", Some("begins"))]).await.cast_unsigned();
+        let next = produce_keyed(client, "t", &[("hour", Some("starts"))]).await.cast_unsigned();
         let deleted: Vec<_> =
-            read(client, "t").await.into_iter().filter(|(_, key, _)| key == "k").collect();
+            read_all(client, "t").await.into_iter().filter(|(_, key, _)| key == "k").collect();
         if hour > 0 {
-            let is_there = deleted == [found(2, "k", None)];
-            assert!(is_there || hour > 24 && deleted.is_empty(), "{hour} {deleted:?}");
-            gone += u32::from(!is_there);
+            let has_tombstone = deleted == [keyed_record(2, "k", None)];
+            assert!(has_tombstone || hour > 24 && deleted.is_empty(), "{hour} {deleted:?}");
+            absent_hours += u32::from(!has_tombstone);
         }
-        compact_after(&broker, passed_ms + DAY_MS / 24).await;
-        passed_ms = 0;
+        advance_and_compact(&broker, elapsed_ms + DAY_MS / 24).await;
+        elapsed_ms = 0;
         if hour % 9 == 0 {
-            broker.restart().await; // It goes by the clock again.
-            passed_ms = DAY_MS / 24 * (hour + 1);
+            broker.restart().await; // Resets the broker's clock to real time.
+            elapsed_ms = DAY_MS / 24 * (hour + 1);
         }
-        assert_eq!(read(&mut broker.client, "t").await.last().unwrap().0, next);
+        assert_eq!(read_all(&mut broker.client, "t").await.last().unwrap().0, next);
     }
-    assert!(gone > 0, "it goes at last");
+    assert!(absent_hours > 0, "the tombstone must eventually be deleted");
 }
 
 #[tokio::test]
-async fn of_two_records_with_one_key_the_later_one_stays_whatever_their_times_say() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &COMPACTED).await;
+async fn highest_offset_wins_regardless_of_timestamp() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
     for (time, value) in [(9_000, "first"), (10, "second")] {
-        broker.client.produce("t", batch(ANYONE, &[(time, Some("k"), value)])).await;
+        broker.client.produce("t", batch(NON_IDEMPOTENT, &[(time, Some("k"), value)])).await;
     }
-    compact_after(&broker, 1).await;
-    assert_eq!(read(&mut broker.client, "t").await, [found(1, "k", Some("second"))]);
+    advance_and_compact(&broker, 1).await;
+    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(1, "k", Some("second"))]);
 }
 
 #[tokio::test]
-async fn keys_with_the_same_md5_are_two_and_an_empty_key_is_one() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &COMPACTED).await;
-    let one = "TEXTCOLLBYfGiJUETHQ4hAcKSMd5zYpgqf1YRDhkmxHkhPWptrkoyz28wnI9V0aHeAuaKnak";
-    let other = "TEXTCOLLBYfGiJUETHQ4hEcKSMd5zYpgqf1YRDhkmxHkhPWptrkoyz28wnI9V0aHeAuaKnak";
-    let written = [(one, Some("1")), (other, Some("2")), ("", Some("3")), ("", Some("4"))];
-    write(&mut broker.client, "t", &written).await;
-    compact_after(&broker, 1).await;
-    let left = [found(0, one, Some("1")), found(1, other, Some("2")), found(3, "", Some("4"))];
-    assert_eq!(read(&mut broker.client, "t").await, left);
+async fn md5_collisions_stay_distinct_and_empty_key_is_compacted() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
+    let key_a = "TEXTCOLLBYfGiJUETHQ4hAcKSMd5zYpgqf1YRDhkmxHkhPWptrkoyz28wnI9V0aHeAuaKnak";
+    let key_b = "TEXTCOLLBYfGiJUETHQ4hEcKSMd5zYpgqf1YRDhkmxHkhPWptrkoyz28wnI9V0aHeAuaKnak";
+    let written = [(key_a, Some("1")), (key_b, Some("2")), ("", Some("3")), ("", Some("4"))];
+    produce_keyed(&mut broker.client, "t", &written).await;
+    advance_and_compact(&broker, 1).await;
+    let retained = [
+        keyed_record(0, key_a, Some("1")),
+        keyed_record(1, key_b, Some("2")),
+        keyed_record(3, "", Some("4")),
+    ];
+    assert_eq!(read_all(&mut broker.client, "t").await, retained);
 }
 
 #[tokio::test]
-async fn records_without_a_key_go_with_the_first_pass_that_keeps_another_and_are_looked_at_once() {
-    let mut broker = OnDisk::new();
+async fn null_key_records_are_scanned_once_and_deleted_when_a_keyed_record_follows() {
+    let mut broker = OnDiskBroker::new();
     let client = &mut broker.client;
-    client.create("t", 1, &[]).await;
-    client.produce("t", batch(ANYONE, &[(1, None, "a"), (2, None, "b")])).await;
+    client.create_topic("t", 1, &[]).await;
+    client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "a"), (2, None, "b")])).await;
     for (config, value) in COMPACTED {
-        alter(client, (TOPIC, "t"), config, Some(value)).await;
+        alter_config(client, (TOPIC, "t"), config, Some(value)).await;
     }
-    let mut compaction = compaction(broker.server());
-    compaction.compact().await.unwrap();
-    let read_before = read_bytes(broker.server());
+    let mut compactor = new_compactor(broker.server());
+    compactor.compact_due_partitions().await.unwrap();
+    let read_before = compaction_bytes_read_metric(broker.server());
     assert!(!read_before.ends_with(" 0"), "{read_before}");
-    compaction.compact().await.unwrap();
-    assert_eq!(read_bytes(broker.server()), read_before);
-    assert_eq!(read(&mut broker.client, "t").await.len(), 2);
-    write(&mut broker.client, "t", &[("k", Some("v"))]).await;
-    compact_after(&broker, 1).await;
-    assert_eq!(read(&mut broker.client, "t").await, [found(2, "k", Some("v"))]);
+    compactor.compact_due_partitions().await.unwrap();
+    assert_eq!(compaction_bytes_read_metric(broker.server()), read_before);
+    assert_eq!(read_all(&mut broker.client, "t").await.len(), 2);
+    produce_keyed(&mut broker.client, "t", &[("k", Some("v"))]).await;
+    advance_and_compact(&broker, 1).await;
+    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(2, "k", Some("v"))]);
 }
 
 #[tokio::test]
-async fn a_producer_that_repeats_what_was_compacted_away_is_told_the_old_offset_and_goes_on() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &COMPACTED).await;
-    let numbered = |sequence| batch((7, 0, sequence), &[(1, Some("k"), "v")]);
+async fn retry_of_compacted_batch_returns_original_offset() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
+    let sequenced_batch = |sequence| batch((7, 0, sequence), &[(1, Some("k"), "v")]);
     for sequence in 0..3 {
-        broker.client.produce("t", numbered(sequence)).await;
+        broker.client.produce("t", sequenced_batch(sequence)).await;
     }
-    compact_after(&broker, 1).await;
-    assert_eq!(read(&mut broker.client, "t").await.len(), 1);
+    advance_and_compact(&broker, 1).await;
+    assert_eq!(read_all(&mut broker.client, "t").await.len(), 1);
     for (sequence, offset) in [(1, 1), (2, 2), (3, 3)] {
-        let produced = broker.client.produce("t", numbered(sequence)).await;
+        let produced = broker.client.produce("t", sequenced_batch(sequence)).await;
         assert_eq!((produced.error_code, produced.base_offset), (0, offset));
     }
 }
 
 #[tokio::test]
-async fn whoever_reads_copies_that_are_replaced_reads_on() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &COMPACTED).await;
+async fn pending_read_survives_prefix_replacement() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
     let value = "x".repeat(3_000);
     for n in 0..30 {
-        write(&mut broker.client, "t", &[(&format!("{}", n % 20), Some(&value))]).await;
+        produce_keyed(&mut broker.client, "t", &[(&format!("{}", n % 20), Some(&value))]).await;
     }
-    compact_after(&broker, 1).await;
-    let log = log_of(broker.server(), "t");
+    advance_and_compact(&broker, 1).await;
+    let log = partition_log_name(broker.server(), "t");
     let plan = move |broker: &Broker| {
-        broker.engine().read(&log, 0, 1 << 20, &mut Budget::new(1 << 20, 0)).unwrap()
+        broker.engine().read(&log, 0, 1 << 20, &mut ReadBudget::new(1 << 20, 0)).unwrap()
     };
-    let begun = broker.server().broker.read(plan).await.unwrap();
+    let pending_read = broker.server().broker.read(plan).await.unwrap();
     for n in 0..5 {
-        write(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
-        compact_after(&broker, 1).await;
+        produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
+        advance_and_compact(&broker, 1).await;
     }
-    assert!(begun.fetch().unwrap().iter().count() > 0);
-    assert_eq!(copies(broker.server()).await, (1, 1));
+    assert!(pending_read.fetch().unwrap().iter().count() > 0);
+    assert_eq!(count_prefixes(broker.server()).await, (1, 1));
 }
 
 #[tokio::test]
-async fn each_pass_counts_while_retention_cuts_the_log_and_the_copies_count_as_its_bytes() {
-    let mut broker = OnDisk::with_segments(256 * 1024);
+async fn compaction_runs_alongside_retention_and_prefix_counts_toward_retention_bytes() {
+    let mut broker = OnDiskBroker::with_segment_bytes(256 * 1024);
     let [_, max_lag] = COMPACTED;
-    let kept = [("retention.bytes", "100000"), ("retention.ms", "-1")];
-    let configs = [("cleanup.policy", "compact,delete"), max_lag, kept[0], kept[1]];
-    broker.client.create("t", 1, &configs).await;
-    let (value, mut retention) = ("x".repeat(9_000), Retention::default());
+    let limits = [("retention.bytes", "100000"), ("retention.ms", "-1")];
+    let configs = [("cleanup.policy", "compact,delete"), max_lag, limits[0], limits[1]];
+    broker.client.create_topic("t", 1, &configs).await;
+    let (value, mut retention) = ("x".repeat(9_000), RetentionEnforcer::default());
     for n in 0..30 {
-        write(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
+        produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
         retention.enforce(&broker.server().broker).await.unwrap();
-        compact_after(&broker, 10_000).await;
-        assert_eq!(copies(broker.server()).await, (1, 1), "{n}");
+        advance_and_compact(&broker, 10_000).await;
+        assert_eq!(count_prefixes(broker.server()).await, (1, 1), "{n}");
     }
-    let start = list(&mut broker.client, "t", -2).await.1.cast_unsigned();
+    let start = lookup_offset(&mut broker.client, "t", -2).await.1.cast_unsigned();
     assert!((17..=19).contains(&start), "{start}");
-    let left = read_from(&mut broker.client, "t", start).await;
-    assert!(left.iter().map(|record| record.0).eq(start..30));
+    let retained = read_from(&mut broker.client, "t", start).await;
+    assert!(retained.iter().map(|record| record.0).eq(start..30));
 }
 
 #[tokio::test]
-async fn records_are_found_by_their_time_in_copies_and_the_latest_is_one_that_is_there() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &COMPACTED).await;
+async fn timestamp_lookups_return_only_retained_records() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
     for (time, key) in [(100, "a"), (900, "b"), (300, "c"), (400, "b"), (350, "d")] {
-        broker.client.produce("t", batch(ANYONE, &[(time, Some(key), "v")])).await;
+        broker.client.produce("t", batch(NON_IDEMPOTENT, &[(time, Some(key), "v")])).await;
     }
-    assert_eq!(list(&mut broker.client, "t", -3).await, (900, 1));
-    compact_after(&broker, 1).await;
-    for (time, found) in [(0, (100, 0)), (101, (300, 2)), (301, (400, 3)), (401, (-1, -1))] {
-        assert_eq!(list(&mut broker.client, "t", time).await, found);
+    assert_eq!(lookup_offset(&mut broker.client, "t", -3).await, (900, 1));
+    advance_and_compact(&broker, 1).await;
+    for (time, expected) in [(0, (100, 0)), (101, (300, 2)), (301, (400, 3)), (401, (-1, -1))] {
+        assert_eq!(lookup_offset(&mut broker.client, "t", time).await, expected);
     }
-    assert_eq!(list(&mut broker.client, "t", -3).await, (400, 3));
-    assert_eq!(list(&mut broker.client, "t", -2).await.1, 0);
+    assert_eq!(lookup_offset(&mut broker.client, "t", -3).await, (400, 3));
+    assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, 0);
 }
 
 #[tokio::test]
-async fn batches_keep_their_codec_and_are_served_also_if_they_have_grown() {
-    let mut broker = OnDisk::new();
+async fn rewritten_batches_keep_codec_and_may_exceed_max_message_bytes() {
+    let mut broker = OnDiskBroker::new();
     for codec in 0..5 {
         let topic = format!("t{codec}");
         let small = [COMPACTED[0], COMPACTED[1], ("max.message.bytes", "300")];
-        broker.client.create(&topic, 1, &small).await;
+        broker.client.create_topic(&topic, 1, &small).await;
         for n in 0..40 {
             let (key, value) = (format!("{}", n % 30), format!("{}", n * 7_919).repeat(9));
             let records = [(n, Some("k"), Some("v")), (n, Some(&*key), Some(&*value))];
-            let produced = broker.client.produce(&topic, compressed(codec, &records)).await;
+            let produced = broker.client.produce(&topic, compressed_batch(codec, &records)).await;
             assert_eq!(produced.error_code, 0, "{produced:?}");
         }
     }
-    compact_after(&broker, 1).await;
+    advance_and_compact(&broker, 1).await;
     broker.restart().await;
     for codec in 0..5 {
         let topic = format!("t{codec}");
-        let mut asked: FetchRequest = fetch(&topic, &[0], 0);
-        asked.max_bytes = 1;
-        let fetched = broker.client.ask(&asked, 11).await;
+        let mut request: FetchRequest = fetch_request(&topic, &[0], 0);
+        request.max_bytes = 1;
+        let fetched = broker.client.call(&request, 11).await;
         let records = fetched.responses[0].partitions[0].records.clone().unwrap();
-        let first = batches(&records).next().unwrap();
+        let first = iter_batches(&records).next().unwrap();
         assert!(first.len() > 300 && read_header(first).unwrap().compression == codec);
-        let all = read(&mut broker.client, &topic).await;
-        assert_eq!(all.len(), 31);
-        let last: BTreeMap<_, _> = all.into_iter().map(|(_, key, value)| (key, value)).collect();
+        let retained = read_all(&mut broker.client, &topic).await;
+        assert_eq!(retained.len(), 31);
+        let last: BTreeMap<_, _> =
+            retained.into_iter().map(|(_, key, value)| (key, value)).collect();
         assert_eq!(last["9"], Some(format!("{}", 39 * 7_919).repeat(9)));
     }
 }

@@ -1,80 +1,89 @@
-//! Any records, and passes of compaction one after the other: what stays is what a map of the last record of each key says.
+//! Model-based test of compaction. After any sequence of appends and passes, the log must match a
+//! map from each key to its latest record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{env, io};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use straum::cleaner::compaction::copying::BatchCopy;
-use straum::cleaner::compaction::note::Note;
-use straum::cleaner::compaction::pass::{Log, Part, Plan, run};
+use straum::cleaner::compaction::checkpoint::CleanerCheckpoint;
+use straum::cleaner::compaction::pass::{CompactableLog, LogSlice, PassPlan, run_pass};
+use straum::cleaner::compaction::rewrite::CompactedBatch;
 use straum::protocol::batch::{base_offset, put_prefix, with_append_time};
-use straum_engine::{Append, Budget, COPIES, Command, Engine, Now, Outcome, Records};
+use straum_engine::{
+    Append, COMPACTED_PREFIX, Command, Engine, Now, Outcome, Payloads, ReadBudget,
+};
 
-use crate::common::{Found, compressed, records_of};
+use crate::common::{DecodedRecords, compressed_batch, decode_fetched};
 
 const NOW: Now = Now { time_ms: 1_000, elapsed_ms: 0 };
 
-/// The time for which records without a value stay, in milliseconds.
+/// The tombstone retention time, in milliseconds.
 const RETENTION_MS: u64 = 80;
 
-/// A log in memory. Records are removed from its beginning when it has been read so often.
-struct Memory {
+/// An in-memory log that can be truncated in the middle of a pass.
+struct MemoryLog {
     engine: Engine,
-    /// The key of the copies that are made.
-    copies: String,
-    cut: Option<(u32, u64)>,
+    /// The log name of the compacted prefix being written.
+    prefix_name: String,
+    /// The number of reads left before the truncation, and the offset to truncate before.
+    truncation: Option<(u32, u64)>,
 }
 
-fn append(engine: &mut Engine, log: &str, record: &[u8], count: u32, time_ms: u64) {
-    let append = Append { count, time_ms: Some(time_ms), ..Append::record(log, record) };
+fn append(engine: &mut Engine, log: &str, payload: &[u8], count: u32, time_ms: u64) {
+    let append = Append { count, time_ms: Some(time_ms), ..Append::new(log, payload) };
     engine.apply(&Command::Append(append)).unwrap();
     engine.sync(NOW).unwrap();
 }
 
-fn read(engine: &Engine, from: u64, max_bytes: u64) -> Option<Records> {
-    Some(engine.read("l", from, max_bytes, &mut Budget::new(max_bytes, 0))?.fetch().unwrap())
+fn read(engine: &Engine, from: u64, max_bytes: u64) -> Option<Payloads> {
+    Some(engine.read("l", from, max_bytes, &mut ReadBudget::new(max_bytes, 0))?.fetch().unwrap())
 }
 
-impl Log for Memory {
-    fn read(&mut self, from: u64) -> io::Result<Option<Part>> {
-        match &mut self.cut {
+impl CompactableLog for MemoryLog {
+    fn read(&mut self, from: u64) -> io::Result<Option<LogSlice>> {
+        match &mut self.truncation {
             Some((0, before)) => {
-                self.engine.apply(&Command::Cut { log: "l", before: *before }).unwrap();
+                self.engine.apply(&Command::Truncate { log: "l", before: *before }).unwrap();
             }
             Some((reads, _)) => *reads -= 1,
             None => {}
         }
-        let records = read(&self.engine, from, 3_000);
-        Ok(records.map(|records| Part { records, aborted: Vec::new() }))
+        let payloads = read(&self.engine, from, 3_000);
+        Ok(payloads.map(|payloads| LogSlice { records: payloads, aborted: Vec::new() }))
     }
 
-    fn append(&mut self, copies: Vec<BatchCopy>) -> io::Result<()> {
-        for copy in copies {
-            append(&mut self.engine, &self.copies, &copy.bytes, copy.count, copy.time_ms);
+    fn append(&mut self, batches: Vec<CompactedBatch>) -> io::Result<()> {
+        for batch in batches {
+            append(&mut self.engine, &self.prefix_name, &batch.bytes, batch.count, batch.time_ms);
         }
         Ok(())
     }
 }
 
-impl Memory {
-    /// Puts the copies in the place of the records before `end`. Returns whether they count.
-    fn switch(&mut self, end: u64) -> bool {
+impl MemoryLog {
+    /// Replaces the records before `end` with the compacted prefix. Returns whether it was
+    /// installed.
+    fn install_prefix(&mut self, end: u64) -> bool {
         let id = self.engine.bounds("l").map_or(0, |bounds| bounds.id);
-        let compact = Command::Compact { log: "l", id, copies: &self.copies, end, note: b"" };
+        let compact =
+            Command::Compact { log: "l", id, prefix: &self.prefix_name, end, checkpoint: b"" };
         let outcome = self.engine.apply(&compact).unwrap();
         let rest = read(&self.engine, end, u64::MAX);
         let first = rest.iter().flatten().next().map_or(end, |stored| stored.offset);
-        assert!(outcome == Outcome::Absent || first == end, "the log goes on with a whole batch");
+        assert!(
+            outcome == Outcome::NotFound || first == end,
+            "the prefix must end at a batch boundary"
+        );
         outcome == Outcome::Done
     }
 
-    fn start(&self) -> u64 {
+    fn start_offset(&self) -> u64 {
         self.engine.bounds("l").map_or(0, |bounds| bounds.start_offset)
     }
 
-    /// All records from the start on, as a consumer sees them.
-    fn records(&self) -> Found {
+    /// Returns all records from the log start offset, as a consumer sees them.
+    fn records(&self) -> DecodedRecords {
         let mut fetched = Vec::new();
         let mut next = 0;
         while let Some(stored) = read(&self.engine, next, u64::MAX) {
@@ -84,7 +93,7 @@ impl Memory {
             }
             next = stored.next_offset().unwrap();
         }
-        let (mut records, start) = (records_of(&fetched), self.start());
+        let (mut records, start) = (decode_fetched(&fetched), self.start_offset());
         records.retain(|(offset, _)| *offset >= start);
         records
     }
@@ -93,116 +102,127 @@ impl Memory {
 #[derive(Clone, Debug)]
 enum Step {
     Append {
-        /// From 5 on, records have the time at which they are appended.
+        /// The codec number. Values of 5 and above select codec `codec - 5` with `LogAppendTime`.
         codec: i16,
-        /// Keys from 1 on, or none for 0. The value for 0 is none; others have this many bytes.
+        /// A key number and an approximate value size in bytes per record. 0 means null in both.
         records: Vec<(u8, u16)>,
     },
     Pass {
-        /// The records at the end that are left alone, out of 100.
-        young: u64,
-        passed_ms: u64,
-        /// The number of reads before records are removed, and how many of them, out of 100.
-        cut: Option<(u32, u64)>,
+        /// The percentage of records at the end of the log that are too recent to compact.
+        recent_percent: u64,
+        elapsed_ms: u64,
+        /// The number of reads before the log is truncated, and the percentage of records to
+        /// delete.
+        truncation: Option<(u32, u64)>,
     },
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step_strategy() -> impl Strategy<Value = Step> {
     let size = prop_oneof![2 => Just(0), 4 => 1..40_u16, 1 => 2_000..8_000_u16];
     let records = prop::collection::vec((0..7_u8, size), 1..12);
-    let cut = prop::option::weighted(0.2, (0..12_u32, 0..100_u64));
-    let young = prop_oneof![Just(0), 0..100_u64];
+    let truncation = prop::option::weighted(0.2, (0..12_u32, 0..100_u64));
+    let recent_percent = prop_oneof![Just(0), 0..100_u64];
     prop_oneof![
         3 => (0..10_i16, records).prop_map(|(codec, records)| Step::Append { codec, records }),
-        2 => (young, 1..120_u64, cut)
-            .prop_map(|(young, passed_ms, cut)| Step::Pass { young, passed_ms, cut }),
+        2 => (recent_percent, 1..120_u64, truncation)
+            .prop_map(|(recent_percent, elapsed_ms, truncation)| Step::Pass { recent_percent, elapsed_ms, truncation }),
     ]
 }
 
-fn batch_of(codec: i16, records: &[(u8, u16)], first: u64) -> (Bytes, Found) {
+fn build_batch(codec: i16, records: &[(u8, u16)], base_offset: u64) -> (Bytes, DecodedRecords) {
     let record = |(offset, (key, size)): (u64, &(u8, u16))| {
         let key = (*key > 0).then(|| "k".repeat(usize::from(*key) - 1)); // One key is empty.
         let value = (*size > 0).then(|| format!("{offset} ").repeat(usize::from(*size) / 5));
         let time_ms = i64::try_from(1_000 + offset * 7 % 50).unwrap();
         (offset, (time_ms, key, value))
     };
-    let mut records: Found = (first..).zip(records).map(record).collect();
+    let mut records: DecodedRecords = (base_offset..).zip(records).map(record).collect();
     let parts =
         records.iter().map(|(_, (time, key, value))| (*time, key.as_deref(), value.as_deref()));
-    let batch = compressed(codec % 5, &parts.collect::<Vec<_>>());
+    let batch = compressed_batch(codec % 5, &parts.collect::<Vec<_>>());
     if codec < 5 {
         return (batch, records);
     }
-    let append_ms = 2_000 + first / 30; // Some batches share it.
+    let append_ms = 2_000 + base_offset / 30; // Some batches share a timestamp.
     for (_, record) in &mut records {
         record.0 = append_ms.cast_signed();
     }
     (with_append_time(&batch, append_ms).into(), records)
 }
 
-/// The offsets of the records that stay of those below `end`.
-fn expected(all: &Found, end: u64, deletes_before: u64) -> BTreeSet<u64> {
+/// Returns the offsets below `end` that compaction must retain.
+fn expected_retained_offsets(
+    records: &DecodedRecords,
+    end: u64,
+    tombstone_horizon: u64,
+) -> BTreeSet<u64> {
     let mut last = BTreeMap::new();
-    for (offset, (_, key, value)) in all.iter().filter(|(offset, _)| *offset < end) {
+    for (offset, (_, key, value)) in records.iter().filter(|(offset, _)| *offset < end) {
         if let Some(key) = key {
             last.insert(key, (*offset, value));
         }
     }
-    let stays =
-        |(offset, value): &(u64, &Option<String>)| value.is_some() || *offset >= deletes_before;
-    last.into_values().filter(stays).map(|(offset, _)| offset).collect()
+    let is_retained =
+        |(offset, value): &(u64, &Option<String>)| value.is_some() || *offset >= tombstone_horizon;
+    last.into_values().filter(is_retained).map(|(offset, _)| offset).collect()
 }
 
-fn check(steps: Vec<Step>) {
-    let mut log = Memory { engine: Engine::in_memory(), copies: String::new(), cut: None };
-    let (mut all, mut note, mut copies_end, mut now_ms) = (Found::new(), Note::default(), 0, 5_000);
+fn check_steps(steps: Vec<Step>) {
+    let mut log =
+        MemoryLog { engine: Engine::in_memory(), prefix_name: String::new(), truncation: None };
+    let (mut appended, mut checkpoint, mut prefix_end, mut now_ms) =
+        (DecodedRecords::new(), CleanerCheckpoint::default(), 0, 5_000);
     for step in steps {
         match step {
             Step::Append { codec, records } => {
-                let (batch, records) = batch_of(codec, &records, all.len() as u64);
+                let (batch, records) = build_batch(codec, &records, appended.len() as u64);
                 let count = records.len().try_into().unwrap();
                 append(&mut log.engine, "l", &batch, count, 1_050);
-                all.extend(records);
+                appended.extend(records);
             }
-            Step::Pass { young, passed_ms, cut } => {
-                now_ms += passed_ms;
-                let next = all.len() as u64;
-                // A pass ends before a whole batch, as the search for a time finds it, and never before the copies.
-                let end = (next - next * young / 100).max(copies_end);
+            Step::Pass { recent_percent, elapsed_ms, truncation } => {
+                now_ms += elapsed_ms;
+                let next = appended.len() as u64;
+                // Like a timestamp lookup, round the end down to a batch boundary. It is never
+                // inside the compacted prefix.
+                let end = (next - next * recent_percent / 100).max(prefix_end);
                 let first = read(&log.engine, end, 0);
                 let end = first.map_or(end, |first| first.iter().next().unwrap().offset);
-                log.cut = cut.map(|(reads, before)| (reads, next * before / 100));
-                let deletes_before = note.deletes_before(now_ms, RETENTION_MS);
-                let plan = Plan { end, copies_end, deletes_before, folder: env::temp_dir() };
+                log.truncation = truncation.map(|(reads, before)| (reads, next * before / 100));
+                let tombstone_horizon = checkpoint.tombstone_horizon(now_ms, RETENTION_MS);
+                let plan =
+                    PassPlan { end, prefix_end, tombstone_horizon, temp_dir: env::temp_dir() };
                 let before = log.records();
-                log.copies = format!("l{COPIES}{now_ms}");
-                let outcome = run(&mut log, &plan).unwrap();
-                let start = log.start();
-                let Some(copied) = outcome.end.filter(|end| *end > start) else { continue };
-                assert!(log.switch(copied));
-                assert!(copied >= copies_end && copied <= end);
-                let (after, old_end) = (log.records(), copies_end);
-                copies_end = copied;
-                note = note.next(end, now_ms, RETENTION_MS);
-                let there = |(offset, _): &&_| *offset >= start && *offset < copied;
-                let found: BTreeSet<_> = after.iter().filter(there).map(|it| it.0).collect();
-                let mut wanted = expected(&before, end, deletes_before);
-                wanted.retain(|offset| *offset >= start);
-                let extra: Vec<_> = found.symmetric_difference(&wanted).copied().collect();
+                log.prefix_name = format!("l{COMPACTED_PREFIX}{now_ms}");
+                let outcome = run_pass(&mut log, &plan).unwrap();
+                let start = log.start_offset();
+                let Some(rewritten_end) = outcome.end.filter(|end| *end > start) else { continue };
+                assert!(log.install_prefix(rewritten_end));
+                assert!(rewritten_end >= prefix_end && rewritten_end <= end);
+                let (after, old_end) = (log.records(), prefix_end);
+                prefix_end = rewritten_end;
+                checkpoint = checkpoint.advance(end, now_ms, RETENTION_MS);
+                let is_in_prefix = |(offset, _): &&_| *offset >= start && *offset < rewritten_end;
+                let actual: BTreeSet<_> =
+                    after.iter().filter(is_in_prefix).map(|record| record.0).collect();
+                let mut expected = expected_retained_offsets(&before, end, tombstone_horizon);
+                expected.retain(|offset| *offset >= start);
+                let difference: Vec<_> = actual.symmetric_difference(&expected).copied().collect();
                 assert!(
-                    extra.is_empty() || extra == [copied - 1],
-                    "{extra:?} of {found:?} and {wanted:?}, {old_end} {copied} {plan:?}"
+                    difference.is_empty() || difference == [rewritten_end - 1],
+                    "{difference:?} of {actual:?} and {expected:?}, {old_end} {rewritten_end} {plan:?}"
                 );
             }
         }
-        check_records(&log, &all);
+        check_records(&log, &appended);
     }
 }
 
-/// Whoever reads from the beginning knows the last value of each key, and gets each record as it was.
-fn check_records(log: &Memory, all: &Found) {
-    let start = log.start();
-    let values = |records: &Found| {
+/// Checks that a consumer reading from the start sees the latest value of every key, and that no
+/// record was altered.
+fn check_records(log: &MemoryLog, appended: &DecodedRecords) {
+    let start = log.start_offset();
+    let values = |records: &DecodedRecords| {
         let mut values = BTreeMap::new();
         for (offset, (_, key, value)) in records.iter().filter(|(offset, _)| *offset >= start) {
             if let Some(key) = key {
@@ -213,9 +233,9 @@ fn check_records(log: &Memory, all: &Found) {
         values
     };
     let records = log.records();
-    assert_eq!(values(&records), values(all));
+    assert_eq!(values(&records), values(appended));
     for record in &records {
-        assert_eq!(*record, all[usize::try_from(record.0).unwrap()]);
+        assert_eq!(*record, appended[usize::try_from(record.0).unwrap()]);
     }
 }
 
@@ -223,9 +243,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
     #[test]
-    fn passes_leave_the_last_record_of_each_key_and_whoever_reads_them_knows_its_value(
-        steps in prop::collection::vec(step(), 1..30)
+    fn compaction_retains_latest_record_of_each_key(
+        steps in prop::collection::vec(step_strategy(), 1..30)
     ) {
-        check(steps);
+        check_steps(steps);
     }
 }

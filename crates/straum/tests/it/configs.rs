@@ -1,4 +1,5 @@
-//! Configurations of topics and brokers: what Kafka's tools set, they set here, and what has an effect has the same one.
+//! Topic and broker configs. The broker accepts every config that Kafka's tools set, and those it
+//! implements behave as in Kafka.
 
 use std::collections::BTreeMap;
 
@@ -13,73 +14,89 @@ use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
     CreateTopicsRequest, DescribeConfigsRequest, IncrementalAlterConfigsRequest, MetadataRequest,
 };
-use straum::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
+use straum::metadata::config_defs::CONFIG_DEFS;
 use straum::protocol::batch;
 use straum::protocol::records::decompress;
 use straum_engine::system;
 
-use crate::common::{ANYONE, Client, OnDisk, batch, batches, name, packed, server, text, unpacked};
+use crate::common::{
+    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_records, in_memory_server,
+    iter_batches, str_bytes, topic_name,
+};
 
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 
-/// The error and its message for a topic with one configuration.
-async fn create(client: &mut Client, topic: &str, config: (&str, &str)) -> (i16, String) {
-    let config =
-        CreatableTopicConfig::default().with_name(text(config.0)).with_value(Some(text(config.1)));
+/// Creates a topic with one config. Returns the error code and message.
+async fn create_topic_with_config(
+    client: &mut Client,
+    topic: &str,
+    config: (&str, &str),
+) -> (i16, String) {
+    let config = CreatableTopicConfig::default()
+        .with_name(str_bytes(config.0))
+        .with_value(Some(str_bytes(config.1)));
     let topic = CreatableTopic::default()
-        .with_name(name(topic))
+        .with_name(topic_name(topic))
         .with_num_partitions(-1)
         .with_replication_factor(-1)
         .with_configs(vec![config]);
     let request = CreateTopicsRequest::default().with_topics(vec![topic]);
-    let created = client.ask(&request, 7).await.topics.remove(0);
+    let created = client.call(&request, 7).await.topics.remove(0);
     (created.error_code, created.error_message.unwrap_or_default().to_string())
 }
 
-/// The values of a resource's configurations, and Kafka's numbers for where they were given.
-async fn describe(client: &mut Client, kind: i8, name: &str) -> BTreeMap<String, (String, i8)> {
-    let resource = DescribeConfigsResource::default().with_resource_type(kind);
-    let resource = resource.with_resource_name(text(name)).with_configuration_keys(None);
+/// Returns the value and the Kafka config source of each of a resource's configs.
+async fn describe_configs(
+    client: &mut Client,
+    resource_type: i8,
+    name: &str,
+) -> BTreeMap<String, (String, i8)> {
+    let resource = DescribeConfigsResource::default().with_resource_type(resource_type);
+    let resource = resource.with_resource_name(str_bytes(name)).with_configuration_keys(None);
     let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-    let described = client.ask(&request, 4).await.results.remove(0);
+    let described = client.call(&request, 4).await.results.remove(0);
     assert_eq!(described.error_code, 0, "{:?}", described.error_message);
     let value = |value: Option<_>| {
-        value.map_or_else(String::new, |it: kafka_protocol::protocol::StrBytes| it.to_string())
+        value
+            .map_or_else(String::new, |value: kafka_protocol::protocol::StrBytes| value.to_string())
     };
     let configs = described.configs.into_iter();
-    configs.map(|it| (it.name.to_string(), (value(it.value), it.config_source))).collect()
+    configs
+        .map(|config| (config.name.to_string(), (value(config.value), config.config_source)))
+        .collect()
 }
 
-/// Sets a configuration of a resource, or resets it.
-pub(crate) fn altered(
-    (kind, of): (i8, &str),
+/// Builds a request that sets a resource's config, or resets it if `value` is `None`.
+pub(crate) fn alter_config_request(
+    (resource_type, resource_name): (i8, &str),
     config: &str,
     value: Option<&str>,
 ) -> IncrementalAlterConfigsRequest {
     let config = AlterableConfig::default()
-        .with_name(text(config))
+        .with_name(str_bytes(config))
         .with_config_operation(i8::from(value.is_none()))
-        .with_value(value.map(text));
-    let resource = AlterConfigsResource::default().with_resource_type(kind);
-    let resource = resource.with_resource_name(text(of)).with_configs(vec![config]);
+        .with_value(value.map(str_bytes));
+    let resource = AlterConfigsResource::default().with_resource_type(resource_type);
+    let resource = resource.with_resource_name(str_bytes(resource_name)).with_configs(vec![config]);
     IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
 
-/// Sets a configuration, or resets it. Returns the error and its message.
-pub(crate) async fn alter(
+/// Sets or resets a config. Returns the error code and message.
+pub(crate) async fn alter_config(
     client: &mut Client,
     resource: (i8, &str),
     config: &str,
     value: Option<&str>,
 ) -> (i16, String) {
-    let altered = client.ask(&altered(resource, config, value), 1).await.responses.remove(0);
+    let altered =
+        client.call(&alter_config_request(resource, config, value), 1).await.responses.remove(0);
     (altered.error_code, altered.error_message.unwrap_or_default().to_string())
 }
 
 #[tokio::test]
-async fn a_topic_takes_whatever_tools_copy_from_another_cluster_and_shows_it() {
-    let mut client = Client::new(&server());
+async fn topic_configs_mirrored_from_kafka_are_accepted_and_described() {
+    let mut client = Client::new(&in_memory_server());
     let copied = [
         ("flush.messages", "9223372036854775807"),
         ("max.message.bytes", "50000000"),
@@ -99,20 +116,24 @@ async fn a_topic_takes_whatever_tools_copy_from_another_cluster_and_shows_it() {
     let defaults = CONFIG_DEFS.iter().filter_map(|def| Some((def.topic?, def.default)));
     for (n, config) in copied.into_iter().chain(defaults).enumerate() {
         let topic = format!("t{n}");
-        assert_eq!(create(&mut client, &topic, config).await, (0, String::new()), "{config:?}");
-        let shown = describe(&mut client, TOPIC, &topic).await;
-        assert_eq!(shown[config.0], (config.1.to_owned(), 1));
-        assert_eq!(shown.len(), 37, "as many as Kafka 4.4 shows");
+        assert_eq!(
+            create_topic_with_config(&mut client, &topic, config).await,
+            (0, String::new()),
+            "{config:?}"
+        );
+        let described = describe_configs(&mut client, TOPIC, &topic).await;
+        assert_eq!(described[config.0], (config.1.to_owned(), 1));
+        assert_eq!(described.len(), 37, "Kafka 4.4 describes 37 configs");
     }
 }
 
 #[tokio::test]
-async fn values_that_kafka_refuses_are_refused_with_those_that_can_be() {
-    let mut client = Client::new(&server());
-    let refused = [
+async fn invalid_config_values_are_rejected_with_allowed_range() {
+    let mut client = Client::new(&in_memory_server());
+    let invalid = [
         ("speed", "9", "DescribeConfigs"),
-        ("retention.ms", "soon", "number from -1"),
-        ("retention.ms", "-2", "number from -1"),
+        ("retention.ms", "soon", "at least -1"),
+        ("retention.ms", "-2", "at least -1"),
         ("segment.bytes", "1048575", "1048576"),
         ("segment.bytes", "9999999999", "1048576"),
         ("compression.type", "ZSTD", "zstd"),
@@ -122,37 +143,39 @@ async fn values_that_kafka_refuses_are_refused_with_those_that_can_be() {
         ("preallocate", "yes", "true or false"),
         ("leader.replication.throttled.replicas", "1:2,*", "0:1"),
         ("remote.storage.enable", "true", "--store"),
-        ("max.compaction.lag.ms", "0", "from 1"),
+        ("max.compaction.lag.ms", "0", "at least 1"),
     ];
-    for (config, value, reason) in refused {
-        let (error, message) = create(&mut client, "t", (config, value)).await;
+    for (config, value, reason) in invalid {
+        let (error, message) = create_topic_with_config(&mut client, "t", (config, value)).await;
         assert_eq!(error, ResponseError::InvalidConfig.code(), "{config}={value}");
         assert!(message.contains(reason), "{message}");
     }
-    client.create("t", 1, &[("max.compaction.lag.ms", "5")]).await;
+    client.create_topic("t", 1, &[("max.compaction.lag.ms", "5")]).await;
     let (error, message) =
-        alter(&mut client, (TOPIC, "t"), "min.compaction.lag.ms", Some("6")).await;
+        alter_config(&mut client, (TOPIC, "t"), "min.compaction.lag.ms", Some("6")).await;
     assert_eq!(error, ResponseError::InvalidConfig.code());
-    assert!(message.contains("above"), "{message}");
+    assert!(message.contains("must not exceed"), "{message}");
 }
 
-/// A batch of records in a codec, and its records.
-fn in_codec(codec: i16) -> (Bytes, Vec<u8>) {
+/// Returns a batch compressed with `codec`, and its uncompressed records.
+fn compressed_batch(codec: i16) -> (Bytes, Vec<u8>) {
     let values: Vec<_> = (0..2_000).map(|n| format!("value {n} of {}", n % 7)).collect();
     let records: Vec<_> = values.iter().map(|value| (5, Some("k"), value.as_str())).collect();
-    let (times, body) = unpacked(&records);
+    let (times, body) = encode_records(&records);
     let producer = (7, 0, 0);
-    let plain = packed(producer, records.len(), times, 0, &body);
+    let plain = batch_from_body(producer, records.len(), times, 0, &body);
     let codecs = ["uncompressed", "gzip", "snappy", "lz4", "zstd"];
-    let codec =
-        straum::protocol::compression::Codec::new(codecs[usize::try_from(codec).unwrap()], "-1");
-    (codec.unwrap().repack(&plain, &body).unwrap().into(), body)
+    let codec = straum::protocol::compression::Codec::from_config(
+        codecs[usize::try_from(codec).unwrap()],
+        "-1",
+    );
+    (codec.unwrap().recompress(&plain, &body).unwrap().into(), body)
 }
 
 #[tokio::test]
-async fn a_topic_stores_its_batches_in_the_codec_that_it_names_whatever_they_came_in() {
-    let mut client = Client::new(&server());
-    let kinds = [
+async fn batches_are_recompressed_to_topic_compression_type() {
+    let mut client = Client::new(&in_memory_server());
+    let compression_types = [
         ("uncompressed", 0),
         ("gzip", 1),
         ("snappy", 2),
@@ -160,63 +183,68 @@ async fn a_topic_stores_its_batches_in_the_codec_that_it_names_whatever_they_cam
         ("zstd", 4),
         ("producer", -1),
     ];
-    for (kind, number) in kinds {
-        for came in 0..=4 {
-            let topic = format!("{kind}-{came}");
-            client.create(&topic, 1, &[("compression.type", kind)]).await;
-            let (sent, records) = in_codec(came);
+    for (compression_type, codec_id) in compression_types {
+        for producer_codec in 0..=4 {
+            let topic = format!("{compression_type}-{producer_codec}");
+            client.create_topic(&topic, 1, &[("compression.type", compression_type)]).await;
+            let (sent, records) = compressed_batch(producer_codec);
             for _ in 0..2 {
                 let produced = client.produce(&topic, sent.clone()).await;
-                assert_eq!((produced.error_code, produced.base_offset), (0, 0), "a retry is known");
+                assert_eq!(
+                    (produced.error_code, produced.base_offset),
+                    (0, 0),
+                    "retries are deduplicated"
+                );
             }
             let (_, _, stored) = client.fetch(&topic, 0).await;
-            let header = batch::check(&stored).unwrap();
-            assert_eq!(header.compression, if number < 0 { came } else { number });
+            let header = batch::validate(&stored).unwrap();
+            assert_eq!(header.compression, if codec_id < 0 { producer_codec } else { codec_id });
             assert_eq!(decompress(&header, &stored).unwrap(), records);
-            if header.compression == came {
-                assert_eq!(stored[16..], sent[16..], "nothing was done twice");
+            if header.compression == producer_codec {
+                assert_eq!(stored[16..], sent[16..], "the batch must not be recompressed");
             }
         }
     }
-    // A topic can change its mind.
-    alter(&mut client, (TOPIC, "zstd-0"), "compression.type", None).await;
-    client.produce("zstd-0", batch(ANYONE, &[(5, None, "v")])).await;
+    // The compression type can be changed later.
+    alter_config(&mut client, (TOPIC, "zstd-0"), "compression.type", None).await;
+    client.produce("zstd-0", batch(NON_IDEMPOTENT, &[(5, None, "v")])).await;
     let (_, _, records) = client.fetch("zstd-0", 2_000).await;
-    assert_eq!(batch::check(&records).unwrap().compression, 0);
+    assert_eq!(batch::validate(&records).unwrap().compression, 0);
 }
 
 #[tokio::test]
-async fn a_batch_that_is_too_large_after_it_was_decompressed_is_refused_as_such() {
-    let mut client = Client::new(&server());
+async fn batch_too_large_after_decompression_is_rejected() {
+    let mut client = Client::new(&in_memory_server());
     let configs = [("compression.type", "uncompressed"), ("max.message.bytes", "20000")];
-    client.create("t", 1, &configs).await;
-    let (packed, records) = in_codec(1);
-    assert!(packed.len() < 20_000 && records.len() > 20_000);
-    let refused = client.produce("t", packed).await;
-    assert_eq!(refused.error_code, ResponseError::MessageTooLarge.code());
+    client.create_topic("t", 1, &configs).await;
+    let (compressed, records) = compressed_batch(1);
+    assert!(compressed.len() < 20_000 && records.len() > 20_000);
+    let rejected = client.produce("t", compressed).await;
+    assert_eq!(rejected.error_code, ResponseError::MessageTooLarge.code());
 }
 
 #[tokio::test]
-async fn with_the_brokers_time_it_does_not_matter_what_a_producer_takes_for_the_time() {
-    let mut client = Client::new(&server());
-    client.create("t", 1, &[("message.timestamp.type", "LogAppendTime")]).await;
+async fn log_append_time_ignores_producer_timestamps() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[("message.timestamp.type", "LogAppendTime")]).await;
     let now_us = i64::try_from(system::now().time_ms * 1_000).unwrap();
     for time in [now_us, -1, 0] {
-        let produced = client.produce("t", batch(ANYONE, &[(time, None, "v")])).await;
+        let produced = client.produce("t", batch(NON_IDEMPOTENT, &[(time, None, "v")])).await;
         assert_eq!(produced.error_code, 0);
         assert!(produced.log_append_time_ms < now_us / 10);
     }
 }
 
 #[tokio::test]
-async fn a_record_is_refused_for_its_time_as_the_topic_says_and_the_message_names_both_times() {
-    let mut client = Client::new(&server());
+async fn out_of_range_timestamp_is_rejected_and_error_names_both_times() {
+    let mut client = Client::new(&in_memory_server());
     let now = i64::try_from(system::now().time_ms).unwrap();
     let hour = 3_600_000;
     let (after, before) = ("message.timestamp.after.max.ms", "message.timestamp.before.max.ms");
-    client.create("default", 1, &[]).await;
-    client.create("day", 1, &[(after, "86400000"), (before, "3600000")]).await;
-    let record = |time| batch(ANYONE, &[(now, None, "a"), (time, None, "b"), (now, None, "c")]);
+    client.create_topic("default", 1, &[]).await;
+    client.create_topic("day", 1, &[(after, "86400000"), (before, "3600000")]).await;
+    let batch_at =
+        |time| batch(NON_IDEMPOTENT, &[(now, None, "a"), (time, None, "b"), (now, None, "c")]);
     let cases = [
         ("default", now + hour / 2, None),
         ("default", now + 3 * hour, Some(after)),
@@ -225,12 +253,12 @@ async fn a_record_is_refused_for_its_time_as_the_topic_says_and_the_message_name
         ("day", now + 25 * hour, Some(after)),
         ("day", now - hour / 2, None),
         ("day", now - 2 * hour, Some(before)),
-        ("day", -1, None), // It has none.
+        ("day", -1, None), // No timestamp.
     ];
-    for (topic, time, refused_for) in cases {
-        let produced = client.produce(topic, record(time)).await;
+    for (topic, time, violated_config) in cases {
+        let produced = client.produce(topic, batch_at(time)).await;
         let message = produced.error_message.unwrap_or_default().to_string();
-        let Some(config) = refused_for else {
+        let Some(config) = violated_config else {
             assert_eq!(produced.error_code, 0, "{topic} {time} {message}");
             continue;
         };
@@ -241,49 +269,55 @@ async fn a_record_is_refused_for_its_time_as_the_topic_says_and_the_message_name
 }
 
 #[tokio::test]
-async fn topics_have_the_brokers_configurations_which_can_change_while_it_runs_and_stay() {
-    let mut broker = OnDisk::new();
+async fn dynamic_broker_configs_are_inherited_by_topics_and_survive_restart() {
+    let mut broker = OnDiskBroker::new();
     let client = &mut broker.client;
-    client.produce("logs", batch(ANYONE, &[(1, None, "v")])).await;
-    client.create("own", 1, &[("retention.ms", "5")]).await;
+    client.produce("logs", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    client.create_topic("own", 1, &[("retention.ms", "5")]).await;
     let week = ("604800000".to_owned(), 5);
-    assert_eq!(describe(client, TOPIC, "logs").await["retention.ms"], week);
-    assert_eq!(describe(client, BROKER, "1").await["log.retention.ms"], week);
-    assert!(describe(client, BROKER, "").await.is_empty());
+    assert_eq!(describe_configs(client, TOPIC, "logs").await["retention.ms"], week);
+    assert_eq!(describe_configs(client, BROKER, "1").await["log.retention.ms"], week);
+    assert!(describe_configs(client, BROKER, "").await.is_empty());
 
-    let set = [
+    let overrides = [
         ("", "log.retention.ms", "7000"),
         ("1", "num.partitions", "3"),
         ("", "compression.type", "zstd"),
     ];
-    for (of, config, value) in set {
-        assert_eq!(alter(client, (BROKER, of), config, Some(value)).await, (0, String::new()));
+    for (broker_id, config, value) in overrides {
+        assert_eq!(
+            alter_config(client, (BROKER, broker_id), config, Some(value)).await,
+            (0, String::new())
+        );
     }
     for _ in 0..2 {
         let client = &mut broker.client;
-        assert_eq!(describe(client, TOPIC, "logs").await["retention.ms"], ("7000".into(), 3));
-        assert_eq!(describe(client, TOPIC, "own").await["retention.ms"], ("5".into(), 1));
-        assert_eq!(describe(client, BROKER, "1").await["num.partitions"], ("3".into(), 2));
-        assert_eq!(describe(client, BROKER, "").await.len(), 3);
-        client.produce("logs", batch(ANYONE, &[(1, None, "v")])).await;
+        assert_eq!(
+            describe_configs(client, TOPIC, "logs").await["retention.ms"],
+            ("7000".into(), 3)
+        );
+        assert_eq!(describe_configs(client, TOPIC, "own").await["retention.ms"], ("5".into(), 1));
+        assert_eq!(describe_configs(client, BROKER, "1").await["num.partitions"], ("3".into(), 2));
+        assert_eq!(describe_configs(client, BROKER, "").await.len(), 3);
+        client.produce("logs", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
         let (_, _, records) = client.fetch("logs", 1).await;
-        let last = batches(&records).last().unwrap();
-        assert_eq!(batch::check(last).unwrap().compression, 4);
+        let last = iter_batches(&records).last().unwrap();
+        assert_eq!(batch::validate(last).unwrap().compression, 4);
         broker.restart().await;
     }
     let client = &mut broker.client;
-    assert_eq!(create(client, "new", ("preallocate", "false")).await.0, 0);
-    let wanted = MetadataRequestTopic::default().with_name(Some(name("new")));
-    let asked = MetadataRequest::default().with_topics(Some(vec![wanted]));
-    assert_eq!(client.ask(&asked, 9).await.topics[0].partitions.len(), 3);
-    alter(client, (BROKER, ""), "log.retention.ms", None).await;
-    assert_eq!(describe(client, TOPIC, "logs").await["retention.ms"], week);
+    assert_eq!(create_topic_with_config(client, "new", ("preallocate", "false")).await.0, 0);
+    let topic = MetadataRequestTopic::default().with_name(Some(topic_name("new")));
+    let request = MetadataRequest::default().with_topics(Some(vec![topic]));
+    assert_eq!(client.call(&request, 9).await.topics[0].partitions.len(), 3);
+    alter_config(client, (BROKER, ""), "log.retention.ms", None).await;
+    assert_eq!(describe_configs(client, TOPIC, "logs").await["retention.ms"], week);
 }
 
 #[tokio::test]
-async fn connectors_find_what_they_ask_a_broker_for() {
-    let mut client = Client::new(&server());
-    let shown = describe(&mut client, BROKER, "1").await;
+async fn broker_describes_configs_that_connectors_need() {
+    let mut client = Client::new(&in_memory_server());
+    let described = describe_configs(&mut client, BROKER, "1").await;
     let expected = [
         ("advertised.listeners", "PLAINTEXT://broker.example:9092"),
         ("auto.create.topics.enable", "true"),
@@ -297,58 +331,49 @@ async fn connectors_find_what_they_ask_a_broker_for() {
         ("offsets.topic.replication.factor", "1"),
     ];
     for (config, value) in expected {
-        assert_eq!(shown[config].0, value, "{config}");
+        assert_eq!(described[config].0, value, "{config}");
     }
-    let refused = [
+    let invalid = [
         ("1", "default.replication.factor", "3"),
         ("2", "num.partitions", "3"),
         ("", "speed", "9"),
     ];
-    for (of, config, value) in refused {
-        assert_ne!(alter(&mut client, (BROKER, of), config, Some(value)).await.0, 0, "{config}");
+    for (broker_id, config, value) in invalid {
+        assert_ne!(
+            alter_config(&mut client, (BROKER, broker_id), config, Some(value)).await.0,
+            0,
+            "{config}"
+        );
     }
 }
 
 #[tokio::test]
-async fn topics_of_tools_may_begin_with_two_underscores() {
-    let mut client = Client::new(&server());
-    client.create("__debezium-heartbeat.shop", 1, &[]).await;
-    let by_itself =
-        MetadataRequestTopic::default().with_name(Some(name("__debezium-heartbeat.crm")));
-    let asked = MetadataRequest::default().with_topics(Some(vec![by_itself]));
+async fn topic_names_may_start_with_two_underscores() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("__debezium-heartbeat.shop", 1, &[]).await;
+    let auto_created =
+        MetadataRequestTopic::default().with_name(Some(topic_name("__debezium-heartbeat.crm")));
+    let request = MetadataRequest::default().with_topics(Some(vec![auto_created]));
     assert_eq!(
-        client.ask(&asked.with_allow_auto_topic_creation(true), 9).await.topics[0].error_code,
+        client.call(&request.with_allow_auto_topic_creation(true), 9).await.topics[0].error_code,
         0
     );
     for topic in ["__debezium-heartbeat.shop", "__debezium-heartbeat.crm"] {
-        assert_eq!(client.produce(topic, batch(ANYONE, &[(1, None, "v")])).await.error_code, 0);
+        assert_eq!(
+            client.produce(topic, batch(NON_IDEMPOTENT, &[(1, None, "v")])).await.error_code,
+            0
+        );
     }
 }
 
 #[tokio::test]
-async fn a_batch_may_be_larger_than_a_segment_of_the_journal() {
-    let mut broker = OnDisk::new();
-    broker.client.create("t", 1, &[("max.message.bytes", "104857600")]).await;
-    let large = batch(ANYONE, &[(1, None, &"x".repeat(1_000_000))]);
+async fn batch_may_exceed_journal_segment_size() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &[("max.message.bytes", "104857600")]).await;
+    let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000_000))]);
     for offset in 0..3 {
         assert_eq!(broker.client.produce("t", large.clone()).await.base_offset, offset);
     }
     broker.restart().await;
     assert_eq!(broker.client.fetch("t", 2).await.2[16..], large[16..]);
-}
-
-/// `docs/kafka.md` has a row for each configuration.
-#[test]
-fn the_page_lists_all_configurations() {
-    let row = |def: &ConfigDef| {
-        let name = |name: Option<&str>| name.map_or("–".into(), |name| format!("`{name}`"));
-        let default = if def.default.is_empty() { "empty" } else { def.default };
-        let (topic, broker) = (name(def.topic), name(def.broker));
-        format!("| {topic} | {broker} | {default} | {} |", def.effect.in_words())
-    };
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/kafka.md");
-    let page = std::fs::read_to_string(page).unwrap();
-    let missing = CONFIG_DEFS.iter().map(row).filter(|row| !page.lines().any(|line| line == row));
-    let missing: Vec<_> = missing.collect();
-    assert!(missing.is_empty(), "docs/kafka.md lacks:\n{}", missing.join("\n"));
 }

@@ -1,10 +1,11 @@
-//! A proxy between Kafka's clients and a correct broker that plants one bug, to show that a test notices it.
+//! A proxy in front of a correct broker that injects one bug, to verify that a test detects it.
 //!
-//! Each connection carries out one request after the other, as Kafka does. Requests that the bug does not touch pass as
-//! bytes.
+//! Like Kafka, the proxy handles a connection's requests one at a time. Requests that the bug does
+//! not affect are forwarded as raw bytes.
 //!
-//! `Metadata` contains the broker's own address, so clients must keep to the one that they were given. They must name
-//! topics, not their ids (`Fetch` before version 13, for one).
+//! `Metadata` responses carry the real broker's address, so clients must keep using the proxy
+//! address they were given. They must also refer to topics by name rather than by ID (for example,
+//! `Fetch` before version 13).
 
 pub(crate) mod assignments;
 mod batch;
@@ -13,9 +14,9 @@ mod commits;
 mod compaction;
 mod connection;
 mod fetch;
-mod memory;
 mod offsets;
 mod produce;
+mod state;
 mod topics;
 mod transactions;
 
@@ -24,18 +25,18 @@ use std::sync::Arc;
 use std::thread;
 
 pub(crate) use bugs::Bug;
-use memory::Planted;
+use state::BugInjector;
 
-/// Starts a proxy before a broker and returns its address. It runs for as long as the process.
-pub(crate) fn start(broker: SocketAddr, bug: Option<Bug>) -> SocketAddr {
+/// Starts a proxy in front of `broker` and returns its address. It runs until the process exits.
+pub(crate) fn start_proxy(broker: SocketAddr, bug: Option<Bug>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let planted = Arc::new(Planted::new(bug));
+    let injector = Arc::new(BugInjector::new(bug));
     thread::spawn(move || {
         for client in listener.incoming() {
-            let (client, planted) = (client.unwrap(), Arc::clone(&planted));
-            // A connection that fails is closed on both sides.
-            thread::spawn(move || connection::serve(client, broker, &planted).ok());
+            let (client, injector) = (client.unwrap(), Arc::clone(&injector));
+            // On failure, both the client connection and the broker connection are closed.
+            thread::spawn(move || connection::serve(client, broker, &injector).ok());
         }
     });
     address

@@ -1,4 +1,5 @@
-//! A store in memory that ignores conditions, cannot be reached, or has a clock of its own.
+//! An in-memory object store that can ignore write preconditions, become unreachable, or skew its
+//! clock.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,20 +17,20 @@ use object_store::{
 };
 use tokio::time::sleep;
 
-/// A broker's connection to a store, which other brokers may share.
+/// One broker's view of a bucket that other brokers may share.
 #[derive(Debug, Default)]
 pub(crate) struct FaultyStore {
     pub(crate) inner: Arc<InMemory>,
-    /// The store creates a value again that exists.
-    pub(crate) creates_again: bool,
-    /// The store replaces a value that another client has changed.
-    pub(crate) replaces_others: bool,
-    /// The store takes nothing.
+    /// Whether a create-only put overwrites an existing object.
+    pub(crate) ignores_if_none_match: bool,
+    /// Whether a conditional update overwrites an object that another client has changed.
+    pub(crate) ignores_if_match: bool,
+    /// Whether every put fails.
     pub(crate) is_read_only: AtomicBool,
-    /// All requests fail.
-    pub(crate) is_cut: AtomicBool,
-    /// The store's clock is so far behind.
-    pub(crate) behind: Duration,
+    /// Whether every put and get fails.
+    pub(crate) is_unreachable: AtomicBool,
+    /// How far the store's clock lags behind real time.
+    pub(crate) clock_lag: Duration,
 }
 
 impl fmt::Display for FaultyStore {
@@ -39,10 +40,10 @@ impl fmt::Display for FaultyStore {
 }
 
 impl FaultyStore {
-    async fn check_cut(&self) -> Result<()> {
-        if self.is_cut.load(Ordering::Relaxed) {
+    async fn check_reachable(&self) -> Result<()> {
+        if self.is_unreachable.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(20)).await;
-            return Err(Error::Generic { store: "a way", source: "it is cut".into() });
+            return Err(Error::Generic { store: "FaultyStore", source: "unreachable".into() });
         }
         Ok(())
     }
@@ -50,56 +51,61 @@ impl FaultyStore {
 
 #[async_trait]
 impl ObjectStore for FaultyStore {
-    async fn put_opts(&self, at: &Path, value: PutPayload, how: PutOptions) -> Result<PutResult> {
-        self.check_cut().await?;
+    async fn put_opts(
+        &self,
+        path: &Path,
+        payload: PutPayload,
+        options: PutOptions,
+    ) -> Result<PutResult> {
+        self.check_reachable().await?;
         if self.is_read_only.load(Ordering::Relaxed) {
-            return Err(Error::Generic { store: "a store", source: "it takes nothing".into() });
+            return Err(Error::Generic { store: "FaultyStore", source: "read-only".into() });
         }
-        let ignores = match how.mode {
-            PutMode::Create => self.creates_again,
-            PutMode::Update(_) => self.replaces_others,
+        let ignores_precondition = match options.mode {
+            PutMode::Create => self.ignores_if_none_match,
+            PutMode::Update(_) => self.ignores_if_match,
             PutMode::Overwrite => false,
         };
-        let mode = if ignores { PutMode::Overwrite } else { how.mode.clone() };
-        self.inner.put_opts(at, value, PutOptions { mode, ..how }).await
+        let mode = if ignores_precondition { PutMode::Overwrite } else { options.mode.clone() };
+        self.inner.put_opts(path, payload, PutOptions { mode, ..options }).await
     }
 
     async fn put_multipart_opts(
         &self,
-        at: &Path,
-        how: PutMultipartOptions,
+        path: &Path,
+        options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.inner.put_multipart_opts(at, how).await
+        self.inner.put_multipart_opts(path, options).await
     }
 
-    async fn get_opts(&self, at: &Path, how: GetOptions) -> Result<GetResult> {
-        self.check_cut().await?;
-        let mut found = self.inner.get_opts(at, how).await?;
-        found.meta.last_modified -= self.behind;
-        Ok(found)
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        self.check_reachable().await?;
+        let mut object = self.inner.get_opts(path, options).await?;
+        object.meta.last_modified -= self.clock_lag;
+        Ok(object)
     }
 
     fn delete_stream(
         &self,
-        all: BoxStream<'static, Result<Path>>,
+        paths: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
-        self.inner.delete_stream(all)
+        self.inner.delete_stream(paths)
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let behind = self.behind;
-        let all = self.inner.list(prefix).map_ok(move |mut meta| {
-            meta.last_modified -= behind;
+        let clock_lag = self.clock_lag;
+        let objects = self.inner.list(prefix).map_ok(move |mut meta| {
+            meta.last_modified -= clock_lag;
             meta
         });
-        all.boxed()
+        objects.boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         self.inner.list_with_delimiter(prefix).await
     }
 
-    async fn copy_opts(&self, from: &Path, to: &Path, how: CopyOptions) -> Result<()> {
-        self.inner.copy_opts(from, to, how).await
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.inner.copy_opts(from, to, options).await
     }
 }

@@ -1,46 +1,48 @@
-//! All tests of the broker from outside, in one program: it is linked once.
+//! The broker's integration tests, in a single binary so that it is linked only once.
 
 #![allow(
     clippy::panic,
     clippy::print_stdout,
     clippy::unwrap_used,
-    reason = "a test may fail, and says why"
+    reason = "tests panic on failure and print diagnostics"
 )]
 
-mod any_bytes;
+mod api_versions;
+mod authentication;
+mod authorization;
+mod checker;
+mod cli;
+mod client_scenarios;
+mod clustered;
+mod clustered_authorization;
+mod clustered_transactions;
 mod common;
 mod compaction;
 mod compaction_crashes;
+mod compaction_lifecycle;
 mod compaction_model;
-mod compaction_under_way;
 mod configs;
 mod console;
+mod container_image;
+mod docs;
 mod faulty_broker;
 mod faulty_store;
-mod group_stories;
+mod group_scenarios;
 mod groups;
-mod hostile;
-mod image;
-mod judged;
-mod links;
-mod logins;
-mod long_responses;
-mod planted_bugs;
+mod hostile_clients;
+mod injected_bugs;
+mod known_broker_bugs;
+mod large_responses;
+mod malformed_requests;
+mod oauth;
+mod object_storage;
+mod peer_connections;
 mod process;
-mod reported_faults;
-mod rights;
-mod secured;
-mod shared;
-mod shared_rights;
-mod shared_transactions;
+mod sasl_ssl;
 mod simulated;
-mod store;
-mod stories;
-mod testing;
+mod test_broker;
 mod tls;
-mod tokens;
-mod topics_on_disk;
+mod topic_durability;
 mod transactions;
 mod transcripts;
-mod versions;
 mod write_path;

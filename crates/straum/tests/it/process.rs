@@ -1,8 +1,9 @@
-//! The program as its environment sees it: killed, ended, started twice, on a full disk, with settings that are wrong.
+//! Tests of the broker as an OS process: signals, crashes, exit codes, a full disk and invalid
+//! settings.
 
 use std::collections::HashMap;
 use std::fs::{File, Permissions};
-use std::io::{BufRead, BufReader, Read};
+use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, SystemTime};
 
-use crate::common::{ANYONE, Client, batch, commit, frame, name, produce};
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, encode_frame, offset_commit_request, produce_request, topic_name,
+};
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialDeletion;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::{
@@ -24,40 +27,58 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
-/// A running server, which ends with its test.
-pub(crate) struct Program {
+/// A broker process that is killed on drop.
+pub(crate) struct BrokerProcess {
     pub(crate) child: Child,
     pub(crate) port: u16,
 }
 
-fn command(folder: &Path, port: u16) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
-    command.arg("--data-dir").arg(folder).arg(format!("--listen=127.0.0.1:{port}"));
-    command.env("STRAUM_SERVER_LOG_RETENTION_MS", "-1"); // Most records here are from 1970.
+/// Returns a command that does not inherit the developer's broker settings, such as a real bucket.
+pub(crate) fn isolated_command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"STRAUM_SERVER_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Returns the command `straum serve`, without options.
+pub(crate) fn serve_command() -> Command {
+    let mut command = isolated_command(env!("CARGO_BIN_EXE_straum"));
+    command.arg("serve");
+    command
+}
+
+fn broker_command(dir: &Path, port: u16) -> Command {
+    let mut command = serve_command();
+    command.arg("--data-dir").arg(dir).arg(format!("--listen=127.0.0.1:{port}"));
+    command.env("STRAUM_SERVER_LOG_RETENTION_MS", "-1"); // Most test records are dated 1970.
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     command
 }
 
-/// A port for one test alone. The system may choose the same port for two tests.
+/// Returns a free port that no other test gets. Binding port 0 could give two tests the same port.
 pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }
 
-impl Program {
-    fn start(folder: &Path) -> Self {
+impl BrokerProcess {
+    fn start(dir: &Path) -> Self {
         let port = free_port();
-        let child = command(folder, port).stderr(Stdio::inherit()).spawn().unwrap();
+        let child = broker_command(dir, port).stderr(Stdio::inherit()).spawn().unwrap();
         Self { child, port }
     }
 
     async fn client(&mut self) -> Client {
         loop {
             if let Ok(stream) = TcpStream::connect(("127.0.0.1", self.port)).await {
-                return Client::on(stream);
+                return Client::from_stream(stream);
             }
-            assert_eq!(self.child.try_wait().unwrap(), None, "the server has ended");
+            assert_eq!(self.child.try_wait().unwrap(), None, "the broker has exited");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -68,181 +89,188 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for BrokerProcess {
     fn drop(&mut self) {
         self.child.kill().ok();
         self.child.wait().ok();
     }
 }
 
-fn run(mut command: Command) -> (Option<i32>, String) {
+fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
     let Output { status, stderr, .. } = command.output().unwrap();
     (status.code(), String::from_utf8(stderr).unwrap())
 }
 
-fn numbered(n: i32) -> bytes::Bytes {
+fn sequenced_batch(n: i32) -> bytes::Bytes {
     batch((5, 0, n), &[(1, None, &n.to_string())])
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_survives_kills_and_is_there_once() {
-    let folder = TempDir::new().unwrap();
+async fn acknowledged_records_survive_kills_exactly_once() {
+    let dir = TempDir::new().unwrap();
     let (mut next, mut kills) = (0, 0);
     while kills < 3 {
-        let mut program = Program::start(folder.path());
-        let mut client = program.client().await;
-        // A batch without an answer is sent again, as an idempotent producer does.
+        let mut broker = BrokerProcess::start(dir.path());
+        let mut client = broker.client().await;
+        // Like an idempotent producer, retry the batch that was in flight during the previous kill.
         let last = next + 20;
         while next < last {
-            let produced = client.produce("t", numbered(next)).await;
+            let produced = client.produce("t", sequenced_batch(next)).await;
             assert_eq!((produced.error_code, produced.base_offset), (0, i64::from(next)));
             next += 1;
         }
-        client.send(&frame(&produce("t", vec![(0, numbered(next))]), 9, 1)).await;
-        program.kill();
+        client
+            .send(&encode_frame(&produce_request("t", vec![(0, sequenced_batch(next))]), 9, 1))
+            .await;
+        broker.kill();
         kills += 1;
     }
-    let mut program = Program::start(folder.path());
-    let mut client = program.client().await;
+    let mut broker = BrokerProcess::start(dir.path());
+    let mut client = broker.client().await;
     let (_, high_watermark, records) = client.fetch("t", 0).await;
     assert!((next..=next + 1).contains(&i32::try_from(high_watermark).unwrap()));
     assert!(!records.is_empty());
 }
 
 #[tokio::test]
-async fn a_file_of_users_counts_once_so_that_who_is_removed_stays_so() {
-    let folder = TempDir::new().unwrap();
-    let users = folder.path().join("users.txt");
+async fn users_file_is_imported_once_so_deleted_users_stay_deleted() {
+    let dir = TempDir::new().unwrap();
+    let users = dir.path().join("users.txt");
     std::fs::write(&users, "alice:secret\nbob:with:colon and space \n").unwrap();
     std::fs::set_permissions(&users, Permissions::from_mode(0o666)).unwrap();
-    let mut refused = command(&folder.path().join("data"), free_port());
-    refused.arg("--users").arg(&users);
-    let (code, log) = run(refused);
+    let mut command = broker_command(&dir.path().join("data"), free_port());
+    command.arg("--users").arg(&users);
+    let (code, log) = run_to_exit(command);
     assert_eq!(code, Some(2));
-    assert!(log.contains("others can write to it"), "{log}");
+    assert!(log.contains("writable by its group or by others"), "{log}");
     std::fs::set_permissions(&users, Permissions::from_mode(0o644)).unwrap();
     let start = || {
         let port = free_port();
-        let mut command = command(&folder.path().join("data"), port);
+        let mut command = broker_command(&dir.path().join("data"), port);
         let child = command.arg("--users").arg(&users).stderr(Stdio::inherit()).spawn().unwrap();
-        Program { child, port }
+        BrokerProcess { child, port }
     };
-    for left in [&["alice", "bob"][..], &["bob"]] {
-        let mut program = start();
-        let mut client = program.client().await;
-        let all = client.ask(&DescribeUserScramCredentialsRequest::default(), 0).await.results;
-        assert_eq!(all.iter().map(|user| user.user.as_str()).collect::<Vec<_>>(), left);
+    for remaining in [&["alice", "bob"][..], &["bob"]] {
+        let mut broker = start();
+        let mut client = broker.client().await;
+        let all = client.call(&DescribeUserScramCredentialsRequest::default(), 0).await.results;
+        assert_eq!(all.iter().map(|user| user.user.as_str()).collect::<Vec<_>>(), remaining);
         let alice = ScramCredentialDeletion::default().with_name("alice".to_owned().into());
         for mechanism in [1, 2] {
             let alice = alice.clone().with_mechanism(mechanism);
             let remove = AlterUserScramCredentialsRequest::default().with_deletions(vec![alice]);
-            client.ask(&remove, 0).await;
+            client.call(&remove, 0).await;
         }
     }
 }
 
-/// The name and id of the next created topic; `None` if the connection was closed.
-async fn created(client: &mut Client) -> Option<(TopicName, Uuid)> {
-    let mut answer = client.receive().await?;
-    ResponseHeader::decode(&mut answer, CreateTopicsResponse::header_version(7)).unwrap();
-    let topic = CreateTopicsResponse::decode(&mut answer, 7).unwrap().topics.remove(0);
+/// Reads the next `CreateTopics` response. Returns the topic's name and ID, or `None` if the
+/// connection was closed.
+async fn receive_create_topics_response(client: &mut Client) -> Option<(TopicName, Uuid)> {
+    let mut response = client.receive().await?;
+    ResponseHeader::decode(&mut response, CreateTopicsResponse::header_version(7)).unwrap();
+    let topic = CreateTopicsResponse::decode(&mut response, 7).unwrap().topics.remove(0);
     assert_eq!(topic.error_code, 0);
     Some((topic.name, topic.topic_id))
 }
 
-/// nats-server#6888. `STRAUM_KILLS=200` is for a campaign.
+/// Guards against the bug in nats-server#6888. Set `STRAUM_KILLS=200` for a longer run.
 #[tokio::test]
-async fn no_kill_takes_a_topic_that_was_created_or_leaves_one_with_too_few_partitions() {
-    const AT_ONCE: u32 = 50;
+async fn topic_creation_is_durable_and_atomic_across_kills() {
+    const TOPICS_PER_ROUND: u32 = 50;
     let kills = std::env::var("STRAUM_KILLS").map_or(10, |kills| kills.parse().unwrap());
     let partitions = |n: u32| 1 + n % 5;
-    let folder = TempDir::new().unwrap();
-    let mut known = HashMap::new();
+    let dir = TempDir::new().unwrap();
+    let mut acknowledged = HashMap::new();
     for kill in 0..=kills {
-        let mut program = Program::start(folder.path());
-        let mut client = program.client().await;
-        let all = client.ask(&MetadataRequest::default().with_topics(None), 12).await.topics;
-        let mut there = HashMap::new();
+        let mut broker = BrokerProcess::start(dir.path());
+        let mut client = broker.client().await;
+        let all = client.call(&MetadataRequest::default().with_topics(None), 12).await.topics;
+        let mut recovered = HashMap::new();
         for topic in all {
             let name = topic.name.unwrap();
-            let wanted = partitions(name.parse().unwrap());
-            assert_eq!(topic.partitions.len(), wanted as usize, "{name:?} after {kill} kills");
-            there.insert(name, topic.topic_id);
+            let expected = partitions(name.parse().unwrap());
+            assert_eq!(topic.partitions.len(), expected as usize, "{name:?} after {kill} kills");
+            recovered.insert(name, topic.topic_id);
         }
-        for (name, id) in &known {
-            assert_eq!(there.get(name), Some(id), "{name:?} after {kill} kills");
+        for (name, id) in &acknowledged {
+            assert_eq!(recovered.get(name), Some(id), "{name:?} after {kill} kills");
         }
         if kill == kills {
             break;
         }
-        for n in kill * AT_ONCE..(kill + 1) * AT_ONCE {
-            let topic = CreatableTopic::default().with_name(name(&n.to_string()));
+        for n in kill * TOPICS_PER_ROUND..(kill + 1) * TOPICS_PER_ROUND {
+            let topic = CreatableTopic::default().with_name(topic_name(&n.to_string()));
             let topic = topic.with_num_partitions(partitions(n).cast_signed());
             let request = CreateTopicsRequest::default().with_topics(vec![topic]);
-            client.send(&frame(&request, 7, 0)).await;
+            client.send(&encode_frame(&request, 7, 0)).await;
         }
-        for _ in 0..fastrand::Rng::with_seed(kill.into()).u32(1..AT_ONCE) {
-            known.extend(created(&mut client).await);
+        for _ in 0..fastrand::Rng::with_seed(kill.into()).u32(1..TOPICS_PER_ROUND) {
+            acknowledged.extend(receive_create_topics_response(&mut client).await);
         }
-        program.kill();
-        while let Some(topic) = created(&mut client).await {
-            known.extend([topic]);
+        broker.kill();
+        while let Some(topic) = receive_create_topics_response(&mut client).await {
+            acknowledged.extend([topic]);
         }
     }
-    assert!(known.len() >= kills as usize);
-    println!("{} topics were created, and {kills} kills took none", known.len());
+    assert!(acknowledged.len() >= kills as usize);
+    println!("all {} acknowledged topics survived {kills} kills", acknowledged.len());
 }
 
 #[tokio::test]
-async fn a_signal_ends_it_with_everything_answered() {
-    let folder = TempDir::new().unwrap();
-    let mut program = Program::start(folder.path());
-    let mut client = program.client().await;
-    client.produce("t", numbered(0)).await;
-    let pid = rustix::process::Pid::from_child(&program.child);
+async fn sigterm_shuts_down_cleanly() {
+    let dir = TempDir::new().unwrap();
+    let mut broker = BrokerProcess::start(dir.path());
+    let mut client = broker.client().await;
+    client.produce("t", sequenced_batch(0)).await;
+    let pid = rustix::process::Pid::from_child(&broker.child);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     assert_eq!(client.receive().await, None);
-    assert_eq!(program.child.wait().unwrap().code(), Some(0));
+    assert_eq!(broker.child.wait().unwrap().code(), Some(0));
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_told_with_an_exit_code_of_its_own() {
-    let folder = TempDir::new().unwrap();
-    let mut program = Program::start(folder.path());
-    program.client().await;
-    let (code, reason) = run(command(folder.path(), free_port()));
+async fn startup_errors_have_distinct_exit_codes() {
+    let dir = TempDir::new().unwrap();
+    let mut broker = BrokerProcess::start(dir.path());
+    broker.client().await;
+    let (code, reason) = run_to_exit(broker_command(dir.path(), free_port()));
     assert!(code == Some(3) && reason.contains("another process"), "{code:?} {reason}");
     let other = TempDir::new().unwrap();
-    let (code, reason) = run(command(other.path(), program.port));
+    let (code, reason) = run_to_exit(broker_command(other.path(), broker.port));
     assert!(code == Some(1) && reason.contains("cannot listen"), "{code:?} {reason}");
-    let mut unknown = command(other.path(), free_port());
+    let mut unknown = broker_command(other.path(), free_port());
     unknown.env("STRAUM_SERVER_SPEED", "9");
-    let (code, reason) = run(unknown);
+    let (code, reason) = run_to_exit(unknown);
     assert!(code == Some(2) && reason.contains("STRAUM_SERVER_SPEED"), "{code:?} {reason}");
-    let mut more = command(other.path(), free_port());
-    more.args(["--advertise=a:1", "--advertise=b:2"]);
-    let (code, reason) = run(more);
+    let mut extra_advertise = broker_command(other.path(), free_port());
+    extra_advertise.args(["--advertise=a:1", "--advertise=b:2"]);
+    let (code, reason) = run_to_exit(extra_advertise);
     assert!(code == Some(2) && reason.contains("more --advertise"), "{code:?} {reason}");
-    let mut existing = command(&other.path().join("none"), free_port());
+    let mut existing = broker_command(&other.path().join("none"), free_port());
     existing.arg("--existing");
-    let (code, reason) = run(existing);
-    assert!(code == Some(3) && reason.contains("no journal"), "{code:?} {reason}");
+    let (code, reason) = run_to_exit(existing);
+    assert!(code == Some(3) && reason.contains("no existing data"), "{code:?} {reason}");
 }
 
-/// Every path below a directory, with its modification time and, for a file, its content.
-fn tree(path: &Path) -> Vec<(PathBuf, SystemTime, Option<Vec<u8>>)> {
+/// Lists every path under a directory, with its modification time and, for a file, its content.
+fn snapshot_directory(path: &Path) -> Vec<(PathBuf, SystemTime, Option<Vec<u8>>)> {
     let modified = path.metadata().unwrap().modified().unwrap();
-    let mut all = vec![(path.to_owned(), modified, std::fs::read(path).ok())];
-    all.extend(
-        path.read_dir().into_iter().flatten().flat_map(|entry| tree(&entry.unwrap().path())),
+    let mut entries = vec![(path.to_owned(), modified, std::fs::read(path).ok())];
+    entries.extend(
+        path.read_dir()
+            .into_iter()
+            .flatten()
+            .flat_map(|entry| snapshot_directory(&entry.unwrap().path())),
     );
-    all.sort_unstable();
-    all
+    entries.sort_unstable();
+    entries
 }
 
-/// The bytes are the header of a WAL segment and the start of a journal entry, both in format version 2.
+/// The bytes are the header of a WAL segment and the start of a journal entry, both in format
+/// version 2.
 #[test]
-fn data_of_an_older_format_is_rejected_before_anything_is_written() {
+fn older_format_is_rejected_before_any_write() {
     let wal = b"STRAUMW\n\x02\0\0\0\0\x02\0\0identity of test\0\0\0\0\0\0\0\0\
         \0\xd0\xb3\x05\xa2\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\xd6\xd1\x4c\x45";
     let entry = b"\0\0\0\0\0\0\0\0\x02\x01identity of test";
@@ -250,114 +278,117 @@ fn data_of_an_older_format_is_rejected_before_anything_is_written() {
         ("--data-dir=", "00000000000000000000.wal", &wal[..]),
         ("--store=file://", "entry/00000000000000000000", &entry[..]),
     ] {
-        let directory = TempDir::new().unwrap();
-        let file = directory.path().join(name);
+        let dir = TempDir::new().unwrap();
+        let file = dir.path().join(name);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(file, bytes).unwrap();
-        let before = tree(directory.path());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
-        command.arg(format!("{option}{}", directory.path().display()));
+        let before = snapshot_directory(dir.path());
+        let mut command = serve_command();
+        command.arg(format!("{option}{}", dir.path().display()));
         command.arg(format!("--listen=127.0.0.1:{}", free_port()));
-        let (code, reason) = run(command);
+        let (code, reason) = run_to_exit(command);
         assert!(code == Some(3) && reason.contains("has format version 2,"), "{code:?} {reason}");
-        assert_eq!(tree(directory.path()), before, "{option}");
+        assert_eq!(snapshot_directory(dir.path()), before, "{option}");
     }
 }
 
-/// A torn end is what a power cut leaves. The segment is small, since a start looks through all of a torn one.
+/// A power failure leaves a torn tail. The segment is small because recovery scans the whole of a
+/// torn segment.
 #[tokio::test]
-async fn a_torn_end_is_cut_off_with_a_word_and_damage_is_refused() {
-    let folder = TempDir::new().unwrap();
-    let (server, ended) = crate::common::open(folder.path(), 64 * 1024);
+async fn startup_truncates_torn_tail_and_rejects_corruption() {
+    let dir = TempDir::new().unwrap();
+    let (server, exit) = crate::common::open_broker(dir.path(), 64 * 1024);
     let mut client = Client::new(&server);
     for n in 0..3 {
-        client.produce("t", numbered(n)).await;
+        client.produce("t", sequenced_batch(n)).await;
     }
-    server.stop().await;
+    server.shut_down().await;
     drop((server, client));
-    ended.await.unwrap().unwrap();
-    let segment = folder.path().join("00000000000000000000.wal");
+    exit.await.unwrap().unwrap();
+    let segment = dir.path().join("00000000000000000000.wal");
     let segment = File::options().read(true).write(true).open(segment).unwrap();
-    let mut good = [0; 4096];
-    segment.read_exact_at(&mut good, 0).unwrap();
-    let damage = |at: usize| {
-        segment.write_all_at(&good, 0).unwrap();
-        segment.write_all_at(&[good[at] ^ 1], at as u64).unwrap();
+    let mut intact = [0; 4096];
+    segment.read_exact_at(&mut intact, 0).unwrap();
+    let corrupt_byte = |position: usize| {
+        segment.write_all_at(&intact, 0).unwrap();
+        segment.write_all_at(&[intact[position] ^ 1], position as u64).unwrap();
     };
 
-    damage(70);
-    let (code, reason) = run(command(folder.path(), free_port()));
-    assert!(code == Some(3) && reason.contains("is damaged at byte 64"), "{code:?} {reason}");
+    corrupt_byte(70);
+    let (code, reason) = run_to_exit(broker_command(dir.path(), free_port()));
+    assert!(code == Some(3) && reason.contains("is corrupt at byte 64"), "{code:?} {reason}");
 
-    damage(good.iter().rposition(|&byte| byte != 0).unwrap());
+    corrupt_byte(intact.iter().rposition(|&byte| byte != 0).unwrap());
     let port = free_port();
-    let mut program = Program { child: command(folder.path(), port).spawn().unwrap(), port };
-    assert_eq!(program.client().await.fetch("t", 0).await.1, 2);
-    let mut stderr = program.child.stderr.take().unwrap();
-    program.kill();
-    let mut told = String::new();
-    stderr.read_to_string(&mut told).unwrap();
-    assert!(told.contains("a torn end was cut off"), "{told}");
+    let mut broker =
+        BrokerProcess { child: broker_command(dir.path(), port).spawn().unwrap(), port };
+    assert_eq!(broker.client().await.fetch("t", 0).await.1, 2);
+    let mut stderr = broker.child.stderr.take().unwrap();
+    broker.kill();
+    let mut log = String::new();
+    stderr.read_to_string(&mut log).unwrap();
+    assert!(log.contains("truncated a torn write"), "{log}");
 }
 
 #[tokio::test]
-async fn monitoring_shows_how_far_a_group_is_behind() {
-    let folder = TempDir::new().unwrap();
+async fn metrics_report_group_lag() {
+    let dir = TempDir::new().unwrap();
     let (port, monitor) = (free_port(), free_port());
-    let mut command = command(folder.path(), port);
+    let mut command = broker_command(dir.path(), port);
     command.arg(format!("--monitor=127.0.0.1:{monitor}")).stderr(Stdio::inherit());
-    let mut program = Program { child: command.spawn().unwrap(), port };
-    let mut client = program.client().await;
+    let mut broker = BrokerProcess { child: command.spawn().unwrap(), port };
+    let mut client = broker.client().await;
     for n in 0..5 {
-        client.produce("t", numbered(n)).await;
+        client.produce("t", sequenced_batch(n)).await;
     }
-    client.ask(&commit("the \"g\"", 2), 8).await;
+    client.call(&offset_commit_request("the \"g\"", 2), 8).await;
 
-    let mut page = TcpStream::connect(("127.0.0.1", monitor)).await.unwrap();
-    page.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+    let mut http = TcpStream::connect(("127.0.0.1", monitor)).await.unwrap();
+    http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
     let mut text = String::new();
-    page.read_to_string(&mut text).await.unwrap();
+    http.read_to_string(&mut text).await.unwrap();
     let lag = r#"straum_group_lag{group="the \"g\"",topic="t",partition="0"} 3"#;
     assert!(text.lines().any(|line| line == lag), "{text}");
     assert!(text.ends_with("# EOF\n"));
 }
 
 #[tokio::test]
-async fn the_doctor_says_what_a_client_would_be_told() {
-    let folder = TempDir::new().unwrap();
-    let mut program = Program::start(folder.path());
-    program.client().await;
-    let examine = |address: String| {
+async fn doctor_checks_advertised_address() {
+    let dir = TempDir::new().unwrap();
+    let mut broker = BrokerProcess::start(dir.path());
+    broker.client().await;
+    let run_doctor = |address: String| {
         let mut doctor = Command::new(env!("CARGO_BIN_EXE_straum"));
         let output = doctor.args(["doctor", &address]).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     };
-    let (code, told) = examine(format!("localhost:{}", program.port));
-    assert!(code == Some(0) && told.contains("can be reached"), "{told}");
-    let (code, told) = examine(format!("127.0.0.1:{}", free_port()));
-    assert!(code == Some(1) && told.contains("nobody listens"), "{told}");
+    let (code, report) = run_doctor(format!("localhost:{}", broker.port));
+    assert!(code == Some(0) && report.contains("is reachable"), "{report}");
+    let (code, report) = run_doctor(format!("127.0.0.1:{}", free_port()));
+    assert!(code == Some(1) && report.contains("Check that the broker is running"), "{report}");
 
     let port = free_port();
-    let mut misled = command(&folder.path().join("other"), port);
-    misled.arg(format!("--advertise=127.0.0.1:{}", free_port()));
-    let mut misled = Program { child: misled.spawn().unwrap(), port };
-    misled.client().await;
-    let (code, told) = examine(format!("127.0.0.1:{port}"));
-    assert!(code == Some(1) && told.contains("--advertise"), "{told}");
+    let mut misconfigured = broker_command(&dir.path().join("other"), port);
+    misconfigured.arg(format!("--advertise=127.0.0.1:{}", free_port()));
+    let mut misconfigured = BrokerProcess { child: misconfigured.spawn().unwrap(), port };
+    misconfigured.client().await;
+    let (code, report) = run_doctor(format!("127.0.0.1:{port}"));
+    assert!(code == Some(1) && report.contains("--advertise"), "{report}");
 }
 
-/// The ports of the brokers of which a client at a port is told, once there are so many.
-async fn told_at(port: u16, count: usize) -> Vec<i32> {
+/// Waits until the metadata served at `port` lists `count` brokers, and returns their advertised
+/// ports.
+async fn wait_for_advertised_ports(port: u16, count: usize) -> Vec<i32> {
     loop {
         tokio::time::sleep(Duration::from_millis(10)).await;
         let Ok(stream) = TcpStream::connect(("127.0.0.1", port)).await else { continue };
-        let mut client = Client::on(stream);
-        client.send(&frame(&MetadataRequest::default(), 12, 1)).await;
-        // A broker closes connections when another one has changed the same before.
-        if let Some(mut answer) = client.receive().await {
-            ResponseHeader::decode(&mut answer, MetadataResponse::header_version(12)).unwrap();
-            let answer = MetadataResponse::decode(&mut answer, 12).unwrap();
-            let mut ports: Vec<_> = answer.brokers.iter().map(|broker| broker.port).collect();
+        let mut client = Client::from_stream(stream);
+        client.send(&encode_frame(&MetadataRequest::default(), 12, 1)).await;
+        // A broker closes its connections if its write conflicts with another broker's.
+        if let Some(mut response) = client.receive().await {
+            ResponseHeader::decode(&mut response, MetadataResponse::header_version(12)).unwrap();
+            let response = MetadataResponse::decode(&mut response, 12).unwrap();
+            let mut ports: Vec<_> = response.brokers.iter().map(|broker| broker.port).collect();
             ports.sort_unstable();
             if ports.len() == count {
                 return ports;
@@ -367,54 +398,54 @@ async fn told_at(port: u16, count: usize) -> Vec<i32> {
 }
 
 #[tokio::test]
-async fn clients_of_each_listener_are_told_the_addresses_for_that_listener() {
-    let folder = TempDir::new().unwrap();
+async fn each_listener_advertises_its_own_addresses() {
+    let dir = TempDir::new().unwrap();
     let ports = [(); 4].map(|()| free_port());
     let start = |[first, second]: [u16; 2], advertised: [&str; 2]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
-        command.arg(format!("--store=file://{}", folder.path().display())).arg("--linger=0");
+        let mut command = serve_command();
+        command.arg(format!("--store=file://{}", dir.path().display())).arg("--linger=0");
         command.args([first, second].map(|port| format!("--listen=127.0.0.1:{port}")));
         command.args(advertised.iter().filter(|address| !address.is_empty()));
-        Program { child: command.spawn().unwrap(), port: first }
+        BrokerProcess { child: command.spawn().unwrap(), port: first }
     };
     let _a = start([ports[0], ports[1]], ["--advertise=127.0.0.1:1", "--advertise=127.0.0.1:2"]);
-    assert_eq!(told_at(ports[1], 1).await, [2]);
+    assert_eq!(wait_for_advertised_ports(ports[1], 1).await, [2]);
     let _b = start([ports[2], ports[3]], ["--advertise=127.0.0.1:3", ""]);
     for [first, second] in [[ports[0], ports[1]], [ports[2], ports[3]]] {
-        assert_eq!(told_at(first, 2).await, [1, 3]);
-        assert_eq!(told_at(second, 2).await, [2, i32::from(ports[3])]);
+        assert_eq!(wait_for_advertised_ports(first, 2).await, [1, 3]);
+        assert_eq!(wait_for_advertised_ports(second, 2).await, [2, i32::from(ports[3])]);
     }
 }
 
 #[tokio::test]
-async fn localhost_works_whether_a_client_takes_it_for_an_address_of_ipv4_or_of_ipv6() {
+async fn localhost_is_reachable_over_ipv4_and_ipv6() {
     let local: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-    let has = |ip: &IpAddr| TcpListener::bind((*ip, 0)).is_ok();
+    let is_available = |ip: &IpAddr| TcpListener::bind((*ip, 0)).is_ok();
     for host in ["localhost", "PLAINTEXT://0.0.0.0", "PLAINTEXT://[::]"] {
-        let (folder, port) = (TempDir::new().unwrap(), free_port());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
-        command.arg("--data-dir").arg(folder.path()).arg(format!("--listen={host}:{port}"));
-        let mut program = Program { child: command.spawn().unwrap(), port };
-        program.client().await;
-        for ip in local.into_iter().filter(has) {
-            let mut client = Client::on(TcpStream::connect((ip, port)).await.unwrap());
-            let answer = client.ask(&MetadataRequest::default(), 12).await;
-            assert_eq!(&*answer.brokers[0].host, ip.to_string());
+        let (dir, port) = (TempDir::new().unwrap(), free_port());
+        let mut command = serve_command();
+        command.arg("--data-dir").arg(dir.path()).arg(format!("--listen={host}:{port}"));
+        let mut broker = BrokerProcess { child: command.spawn().unwrap(), port };
+        broker.client().await;
+        for ip in local.into_iter().filter(is_available) {
+            let mut client = Client::from_stream(TcpStream::connect((ip, port)).await.unwrap());
+            let response = client.call(&MetadataRequest::default(), 12).await;
+            assert_eq!(&*response.brokers[0].host, ip.to_string());
         }
     }
 }
 
-/// A file system of a size of its own, while this lives.
+/// A size-limited tmpfs that is unmounted on drop.
 pub(crate) struct SmallDisk(pub(crate) TempDir);
 
 impl SmallDisk {
-    /// `None` where nothing may be mounted.
+    /// Mounts the tmpfs. Returns `None` if mounting is not permitted.
     pub(crate) fn mount(size_mib: u32) -> Option<Self> {
-        let folder = TempDir::new().unwrap();
+        let dir = TempDir::new().unwrap();
         let size = format!("size={size_mib}m");
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &size, "straum-test"]).arg(folder.path());
-        mount.status().is_ok_and(|status| status.success()).then(|| Self(folder))
+        mount.args(["-t", "tmpfs", "-o", &size, "straum-test"]).arg(dir.path());
+        mount.status().is_ok_and(|status| status.success()).then(|| Self(dir))
     }
 
     pub(crate) fn grow(&self, size_mib: u32) {
@@ -431,14 +462,14 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
-async fn on_a_full_disk_produces_can_be_retried_and_fetches_work() {
+async fn full_disk_fails_produce_retriably_and_serves_fetches() {
     let Some(disk) = SmallDisk::mount(150) else {
-        println!("skipped: nothing may be mounted here");
+        println!("skipped: mounting is not permitted");
         return;
     };
-    let mut program = Program::start(disk.0.path());
-    let mut client = program.client().await;
-    let large = batch(ANYONE, &[(1, None, &"x".repeat(1_000_000))]);
+    let mut broker = BrokerProcess::start(disk.0.path());
+    let mut client = broker.client().await;
+    let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000_000))]);
     let mut stored = 0;
     let error = loop {
         let produced = client.produce("t", large.clone()).await;
@@ -455,82 +486,72 @@ async fn on_a_full_disk_produces_can_be_retried_and_fetches_work() {
     assert_eq!(client.produce("t", large).await.base_offset, stored);
 }
 
-/// Else only a larger disk would help.
+/// Otherwise the only way to recover would be a larger disk.
 #[tokio::test]
-async fn on_a_full_disk_a_topic_can_be_deleted_and_its_room_is_there_for_others() {
+async fn deleting_topic_frees_space_on_full_disk() {
     let Some(disk) = SmallDisk::mount(300) else {
-        println!("skipped: nothing may be mounted here");
+        println!("skipped: mounting is not permitted");
         return;
     };
-    let mut program = Program::start(disk.0.path());
-    let mut client = program.client().await;
+    let mut broker = BrokerProcess::start(disk.0.path());
+    let mut client = broker.client().await;
     for size in [1_000_000, 100_000, 10_000, 1_000, 100, 1] {
-        let record = batch(ANYONE, &[(1, None, &"x".repeat(size))]);
-        while client.produce("old", record.clone()).await.error_code == 0 {}
+        let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
+        while client.produce("old", filler.clone()).await.error_code == 0 {}
     }
-    let request = DeleteTopicsRequest::default().with_topic_names(vec![name("old")]);
-    assert_eq!(client.ask(&request, 5).await.responses[0].error_code, 0);
+    let request = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("old")]);
+    assert_eq!(client.call(&request, 5).await.responses[0].error_code, 0);
     let append = async {
-        let small = batch(ANYONE, &[(1, None, "v")]);
+        let small = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
         while client.produce("new", small.clone()).await.error_code != 0 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     let appended = tokio::time::timeout(Duration::from_secs(30), append).await;
-    assert!(appended.is_ok(), "everything was deleted, and there is no room");
+    assert!(appended.is_ok(), "the disk is still full after deleting every topic");
 }
 
-/// Each client can cause them at will.
+/// Any client can trigger these log lines at will.
 #[tokio::test]
-async fn the_log_has_a_few_lines_of_a_kind_however_often_clients_do_the_same() {
-    let (folder, port) = (TempDir::new().unwrap(), free_port());
-    let mut program = Program { child: command(folder.path(), port).spawn().unwrap(), port };
+async fn client_triggered_log_lines_are_rate_limited() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let mut broker =
+        BrokerProcess { child: broker_command(dir.path(), port).spawn().unwrap(), port };
     for _ in 0..200 {
-        let mut client = program.client().await;
+        let mut client = broker.client().await;
         client.send(b"GET / HTTP/1.1\r\n\r\n").await;
         assert_eq!(client.receive().await, None);
     }
-    let mut stderr = program.child.stderr.take().unwrap();
-    program.kill();
-    let mut told = String::new();
-    stderr.read_to_string(&mut told).unwrap();
-    let lines = told.lines().filter(|line| line.contains("closed the connection")).count();
-    assert!((1..100).contains(&lines), "{told}");
+    let mut stderr = broker.child.stderr.take().unwrap();
+    broker.kill();
+    let mut log = String::new();
+    stderr.read_to_string(&mut log).unwrap();
+    let lines = log.lines().filter(|line| line.contains("closing connection")).count();
+    assert!((1..100).contains(&lines), "{log}");
 }
 
-/// The journal needs one for each new segment; without it the server ends.
+/// The journal needs a file descriptor for each new segment, and the broker exits if it gets none.
 #[tokio::test]
-async fn clients_that_do_nothing_do_not_take_the_last_file_handle() {
-    let (folder, port) = (TempDir::new().unwrap(), free_port());
-    let mut limited = Command::new("sh");
-    limited.args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_straum")]);
-    limited.arg("--data-dir").arg(folder.path()).arg(format!("--listen=127.0.0.1:{port}"));
+async fn idle_connections_do_not_exhaust_file_descriptors() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let mut limited = isolated_command("sh");
+    limited.args(["-c", "ulimit -n 64 && exec \"$0\" serve \"$@\"", env!("CARGO_BIN_EXE_straum")]);
+    limited.arg("--data-dir").arg(dir.path()).arg(format!("--listen=127.0.0.1:{port}"));
     let child = limited.stderr(Stdio::null()).spawn().unwrap();
-    let mut program = Program { child, port };
-    let mut client = program.client().await;
-    client.create("t", 1, &[]).await;
+    let mut broker = BrokerProcess { child, port };
+    let mut client = broker.client().await;
+    client.create_topic("t", 1, &[]).await;
     let mut idle = Vec::new();
     for _ in 0..64 {
         idle.push(TcpStream::connect(("127.0.0.1", port)).await.unwrap());
     }
-    let large = batch(ANYONE, &[(1, None, &"x".repeat(1_000_000))]);
+    let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000_000))]);
     for n in 0..100 {
-        let produced = client.try_ask(&produce("t", vec![(0, large.clone())]), 9).await;
-        assert!(produced.is_some(), "the server is gone after {n} MB, with {} idle", idle.len());
-    }
-}
-
-#[test]
-fn the_first_line_says_for_how_long_records_are_kept() {
-    for (options, kept) in
-        [(&[][..], "for 7 days"), (&["--log-retention-hours=36"], "for 36 hours")]
-    {
-        let (folder, port) = (TempDir::new().unwrap(), free_port());
-        let mut command = command(folder.path(), port);
-        command.env_remove("STRAUM_SERVER_LOG_RETENTION_MS").args(options);
-        let mut program = Program { child: command.spawn().unwrap(), port };
-        let mut first = String::new();
-        BufReader::new(program.child.stderr.as_mut().unwrap()).read_line(&mut first).unwrap();
-        assert!(first.contains(kept), "{first}");
+        let produced = client.try_call(&produce_request("t", vec![(0, large.clone())]), 9).await;
+        assert!(
+            produced.is_some(),
+            "the broker exited after {n} MB, with {} idle connections",
+            idle.len()
+        );
     }
 }

@@ -1,11 +1,11 @@
-//! A cluster on a simulated clock, with members of consumer groups: minutes pass in moments. Brokers
-//! start, stop, pause and lose object storage. They hear of each other through the journal alone.
+//! A cluster and consumer group members on a simulated clock, so that minutes pass in moments.
+//! Brokers start, stop, pause and lose object storage. They communicate only through the journal.
 
 mod admin;
 pub(crate) mod member;
 mod random;
 pub(crate) mod requests;
-mod stories;
+mod scenarios;
 pub(crate) mod zombie;
 
 use std::collections::BTreeMap;
@@ -17,12 +17,12 @@ use kafka_protocol::messages::{CreateTopicsRequest, FindCoordinatorRequest};
 use kafka_protocol::protocol::{Request, StrBytes};
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use straum::api::server::Server;
+use straum::api::server::ServerState;
 use straum::broker::cluster_loop::ClusterLoop;
 use straum::broker::handle::BrokerHandle;
 use straum::broker::{Broker, BrokerOptions};
 use straum::cluster::journal::SharedJournal;
-use straum::metadata::nodes::Address;
+use straum::metadata::nodes::BrokerAddress;
 use straum::metadata::registers;
 use straum::metadata::security_protocol::SecurityProtocol;
 use straum::metadata::shards::Shard;
@@ -33,38 +33,40 @@ use tokio::runtime::{self, Runtime};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Client, text};
+use crate::common::{Client, str_bytes};
 use crate::faulty_store::FaultyStore;
-use member::{GroupHistory, Protocol};
+use member::{GroupHistory, RebalanceProtocol};
 
-/// The time between two turns of a broker, and the longest that its answers take without the store.
+/// The interval between iterations of a broker's loop. It also bounds the latency of requests that
+/// need no object storage.
 const STEP: Duration = Duration::from_millis(40);
 
-/// The brokers that clients reach, by their ports.
-pub(crate) type Network = Arc<Mutex<BTreeMap<u16, Arc<Server>>>>;
+/// The brokers that clients can reach, by port.
+pub(crate) type BrokersByPort = Arc<Mutex<BTreeMap<u16, Arc<ServerState>>>>;
 
-/// The history of each group, as its members saw it.
-type History = Arc<Mutex<BTreeMap<String, GroupHistory>>>;
+/// The history of each group, as its members observed it.
+type GroupHistories = Arc<Mutex<BTreeMap<String, GroupHistory>>>;
 
-/// A group of each shard.
+/// One group ID per shard.
 pub(crate) static GROUPS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let group_of = |shard| {
         let mut names = (0..).map(|number| format!("group-{number}"));
-        names.find(|name| Shard::of(name) == shard).unwrap()
+        names.find(|name| Shard::for_id(name) == shard).unwrap()
     };
     Shard::all().map(group_of).collect()
 });
 
-/// A request for a topic of this number.
-fn create(number: u32) -> CreateTopicsRequest {
+/// Builds a `CreateTopics` request for the topic with this number.
+fn numbered_topic_request(number: u32) -> CreateTopicsRequest {
     requests::create_topic(&format!("topic-{number}"), 1)
 }
 
 /// The super user.
 pub(crate) const ADMIN: &str = "User:admin";
 
-/// The options of every broker. Offsets expire after a minute, but only when a test asks for that.
-pub(crate) fn options() -> BrokerOptions {
+/// Returns the options of every broker. Offsets expire after a minute, but only when a test runs
+/// the expiration task.
+pub(crate) fn broker_options() -> BrokerOptions {
     BrokerOptions {
         configs: [("offsets.retention.minutes".into(), "1".into())].into_iter().collect(),
         super_users: [ADMIN.into()].into(),
@@ -72,148 +74,155 @@ pub(crate) fn options() -> BrokerOptions {
     }
 }
 
-struct Simulated {
-    turns: ClusterLoop,
+struct SimulatedBroker {
+    cluster_loop: ClusterLoop,
     store: Arc<FaultyStore>,
-    /// It does nothing until then.
+    /// The broker's loop does not run before this instant.
     paused_until: Instant,
 }
 
-pub(crate) struct World {
+pub(crate) struct Simulation {
     pub(crate) runtime: Runtime,
-    began: Instant,
-    store: Arc<InMemory>,
-    brokers: BTreeMap<u16, Simulated>,
-    pub(crate) network: Network,
-    history: History,
+    started_at: Instant,
+    bucket: Arc<InMemory>,
+    brokers: BTreeMap<u16, SimulatedBroker>,
+    pub(crate) network: BrokersByPort,
+    history: GroupHistories,
     last_port: u16,
 }
 
-impl World {
-    /// Starts so many brokers at once.
-    fn new(brokers: usize) -> Self {
+impl Simulation {
+    /// Starts `broker_count` brokers simultaneously.
+    fn new(broker_count: usize) -> Self {
         let runtime =
             runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        let began = runtime.block_on(async { Instant::now() });
-        let mut world = Self {
+        let started_at = runtime.block_on(async { Instant::now() });
+        let mut simulation = Self {
             runtime,
-            began,
-            store: Arc::default(),
+            started_at,
+            bucket: Arc::default(),
             brokers: BTreeMap::new(),
-            network: Network::default(),
-            history: History::default(),
+            network: BrokersByPort::default(),
+            history: GroupHistories::default(),
             last_port: 0,
         };
-        for _ in 0..brokers {
-            world.start();
+        for _ in 0..broker_count {
+            simulation.start_broker();
         }
-        world
+        simulation
     }
 
-    /// Starts brokers, and gives each the shards that it would have after a minute, so that none moves.
-    pub(crate) fn settled(brokers: usize) -> Self {
-        let mut world = Self::new(brokers);
-        world.eventually(Self::agree);
-        let ports: Vec<_> = world.brokers.keys().copied().collect();
-        let ids = ports.iter().map(|port| world.read(*port, |it| (it.instance_id(), it.node_id())));
+    /// Starts brokers and assigns each the shards that it would own after a minute of rebalancing,
+    /// so that no shard moves during the test.
+    pub(crate) fn start_balanced(broker_count: usize) -> Self {
+        let mut simulation = Self::new(broker_count);
+        simulation.advance_until(Self::agrees_on_coordinators);
+        let ports: Vec<_> = simulation.brokers.keys().copied().collect();
+        let ids = ports.iter().map(|port| {
+            simulation.read_broker_state(*port, |broker| (broker.instance_id(), broker.node_id()))
+        });
         let mut batch = WriteBatch::default();
-        for (shard, owner) in Shard::share_out(&ids.collect::<Vec<_>>()) {
-            batch.push(&registers::set(shard.register(), owner.to_string().as_bytes()));
+        for (shard, owner) in Shard::assign_to_brokers(&ids.collect::<Vec<_>>()) {
+            batch.push(&registers::set_register(
+                shard.register_name(),
+                owner.to_string().as_bytes(),
+            ));
         }
-        let assigned = world.server(1).broker.propose(batch);
-        world.wait_for(assigned).unwrap();
-        world.eventually(Self::agree);
-        world
+        let assigned = simulation.server(1).broker.propose(batch);
+        simulation.wait_for(assigned).unwrap();
+        simulation.advance_until(Self::agrees_on_coordinators);
+        simulation
     }
 
     pub(crate) fn now(&self) -> Now {
         let _entered = self.runtime.enter();
-        let elapsed_ms = self.began.elapsed().as_millis().try_into().unwrap();
+        let elapsed_ms = self.started_at.elapsed().as_millis().try_into().unwrap();
         Now { time_ms: 1_700_000_000_000 + elapsed_ms, elapsed_ms }
     }
 
-    /// Starts a broker. Returns its port.
-    fn start(&mut self) -> u16 {
+    /// Starts a broker and returns its port.
+    fn start_broker(&mut self) -> u16 {
         self.last_port += 1;
-        self.start_at(self.last_port);
+        self.start_broker_at(self.last_port);
         self.last_port
     }
 
-    fn start_at(&mut self, port: u16) {
+    fn start_broker_at(&mut self, port: u16) {
         let now = self.now();
         let _entered = self.runtime.enter();
-        let inner = Arc::clone(&self.store);
+        let inner = Arc::clone(&self.bucket);
         let store = Arc::new(FaultyStore { inner, ..FaultyStore::default() });
         let (faulty, runtime) = (Arc::clone(&store) as _, self.runtime.handle().clone());
         let metrics = Metrics::default();
         let backend = Store::new(faulty, Path::default(), None, runtime.clone(), metrics.clone());
         let journal = SharedJournal::open(Arc::new(backend), 5, runtime).unwrap();
-        let address = Address {
+        let address = BrokerAddress {
             host: "127.0.0.1".into(),
             port,
             rack: None,
-            further: Vec::new(),
+            additional_listeners: Vec::new(),
             protocols: vec![SecurityProtocol::Plaintext],
         };
-        let broker = Broker::clustered(journal, address, options(), now).unwrap();
-        let (handle, turns) = BrokerHandle::without_thread(broker);
-        let server = Server::new(handle, metrics, 1_000);
+        let broker = Broker::clustered(journal, address, broker_options(), now).unwrap();
+        let (handle, cluster_loop) = BrokerHandle::new_for_simulation(broker);
+        let server = ServerState::new(handle, metrics, 1_000);
         self.network.lock().unwrap().insert(port, Arc::new(server));
-        self.brokers.insert(port, Simulated { turns, store, paused_until: Instant::now() });
+        self.brokers
+            .insert(port, SimulatedBroker { cluster_loop, store, paused_until: Instant::now() });
     }
 
-    /// Ends a broker without a word. Its connections are closed.
+    /// Kills a broker without a graceful shutdown, closing its connections.
     fn kill(&mut self, port: u16) {
         self.network.lock().unwrap().remove(&port);
         let _entered = self.runtime.enter();
         self.brokers.remove(&port);
     }
 
-    /// Lets a broker leave, as SIGTERM does.
+    /// Shuts a broker down gracefully, as SIGTERM does.
     fn stop(&mut self, port: u16) {
         let server = self.network.lock().unwrap().remove(&port).unwrap();
-        self.wait_for(async move { server.stop().await });
+        self.wait_for(async move { server.shut_down().await });
         self.kill(port);
     }
 
-    pub(crate) fn pause(&mut self, port: u16, time: Duration) {
+    pub(crate) fn pause(&mut self, port: u16, duration: Duration) {
         let _entered = self.runtime.enter();
-        self.brokers.get_mut(&port).unwrap().paused_until = Instant::now() + time;
+        self.brokers.get_mut(&port).unwrap().paused_until = Instant::now() + duration;
     }
 
-    /// Cuts a broker off from the store, or connects it again.
-    pub(crate) fn cut(&self, port: u16, is_cut: bool) {
-        self.brokers[&port].store.is_cut.store(is_cut, Ordering::Relaxed);
+    /// Disconnects a broker from object storage, or reconnects it.
+    pub(crate) fn set_store_unreachable(&self, port: u16, is_unreachable: bool) {
+        self.brokers[&port].store.is_unreachable.store(is_unreachable, Ordering::Relaxed);
     }
 
-    /// Lets the store refuse what a broker writes there, or take it again.
-    pub(crate) fn forbid_writes(&self, port: u16, are_forbidden: bool) {
-        self.brokers[&port].store.is_read_only.store(are_forbidden, Ordering::Relaxed);
+    /// Makes object storage reject a broker's writes, or accept them again.
+    pub(crate) fn set_store_read_only(&self, port: u16, read_only: bool) {
+        self.brokers[&port].store.is_read_only.store(read_only, Ordering::Relaxed);
     }
 
-    /// Lets a step of time pass.
+    /// Runs each unpaused broker's loop once and advances the clock by [`STEP`].
     fn step(&mut self) {
         let now = self.now();
         {
             let _entered = self.runtime.enter();
             for broker in self.brokers.values_mut() {
                 if broker.paused_until <= Instant::now() {
-                    assert!(broker.turns.turn(now).unwrap());
+                    assert!(broker.cluster_loop.run_once(now).unwrap());
                 }
             }
         }
         self.runtime.block_on(async { sleep(STEP).await });
-        drop(self.history()); // Panics if a member has.
+        drop(self.group_histories()); // Propagates a member's panic through the poisoned lock.
     }
 
-    pub(crate) fn pass(&mut self, time: Duration) {
-        let end = self.now().elapsed_ms + u64::try_from(time.as_millis()).unwrap();
+    pub(crate) fn advance(&mut self, duration: Duration) {
+        let end = self.now().elapsed_ms + u64::try_from(duration.as_millis()).unwrap();
         while self.now().elapsed_ms < end {
             self.step();
         }
     }
 
-    /// Lets time pass until the work is done.
+    /// Advances the clock until `work` completes.
     pub(crate) fn wait_for<T: Send + 'static>(
         &mut self,
         work: impl Future<Output = T> + Send + 'static,
@@ -225,17 +234,23 @@ impl World {
         self.runtime.block_on(work).unwrap()
     }
 
-    /// Lets time pass until something is so. Returns the time that took.
-    pub(crate) fn eventually(&mut self, mut is_so: impl FnMut(&mut Self) -> bool) -> Duration {
-        let began_ms = self.now().elapsed_ms;
-        while !is_so(self) {
-            assert!(self.now().elapsed_ms < began_ms + 300_000, "it never comes");
-            self.pass(Duration::from_millis(100));
+    /// Advances the clock until `condition` holds. Returns the elapsed time.
+    pub(crate) fn advance_until(
+        &mut self,
+        mut condition: impl FnMut(&mut Self) -> bool,
+    ) -> Duration {
+        let start_ms = self.now().elapsed_ms;
+        while !condition(self) {
+            assert!(
+                self.now().elapsed_ms < start_ms + 300_000,
+                "condition not met within 5 minutes"
+            );
+            self.advance(Duration::from_millis(100));
         }
-        Duration::from_millis(self.now().elapsed_ms - began_ms)
+        Duration::from_millis(self.now().elapsed_ms - start_ms)
     }
 
-    pub(crate) fn server(&self, port: u16) -> Arc<Server> {
+    pub(crate) fn server(&self, port: u16) -> Arc<ServerState> {
         Arc::clone(&self.network.lock().unwrap()[&port])
     }
 
@@ -244,81 +259,89 @@ impl World {
         Client::new(&self.network.lock().unwrap()[&port])
     }
 
-    /// The answer of a broker; `None` if it closes the connection.
-    pub(crate) fn ask<Q: Request<Response: Send> + Send + Sync + 'static>(
+    /// Sends a request to a broker and returns the response, or `None` if it closes the connection.
+    pub(crate) fn call<Q: Request<Response: Send> + Send + Sync + 'static>(
         &mut self,
         port: u16,
         request: Q,
         version: i16,
     ) -> Option<Q::Response> {
         let mut client = self.client(port);
-        self.wait_for(async move { client.try_ask(&request, version).await })
+        self.wait_for(async move { client.try_call(&request, version).await })
     }
 
-    /// Asks a broker itself.
-    pub(crate) fn read<T: Send + 'static>(
+    /// Reads a broker's state directly, bypassing the Kafka API.
+    pub(crate) fn read_broker_state<T: Send + 'static>(
         &mut self,
         port: u16,
-        fact: impl FnOnce(&Broker) -> T + Send + 'static,
+        query: impl FnOnce(&Broker) -> T + Send + 'static,
     ) -> T {
-        let answer = self.network.lock().unwrap()[&port].broker.read(fact);
-        self.wait_for(answer).unwrap()
+        let result = self.network.lock().unwrap()[&port].broker.read(query);
+        self.wait_for(result).unwrap()
     }
 
-    /// The port of each shard's coordinator, as a broker tells it; 0 where there is none.
+    /// Returns the port of each shard's coordinator according to one broker, or 0 for a shard
+    /// without one.
     pub(crate) fn coordinators(&mut self, port: u16) -> Vec<u16> {
-        let keys: Vec<StrBytes> = GROUPS.iter().map(|group| text(group)).collect();
-        let found =
-            self.ask(port, FindCoordinatorRequest::default().with_coordinator_keys(keys), 4);
-        let found = found.unwrap().coordinators;
+        let keys: Vec<StrBytes> = GROUPS.iter().map(|group| str_bytes(group)).collect();
+        let response =
+            self.call(port, FindCoordinatorRequest::default().with_coordinator_keys(keys), 4);
+        let coordinators = response.unwrap().coordinators;
         let port = |port: i32| u16::try_from(port).unwrap();
-        found.iter().map(|it| if it.error_code == 0 { port(it.port) } else { 0 }).collect()
+        coordinators
+            .iter()
+            .map(|coordinator| if coordinator.error_code == 0 { port(coordinator.port) } else { 0 })
+            .collect()
     }
 
-    /// The number of shards that a broker has.
-    fn share(&mut self, port: u16) -> usize {
-        self.coordinators(port).into_iter().filter(|it| *it == port).count()
+    /// Returns the number of shards that a broker coordinates.
+    fn coordinated_shard_count(&mut self, port: u16) -> usize {
+        self.coordinators(port).into_iter().filter(|coordinator| *coordinator == port).count()
     }
 
-    /// Whether all brokers name the same coordinators, which live.
-    fn agree(&mut self) -> bool {
+    /// Returns whether all brokers report the same coordinators, and those are all running.
+    fn agrees_on_coordinators(&mut self) -> bool {
         let ports: Vec<_> = self.brokers.keys().copied().collect();
-        let told: Vec<_> = ports.iter().map(|port| self.coordinators(*port)).collect();
-        told.windows(2).all(|two| two[0] == two[1])
-            && told[0].iter().all(|port| ports.contains(port))
+        let views: Vec<_> = ports.iter().map(|port| self.coordinators(*port)).collect();
+        views.windows(2).all(|pair| pair[0] == pair[1])
+            && views[0].iter().all(|port| ports.contains(port))
     }
 
-    /// Adds a member to a group. It works until it is aborted.
-    pub(crate) fn join(&self, group: &str, protocol: Protocol) -> AbortHandle {
+    /// Adds a member to a group. The member runs until it is aborted.
+    pub(crate) fn spawn_member(&self, group: &str, protocol: RebalanceProtocol) -> AbortHandle {
         let (network, history) = (Arc::clone(&self.network), Arc::clone(&self.history));
-        let member = member::work(network, history, group.to_owned(), protocol);
+        let member = member::run_member(network, history, group.to_owned(), protocol);
         self.runtime.spawn(member).abort_handle()
     }
 
-    /// A fact about each group that has members.
-    fn each<T>(&self, fact: impl Fn(&GroupHistory) -> T) -> BTreeMap<String, T> {
-        self.history().iter().map(|(group, history)| (group.clone(), fact(history))).collect()
+    /// Maps the history of each group that has members.
+    fn map_group_histories<T>(&self, query: impl Fn(&GroupHistory) -> T) -> BTreeMap<String, T> {
+        self.group_histories()
+            .iter()
+            .map(|(group, history)| (group.clone(), query(history)))
+            .collect()
     }
 
     pub(crate) fn generations(&self) -> BTreeMap<String, i32> {
-        self.each(|history| history.generation)
+        self.map_group_histories(|history| history.generation)
     }
 
-    /// The longest time in which no member of a group heard from its coordinator, since [`forget_silences`](Self::forget_silences).
-    fn silences(&self) -> BTreeMap<String, Duration> {
-        self.each(|history| history.silence)
+    /// Returns each group's longest gap between successful heartbeats since
+    /// [`reset_heartbeat_gaps`](Self::reset_heartbeat_gaps).
+    fn heartbeat_gaps(&self) -> BTreeMap<String, Duration> {
+        self.map_group_histories(|history| history.max_heartbeat_gap)
     }
 
-    fn longest_silence(&self) -> Duration {
-        self.silences().into_values().max().unwrap_or_default()
+    fn max_heartbeat_gap(&self) -> Duration {
+        self.heartbeat_gaps().into_values().max().unwrap_or_default()
     }
 
-    /// Measures from now on for how long groups hear nothing.
-    fn forget_silences(&self) {
-        self.history().values_mut().for_each(GroupHistory::forget_silence);
+    /// Restarts the measurement of heartbeat gaps.
+    fn reset_heartbeat_gaps(&self) {
+        self.group_histories().values_mut().for_each(GroupHistory::reset_heartbeat_gap);
     }
 
-    fn history(&self) -> MutexGuard<'_, BTreeMap<String, GroupHistory>> {
+    fn group_histories(&self) -> MutexGuard<'_, BTreeMap<String, GroupHistory>> {
         self.history.lock().unwrap()
     }
 }

@@ -1,11 +1,11 @@
-//! TLS: certificates of both sides, files that change, and ports that are the wrong ones.
+//! Tests of TLS: server and client certificates, certificate reloading, and protocol mismatches.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use straum::api::server::Server;
+use straum::api::server::ServerState;
 use straum::metadata::security_protocol::SecurityProtocol;
 use straum::metrics::Metrics;
-use straum::net::listener::{Listener, accept};
-use straum::net::tls::{Files, Tls};
+use straum::net::listener::{ListenerConfig, accept_connections};
+use straum::net::tls::{TlsAcceptor, TlsFilePaths};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -31,49 +31,55 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::common::{Client, batch, server, server_with_super_user};
-use crate::process::{Program, free_port};
+use crate::common::{Client, batch, in_memory_server, server_with_super_user};
+use crate::process::{BrokerProcess, free_port, serve_command};
 
-/// Somebody who signs certificates, and is trusted by all.
-pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
+/// A certificate authority that both brokers and clients trust.
+pub(crate) struct CertificateAuthority(CertifiedIssuer<'static, KeyPair>);
 
-fn key() -> KeyPair {
+fn generate_key() -> KeyPair {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap()
 }
 
-impl Authority {
+impl CertificateAuthority {
     pub(crate) fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Self(CertifiedIssuer::self_signed(params, key()).unwrap())
+        Self(CertifiedIssuer::self_signed(params, generate_key()).unwrap())
     }
 
-    /// A certificate for `localhost`, and its key, both as PEM.
-    pub(crate) fn sign(&self, user: &str) -> [String; 2] {
+    /// Issues a certificate for `localhost` with `user` as its common name. Returns it and its key
+    /// as PEM.
+    pub(crate) fn issue_certificate(&self, user: &str) -> [String; 2] {
         let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::OrganizationName, "acme");
         params.distinguished_name.push(DnType::CommonName, user);
-        let key = key();
+        let key = generate_key();
         [params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem()]
     }
 
-    /// TLS of a server that has its files in a folder.
-    pub(crate) fn serve(&self, folder: &Path, wants_certificates: bool) -> Arc<Tls> {
-        let [certificate, key, ca] = ["certificate", "key", "ca"].map(|name| folder.join(name));
-        let signed = self.sign("server");
+    /// Writes a server certificate, its key and the CA certificate to `dir`, and loads them.
+    pub(crate) fn create_server_acceptor(
+        &self,
+        dir: &Path,
+        require_client_certificate: bool,
+    ) -> Arc<TlsAcceptor> {
+        let [certificate, key, ca] = ["certificate", "key", "ca"].map(|name| dir.join(name));
+        let signed = self.issue_certificate("server");
         fs::write(&certificate, &signed[0]).unwrap();
         fs::write(&key, &signed[1]).unwrap();
         fs::write(&ca, self.0.pem()).unwrap();
-        let files = Files { certificate, key, client_ca: wants_certificates.then_some(ca) };
-        Arc::new(Tls::open(files, Metrics::default()).unwrap())
+        let files =
+            TlsFilePaths { certificate, key, client_ca: require_client_certificate.then_some(ca) };
+        Arc::new(TlsAcceptor::load(files, Metrics::default()).unwrap())
     }
 
-    /// Connects by TLS, with a certificate or without.
+    /// Connects over TLS, optionally with a client certificate.
     pub(crate) async fn connect(
         &self,
         address: SocketAddr,
-        own: Option<[String; 2]>,
+        client_identity: Option<[String; 2]>,
     ) -> TlsStream<TcpStream> {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
@@ -82,7 +88,7 @@ impl Authority {
         let config = ClientConfig::builder_with_provider(provider);
         let config =
             config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-        let config = match own {
+        let config = match client_identity {
             None => config.with_no_client_auth(),
             Some([certificate, key]) => {
                 let certificate = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap();
@@ -96,24 +102,32 @@ impl Authority {
     }
 }
 
-async fn listen(server: Arc<Server>, tls: &Arc<Tls>) -> SocketAddr {
+async fn start_tls_listener(server: Arc<ServerState>, tls: &Arc<TlsAcceptor>) -> SocketAddr {
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
     let (protocol, tls) = (SecurityProtocol::Ssl, Some(Arc::clone(tls)));
-    tokio::spawn(accept(server, socket, Listener { protocol, tls, ..Listener::default() }));
+    tokio::spawn(accept_connections(
+        server,
+        socket,
+        ListenerConfig { protocol, tls, ..ListenerConfig::default() },
+    ));
     address
 }
 
-/// The bytes of the certificate by which a server has shown itself.
-fn shown(stream: &TlsStream<TcpStream>) -> Vec<u8> {
+/// Returns the certificate that the broker presented.
+fn peer_certificate(stream: &TlsStream<TcpStream>) -> Vec<u8> {
     stream.get_ref().1.peer_certificates().unwrap()[0].to_vec()
 }
 
 #[tokio::test]
-async fn a_client_writes_and_reads_large_records_by_tls() {
-    let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
-    let address = listen(server(), &authority.serve(folder.path(), false)).await;
-    let mut client = Client::on(authority.connect(address, None).await);
+async fn large_records_round_trip_over_tls() {
+    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let address = start_tls_listener(
+        in_memory_server(),
+        &authority.create_server_acceptor(dir.path(), false),
+    )
+    .await;
+    let mut client = Client::from_stream(authority.connect(address, None).await);
     let large = "x".repeat(700_000);
     for offset in 0..3 {
         let produced = client.produce("t", batch((-1, -1, -1), &[(1, None, &large)])).await;
@@ -123,95 +137,111 @@ async fn a_client_writes_and_reads_large_records_by_tls() {
     assert!(end == 3 && records.len() > large.len());
 }
 
-/// Programs that renew certificates replace one file before the other, and Kubernetes makes links of them.
+/// Renewal tools replace one file at a time, and Kubernetes mounts the files as symlinks.
 #[tokio::test]
-async fn a_certificate_and_its_key_are_replaced_one_after_the_other_and_nobody_notices() {
-    let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
-    let tls = authority.serve(folder.path(), false);
-    let address = listen(server(), &tls).await;
+async fn non_atomic_certificate_rotation_does_not_disrupt_clients() {
+    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let tls = authority.create_server_acceptor(dir.path(), false);
+    let address = start_tls_listener(in_memory_server(), &tls).await;
     let first = authority.connect(address, None).await;
-    let old = shown(&first);
-    let mut first = Client::on(first);
-    let [certificate, key] = authority.sign("renewed");
+    let old = peer_certificate(&first);
+    let mut first = Client::from_stream(first);
+    let [certificate, key] = authority.issue_certificate("renewed");
     let replace = |name: &str, text: &str| {
-        let target = folder.path().join(format!("{name}.{}", text.len()));
+        let target = dir.path().join(format!("{name}.{}", text.len()));
         fs::write(&target, text).unwrap();
-        let (link, path) = (folder.path().join("link"), folder.path().join(name));
+        let (link, path) = (dir.path().join("link"), dir.path().join(name));
         symlink(target, &link).unwrap();
         fs::rename(link, path).unwrap();
-        tls.renew();
+        tls.reload();
     };
     for (name, text) in [("certificate", &*certificate), ("key", "half a k"), ("certificate", "")] {
         replace(name, text);
-        assert_eq!(shown(&authority.connect(address, None).await), old);
+        assert_eq!(peer_certificate(&authority.connect(address, None).await), old);
     }
-    fs::remove_file(folder.path().join("key")).unwrap();
-    tls.renew();
-    assert_eq!(shown(&authority.connect(address, None).await), old);
+    fs::remove_file(dir.path().join("key")).unwrap();
+    tls.reload();
+    assert_eq!(peer_certificate(&authority.connect(address, None).await), old);
     replace("key", &key);
     replace("certificate", &certificate);
-    assert_ne!(shown(&authority.connect(address, None).await), old);
-    first.ask(&MetadataRequest::default(), 12).await;
+    assert_ne!(peer_certificate(&authority.connect(address, None).await), old);
+    first.call(&MetadataRequest::default(), 12).await;
 }
 
-/// A Kafka client would take the first bytes of an alert for a length of 352 MB.
+/// A Kafka client would read the first bytes of a TLS alert as a frame length of 352 MB.
 #[tokio::test]
-async fn a_client_without_tls_gets_no_answer_from_a_port_with_tls() {
-    let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
-    let address = listen(server(), &authority.serve(folder.path(), false)).await;
+async fn plaintext_client_gets_no_response_from_tls_listener() {
+    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let address = start_tls_listener(
+        in_memory_server(),
+        &authority.create_server_acceptor(dir.path(), false),
+    )
+    .await;
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(&[0, 0, 0, 20, 0, 18]).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.ok(); // It may also be reset.
-    assert!(answer.is_empty());
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.ok(); // The connection may be reset instead.
+    assert!(response.is_empty());
 }
 
-/// There are 10 places, and 30 clients that begin and never end, as long as the test lasts.
+/// 30 clients that never finish their handshake compete for 10 slots throughout the test.
 #[tokio::test]
-async fn tls_begins_soon_though_silent_and_slow_clients_take_all_places() {
-    let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
-    let address = listen(server(), &authority.serve(folder.path(), false)).await;
-    let mut bad = JoinSet::new();
+async fn idle_and_slow_clients_do_not_starve_tls_handshakes() {
+    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let address = start_tls_listener(
+        in_memory_server(),
+        &authority.create_server_acceptor(dir.path(), false),
+    )
+    .await;
+    let mut attackers = JoinSet::new();
     for length in 0..30 {
-        bad.spawn(async move {
+        attackers.spawn(async move {
             loop {
                 let mut stream = TcpStream::connect(address).await.unwrap();
-                let greeting = [22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3];
-                stream.write_all(&greeting[..length.min(greeting.len())]).await.ok();
+                let client_hello = [22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3];
+                stream.write_all(&client_hello[..length.min(client_hello.len())]).await.ok();
                 stream.read_u8().await.ok();
             }
         });
     }
     sleep(Duration::from_millis(100)).await;
     let connecting = async {
-        let mut client = Client::on(authority.connect(address, None).await);
-        client.ask(&MetadataRequest::default(), 12).await;
+        let mut client = Client::from_stream(authority.connect(address, None).await);
+        client.call(&MetadataRequest::default(), 12).await;
     };
-    assert!(timeout(Duration::from_secs(20), connecting).await.is_ok(), "others take all places");
+    assert!(
+        timeout(Duration::from_secs(20), connecting).await.is_ok(),
+        "starved of connection slots"
+    );
 }
 
 #[tokio::test]
-async fn a_client_is_the_user_of_its_certificate_and_without_one_gets_no_answer() {
-    let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
+async fn client_certificate_is_required_and_sets_principal() {
+    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
     let server = server_with_super_user("User:CN=alice,O=acme", true);
-    let address = listen(server, &authority.serve(folder.path(), true)).await;
+    let address =
+        start_tls_listener(server, &authority.create_server_acceptor(dir.path(), true)).await;
     for (user, error) in [("alice", 0), ("bob", TopicAuthorizationFailed.code())] {
-        let mut client = Client::on(authority.connect(address, Some(authority.sign(user))).await);
+        let mut client = Client::from_stream(
+            authority.connect(address, Some(authority.issue_certificate(user))).await,
+        );
         let produced = client.produce("t", batch((-1, -1, -1), &[(1, None, "x")])).await;
         assert_eq!(produced.error_code, error, "{user}");
     }
-    let mut nobody = Client::on(authority.connect(address, None).await);
-    nobody.send_some(&crate::common::frame(&MetadataRequest::default(), 12, 1)).await;
-    assert_eq!(nobody.receive().await, None);
+    let mut anonymous = Client::from_stream(authority.connect(address, None).await);
+    anonymous
+        .send_ignoring_errors(&crate::common::encode_frame(&MetadataRequest::default(), 12, 1))
+        .await;
+    assert_eq!(anonymous.receive().await, None);
 }
 
-/// The ports of the brokers of which a client is told, once there are two.
-async fn told(connect: impl AsyncFn() -> Client) -> [i32; 2] {
+/// Waits until the metadata lists two brokers, and returns their advertised ports.
+async fn wait_for_advertised_ports(connect: impl AsyncFn() -> Client) -> [i32; 2] {
     loop {
         sleep(Duration::from_millis(10)).await;
-        // A broker closes connections when another one has changed the same before.
-        let answer = connect().await.try_ask(&MetadataRequest::default(), 12).await;
-        let brokers = answer.map(|answer| answer.brokers).unwrap_or_default();
+        // A broker closes its connections if its write conflicts with another broker's.
+        let response = connect().await.try_call(&MetadataRequest::default(), 12).await;
+        let brokers = response.map(|response| response.brokers).unwrap_or_default();
         let mut ports: Vec<_> = brokers.iter().map(|broker| broker.port).collect();
         ports.sort_unstable();
         if let Ok(both) = ports.try_into() {
@@ -220,23 +250,23 @@ async fn told(connect: impl AsyncFn() -> Client) -> [i32; 2] {
     }
 }
 
-/// Brokers with the same listeners, in another order.
+/// The brokers declare the same listeners in different orders.
 #[tokio::test]
-async fn a_client_that_came_by_tls_is_told_the_ports_with_tls_of_all_brokers() {
-    let (authority, folder, store) =
-        (Authority::new(), TempDir::new().unwrap(), TempDir::new().unwrap());
-    authority.serve(folder.path(), false);
+async fn tls_client_gets_tls_ports_of_all_brokers() {
+    let (authority, dir, store) =
+        (CertificateAuthority::new(), TempDir::new().unwrap(), TempDir::new().unwrap());
+    authority.create_server_acceptor(dir.path(), false);
     let start = |listeners: [(&str, u16); 2]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
+        let mut command = serve_command();
         command.arg(format!("--store=file://{}", store.path().display())).arg("--linger=0");
         command.args(
             listeners.map(|(protocol, port)| format!("--listen={protocol}://127.0.0.1:{port}")),
         );
         command.args(
             ["certificate", "key"]
-                .map(|name| format!("--tls-{name}={}", folder.path().join(name).display())),
+                .map(|name| format!("--tls-{name}={}", dir.path().join(name).display())),
         );
-        Program { child: command.spawn().unwrap(), port: listeners[0].1 }
+        BrokerProcess { child: command.spawn().unwrap(), port: listeners[0].1 }
     };
     let ports = [(); 4].map(|()| free_port());
     let _a = start([("PLAINTEXT", ports[0]), ("SSL", ports[1])]);
@@ -247,52 +277,56 @@ async fn a_client_that_came_by_tls_is_told_the_ports_with_tls_of_all_brokers() {
         }
     }
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let plain = told(async || Client::on(TcpStream::connect(address(ports[3])).await.unwrap()));
+    let plain = wait_for_advertised_ports(async || {
+        Client::from_stream(TcpStream::connect(address(ports[3])).await.unwrap())
+    });
     assert_eq!(plain.await, [ports[0], ports[3]].map(i32::from));
-    let by_tls = told(async || Client::on(authority.connect(address(ports[1]), None).await));
-    assert_eq!(by_tls.await, [ports[1], ports[2]].map(i32::from));
+    let over_tls = wait_for_advertised_ports(async || {
+        Client::from_stream(authority.connect(address(ports[1]), None).await)
+    });
+    assert_eq!(over_tls.await, [ports[1], ports[2]].map(i32::from));
 }
 
-/// The program with these options on a free port: its log, once it has ended.
-fn run(folder: &Path, options: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
-    let output = command.arg("--data-dir").arg(folder).args(options).output().unwrap();
+/// Runs the broker with these options until it exits. Returns its exit code and log.
+fn run_to_exit(dir: &Path, options: &[&str]) -> (Option<i32>, String) {
+    let mut command = serve_command();
+    let output = command.arg("--data-dir").arg(dir).args(options).output().unwrap();
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
 #[test]
-fn a_server_is_not_opened_to_a_network_by_accident_and_says_both_ways_out() {
-    let folder = TempDir::new().unwrap();
-    let data = folder.path().join("data");
-    let (code, log) = run(&data, &["--listen=0.0.0.0:0"]);
+fn insecure_or_invalid_listener_settings_fail_at_startup() {
+    let dir = TempDir::new().unwrap();
+    let data = dir.path().join("data");
+    let (code, log) = run_to_exit(&data, &["--listen=0.0.0.0:0"]);
     assert_eq!(code, Some(2), "{log}");
-    for way_out in ["--tls-certificate", "--listen PLAINTEXT://0.0.0.0:0"] {
-        assert!(log.contains(way_out), "{log}");
+    for remedy in ["--tls-certificate", "--listen PLAINTEXT://0.0.0.0:0"] {
+        assert!(log.contains(remedy), "{log}");
     }
     assert!(!data.exists());
-    Authority::new().serve(folder.path(), true);
+    CertificateAuthority::new().create_server_acceptor(dir.path(), true);
     let [certificate, key] = ["certificate", "key"]
-        .map(|name| format!("--tls-{name}={}", folder.path().join(name).display()));
-    let (code, log) = run(&data, &[&certificate, &key, "--listen=localhost:0"]);
+        .map(|name| format!("--tls-{name}={}", dir.path().join(name).display()));
+    let (code, log) = run_to_exit(&data, &[&certificate, &key, "--listen=localhost:0"]);
     assert_eq!(code, Some(2), "{log}");
-    assert!(log.contains("no --listen has TLS"), "{log}");
-    let ca = format!("--tls-key={}", folder.path().join("ca").display());
-    let (code, log) = run(&data, &[&certificate, &ca, "--listen=SSL://localhost:0"]);
+    assert!(log.contains("no listener uses TLS"), "{log}");
+    let ca = format!("--tls-key={}", dir.path().join("ca").display());
+    let (code, log) = run_to_exit(&data, &[&certificate, &ca, "--listen=SSL://localhost:0"]);
     assert_eq!(code, Some(2), "{log}");
-    assert!(log.contains("ca cannot be used"), "{log}");
+    assert!(log.contains("cannot load") && log.contains("/ca: "), "{log}");
 }
 
 #[test]
-fn a_client_that_begins_tls_at_a_port_without_it_is_told_so_in_the_log() {
-    let (folder, port) = (TempDir::new().unwrap(), free_port());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
-    command.arg("--data-dir").arg(folder.path()).arg(format!("--listen=127.0.0.1:{port}"));
+fn tls_handshake_on_plaintext_listener_is_logged() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let mut command = serve_command();
+    command.arg("--data-dir").arg(dir.path()).arg(format!("--listen=127.0.0.1:{port}"));
     let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
     let mut log = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
-    log.find(|line| line.contains("listening at")).unwrap();
+    log.find(|line| line.contains("listening for Kafka clients")).unwrap();
     let mut client = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     client.write_all(&[22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3]).unwrap();
-    assert!(log.any(|line| line.contains("begins with TLS, and this port has none")));
+    assert!(log.any(|line| line.contains("TLS handshake on a plaintext listener")));
     child.kill().unwrap();
     child.wait().unwrap();
 }

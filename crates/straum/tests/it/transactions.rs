@@ -1,5 +1,6 @@
-//! Transactions as clients see them, in both versions of the protocol: with one epoch for all of them, and with a new epoch for each
-//! (KIP-890). Many of these stories went wrong in other brokers.
+//! Transactions as clients see them, in protocol version 1 (one epoch for all transactions) and
+//! version 2 (an epoch bump per transaction, KIP-890). Many of these scenarios were bugs in other
+//! brokers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,534 +17,578 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, EndTxnRequest, InitProducerIdRequest, ProducerId,
     TransactionalId, TxnOffsetCommitRequest,
 };
-use straum::api::server::Server;
-use straum::transactions::abort_timed_out;
+use straum::api::server::ServerState;
+use straum::transactions::build_timeout_aborts;
 use straum_engine::{Now, Outcome};
 
 use crate::common::{
-    ANYONE, Client, OnDisk, batch, batches, commit, committed_offset, fetch, group, list_offsets,
-    name, open, packed, produce, server, text, unpacked,
+    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_records, fetch_request,
+    group_id, in_memory_server, iter_batches, list_offsets_request, offset_commit_request,
+    offset_fetch_request, open_broker, produce_request, str_bytes, topic_name,
 };
-use crate::compaction::{COMPACTED, compact_after};
+use crate::compaction::{COMPACTED, advance_and_compact};
 use crate::process::SmallDisk;
 
 const TRANSACTIONAL: i16 = 0x10;
 
-/// A producer with a transactional id.
-pub(crate) struct Writer {
+/// A transactional producer.
+pub(crate) struct TxnProducer {
     pub(crate) id: &'static str,
-    /// The version of the protocol: 1 or 2.
+    /// The transaction protocol version: 1 or 2.
     pub(crate) version: u8,
-    pub(crate) producer: (i64, i16),
-    /// The number of records that it has sent to the topic in this epoch.
-    pub(crate) sent: i32,
+    /// The producer ID and epoch.
+    pub(crate) id_and_epoch: (i64, i16),
+    /// The sequence number of the next record in this epoch.
+    pub(crate) next_sequence: i32,
 }
 
-impl Writer {
+impl TxnProducer {
     pub(crate) async fn new(client: &mut Client, id: &'static str, version: u8) -> Self {
-        let mut writer = Self { id, version, producer: (-1, -1), sent: 0 };
-        assert_eq!(writer.initialize(client).await, 0);
-        writer
+        let mut producer = Self { id, version, id_and_epoch: (-1, -1), next_sequence: 0 };
+        assert_eq!(producer.init_producer_id(client).await, 0);
+        producer
     }
 
-    fn id(&self) -> TransactionalId {
-        TransactionalId(text(self.id))
+    fn transactional_id(&self) -> TransactionalId {
+        TransactionalId(str_bytes(self.id))
     }
 
-    /// Asks for the next epoch of this producer, or for one if it has none.
-    pub(crate) async fn initialize(&mut self, client: &mut Client) -> i16 {
+    /// Sends `InitProducerId` to obtain a producer id or bump the epoch. Returns the error code.
+    pub(crate) async fn init_producer_id(&mut self, client: &mut Client) -> i16 {
         let request = InitProducerIdRequest::default()
-            .with_transactional_id(Some(self.id()))
+            .with_transactional_id(Some(self.transactional_id()))
             .with_transaction_timeout_ms(60_000)
-            .with_producer_id(ProducerId(self.producer.0))
-            .with_producer_epoch(self.producer.1);
-        let answer = client.ask(&request, 5).await;
-        if answer.error_code == 0 {
-            (self.producer, self.sent) = ((*answer.producer_id, answer.producer_epoch), 0);
+            .with_producer_id(ProducerId(self.id_and_epoch.0))
+            .with_producer_epoch(self.id_and_epoch.1);
+        let response = client.call(&request, 5).await;
+        if response.error_code == 0 {
+            (self.id_and_epoch, self.next_sequence) =
+                ((*response.producer_id, response.producer_epoch), 0);
         }
-        answer.error_code
+        response.error_code
     }
 
-    pub(crate) async fn join(&self, client: &mut Client, topic: &str) -> i16 {
-        let topic = AddPartitionsToTxnTopic::default().with_name(name(topic));
+    pub(crate) async fn add_partition(&self, client: &mut Client, topic: &str) -> i16 {
+        let topic = AddPartitionsToTxnTopic::default().with_name(topic_name(topic));
         let request = AddPartitionsToTxnRequest::default()
-            .with_v3_and_below_transactional_id(self.id())
-            .with_v3_and_below_producer_id(ProducerId(self.producer.0))
-            .with_v3_and_below_producer_epoch(self.producer.1)
+            .with_v3_and_below_transactional_id(self.transactional_id())
+            .with_v3_and_below_producer_id(ProducerId(self.id_and_epoch.0))
+            .with_v3_and_below_producer_epoch(self.id_and_epoch.1)
             .with_v3_and_below_topics(vec![topic.with_partitions(vec![0])]);
-        let answer = client.ask(&request, 3).await;
-        answer.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
+        let response = client.call(&request, 3).await;
+        response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
     }
 
-    /// Sends a record, without announcing the partition. Its key is the part of its value before a colon.
-    pub(crate) async fn send_alone(
+    /// Produces a record without `AddPartitionsToTxn`. The key is the part of the value before the
+    /// first colon.
+    pub(crate) async fn produce_record(
         &mut self,
         client: &mut Client,
         topic: &str,
         value: &str,
     ) -> i16 {
-        let (times, body) = unpacked(&[(1, value.split(':').next(), value)]);
-        let sender = (self.producer.0, self.producer.1, self.sent);
-        let batch = packed(sender, 1, times, TRANSACTIONAL, &body);
-        let request = produce(topic, vec![(0, batch)]).with_transactional_id(Some(self.id()));
+        let (times, body) = encode_records(&[(1, value.split(':').next(), value)]);
+        let producer_fields = (self.id_and_epoch.0, self.id_and_epoch.1, self.next_sequence);
+        let batch = batch_from_body(producer_fields, 1, times, TRANSACTIONAL, &body);
+        let request = produce_request(topic, vec![(0, batch)])
+            .with_transactional_id(Some(self.transactional_id()));
         let version = if self.version == 1 { 10 } else { 12 };
-        let answer = client.ask(&request, version).await;
-        let code = answer.responses[0].partition_responses[0].error_code;
-        self.sent += i32::from(code == 0);
+        let response = client.call(&request, version).await;
+        let code = response.responses[0].partition_responses[0].error_code;
+        self.next_sequence += i32::from(code == 0);
         code
     }
 
     async fn send(&mut self, client: &mut Client, topic: &str, value: &str) {
         if self.version == 1 {
-            assert_eq!(self.join(client, topic).await, 0);
+            assert_eq!(self.add_partition(client, topic).await, 0);
         }
-        assert_eq!(self.send_alone(client, topic, value).await, 0);
+        assert_eq!(self.produce_record(client, topic, value).await, 0);
     }
 
-    fn end_request(&self, commits: bool) -> EndTxnRequest {
+    fn end_txn_request(&self, is_commit: bool) -> EndTxnRequest {
         EndTxnRequest::default()
-            .with_transactional_id(self.id())
-            .with_producer_id(ProducerId(self.producer.0))
-            .with_producer_epoch(self.producer.1)
-            .with_committed(commits)
+            .with_transactional_id(self.transactional_id())
+            .with_producer_id(ProducerId(self.id_and_epoch.0))
+            .with_producer_epoch(self.id_and_epoch.1)
+            .with_committed(is_commit)
     }
 
-    pub(crate) async fn end(&mut self, client: &mut Client, commits: bool) -> i16 {
+    pub(crate) async fn end_txn(&mut self, client: &mut Client, is_commit: bool) -> i16 {
         let version = if self.version == 1 { 4 } else { 5 };
-        let mut answer = client.ask(&self.end_request(commits), version).await;
-        while is(answer.error_code, ConcurrentTransactions) {
-            answer = client.ask(&self.end_request(commits), version).await;
+        let mut response = client.call(&self.end_txn_request(is_commit), version).await;
+        while is_error(response.error_code, ConcurrentTransactions) {
+            response = client.call(&self.end_txn_request(is_commit), version).await;
         }
-        if self.version == 2 && answer.error_code == 0 {
-            (self.producer, self.sent) = ((*answer.producer_id, answer.producer_epoch), 0);
+        if self.version == 2 && response.error_code == 0 {
+            (self.id_and_epoch, self.next_sequence) =
+                ((*response.producer_id, response.producer_epoch), 0);
         }
-        answer.error_code
+        response.error_code
     }
 
-    /// Stages an offset of the topic `t` for the group `g`.
-    pub(crate) async fn stage(&self, client: &mut Client, offset: i64, generation: i32) -> i16 {
-        self.stage_as(client, offset, "", generation).await
+    /// Adds an offset commit for topic `t` and group `g` to the transaction.
+    pub(crate) async fn stage_offset(
+        &self,
+        client: &mut Client,
+        offset: i64,
+        generation: i32,
+    ) -> i16 {
+        self.stage_offset_as(client, offset, "", generation).await
     }
 
-    /// Does the same as a member of the group.
-    async fn stage_as(&self, client: &mut Client, offset: i64, member: &str, epoch: i32) -> i16 {
+    /// Like [`Self::stage_offset`], but as the given group member.
+    async fn stage_offset_as(
+        &self,
+        client: &mut Client,
+        offset: i64,
+        member: &str,
+        epoch: i32,
+    ) -> i16 {
         if self.version == 1 {
             let request = AddOffsetsToTxnRequest::default()
-                .with_transactional_id(self.id())
-                .with_producer_id(ProducerId(self.producer.0))
-                .with_producer_epoch(self.producer.1)
-                .with_group_id(group("g"));
-            let joined = client.ask(&request, 4).await.error_code;
-            if joined != 0 {
-                return joined;
+                .with_transactional_id(self.transactional_id())
+                .with_producer_id(ProducerId(self.id_and_epoch.0))
+                .with_producer_epoch(self.id_and_epoch.1)
+                .with_group_id(group_id("g"));
+            let error_code = client.call(&request, 4).await.error_code;
+            if error_code != 0 {
+                return error_code;
             }
         }
         let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
-        let topic = TxnOffsetCommitRequestTopic::default().with_name(name("t"));
+        let topic = TxnOffsetCommitRequestTopic::default().with_name(topic_name("t"));
         let request = TxnOffsetCommitRequest::default()
-            .with_transactional_id(self.id())
-            .with_group_id(group("g"))
-            .with_producer_id(ProducerId(self.producer.0))
-            .with_producer_epoch(self.producer.1)
+            .with_transactional_id(self.transactional_id())
+            .with_group_id(group_id("g"))
+            .with_producer_id(ProducerId(self.id_and_epoch.0))
+            .with_producer_epoch(self.id_and_epoch.1)
             .with_generation_id(epoch)
-            .with_member_id(text(member))
+            .with_member_id(str_bytes(member))
             .with_topics(vec![topic.with_partitions(vec![partition])]);
-        let answer = client.ask(&request, if self.version == 1 { 4 } else { 5 }).await;
-        answer.topics[0].partitions[0].error_code
+        let response = client.call(&request, if self.version == 1 { 4 } else { 5 }).await;
+        response.topics[0].partitions[0].error_code
     }
 }
 
-async fn read(client: &mut Client, topic: &str, isolation: i8, from: i64) -> PartitionData {
-    let request = fetch(topic, &[0], from).with_isolation_level(isolation);
-    client.ask(&request, 11).await.responses.remove(0).partitions.remove(0)
+async fn fetch_partition(
+    client: &mut Client,
+    topic: &str,
+    isolation: i8,
+    from: i64,
+) -> PartitionData {
+    let request = fetch_request(topic, &[0], from).with_isolation_level(isolation);
+    client.call(&request, 11).await.responses.remove(0).partitions.remove(0)
 }
 
-/// The values that a `read_committed` consumer shows, which leaves out aborted transactions as Kafka's does.
-pub(crate) async fn committed(client: &mut Client, topic: &str) -> Vec<String> {
+/// Returns the values that a `read_committed` consumer sees, filtering aborted transactions as the
+/// Java consumer does.
+pub(crate) async fn read_committed(client: &mut Client, topic: &str) -> Vec<String> {
     let (mut values, mut next) = (Vec::new(), 0);
     loop {
-        let found = read(client, topic, 1, next).await;
-        if next == found.last_stable_offset {
+        let partition = fetch_partition(client, topic, 1, next).await;
+        if next == partition.last_stable_offset {
             return values;
         }
-        let mut aborted = found.aborted_transactions.unwrap_or_default();
-        let mut left_out = Vec::new();
-        for batch in batches(&found.records.unwrap_or_default()) {
-            let long = |at: usize| i64::from_be_bytes(batch[at..at + 8].try_into().unwrap());
-            let (offset, producer) = (long(0), long(43));
-            let begun = aborted.extract_if(.., |it| it.first_offset <= offset);
-            left_out.extend(begun.map(|it| *it.producer_id));
+        let mut aborted = partition.aborted_transactions.unwrap_or_default();
+        let mut aborted_producers = Vec::new();
+        for batch in iter_batches(&partition.records.unwrap_or_default()) {
+            let read_i64 = |position: usize| {
+                i64::from_be_bytes(batch[position..position + 8].try_into().unwrap())
+            };
+            let (offset, producer) = (read_i64(0), read_i64(43));
+            let started = aborted.extract_if(.., |transaction| transaction.first_offset <= offset);
+            aborted_producers.extend(started.map(|transaction| *transaction.producer_id));
             let attributes = i16::from_be_bytes(batch[21..23].try_into().unwrap());
             if attributes & 0x20 != 0 {
-                left_out.retain(|id| *id != producer);
-            } else if !left_out.contains(&producer) || attributes & TRANSACTIONAL == 0 {
-                let records = crate::common::records_of(batch).into_iter();
-                values.extend(records.map(|it| it.1.2.unwrap()));
+                aborted_producers.retain(|id| *id != producer);
+            } else if !aborted_producers.contains(&producer) || attributes & TRANSACTIONAL == 0 {
+                let records = crate::common::decode_fetched(batch).into_iter();
+                values.extend(records.map(|record| record.1.2.unwrap()));
             }
             next = offset + 1 + i64::from(i32::from_be_bytes(batch[23..27].try_into().unwrap()));
         }
     }
 }
 
-/// The end of a topic for `read_committed` consumers, and for others.
-async fn ends(client: &mut Client, topic: &str) -> (i64, i64) {
-    let mut found = [0; 2];
-    for (isolation, found) in [1, 0].into_iter().zip(&mut found) {
-        let request = list_offsets(topic, &[0], -1).with_isolation_level(isolation);
-        *found = client.ask(&request, 7).await.topics[0].partitions[0].offset;
+/// Returns the last stable offset and the high watermark of partition 0.
+async fn end_offsets(client: &mut Client, topic: &str) -> (i64, i64) {
+    let mut offsets = [0; 2];
+    for (isolation, offset) in [1, 0].into_iter().zip(&mut offsets) {
+        let request = list_offsets_request(topic, &[0], -1).with_isolation_level(isolation);
+        *offset = client.call(&request, 7).await.topics[0].partitions[0].offset;
     }
-    found.into()
+    offsets.into()
 }
 
-pub(crate) fn is(code: i16, error: ResponseError) -> bool {
+pub(crate) fn is_error(code: i16, error: ResponseError) -> bool {
     code == error.code()
 }
 
 #[tokio::test]
-async fn consumers_get_what_was_committed_and_nothing_before_that() {
+async fn read_committed_sees_records_only_after_commit() {
     for version in [1, 2] {
-        let mut broker = OnDisk::new();
+        let mut broker = OnDiskBroker::new();
         let client = &mut broker.client;
-        client.create("t", 1, &[]).await;
-        client.create("u", 1, &[]).await;
-        let mut writer = Writer::new(client, "a", version).await;
-        writer.send(client, "t", "aborted").await;
-        assert_eq!(ends(client, "t").await, (0, 1));
+        client.create_topic("t", 1, &[]).await;
+        client.create_topic("u", 1, &[]).await;
+        let mut producer = TxnProducer::new(client, "a", version).await;
+        producer.send(client, "t", "aborted").await;
+        assert_eq!(end_offsets(client, "t").await, (0, 1));
         for time in [0, -3] {
-            let request = list_offsets("t", &[0], time).with_isolation_level(1);
-            let found = client.ask(&request, 7).await;
-            assert_eq!(found.topics[0].partitions[0].offset, -1, "it is not committed yet");
+            let request = list_offsets_request("t", &[0], time).with_isolation_level(1);
+            let response = client.call(&request, 7).await;
+            assert_eq!(
+                response.topics[0].partitions[0].offset, -1,
+                "the record is not committed yet"
+            );
         }
-        assert_eq!(writer.end(client, false).await, 0);
-        writer.send(client, "t", "1").await;
+        assert_eq!(producer.end_txn(client, false).await, 0);
+        producer.send(client, "t", "1").await;
         if version == 1 {
-            writer.sent = 0; // Each partition has a sequence of its own.
+            producer.next_sequence = 0; // Sequence numbers are per partition.
         }
-        writer.sent = 0;
-        writer.send(client, "u", "2").await;
-        client.produce("t", batch(ANYONE, &[(1, None, "of another producer")])).await;
-        assert_eq!(committed(client, "t").await, [""; 0]);
-        assert_eq!(ends(client, "t").await, (2, 4));
+        producer.next_sequence = 0;
+        producer.send(client, "u", "2").await;
+        client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "of another producer")])).await;
+        assert_eq!(read_committed(client, "t").await, [""; 0]);
+        assert_eq!(end_offsets(client, "t").await, (2, 4));
         broker.restart().await;
         let client = &mut broker.client;
-        assert_eq!(ends(client, "t").await, (2, 4), "it is still open");
-        assert_eq!(writer.end(client, true).await, 0);
-        assert_eq!(committed(client, "t").await, ["1", "of another producer"]);
-        assert_eq!(committed(client, "u").await, ["2"]);
-        assert_eq!(ends(client, "t").await, (5, 5), "the last one is a control record");
+        assert_eq!(end_offsets(client, "t").await, (2, 4), "the transaction is still open");
+        assert_eq!(producer.end_txn(client, true).await, 0);
+        assert_eq!(read_committed(client, "t").await, ["1", "of another producer"]);
+        assert_eq!(read_committed(client, "u").await, ["2"]);
+        assert_eq!(end_offsets(client, "t").await, (5, 5), "the last offset is the commit marker");
         broker.restart().await;
-        assert_eq!(committed(&mut broker.client, "t").await, ["1", "of another producer"]);
-        let all = read(&mut broker.client, "t", 0, 0).await;
+        assert_eq!(read_committed(&mut broker.client, "t").await, ["1", "of another producer"]);
+        let uncommitted = fetch_partition(&mut broker.client, "t", 0, 0).await;
         assert_eq!(
-            all.aborted_transactions.unwrap_or_default(),
+            uncommitted.aborted_transactions.unwrap_or_default(),
             [],
-            "some clients would drop these"
+            "some clients would filter these even with read_uncommitted"
         );
-        assert_eq!(batches(&all.records.unwrap()).count(), 5);
+        assert_eq!(iter_batches(&uncommitted.records.unwrap()).count(), 5);
     }
 }
 
 #[tokio::test]
-async fn an_end_whose_answer_was_lost_is_sent_again_and_has_the_same_result() {
-    for (version, commits) in [(1, true), (1, false), (2, true), (2, false)] {
-        let mut client = Client::new(&server());
-        client.create("t", 1, &[]).await;
-        let mut writer = Writer::new(&mut client, "a", version).await;
-        writer.send(&mut client, "t", "1").await;
-        let request = writer.end_request(commits);
+async fn end_txn_retry_is_idempotent() {
+    for (version, is_commit) in [(1, true), (1, false), (2, true), (2, false)] {
+        let mut client = Client::new(&in_memory_server());
+        client.create_topic("t", 1, &[]).await;
+        let mut producer = TxnProducer::new(&mut client, "a", version).await;
+        producer.send(&mut client, "t", "1").await;
+        let request = producer.end_txn_request(is_commit);
         let api_version = if version == 1 { 4 } else { 5 };
-        let first = client.ask(&request, api_version).await;
+        let first = client.call(&request, api_version).await;
         assert_eq!(first.error_code, 0);
-        assert_eq!(client.ask(&request, api_version).await, first);
-        let other = request.with_committed(!commits);
-        assert!(is(client.ask(&other, api_version).await.error_code, InvalidTxnState));
+        assert_eq!(client.call(&request, api_version).await, first);
+        let opposite = request.with_committed(!is_commit);
+        assert!(is_error(client.call(&opposite, api_version).await.error_code, InvalidTxnState));
     }
 }
 
 #[tokio::test]
-async fn whoever_comes_back_after_another_took_its_id_is_fenced_and_disturbs_nothing() {
+async fn zombie_producer_is_fenced() {
     for version in [1, 2] {
-        let mut client = Client::new(&server());
-        client.create("t", 1, &[]).await;
-        let mut old = Writer::new(&mut client, "a", version).await;
+        let mut client = Client::new(&in_memory_server());
+        client.create_topic("t", 1, &[]).await;
+        let mut old = TxnProducer::new(&mut client, "a", version).await;
         old.send(&mut client, "t", "old").await;
-        let mut new = Writer::new(&mut client, "a", version).await;
-        assert_eq!(ends(&mut client, "t").await, (2, 2), "the open transaction was aborted");
+        let mut new = TxnProducer::new(&mut client, "a", version).await;
+        assert_eq!(end_offsets(&mut client, "t").await, (2, 2), "the open transaction was aborted");
         new.send(&mut client, "t", "new").await;
-        assert!(is(old.send_alone(&mut client, "t", "late").await, InvalidProducerEpoch));
-        assert!(is(old.end(&mut client, false).await, ProducerFenced));
-        assert!(is(old.initialize(&mut client).await, ProducerFenced));
-        assert_eq!(new.end(&mut client, true).await, 0);
-        assert_eq!(committed(&mut client, "t").await, ["new"]);
+        assert!(is_error(old.produce_record(&mut client, "t", "late").await, InvalidProducerEpoch));
+        assert!(is_error(old.end_txn(&mut client, false).await, ProducerFenced));
+        assert!(is_error(old.init_producer_id(&mut client).await, ProducerFenced));
+        assert_eq!(new.end_txn(&mut client, true).await, 0);
+        assert_eq!(read_committed(&mut client, "t").await, ["new"]);
     }
 }
 
-/// The client has given up waiting, and goes on with a new connection.
+/// The client has timed out and continues on a new connection.
 #[tokio::test]
-async fn a_commit_that_was_held_up_on_an_old_connection_does_not_commit_the_next_transaction() {
-    let server = server();
+async fn delayed_commit_on_old_connection_does_not_commit_next_transaction() {
+    let server = in_memory_server();
     let (mut old, mut new) = (Client::new(&server), Client::new(&server));
-    old.create("t", 1, &[]).await;
-    let mut writer = Writer::new(&mut old, "a", 1).await;
-    writer.send(&mut old, "t", "1").await;
-    assert_eq!(writer.end(&mut new, true).await, 0);
-    writer.send(&mut new, "t", "2").await;
-    let late = old.ask(&writer.end_request(true), 4).await;
-    assert!(is(late.error_code, ConcurrentTransactions));
-    assert_eq!(writer.end(&mut new, false).await, 0);
-    assert_eq!(committed(&mut new, "t").await, ["1"]);
-    writer.send(&mut new, "t", "3").await;
-    assert_eq!(writer.end(&mut new, true).await, 0, "and it goes on");
+    old.create_topic("t", 1, &[]).await;
+    let mut producer = TxnProducer::new(&mut old, "a", 1).await;
+    producer.send(&mut old, "t", "1").await;
+    assert_eq!(producer.end_txn(&mut new, true).await, 0);
+    producer.send(&mut new, "t", "2").await;
+    let late = old.call(&producer.end_txn_request(true), 4).await;
+    assert!(is_error(late.error_code, ConcurrentTransactions));
+    assert_eq!(producer.end_txn(&mut new, false).await, 0);
+    assert_eq!(read_committed(&mut new, "t").await, ["1"]);
+    producer.send(&mut new, "t", "3").await;
+    assert_eq!(producer.end_txn(&mut new, true).await, 0, "the producer can continue");
 }
 
 #[tokio::test]
-async fn a_record_that_comes_after_the_end_of_its_transaction_is_refused() {
-    let mut client = Client::new(&server());
-    client.create("t", 1, &[]).await;
-    let mut old = Writer::new(&mut client, "a", 1).await;
+async fn produce_after_end_txn_is_rejected() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let mut old = TxnProducer::new(&mut client, "a", 1).await;
     old.send(&mut client, "t", "1").await;
-    assert_eq!(old.end(&mut client, true).await, 0);
-    assert!(is(old.send_alone(&mut client, "t", "late").await, InvalidTxnState));
-    let mut new = Writer::new(&mut client, "b", 2).await;
+    assert_eq!(old.end_txn(&mut client, true).await, 0);
+    assert!(is_error(old.produce_record(&mut client, "t", "late").await, InvalidTxnState));
+    let mut new = TxnProducer::new(&mut client, "b", 2).await;
     new.send(&mut client, "t", "2").await;
-    let producer = new.producer;
-    assert_eq!(new.end(&mut client, true).await, 0);
-    let next = std::mem::replace(&mut new.producer, producer);
-    assert!(is(new.send_alone(&mut client, "t", "late").await, InvalidProducerEpoch));
-    assert_ne!(next, producer);
-    assert_eq!(ends(&mut client, "t").await, (4, 4));
+    let previous = new.id_and_epoch;
+    assert_eq!(new.end_txn(&mut client, true).await, 0);
+    let next = std::mem::replace(&mut new.id_and_epoch, previous);
+    assert!(is_error(new.produce_record(&mut client, "t", "late").await, InvalidProducerEpoch));
+    assert_ne!(next, previous);
+    assert_eq!(end_offsets(&mut client, "t").await, (4, 4));
 }
 
-/// Proposes at once the aborts of the transactions that will have timed out after `passed_ms`.
-pub(crate) fn abort_after(
-    server: &Server,
-    passed_ms: u64,
+/// Immediately proposes to abort the transactions that will have timed out after `elapsed_ms`.
+pub(crate) fn abort_timed_out_after(
+    server: &ServerState,
+    elapsed_ms: u64,
 ) -> impl Future<Output = Vec<Outcome>> + use<> {
     let proposed = server.broker.propose_with(move |broker| {
         let now = broker.now();
         let (since, later) =
-            (Now { time_ms: 0, ..now }, Now { time_ms: now.time_ms + passed_ms, ..now });
-        (abort_timed_out(broker.engine(), later, |_| Some(since)), ())
+            (Now { time_ms: 0, ..now }, Now { time_ms: now.time_ms + elapsed_ms, ..now });
+        (build_timeout_aborts(broker.engine(), later, |_| Some(since)), ())
     });
     async { proposed.await.unwrap().1.unwrap() }
 }
 
 #[tokio::test]
-async fn a_transaction_that_takes_too_long_is_aborted_and_its_producer_is_told() {
+async fn timed_out_transaction_is_aborted_and_epoch_is_bumped() {
     for version in [1, 2] {
-        let server = server();
+        let server = in_memory_server();
         let mut client = Client::new(&server);
-        client.create("t", 1, &[]).await;
-        let mut writer = Writer::new(&mut client, "a", version).await;
-        writer.send(&mut client, "t", "1").await;
-        assert_eq!(writer.stage(&mut client, 5, -1).await, 0);
-        let stable_offset = committed_offset().with_require_stable(true);
-        let found = client.ask(&stable_offset, 7).await.topics[0].partitions[0].error_code;
-        assert!(is(found, UnstableOffsetCommit));
-        abort_after(&server, 59_000).await;
-        assert_eq!(ends(&mut client, "t").await, (0, 1));
-        abort_after(&server, 60_000).await;
-        assert_eq!(ends(&mut client, "t").await, (2, 2));
-        let found = client.ask(&stable_offset, 7).await.topics[0].partitions[0].error_code;
-        assert_eq!(found, 0, "the group goes on, though the program comes back under another id");
-        assert!(is(writer.send_alone(&mut client, "t", "2").await, InvalidProducerEpoch));
+        client.create_topic("t", 1, &[]).await;
+        let mut producer = TxnProducer::new(&mut client, "a", version).await;
+        producer.send(&mut client, "t", "1").await;
+        assert_eq!(producer.stage_offset(&mut client, 5, -1).await, 0);
+        let stable_offset = offset_fetch_request().with_require_stable(true);
+        let error_code = client.call(&stable_offset, 7).await.topics[0].partitions[0].error_code;
+        assert!(is_error(error_code, UnstableOffsetCommit));
+        abort_timed_out_after(&server, 59_000).await;
+        assert_eq!(end_offsets(&mut client, "t").await, (0, 1));
+        abort_timed_out_after(&server, 60_000).await;
+        assert_eq!(end_offsets(&mut client, "t").await, (2, 2));
+        let error_code = client.call(&stable_offset, 7).await.topics[0].partitions[0].error_code;
+        assert_eq!(error_code, 0, "the group is unblocked even if the producer never returns");
+        assert!(is_error(
+            producer.produce_record(&mut client, "t", "2").await,
+            InvalidProducerEpoch
+        ));
         if version == 2 {
-            assert_eq!(writer.end(&mut client, false).await, 0, "it goes on");
+            assert_eq!(producer.end_txn(&mut client, false).await, 0, "the producer recovers");
         } else {
-            assert!(is(writer.end(&mut client, false).await, ProducerFenced));
-            assert_eq!(writer.initialize(&mut client).await, 0, "it goes on");
+            assert!(is_error(producer.end_txn(&mut client, false).await, ProducerFenced));
+            assert_eq!(producer.init_producer_id(&mut client).await, 0, "the producer recovers");
         }
-        writer.send(&mut client, "t", "3").await;
-        assert_eq!(writer.end(&mut client, true).await, 0);
-        assert_eq!(committed(&mut client, "t").await, ["3"]);
+        producer.send(&mut client, "t", "3").await;
+        assert_eq!(producer.end_txn(&mut client, true).await, 0);
+        assert_eq!(read_committed(&mut client, "t").await, ["3"]);
     }
 }
 
 #[tokio::test]
-async fn offsets_are_committed_with_their_transaction_or_not_at_all() {
+async fn offsets_commit_atomically_with_transaction() {
     for version in [1, 2] {
-        let mut client = Client::new(&server());
-        client.create("t", 1, &[]).await;
-        client.ask(&commit("g", 3), 9).await;
-        let mut writer = Writer::new(&mut client, "a", version).await;
+        let mut client = Client::new(&in_memory_server());
+        client.create_topic("t", 1, &[]).await;
+        client.call(&offset_commit_request("g", 3), 9).await;
+        let mut producer = TxnProducer::new(&mut client, "a", version).await;
         let offset = async |client: &mut Client, is_stable| {
-            let request = committed_offset().with_require_stable(is_stable);
-            let found = client.ask(&request, 7).await;
-            let partition = &found.topics[0].partitions[0];
+            let request = offset_fetch_request().with_require_stable(is_stable);
+            let response = client.call(&request, 7).await;
+            let partition = &response.topics[0].partitions[0];
             (partition.error_code, partition.committed_offset)
         };
-        assert_eq!(writer.stage(&mut client, 5, -1).await, 0);
+        assert_eq!(producer.stage_offset(&mut client, 5, -1).await, 0);
         assert_eq!(offset(&mut client, true).await, (UnstableOffsetCommit.code(), -1));
         assert_eq!(offset(&mut client, false).await, (0, 3));
-        assert_eq!(writer.end(&mut client, false).await, 0);
+        assert_eq!(producer.end_txn(&mut client, false).await, 0);
         assert_eq!(offset(&mut client, true).await, (0, 3));
-        assert_eq!(writer.stage(&mut client, 7, -1).await, 0);
-        assert_eq!(writer.end(&mut client, true).await, 0);
+        assert_eq!(producer.stage_offset(&mut client, 7, -1).await, 0);
+        assert_eq!(producer.end_txn(&mut client, true).await, 0);
         assert_eq!(offset(&mut client, true).await, (0, 7));
         assert!(
-            is(writer.stage(&mut client, 8, 4).await, IllegalGeneration),
-            "a group has no members"
+            is_error(producer.stage_offset(&mut client, 8, 4).await, IllegalGeneration),
+            "the group has no members"
         );
     }
 }
 
 #[tokio::test]
-async fn a_fetch_that_waits_behind_an_open_transaction_is_woken_by_its_end() {
-    let server = server();
+async fn end_txn_wakes_delayed_read_committed_fetch() {
+    let server = in_memory_server();
     let mut client = Client::new(&server);
-    client.create("t", 1, &[]).await;
-    let mut writer = Writer::new(&mut client, "a", 2).await;
-    writer.send(&mut client, "t", &"x".repeat(10_000)).await;
+    client.create_topic("t", 1, &[]).await;
+    let mut producer = TxnProducer::new(&mut client, "a", 2).await;
+    producer.send(&mut client, "t", &"x".repeat(10_000)).await;
     let mut consumer = Client::new(&server);
     let waiting = tokio::spawn(async move {
-        let request = fetch("t", &[0], 0).with_isolation_level(1);
+        let request = fetch_request("t", &[0], 0).with_isolation_level(1);
         let request = request.with_min_bytes(10_000).with_max_wait_ms(60_000);
-        consumer.ask(&request, 11).await.responses[0].partitions[0].last_stable_offset
+        consumer.call(&request, 11).await.responses[0].partitions[0].last_stable_offset
     });
     while server.broker.read(|broker| broker.delayed_fetches().is_empty()).await.unwrap() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(writer.end(&mut client, true).await, 0);
+    assert_eq!(producer.end_txn(&mut client, true).await, 0);
     assert_eq!(waiting.await.unwrap(), 2);
 }
 
 #[tokio::test]
-async fn bad_requests_of_transactions_are_refused_as_kafka_does() {
-    let mut client = Client::new(&server());
-    client.create("t", 1, &[]).await;
+async fn invalid_transactional_requests_return_kafka_error_codes() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
     let initialize = InitProducerIdRequest::default().with_transaction_timeout_ms(60_000);
-    let with_id = initialize.clone().with_transactional_id(Some(TransactionalId(text("a"))));
-    let empty = initialize.with_transactional_id(Some(TransactionalId(text(""))));
+    let with_id = initialize.clone().with_transactional_id(Some(TransactionalId(str_bytes("a"))));
+    let empty = initialize.with_transactional_id(Some(TransactionalId(str_bytes(""))));
     for (request, error) in [
         (empty, InvalidRequest),
         (with_id.clone().with_producer_id(ProducerId(5)), InvalidRequest),
         (with_id.clone().with_transaction_timeout_ms(0), InvalidTransactionTimeout),
         (with_id.with_transaction_timeout_ms(900_001), InvalidTransactionTimeout),
     ] {
-        assert!(is(client.ask(&request, 5).await.error_code, error), "{request:?}");
+        assert!(is_error(client.call(&request, 5).await.error_code, error), "{request:?}");
     }
-    let mut nobody = Writer { id: "a", version: 1, producer: (7, 0), sent: 0 };
-    assert!(is(nobody.join(&mut client, "t").await, InvalidProducerIdMapping));
-    assert!(is(nobody.end(&mut client, true).await, InvalidProducerIdMapping));
-    assert!(is(nobody.send_alone(&mut client, "t", "1").await, InvalidProducerIdMapping));
-    let mut writer = Writer::new(&mut client, "a", 1).await;
-    assert!(is(writer.join(&mut client, "unknown").await, UnknownTopicOrPartition));
-    assert!(is(writer.end(&mut client, true).await, InvalidTxnState));
-    assert!(is(writer.send_alone(&mut client, "t", "1").await, InvalidTxnState));
-    let (times, body) = unpacked(&[(1, None, "1")]);
-    let plain = packed((writer.producer.0, 0, 0), 1, times, 0, &body);
-    assert!(is(client.produce("t", plain).await.error_code, InvalidTxnState));
-    let batch = packed((writer.producer.0, 0, 0), 1, times, TRANSACTIONAL, &body);
-    let refused = client.produce("t", batch).await.error_code;
-    assert!(is(refused, TransactionalIdAuthorizationFailed));
-    let control: Bytes = packed((writer.producer.0, 0, 0), 1, times, 0x30, &body);
-    assert!(is(client.produce("t", control).await.error_code, InvalidRecord));
+    let mut unknown = TxnProducer { id: "a", version: 1, id_and_epoch: (7, 0), next_sequence: 0 };
+    assert!(is_error(unknown.add_partition(&mut client, "t").await, InvalidProducerIdMapping));
+    assert!(is_error(unknown.end_txn(&mut client, true).await, InvalidProducerIdMapping));
+    assert!(is_error(
+        unknown.produce_record(&mut client, "t", "1").await,
+        InvalidProducerIdMapping
+    ));
+    let mut producer = TxnProducer::new(&mut client, "a", 1).await;
+    assert!(is_error(
+        producer.add_partition(&mut client, "unknown").await,
+        UnknownTopicOrPartition
+    ));
+    assert!(is_error(producer.end_txn(&mut client, true).await, InvalidTxnState));
+    assert!(is_error(producer.produce_record(&mut client, "t", "1").await, InvalidTxnState));
+    let (times, body) = encode_records(&[(1, None, "1")]);
+    let plain = batch_from_body((producer.id_and_epoch.0, 0, 0), 1, times, 0, &body);
+    assert!(is_error(client.produce("t", plain).await.error_code, InvalidTxnState));
+    let batch = batch_from_body((producer.id_and_epoch.0, 0, 0), 1, times, TRANSACTIONAL, &body);
+    let error_code = client.produce("t", batch).await.error_code;
+    assert!(is_error(error_code, TransactionalIdAuthorizationFailed));
+    let control: Bytes = batch_from_body((producer.id_and_epoch.0, 0, 0), 1, times, 0x30, &body);
+    assert!(is_error(client.produce("t", control).await.error_code, InvalidRecord));
 }
 
-/// The last value of each key that consumers get.
-async fn last_values(client: &mut Client) -> BTreeMap<String, String> {
-    let values = committed(client, "t").await.into_iter();
+/// Returns the latest committed value of each key.
+async fn latest_committed_values(client: &mut Client) -> BTreeMap<String, String> {
+    let values = read_committed(client, "t").await.into_iter();
     values.map(|value| (value.split(':').next().unwrap().to_owned(), value)).collect()
 }
 
 #[tokio::test]
-async fn compaction_keeps_the_last_committed_value_of_each_key_and_brings_back_no_aborted_one() {
+async fn compaction_retains_latest_committed_values_and_never_exposes_aborted_ones() {
     for seed in 0..3 {
-        let mut random = fastrand::Rng::with_seed(seed);
-        let mut broker = OnDisk::with_segments(4 * 1024);
-        broker.client.create("t", 1, &COMPACTED).await;
-        let mut writers = Vec::new();
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut broker = OnDiskBroker::with_segment_bytes(4 * 1024);
+        broker.client.create_topic("t", 1, &COMPACTED).await;
+        let mut producers = Vec::new();
         for (id, version) in [("a", 2), ("b", 2), ("c", 1)] {
-            writers.push(Writer::new(&mut broker.client, id, version).await);
+            producers.push(TxnProducer::new(&mut broker.client, id, version).await);
         }
         let mut aborted = Vec::new();
         let mut written = vec![Vec::new(); 3];
         for number in 0..100 {
-            let index = random.usize(..3);
-            let (writer, written) = (&mut writers[index], &mut written[index]);
-            match random.u8(..10) {
+            let index = rng.usize(..3);
+            let (producer, written) = (&mut producers[index], &mut written[index]);
+            match rng.u8(..10) {
                 0..6 => {
-                    let value = format!("{}:{number}", random.u8(..4));
-                    writer.send(&mut broker.client, "t", &value).await;
+                    let value = format!("{}:{number}", rng.u8(..4));
+                    producer.send(&mut broker.client, "t", &value).await;
                     written.push(value);
                 }
                 6..9 if !written.is_empty() => {
-                    let commits = random.bool();
-                    assert_eq!(writer.end(&mut broker.client, commits).await, 0);
+                    let is_commit = rng.bool();
+                    assert_eq!(producer.end_txn(&mut broker.client, is_commit).await, 0);
                     let ended = std::mem::take(written);
-                    aborted.extend(ended.into_iter().filter(|_| !commits));
+                    aborted.extend(ended.into_iter().filter(|_| !is_commit));
                 }
                 _ => {
-                    let before = last_values(&mut broker.client).await;
-                    compact_after(&broker, 10).await;
-                    assert_eq!(last_values(&mut broker.client).await, before, "seed {seed}");
+                    let before = latest_committed_values(&mut broker.client).await;
+                    advance_and_compact(&broker, 10).await;
+                    assert_eq!(
+                        latest_committed_values(&mut broker.client).await,
+                        before,
+                        "seed {seed}"
+                    );
                 }
             }
-            let values = committed(&mut broker.client, "t").await;
+            let values = read_committed(&mut broker.client, "t").await;
             assert!(!values.iter().any(|value| aborted.contains(value)), "seed {seed}: {values:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_member_that_leaves_its_group_amid_a_transaction_still_commits_and_stages_no_more() {
-    let mut client = Client::new(&server());
-    client.create("t", 1, &[]).await;
-    let member = |epoch| {
+async fn member_that_left_can_commit_transaction_but_not_stage_offsets() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let heartbeat = |epoch| {
         ConsumerGroupHeartbeatRequest::default()
-            .with_group_id(group("g"))
-            .with_member_id(text("m"))
+            .with_group_id(group_id("g"))
+            .with_member_id(str_bytes("m"))
             .with_member_epoch(epoch)
             .with_rebalance_timeout_ms(10_000)
             .with_topic_partitions(Some(Vec::new()))
-            .with_subscribed_topic_names(Some(vec![name("t")]))
+            .with_subscribed_topic_names(Some(vec![topic_name("t")]))
     };
-    let epoch = client.ask(&member(0), 1).await.member_epoch;
-    let mut writer = Writer::new(&mut client, "a", 2).await;
-    assert_eq!(writer.stage_as(&mut client, 5, "m", epoch).await, 0);
-    assert_eq!(client.ask(&member(-1), 1).await.error_code, 0);
-    assert!(is(writer.stage_as(&mut client, 6, "m", epoch).await, UnknownMemberId));
-    assert_eq!(writer.end(&mut client, true).await, 0);
-    let found = client.ask(&committed_offset().with_require_stable(true), 7).await;
-    assert_eq!(found.topics[0].partitions[0].committed_offset, 5);
+    let epoch = client.call(&heartbeat(0), 1).await.member_epoch;
+    let mut producer = TxnProducer::new(&mut client, "a", 2).await;
+    assert_eq!(producer.stage_offset_as(&mut client, 5, "m", epoch).await, 0);
+    assert_eq!(client.call(&heartbeat(-1), 1).await.error_code, 0);
+    assert!(is_error(producer.stage_offset_as(&mut client, 6, "m", epoch).await, UnknownMemberId));
+    assert_eq!(producer.end_txn(&mut client, true).await, 0);
+    let response = client.call(&offset_fetch_request().with_require_stable(true), 7).await;
+    assert_eq!(response.topics[0].partitions[0].committed_offset, 5);
 }
 
 #[tokio::test]
-async fn clients_are_told_of_transactions_in_a_way_that_all_of_them_understand() {
-    let mut client = Client::new(&server());
-    let request = ApiVersionsRequest::default().with_client_software_name(text("test"));
+async fn transaction_version_feature_is_advertised_compatibly() {
+    let mut client = Client::new(&in_memory_server());
+    let request = ApiVersionsRequest::default().with_client_software_name(str_bytes("test"));
     for version in [3, 4] {
-        let answer = client.ask(&request, version).await;
-        let finalized = &answer.finalized_features[0];
+        let response = client.call(&request, version).await;
+        let finalized = &response.finalized_features[0];
         assert_eq!((&*finalized.name, finalized.max_version_level), ("transaction.version", 2));
-        assert!(answer.finalized_features_epoch >= 0, "else Java thinks that nothing is known");
-        let supported = answer.supported_features.len();
+        assert!(
+            response.finalized_features_epoch >= 0,
+            "otherwise the Java client ignores the features"
+        );
+        let supported = response.supported_features.len();
         assert_eq!(supported, usize::from(version > 3), "Java 3.3 to 3.7 would not connect");
     }
 }
 
 #[tokio::test]
-async fn on_a_full_disk_a_client_asks_for_the_end_of_its_transaction_until_there_is_room() {
+async fn end_txn_on_full_disk_is_retriable() {
     let Some(disk) = SmallDisk::mount(150) else {
-        println!("skipped: nothing may be mounted here");
+        println!("skipped: no permission to mount a file system");
         return;
     };
-    let (server, ended) = open(disk.0.path(), 32 * 1024 * 1024);
+    let (server, exit) = open_broker(disk.0.path(), 32 * 1024 * 1024);
     let mut client = Client::new(&server);
-    client.create("t", 1, &[]).await;
-    let mut writer = Writer::new(&mut client, "a", 2).await;
-    writer.send(&mut client, "t", "1").await;
+    client.create_topic("t", 1, &[]).await;
+    let mut producer = TxnProducer::new(&mut client, "a", 2).await;
+    producer.send(&mut client, "t", "1").await;
     for size in [1_000_000, 30_000, 1_000, 1] {
-        let record = batch(ANYONE, &[(1, None, &"x".repeat(size))]);
-        while client.produce("full", record.clone()).await.error_code == 0 {}
+        let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
+        while client.produce("full", filler.clone()).await.error_code == 0 {}
     }
-    assert!(is(writer.end(&mut client, true).await, CoordinatorNotAvailable));
-    assert_eq!(committed(&mut client, "t").await, [""; 0]);
+    assert!(is_error(producer.end_txn(&mut client, true).await, CoordinatorNotAvailable));
+    assert_eq!(read_committed(&mut client, "t").await, [""; 0]);
     disk.grow(400);
-    assert_eq!(writer.end(&mut client, true).await, 0);
-    assert_eq!(committed(&mut client, "t").await, ["1"]);
+    assert_eq!(producer.end_txn(&mut client, true).await, 0);
+    assert_eq!(read_committed(&mut client, "t").await, ["1"]);
     drop(client);
-    server.stop().await;
+    server.shut_down().await;
     drop(server);
-    ended.await.unwrap().unwrap(); // Nothing is open any more where the disk is mounted.
+    exit.await.unwrap().unwrap(); // Closes all files before the unmount.
 }

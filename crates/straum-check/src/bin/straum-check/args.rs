@@ -1,4 +1,4 @@
-//! The command line and its help, with Maelstrom's names and defaults.
+//! Command-line arguments and help text. Option names and defaults follow Maelstrom.
 //!
 //! Source: Maelstrom's `src/maelstrom/core.clj` and Jepsen's `cli.clj`.
 
@@ -8,10 +8,11 @@ use std::path::{self, PathBuf};
 use std::str::FromStr;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use straum_check::network::Distribution;
+use straum_check::network::LatencyDistribution;
 use straum_check::{fault, kafka};
 
-/// Judges a Kafka-style log: runs its nodes under faults, and looks for what clients must never see.
+/// Fault-injection testing for Kafka-compatible brokers and Maelstrom nodes: runs a workload,
+/// records the history, and checks it for anomalies.
 #[derive(Debug, Parser)]
 #[command(
     version,
@@ -26,184 +27,205 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run nodes under a workload and faults, and judge the history.
+    /// Test a Maelstrom node: run the workload, inject faults, and check the history.
     #[command(after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
-    Test(Box<Test>),
-    /// Run clients on a broker that speaks Kafka's protocol, and judge what they saw.
+    Test(Box<TestArgs>),
+    /// Test a Kafka-compatible broker: run clients, inject faults, and check the history.
     #[command(after_help = format!("{BROKER_EXAMPLES}\n\n{EXIT_CODES}"))]
-    Kafka(Box<Kafka>),
-    /// Judge a stored history again.
-    #[command(after_help = EXIT_CODES)]
-    Analyze(Analyze),
+    Kafka(Box<KafkaArgs>),
+    /// Run the checker on a saved history.
+    #[command(after_help = format!("{ANALYZE_EXAMPLES}\n\n{EXIT_CODES}"))]
+    Analyze(AnalyzeArgs),
 }
 
 const EXIT_CODES: &str = "\
 Exit codes:
   0    valid
-  1    invalid: an anomaly was found
-  2    unknown: too little was seen to say
-  254  bad arguments
-  255  a node ended by itself or could not be started, or straum-check failed";
+  1    invalid: the checker found an anomaly
+  2    unknown: no anomaly was found, but the run was inconclusive
+  254  invalid arguments
+  255  a node exited unexpectedly or failed to start, or straum-check failed";
 
 const EXAMPLES: &str = "\
-The node speaks Maelstrom's protocol: JSON lines on stdin and stdout. It runs
-in the system's temporary folder. Services: lin-kv, seq-kv, lww-kv, lin-tso.
+Nodes speak the Maelstrom protocol: JSON lines on stdin and stdout. They run in
+the system's temporary directory and can use the lin-kv, seq-kv, lww-kv and
+lin-tso services.
 
 Examples:
-  straum-check test -w kafka --bin ./my-node --node-count 1 \\
-    --concurrency 2n --rate 1000 --time-limit 20
-  straum-check test -w kafka --bin ./my-node --node-count 3 --latency 10 \\
-    --latency-dist exponential --nemesis partition,kill,pause \\
-    --nemesis-interval 2
-  straum-check test --bin /usr/bin/python3 --node-count 1 \\
-    -- /absolute/path/of/my_node.py
+  straum-check test -w kafka --bin target/release/maelstrom-kafka \\
+      --node-count 1 --concurrency 2n --rate 1000 --time-limit 20
+  straum-check test -w kafka --bin target/release/maelstrom-kafka \\
+      --node-count 3 --latency 10 --latency-dist exponential \\
+      --nemesis partition,kill,pause --nemesis-interval 2
 
-The same --seed gives the same schedule of operations and faults; what real
-processes make of it still depends on their timing.";
+To test a script, pass its interpreter as --bin and its absolute path after --.
+
+The same --seed produces the same schedule of operations and faults. Results
+can still differ, because they depend on the timing of real processes.";
 
 const BROKER_EXAMPLES: &str = "\
 Examples:
-  straum-check kafka --bin target/release/straum --nemesis kill,pause \\
-    --time-limit 30 -- --data-dir {dir}
-  straum-check kafka --bin target/release/straum --nemesis power \\
-    --nemesis-interval 1 -- --data-dir {dir} --listen 127.0.0.1:{port}
-  straum-check kafka --bootstrap 127.0.0.1:9092 --time-limit 30";
+  Kill and pause a Straum broker:
+    straum-check kafka --bin target/release/straum --nemesis kill,pause \\
+        --time-limit 30 -- serve --data-dir {dir}
+
+  Simulate power failures (requires root):
+    straum-check kafka --bin target/release/straum --nemesis power \\
+        --nemesis-interval 1 -- serve --data-dir {dir} --listen 127.0.0.1:{port}
+
+  Test a broker that is already running:
+    straum-check kafka --bootstrap 127.0.0.1:9092 --time-limit 30";
+
+const ANALYZE_EXAMPLES: &str = "\
+Example:
+  straum-check analyze store/latest/history.jsonl";
 
 #[derive(Debug, Args)]
-pub(crate) struct Test {
-    /// The workload. There is only this one.
+pub(crate) struct TestArgs {
+    /// Workload to run. Only "kafka" is supported.
     #[arg(short, long, value_name = "NAME", default_value = "kafka", value_parser = ["kafka"])]
     pub(crate) workload: String,
-    /// The program that runs a node.
-    #[arg(long, value_name = "FILE", value_parser = program)]
+    /// Path to the node binary.
+    #[arg(long, value_name = "FILE", value_parser = parse_executable)]
     pub(crate) bin: PathBuf,
-    /// The number of nodes: n0, n1, …
-    #[arg(long, value_name = "NUM", default_value = "5", value_parser = at_least_one)]
+    /// Number of nodes. They are named n0, n1, and so on.
+    #[arg(long, value_name = "NUM", default_value = "5", value_parser = parse_count)]
     pub(crate) node_count: usize,
-    /// The number of clients at a time; "2n" means two for each node.
+    /// Number of concurrent clients. "2n" means two per node.
     #[arg(short, long, value_name = "NUM", default_value = "1n")]
     pub(crate) concurrency: Concurrency,
-    /// The duration of the workload, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = positive)]
+    /// Duration of the workload, in seconds.
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = parse_positive)]
     pub(crate) time_limit: f64,
-    /// Operations a second, of all clients together, on average.
-    #[arg(long, value_name = "RATE", default_value = "5", value_parser = positive)]
+    /// Average operations per second, across all clients.
+    #[arg(long, value_name = "RATE", default_value = "5", value_parser = parse_positive)]
     pub(crate) rate: f64,
-    /// Mean latency between nodes, and between nodes and services, in milliseconds.
-    #[arg(long, value_name = "MILLIS", default_value = "0", value_parser = not_negative)]
+    /// Mean network latency from a node to other nodes and to services, in milliseconds.
+    #[arg(long, value_name = "MILLIS", default_value = "0", value_parser = parse_non_negative)]
     pub(crate) latency: f64,
-    /// The distribution of the latency: always the mean, 0 to twice the mean, or exponential.
+    /// Latency distribution. "uniform" ranges from 0 to twice the mean.
     #[arg(long, value_name = "TYPE", default_value = "constant")]
     pub(crate) latency_dist: LatencyDist,
-    /// Faults, a list: partition (between nodes), kill (SIGKILL and a new start), pause (SIGSTOP), service (services
-    /// are silent, stalled, refusing or unsure).
-    #[arg(long, value_name = "FAULTS", value_delimiter = ',')]
-    pub(crate) nemesis: Vec<fault::Kind>,
-    /// The mean time between the beginning and the end of a fault, and until the next one, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = positive)]
+    /// Faults to inject, separated by commas:
+    /// - partition: splits the network between nodes
+    /// - kill: sends SIGKILL, then restarts the node
+    /// - pause: sends SIGSTOP, then resumes the node
+    /// - service: makes lin-kv and the other services drop, delay or fail requests
+    #[arg(long, value_name = "FAULTS", value_delimiter = ',', verbatim_doc_comment)]
+    pub(crate) nemesis: Vec<fault::FaultKind>,
+    /// Mean duration of each fault and of the gap between faults, in seconds.
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_positive)]
     pub(crate) nemesis_interval: f64,
-    /// The share of operations that must succeed, of those whose client waited: "total" or 0 to 1.
-    #[arg(long, value_name = "SHARE", value_parser = availability)]
+    /// Minimum fraction of operations that must succeed: 0 to 1, or "total" for all. Operations
+    /// that the client abandoned are not counted.
+    #[arg(long, value_name = "FRACTION", value_parser = parse_availability)]
     pub(crate) availability: Option<f64>,
-    /// The number of keys that are written to at a time.
-    #[arg(long, value_name = "INT", default_value = "10", value_parser = at_least_one)]
+    /// Number of keys being written at any one time.
+    #[arg(long, value_name = "INT", default_value = "10", value_parser = parse_count)]
     pub(crate) key_count: usize,
-    /// The number of messages that a key gets before another takes its place.
+    /// Number of messages sent to a key before it is replaced by a new key.
     #[arg(long, value_name = "INT", default_value = "16",
         value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) max_writes_per_key: u64,
-    /// Show the lines that nodes write to stderr.
+    /// Print the nodes' stderr output.
     #[arg(long)]
     pub(crate) log_stderr: bool,
-    /// Show every message as it is sent.
+    /// Print every message when it is sent.
     #[arg(long)]
     pub(crate) log_net_send: bool,
-    /// Show every message as it arrives.
+    /// Print every message when it is received.
     #[arg(long)]
     pub(crate) log_net_recv: bool,
     #[command(flatten)]
     pub(crate) run: RunOptions,
-    /// Arguments for the node.
+    /// Arguments passed to the node binary.
     #[arg(last = true, value_name = "ARGS")]
     pub(crate) node_args: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Kafka {
-    /// The program that runs a broker. In its arguments, {dir} stands for its data folder, and {port} for its port on
-    /// 127.0.0.1. Without {port} it must listen at 9092.
-    #[arg(long, value_name = "FILE", value_parser = program, required_unless_present = "bootstrap")]
+pub(crate) struct KafkaArgs {
+    /// Path to the broker binary. In its arguments, {dir} expands to a data directory and {port} to
+    /// a port on 127.0.0.1. Without {port}, the broker must listen on port 9092.
+    #[arg(long, value_name = "FILE", value_parser = parse_executable, required_unless_present = "bootstrap")]
     pub(crate) bin: Option<PathBuf>,
-    /// The number of brokers, which must share their storage. Clients go from one to the other.
-    #[arg(long, value_name = "NUM", default_value = "1", value_parser = at_least_one)]
+    /// Number of brokers to start. They must share their storage, because clients switch between
+    /// them.
+    #[arg(long, value_name = "NUM", default_value = "1", value_parser = parse_count)]
     pub(crate) node_count: usize,
-    /// The addresses of brokers that run already, a list. Nothing is started then.
+    /// Comma-separated addresses of running brokers to test. No broker is started.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',',
           conflicts_with_all = ["bin", "node_count", "nemesis", "broker_args"])]
     pub(crate) bootstrap: Vec<String>,
-    /// Faults, a list: kill (SIGKILL and a new start), restart (SIGTERM and a new start), pause (SIGSTOP), network
-    /// (requests and responses are late, lost or cut off). As root, with a file system for the broker alone: power
-    /// (what was not synced is lost), full-disk, slow-disk.
-    #[arg(long, value_name = "FAULTS", value_delimiter = ',')]
-    pub(crate) nemesis: Vec<kafka::fault::Kind>,
-    /// The mean time between the beginning and the end of a fault, and until the next one, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = positive)]
+    /// Faults to inject, separated by commas:
+    /// - kill: sends SIGKILL, then restarts the broker
+    /// - restart: sends SIGTERM, then restarts the broker
+    /// - pause: sends SIGSTOP, then resumes the broker
+    /// - network: delays, drops or truncates requests and responses
+    /// - power: discards writes that were not fsynced (requires root)
+    /// - full-disk, slow-disk: fills or stalls the broker's disk (requires root)
+    #[arg(long, value_name = "FAULTS", value_delimiter = ',', verbatim_doc_comment)]
+    pub(crate) nemesis: Vec<kafka::fault::BrokerFaultKind>,
+    /// Mean duration of each fault and of the gap between faults, in seconds.
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = parse_positive)]
     pub(crate) nemesis_interval: f64,
-    /// The number of producers, of consumers without a group, and of members in each group. More than 60 members of all
-    /// groups together are too many: then a group has fewer, but at least two.
-    #[arg(short, long, value_name = "NUM", default_value = "3", value_parser = at_least_one)]
+    /// Run NUM producers, NUM standalone consumers, and NUM members per consumer group. Groups
+    /// get fewer members (at least two each) if they would have more than 60 in total.
+    #[arg(short, long, value_name = "NUM", default_value = "3", value_parser = parse_count)]
     pub(crate) concurrency: usize,
-    /// The number of consumer groups, 1 to 100. Each reads a topic of its own. Half of them have the classic protocol, and
-    /// half the newer one, in which the broker assigns the partitions (KIP-848), if the broker has it.
+    /// Number of consumer groups, 1 to 100. Each reads its own topic. Half use the classic
+    /// protocol; the other half use the KIP-848 consumer protocol if the broker supports it.
     #[arg(long, value_name = "NUM", default_value = "2",
         value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) groups: u32,
-    /// Producers write in transactions, and the groups copy what they read in transactions.
+    /// Use transactional producers, and run the groups as transactional consume-transform-produce
+    /// loops.
     #[arg(long)]
     pub(crate) transactions: bool,
-    /// The duration of the workload, in seconds.
-    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = positive)]
+    /// Duration of the workload, in seconds.
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = parse_positive)]
     pub(crate) time_limit: f64,
-    /// Messages a second, of all producers together, on average.
-    #[arg(long, value_name = "RATE", default_value = "500", value_parser = positive)]
+    /// Average messages per second, across all producers.
+    #[arg(long, value_name = "RATE", default_value = "500", value_parser = parse_positive)]
     pub(crate) rate: f64,
     #[command(flatten)]
     pub(crate) run: RunOptions,
-    /// Arguments for the broker.
+    /// Arguments passed to the broker binary.
     #[arg(last = true, value_name = "ARGS")]
     pub(crate) broker_args: Vec<String>,
 }
 
-/// Options of every run.
+/// Options shared by `test` and `kafka`.
 #[derive(Debug, Args)]
 pub(crate) struct RunOptions {
-    /// Seed of the schedule of operations and faults; random unless given.
+    /// Seed for the schedule of operations and faults. Random by default.
     #[arg(long, value_name = "INT")]
     pub(crate) seed: Option<u64>,
-    /// The folder for the results; store/<time> unless given, and store/latest points to it.
+    /// Output directory. Defaults to store/<time>, with store/latest as a symlink to it.
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
-    /// Print the results as one JSON object instead of words.
+    /// Print the results as a JSON object instead of a text summary.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Analyze {
-    /// The history.jsonl of an earlier run.
+pub(crate) struct AnalyzeArgs {
+    /// Path to the history.jsonl of an earlier run.
     pub(crate) history: PathBuf,
-    /// The share of operations that must succeed, of those whose client waited: "total" or 0 to 1.
-    #[arg(long, value_name = "SHARE", value_parser = availability)]
+    /// Minimum fraction of operations that must succeed: 0 to 1, or "total" for all. Operations
+    /// that the client abandoned are not counted.
+    #[arg(long, value_name = "FRACTION", value_parser = parse_availability)]
     pub(crate) availability: Option<f64>,
-    /// The folder for the report; "analysis" beside the history unless given.
+    /// Output directory. Defaults to "analysis" next to the history file.
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
-    /// Print the results as one JSON object instead of words.
+    /// Print the results as a JSON object instead of a text summary.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
-/// A number of clients: `4`, or `2n` for two on each node.
+/// A client count: `4` in total, or `2n` for two per node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Concurrency {
     Total(usize),
@@ -211,7 +233,7 @@ pub(crate) enum Concurrency {
 }
 
 impl Concurrency {
-    pub(crate) fn of(self, node_count: usize) -> usize {
+    pub(crate) fn client_count(self, node_count: usize) -> usize {
         match self {
             Self::Total(clients) => clients,
             Self::PerNode(clients) => clients.saturating_mul(node_count),
@@ -230,7 +252,7 @@ impl FromStr for Concurrency {
         match number.parse() {
             Ok(clients @ 1..=10_000) if per_node => Ok(Self::PerNode(clients)),
             Ok(clients @ 1..=10_000) => Ok(Self::Total(clients)),
-            _ => Err("expected a number from 1 to 10000, or one for each node, such as 2n".into()),
+            _ => Err("expected a number from 1 to 10000, or a per-node count such as 2n".into()),
         }
     }
 }
@@ -242,7 +264,7 @@ pub(crate) enum LatencyDist {
     Exponential,
 }
 
-impl From<LatencyDist> for Distribution {
+impl From<LatencyDist> for LatencyDistribution {
     fn from(dist: LatencyDist) -> Self {
         match dist {
             LatencyDist::Constant => Self::Constant,
@@ -252,49 +274,53 @@ impl From<LatencyDist> for Distribution {
     }
 }
 
-/// Lists the names of faults.
-pub(crate) fn fault_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
+/// Joins fault names with commas, or returns `none`.
+pub(crate) fn join_fault_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let names: Vec<&str> = names.collect();
     if names.is_empty() { "none".into() } else { names.join(", ") }
 }
 
-fn program(text: &str) -> Result<PathBuf, String> {
+fn parse_executable(text: &str) -> Result<PathBuf, String> {
     let file = path::absolute(text).map_err(|error| error.to_string())?;
     let metadata = file.metadata().map_err(|error| error.to_string())?;
     if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
-        return Err("it is not an executable file; run a script by its interpreter: --bin /usr/bin/python3 \
-                    … -- /absolute/node.py"
+        return Err("not an executable file; to run a script, pass its interpreter: \
+                    --bin /usr/bin/python3 … -- /absolute/node.py"
             .into());
     }
     Ok(file)
 }
 
-fn at_least_one(text: &str) -> Result<usize, String> {
+fn parse_count(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(number @ 1..=1_000) => Ok(number),
         _ => Err("expected a number from 1 to 1000".into()),
     }
 }
 
-fn positive(text: &str) -> Result<f64, String> {
-    number(text, |number| number > 0.0, "expected a number above 0")
+fn parse_positive(text: &str) -> Result<f64, String> {
+    parse_number(text, |number| number > 0.0, "expected a number above 0")
 }
 
-fn not_negative(text: &str) -> Result<f64, String> {
-    number(text, |number| number >= 0.0, "expected a number, 0 or above")
+fn parse_non_negative(text: &str) -> Result<f64, String> {
+    parse_number(text, |number| number >= 0.0, "expected a non-negative number")
 }
 
-fn availability(text: &str) -> Result<f64, String> {
+fn parse_availability(text: &str) -> Result<f64, String> {
     if text == "total" {
         return Ok(1.0);
     }
-    number(text, |share| (0.0..=1.0).contains(&share), "expected \"total\" or a number from 0 to 1")
+    parse_number(
+        text,
+        |fraction| (0.0..=1.0).contains(&fraction),
+        "expected \"total\" or a number from 0 to 1",
+    )
 }
 
-fn number(text: &str, good: impl Fn(f64) -> bool, expected: &str) -> Result<f64, String> {
+fn parse_number(text: &str, is_valid: impl Fn(f64) -> bool, expected: &str) -> Result<f64, String> {
     text.parse()
         .ok()
-        .filter(|number: &f64| number.is_finite() && good(*number))
+        .filter(|number: &f64| number.is_finite() && is_valid(*number))
         .ok_or_else(|| expected.to_owned())
 }
 
@@ -303,20 +329,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn concurrency_may_be_given_for_each_node() {
-        assert_eq!("4".parse::<Concurrency>().unwrap().of(3), 4);
-        assert_eq!("2n".parse::<Concurrency>().unwrap().of(3), 6);
-        for wrong in ["", "n", "0", "0n", "2m", "-1", "99999999999999999999n"] {
-            assert!(wrong.parse::<Concurrency>().is_err(), "{wrong}");
+    fn concurrency_parses_total_and_per_node_counts() {
+        assert_eq!("4".parse::<Concurrency>().unwrap().client_count(3), 4);
+        assert_eq!("2n".parse::<Concurrency>().unwrap().client_count(3), 6);
+        for invalid in ["", "n", "0", "0n", "2m", "-1", "99999999999999999999n"] {
+            assert!(invalid.parse::<Concurrency>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn numbers_out_of_range_are_refused() {
-        for wrong in ["0", "-1", "NaN", "inf", "many"] {
-            assert!(positive(wrong).is_err(), "{wrong}");
+    fn out_of_range_numbers_are_rejected() {
+        for invalid in ["0", "-1", "NaN", "inf", "many"] {
+            assert!(parse_positive(invalid).is_err(), "{invalid}");
         }
-        assert_eq!(availability("total"), Ok(1.0));
-        assert!(availability("1.1").is_err());
+        assert_eq!(parse_availability("total"), Ok(1.0));
+        assert!(parse_availability("1.1").is_err());
     }
 }

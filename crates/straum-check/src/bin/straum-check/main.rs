@@ -1,10 +1,10 @@
-//! The program `straum-check`: a file for each command, and what they share.
+//! The `straum-check` binary. Each subcommand has its own module.
 
 mod analyze;
 mod args;
-mod console;
 mod kafka;
-mod store;
+mod run_dir;
+mod terminal;
 mod test;
 mod verdict;
 
@@ -16,15 +16,15 @@ use straum_check::checker::Validity;
 
 use crate::args::{Cli, Command};
 
-/// The exit code for bad arguments. Source: Jepsen's `cli.clj`, as for all others.
-const BAD_ARGUMENTS: u8 = 254;
+/// Exit code for invalid arguments. All exit codes follow Jepsen's `cli.clj`.
+const EXIT_INVALID_ARGUMENTS: u8 = 254;
 
-/// The exit code if a node ended by itself or could not be started, or the program failed.
-const CRASHED: u8 = 255;
+/// Exit code when a node exits unexpectedly or fails to start, or `straum-check` itself fails.
+const EXIT_CRASHED: u8 = 255;
 
-/// The result of a command, which decides its exit code.
-enum Exit {
-    Judged(Validity),
+/// The result of a subcommand, which determines the exit code.
+enum ExitReason {
+    Checked(Validity),
     Crashed,
 }
 
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             error.print().ok();
-            return ExitCode::from(if error.use_stderr() { BAD_ARGUMENTS } else { 0 });
+            return ExitCode::from(if error.use_stderr() { EXIT_INVALID_ARGUMENTS } else { 0 });
         }
     };
     let exit = match cli.command {
@@ -42,13 +42,13 @@ fn main() -> ExitCode {
         Command::Analyze(options) => analyze::run(&options),
     };
     ExitCode::from(match exit {
-        Ok(Exit::Judged(Validity::Valid)) => 0,
-        Ok(Exit::Judged(Validity::Invalid)) => 1,
-        Ok(Exit::Judged(Validity::Unknown)) => 2,
-        Ok(Exit::Crashed) => CRASHED,
+        Ok(ExitReason::Checked(Validity::Valid)) => 0,
+        Ok(ExitReason::Checked(Validity::Invalid)) => 1,
+        Ok(ExitReason::Checked(Validity::Unknown)) => 2,
+        Ok(ExitReason::Crashed) => EXIT_CRASHED,
         Err(error) => {
             writeln!(std::io::stderr(), "straum-check: {error:#}").ok();
-            CRASHED
+            EXIT_CRASHED
         }
     })
 }

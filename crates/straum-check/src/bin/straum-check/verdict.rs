@@ -1,4 +1,4 @@
-//! The end of a run: the history is stored and checked, and the verdict shown.
+//! The last step of a run: saves the history, checks it, and prints the verdict.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -9,27 +9,28 @@ use straum_check::checker::check;
 use straum_check::history::{self, History};
 use straum_check::measure::measure;
 use straum_check::report;
-use straum_check::run::Recording;
+use straum_check::run::RunRecording;
 
-use crate::Exit;
-use crate::store::RunContext;
+use crate::ExitReason;
+use crate::run_dir::RunContext;
 
-/// Judges a run, writes its history and report, and shows the verdict. `stderr_tails` are the last lines that each node wrote to stderr.
-pub(crate) fn judge(
-    started: &RunContext,
+/// Checks a run, writes its history and report, and prints the verdict. `stderr_tails` holds the
+/// last lines of each node's stderr.
+pub(crate) fn check_and_report(
+    context: &RunContext,
     options: &[(&str, String)],
     availability: Option<f64>,
-    recording: &Recording,
+    recording: &RunRecording,
     stderr_tails: &[String],
-) -> Result<Exit> {
-    let history =
-        write_history(&recording.history, &started.folder).context("cannot write the history");
+) -> Result<ExitReason> {
+    let history_result =
+        write_history(&recording.history, &context.dir).context("cannot write the history");
     let verdict = check(&recording.history, availability);
     let run = report::FinishedRun {
         options,
-        command: &command(),
-        seed: Some(started.seed),
-        started: &started.started,
+        command: &command_line(),
+        seed: Some(context.seed),
+        started: &context.started_at,
         elapsed_ns: recording.elapsed_ns,
         node_count: stderr_tails.len(),
         history: &recording.history,
@@ -38,48 +39,51 @@ pub(crate) fn judge(
         counts: &recording.counts,
         trace: &recording.trace,
         stderr_tails,
-        out: &started.folder,
+        out: &context.dir,
     };
-    let written = show(&run, started.json).and(history);
+    let result = write_report_and_verdict(&run, context.json).and(history_result);
     let Some(crash) = &recording.history.crash else {
-        return written.map(|()| Exit::Judged(verdict.validity));
+        return result.map(|()| ExitReason::Checked(verdict.validity));
     };
-    say(&format!("n{} {}", crash.node, crash.text));
+    print_status(&format!("n{} {}", crash.node, crash.text));
     let tail = stderr_tails.get(crash.node as usize).map_or("", String::as_str);
     if !tail.is_empty() {
-        say(&format!("its last lines on stderr:\n{tail}"));
+        print_status(&format!("last lines of stderr:\n{tail}"));
     }
-    written.map(|()| Exit::Crashed)
+    result.map(|()| ExitReason::Crashed)
 }
 
-fn write_history(history: &History, folder: &Path) -> io::Result<()> {
-    let mut file = BufWriter::new(File::create(folder.join("history.jsonl"))?);
+fn write_history(history: &History, dir: &Path) -> io::Result<()> {
+    let mut file = BufWriter::new(File::create(dir.join("history.jsonl"))?);
     history::file::write(history, &mut file)?;
     file.flush()
 }
 
-/// Writes a message for the user to stderr.
-pub(crate) fn say(text: &str) {
+/// Prints a status message to stderr.
+pub(crate) fn print_status(text: &str) {
     writeln!(io::stderr(), "straum-check: {text}").ok();
 }
 
-/// The command line, ready to paste into a shell.
-pub(crate) fn command() -> String {
+/// Returns this process's command line, quoted for a shell.
+pub(crate) fn command_line() -> String {
     let arguments: Vec<String> =
         std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     shell_words::join(arguments)
 }
 
-/// Writes the report, and prints the verdict, in words or as JSON. Prints it even if the report cannot be written, and
-/// ignores a closed stdout.
-pub(crate) fn show(run: &report::FinishedRun<'_>, json: bool) -> Result<()> {
-    let written = report::write_all(run).context("cannot write the report");
+/// Writes the report and prints the verdict as text or JSON. The verdict is printed even if the
+/// report cannot be written. A closed stdout is ignored.
+pub(crate) fn write_report_and_verdict(run: &report::FinishedRun<'_>, json: bool) -> Result<()> {
+    let written = report::write_reports(run).context("cannot write the report");
     let mut stdout = io::stdout().lock();
-    let text =
-        if json { report::json(run)? } else { report::summary(run, report::wants_colour(&stdout)) };
+    let text = if json {
+        report::to_json(run)?
+    } else {
+        report::render_summary(run, report::should_use_color(&stdout))
+    };
     match stdout.write_all(text.as_bytes()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-        done => done.context("cannot write the verdict to stdout")?,
+        result => result.context("cannot write the verdict to stdout")?,
     }
     written.map(drop)
 }

@@ -1,4 +1,4 @@
-//! A process with all processes that it starts: their signals and their end.
+//! Signals and reaps a child process together with its descendants.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -14,27 +14,27 @@ use super::reaper;
 pub(crate) struct ProcessGroup {
     pub(super) child: Child,
     pid: Pid,
-    /// Whether the process was reaped. Its id may belong to another process then.
+    /// Whether the group leader has been reaped, after which its PID may be reused.
     reaped: bool,
 }
 
 impl ProcessGroup {
-    /// Starts a process in a group of its own, so that Ctrl-C does not reach it.
-    pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
-        let child = reaper::adopt(command)?.process_group(0).spawn()?;
+    /// Spawns a process in a new process group, so that Ctrl-C does not reach it.
+    pub(crate) fn spawn(command: &mut Command) -> io::Result<Self> {
+        let child = reaper::kill_on_exit(command)?.process_group(0).spawn()?;
         let pid = Pid::from_child(&child);
         Ok(Self { child, pid, reaped: false })
     }
 
-    /// Sends a signal to all processes of the group.
+    /// Sends a signal to every process in the group.
     pub(crate) fn signal(&self, signal: Signal) {
-        // It can only fail because no process is left.
+        // This fails only if the group has no processes left.
         let _ = kill_process_group(self.pid, signal);
     }
 
-    /// Halts the process (SIGSTOP), and waits until all its threads stand still. The signal reaches one of them, and
-    /// the others may run on for a while.
-    pub(crate) fn halt(&self) -> io::Result<()> {
+    /// Pauses the process (SIGSTOP) and waits until all of its threads have stopped. The signal is
+    /// delivered to one thread, and the others may run briefly afterwards.
+    pub(crate) fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP);
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         while let Err(error) = waitid(WaitId::Pid(self.pid), options) {
@@ -45,14 +45,14 @@ impl ProcessGroup {
         Ok(())
     }
 
-    /// Whether the process has ended. It keeps its id until it is reaped.
-    pub(crate) fn has_ended(&self) -> io::Result<bool> {
+    /// Returns whether the process has exited. Does not reap it, so its PID stays reserved.
+    pub(crate) fn has_exited(&self) -> io::Result<bool> {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         Ok(waitid(WaitId::Pid(self.pid), options)?.is_some())
     }
 
-    /// Kills all processes of the group and returns the status of the first one.
-    pub(crate) fn end(&mut self) -> io::Result<ExitStatus> {
+    /// Kills every process in the group and returns the leader's exit status.
+    pub(crate) fn kill_and_wait(&mut self) -> io::Result<ExitStatus> {
         if !self.reaped {
             self.signal(Signal::KILL);
             self.reaped = true;
@@ -63,6 +63,6 @@ impl ProcessGroup {
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        let _ = self.end();
+        let _ = self.kill_and_wait();
     }
 }

@@ -1,4 +1,4 @@
-//! The process of a node, with its pipes.
+//! A node's child process and its pipes.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Read};
@@ -12,24 +12,24 @@ use super::group::ProcessGroup;
 use super::lines::LineSplitter;
 use super::stdin::StdinBuffer;
 
-/// The largest length of a line, in bytes: a node that writes no line feeds must not fill the memory.
-const LINE_BYTES: usize = 64 * 1024 * 1024;
+/// The maximum line length. It bounds memory use if a node never writes a newline.
+const MAX_LINE_BYTES: usize = 64 * 1024 * 1024;
 
-/// The process of a node. Dropping it kills it.
+/// A node's child process, which is killed on drop.
 #[derive(Debug)]
 pub(super) struct NodeProcess {
     pub(super) group: ProcessGroup,
     pub(super) stdin: StdinBuffer,
-    /// None once it has been closed.
+    /// `None` after end of file.
     pub(super) stdout: Option<ChildStdout>,
-    /// None once it has been closed.
+    /// `None` after end of file.
     pub(super) stderr: Option<ChildStderr>,
     pub(super) lines: LineSplitter,
 }
 
 impl NodeProcess {
-    pub(super) fn start(program: &Path, args: &[OsString]) -> io::Result<Self> {
-        let mut group = ProcessGroup::start(
+    pub(super) fn spawn(program: &Path, args: &[OsString]) -> io::Result<Self> {
+        let mut group = ProcessGroup::spawn(
             Command::new(program)
                 .args(args)
                 .current_dir(std::env::temp_dir()) // as Maelstrom does
@@ -41,21 +41,24 @@ impl NodeProcess {
         let (stdin, stdout, stderr) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
-            return Err(io::Error::other("a process was started without pipes"));
+            return Err(io::Error::other("child process has no stdio pipes"));
         };
-        let stdin = StdinBuffer::new(unblocked(stdin)?);
-        let (stdout, stderr) = (Some(unblocked(stdout)?), Some(unblocked(stderr)?));
-        Ok(Self { group, stdin, stdout, stderr, lines: LineSplitter::new(LINE_BYTES) })
+        let stdin = StdinBuffer::new(into_nonblocking(stdin)?);
+        let (stdout, stderr) = (Some(into_nonblocking(stdout)?), Some(into_nonblocking(stderr)?));
+        Ok(Self { group, stdin, stdout, stderr, lines: LineSplitter::new(MAX_LINE_BYTES) })
     }
 }
 
-fn unblocked<Pipe: AsFd>(pipe: Pipe) -> io::Result<Pipe> {
+fn into_nonblocking<Pipe: AsFd>(pipe: Pipe) -> io::Result<Pipe> {
     fcntl_setfl(&pipe, fcntl_getfl(&pipe)? | OFlags::NONBLOCK)?;
     Ok(pipe)
 }
 
-/// Reads the bytes that are there, as many as fit. Closes a pipe that has come to its end.
-pub(super) fn read<'a>(pipe: &mut Option<impl Read>, buffer: &'a mut [u8]) -> io::Result<&'a [u8]> {
+/// Reads the available bytes, up to the size of `buffer`. Sets `pipe` to `None` at end of file.
+pub(super) fn read_available<'a>(
+    pipe: &mut Option<impl Read>,
+    buffer: &'a mut [u8],
+) -> io::Result<&'a [u8]> {
     let Some(source) = pipe else { return Ok(&[]) };
     match source.read(buffer) {
         Ok(0) => *pipe = None,

@@ -1,4 +1,4 @@
-//! The stderr of a node: its last lines in memory, and all in a file.
+//! Captures a node's stderr to a log file, and retains the last lines in memory.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -7,69 +7,70 @@ use std::path::Path;
 
 use super::lines::LineSplitter;
 
-/// The number of lines that are kept in memory.
+/// The number of lines retained in memory.
 const TAIL_LINES: usize = 20;
-/// The largest size of the file, in bytes: a node that floods its stderr must not fill the disk.
-const LOG_BYTES: usize = 64 * 1024 * 1024;
-/// The largest length of a line, in bytes. Longer lines are cut into several.
-const LINE_BYTES: usize = 1000;
+/// The maximum size of the log file, so that a node that floods its stderr cannot fill the disk.
+const MAX_LOG_BYTES: usize = 64 * 1024 * 1024;
+/// The maximum line length. Longer lines are split.
+const MAX_LINE_BYTES: usize = 1000;
 
-/// The stderr of one node, across its restarts.
+/// The captured stderr of one node, across restarts.
 #[derive(Debug)]
 pub(super) struct StderrLog {
     name: String,
     log: Option<File>,
-    log_left_bytes: usize,
+    remaining_log_bytes: usize,
     lines: LineSplitter,
     tail: VecDeque<String>,
-    /// Whether the lines also go to our own stderr.
-    echoed: bool,
+    /// Whether to echo lines to the checker's stderr.
+    echo: bool,
 }
 
 impl StderrLog {
-    /// Creates `<name>.log` in `log_dir`, if that is given.
-    pub(super) fn new(name: String, log_dir: Option<&Path>, echoed: bool) -> io::Result<Self> {
+    /// Creates the log, backed by `<name>.log` if `log_dir` is set.
+    pub(super) fn new(name: String, log_dir: Option<&Path>, echo: bool) -> io::Result<Self> {
         let log = log_dir.map(|dir| File::create(dir.join(format!("{name}.log")))).transpose()?;
         Ok(Self {
             name,
             log,
-            log_left_bytes: LOG_BYTES,
-            lines: LineSplitter::new(LINE_BYTES),
+            remaining_log_bytes: MAX_LOG_BYTES,
+            lines: LineSplitter::new(MAX_LINE_BYTES),
             tail: VecDeque::new(),
-            echoed,
+            echo,
         })
     }
 
-    pub(super) fn take(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let mut lines = Vec::new();
-        self.lines.cut(bytes, |line| lines.push(line));
-        self.keep(lines);
+        self.lines.feed(bytes, |line| lines.push(line));
+        self.record_lines(lines);
         self.write_log(bytes)
     }
 
     fn write_log(&mut self, bytes: &[u8]) -> io::Result<()> {
         let Some(log) = &mut self.log else { return Ok(()) };
-        let written = &bytes[..bytes.len().min(self.log_left_bytes)];
-        self.log_left_bytes -= written.len();
+        let written = &bytes[..bytes.len().min(self.remaining_log_bytes)];
+        self.remaining_log_bytes -= written.len();
         log.write_all(written)?;
-        if self.log_left_bytes == 0 {
-            log.write_all(b"\nstraum-check: no more is kept\n")?;
+        if self.remaining_log_bytes == 0 {
+            log.write_all(b"\nstraum-check: log truncated, size limit reached\n")?;
             self.log = None;
         }
         Ok(())
     }
 
-    /// Takes the rest of a line when the process has ended. Another process may follow.
-    pub(super) fn finish(&mut self) {
+    /// Flushes the unterminated last line after the process exits. A restarted process can append
+    /// afterwards.
+    pub(super) fn flush_partial_line(&mut self) {
         let rest = self.lines.finish();
-        self.keep(rest);
+        self.record_lines(rest);
     }
 
-    fn keep(&mut self, lines: impl IntoIterator<Item = Vec<u8>>) {
+    fn record_lines(&mut self, lines: impl IntoIterator<Item = Vec<u8>>) {
         for line in lines {
             let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-            if self.echoed {
-                // A closed stderr is no reason to fail.
+            if self.echo {
+                // A closed stderr must not fail the run.
                 let _ = writeln!(io::stderr(), "{}: {line}", self.name);
             }
             if self.tail.len() == TAIL_LINES {
@@ -89,14 +90,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_are_kept() {
+    fn tail_retains_last_lines() {
         let mut stderr_log = StderrLog::new("n0".to_owned(), None, false).unwrap();
         for number in 0..100 {
-            stderr_log.take(format!("line {number}\n").as_bytes()).unwrap();
+            stderr_log.append(format!("line {number}\n").as_bytes()).unwrap();
         }
-        stderr_log.take(b"half a line").unwrap();
+        stderr_log.append(b"half a line").unwrap();
         assert_eq!(stderr_log.tail().last().unwrap(), "line 99");
-        stderr_log.finish();
+        stderr_log.flush_partial_line();
         assert_eq!(stderr_log.tail().len(), TAIL_LINES);
         assert_eq!(stderr_log.tail().last().unwrap(), "half a line");
     }

@@ -1,25 +1,25 @@
-//! The lines for a node that it has not read yet.
+//! Buffers writes to a node's stdin.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::process::ChildStdin;
 
-/// The number of bytes that are written without waiting for more.
-const BATCH_BYTES: usize = 64 * 1024;
+/// The number of buffered bytes that triggers an immediate flush.
+const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
 
-/// A buffer before a node's stdin.
+/// An unbounded write buffer for a node's stdin.
 #[derive(Debug)]
 pub(super) struct StdinBuffer {
-    /// None once the node has closed its end.
+    /// `None` once the node has closed its end of the pipe.
     stdin: Option<ChildStdin>,
     buffer: Vec<u8>,
-    /// The number of bytes of `buffer` that have been written.
+    /// The number of bytes in `buffer` that are already written.
     written: usize,
-    /// Whether the pipe was full at the last write. Only poll(2) knows when it has room again.
+    /// Whether the last write found the pipe full. Cleared when `poll(2)` reports it writable.
     full: bool,
 }
 
 impl StdinBuffer {
-    /// Takes a pipe that does not block.
+    /// Wraps a non-blocking pipe.
     pub(super) fn new(stdin: ChildStdin) -> Self {
         Self { stdin: Some(stdin), buffer: Vec::new(), written: 0, full: false }
     }
@@ -28,20 +28,24 @@ impl StdinBuffer {
         if self.stdin.is_some() {
             self.buffer.extend_from_slice(line);
         }
-        if self.buffer.len() - self.written >= BATCH_BYTES { self.flush() } else { Ok(()) }
+        if self.buffer.len() - self.written >= FLUSH_THRESHOLD_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
-    /// The pipe, if the buffer waits for room in it.
-    pub(super) fn waiting(&self) -> Option<&ChildStdin> {
+    /// Returns the pipe if the buffer is waiting for it to become writable.
+    pub(super) fn blocked_pipe(&self) -> Option<&ChildStdin> {
         self.stdin.as_ref().filter(|_| self.full)
     }
 
-    /// Notes that the pipe has room again.
-    pub(super) fn has_room(&mut self) {
+    /// Records that the pipe is writable again.
+    pub(super) fn mark_writable(&mut self) {
         self.full = false;
     }
 
-    /// Writes as much as the pipe takes.
+    /// Writes as much as the pipe accepts without blocking.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         while !self.full && self.written < self.buffer.len() {
             let Some(stdin) = &mut self.stdin else { break };
@@ -53,7 +57,7 @@ impl StdinBuffer {
                 Err(error) => return Err(error),
             }
         }
-        self.forget_written();
+        self.discard_written();
         Ok(())
     }
 
@@ -63,8 +67,9 @@ impl StdinBuffer {
         self.written = 0;
     }
 
-    /// Moves the rest to the front when that is less work than what was written.
-    fn forget_written(&mut self) {
+    /// Discards the written prefix once it is at least half of the buffer, which amortizes the
+    /// copy.
+    fn discard_written(&mut self) {
         if self.written * 2 >= self.buffer.len() {
             self.buffer.drain(..self.written);
             self.written = 0;

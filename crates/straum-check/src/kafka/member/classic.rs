@@ -1,14 +1,18 @@
-//! The classic protocol: the coordinator collects all members for each generation, and one of them assigns the partitions.
+//! The classic rebalance protocol: the coordinator collects the members of each generation, and the
+//! group leader assigns the partitions.
 
 use std::time::{Duration, Instant};
 
-use super::{GroupProtocol, HEARTBEAT, Membership, UNKNOWN_MEMBER_ID, ask, first_error};
-use crate::history::{Error, Offset};
-use crate::kafka::client::{Client, PATIENCE, error};
-use crate::kafka::errors::{Effect, effect};
-use crate::kafka::requests::transactions::{Committer, stable_offsets};
+use super::{
+    GroupProtocol, HEARTBEAT_INTERVAL, MembershipStatus, UNKNOWN_MEMBER_ID, call_coordinator,
+    first_error,
+};
+use crate::history::{Offset, OperationError};
+use crate::kafka::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
+use crate::kafka::errors::{ErrorClass, classify_error};
+use crate::kafka::requests::transactions::{ConsumerGroupMetadata, stable_offset_fetch};
 use crate::kafka::requests::{
-    self, ErrorCode, JoinGroupResponse, Partition, PerPartition, Request,
+    self, ErrorCode, JoinGroupResponse, PartitionResults, Request, TopicPartition,
 };
 use crate::kafka::run::back_off;
 use crate::time::{MILLISECOND, Nanos};
@@ -18,118 +22,147 @@ const MEMBER_ID_REQUIRED: ErrorCode = 79;
 pub(in crate::kafka) struct ClassicProtocol {
     group: String,
     /// The partitions of the group's topic.
-    partitions: Vec<Partition>,
-    /// The id that the coordinator gave the member. Empty until then.
-    id: String,
+    partitions: Vec<TopicPartition>,
+    /// The member ID assigned by the coordinator, or empty before the first join.
+    member_id: String,
     generation: i32,
-    session: Nanos,
-    last_heard: Instant,
+    session_timeout: Nanos,
+    last_heartbeat: Instant,
 }
 
 impl ClassicProtocol {
-    pub(in crate::kafka) fn new(group: String, partitions: Vec<Partition>, session: Nanos) -> Self {
-        let last_heard = Instant::now();
-        Self { group, partitions, id: String::new(), generation: -1, session, last_heard }
+    pub(in crate::kafka) fn new(
+        group: String,
+        partitions: Vec<TopicPartition>,
+        session_timeout: Nanos,
+    ) -> Self {
+        let last_heartbeat = Instant::now();
+        Self {
+            group,
+            partitions,
+            member_id: String::new(),
+            generation: -1,
+            session_timeout,
+            last_heartbeat,
+        }
     }
 
-    fn ask_to_join(&self, coordinator: &mut Client<'_>) -> Result<JoinGroupResponse, Error> {
+    fn send_join_group(
+        &self,
+        coordinator: &mut Client<'_>,
+    ) -> Result<JoinGroupResponse, OperationError> {
         let topic = self.partitions.first().map(|(topic, _)| topic.clone());
-        let session_ms = i32::try_from(self.session / MILLISECOND).unwrap_or(i32::MAX);
-        let join = requests::join_group(&self.group, &self.id, topic.as_slice(), session_ms);
-        ask(coordinator, &join, |_| 0)
+        let session_ms = i32::try_from(self.session_timeout / MILLISECOND).unwrap_or(i32::MAX);
+        let join = requests::join_group(&self.group, &self.member_id, topic.as_slice(), session_ms);
+        call_coordinator(coordinator, &join, |_| 0)
     }
 
-    /// Assigns the partitions to the members in turn.
-    fn assign(&self, joined: &JoinGroupResponse) -> Vec<(String, Vec<Partition>)> {
-        let mut shares: Vec<_> = joined.members.iter().map(|id| (id.clone(), Vec::new())).collect();
-        let count = shares.len().max(1);
+    /// Assigns the partitions to the members round-robin.
+    fn assign(&self, joined: &JoinGroupResponse) -> Vec<(String, Vec<TopicPartition>)> {
+        let mut assignments: Vec<_> =
+            joined.members.iter().map(|id| (id.clone(), Vec::new())).collect();
+        let count = assignments.len().max(1);
         for (index, partition) in self.partitions.iter().enumerate() {
-            if let Some((_, owned)) = shares.get_mut(index % count) {
+            if let Some((_, owned)) = assignments.get_mut(index % count) {
                 owned.push(partition.clone());
             }
         }
-        shares
+        assignments
     }
 }
 
 impl GroupProtocol for ClassicProtocol {
-    fn committer(&self) -> Committer<'_> {
-        Committer { group: &self.group, generation: self.generation, member: &self.id }
+    fn group_metadata(&self) -> ConsumerGroupMetadata<'_> {
+        ConsumerGroupMetadata {
+            group: &self.group,
+            generation: self.generation,
+            member: &self.member_id,
+        }
     }
 
-    fn join(&mut self, coordinator: &mut Client<'_>) -> Result<Vec<Partition>, Error> {
-        let mut joined = self.ask_to_join(coordinator)?;
+    fn join(
+        &mut self,
+        coordinator: &mut Client<'_>,
+    ) -> Result<Vec<TopicPartition>, OperationError> {
+        let mut joined = self.send_join_group(coordinator)?;
         if joined.code == MEMBER_ID_REQUIRED {
-            self.id = joined.member;
-            joined = self.ask_to_join(coordinator)?;
+            self.member_id = joined.member;
+            joined = self.send_join_group(coordinator)?;
         }
         if joined.code != 0 {
-            return Err(error(joined.code));
+            return Err(to_operation_error(joined.code));
         }
-        self.id.clone_from(&joined.member);
+        self.member_id.clone_from(&joined.member);
         self.generation = joined.generation;
-        let shares = if joined.leader == joined.member { self.assign(&joined) } else { Vec::new() };
-        let sync = requests::sync_group(&self.group, joined.generation, &self.id, &shares);
-        let (_, owned) = ask(coordinator, &sync, |(code, _)| *code)?;
-        self.last_heard = Instant::now();
+        let assignments =
+            if joined.leader == joined.member { self.assign(&joined) } else { Vec::new() };
+        let sync =
+            requests::sync_group(&self.group, joined.generation, &self.member_id, &assignments);
+        let (_, owned) = call_coordinator(coordinator, &sync, |(code, _)| *code)?;
+        self.last_heartbeat = Instant::now();
         Ok(owned)
     }
 
-    fn committed(
+    fn fetch_committed_offsets(
         &self,
         coordinator: &mut Client<'_>,
-        of: &[Partition],
-        stable: bool,
-    ) -> Result<PerPartition<Offset>, Error> {
-        let request = if stable {
-            stable_offsets(&self.group, of)
+        partitions: &[TopicPartition],
+        require_stable: bool,
+    ) -> Result<PartitionResults<Offset>, OperationError> {
+        let request = if require_stable {
+            stable_offset_fetch(&self.group, partitions)
         } else {
-            requests::offset_fetch(&self.group, of)
+            requests::offset_fetch(&self.group, partitions)
         };
-        ask(coordinator, &request, first_error)
+        call_coordinator(coordinator, &request, first_error)
     }
 
-    fn commit(&self, next: &[(Partition, Offset)]) -> Request<PerPartition<()>> {
-        requests::offset_commit(&self.group, self.generation, &self.id, next)
+    fn commit_request(
+        &self,
+        next_offsets: &[(TopicPartition, Offset)],
+    ) -> Request<PartitionResults<()>> {
+        requests::offset_commit(&self.group, self.generation, &self.member_id, next_offsets)
     }
 
-    fn heartbeat(&mut self, coordinator: &mut Client<'_>) -> Membership {
-        if self.last_heard.elapsed() < HEARTBEAT {
-            return Membership::Kept;
+    fn heartbeat(&mut self, coordinator: &mut Client<'_>) -> MembershipStatus {
+        if self.last_heartbeat.elapsed() < HEARTBEAT_INTERVAL {
+            return MembershipStatus::Active;
         }
-        let heartbeat = requests::heartbeat(&self.group, self.generation, &self.id);
-        match coordinator.call(&heartbeat, PATIENCE) {
+        let heartbeat = requests::heartbeat(&self.group, self.generation, &self.member_id);
+        match coordinator.call(&heartbeat, RESPONSE_TIMEOUT) {
             Ok(0) => {
-                self.last_heard = Instant::now();
-                Membership::Kept
+                self.last_heartbeat = Instant::now();
+                MembershipStatus::Active
             }
-            Ok(code) if effect(code) == Effect::Refused => {
-                self.refused(code);
-                Membership::Lost
+            Ok(code) if classify_error(code) == ErrorClass::Rejected => {
+                self.handle_error(code);
+                MembershipStatus::MustRejoin
             }
-            other => {
-                coordinator.look_again(&other.map_or_else(Error::from, error));
+            result => {
+                coordinator.invalidate_routing(
+                    &result.map_or_else(OperationError::from, to_operation_error),
+                );
                 back_off();
-                Membership::Kept
+                MembershipStatus::Active
             }
         }
     }
 
-    fn refused(&mut self, code: ErrorCode) {
+    fn handle_error(&mut self, code: ErrorCode) {
         if code == UNKNOWN_MEMBER_ID {
-            self.id.clear();
+            self.member_id.clear();
         }
     }
 
-    fn leave(&self) -> Request<ErrorCode> {
-        requests::leave_group(&self.group, &self.id)
+    fn leave_request(&self) -> Request<ErrorCode> {
+        requests::leave_group(&self.group, &self.member_id)
     }
 
-    fn forget(&mut self) {
-        self.id.clear();
+    fn reset_member_id(&mut self) {
+        self.member_id.clear();
     }
 
-    fn session(&self) -> Duration {
-        Duration::from_nanos(self.session)
+    fn session_timeout(&self) -> Duration {
+        Duration::from_nanos(self.session_timeout)
     }
 }

@@ -1,38 +1,44 @@
-//! The newer protocol (KIP-848): the coordinator assigns the partitions, and moves them one by one while the members go on. A
-//! member gives up what it has lost, confirms that, and gets others when their owners have done the same.
+//! The consumer rebalance protocol (KIP-848): the coordinator assigns partitions and moves them
+//! incrementally while members keep consuming. A member acknowledges the partitions revoked from
+//! it, and receives new ones once their previous owners have done the same.
 //!
 //! Source: Kafka's `ConsumerMembershipManager`.
 
 use std::time::{Duration, Instant};
 
-use super::{GroupProtocol, HEARTBEAT, Membership, UNKNOWN_MEMBER_ID, ask, first_error};
-use crate::history::{Error, Offset};
+use super::{
+    GroupProtocol, HEARTBEAT_INTERVAL, MembershipStatus, UNKNOWN_MEMBER_ID, call_coordinator,
+    first_error,
+};
+use crate::history::{Offset, OperationError};
 use crate::kafka::client::Client;
-use crate::kafka::errors::{Effect, effect};
-use crate::kafka::requests::consumer_groups::{self as requests, Assignment, Details, MemberEpoch};
-use crate::kafka::requests::transactions::Committer;
-use crate::kafka::requests::{ErrorCode, Partition, PerPartition, Request};
-use crate::kafka::run::{SESSION, back_off};
+use crate::kafka::errors::{ErrorClass, classify_error};
+use crate::kafka::requests::consumer_groups::{
+    self as requests, Assignment, HeartbeatFields, MemberIdentity,
+};
+use crate::kafka::requests::transactions::ConsumerGroupMetadata;
+use crate::kafka::requests::{ErrorCode, PartitionResults, Request, TopicPartition};
+use crate::kafka::run::{SESSION_TIMEOUT, back_off};
 use crate::time::MILLISECOND;
 
-/// The epoch with which a member joins.
-const JOIN: i32 = 0;
+/// The member epoch sent to join a group.
+const JOIN_EPOCH: i32 = 0;
 
-/// The time after which the coordinator removes a silent member. Source: `group.consumer.session.timeout.ms`.
-const BROKERS_SESSION: Duration = Duration::from_secs(45);
+/// The broker's default `group.consumer.session.timeout.ms`.
+const BROKER_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
 const FENCED_MEMBER_EPOCH: ErrorCode = 110;
 
 pub(in crate::kafka) struct ConsumerProtocol {
     group: String,
     topic: String,
-    /// The id that the member chose.
-    id: String,
+    /// The client-generated member ID.
+    member_id: String,
     epoch: i32,
     owned: Assignment,
-    /// Whether the coordinator knows which partitions the member has, as far as the member can tell.
-    is_confirmed: bool,
-    last_heard: Instant,
+    /// Whether the coordinator is known to have received the member's current assignment.
+    is_acknowledged: bool,
+    last_heartbeat: Instant,
 }
 
 impl ConsumerProtocol {
@@ -40,101 +46,115 @@ impl ConsumerProtocol {
         Self {
             group,
             topic,
-            id: new_id(),
-            epoch: JOIN,
+            member_id: random_member_id(),
+            epoch: JOIN_EPOCH,
             owned: Vec::new(),
-            is_confirmed: false,
-            last_heard: Instant::now(),
+            is_acknowledged: false,
+            last_heartbeat: Instant::now(),
         }
     }
 
-    fn member(&self) -> MemberEpoch<'_> {
-        MemberEpoch { group: &self.group, member: &self.id, epoch: self.epoch }
+    fn member_identity(&self) -> MemberIdentity<'_> {
+        MemberIdentity { group: &self.group, member: &self.member_id, epoch: self.epoch }
     }
 
-    /// Sends a heartbeat. True if it changes the member's partitions.
-    fn beat(&mut self, coordinator: &mut Client<'_>) -> Result<bool, Error> {
-        let timeout_ms = i32::try_from(SESSION / MILLISECOND).unwrap_or(i32::MAX);
-        let details = Details { timeout_ms, topic: &self.topic, owned: &self.owned };
-        let details = Some(details).filter(|_| !self.is_confirmed);
-        let heartbeat = requests::heartbeat(self.member(), details);
-        self.is_confirmed = false;
-        let response = ask(coordinator, &heartbeat, |response| response.code)?;
+    /// Sends a heartbeat. Returns `true` if the response changes the assignment.
+    fn send_heartbeat(&mut self, coordinator: &mut Client<'_>) -> Result<bool, OperationError> {
+        let rebalance_timeout_ms = i32::try_from(SESSION_TIMEOUT / MILLISECOND).unwrap_or(i32::MAX);
+        let fields =
+            HeartbeatFields { rebalance_timeout_ms, topic: &self.topic, owned: &self.owned };
+        let fields = Some(fields).filter(|_| !self.is_acknowledged);
+        let heartbeat = requests::heartbeat(self.member_identity(), fields);
+        self.is_acknowledged = false;
+        let response = call_coordinator(coordinator, &heartbeat, |response| response.code)?;
         self.epoch = response.epoch;
-        self.last_heard = Instant::now();
+        self.last_heartbeat = Instant::now();
         let assigned = response.assignment.filter(|assigned| *assigned != self.owned);
-        self.is_confirmed = assigned.is_none();
+        self.is_acknowledged = assigned.is_none();
         Ok(assigned.map(|assigned| self.owned = assigned).is_some())
     }
 }
 
 impl GroupProtocol for ConsumerProtocol {
-    fn committer(&self) -> Committer<'_> {
-        Committer { group: &self.group, generation: self.epoch, member: &self.id }
+    fn group_metadata(&self) -> ConsumerGroupMetadata<'_> {
+        ConsumerGroupMetadata {
+            group: &self.group,
+            generation: self.epoch,
+            member: &self.member_id,
+        }
     }
 
-    fn join(&mut self, coordinator: &mut Client<'_>) -> Result<Vec<Partition>, Error> {
-        self.is_confirmed = false;
-        self.beat(coordinator)?;
-        // The group reads one topic, so its id need not be known.
+    fn join(
+        &mut self,
+        coordinator: &mut Client<'_>,
+    ) -> Result<Vec<TopicPartition>, OperationError> {
+        self.is_acknowledged = false;
+        self.send_heartbeat(coordinator)?;
+        // The group subscribes to a single topic, so the topic ID can be ignored.
         let partitions = self.owned.iter().flat_map(|(_, partitions)| partitions);
         Ok(partitions.map(|partition| (self.topic.clone(), *partition)).collect())
     }
 
-    fn committed(
+    fn fetch_committed_offsets(
         &self,
         coordinator: &mut Client<'_>,
-        of: &[Partition],
-        stable: bool,
-    ) -> Result<PerPartition<Offset>, Error> {
-        ask(coordinator, &requests::offset_fetch(self.member(), of, stable), first_error)
+        partitions: &[TopicPartition],
+        require_stable: bool,
+    ) -> Result<PartitionResults<Offset>, OperationError> {
+        call_coordinator(
+            coordinator,
+            &requests::offset_fetch(self.member_identity(), partitions, require_stable),
+            first_error,
+        )
     }
 
-    fn commit(&self, next: &[(Partition, Offset)]) -> Request<PerPartition<()>> {
-        requests::offset_commit(self.member(), next)
+    fn commit_request(
+        &self,
+        next_offsets: &[(TopicPartition, Offset)],
+    ) -> Request<PartitionResults<()>> {
+        requests::offset_commit(self.member_identity(), next_offsets)
     }
 
-    fn heartbeat(&mut self, coordinator: &mut Client<'_>) -> Membership {
-        if self.is_confirmed && self.last_heard.elapsed() < HEARTBEAT {
-            return Membership::Kept;
+    fn heartbeat(&mut self, coordinator: &mut Client<'_>) -> MembershipStatus {
+        if self.is_acknowledged && self.last_heartbeat.elapsed() < HEARTBEAT_INTERVAL {
+            return MembershipStatus::Active;
         }
-        match self.beat(coordinator) {
-            Ok(false) => Membership::Kept,
-            Ok(true) => Membership::Lost,
+        match self.send_heartbeat(coordinator) {
+            Ok(false) => MembershipStatus::Active,
+            Ok(true) => MembershipStatus::MustRejoin,
             Err(error) => {
                 let code = ErrorCode::try_from(error.code).unwrap_or(0);
-                if code != 0 && effect(code) == Effect::Refused {
-                    self.refused(code);
-                    return Membership::Lost;
+                if code != 0 && classify_error(code) == ErrorClass::Rejected {
+                    self.handle_error(code);
+                    return MembershipStatus::MustRejoin;
                 }
-                coordinator.look_again(&error);
+                coordinator.invalidate_routing(&error);
                 back_off();
-                Membership::Kept
+                MembershipStatus::Active
             }
         }
     }
 
-    fn refused(&mut self, code: ErrorCode) {
+    fn handle_error(&mut self, code: ErrorCode) {
         if matches!(code, UNKNOWN_MEMBER_ID | FENCED_MEMBER_EPOCH) {
-            self.epoch = JOIN;
+            self.epoch = JOIN_EPOCH;
             self.owned.clear();
         }
     }
 
-    fn leave(&self) -> Request<ErrorCode> {
-        requests::leave(&self.group, &self.id)
+    fn leave_request(&self) -> Request<ErrorCode> {
+        requests::leave(&self.group, &self.member_id)
     }
 
-    fn forget(&mut self) {
+    fn reset_member_id(&mut self) {
         *self = Self::new(std::mem::take(&mut self.group), std::mem::take(&mut self.topic));
     }
 
-    fn session(&self) -> Duration {
-        BROKERS_SESSION
+    fn session_timeout(&self) -> Duration {
+        BROKER_SESSION_TIMEOUT
     }
 }
 
-/// A random id.
-fn new_id() -> String {
+fn random_member_id() -> String {
     format!("{:032x}", fastrand::u128(..))
 }

@@ -1,106 +1,111 @@
-//! The requests of members whose partitions the broker assigns (KIP-848). They begin and end with tagged fields.
+//! Requests for the consumer rebalance protocol (KIP-848). All use flexible versions, so the header
+//! and body end with tagged fields.
 
 use super::{
-    ErrorCode, Offset, Partition, PerPartition, Request, by_compact_partition, committed_offset,
-    compact_partitions, request,
+    ErrorCode, Offset, PartitionResults, Request, TopicPartition, build_request,
+    read_committed_offset, read_compact_partitions, write_compact_partitions,
 };
-use crate::kafka::bytes::{ByteReader, ByteWriter, Malformed};
+use crate::kafka::codec::{ByteReader, ByteWriter, DecodeError};
 
-/// The requests without which there is no such group, with their versions here.
-pub(in crate::kafka) const NEEDED: [(i16, i16); 3] = [HEARTBEAT, OFFSET_COMMIT, OFFSET_FETCH];
+/// The `(API key, version)` pairs that the consumer protocol requires.
+pub(in crate::kafka) const REQUIRED_APIS: [(i16, i16); 3] =
+    [HEARTBEAT, OFFSET_COMMIT, OFFSET_FETCH];
 
 const HEARTBEAT: (i16, i16) = (68, 1);
 const OFFSET_COMMIT: (i16, i16) = (8, 9);
 const OFFSET_FETCH: (i16, i16) = (9, 9);
 
-/// Null in place of a text, an array or bytes.
+/// The compact encoding of a null string, array or byte sequence.
 const NULL: i8 = 0;
 
-/// The epoch with which a member leaves.
-const LEAVE: i32 = -1;
+/// The member epoch sent to leave a group.
+const LEAVE_EPOCH: i32 = -1;
 
-/// The id of a topic.
+/// A topic's UUID.
 pub(in crate::kafka) type TopicId = [u8; 16];
 
-/// Partitions by the ids of their topics.
+/// Partitions grouped by topic ID.
 pub(in crate::kafka) type Assignment = Vec<(TopicId, Vec<i32>)>;
 
-/// A member of a group, with the epoch that it has reached.
+/// A group member's identity and current epoch.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::kafka) struct MemberEpoch<'a> {
+pub(in crate::kafka) struct MemberIdentity<'a> {
     pub(in crate::kafka) group: &'a str,
     pub(in crate::kafka) member: &'a str,
     pub(in crate::kafka) epoch: i32,
 }
 
-/// The part of a heartbeat that a member leaves out if nothing has changed.
+/// The heartbeat fields that a member omits when they have not changed.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::kafka) struct Details<'a> {
-    /// The time in which the member gives up partitions.
-    pub(in crate::kafka) timeout_ms: i32,
-    /// The topic to which it subscribes.
+pub(in crate::kafka) struct HeartbeatFields<'a> {
+    /// How long the member may take to revoke partitions.
+    pub(in crate::kafka) rebalance_timeout_ms: i32,
+    /// The subscribed topic.
     pub(in crate::kafka) topic: &'a str,
-    /// The partitions that it has.
+    /// The partitions that the member owns.
     pub(in crate::kafka) owned: &'a Assignment,
 }
 
-/// The response to a heartbeat.
+/// The response to `ConsumerGroupHeartbeat`.
 #[derive(Debug)]
 pub(in crate::kafka) struct HeartbeatResponse {
     pub(in crate::kafka) code: ErrorCode,
     pub(in crate::kafka) epoch: i32,
-    /// The partitions that the member may have. None if nothing has changed.
+    /// The member's new assignment, or `None` if it is unchanged.
     pub(in crate::kafka) assignment: Option<Assignment>,
 }
 
-/// `ConsumerGroupHeartbeat`. With the epoch 0 a member joins.
+/// Builds a `ConsumerGroupHeartbeat` request. Epoch 0 joins the group.
 pub(in crate::kafka) fn heartbeat(
-    by: MemberEpoch<'_>,
-    details: Option<Details<'_>>,
+    member: MemberIdentity<'_>,
+    fields: Option<HeartbeatFields<'_>>,
 ) -> Request<HeartbeatResponse> {
-    let body = identified(by).i8(NULL).i8(NULL); // no instance, no rack
-    let body = match details {
+    let body = write_member_fields(member).i8(NULL).i8(NULL); // instance ID, rack ID
+    let body = match fields {
         None => body.i32(-1).i8(NULL).i8(NULL).i8(NULL).i8(NULL),
-        Some(Details { timeout_ms, topic, owned }) => {
-            let body = body.i32(timeout_ms);
-            let body = body.compact_array([topic], |w, topic| w.compact(topic.as_bytes()));
-            let body = body.i8(NULL).i8(NULL); // no pattern, and any assignor
+        Some(HeartbeatFields { rebalance_timeout_ms, topic, owned }) => {
+            let body = body.i32(rebalance_timeout_ms);
+            let body = body.compact_array([topic], |w, topic| w.compact_bytes(topic.as_bytes()));
+            let body = body.i8(NULL).i8(NULL); // subscription regex, server assignor
             body.compact_array(owned, |writer, (topic, partitions)| {
-                writer.raw(topic).compact_array(partitions, |w, it| w.i32(*it)).no_tags()
+                writer
+                    .raw(topic)
+                    .compact_array(partitions, |w, partition| w.i32(*partition))
+                    .empty_tags()
             })
         }
     };
-    request(HEARTBEAT, body.no_tags(), heartbeat_response)
+    build_request(HEARTBEAT, body.empty_tags(), read_heartbeat_response)
 }
 
-/// `ConsumerGroupHeartbeat` by which a member leaves.
+/// Builds a `ConsumerGroupHeartbeat` request that leaves the group.
 pub(in crate::kafka) fn leave(group: &str, member: &str) -> Request<ErrorCode> {
-    let Request { api, version, body, .. } =
-        heartbeat(MemberEpoch { group, member, epoch: LEAVE }, None);
-    Request { api, version, body, read: |reader| Ok(heartbeat_response(reader)?.code) }
+    let Request { api_key, version, body, .. } =
+        heartbeat(MemberIdentity { group, member, epoch: LEAVE_EPOCH }, None);
+    Request { api_key, version, body, decode: |reader| Ok(read_heartbeat_response(reader)?.code) }
 }
 
-fn identified(MemberEpoch { group, member, epoch }: MemberEpoch<'_>) -> ByteWriter {
-    let head = ByteWriter::default().no_tags().compact(group.as_bytes());
-    head.compact(member.as_bytes()).i32(epoch)
+fn write_member_fields(MemberIdentity { group, member, epoch }: MemberIdentity<'_>) -> ByteWriter {
+    let head = ByteWriter::default().empty_tags().compact_bytes(group.as_bytes());
+    head.compact_bytes(member.as_bytes()).i32(epoch)
 }
 
-fn heartbeat_response(reader: &mut ByteReader<'_>) -> Result<HeartbeatResponse, Malformed> {
+fn read_heartbeat_response(reader: &mut ByteReader<'_>) -> Result<HeartbeatResponse, DecodeError> {
     reader.skip_tags()?;
     reader.i32()?;
     let code = reader.i16()?;
-    reader.compact()?; // the error in words
-    reader.compact()?; // the member's id
+    reader.compact_bytes()?; // error message
+    reader.compact_bytes()?; // member ID
     let epoch = reader.i32()?;
     reader.i32()?;
-    let assignment = if reader.i8()? < 0 { None } else { Some(assignment(reader)?) };
+    let assignment = if reader.i8()? < 0 { None } else { Some(read_assignment(reader)?) };
     reader.skip_tags()?;
     Ok(HeartbeatResponse { code, epoch, assignment })
 }
 
-fn assignment(reader: &mut ByteReader<'_>) -> Result<Assignment, Malformed> {
+fn read_assignment(reader: &mut ByteReader<'_>) -> Result<Assignment, DecodeError> {
     let assignment = reader.compact_array(|reader| {
-        let topic = reader.array_of()?;
+        let topic = reader.fixed_bytes()?;
         let partitions = reader.compact_array(ByteReader::i32)?;
         reader.skip_tags()?;
         Ok((topic, partitions))
@@ -109,55 +114,60 @@ fn assignment(reader: &mut ByteReader<'_>) -> Result<Assignment, Malformed> {
     Ok(assignment)
 }
 
-/// `OffsetCommit`: the next offset that the group wants of each partition.
+/// Builds an `OffsetCommit` request. Each offset is the next one to consume.
 pub(in crate::kafka) fn offset_commit(
-    MemberEpoch { group, member, epoch }: MemberEpoch<'_>,
-    next: &[(Partition, Offset)],
-) -> Request<PerPartition<()>> {
-    let head = ByteWriter::default().no_tags().compact(group.as_bytes()).i32(epoch);
-    let head = head.compact(member.as_bytes()).i8(NULL); // no instance
-    let body = compact_partitions(head, next, |writer, offset| {
-        writer.i64(*offset).i32(-1).compact(b"").no_tags()
+    MemberIdentity { group, member, epoch }: MemberIdentity<'_>,
+    next_offsets: &[(TopicPartition, Offset)],
+) -> Request<PartitionResults<()>> {
+    let head = ByteWriter::default().empty_tags().compact_bytes(group.as_bytes()).i32(epoch);
+    let head = head.compact_bytes(member.as_bytes()).i8(NULL); // instance ID
+    let body = write_compact_partitions(head, next_offsets, |writer, offset| {
+        writer.i64(*offset).i32(-1).compact_bytes(b"").empty_tags()
     });
-    request(OFFSET_COMMIT, body.no_tags(), |reader| {
+    build_request(OFFSET_COMMIT, body.empty_tags(), |reader| {
         reader.skip_tags()?;
         reader.i32()?;
-        let codes = by_compact_partition(reader, |reader| Ok((reader.i16()?, ())))?;
+        let codes = read_compact_partitions(reader, |reader| Ok((reader.i16()?, ())))?;
         reader.skip_tags()?;
         Ok(codes)
     })
 }
 
-/// `OffsetFetch`: the committed offset of each partition; -1 if there is none. With `stable` it is refused while a
-/// transaction may still change one.
+/// Builds an `OffsetFetch` request. The response has each partition's committed offset, or -1 if
+/// there is none. With `require_stable`, the broker rejects it while a transactional offset commit
+/// is pending.
 pub(in crate::kafka) fn offset_fetch(
-    by: MemberEpoch<'_>,
-    of: &[Partition],
-    stable: bool,
-) -> Request<PerPartition<Offset>> {
-    let all: Vec<_> = of.iter().map(|partition| (partition.clone(), ())).collect();
-    let one_group = ByteWriter::default().no_tags().compact_array([by], |writer, by| {
-        let MemberEpoch { group, member, epoch } = by;
-        let writer = writer.compact(group.as_bytes()).compact(member.as_bytes()).i32(epoch);
-        compact_partitions(writer, &all, |writer, ()| writer).no_tags()
+    identity: MemberIdentity<'_>,
+    topic_partitions: &[TopicPartition],
+    require_stable: bool,
+) -> Request<PartitionResults<Offset>> {
+    let entries: Vec<_> =
+        topic_partitions.iter().map(|partition| (partition.clone(), ())).collect();
+    let body = ByteWriter::default().empty_tags().compact_array([identity], |writer, identity| {
+        let MemberIdentity { group, member, epoch } = identity;
+        let writer =
+            writer.compact_bytes(group.as_bytes()).compact_bytes(member.as_bytes()).i32(epoch);
+        write_compact_partitions(writer, &entries, |writer, ()| writer).empty_tags()
     });
-    request(OFFSET_FETCH, one_group.i8(stable.into()).no_tags(), |reader| {
+    build_request(OFFSET_FETCH, body.i8(require_stable.into()).empty_tags(), |reader| {
         reader.skip_tags()?;
         reader.i32()?;
-        let groups = reader.compact_array(offsets_of_group)?;
+        let groups = reader.compact_array(read_group_offsets)?;
         reader.skip_tags()?;
         Ok(groups.into_iter().flatten().collect())
     })
 }
 
-fn offsets_of_group(reader: &mut ByteReader<'_>) -> Result<PerPartition<Offset>, Malformed> {
-    reader.compact()?;
-    let committed = by_compact_partition(reader, committed_offset)?;
+fn read_group_offsets(
+    reader: &mut ByteReader<'_>,
+) -> Result<PartitionResults<Offset>, DecodeError> {
+    reader.compact_bytes()?;
+    let committed = read_compact_partitions(reader, read_committed_offset)?;
     let code = reader.i16()?;
     reader.skip_tags()?;
     Ok(match code {
         0 => committed,
-        // A group that is refused need not name its partitions.
-        _ => vec![(Partition::default(), (code, -1))],
+        // A response with a group-level error may list no partitions.
+        _ => vec![(TopicPartition::default(), (code, -1))],
     })
 }

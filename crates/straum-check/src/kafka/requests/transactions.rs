@@ -1,163 +1,203 @@
-//! The requests of transactional producers, in both versions of the transactions' protocol.
+//! Transactional producer requests, for both versions of the transaction protocol.
 //!
-//! In version 1 a producer announces each partition and group. In version 2 the broker adds them itself, and each end of a
-//! transaction raises the epoch (KIP-890). Only newer requests have that, and these begin and end with tagged fields.
+//! In version 1, the producer adds each partition and group to the transaction explicitly. In
+//! version 2 (KIP-890), the broker adds them implicitly and bumps the epoch at the end of every
+//! transaction. Version 2 requires flexible request versions, which have tagged fields.
 
 use super::{
-    ErrorCode, Offset, Partition, PerPartition, Request, by_compact_partition, by_partition,
-    committed_offset, compact_partitions, partitions, producer_id, request,
+    ErrorCode, Offset, PartitionResults, Request, TopicPartition, build_request,
+    read_committed_offset, read_compact_partitions, read_partitions, read_producer_id,
+    write_compact_partitions, write_partitions,
 };
-use crate::kafka::bytes::{ByteReader, ByteWriter, Malformed};
+use crate::kafka::codec::{ByteReader, ByteWriter, DecodeError};
 
-/// The version of the transactions' protocol.
+/// The version of the transaction protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::kafka) enum Protocol {
+pub(in crate::kafka) enum TransactionProtocol {
     V1,
     V2,
 }
 
-/// The newest requests that offset commits in transactions use: `TxnOffsetCommit` and `EndTxn` of version 2 of the protocol.
-pub(in crate::kafka) const NEEDED_FOR_OFFSETS: [(i16, i16); 2] = [(28, 5), (26, 5)];
+/// The highest `(API key, version)` pairs used by transactional offset commits: `TxnOffsetCommit`
+/// and `EndTxn` for protocol version 2.
+pub(in crate::kafka) const REQUIRED_OFFSET_COMMIT_APIS: [(i16, i16); 2] = [(28, 5), (26, 5)];
 
-/// A producer id and its epoch.
-pub(in crate::kafka) type Identity = (i64, i16);
+/// A producer ID and epoch.
+pub(in crate::kafka) type ProducerIdAndEpoch = (i64, i16);
 
-/// `InitProducerId` of a transactional id: an error code, the id and its epoch.
-pub(in crate::kafka) fn init(id: &str, timeout_ms: i32) -> Request<(ErrorCode, i64, i16)> {
-    request((22, 1), ByteWriter::default().string(id).i32(timeout_ms), producer_id)
+/// Builds an `InitProducerId` request for a transactional ID. The response is `(error code,
+/// producer ID, epoch)`.
+pub(in crate::kafka) fn init_producer_id(
+    transactional_id: &str,
+    timeout_ms: i32,
+) -> Request<(ErrorCode, i64, i16)> {
+    build_request(
+        (22, 1),
+        ByteWriter::default().string(transactional_id).i32(timeout_ms),
+        read_producer_id,
+    )
 }
 
-fn identified(id: &str, (producer, epoch): Identity) -> ByteWriter {
-    ByteWriter::default().string(id).i64(producer).i16(epoch)
+fn write_producer_fields(
+    transactional_id: &str,
+    (producer, epoch): ProducerIdAndEpoch,
+) -> ByteWriter {
+    ByteWriter::default().string(transactional_id).i64(producer).i16(epoch)
 }
 
-/// `AddPartitionsToTxn` of one partition, for version 1.
-pub(in crate::kafka) fn add_partition(
-    id: &str,
-    producer: Identity,
-    partition: &Partition,
-) -> Request<PerPartition<()>> {
-    let body =
-        partitions(identified(id, producer), &[(partition.clone(), ())], |writer, ()| writer);
-    request((24, 2), body, |reader| {
+/// Builds an `AddPartitionsToTxn` request for one partition (version 1 only).
+pub(in crate::kafka) fn add_partition_to_txn(
+    transactional_id: &str,
+    producer: ProducerIdAndEpoch,
+    partition: &TopicPartition,
+) -> Request<PartitionResults<()>> {
+    let body = write_partitions(
+        write_producer_fields(transactional_id, producer),
+        &[(partition.clone(), ())],
+        |writer, ()| writer,
+    );
+    build_request((24, 2), body, |reader| {
         reader.i32()?;
-        by_partition(reader, |reader| Ok((reader.i16()?, ())))
+        read_partitions(reader, |reader| Ok((reader.i16()?, ())))
     })
 }
 
-/// `AddOffsetsToTxn`, for version 1.
-pub(in crate::kafka) fn add_group(id: &str, producer: Identity, group: &str) -> Request<ErrorCode> {
-    request((25, 2), identified(id, producer).string(group), code)
+/// Builds an `AddOffsetsToTxn` request (version 1 only).
+pub(in crate::kafka) fn add_offsets_to_txn(
+    transactional_id: &str,
+    producer: ProducerIdAndEpoch,
+    group: &str,
+) -> Request<ErrorCode> {
+    build_request(
+        (25, 2),
+        write_producer_fields(transactional_id, producer).string(group),
+        read_error_code,
+    )
 }
 
-fn code(reader: &mut ByteReader<'_>) -> Result<ErrorCode, Malformed> {
+fn read_error_code(reader: &mut ByteReader<'_>) -> Result<ErrorCode, DecodeError> {
     reader.i32()?;
     reader.i16()
 }
 
-/// `Produce` of one batch in a transaction: an error code, and the offset of the first record.
+/// Builds a transactional `Produce` request for one batch. The response is `(error code, base
+/// offset)`.
 pub(in crate::kafka) fn produce(
-    protocol: Protocol,
-    id: &str,
-    partition: &Partition,
+    protocol: TransactionProtocol,
+    transactional_id: &str,
+    partition: &TopicPartition,
     batch: &[u8],
     timeout_ms: i32,
 ) -> Request<(ErrorCode, Offset)> {
-    let head = ByteWriter::default().no_tags().compact(id.as_bytes()).i16(-1).i32(timeout_ms);
-    let to = [(partition.clone(), ())];
-    let body = compact_partitions(head, &to, |writer, ()| writer.compact(batch).no_tags());
-    let version = if protocol == Protocol::V1 { 11 } else { 12 };
-    request((0, version), body.no_tags(), |reader| {
+    let head = ByteWriter::default()
+        .empty_tags()
+        .compact_bytes(transactional_id.as_bytes())
+        .i16(-1)
+        .i32(timeout_ms);
+    let target = [(partition.clone(), ())];
+    let body = write_compact_partitions(head, &target, |writer, ()| {
+        writer.compact_bytes(batch).empty_tags()
+    });
+    let version = if protocol == TransactionProtocol::V1 { 11 } else { 12 };
+    build_request((0, version), body.empty_tags(), |reader| {
         reader.skip_tags()?;
-        let produced = by_compact_partition(reader, |reader| {
+        let produced = read_compact_partitions(reader, |reader| {
             let produced = (reader.i16()?, reader.i64()?);
             reader.take(16)?;
             reader.compact_array(|reader| {
                 reader.i32()?;
-                reader.compact()?;
+                reader.compact_bytes()?;
                 reader.skip_tags()
             })?;
-            reader.compact()?;
+            reader.compact_bytes()?;
             Ok(produced)
         })?;
         reader.i32()?;
         reader.skip_tags()?;
         match produced[..] {
             [(_, produced)] => Ok(produced),
-            _ => Err(Malformed("it does not have one partition".into())),
+            _ => Err(DecodeError("produce response must have exactly one partition".into())),
         }
     })
 }
 
-/// `EndTxn`: an error code, and the producer's next identity, which only version 2 tells.
-pub(in crate::kafka) fn end(
-    protocol: Protocol,
-    id: &str,
-    (producer, epoch): Identity,
-    commits: bool,
-) -> Request<(ErrorCode, Option<Identity>)> {
-    if protocol == Protocol::V1 {
-        let body = identified(id, (producer, epoch)).i8(commits.into());
-        return request((26, 2), body, |reader| Ok((code(reader)?, None)));
+/// Builds an `EndTxn` request. The response is an error code and, in version 2, the next producer
+/// ID and epoch.
+pub(in crate::kafka) fn end_txn(
+    protocol: TransactionProtocol,
+    transactional_id: &str,
+    (producer, epoch): ProducerIdAndEpoch,
+    commit: bool,
+) -> Request<(ErrorCode, Option<ProducerIdAndEpoch>)> {
+    if protocol == TransactionProtocol::V1 {
+        let body = write_producer_fields(transactional_id, (producer, epoch)).i8(commit.into());
+        return build_request((26, 2), body, |reader| Ok((read_error_code(reader)?, None)));
     }
-    let body = ByteWriter::default().no_tags().compact(id.as_bytes()).i64(producer).i16(epoch);
-    request((26, 5), body.i8(commits.into()).no_tags(), |reader| {
+    let body = ByteWriter::default()
+        .empty_tags()
+        .compact_bytes(transactional_id.as_bytes())
+        .i64(producer)
+        .i16(epoch);
+    build_request((26, 5), body.i8(commit.into()).empty_tags(), |reader| {
         reader.skip_tags()?;
-        let (code, next) = (code(reader)?, (reader.i64()?, reader.i16()?));
+        let (code, next) = (read_error_code(reader)?, (reader.i64()?, reader.i16()?));
         reader.skip_tags()?;
         Ok((code, Some(next)))
     })
 }
 
-/// A member of a group, which commits offsets in a transaction.
+/// The identity of a group member, as sent in `TxnOffsetCommit`.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::kafka) struct Committer<'a> {
+pub(in crate::kafka) struct ConsumerGroupMetadata<'a> {
     pub(in crate::kafka) group: &'a str,
     pub(in crate::kafka) generation: i32,
     pub(in crate::kafka) member: &'a str,
 }
 
-/// `TxnOffsetCommit`: the next offset that the group wants of each partition, if the transaction commits.
-pub(in crate::kafka) fn commit_offsets(
-    protocol: Protocol,
-    id: &str,
-    (producer, epoch): Identity,
-    committer: Committer<'_>,
-    next: &[(Partition, Offset)],
-) -> Request<PerPartition<()>> {
-    let head = ByteWriter::default().no_tags().compact(id.as_bytes());
-    let head = head.compact(committer.group.as_bytes()).i64(producer).i16(epoch);
-    let head = head.i32(committer.generation).compact(committer.member.as_bytes());
-    let no_instance = head.i8(0);
-    let body = compact_partitions(no_instance, next, |writer, offset| {
-        writer.i64(*offset).i32(-1).compact(b"").no_tags()
+/// Builds a `TxnOffsetCommit` request. Each offset is the next one to consume, and takes effect
+/// only if the transaction commits.
+pub(in crate::kafka) fn txn_offset_commit(
+    protocol: TransactionProtocol,
+    transactional_id: &str,
+    (producer, epoch): ProducerIdAndEpoch,
+    group_metadata: ConsumerGroupMetadata<'_>,
+    next_offsets: &[(TopicPartition, Offset)],
+) -> Request<PartitionResults<()>> {
+    let head = ByteWriter::default().empty_tags().compact_bytes(transactional_id.as_bytes());
+    let head = head.compact_bytes(group_metadata.group.as_bytes()).i64(producer).i16(epoch);
+    let head = head.i32(group_metadata.generation).compact_bytes(group_metadata.member.as_bytes());
+    let with_null_instance_id = head.i8(0);
+    let body = write_compact_partitions(with_null_instance_id, next_offsets, |writer, offset| {
+        writer.i64(*offset).i32(-1).compact_bytes(b"").empty_tags()
     });
-    let version = if protocol == Protocol::V1 { 3 } else { 5 };
-    request((28, version), body.no_tags(), |reader| {
+    let version = if protocol == TransactionProtocol::V1 { 3 } else { 5 };
+    build_request((28, version), body.empty_tags(), |reader| {
         reader.skip_tags()?;
         reader.i32()?;
-        let codes = by_compact_partition(reader, |reader| Ok((reader.i16()?, ())))?;
+        let codes = read_compact_partitions(reader, |reader| Ok((reader.i16()?, ())))?;
         reader.skip_tags()?;
         Ok(codes)
     })
 }
 
-/// `OffsetFetch` of what is committed for good: refused while a transaction may still change it.
-pub(in crate::kafka) fn stable_offsets(
+/// Builds an `OffsetFetch` request with `require_stable`, which the broker rejects while a
+/// transactional offset commit is pending.
+pub(in crate::kafka) fn stable_offset_fetch(
     group: &str,
-    of: &[Partition],
-) -> Request<PerPartition<Offset>> {
-    let all: Vec<_> = of.iter().map(|partition| (partition.clone(), ())).collect();
-    let head = ByteWriter::default().no_tags().compact(group.as_bytes());
-    let body = compact_partitions(head, &all, |writer, ()| writer).i8(1).no_tags();
-    request((9, 7), body, |reader| {
+    topic_partitions: &[TopicPartition],
+) -> Request<PartitionResults<Offset>> {
+    let entries: Vec<_> =
+        topic_partitions.iter().map(|partition| (partition.clone(), ())).collect();
+    let head = ByteWriter::default().empty_tags().compact_bytes(group.as_bytes());
+    let body = write_compact_partitions(head, &entries, |writer, ()| writer).i8(1).empty_tags();
+    build_request((9, 7), body, |reader| {
         reader.skip_tags()?;
         reader.i32()?;
-        let mut committed = by_compact_partition(reader, committed_offset)?;
+        let mut committed = read_compact_partitions(reader, read_committed_offset)?;
         let code = reader.i16()?;
         reader.skip_tags()?;
-        for (_, (its_code, _)) in committed.iter_mut().filter(|_| code != 0) {
-            *its_code = code;
+        for (_, (partition_code, _)) in committed.iter_mut().filter(|_| code != 0) {
+            *partition_code = code;
         }
         Ok(committed)
     })

@@ -1,65 +1,65 @@
-//! The node without bugs, in memory.
+//! Protocol tests of an in-memory node without injected bugs.
 
 use super::*;
 
 #[test]
-fn what_is_sent_is_polled_with_its_offsets() {
-    let mut bench = Bench::memory(&[]);
-    assert_eq!(bench.send("a", 10), json!({"type": "send_ok", "offset": 0}));
-    assert_eq!(bench.send("a", 11), json!({"type": "send_ok", "offset": 1}));
-    assert_eq!(bench.send("b", 20), json!({"type": "send_ok", "offset": 0}));
+fn poll_returns_sent_messages_with_offsets() {
+    let mut harness = NodeHarness::in_memory(&[]);
+    assert_eq!(harness.send("a", 10), json!({"type": "send_ok", "offset": 0}));
+    assert_eq!(harness.send("a", 11), json!({"type": "send_ok", "offset": 1}));
+    assert_eq!(harness.send("b", 20), json!({"type": "send_ok", "offset": 0}));
 
     let poll = json!({"type": "poll", "offsets": {"a": 1, "b": -3, "c": 0}});
     let msgs = json!({"a": [[1, 11]], "b": [[0, 20]]});
-    assert_eq!(bench.request(poll), json!({"type": "poll_ok", "msgs": msgs}));
+    assert_eq!(harness.request(poll), json!({"type": "poll_ok", "msgs": msgs}));
 }
 
 #[test]
-fn a_poll_past_the_end_or_of_nothing_is_empty() {
-    let mut bench = Bench::memory(&[]);
-    bench.send("a", 10);
+fn poll_past_end_or_without_keys_is_empty() {
+    let mut harness = NodeHarness::in_memory(&[]);
+    harness.send("a", 10);
     let empty = json!({"type": "poll_ok", "msgs": {}});
-    assert_eq!(bench.request(json!({"type": "poll", "offsets": {"a": 1}})), empty);
-    assert_eq!(bench.request(json!({"type": "poll", "offsets": {}})), empty);
+    assert_eq!(harness.request(json!({"type": "poll", "offsets": {"a": 1}})), empty);
+    assert_eq!(harness.request(json!({"type": "poll", "offsets": {}})), empty);
 }
 
 #[test]
-fn any_json_value_is_kept() {
-    let mut bench = Bench::memory(&[]);
+fn any_json_value_round_trips() {
+    let mut harness = NodeHarness::in_memory(&[]);
     for (offset, msg) in [json!(null), json!("x\ny"), json!({"b": [1, {}]}), json!(-1.5), json!([])]
         .into_iter()
         .enumerate()
     {
-        bench.request(json!({"type": "send", "key": "a", "msg": msg}));
-        assert_eq!(bench.poll("a", i64::try_from(offset).unwrap()), json!([[offset, msg]]));
+        harness.request(json!({"type": "send", "key": "a", "msg": msg}));
+        assert_eq!(harness.poll("a", i64::try_from(offset).unwrap()), json!([[offset, msg]]));
     }
 }
 
 #[test]
-fn a_committed_offset_never_goes_back() {
-    let mut bench = Bench::memory(&[]);
-    assert_eq!(bench.committed("a"), json!(null));
+fn committed_offset_never_decreases() {
+    let mut harness = NodeHarness::in_memory(&[]);
+    assert_eq!(harness.committed_offset("a"), json!(null));
     for (commit, committed) in [(3, 3), (1, 3), (-1, 3), (5, 5)] {
-        bench.commit("a", commit);
-        assert_eq!(bench.committed("a"), json!(committed));
+        harness.commit("a", commit);
+        assert_eq!(harness.committed_offset("a"), json!(committed));
     }
 }
 
 #[test]
-fn a_list_leaves_out_what_was_never_committed() {
-    let mut bench = Bench::memory(&[]);
-    bench.request(json!({"type": "commit_offsets", "offsets": {"a": 1, "b": 2, "c": -1}}));
+fn list_omits_keys_without_committed_offset() {
+    let mut harness = NodeHarness::in_memory(&[]);
+    harness.request(json!({"type": "commit_offsets", "offsets": {"a": 1, "b": 2, "c": -1}}));
     let list = json!({"type": "list_committed_offsets", "keys": ["a", "b", "c", "d"]});
     let offsets = json!({"a": 1, "b": 2});
     assert_eq!(
-        bench.request(list),
+        harness.request(list),
         json!({"type": "list_committed_offsets_ok", "offsets": offsets})
     );
 }
 
 #[test]
-fn what_is_wrong_is_refused_with_its_code_and_the_next_request_is_answered() {
-    let mut bench = Bench::memory(&[]);
+fn invalid_requests_return_error_codes_and_node_continues() {
+    let mut harness = NodeHarness::in_memory(&[]);
     for (body, code) in [
         (json!({"type": "txn"}), 10),
         (json!({}), 12),
@@ -74,15 +74,15 @@ fn what_is_wrong_is_refused_with_its_code_and_the_next_request_is_answered() {
         (json!({"type": "list_committed_offsets", "keys": {}}), 12),
         (json!({"type": "list_committed_offsets", "keys": [1]}), 12),
     ] {
-        let error = bench.request(body.clone());
+        let error = harness.request(body.clone());
         assert_eq!((&error["type"], &error["code"]), (&"error".into(), &code.into()), "{body}");
     }
-    assert_eq!(bench.send("a", 1)["offset"], 0);
+    assert_eq!(harness.send("a", 1)["offset"], 0);
 }
 
 #[test]
-fn what_cannot_be_answered_is_ignored() {
-    let mut bench = Bench::memory(&[]);
+fn lines_that_are_not_requests_are_ignored() {
+    let mut harness = NodeHarness::in_memory(&[]);
     for line in [
         "",
         "hello",
@@ -92,25 +92,25 @@ fn what_cannot_be_answered_is_ignored() {
         r#"{"src":"c1","dest":"n0","body":{"type":"send","key":"a","msg":1}}"#,
         r#"{"src":"lin-kv","dest":"n0","body":{"type":"read_ok","in_reply_to":0,"value":1}}"#,
     ] {
-        assert!(bench.give_line(line).is_empty(), "{line}");
+        assert!(harness.deliver_line(line).is_empty(), "{line}");
     }
-    assert_eq!(bench.send("a", 1)["offset"], 0);
+    assert_eq!(harness.send("a", 1)["offset"], 0);
 }
 
 #[test]
-fn a_request_before_init_is_refused() {
-    let mut node = FaultyNode::new(Storage::Memory, Vec::new());
+fn request_before_init_is_rejected() {
+    let mut node = FaultyNode::new(StorageMode::Memory, Vec::new());
     let mut out = Vec::new();
     let line = br#"{"src":"c1","dest":"n4","body":{"type":"poll","offsets":{},"msg_id":1}}"#;
     node.receive(0, line, &mut out);
-    let reply = message(&out[0]);
+    let reply = parse_message(&out[0]);
     assert_eq!((&reply["src"], &reply["body"]["code"]), (&"n4".into(), &11.into()));
 }
 
 #[test]
-fn a_second_init_loses_nothing() {
-    let mut bench = Bench::memory(&[]);
-    bench.send("a", 1);
-    bench.request(json!({"type": "init", "node_id": "n0", "node_ids": ["n0"]}));
-    assert_eq!(bench.poll("a", 0), json!([[0, 1]]));
+fn second_init_retains_data() {
+    let mut harness = NodeHarness::in_memory(&[]);
+    harness.send("a", 1);
+    harness.request(json!({"type": "init", "node_id": "n0", "node_ids": ["n0"]}));
+    assert_eq!(harness.poll("a", 0), json!([[0, 1]]));
 }

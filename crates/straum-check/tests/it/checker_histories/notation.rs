@@ -1,86 +1,93 @@
-//! Reads histories in the notation of `docs/anomalies.md`.
+//! Parser for the history notation of `docs/checker/anomalies.md`.
 
 use std::collections::BTreeMap;
 
 use straum_check::history::{
-    ABANDONED, Action, AdminRequest, Error, Fault, History, INVALID_PARTITIONS, KeyId, Keyed,
-    Message, OUT_OF_RANGE, Offset, Operation, Outcome, Rule, TOPIC_ALREADY_EXISTS,
-    UNKNOWN_TOPIC_OR_PARTITION, Violation,
+    ABANDONED, Action, AdminRequest, Fault, History, INVALID_PARTITIONS, KeyId, KeyedRecord,
+    Message, OUT_OF_RANGE, Offset, Operation, OperationError, Outcome, ProtocolRule,
+    ProtocolViolation, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use straum_check::time::SECOND;
 
-/// The time between two lines.
-const LINE_NS: u64 = 10;
+/// The time between two consecutive operations.
+const OPERATION_INTERVAL_NS: u64 = 10;
 
 pub(crate) fn parse(text: &str) -> (History, Option<f64>) {
-    let mut parser = Parser::default();
+    let mut parser = HistoryParser::default();
     parser.history.finished = true;
     for line in text.lines().filter(|line| !line.trim().is_empty()) {
-        parser.line(line);
+        parser.parse_line(line);
     }
     (parser.history, parser.availability)
 }
 
 #[derive(Default)]
-struct Parser {
+struct HistoryParser {
     history: History,
     availability: Option<f64>,
-    /// The time that passed besides that of the lines.
-    passed_ns: u64,
+    /// The time added by `later` lines.
+    skipped_ns: u64,
     keys: BTreeMap<String, KeyId>,
 }
 
-impl Parser {
-    fn line(&mut self, line: &str) {
+impl HistoryParser {
+    fn parse_line(&mut self, line: &str) {
         let words: Vec<_> = line.split_whitespace().collect();
         match words[..] {
             ["unfinished"] => self.history.finished = false,
-            ["demand", "availability", share] => {
-                self.availability = Some(share.parse().unwrap());
+            ["demand", "availability", fraction] => {
+                self.availability = Some(fraction.parse().unwrap());
             }
-            [time, "later"] => self.passed_ns += span(time),
-            ["fault", "for", time] => self.fault(time, None),
-            ["fault", "of", group, "for", time] => self.fault(time, Some(number(group, 'g'))),
-            [node, "breaks", rule] => self.violation(node, rule),
-            ["last", "committed", who, ..] => self.operation((true, true), who, &words[3..]),
-            ["last", who, ..] => self.operation((true, false), who, &words[2..]),
-            ["committed", who, ..] => self.operation((false, true), who, &words[2..]),
-            [who, ..] => self.operation((false, false), who, &words[1..]),
-            [] => unreachable!("blank lines are left out"),
+            [time, "later"] => self.skipped_ns += parse_duration(time),
+            ["fault", "for", time] => self.add_fault(time, None),
+            ["fault", "of", group, "for", time] => self.add_fault(time, Some(parse_id(group, 'g'))),
+            [node, "breaks", rule] => self.add_violation(node, rule),
+            ["last", "committed", client, ..] => {
+                self.add_operation((true, true), client, &words[3..]);
+            }
+            ["last", client, ..] => self.add_operation((true, false), client, &words[2..]),
+            ["committed", client, ..] => self.add_operation((false, true), client, &words[2..]),
+            [client, ..] => self.add_operation((false, false), client, &words[1..]),
+            [] => unreachable!("blank lines are filtered out"),
         }
     }
 
     fn now(&self) -> u64 {
-        self.history.operations.len() as u64 * LINE_NS + self.passed_ns
+        self.history.operations.len() as u64 * OPERATION_INTERVAL_NS + self.skipped_ns
     }
 
-    fn fault(&mut self, time: &str, group: Option<u32>) {
+    fn add_fault(&mut self, time: &str, group: Option<u32>) {
         let from_ns = self.now();
-        let until_ns = Some(from_ns + span(time));
+        let until_ns = Some(from_ns + parse_duration(time));
         let (kind, detail) = ("kill".into(), "n0".into());
         self.history.faults.push(Fault { kind, detail, from_ns, until_ns, group });
     }
 
-    fn violation(&mut self, node: &str, rule: &str) {
-        let rule: Rule = serde_json::from_value(rule.into()).unwrap();
-        self.history.violations.push(Violation {
+    fn add_violation(&mut self, node: &str, rule: &str) {
+        let rule: ProtocolRule = serde_json::from_value(rule.into()).unwrap();
+        self.history.violations.push(ProtocolViolation {
             at_ns: 7,
-            node: number(node, 'n'),
+            node: parse_id(node, 'n'),
             line_number: 3,
             rule,
-            text: "it is wrong".into(),
+            text: "invalid line".into(),
             line: "oops".into(),
         });
     }
 
-    fn operation(&mut self, (last, committed): (bool, bool), who: &str, words: &[&str]) {
-        let (words, more_ns) = match words {
-            [words @ .., more] if more.starts_with('+') => (words, span(&more[1..])),
+    fn add_operation(
+        &mut self,
+        (is_final, read_committed): (bool, bool),
+        client: &str,
+        words: &[&str],
+    ) {
+        let (words, extra_ns) = match words {
+            [words @ .., more] if more.starts_with('+') => (words, parse_duration(&more[1..])),
             _ => (words, 0),
         };
-        let (who, member) = who.split_once('/').unwrap_or((who, ""));
+        let (client, member) = client.split_once('/').unwrap_or((client, ""));
         let (group, generation) = member.split_once(':').unwrap_or((member, ""));
-        let (process, node) = who.split_once('@').unwrap();
+        let (process, node) = client.split_once('@').unwrap();
         let arrow = words.iter().position(|word| *word == "->").unwrap_or(words.len());
         let (request, reply) = (&words[..arrow], words.get(arrow + 1..).unwrap_or(&["ok"]));
         let invoked_ns = self.now();
@@ -89,94 +96,97 @@ impl Parser {
             _ => (request, ""),
         };
         let (request, transaction) = match request {
-            [request @ .., "in", transaction] => (request, Some(number(transaction, 't'))),
+            [request @ .., "in", transaction] => (request, Some(parse_id(transaction, 't'))),
             _ => (request, None),
         };
         let (request, copy_of) = match request {
             [request @ .., "copies", value] => (request, value.parse().ok()),
             _ => (request, None),
         };
-        let action = self.action(request, &reply[1..]);
+        let action = self.parse_action(request, &reply[1..]);
         self.history.operations.push(Operation {
-            process: number(process, 'p'),
-            node: number(node, 'n'),
-            group: (!group.is_empty()).then(|| number(group, 'g')),
+            process: parse_id(process, 'p'),
+            node: parse_id(node, 'n'),
+            group: (!group.is_empty()).then(|| parse_id(group, 'g')),
             generation: generation.trim_start_matches('e').parse().ok(),
-            own_epoch: generation.starts_with('e'),
+            uses_member_epoch: generation.starts_with('e'),
             sequence: sequence.parse().ok(),
             transaction,
             copy_of,
-            committed,
-            last,
+            read_committed,
+            is_final,
             invoked_ns,
-            completed_ns: invoked_ns + more_ns + LINE_NS / 2,
-            outcome: outcome(reply[0]),
+            completed_ns: invoked_ns + extra_ns + OPERATION_INTERVAL_NS / 2,
+            outcome: parse_outcome(reply[0]),
             action,
         });
     }
 
-    fn action(&mut self, request: &[&str], response: &[&str]) -> Action {
+    fn parse_action(&mut self, request: &[&str], response: &[&str]) -> Action {
         match request {
             ["send", key, value, record @ ..] => Action::Send {
-                key: self.key(key),
+                key: self.intern_key(key),
                 value: value.parse().unwrap(),
                 offset: response.first().map(|offset| offset.parse().unwrap()),
                 record: match record {
                     [] => None,
-                    [what, key] => {
-                        let tombstone = *what == "deletes";
-                        Some(Keyed { key: key.parse().unwrap(), tombstone })
+                    [verb, key] => {
+                        let tombstone = *verb == "deletes";
+                        Some(KeyedRecord { key: key.parse().unwrap(), tombstone })
                     }
-                    _ => panic!("no record: {record:?}"),
+                    _ => panic!("invalid record: {record:?}"),
                 },
             },
             ["delete", name] => {
-                let keys = vec![self.key(name)];
-                // The next log of this name is another one.
+                let keys = vec![self.intern_key(name)];
+                // A later log with this name is a different log.
                 let deleted = self.keys.remove(*name).unwrap();
                 self.keys.insert(format!("-{name}"), deleted);
                 Action::Delete { keys }
             }
-            ["end", how] => Action::End { commits: *how == "commits" },
-            ["poll", from @ ..] => {
-                Action::Poll { from: self.offsets(from), messages: self.messages(response) }
-            }
-            ["commit", offsets @ ..] => Action::Commit { offsets: self.offsets(offsets) },
-            ["assign", keys @ .., "from", "beginning"] => self.assign(keys, true, &[]),
-            ["assign", keys @ ..] => self.assign(keys, false, response),
-            ["latest", keys @ ..] => Action::Latest {
-                keys: keys.iter().map(|key| self.key(key)).collect(),
-                ends: self.offsets(response),
+            ["end", result] => Action::EndTransaction { commits: *result == "commits" },
+            ["poll", from @ ..] => Action::Poll {
+                from: self.parse_offsets(from),
+                messages: self.parse_messages(response),
             },
-            ["topic", topic, request @ ..] => {
-                Action::Admin { topic: (*topic).into(), request: admin(request, response) }
-            }
+            ["commit", offsets @ ..] => Action::Commit { offsets: self.parse_offsets(offsets) },
+            ["assign", keys @ .., "from", "beginning"] => self.parse_assign(keys, true, &[]),
+            ["assign", keys @ ..] => self.parse_assign(keys, false, response),
+            ["latest", keys @ ..] => Action::ListEndOffsets {
+                keys: keys.iter().map(|key| self.intern_key(key)).collect(),
+                ends: self.parse_offsets(response),
+            },
+            ["topic", topic, request @ ..] => Action::Admin {
+                topic: (*topic).into(),
+                request: parse_admin_request(request, response),
+            },
             ["zombie", kind] => Action::ZombieCommit {
                 transactional: *kind == "txn-commit",
                 took_effect: response == ["took-effect"],
             },
             ["crash"] => Action::Crash,
-            _ => panic!("no operation: {request:?}"),
+            _ => panic!("unknown operation: {request:?}"),
         }
     }
 
-    fn assign(&mut self, keys: &[&str], from_beginning: bool, response: &[&str]) -> Action {
-        let keys: Vec<_> = keys.iter().map(|key| self.key(key)).collect();
-        let committed = self.offsets(response);
-        let known: BTreeMap<_, _> = committed.iter().copied().collect();
-        let positions = keys.iter().map(|key| (*key, known.get(key).map_or(0, |at| at + 1)));
+    fn parse_assign(&mut self, keys: &[&str], from_beginning: bool, response: &[&str]) -> Action {
+        let keys: Vec<_> = keys.iter().map(|key| self.intern_key(key)).collect();
+        let committed = self.parse_offsets(response);
+        let committed_by_key: BTreeMap<_, _> = committed.iter().copied().collect();
+        let positions =
+            keys.iter().map(|key| (*key, committed_by_key.get(key).map_or(0, |offset| offset + 1)));
         let positions = positions.collect();
         Action::Assign { keys, from_beginning, committed, positions }
     }
 
-    /// `k:0 l:3`
-    fn offsets(&mut self, words: &[&str]) -> Vec<(KeyId, Offset)> {
+    /// Parses offsets such as `k:0 l:3`.
+    fn parse_offsets(&mut self, words: &[&str]) -> Vec<(KeyId, Offset)> {
         let pairs = words.iter().map(|word| word.split_once(':').unwrap());
-        pairs.map(|(key, offset)| (self.key(key), offset.parse().unwrap())).collect()
+        pairs.map(|(key, offset)| (self.intern_key(key), offset.parse().unwrap())).collect()
     }
 
-    /// `k 0=5 1=6 l 3=9`
-    fn messages(&mut self, words: &[&str]) -> Vec<(KeyId, Vec<(Offset, Message)>)> {
+    /// Parses messages such as `k 0=5 1=6 l 3=9`.
+    fn parse_messages(&mut self, words: &[&str]) -> Vec<(KeyId, Vec<(Offset, Message)>)> {
         let mut messages: Vec<(KeyId, Vec<_>)> = Vec::new();
         for word in words {
             if let Some((offset, text)) = word.split_once('=') {
@@ -184,13 +194,13 @@ impl Parser {
                 let message = value.unwrap_or_else(|_| Message::Foreign((*text).into()));
                 messages.last_mut().unwrap().1.push((offset.parse().unwrap(), message));
             } else {
-                messages.push((self.key(word), Vec::new()));
+                messages.push((self.intern_key(word), Vec::new()));
             }
         }
         messages
     }
 
-    fn key(&mut self, name: &str) -> KeyId {
+    fn intern_key(&mut self, name: &str) -> KeyId {
         let names = &mut self.history.keys;
         *self.keys.entry(name.into()).or_insert_with(|| {
             names.push(name.into());
@@ -199,7 +209,7 @@ impl Parser {
     }
 }
 
-fn admin(request: &[&str], response: &[&str]) -> AdminRequest {
+fn parse_admin_request(request: &[&str], response: &[&str]) -> AdminRequest {
     let config = |word: &&str| {
         let (name, value) = word.split_once('=').unwrap();
         (name.to_owned(), value.to_owned())
@@ -218,33 +228,33 @@ fn admin(request: &[&str], response: &[&str]) -> AdminRequest {
         ["configs"] => {
             AdminRequest::DescribeConfigs { configs: response.iter().map(config).collect() }
         }
-        _ => panic!("no admin request: {request:?}"),
+        _ => panic!("unknown admin request: {request:?}"),
     }
 }
 
-/// `12s` in seconds, `3` in lines.
-fn span(text: &str) -> u64 {
+/// Parses a duration: `12s` is in seconds, and `3` is in operations.
+fn parse_duration(text: &str) -> u64 {
     match text.strip_suffix('s') {
         Some(seconds) => seconds.parse::<u64>().unwrap() * SECOND,
-        None => text.parse::<u64>().unwrap() * LINE_NS,
+        None => text.parse::<u64>().unwrap() * OPERATION_INTERVAL_NS,
     }
 }
 
-fn number(word: &str, letter: char) -> u32 {
-    word.strip_prefix(letter).unwrap().parse().unwrap()
+fn parse_id(word: &str, prefix: char) -> u32 {
+    word.strip_prefix(prefix).unwrap().parse().unwrap()
 }
 
-fn outcome(word: &str) -> Outcome {
-    let error = |code, text: &str| Error { code, text: text.into() };
+fn parse_outcome(word: &str) -> Outcome {
+    let error = |code, text: &str| OperationError { code, text: text.into() };
     match word {
         "ok" => Outcome::Ok,
-        "fail" => Outcome::Fail(error(11, "not now")),
+        "fail" => Outcome::Fail(error(11, "temporarily unavailable")),
         "out-of-range" => Outcome::Fail(error(OUT_OF_RANGE, "OFFSET_OUT_OF_RANGE")),
         "unknown-topic" => Outcome::Fail(error(UNKNOWN_TOPIC_OR_PARTITION.into(), word)),
         "exists" => Outcome::Fail(error(TOPIC_ALREADY_EXISTS.into(), word)),
         "invalid-partitions" => Outcome::Fail(error(INVALID_PARTITIONS.into(), word)),
-        "info" => Outcome::Info(error(0, "no answer in 5 s")),
+        "info" => Outcome::Info(error(0, "timed out after 5 s")),
         "abandoned" => Outcome::Info(error(ABANDONED, "the client did not wait")),
-        _ => panic!("no outcome: {word}"),
+        _ => panic!("unknown outcome: {word}"),
     }
 }

@@ -1,98 +1,102 @@
-//! Puts one fault into a correct history. Says which anomalies prove it, by definitions that do not rest on the
-//! checker.
+//! Injects one fault into a correct history, and computes the anomalies that it must cause,
+//! independently of the checker.
 
 use proptest::prelude::*;
 use proptest::sample::Index;
-use straum_check::history::{Action, Error, History, KeyId, Message, Offset, Operation, Outcome};
+use straum_check::history::{
+    Action, History, KeyId, Message, Offset, Operation, OperationError, Outcome,
+};
 
 use super::model::GROUP;
 
-/// A fault in a history. The index chooses one of the places where it is possible.
+/// A fault to inject into a history. The index selects one of the positions where it can apply.
 #[derive(Clone, Debug)]
-pub(crate) enum Fault {
-    /// All polls lose an acknowledged message.
-    Lose(Index),
-    /// A poll loses a message that others follow.
-    LeaveOut(Index),
-    /// Two messages of a poll change places, with their offsets.
-    Swap(Index),
-    /// Two messages of a poll exchange their offsets.
-    Exchange(Index),
-    /// A poll ends with its first message again, at the next offset.
-    Repeat(Index),
-    /// An acknowledgement has another offset.
-    Move(Index, Offset),
-    /// A poll has a message that nobody sent in place of another.
-    Invent(Index, Message),
-    /// A send fails that was appended.
-    Deny(Index),
-    /// A committed offset is too low by so much, or missing.
-    CommitLess(Index, Option<Offset>),
-    /// A committed offset is too high.
-    CommitMore(Index, Offset),
-    /// A poll begins before the client's position.
-    Again(Index),
-    /// All polls of a group lose an acknowledged message.
-    Withhold(Index),
+pub(crate) enum HistoryFault {
+    /// An acknowledged message is removed from all polls.
+    LoseMessage(Index),
+    /// A message other than the last is removed from one poll.
+    SkipMessage(Index),
+    /// Two messages in a poll are reordered, and keep their offsets.
+    ReorderMessages(Index),
+    /// Two messages in a poll swap their offsets.
+    SwapOffsets(Index),
+    /// A poll repeats its first message at the end, at the next offset.
+    DuplicateMessage(Index),
+    /// A send is acknowledged with the wrong offset.
+    ShiftAckedOffset(Index, Offset),
+    /// A message in a poll is replaced with one that was never sent.
+    InventMessage(Index, Message),
+    /// A send is changed to a definite failure, even if it was appended.
+    FailSend(Index),
+    /// A listed committed offset is too low by the given amount, or missing for `None`.
+    LowerCommit(Index, Option<Offset>),
+    /// A listed committed offset is too high by the given amount.
+    RaiseCommit(Index, Offset),
+    /// A poll starts before the client's position.
+    RewindPoll(Index),
+    /// An acknowledged message is removed from all polls of the group.
+    WithholdFromGroup(Index),
 }
 
-pub(crate) fn fault() -> impl Strategy<Value = Fault> {
+pub(crate) fn fault_strategy() -> impl Strategy<Value = HistoryFault> {
     let index = any::<Index>;
     let invented = prop_oneof![
         Just(Message::Value(1_000_000)),
         Just(Message::Foreign("{\"a\":1}".into())),
         Just(Message::Foreign("0.5".into())),
     ];
-    let other = prop_oneof![-3..0_i64, 1..4_i64];
+    let shift = prop_oneof![-3..0_i64, 1..4_i64];
     prop_oneof![
-        index().prop_map(Fault::Lose),
-        index().prop_map(Fault::LeaveOut),
-        index().prop_map(Fault::Swap),
-        index().prop_map(Fault::Exchange),
-        index().prop_map(Fault::Repeat),
-        (index(), other).prop_map(|(index, by)| Fault::Move(index, by)),
-        (index(), invented).prop_map(|(index, message)| Fault::Invent(index, message)),
-        index().prop_map(Fault::Deny),
-        (index(), proptest::option::of(1..5_i64)).prop_map(|(at, by)| Fault::CommitLess(at, by)),
-        (index(), 1..5_i64).prop_map(|(index, by)| Fault::CommitMore(index, by)),
-        index().prop_map(Fault::Again),
-        index().prop_map(Fault::Withhold),
+        index().prop_map(HistoryFault::LoseMessage),
+        index().prop_map(HistoryFault::SkipMessage),
+        index().prop_map(HistoryFault::ReorderMessages),
+        index().prop_map(HistoryFault::SwapOffsets),
+        index().prop_map(HistoryFault::DuplicateMessage),
+        (index(), shift).prop_map(|(index, delta)| HistoryFault::ShiftAckedOffset(index, delta)),
+        (index(), invented)
+            .prop_map(|(index, message)| HistoryFault::InventMessage(index, message)),
+        index().prop_map(HistoryFault::FailSend),
+        (index(), proptest::option::of(1..5_i64))
+            .prop_map(|(index, delta)| HistoryFault::LowerCommit(index, delta)),
+        (index(), 1..5_i64).prop_map(|(index, delta)| HistoryFault::RaiseCommit(index, delta)),
+        index().prop_map(HistoryFault::RewindPoll),
+        index().prop_map(HistoryFault::WithholdFromGroup),
     ]
 }
 
-/// The names of anomalies that must be found. There may be others. Empty if nobody can notice the fault.
-pub(crate) type Expected = Vec<&'static str>;
+/// The anomalies that must be reported, possibly among others. Empty if the fault is unobservable.
+pub(crate) type ExpectedAnomalies = Vec<&'static str>;
 
-/// Puts the fault into the history. None if there is no place for it.
-pub(crate) fn falsify(history: &mut History, fault: &Fault) -> Option<Expected> {
+/// Injects the fault into the history. Returns `None` if it does not apply anywhere.
+pub(crate) fn inject(history: &mut History, fault: &HistoryFault) -> Option<ExpectedAnomalies> {
     match fault {
-        Fault::Lose(index) => lose(history, *index),
-        Fault::LeaveOut(index) => leave_out(history, *index),
-        Fault::Swap(index) => swap(history, *index),
-        Fault::Exchange(index) => exchange(history, *index),
-        Fault::Repeat(index) => repeat(history, *index),
-        Fault::Move(index, by) => move_acknowledged(history, *index, *by),
-        Fault::Invent(index, message) => invent(history, *index, message),
-        Fault::Deny(index) => deny(history, *index),
-        Fault::CommitLess(index, by) => commit_less(history, *index, *by),
-        Fault::CommitMore(index, by) => commit_more(history, *index, *by),
-        Fault::Again(index) => again(history, *index),
-        Fault::Withhold(index) => withhold(history, *index),
+        HistoryFault::LoseMessage(index) => lose_message(history, *index),
+        HistoryFault::SkipMessage(index) => skip_message(history, *index),
+        HistoryFault::ReorderMessages(index) => reorder_messages(history, *index),
+        HistoryFault::SwapOffsets(index) => swap_offsets(history, *index),
+        HistoryFault::DuplicateMessage(index) => duplicate_message(history, *index),
+        HistoryFault::ShiftAckedOffset(index, delta) => shift_acked_offset(history, *index, *delta),
+        HistoryFault::InventMessage(index, message) => invent_message(history, *index, message),
+        HistoryFault::FailSend(index) => fail_send(history, *index),
+        HistoryFault::LowerCommit(index, delta) => lower_committed_offset(history, *index, *delta),
+        HistoryFault::RaiseCommit(index, delta) => raise_committed_offset(history, *index, *delta),
+        HistoryFault::RewindPoll(index) => rewind_poll(history, *index),
+        HistoryFault::WithholdFromGroup(index) => withhold_from_group(history, *index),
     }
 }
 
-type Answer = Vec<(Offset, Message)>;
+type PolledMessages = Vec<(Offset, Message)>;
 
 fn is_ok(operation: &Operation) -> bool {
     operation.outcome == Outcome::Ok
 }
 
-fn choose<T>(mut places: Vec<T>, index: Index) -> Option<T> {
-    (!places.is_empty()).then(|| places.swap_remove(index.index(places.len())))
+fn choose<T>(mut candidates: Vec<T>, index: Index) -> Option<T> {
+    (!candidates.is_empty()).then(|| candidates.swap_remove(index.index(candidates.len())))
 }
 
-/// The messages of each key in each poll, with the poll's index.
-fn responses(history: &History) -> impl Iterator<Item = (usize, KeyId, &Answer)> {
+/// Returns the messages of each key in each poll, with the poll's index.
+fn poll_responses(history: &History) -> impl Iterator<Item = (usize, KeyId, &PolledMessages)> {
     history.operations.iter().enumerate().flat_map(|(index, operation)| {
         let messages = match &operation.action {
             Action::Poll { messages, .. } => &messages[..],
@@ -102,23 +106,23 @@ fn responses(history: &History) -> impl Iterator<Item = (usize, KeyId, &Answer)>
     })
 }
 
-fn response_mut(history: &mut History, poll: usize, key: KeyId) -> &mut Answer {
+fn response_mut(history: &mut History, poll: usize, key: KeyId) -> &mut PolledMessages {
     match &mut history.operations[poll].action {
         Action::Poll { messages, .. } => {
-            &mut messages.iter_mut().find(|(of, _)| *of == key).unwrap().1
+            &mut messages.iter_mut().find(|(other_key, _)| *other_key == key).unwrap().1
         }
-        _ => panic!("no poll"),
+        _ => panic!("the operation is not a poll"),
     }
 }
 
-/// Chooses the messages of a key in a poll that has at least `length` of them.
-fn some_response(history: &History, index: Index, length: usize) -> Option<(usize, KeyId)> {
-    let long = responses(history).filter(|(_, _, response)| response.len() >= length);
+/// Chooses a poll and a key for which it returned at least `length` messages.
+fn choose_response(history: &History, index: Index, length: usize) -> Option<(usize, KeyId)> {
+    let long = poll_responses(history).filter(|(_, _, response)| response.len() >= length);
     choose(long.map(|(poll, key, _)| (poll, key)).collect(), index)
 }
 
-/// The acknowledged sends: index, key, value, offset.
-fn acknowledged(history: &History) -> Vec<(usize, KeyId, u64, Offset)> {
+/// Returns the index, key, value and offset of each acknowledged send.
+fn acknowledged_sends(history: &History) -> Vec<(usize, KeyId, u64, Offset)> {
     let operations =
         history.operations.iter().enumerate().filter(|(_, operation)| is_ok(operation));
     let sends = operations.filter_map(|(index, operation)| match operation.action {
@@ -128,22 +132,26 @@ fn acknowledged(history: &History) -> Vec<(usize, KeyId, u64, Offset)> {
     sends.collect()
 }
 
-/// Whether the history shows a message at an offset.
-fn known(history: &History, key: KeyId, offset: Offset, message: &Message) -> bool {
-    let acknowledged = acknowledged(history)
-        .into_iter()
-        .any(|(_, of, value, at)| of == key && at == offset && Message::Value(value) == *message);
+/// Returns whether any acknowledgment or poll shows the message at the offset.
+fn is_observed(history: &History, key: KeyId, offset: Offset, message: &Message) -> bool {
+    let acknowledged =
+        acknowledged_sends(history).into_iter().any(|(_, other_key, value, other_offset)| {
+            other_key == key && other_offset == offset && Message::Value(value) == *message
+        });
     acknowledged
-        || responses(history).any(|(_, of, response)| {
-            of == key && response.iter().any(|(at, what)| *at == offset && what == message)
+        || poll_responses(history).any(|(_, other_key, response)| {
+            other_key == key
+                && response
+                    .iter()
+                    .any(|(other_offset, polled)| *other_offset == offset && polled == message)
         })
 }
 
-fn remove_from_answers(history: &mut History, key: KeyId, value: u64, of_group: bool) {
+fn remove_from_polls(history: &mut History, key: KeyId, value: u64, only_group: bool) {
     for operation in &mut history.operations {
-        let concerned = !of_group || operation.group == Some(GROUP);
-        if let (Action::Poll { messages, .. }, true) = (&mut operation.action, concerned) {
-            for (_, response) in messages.iter_mut().filter(|(of, _)| *of == key) {
+        let is_affected = !only_group || operation.group == Some(GROUP);
+        if let (Action::Poll { messages, .. }, true) = (&mut operation.action, is_affected) {
+            for (_, response) in messages.iter_mut().filter(|(other_key, _)| *other_key == key) {
                 response.retain(|(_, message)| *message != Message::Value(value));
             }
             messages.retain(|(_, response)| !response.is_empty());
@@ -151,68 +159,77 @@ fn remove_from_answers(history: &mut History, key: KeyId, value: u64, of_group: 
     }
 }
 
-fn lose(history: &mut History, index: Index) -> Option<Expected> {
-    let (_, key, value, offset) = choose(acknowledged(history), index)?;
-    remove_from_answers(history, key, value, false);
-    let past = responses(history)
-        .any(|(_, of, response)| of == key && response.iter().any(|(at, _)| *at >= offset));
-    Some(vec![if past { "lost-write" } else { "unseen" }])
+fn lose_message(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
+    let (_, key, value, offset) = choose(acknowledged_sends(history), index)?;
+    remove_from_polls(history, key, value, false);
+    let was_read_past = poll_responses(history).any(|(_, other_key, response)| {
+        other_key == key && response.iter().any(|(other_offset, _)| *other_offset >= offset)
+    });
+    Some(vec![if was_read_past { "lost-write" } else { "unseen" }])
 }
 
-fn leave_out(history: &mut History, index: Index) -> Option<Expected> {
-    let (poll, key) = some_response(history, index, 2)?;
+fn skip_message(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
+    let (poll, key) = choose_response(history, index, 2)?;
     let response = response_mut(history, poll, key);
-    let place = index.index(response.len() - 1);
-    let (offset, message) = response.remove(place);
-    let name = if place == 0 { "poll-skip" } else { "int-poll-skip" };
-    Some(if known(history, key, offset, &message) { vec![name] } else { Vec::new() })
+    let position = index.index(response.len() - 1);
+    let (offset, message) = response.remove(position);
+    let name = if position == 0 { "poll-skip" } else { "int-poll-skip" };
+    Some(if is_observed(history, key, offset, &message) { vec![name] } else { Vec::new() })
 }
 
-fn swap(history: &mut History, index: Index) -> Option<Expected> {
-    let (poll, key) = some_response(history, index, 2)?;
+fn reorder_messages(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
+    let (poll, key) = choose_response(history, index, 2)?;
     let response = response_mut(history, poll, key);
-    let place = index.index(response.len() - 1);
-    response.swap(place, place + 1);
+    let position = index.index(response.len() - 1);
+    response.swap(position, position + 1);
     Some(vec!["int-nonmonotonic-poll"])
 }
 
-fn exchange(history: &mut History, index: Index) -> Option<Expected> {
-    let (poll, key) = some_response(history, index, 2)?;
+fn swap_offsets(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
+    let (poll, key) = choose_response(history, index, 2)?;
     let response = response_mut(history, poll, key);
-    let place = index.index(response.len() - 1);
-    let (one, other) = (response[place].clone(), response[place + 1].clone());
-    response[place].1 = other.1.clone();
-    response[place + 1].1 = one.1.clone();
-    let noticed =
-        [one, other].iter().any(|(offset, message)| known(history, key, *offset, message));
-    Some(if noticed { vec!["duplicate"] } else { Vec::new() })
+    let position = index.index(response.len() - 1);
+    let (first, second) = (response[position].clone(), response[position + 1].clone());
+    response[position].1 = second.1.clone();
+    response[position + 1].1 = first.1.clone();
+    let is_observable =
+        [first, second].iter().any(|(offset, message)| is_observed(history, key, *offset, message));
+    Some(if is_observable { vec!["duplicate"] } else { Vec::new() })
 }
 
-fn repeat(history: &mut History, index: Index) -> Option<Expected> {
-    let (poll, key) = some_response(history, index, 1)?;
+fn duplicate_message(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
+    let (poll, key) = choose_response(history, index, 1)?;
     let response = response_mut(history, poll, key);
     let (offset, message) = (response.last().unwrap().0 + 1, response[0].1.clone());
     response.push((offset, message));
     Some(vec!["duplicate"])
 }
 
-fn move_acknowledged(history: &mut History, index: Index, by: Offset) -> Option<Expected> {
-    let (send, ..) = choose(acknowledged(history), index)?;
+fn shift_acked_offset(
+    history: &mut History,
+    index: Index,
+    delta: Offset,
+) -> Option<ExpectedAnomalies> {
+    let (send, ..) = choose(acknowledged_sends(history), index)?;
     if let Action::Send { offset: Some(offset), .. } = &mut history.operations[send].action {
-        *offset += by;
+        *offset += delta;
     }
     Some(vec!["duplicate"])
 }
 
-fn invent(history: &mut History, index: Index, invented: &Message) -> Option<Expected> {
-    let (poll, key) = some_response(history, index, 1)?;
+fn invent_message(
+    history: &mut History,
+    index: Index,
+    invented: &Message,
+) -> Option<ExpectedAnomalies> {
+    let (poll, key) = choose_response(history, index, 1)?;
     let response = response_mut(history, poll, key);
-    let place = index.index(response.len());
-    response[place].1 = invented.clone();
-    Some(vec!["invented"])
+    let position = index.index(response.len());
+    response[position].1 = invented.clone();
+    Some(vec!["garbage-read"])
 }
 
-fn deny(history: &mut History, index: Index) -> Option<Expected> {
+fn fail_send(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
     let sends = history.operations.iter().enumerate().filter_map(|(index, operation)| {
         match (&operation.action, &operation.outcome) {
             (Action::Send { .. }, Outcome::Fail(_)) => None,
@@ -222,40 +239,41 @@ fn deny(history: &mut History, index: Index) -> Option<Expected> {
     });
     let (send, key, message) = choose(sends.collect(), index)?;
     let operation = &mut history.operations[send];
-    operation.outcome = Outcome::Fail(Error { code: 11, text: String::new() });
+    operation.outcome = Outcome::Fail(OperationError { code: 11, text: String::new() });
     if let Action::Send { offset, .. } = &mut operation.action {
         *offset = None;
     }
-    let returned = responses(history)
-        .any(|(_, of, response)| of == key && response.iter().any(|(_, what)| *what == message));
+    let returned = poll_responses(history).any(|(_, other_key, response)| {
+        other_key == key && response.iter().any(|(_, polled)| *polled == message)
+    });
     Some(if returned { vec!["G1a"] } else { Vec::new() })
 }
 
-/// The committed offsets in assigns: index, key, offset.
-fn listed(history: &History) -> Vec<(usize, KeyId, Offset)> {
-    let lists = history.operations.iter().enumerate().filter_map(|(index, operation)| {
+/// Returns the index, key and offset of each committed offset that an assign listed.
+fn listed_offsets(history: &History) -> Vec<(usize, KeyId, Offset)> {
+    let assigns = history.operations.iter().enumerate().filter_map(|(index, operation)| {
         match &operation.action {
             Action::Assign { committed, .. } => Some((index, committed)),
             _ => None,
         }
     });
-    lists
-        .flat_map(|(list, committed)| {
-            committed.iter().map(move |(key, offset)| (list, *key, *offset))
+    assigns
+        .flat_map(|(assign, committed)| {
+            committed.iter().map(move |(key, offset)| (assign, *key, *offset))
         })
         .collect()
 }
 
-fn list_instead(history: &mut History, list: usize, key: KeyId, offset: Option<Offset>) {
-    if let Action::Assign { committed, .. } = &mut history.operations[list].action {
-        committed.retain(|(of, _)| *of != key);
+fn replace_listed_offset(history: &mut History, assign: usize, key: KeyId, offset: Option<Offset>) {
+    if let Action::Assign { committed, .. } = &mut history.operations[assign].action {
+        committed.retain(|(other_key, _)| *other_key != key);
         committed.extend(offset.map(|offset| (key, offset)));
     }
 }
 
-/// Whether a commit of this offset was requested before the assign ended.
-fn was_asked(history: &History, list: usize, key: KeyId, offset: Offset) -> bool {
-    let completed_ns = history.operations[list].completed_ns;
+/// Returns whether a commit of this offset was requested before the assign completed.
+fn was_commit_requested(history: &History, assign: usize, key: KeyId, offset: Offset) -> bool {
+    let completed_ns = history.operations[assign].completed_ns;
     history.operations.iter().any(|operation| match &operation.action {
         Action::Commit { offsets } => {
             operation.invoked_ns <= completed_ns && offsets.contains(&(key, offset))
@@ -264,87 +282,105 @@ fn was_asked(history: &History, list: usize, key: KeyId, offset: Offset) -> bool
     })
 }
 
-/// The highest commit of the key before an assign, of those for which `counts` is true.
-fn due(
+/// Returns the highest offset that was committed or listed for the key before an assign, by
+/// operations that match `filter`.
+fn highest_commit_before(
     history: &History,
-    list: usize,
+    assign: usize,
     key: KeyId,
-    counts: impl Fn(&Operation) -> bool,
+    filter: impl Fn(&Operation) -> bool,
 ) -> Option<Offset> {
-    let invoked_ns = history.operations[list].invoked_ns;
+    let invoked_ns = history.operations[assign].invoked_ns;
     let before = history.operations.iter().filter(|operation| operation.completed_ns <= invoked_ns);
-    let reported = before.filter(|operation| is_ok(operation) && counts(operation));
+    let reported = before.filter(|operation| is_ok(operation) && filter(operation));
     let offsets = reported.flat_map(|operation| match &operation.action {
         Action::Commit { offsets } => &offsets[..],
         Action::Assign { committed, .. } => committed,
         _ => &[],
     });
-    offsets.filter(|(of, _)| *of == key).map(|(_, offset)| *offset).max()
+    offsets.filter(|(other_key, _)| *other_key == key).map(|(_, offset)| *offset).max()
 }
 
-fn commit_less(history: &mut History, index: Index, by: Option<Offset>) -> Option<Expected> {
-    let (list, key, offset) = choose(listed(history), index)?;
-    let less = by.map(|by| offset - by);
-    list_instead(history, list, key, less);
-    let process = history.operations[list].process;
-    let reported = due(history, list, key, |operation| operation.process == process);
-    let at_end =
-        due(history, list, key, |operation| matches!(operation.action, Action::Commit { .. }));
+fn lower_committed_offset(
+    history: &mut History,
+    index: Index,
+    delta: Option<Offset>,
+) -> Option<ExpectedAnomalies> {
+    let (assign, key, offset) = choose(listed_offsets(history), index)?;
+    let lowered = delta.map(|delta| offset - delta);
+    replace_listed_offset(history, assign, key, lowered);
+    let process = history.operations[assign].process;
+    let reported =
+        highest_commit_before(history, assign, key, |operation| operation.process == process);
+    let at_end = highest_commit_before(history, assign, key, |operation| {
+        matches!(operation.action, Action::Commit { .. })
+    });
     let mut expected = Vec::new();
-    if less.is_some_and(|less| !was_asked(history, list, key, less)) {
-        expected.push("commit-never-asked");
+    if lowered
+        .is_some_and(|lowered_offset| !was_commit_requested(history, assign, key, lowered_offset))
+    {
+        expected.push("phantom-commit");
     }
-    if less < reported {
-        expected.push("commit-went-back");
+    if lowered < reported {
+        expected.push("nonmonotonic-commit");
     }
-    // The last operation is the assign at the end.
-    if list == history.operations.len() - 1 && less < at_end {
-        expected.push("commit-missing");
+    // The last operation is the final assign.
+    if assign == history.operations.len() - 1 && lowered < at_end {
+        expected.push("lost-commit");
     }
     Some(expected)
 }
 
-fn commit_more(history: &mut History, index: Index, by: Offset) -> Option<Expected> {
-    let (list, key, offset) = choose(listed(history), index)?;
-    let more = offset + by;
-    list_instead(history, list, key, Some(more));
+fn raise_committed_offset(
+    history: &mut History,
+    index: Index,
+    delta: Offset,
+) -> Option<ExpectedAnomalies> {
+    let (assign, key, offset) = choose(listed_offsets(history), index)?;
+    let raised = offset + delta;
+    replace_listed_offset(history, assign, key, Some(raised));
     let mut expected = Vec::new();
-    if !was_asked(history, list, key, more) {
-        expected.push("commit-never-asked");
+    if !was_commit_requested(history, assign, key, raised) {
+        expected.push("phantom-commit");
     }
-    // A client that was told this offset must not be told a lower one later.
-    let reported = &history.operations[list];
-    let later = history.operations[list + 1..].iter().any(|operation| {
+    // A client that has seen this offset must not see a lower one later.
+    let reported = &history.operations[assign];
+    let regresses = history.operations[assign + 1..].iter().any(|operation| {
         let Action::Assign { keys, committed, from_beginning: false, .. } = &operation.action
         else {
             return false;
         };
-        let response = committed.iter().find(|(of, _)| *of == key).map(|(_, offset)| *offset);
+        let response =
+            committed.iter().find(|(other_key, _)| *other_key == key).map(|(_, offset)| *offset);
         is_ok(operation)
             && operation.process == reported.process
             && keys.contains(&key)
-            && response < Some(more)
+            && response < Some(raised)
     });
-    if later {
-        expected.push("commit-went-back");
+    if regresses {
+        expected.push("nonmonotonic-commit");
     }
     Some(expected)
 }
 
-fn again(history: &mut History, index: Index) -> Option<Expected> {
-    let (poll, key) = some_response(history, index, 1)?;
+fn rewind_poll(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
+    let (poll, key) = choose_response(history, index, 1)?;
     let first = response_mut(history, poll, key)[0].0;
-    let before =
-        responses(history).filter(|(_, of, _)| *of == key).flat_map(|(_, _, response)| response);
-    let before = before.filter(|(offset, _)| *offset < first).cloned().max_by_key(|(at, _)| *at)?;
+    let before = poll_responses(history)
+        .filter(|(_, other_key, _)| *other_key == key)
+        .flat_map(|(_, _, response)| response);
+    let before = before
+        .filter(|(offset, _)| *offset < first)
+        .cloned()
+        .max_by_key(|(other_offset, _)| *other_offset)?;
     response_mut(history, poll, key).insert(0, before);
     let Action::Poll { from, .. } = &history.operations[poll].action else { return None };
-    let requested = from.iter().find(|(of, _)| *of == key).unwrap().1;
-    // At a gap between offsets, the position may lie before the first message.
+    let requested = from.iter().find(|(other_key, _)| *other_key == key).unwrap().1;
+    // If there is an offset gap, the position may already be below the first message.
     (requested == first).then(|| vec!["nonmonotonic-poll"])
 }
 
-fn withhold(history: &mut History, index: Index) -> Option<Expected> {
+fn withhold_from_group(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
     let assigned = |key: KeyId| {
         history.operations.iter().any(|operation| match &operation.action {
             Action::Assign { keys, .. } => {
@@ -353,8 +389,8 @@ fn withhold(history: &mut History, index: Index) -> Option<Expected> {
             _ => false,
         })
     };
-    let of_group = acknowledged(history).into_iter().filter(|(_, key, ..)| assigned(*key));
-    let (_, key, value, _) = choose(of_group.collect(), index)?;
-    remove_from_answers(history, key, value, true);
+    let group_sends = acknowledged_sends(history).into_iter().filter(|(_, key, ..)| assigned(*key));
+    let (_, key, value, _) = choose(group_sends.collect(), index)?;
+    remove_from_polls(history, key, value, true);
     Some(vec!["unprocessed"])
 }

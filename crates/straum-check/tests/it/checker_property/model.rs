@@ -1,26 +1,28 @@
-//! A correct log as a map of vectors, and clients that use it. Their history is correct, unless the log forgets a
-//! message.
+//! A reference model of correct logs and their clients. Its histories are valid unless a message
+//! loss is injected.
 
 use std::collections::BTreeMap;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use straum_check::history::{Action, Error, History, KeyId, Message, Offset, Operation, Outcome};
+use straum_check::history::{
+    Action, History, KeyId, Message, Offset, Operation, OperationError, Outcome,
+};
 
-/// Keys 0 and 1 are read by clients without a group, the others by group 0.
+/// Keys 0 and 1 are read by clients without a group, and the others by group 0.
 pub(crate) const KEYS: [KeyId; 4] = [0, 1, 2, 3];
 pub(crate) const GROUP: u32 = 0;
 const CLIENTS: usize = 6;
-/// The time between two steps; operations begin before and end after their step.
+/// The time between two steps. An operation is invoked before its step and completes after it.
 const STEP_NS: u64 = 10;
 
-/// The fate of a request.
+/// The way in which a request succeeds or fails.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Fate {
-    Answered,
-    AnswerLost,
+pub(crate) enum Delivery {
+    Succeeded,
+    ReplyLost,
     RequestLost,
-    Refused,
+    Rejected,
 }
 
 #[derive(Clone, Debug)]
@@ -35,18 +37,18 @@ pub(crate) enum Request {
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
     client: usize,
-    fate: Fate,
+    delivery: Delivery,
     before_ns: u64,
     after_ns: u64,
     request: Request,
 }
 
-pub(crate) fn step() -> impl Strategy<Value = Step> {
-    let fate = prop_oneof![
-        7 => Just(Fate::Answered),
-        1 => Just(Fate::AnswerLost),
-        1 => Just(Fate::RequestLost),
-        1 => Just(Fate::Refused),
+pub(crate) fn step_strategy() -> impl Strategy<Value = Step> {
+    let delivery = prop_oneof![
+        7 => Just(Delivery::Succeeded),
+        1 => Just(Delivery::ReplyLost),
+        1 => Just(Delivery::RequestLost),
+        1 => Just(Delivery::Rejected),
     ];
     let gap = prop_oneof![3 => Just(0), 1 => 1..4_i64];
     let request = prop_oneof![
@@ -61,10 +63,10 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
         1 => Just(Request::Assign { first: true, second: true, from_beginning: true }),
         1 => Just(Request::Crash),
     ];
-    (0..CLIENTS, fate, 0..25_u64, 0..25_u64, request).prop_map(
-        |(client, fate, before_ns, after_ns, request)| Step {
+    (0..CLIENTS, delivery, 0..25_u64, 0..25_u64, request).prop_map(
+        |(client, delivery, before_ns, after_ns, request)| Step {
             client,
-            fate,
+            delivery,
             before_ns,
             after_ns,
             request,
@@ -72,36 +74,38 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
     )
 }
 
-pub(crate) fn steps() -> impl Strategy<Value = Vec<Step>> {
-    vec(step(), 0..150)
+pub(crate) fn steps_strategy() -> impl Strategy<Value = Vec<Step>> {
+    vec(step_strategy(), 0..150)
 }
 
-/// A message that a log forgets at a step.
+/// The loss of one message from a log, just before a step.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Forget {
-    pub(crate) at: usize,
+pub(crate) struct MessageLoss {
+    pub(crate) step_index: usize,
     pub(crate) key: KeyId,
-    pub(crate) which: usize,
+    pub(crate) message_index: usize,
 }
 
-/// The history of clients that follow these steps, and then read everything.
-pub(crate) fn run(steps: &[Step], forget: Option<Forget>) -> History {
-    let mut world = World::new();
+/// Returns the history of clients that execute these steps and then read everything.
+pub(crate) fn generate_history(steps: &[Step], loss: Option<MessageLoss>) -> History {
+    let mut model = Model::new();
     for key in KEYS {
-        world.step(&plain(0, Request::Send { key, gap: 0 }));
+        model.step(&successful_step(0, Request::Send { key, gap: 0 }));
     }
     for (index, step) in steps.iter().enumerate() {
-        if let Some(Forget { key, which, .. }) = forget.filter(|forget| forget.at == index) {
-            let log = &mut world.logs[key as usize];
-            log.remove(which % log.len());
+        if let Some(MessageLoss { key, message_index, .. }) =
+            loss.filter(|loss| loss.step_index == index)
+        {
+            let log = &mut model.logs[key as usize];
+            log.remove(message_index % log.len());
         }
-        world.step(step);
+        model.step(step);
     }
-    world.finish()
+    model.run_final_reads()
 }
 
-fn plain(client: usize, request: Request) -> Step {
-    Step { client, fate: Fate::Answered, before_ns: 0, after_ns: 5, request }
+fn successful_step(client: usize, request: Request) -> Step {
+    Step { client, delivery: Delivery::Succeeded, before_ns: 0, after_ns: 5, request }
 }
 
 #[derive(Clone, Default)]
@@ -114,8 +118,8 @@ struct Client {
     read: BTreeMap<KeyId, Offset>,
 }
 
-struct World {
-    /// The messages of each key: offset and value, in order.
+struct Model {
+    /// The offset and value of each key's messages, in order.
     logs: [Vec<(Offset, u64)>; KEYS.len()],
     next_offsets: [Offset; KEYS.len()],
     committed: BTreeMap<KeyId, Offset>,
@@ -123,13 +127,13 @@ struct World {
     processes: u32,
     sent: u64,
     now: u64,
-    last: bool,
+    in_final_polls: bool,
     operations: Vec<Operation>,
 }
 
-impl World {
+impl Model {
     fn new() -> Self {
-        let mut world = Self {
+        let mut model = Self {
             logs: Default::default(),
             next_offsets: Default::default(),
             committed: BTreeMap::new(),
@@ -137,15 +141,15 @@ impl World {
             processes: 0,
             sent: 0,
             now: 1_000,
-            last: false,
+            in_final_polls: false,
             operations: Vec::new(),
         };
-        (0..CLIENTS).for_each(|client| world.replace(client));
-        world
+        (0..CLIENTS).for_each(|client| model.replace_client(client));
+        model
     }
 
-    /// Replaces a client that is gone.
-    fn replace(&mut self, client: usize) {
+    /// Replaces a crashed client with a new process.
+    fn replace_client(&mut self, client: usize) {
         let group = (client % 2 == 1).then_some(GROUP);
         let (process, free_at) = (self.processes, self.clients[client].free_at);
         let node = process % 3;
@@ -164,29 +168,29 @@ impl World {
         client.free_at = completed_ns + 1;
         let (process, node, group) = (client.process, client.node, client.group);
         let (outcome, action) = match &step.request {
-            Request::Send { key, gap } => self.send(step.fate, *key, *gap),
-            Request::Poll { limit } => self.poll(step.client, step.fate, *limit),
-            Request::Commit => self.commit(step.client, step.fate),
+            Request::Send { key, gap } => self.send(step.delivery, *key, *gap),
+            Request::Poll { limit } => self.poll(step.client, step.delivery, *limit),
+            Request::Commit => self.commit(step.client, step.delivery),
             Request::Assign { first, second, from_beginning } => {
-                self.assign(step.client, step.fate, [*first, *second], *from_beginning)
+                self.assign(step.client, step.delivery, [*first, *second], *from_beginning)
             }
             Request::Crash => (Outcome::Ok, Action::Crash),
         };
         if matches!(outcome, Outcome::Info(_)) || action == Action::Crash {
-            self.replace(step.client);
+            self.replace_client(step.client);
         }
-        let last = self.last;
+        let is_final = self.in_final_polls;
         let operation = Operation {
             process,
             node,
             group,
             generation: None,
-            own_epoch: false,
+            uses_member_epoch: false,
             sequence: None,
             transaction: None,
             copy_of: None,
-            committed: false,
-            last,
+            read_committed: false,
+            is_final,
             invoked_ns,
             completed_ns,
             outcome,
@@ -195,75 +199,82 @@ impl World {
         self.operations.push(operation);
     }
 
-    fn send(&mut self, fate: Fate, key: KeyId, gap: Offset) -> (Outcome, Action) {
+    fn send(&mut self, delivery: Delivery, key: KeyId, gap: Offset) -> (Outcome, Action) {
         let value = self.sent;
         self.sent += 1;
         let mut stored = None;
-        if happens(fate) {
+        if takes_effect(delivery) {
             let next = &mut self.next_offsets[key as usize];
             let offset = *next + gap;
             *next = offset + 1;
             self.logs[key as usize].push((offset, value));
             stored = Some(offset);
         }
-        let offset = stored.filter(|_| fate == Fate::Answered);
-        (outcome(fate), Action::Send { key, value, offset, record: None })
+        let offset = stored.filter(|_| delivery == Delivery::Succeeded);
+        (outcome(delivery), Action::Send { key, value, offset, record: None })
     }
 
-    fn poll(&mut self, client: usize, fate: Fate, limit: usize) -> (Outcome, Action) {
+    fn poll(&mut self, client: usize, delivery: Delivery, limit: usize) -> (Outcome, Action) {
         let client = &mut self.clients[client];
         let from: Vec<_> = client.positions.clone().into_iter().collect();
         let mut messages = Vec::new();
-        for &(key, position) in from.iter().filter(|_| fate == Fate::Answered) {
-            let there = self.logs[key as usize].iter().filter(|(offset, _)| *offset >= position);
-            let there = there.take(limit).map(|(offset, value)| (*offset, Message::Value(*value)));
-            let there: Vec<_> = there.collect();
-            if let Some((offset, _)) = there.last() {
+        for &(key, position) in from.iter().filter(|_| delivery == Delivery::Succeeded) {
+            let polled = self.logs[key as usize].iter().filter(|(offset, _)| *offset >= position);
+            let polled =
+                polled.take(limit).map(|(offset, value)| (*offset, Message::Value(*value)));
+            let polled: Vec<_> = polled.collect();
+            if let Some((offset, _)) = polled.last() {
                 client.positions.insert(key, offset + 1);
                 client.read.insert(key, *offset);
-                messages.push((key, there));
+                messages.push((key, polled));
             }
         }
-        (outcome(fate), Action::Poll { from, messages })
+        (outcome(delivery), Action::Poll { from, messages })
     }
 
-    fn commit(&mut self, client: usize, fate: Fate) -> (Outcome, Action) {
+    fn commit(&mut self, client: usize, delivery: Delivery) -> (Outcome, Action) {
         let offsets: Vec<_> = self.clients[client].read.clone().into_iter().collect();
-        for (key, offset) in offsets.iter().filter(|_| happens(fate)) {
+        for (key, offset) in offsets.iter().filter(|_| takes_effect(delivery)) {
             let committed = self.committed.entry(*key).or_insert(*offset);
             *committed = (*committed).max(*offset);
         }
-        (outcome(fate), Action::Commit { offsets })
+        (outcome(delivery), Action::Commit { offsets })
     }
 
     fn assign(
         &mut self,
         client: usize,
-        fate: Fate,
-        wanted: [bool; 2],
+        delivery: Delivery,
+        selected: [bool; 2],
         from_beginning: bool,
     ) -> (Outcome, Action) {
         let client = &mut self.clients[client];
-        let fate = if from_beginning { Fate::Answered } else { fate };
-        let mine = if client.group.is_some() { [2, 3] } else { [0, 1] };
-        let mine = mine.into_iter().zip(wanted).filter(|(_, wanted)| *wanted);
-        let mut keys: Vec<_> = mine.map(|(key, _)| key).collect();
-        if self.last && client.group.is_none() {
+        let delivery = if from_beginning { Delivery::Succeeded } else { delivery };
+        let own_keys = if client.group.is_some() { [2, 3] } else { [0, 1] };
+        let own_keys = own_keys.into_iter().zip(selected).filter(|(_, is_selected)| *is_selected);
+        let mut keys: Vec<_> = own_keys.map(|(key, _)| key).collect();
+        if self.in_final_polls && client.group.is_none() {
             keys = KEYS.to_vec();
         }
-        // A group that began anew would be correct, too, but clients of a group resume.
+        // Restarting from the beginning would also be correct, but group clients always resume.
         let from_beginning = from_beginning && client.group.is_none();
-        if fate != Fate::Answered {
+        if delivery != Delivery::Succeeded {
             let (committed, positions) = (Vec::new(), Vec::new());
-            return (outcome(fate), Action::Assign { keys, from_beginning, committed, positions });
+            return (
+                outcome(delivery),
+                Action::Assign { keys, from_beginning, committed, positions },
+            );
         }
         let listed = |key: &KeyId| Some((*key, *self.committed.get(key)?));
         let committed: Vec<_> =
             keys.iter().filter_map(listed).filter(|_| !from_beginning).collect();
         let positions = keys.iter().map(|key| {
-            let own = client.positions.get(key).filter(|_| !from_beginning).copied();
-            let resumed = committed.iter().find(|(of, _)| of == key).map(|(_, offset)| offset + 1);
-            (*key, own.or(resumed).unwrap_or(0))
+            let current = client.positions.get(key).filter(|_| !from_beginning).copied();
+            let resumed = committed
+                .iter()
+                .find(|(other_key, _)| other_key == key)
+                .map(|(_, offset)| offset + 1);
+            (*key, current.or(resumed).unwrap_or(0))
         });
         let positions: Vec<_> = positions.collect();
         client.positions = positions.iter().copied().collect();
@@ -271,41 +282,43 @@ impl World {
         (Outcome::Ok, Action::Assign { keys, from_beginning, committed, positions })
     }
 
-    /// Lets new clients, one of the group and one without, read everything. Then the latter asks for the committed
-    /// offsets.
-    fn finish(mut self) -> History {
+    /// Lets two new clients, one in the group and one outside it, read everything. The latter then
+    /// lists the committed offsets.
+    fn run_final_reads(mut self) -> History {
         self.now += 1_000;
-        self.last = true;
-        // The group comes first: the commits of the other client are not the group's.
+        self.in_final_polls = true;
+        // The group reads first, because the other client's commits are not the group's.
         for client in [1, 0] {
-            self.replace(client);
+            self.replace_client(client);
             let from_beginning = client == 0;
-            self.step(&plain(
+            self.step(&successful_step(
                 client,
                 Request::Assign { first: true, second: true, from_beginning },
             ));
             for _ in 0..3 {
-                self.step(&plain(client, Request::Poll { limit: 100 }));
-                self.step(&plain(client, Request::Commit));
+                self.step(&successful_step(client, Request::Poll { limit: 100 }));
+                self.step(&successful_step(client, Request::Commit));
             }
         }
-        let ask = Request::Assign { first: true, second: true, from_beginning: false };
-        self.step(&plain(0, ask));
+        let list_offsets = Request::Assign { first: true, second: true, from_beginning: false };
+        self.step(&successful_step(0, list_offsets));
         self.operations.sort_by_key(|operation| operation.invoked_ns);
         let keys = KEYS.iter().map(ToString::to_string).collect();
         History { keys, operations: self.operations, finished: true, ..History::default() }
     }
 }
 
-fn happens(fate: Fate) -> bool {
-    matches!(fate, Fate::Answered | Fate::AnswerLost)
+fn takes_effect(delivery: Delivery) -> bool {
+    matches!(delivery, Delivery::Succeeded | Delivery::ReplyLost)
 }
 
-fn outcome(fate: Fate) -> Outcome {
+fn outcome(delivery: Delivery) -> Outcome {
     let text = String::new();
-    match fate {
-        Fate::Answered => Outcome::Ok,
-        Fate::AnswerLost | Fate::RequestLost => Outcome::Info(Error { code: 0, text }),
-        Fate::Refused => Outcome::Fail(Error { code: 11, text }),
+    match delivery {
+        Delivery::Succeeded => Outcome::Ok,
+        Delivery::ReplyLost | Delivery::RequestLost => {
+            Outcome::Info(OperationError { code: 0, text })
+        }
+        Delivery::Rejected => Outcome::Fail(OperationError { code: 11, text }),
     }
 }

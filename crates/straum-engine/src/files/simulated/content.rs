@@ -1,64 +1,66 @@
-//! The contents of a simulated file: the bytes that are read, and those that the disk would have after a crash.
+//! The contents of a simulated file: the bytes that reads see, and the bytes that would survive a
+//! crash.
 
-use crate::random::Random;
+use crate::random::SplitMix64;
 
-/// The size of a sector, which a disk writes whole or not at all.
+/// The size of a sector, the unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// A write that is not synced.
+/// A write that has not been fsynced.
 #[derive(Debug)]
-pub(super) struct Write {
-    pub(super) at: usize,
+pub(super) struct PendingWrite {
+    pub(super) pos: usize,
     pub(super) bytes: Vec<u8>,
 }
 
-impl Write {
-    /// The parts of the write that survive a crash: all, nothing, the bytes up to any one, or any of its sectors.
-    pub(super) fn survivors(mut self, random: &mut Random) -> Vec<Self> {
-        match random.up_to(3) {
+impl PendingWrite {
+    /// Returns the parts of the write that survive a crash: all of it, nothing, a prefix, or a
+    /// random subset of its sectors.
+    pub(super) fn surviving_parts(mut self, rng: &mut SplitMix64) -> Vec<Self> {
+        match rng.up_to(3) {
             0 => Vec::new(),
             1 => vec![self],
             2 => {
-                self.bytes.truncate(random.up_to(self.bytes.len()));
+                self.bytes.truncate(rng.up_to(self.bytes.len()));
                 vec![self]
             }
-            _ => self.into_sectors().into_iter().filter(|_| random.coin()).collect(),
+            _ => self.into_sectors().into_iter().filter(|_| rng.coin_flip()).collect(),
         }
     }
 
     fn into_sectors(self) -> Vec<Self> {
         let mut sectors = Vec::new();
-        let (mut at, mut rest) = (self.at, self.bytes.as_slice());
+        let (mut pos, mut rest) = (self.pos, self.bytes.as_slice());
         while !rest.is_empty() {
-            let room = SECTOR_BYTES - at % SECTOR_BYTES;
-            let (sector, others) = rest.split_at(room.min(rest.len()));
-            sectors.push(Self { at, bytes: sector.to_vec() });
-            at += sector.len();
+            let sector_remaining = SECTOR_BYTES - pos % SECTOR_BYTES;
+            let (sector, others) = rest.split_at(sector_remaining.min(rest.len()));
+            sectors.push(Self { pos, bytes: sector.to_vec() });
+            pos += sector.len();
             rest = others;
         }
         sectors
     }
 
-    /// Makes the part of the write that lies within `file`.
+    /// Applies the part of the write that is within the bounds of `file`.
     fn apply(&self, file: &mut [u8]) {
-        let file = file.get_mut(self.at..).unwrap_or_default();
+        let file = file.get_mut(self.pos..).unwrap_or_default();
         let length = file.len().min(self.bytes.len());
         file[..length].copy_from_slice(&self.bytes[..length]);
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Content {
-    /// The bytes that are read. Their number is the size of the file.
+pub(super) struct FileContent {
+    /// The bytes that reads see. The length is the file size.
     volatile: Vec<u8>,
-    /// The bytes on the disk as of the last sync. Shorter than `volatile` until the first sync, since a size is no
-    /// more durable than bytes.
+    /// The bytes on disk as of the last fsync. It may be shorter than `volatile`, because the file
+    /// size also needs an fsync to become durable.
     durable: Vec<u8>,
-    /// The writes since the last sync, in order.
-    unsynced: Vec<Write>,
+    /// The writes since the last fsync, in order.
+    unsynced: Vec<PendingWrite>,
 }
 
-impl Content {
+impl FileContent {
     pub(super) fn new(size: usize) -> Self {
         Self { volatile: vec![0; size], durable: Vec::new(), unsynced: Vec::new() }
     }
@@ -71,16 +73,16 @@ impl Content {
         &self.volatile
     }
 
-    /// Makes the file `size` bytes long, if it is shorter.
+    /// Grows the file to `size` bytes if it is shorter.
     pub(super) fn extend(&mut self, size: usize) {
         if size > self.volatile.len() {
             self.volatile.resize(size, 0);
         }
     }
 
-    /// Reads come from the disk from now on, with the writes that are still to reach it. If syncs are ignored, no more
-    /// writes do.
-    pub(super) fn forget_cached(&mut self, ignores_syncs: bool) {
+    /// Drops the cache: reads now see the disk contents plus the pending writes. If fsyncs are
+    /// ignored, pending writes are left out.
+    pub(super) fn evict_from_cache(&mut self, ignores_syncs: bool) {
         let size = self.volatile.len();
         self.volatile = vec![0; size];
         self.volatile[..self.durable.len()].copy_from_slice(&self.durable);
@@ -89,8 +91,8 @@ impl Content {
         }
     }
 
-    /// Flips a bit, on the disk and in memory. False if there is no such byte.
-    pub(super) fn rot(&mut self, byte: usize, bit: usize) -> bool {
+    /// Flips a bit, both on disk and in the cache. Returns `false` if the byte does not exist.
+    pub(super) fn flip_bit(&mut self, byte: usize, bit: usize) -> bool {
         for bytes in [&mut self.volatile, &mut self.durable] {
             if let Some(byte) = bytes.get_mut(byte) {
                 *byte ^= 1 << (bit % 8);
@@ -99,52 +101,52 @@ impl Content {
         byte < self.volatile.len()
     }
 
-    /// Makes a write, which must lie within the file.
-    pub(super) fn write(&mut self, write: Write) {
+    /// Applies a write, which must be within the file's bounds.
+    pub(super) fn write(&mut self, write: PendingWrite) {
         write.apply(&mut self.volatile);
         self.unsynced.push(write);
     }
 
     pub(super) fn sync(&mut self) {
-        lengthen(&mut self.durable, self.volatile.len());
+        zero_extend(&mut self.durable, self.volatile.len());
         for write in self.unsynced.drain(..) {
             write.apply(&mut self.durable);
         }
     }
 
-    /// Fails a sync: the disk has nothing new, and some writes are not tried again, as if they had reached it. They
-    /// may still be read, as long as they are in the page cache.
-    pub(super) fn fail_sync(&mut self, random: &mut Random) {
-        self.unsynced.retain(|_| random.coin());
-        if random.coin() {
-            self.forget_cached(false);
+    /// Simulates a failed fsync: nothing reaches the disk, and some writes are marked clean and
+    /// never retried. They remain readable for as long as they stay in the page cache.
+    pub(super) fn fail_sync(&mut self, rng: &mut SplitMix64) {
+        self.unsynced.retain(|_| rng.coin_flip());
+        if rng.coin_flip() {
+            self.evict_from_cache(false);
         }
     }
 
-    /// Crashes: only the bytes on the disk are left, and any of the writes that were on their way there.
-    pub(super) fn crash(&mut self, random: &mut Random) {
-        let size = self.size_after_crash(random);
-        lengthen(&mut self.durable, size);
-        random.shuffle(&mut self.unsynced);
-        for write in self.unsynced.drain(..).flat_map(|write| write.survivors(random)) {
+    /// Simulates a crash: only the durable bytes and a random part of the pending writes survive.
+    pub(super) fn crash(&mut self, rng: &mut SplitMix64) {
+        let size = self.size_after_crash(rng);
+        zero_extend(&mut self.durable, size);
+        rng.shuffle(&mut self.unsynced);
+        for write in self.unsynced.drain(..).flat_map(|write| write.surviving_parts(rng)) {
             write.apply(&mut self.durable);
         }
         self.volatile.clone_from(&self.durable);
     }
 
-    fn size_after_crash(&self, random: &mut Random) -> usize {
+    fn size_after_crash(&self, rng: &mut SplitMix64) -> usize {
         let (durable, volatile) = (self.durable.len(), self.volatile.len());
-        match random.up_to(2) {
+        match rng.up_to(2) {
             0 => durable,
             1 => volatile,
-            _ => durable + random.up_to(volatile - durable),
+            _ => durable + rng.up_to(volatile - durable),
         }
     }
 }
 
-fn lengthen(bytes: &mut Vec<u8>, size: usize) {
+fn zero_extend(bytes: &mut Vec<u8>, size: usize) {
     if bytes.is_empty() {
-        *bytes = vec![0; size]; // costs nothing until it is written to, unlike `resize`
+        *bytes = vec![0; size]; // Unlike `resize`, this allocates lazily.
     } else {
         bytes.resize(size, 0);
     }

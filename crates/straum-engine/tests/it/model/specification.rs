@@ -1,19 +1,20 @@
-//! The specification of the engine: what each command means, with no thought for speed or memory.
+//! The reference model of the engine: the semantics of each command, with no regard for speed or
+//! memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use straum_engine::{
-    Append, COPIES, Command, Offset, OffsetCommitMode, Outcome, split_partition_log,
+    Append, COMPACTED_PREFIX, Command, Offset, OffsetCommitMode, Outcome, split_partition_log,
 };
 
-use crate::common::{self, Shown};
+use crate::common::{self, ObservedState};
 
-/// All that commands have left.
+/// The state that results from applying commands.
 #[derive(Debug, Default)]
 pub(crate) struct Model {
     pub(crate) topics: BTreeMap<String, ModelTopic>,
     pub(super) logs: BTreeMap<String, ModelLog>,
-    commits: BTreeMap<(String, String), (Offset, Vec<u8>)>,
+    committed_offsets: BTreeMap<(String, String), (Offset, Vec<u8>)>,
     registers: BTreeMap<String, (u64, Vec<u8>)>,
     pub(super) last_version: u64,
     next_id: u64,
@@ -26,94 +27,96 @@ pub(crate) struct ModelTopic {
     pub(crate) metadata: Vec<u8>,
 }
 
-/// The topic id and the partition of a log or of its copies.
-fn partition(log: &str) -> Option<(u128, u32)> {
-    split_partition_log(log.split(COPIES).next()?)
+/// Returns the topic ID and partition of a log or of its compacted prefix.
+fn partition_of_log(log: &str) -> Option<(u128, u32)> {
+    split_partition_log(log.split(COMPACTED_PREFIX).next()?)
 }
 
 #[derive(Debug, Default)]
 pub(super) struct ModelLog {
     pub(super) id: u64,
-    /// The key of its copies, and the offset before which they are.
-    copies: Option<(String, Offset)>,
-    start: Offset,
-    pub(super) next: Offset,
-    records: Vec<(Offset, u32, Vec<u8>)>,
+    /// The log name of the compacted prefix, and its exclusive end offset.
+    prefix: Option<(String, Offset)>,
+    start_offset: Offset,
+    pub(super) next_offset: Offset,
+    payloads: Vec<(Offset, u32, Vec<u8>)>,
     producers: BTreeMap<u64, ModelProducer>,
 }
 
-/// An epoch, and the last records: first sequence, count and offset.
+/// A producer's epoch and its latest appends, each as first sequence, count and offset.
 type ModelProducer = (u16, VecDeque<(u32, u32, Offset)>);
 
 impl ModelLog {
-    fn append(&mut self, record: &[u8], count: u32) -> Offset {
-        let offset = self.next;
-        self.records.push((offset, count, record.to_vec()));
-        self.next += u64::from(count);
+    fn append(&mut self, payload: &[u8], count: u32) -> Offset {
+        let offset = self.next_offset;
+        self.payloads.push((offset, count, payload.to_vec()));
+        self.next_offset += u64::from(count);
         offset
     }
 
-    fn produce(&mut self, id: u64, epoch: u16, first: u32, count: u32) -> Outcome {
-        if let Some((its_epoch, last)) = self.producers.get(&id) {
-            if epoch < *its_epoch {
+    fn produce(&mut self, id: u64, epoch: u16, first_sequence: u32, count: u32) -> Outcome {
+        if let Some((current_epoch, recent)) = self.producers.get(&id) {
+            if epoch < *current_epoch {
                 return Outcome::Fenced;
             }
-            if epoch > *its_epoch && first != 0 {
+            if epoch > *current_epoch && first_sequence != 0 {
                 return Outcome::OutOfOrder;
             }
-            if epoch == *its_epoch {
-                if let Some(same) = last.iter().find(|one| (one.0, one.1) == (first, count)) {
-                    return Outcome::Duplicate(same.2);
+            if epoch == *current_epoch {
+                if let Some(duplicate) =
+                    recent.iter().find(|append| (append.0, append.1) == (first_sequence, count))
+                {
+                    return Outcome::Duplicate(duplicate.2);
                 }
-                let (before, its_count, _) = last.back().unwrap();
-                if first != before + its_count {
+                let (last_sequence, last_count, _) = recent.back().unwrap();
+                if first_sequence != last_sequence + last_count {
                     return Outcome::OutOfOrder;
                 }
             }
         }
         let offset = self.append(b"produced", count);
-        let (its_epoch, last) = self.producers.entry(id).or_default();
-        if *its_epoch != epoch {
-            last.clear();
+        let (current_epoch, recent) = self.producers.entry(id).or_default();
+        if *current_epoch != epoch {
+            recent.clear();
         }
-        *its_epoch = epoch;
-        last.push_back((first, count, offset));
-        if last.len() > 5 {
-            last.pop_front();
+        *current_epoch = epoch;
+        recent.push_back((first_sequence, count, offset));
+        if recent.len() > 5 {
+            recent.pop_front();
         }
         Outcome::Appended(offset)
     }
 }
 
 impl Model {
-    fn log(&mut self, key: &str) -> &mut ModelLog {
-        self.logs.entry(key.into()).or_insert_with(|| {
+    fn get_or_create_log(&mut self, log_name: &str) -> &mut ModelLog {
+        self.logs.entry(log_name.into()).or_insert_with(|| {
             self.next_id += 1;
             ModelLog { id: self.next_id - 1, ..ModelLog::default() }
         })
     }
 
-    /// Removes copies that no log needs any more.
-    fn drop_copies(&mut self, copies: Option<(String, Offset)>) {
-        if let Some((key, _)) = copies {
-            self.logs.remove(&key);
+    /// Removes a compacted prefix that is no longer attached to a log.
+    fn delete_prefix(&mut self, prefix: Option<(String, Offset)>) {
+        if let Some((prefix_name, _)) = prefix {
+            self.logs.remove(&prefix_name);
         }
     }
 
-    fn compact(&mut self, key: &str, id: u64, copies: &str, end: Offset) -> Outcome {
-        let records = self.logs.get(copies).filter(|copies| copies.next == end);
-        let records = records.map(|copies| copies.records.clone());
-        let log = self.logs.get_mut(key).filter(|log| log.id == id);
-        let (Some(log), Some(records)) = (log, records) else { return Outcome::Absent };
-        let own_start = log.copies.as_ref().map_or(log.start, |(_, end)| *end);
-        if end <= log.start || end < own_start || end > log.next {
-            return Outcome::Absent;
+    fn compact(&mut self, log_name: &str, id: u64, prefix: &str, end: Offset) -> Outcome {
+        let payloads = self.logs.get(prefix).filter(|prefix_log| prefix_log.next_offset == end);
+        let payloads = payloads.map(|prefix_log| prefix_log.payloads.clone());
+        let log = self.logs.get_mut(log_name).filter(|log| log.id == id);
+        let (Some(log), Some(payloads)) = (log, payloads) else { return Outcome::NotFound };
+        let uncompacted_start = log.prefix.as_ref().map_or(log.start_offset, |(_, end)| *end);
+        if end <= log.start_offset || end < uncompacted_start || end > log.next_offset {
+            return Outcome::NotFound;
         }
-        log.records.retain(|(offset, count, _)| offset + u64::from(*count) > end);
-        log.records.splice(0..0, records);
-        let (start, old) = (log.start, log.copies.replace((copies.into(), end)));
-        self.drop_copies(old.filter(|(old, _)| old != copies));
-        self.logs.get_mut(copies).unwrap().start = start;
+        log.payloads.retain(|(offset, count, _)| offset + u64::from(*count) > end);
+        log.payloads.splice(0..0, payloads);
+        let (start, old) = (log.start_offset, log.prefix.replace((prefix.into(), end)));
+        self.delete_prefix(old.filter(|(old, _)| old != prefix));
+        self.logs.get_mut(prefix).unwrap().start_offset = start;
         Outcome::Done
     }
 
@@ -121,7 +124,7 @@ impl Model {
         self.registers.get(register).map_or(0, |register| register.0)
     }
 
-    fn set(&mut self, name: &str, value: Option<&[u8]>) -> Outcome {
+    fn set_register(&mut self, name: &str, value: Option<&[u8]>) -> Outcome {
         self.last_version += 1;
         match value {
             Some(value) => {
@@ -129,138 +132,146 @@ impl Model {
             }
             None => _ = self.registers.remove(name),
         }
-        Outcome::Set(self.last_version)
+        Outcome::RegisterSet(self.last_version)
     }
 
     fn is_unknown_partition(&self, log: &str) -> bool {
-        partition(log).is_some_and(|(id, partition)| {
+        partition_of_log(log).is_some_and(|(id, partition)| {
             !self.topics.values().any(|topic| topic.id == id && partition < topic.partitions)
         })
     }
 
     fn put_topic(&mut self, register: &str, topic: ModelTopic, limit: u32) -> Outcome {
-        let before = self.topics.get(register).map_or(0, |old| old.partitions);
-        let clashes =
+        let old_partitions = self.topics.get(register).map_or(0, |old| old.partitions);
+        let conflicts =
             |(name, old): (&String, &ModelTopic)| (name == register) != (old.id == topic.id);
-        if self.topics.iter().any(clashes) || topic.partitions < before {
-            return Outcome::Absent;
+        if self.topics.iter().any(conflicts) || topic.partitions < old_partitions {
+            return Outcome::NotFound;
         }
         let total: u32 = self.topics.values().map(|topic| topic.partitions).sum();
-        if topic.partitions > before && total - before + topic.partitions > limit {
+        if topic.partitions > old_partitions && total - old_partitions + topic.partitions > limit {
             return Outcome::TooManyPartitions;
         }
         let value = [&topic.id.to_le_bytes()[..], &topic.partitions.to_le_bytes(), &topic.metadata]
             .concat();
         self.topics.insert(register.into(), topic);
-        self.set(register, Some(&value))
+        self.set_register(register, Some(&value))
     }
 
     fn delete_topic(&mut self, register: &str) -> Outcome {
-        let Some(topic) = self.topics.remove(register) else { return Outcome::Absent };
-        let stays = |log: &str| partition(log).is_none_or(|(id, _)| id != topic.id);
+        let Some(topic) = self.topics.remove(register) else { return Outcome::NotFound };
+        let is_retained = |log: &str| partition_of_log(log).is_none_or(|(id, _)| id != topic.id);
         self.registers.remove(register);
-        self.logs.retain(|log, _| stays(log));
-        self.commits.retain(|(_, log), _| stays(log));
+        self.logs.retain(|log, _| is_retained(log));
+        self.committed_offsets.retain(|(_, log), _| is_retained(log));
         Outcome::Done
     }
 
-    pub(super) fn unattached_copies(&self) -> impl Iterator<Item = &str> {
-        self.logs.keys().map(String::as_str).filter(|key| key.contains(COPIES) && !self.needs(key))
+    pub(super) fn unattached_prefixes(&self) -> impl Iterator<Item = &str> {
+        self.logs
+            .keys()
+            .map(String::as_str)
+            .filter(|name| name.contains(COMPACTED_PREFIX) && !self.is_attached_prefix(name))
     }
 
     pub(crate) fn apply(&mut self, command: &Command<'_>) -> Outcome {
         match *command {
-            Command::Append(Append { log, .. }) | Command::Commit { log, .. }
+            Command::Append(Append { log, .. }) | Command::CommitOffset { log, .. }
                 if self.is_unknown_partition(log) =>
             {
                 Outcome::UnknownPartition
             }
-            Command::Append(Append { log, record, count, producer, .. }) => {
-                let log = self.log(log);
+            Command::Append(Append { log, payload, count, producer, .. }) => {
+                let log = self.get_or_create_log(log);
                 match producer {
-                    Some(one) => log.produce(one.id, one.epoch, one.first_sequence, count),
-                    None => Outcome::Appended(log.append(record, count)),
+                    Some(producer) => {
+                        log.produce(producer.id, producer.epoch, producer.first_sequence, count)
+                    }
+                    None => Outcome::Appended(log.append(payload, count)),
                 }
             }
-            Command::Commit { group, log, offset, metadata, mode } => {
+            Command::CommitOffset { group, log, offset, metadata, mode } => {
                 let key = (group.to_owned(), log.to_owned());
-                let last = self.logs.get(log).and_then(|log| log.next.checked_sub(1));
+                let last = self.logs.get(log).and_then(|log| log.next_offset.checked_sub(1));
                 match (mode, last) {
-                    (OffsetCommitMode::Set, _) => {
-                        _ = self.commits.insert(key, (offset, metadata.to_vec()));
+                    (OffsetCommitMode::Overwrite, _) => {
+                        _ = self.committed_offsets.insert(key, (offset, metadata.to_vec()));
                     }
-                    (OffsetCommitMode::Raise, Some(last)) => {
-                        let raised = (offset.min(last), metadata.to_vec());
-                        let old = self.commits.entry(key).or_insert_with(|| raised.clone());
-                        if raised.0 > old.0 {
-                            *old = raised;
+                    (OffsetCommitMode::Advance, Some(last)) => {
+                        let advanced = (offset.min(last), metadata.to_vec());
+                        let old =
+                            self.committed_offsets.entry(key).or_insert_with(|| advanced.clone());
+                        if advanced.0 > old.0 {
+                            *old = advanced;
                         }
                     }
-                    (OffsetCommitMode::Raise, None) => {}
+                    (OffsetCommitMode::Advance, None) => {}
                 }
                 Outcome::Done
             }
-            Command::Uncommit { group, log } => {
-                let gone = self.commits.remove(&(group.to_owned(), log.to_owned()));
-                gone.map_or(Outcome::Absent, |_| Outcome::Done)
+            Command::DeleteOffset { group, log } => {
+                let removed = self.committed_offsets.remove(&(group.to_owned(), log.to_owned()));
+                removed.map_or(Outcome::NotFound, |_| Outcome::Done)
             }
-            Command::Set { name, value } => self.set(name, value),
+            Command::SetRegister { name, value } => self.set_register(name, value),
             Command::PutTopic { register, id, partitions, max_total_partitions, metadata } => {
                 let topic = ModelTopic { id, partitions, metadata: metadata.into() };
                 self.put_topic(register, topic, max_total_partitions)
             }
             Command::DeleteTopic { register } => self.delete_topic(register),
-            Command::Drop { log } if self.needs(log) => Outcome::Absent,
-            Command::Drop { log } => {
-                let Some(dropped) = self.logs.remove(log) else { return Outcome::Absent };
-                self.drop_copies(dropped.copies);
+            Command::DeleteLog { log } if self.is_attached_prefix(log) => Outcome::NotFound,
+            Command::DeleteLog { log } => {
+                let Some(deleted) = self.logs.remove(log) else { return Outcome::NotFound };
+                self.delete_prefix(deleted.prefix);
                 Outcome::Done
             }
-            Command::Cut { log, before } => match self.logs.get_mut(log) {
+            Command::Truncate { log, before } => match self.logs.get_mut(log) {
                 Some(log) => {
-                    log.start = before.clamp(log.start, log.next);
-                    let (start, copies) = (log.start, log.copies.clone());
-                    match copies {
-                        Some((key, end)) if start < end => {
-                            self.logs.get_mut(&key).unwrap().start = start;
+                    log.start_offset = before.clamp(log.start_offset, log.next_offset);
+                    let (start, prefix) = (log.start_offset, log.prefix.clone());
+                    match prefix {
+                        Some((prefix_name, end)) if start < end => {
+                            self.logs.get_mut(&prefix_name).unwrap().start_offset = start;
                         }
-                        over => {
-                            log.copies = None;
-                            self.drop_copies(over);
+                        obsolete => {
+                            log.prefix = None;
+                            self.delete_prefix(obsolete);
                         }
                     }
-                    Outcome::Cut(start)
+                    Outcome::Truncated(start)
                 }
-                None => Outcome::Absent,
+                None => Outcome::NotFound,
             },
-            Command::Compact { log, id, copies, end, .. } => self.compact(log, id, copies, end),
-            _ => unreachable!("there are no other commands"),
+            Command::Compact { log, id, prefix, end, .. } => self.compact(log, id, prefix, end),
+            _ => unreachable!("command is not supported by the model"),
         }
     }
 
-    /// Whether a key is that of copies which a log has.
-    fn needs(&self, key: &str) -> bool {
-        self.logs.values().any(|log| log.copies.as_ref().is_some_and(|(copies, _)| copies == key))
+    /// Returns whether `log_name` is a compacted prefix that is attached to a log.
+    fn is_attached_prefix(&self, log_name: &str) -> bool {
+        self.logs
+            .values()
+            .any(|log| log.prefix.as_ref().is_some_and(|(prefix_name, _)| prefix_name == log_name))
     }
 
-    pub(super) fn read(&self, log: &str, from: Offset) -> Vec<common::Read> {
+    pub(super) fn read(&self, log: &str, from: Offset) -> Vec<common::ReadPayload> {
         let Some(log) = self.logs.get(log) else { return Vec::new() };
-        let from = from.max(log.start);
-        let left = |record: &&common::Read| record.0 + u64::from(record.1) > from;
-        log.records.iter().filter(left).cloned().collect()
+        let from = from.max(log.start_offset);
+        let is_live = |payload: &&common::ReadPayload| payload.0 + u64::from(payload.1) > from;
+        log.payloads.iter().filter(is_live).cloned().collect()
     }
 
-    pub(crate) fn shown(&self) -> Shown {
-        let shown = |(key, log): (&String, &ModelLog)| {
-            (key.clone(), (log.start, log.next, self.read(key, 0)))
+    pub(crate) fn observe(&self) -> ObservedState {
+        let observe_log = |(log_name, log): (&String, &ModelLog)| {
+            (log_name.clone(), (log.start_offset, log.next_offset, self.read(log_name, 0)))
         };
         let register =
             |(name, register): (&String, &(u64, Vec<u8>))| (name.clone(), register.1.clone());
-        Shown {
-            logs: self.logs.iter().map(shown).collect(),
-            commits: self.commits.clone(),
+        ObservedState {
+            logs: self.logs.iter().map(observe_log).collect(),
+            committed_offsets: self.committed_offsets.clone(),
             registers: self.registers.iter().map(register).collect(),
-            ..Shown::default()
+            ..ObservedState::default()
         }
     }
 }

@@ -1,202 +1,210 @@
-//! A store in memory: objects that are created and never change, and a ring of the last entries.
+//! An in-memory store with immutable objects and a ring buffer of the latest entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use straum_engine::shared::{Objects, PutAnswer, StorePlace};
+use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
 use straum_engine::{Position, ReadError};
 
-/// The number of entries that the store keeps.
-pub(crate) const KEPT_ENTRIES: u64 = 128;
+/// The number of entries that the store retains.
+pub(crate) const RETAINED_ENTRIES: u64 = 128;
 
-/// A promise that is not kept: by the store, or by who drives the replicas.
+/// A guarantee that the store or the replicas' driver deliberately violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mistake {
-    /// An entry takes the place of the one that is there.
+pub(crate) enum InjectedBug {
+    /// A put overwrites the existing entry at its position.
     OverwritesEntry,
-    /// A put at a taken position is answered as if it had created the entry.
-    CallsTakenCreated,
-    /// An entry that has made room for a later one looks as if it had never been there, and can be created again.
+    /// A put at an occupied position reports that it created the entry.
+    ReportsExistingAsCreated,
+    /// An overwritten entry appears never to have existed, and can be created again.
     ForgetsEntries,
-    /// An object is called there some time before it is.
-    AnswersTooEarly,
-    /// An object goes as soon as it is old, whoever needs it.
-    RemovesAllOld,
-    /// Half of the time the newest entry is not found.
+    /// A put is acknowledged before the object exists.
+    AcknowledgesEarly,
+    /// Every old object is deleted, even if it is still referenced.
+    DeletesLiveObjects,
+    /// Half of the reads miss the newest entry.
     ReadsStale,
-    /// All replicas live the same life.
-    ReusesLife,
+    /// All replicas use the same instance id.
+    ReusesInstanceId,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Store(Arc<Mutex<Contents>>);
+pub(crate) struct SimulatedStore(Arc<Mutex<StoreContents>>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Contents {
+pub(crate) struct StoreContents {
+    /// The ring buffer of entries, keyed by position modulo `RETAINED_ENTRIES`.
     entries: BTreeMap<u64, (Position, Arc<[u8]>)>,
-    pub(crate) objects: BTreeMap<StorePlace, Arc<[u8]>>,
-    /// When each of them came, and what time it is.
-    came_ns: BTreeMap<StorePlace, u64>,
+    pub(crate) objects: BTreeMap<ObjectLocation, Arc<[u8]>>,
+    /// The creation time of each object.
+    created_at_ns: BTreeMap<ObjectLocation, u64>,
     pub(crate) now_ns: u64,
-    /// The objects that were removed.
-    pub(crate) removed: BTreeSet<StorePlace>,
-    /// Of what is not asked through a replica, one in so many fails; none if 0.
+    /// The objects that were deleted.
+    pub(crate) removed: BTreeSet<ObjectLocation>,
+    /// One in this many direct [`BlockingObjectStore`] calls fails, or none if 0.
     pub(crate) fails_one_in: u64,
-    asked: u64,
-    pub(crate) mistake: Option<Mistake>,
+    request_count: u64,
+    pub(crate) bug: Option<InjectedBug>,
 }
 
-pub(crate) enum Found {
-    Value(Arc<[u8]>),
-    Absent,
-    Gone,
+pub(crate) enum LookupResult {
+    Found(Arc<[u8]>),
+    NotFound,
+    Overwritten,
 }
 
-impl Store {
-    /// Whether what is asked now is to fail.
-    fn fails(&self) -> bool {
+impl SimulatedStore {
+    /// Counts a request and returns whether it should fail.
+    fn should_fail(&self) -> bool {
         let mut contents = self.contents();
-        contents.asked += 1;
-        contents.fails_one_in > 0 && contents.asked.is_multiple_of(contents.fails_one_in)
+        contents.request_count += 1;
+        contents.fails_one_in > 0 && contents.request_count.is_multiple_of(contents.fails_one_in)
     }
 
-    pub(crate) fn contents(&self) -> MutexGuard<'_, Contents> {
+    pub(crate) fn contents(&self) -> MutexGuard<'_, StoreContents> {
         self.0.lock().unwrap()
     }
 
-    /// Puts a value if there is none.
-    pub(crate) fn put(&self, place: StorePlace, bytes: Arc<[u8]>) -> PutAnswer {
+    /// Creates an object if it does not exist.
+    pub(crate) fn put(&self, location: ObjectLocation, bytes: Arc<[u8]>) -> PutResponse {
         let mut contents = self.contents();
-        let StorePlace::Entry(position) = place else {
-            let is_new = !contents.objects.contains_key(&place);
-            contents.objects.entry(place).or_insert(bytes);
+        let ObjectLocation::Entry(position) = location else {
+            let is_new = !contents.objects.contains_key(&location);
+            contents.objects.entry(location).or_insert(bytes);
             let now_ns = contents.now_ns;
-            contents.came_ns.entry(place).or_insert(now_ns);
-            return if is_new { PutAnswer::Created } else { PutAnswer::Taken };
+            contents.created_at_ns.entry(location).or_insert(now_ns);
+            return if is_new { PutResponse::Created } else { PutResponse::AlreadyExists };
         };
-        let slot = position % KEPT_ENTRIES;
-        let there = contents.entries.get(&slot).map(|(there, _)| *there);
-        if there.is_some_and(|there| there >= position) {
-            match contents.mistake {
-                Some(Mistake::OverwritesEntry) if there == Some(position) => {}
-                Some(Mistake::ForgetsEntries) if there > Some(position) => {
-                    return PutAnswer::Created;
+        let slot = position % RETAINED_ENTRIES;
+        let current = contents.entries.get(&slot).map(|(current, _)| *current);
+        if current.is_some_and(|current| current >= position) {
+            match contents.bug {
+                Some(InjectedBug::OverwritesEntry) if current == Some(position) => {}
+                Some(InjectedBug::ForgetsEntries) if current > Some(position) => {
+                    return PutResponse::Created;
                 }
-                Some(Mistake::CallsTakenCreated) => return PutAnswer::Created,
-                _ => return PutAnswer::Taken,
+                Some(InjectedBug::ReportsExistingAsCreated) => return PutResponse::Created,
+                _ => return PutResponse::AlreadyExists,
             }
         } else {
-            let follows = there.map_or(position < KEPT_ENTRIES, |it| it + KEPT_ENTRIES == position);
-            assert!(follows, "entries have a hole");
+            let follows = current.map_or(position < RETAINED_ENTRIES, |previous| {
+                previous + RETAINED_ENTRIES == position
+            });
+            assert!(follows, "the journal has a gap");
         }
         contents.entries.insert(slot, (position, bytes));
-        PutAnswer::Created
+        PutResponse::Created
     }
 
-    pub(crate) fn get(&self, place: StorePlace) -> Found {
+    pub(crate) fn get(&self, location: ObjectLocation) -> LookupResult {
         let contents = self.contents();
-        let StorePlace::Entry(position) = place else {
+        let ObjectLocation::Entry(position) = location else {
             return contents
                 .objects
-                .get(&place)
-                .map_or(Found::Absent, |it| Found::Value(it.clone()));
+                .get(&location)
+                .map_or(LookupResult::NotFound, |bytes| LookupResult::Found(bytes.clone()));
         };
-        let is_newest = |there| contents.entries.values().all(|(other, _)| *other <= there);
-        match contents.entries.get(&(position % KEPT_ENTRIES)) {
-            Some((there, _))
-                if contents.mistake == Some(Mistake::ReadsStale)
+        let is_newest = |current| contents.entries.values().all(|(other, _)| *other <= current);
+        match contents.entries.get(&(position % RETAINED_ENTRIES)) {
+            Some((current, _))
+                if contents.bug == Some(InjectedBug::ReadsStale)
                     && contents.now_ns.is_multiple_of(2)
-                    && is_newest(*there) =>
+                    && is_newest(*current) =>
             {
-                Found::Absent
+                LookupResult::NotFound
             }
-            Some((there, bytes)) if *there == position => Found::Value(bytes.clone()),
-            Some((there, _))
-                if *there > position && contents.mistake != Some(Mistake::ForgetsEntries) =>
+            Some((current, bytes)) if *current == position => LookupResult::Found(bytes.clone()),
+            Some((current, _))
+                if *current > position && contents.bug != Some(InjectedBug::ForgetsEntries) =>
             {
-                Found::Gone
+                LookupResult::Overwritten
             }
-            _ => Found::Absent,
+            _ => LookupResult::NotFound,
         }
     }
 
-    /// The objects that have been there for so long.
-    pub(crate) fn old(&self, age_ns: u64) -> Vec<StorePlace> {
+    /// Returns the objects that are at least `age_ns` old.
+    pub(crate) fn objects_older_than(&self, age_ns: u64) -> Vec<ObjectLocation> {
         let contents = self.contents();
-        let is_old = |came_ns: u64| came_ns + age_ns <= contents.now_ns;
-        let old = contents.came_ns.iter().filter(|(_, came_ns)| is_old(**came_ns));
-        old.map(|(place, _)| *place).collect()
+        let is_old = |created_at_ns: u64| created_at_ns + age_ns <= contents.now_ns;
+        let old =
+            contents.created_at_ns.iter().filter(|(_, created_at_ns)| is_old(**created_at_ns));
+        old.map(|(location, _)| *location).collect()
     }
 
-    pub(crate) fn remove(&self, places: &[StorePlace]) {
+    pub(crate) fn remove(&self, locations: &[ObjectLocation]) {
         let mut contents = self.contents();
-        for place in places {
-            contents.came_ns.remove(place);
-            if contents.objects.remove(place).is_some() {
-                contents.removed.insert(*place);
+        for location in locations {
+            contents.created_at_ns.remove(location);
+            if contents.objects.remove(location).is_some() {
+                contents.removed.insert(*location);
             }
         }
     }
 
-    /// How many entries there ever were.
-    pub(crate) fn entries(&self) -> u64 {
+    /// Returns the number of entries ever created.
+    pub(crate) fn entry_count(&self) -> u64 {
         self.contents().entries.values().map(|(position, _)| position + 1).max().unwrap_or(0)
     }
 
-    pub(crate) fn segments(&self) -> Vec<(StorePlace, u64)> {
+    pub(crate) fn segments(&self) -> Vec<(ObjectLocation, u64)> {
         let contents = self.contents();
         let segments = contents
             .objects
             .iter()
-            .filter(|(place, _)| matches!(place, StorePlace::Segment { .. }));
-        segments.map(|(place, bytes)| (*place, bytes.len() as u64)).collect()
+            .filter(|(location, _)| matches!(location, ObjectLocation::Segment { .. }));
+        segments.map(|(location, bytes)| (*location, bytes.len() as u64)).collect()
     }
 }
 
-impl Objects for Store {
+impl BlockingObjectStore for SimulatedStore {
     fn read(
         &self,
-        parts: &[(StorePlace, Range<u64>)],
-        take: &mut dyn FnMut(&[u8]),
+        parts: &[(ObjectLocation, Range<u64>)],
+        sink: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
-        for (place, range) in parts {
+        for (location, range) in parts {
             let object = {
-                if self.fails() {
-                    return Err(io::Error::other("this read fails"));
+                if self.should_fail() {
+                    return Err(io::Error::other("injected read failure"));
                 }
-                self.contents().objects.get(place).cloned().ok_or(io::ErrorKind::NotFound)?
+                self.contents().objects.get(location).cloned().ok_or(io::ErrorKind::NotFound)?
             };
             let range = usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap();
-            take(object.get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
+            sink(object.get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
         }
         Ok(())
     }
 
-    fn sizes(&self, places: &[StorePlace]) -> io::Result<Vec<u64>> {
-        if self.fails() {
-            return Err(io::Error::other("this request fails"));
+    fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
+        if self.should_fail() {
+            return Err(io::Error::other("injected request failure"));
         }
         let contents = self.contents();
-        let size = |place| Some(contents.objects.get(place)?.len() as u64);
-        let sizes: Option<_> = places.iter().map(size).collect();
+        let size = |location| Some(contents.objects.get(location)?.len() as u64);
+        let sizes: Option<_> = locations.iter().map(size).collect();
         sizes.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn create(
         &self,
-        place: StorePlace,
-        next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
+        location: ObjectLocation,
+        next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
         let mut object = Vec::new();
-        while let Some(part) = next()? {
+        while let Some(part) = next_part()? {
             object.extend(part);
         }
-        assert_eq!(self.put(place, object.into()), PutAnswer::Created, "a name is taken");
-        if self.fails() {
-            let error = io::Error::other("the answer to this put is lost");
-            return Err(ReadError::Io { file: place.name(), error });
+        assert_eq!(
+            self.put(location, object.into()),
+            PutResponse::Created,
+            "the object key is already in use"
+        );
+        if self.should_fail() {
+            let error = io::Error::other("injected loss of the put response");
+            return Err(ReadError::Io { file: location.object_key(), error });
         }
         Ok(())
     }

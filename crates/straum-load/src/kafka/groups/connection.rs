@@ -1,4 +1,4 @@
-//! A connection that shares its thread with thousands of others.
+//! An async broker connection, so that thousands of members can share one thread.
 
 use std::time::Duration;
 
@@ -8,34 +8,35 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::kafka::connection::Frames;
+use crate::kafka::connection::FrameCodec;
 
-/// The longest time to wait for a connection: the default of Java's clients.
-const CONNECT: Duration = Duration::from_secs(10);
+/// The connection timeout, matching the Java client's default.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct Connection {
+pub(super) struct AsyncConnection {
     pub(super) address: String,
     stream: TcpStream,
-    frames: Frames,
+    codec: FrameCodec,
 }
 
-impl Connection {
+impl AsyncConnection {
     pub(super) async fn open(address: String) -> Result<Self> {
-        let stream = timeout(CONNECT, TcpStream::connect(&address)).await??;
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
         stream.set_nodelay(true)?;
-        Ok(Self { address, stream, frames: Frames::default() })
+        Ok(Self { address, stream, codec: FrameCodec::default() })
     }
 
-    /// Asks, and waits for the response for so long at most. After an error the connection is of no more use.
-    pub(super) async fn ask<Q: Request>(
+    /// Sends a request and waits up to `response_timeout` for the response. The connection is
+    /// unusable after an error.
+    pub(super) async fn send_and_receive<Q: Request>(
         &mut self,
         request: &Q,
         version: i16,
-        longest: Duration,
+        response_timeout: Duration,
     ) -> Result<Q::Response> {
-        self.stream.write_all(self.frames.of_request(request, version)?).await?;
-        let frame = timeout(longest, read_frame(&mut self.stream)).await??;
-        self.frames.response::<Q>(frame, version).context("a response that cannot be read")
+        self.stream.write_all(self.codec.encode_request(request, version)?).await?;
+        let frame = timeout(response_timeout, read_frame(&mut self.stream)).await??;
+        self.codec.decode_response::<Q>(frame, version).context("failed to decode the response")
     }
 }
 

@@ -6,35 +6,37 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{FIRST_WITH_IDS, Partition, Topic};
-use crate::api::call::{FramePart, ResponseFrame, ResponseResult};
+use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult};
+use crate::api::call::{FramePart, ResponseFramer, ResponseResult};
 use crate::protocol::batch;
-use straum_engine::{Located, LocatedRecords, Record, RecordsIter, SharedBytes};
+use straum_engine::{LocatedPart, LocatedPayloads, Payload, PayloadsIter, SharedBytes};
 
 /// The first version with varints for lengths, and with tagged fields.
-const FLEXIBLE: i16 = 12;
+const FIRST_FLEXIBLE_VERSION: i16 = 12;
 
-/// The maximum size of a partition without its records, in bytes.
-const PARTITION_BYTES: usize = 64;
+/// The maximum encoded size of a partition without its records, in bytes.
+const PARTITION_OVERHEAD_BYTES: usize = 64;
 
-/// The size of an aborted transaction, in bytes.
-const ABORTED_BYTES: usize = 17;
+/// The encoded size of an aborted transaction, in bytes.
+const ABORTED_TRANSACTION_BYTES: usize = 17;
 
-/// A smaller batch is copied: sharing it could keep a much larger buffer alive.
-const SHARED_BYTES: usize = 8 * 1024;
+/// The minimum size of a batch that is shared instead of copied, in bytes. Sharing a smaller one
+/// could keep a much larger buffer alive.
+const MIN_SHARED_BATCH_BYTES: usize = 8 * 1024;
 
-/// Writes a response, in one piece or around the batches that are shared.
-struct Writer {
+/// An encoder that builds a response as one buffer, or as several parts around shared batches.
+struct FetchResponseEncoder {
     version: i16,
-    /// The bytes since the last shared batch.
+    /// The bytes encoded since the last shared batch.
     out: BytesMut,
-    /// The first piece of the response, once it is complete, and the pieces after it.
+    /// The bytes before the first shared batch, and the parts after them. `None` until a batch is
+    /// shared.
     parts: Option<(BytesMut, Vec<FramePart>)>,
 }
 
-impl Writer {
+impl FetchResponseEncoder {
     /// Appends a part without copying it.
-    fn share(&mut self, part: FramePart) {
+    fn push_shared(&mut self, part: FramePart) {
         let before = self.out.split();
         match &mut self.parts {
             Some((_, parts)) if before.is_empty() => parts.push(part),
@@ -43,23 +45,23 @@ impl Writer {
         }
     }
 
-    fn end(self) -> ResponseResult {
+    fn finish(self) -> ResponseResult {
         match self.parts {
             Some((first, mut parts)) => {
                 parts.push(FramePart::Bytes(self.out.freeze()));
-                ResponseFrame::end(first, parts)
+                ResponseFramer::finish(first, parts)
             }
-            None => ResponseFrame::end(self.out, Vec::new()),
+            None => ResponseFramer::finish(self.out, Vec::new()),
         }
     }
 
-    /// Writes a length or a count, with this width if the version is not flexible.
-    fn length(&mut self, length: usize, bytes: usize) {
-        if self.version < FLEXIBLE {
-            self.out.put_uint(length as u64, bytes);
+    /// Writes a length or count: a varint in flexible versions, and otherwise `width` bytes.
+    fn put_length(&mut self, value: usize, width: usize) {
+        if self.version < FIRST_FLEXIBLE_VERSION {
+            self.out.put_uint(value as u64, width);
             return;
         }
-        let mut rest = length as u64 + 1;
+        let mut rest = value as u64 + 1;
         while rest >= 0x80 {
             self.out.put_u8(rest.to_le_bytes()[0] | 0x80);
             rest >>= 7;
@@ -67,115 +69,120 @@ impl Writer {
         self.out.put_u8(rest.to_le_bytes()[0]);
     }
 
-    fn no_tagged_fields(&mut self) {
-        if self.version >= FLEXIBLE {
+    fn put_empty_tagged_fields(&mut self) {
+        if self.version >= FIRST_FLEXIBLE_VERSION {
             self.out.put_u8(0);
         }
     }
 
-    fn topic(&mut self, topic: Topic<LocatedRecords>) {
-        if self.version < FIRST_WITH_IDS {
-            self.length(topic.name.len(), 2);
-            self.out.put_slice(topic.name.as_bytes());
+    fn put_topic(&mut self, result: TopicFetchResult<LocatedPayloads>) {
+        if self.version < FIRST_VERSION_WITH_TOPIC_IDS {
+            self.put_length(result.name.len(), 2);
+            self.out.put_slice(result.name.as_bytes());
         } else {
-            self.out.put_slice(topic.id.as_bytes());
+            self.out.put_slice(result.id.as_bytes());
         }
-        self.length(topic.partitions.len(), 4);
-        for partition in topic.partitions {
-            self.partition(partition);
+        self.put_length(result.partitions.len(), 4);
+        for partition in result.partitions {
+            self.put_partition(partition);
         }
-        self.no_tagged_fields();
+        self.put_empty_tagged_fields();
     }
 
-    fn partition(&mut self, partition: Partition<LocatedRecords>) {
-        self.out.put_i32(partition.index);
-        self.out.put_i16(partition.error.map_or(0, |error| error.code()));
-        self.out.put_i64(partition.high_watermark);
-        self.out.put_i64(partition.last_stable);
+    fn put_partition(&mut self, result: PartitionFetchResult<LocatedPayloads>) {
+        self.out.put_i32(result.index);
+        self.out.put_i16(result.error.map_or(0, |error| error.code()));
+        self.out.put_i64(result.high_watermark);
+        self.out.put_i64(result.last_stable_offset);
         if self.version >= 5 {
-            self.out.put_i64(partition.log_start_offset);
+            self.out.put_i64(result.log_start_offset);
         }
-        self.length(partition.aborted.len(), 4);
-        for aborted in &partition.aborted {
+        self.put_length(result.aborted.len(), 4);
+        for aborted in &result.aborted {
             self.out.put_u64(aborted.producer);
             self.out.put_u64(aborted.first_offset);
-            self.no_tagged_fields();
+            self.put_empty_tagged_fields();
         }
         if self.version >= 11 {
-            self.out.put_i32(partition.preferred_replica.unwrap_or(-1));
+            self.out.put_i32(result.preferred_replica.unwrap_or(-1));
         }
-        self.length(parts(&partition).map(part_bytes).sum(), 4);
-        for part in partition.records.into_iter().flat_map(LocatedRecords::into_parts) {
+        self.put_length(located_parts(&result).map(part_bytes).sum(), 4);
+        for part in result.records.into_iter().flat_map(LocatedPayloads::into_parts) {
             match part {
-                Located::InFile(batch) => self.share(FramePart::Stored(batch)),
-                Located::InMemory(records) => {
-                    for (memory, records) in Arc::new(records).shared() {
-                        self.records(memory, records);
+                LocatedPart::InFile(batch) => self.push_shared(FramePart::OnDisk(batch)),
+                LocatedPart::InMemory(payloads) => {
+                    for (memory, batches) in Arc::new(payloads).shared_buffers() {
+                        self.put_batches(memory, batches);
                     }
                 }
             }
         }
-        self.no_tagged_fields();
+        self.put_empty_tagged_fields();
     }
 
-    fn records(&mut self, memory: SharedBytes, records: RecordsIter<'_>) {
+    fn put_batches(&mut self, memory: SharedBytes, payloads: PayloadsIter<'_>) {
         let memory = LazyCell::new(|| Bytes::from_owner(memory));
-        for record in records {
-            let offset = batch::base_offset(&record);
-            let rest = batch::put_prefix(record.bytes, offset, &mut self.out);
-            if record.bytes.len() < SHARED_BYTES {
+        for payload in payloads {
+            let offset = batch::base_offset(&payload);
+            let rest = batch::put_prefix(payload.bytes, offset, &mut self.out);
+            if payload.bytes.len() < MIN_SHARED_BATCH_BYTES {
                 self.out.put_slice(rest);
             } else {
-                self.share(FramePart::Bytes(memory.slice_ref(rest)));
+                self.push_shared(FramePart::Bytes(memory.slice_ref(rest)));
             }
         }
     }
 }
 
-fn part_bytes(part: &Located) -> usize {
+fn part_bytes(part: &LocatedPart) -> usize {
     match part {
-        Located::InMemory(records) => records.iter().map(|record| record.bytes.len()).sum(),
-        Located::InFile(batch) => batch.size_bytes(),
+        LocatedPart::InMemory(payloads) => payloads.iter().map(|payload| payload.bytes.len()).sum(),
+        LocatedPart::InFile(batch) => batch.size_bytes(),
     }
 }
 
-/// An upper bound on the bytes that are copied for a partition.
-fn copied_bytes(partition: &Partition<LocatedRecords>) -> usize {
-    let copied = |record: Record<'_>| match record.bytes.len() {
-        SHARED_BYTES.. => batch::PREFIX_BYTES,
+/// Returns an upper bound on the bytes that are copied for a partition.
+fn max_copied_bytes(partition: &PartitionFetchResult<LocatedPayloads>) -> usize {
+    let copied = |payload: Payload<'_>| match payload.bytes.len() {
+        MIN_SHARED_BATCH_BYTES.. => batch::PREFIX_BYTES,
         bytes => bytes,
     };
-    let copied = |part: &Located| match part {
-        Located::InMemory(records) => records.iter().map(copied).sum(),
-        Located::InFile(_) => 0,
+    let copied = |part: &LocatedPart| match part {
+        LocatedPart::InMemory(payloads) => payloads.iter().map(copied).sum(),
+        LocatedPart::InFile(_) => 0,
     };
-    PARTITION_BYTES
-        + ABORTED_BYTES * partition.aborted.len()
-        + parts(partition).map(copied).sum::<usize>()
+    PARTITION_OVERHEAD_BYTES
+        + ABORTED_TRANSACTION_BYTES * partition.aborted.len()
+        + located_parts(partition).map(copied).sum::<usize>()
 }
 
-fn parts(partition: &Partition<LocatedRecords>) -> impl Iterator<Item = &Located> {
-    partition.records.iter().flat_map(LocatedRecords::parts)
+fn located_parts(
+    partition: &PartitionFetchResult<LocatedPayloads>,
+) -> impl Iterator<Item = &LocatedPart> {
+    partition.records.iter().flat_map(LocatedPayloads::parts)
 }
 
-/// A response with these topics, or with an error for the whole request.
-pub(crate) fn write(
-    frame: ResponseFrame,
+/// Encodes a response with these topics and a top-level error code.
+pub(crate) fn encode(
+    framer: ResponseFramer,
     error_code: i16,
-    topics: Vec<Topic<LocatedRecords>>,
+    topics: Vec<TopicFetchResult<LocatedPayloads>>,
 ) -> ResponseResult {
     let partitions = topics.iter().flat_map(|topic| &topic.partitions);
-    let out = frame.begin(frame.version >= FLEXIBLE, partitions.map(copied_bytes).sum());
-    let mut writer = Writer { version: frame.version, out, parts: None };
-    writer.out.put_i32(0); // The throttle time.
-    if frame.version >= 7 {
-        writer.out.put_i16(error_code);
-        writer.out.put_i32(0); // No session.
+    let out = framer.write_header(
+        framer.version >= FIRST_FLEXIBLE_VERSION,
+        partitions.map(max_copied_bytes).sum(),
+    );
+    let mut encoder = FetchResponseEncoder { version: framer.version, out, parts: None };
+    encoder.out.put_i32(0); // The throttle time.
+    if framer.version >= 7 {
+        encoder.out.put_i16(error_code);
+        encoder.out.put_i32(0); // No session.
     }
-    writer.length(topics.len(), 4);
+    encoder.put_length(topics.len(), 4);
     for topic in topics {
-        writer.topic(topic);
+        encoder.put_topic(topic);
     }
-    writer.no_tagged_fields();
-    writer.end()
+    encoder.put_empty_tagged_fields();
+    encoder.finish()
 }

@@ -3,37 +3,38 @@
 
 use std::collections::HashSet;
 
-use straum_engine::{AbortedTransaction, Record};
+use straum_engine::{AbortedTransaction, Payload};
 
-use crate::protocol::batch::{base_offset, is_control, transactional_producer};
+use crate::protocol::batch::{base_offset, is_control, transactional_producer_id};
 
-/// The aborted transactions in a range of a log that is scanned in order.
+/// Detects the batches of aborted transactions while a log is scanned in offset order.
 #[derive(Debug)]
-pub struct Aborted {
-    /// The ones that have not begun yet, the next one last.
-    to_come: Vec<AbortedTransaction>,
-    /// The producers of those that have begun and have not ended.
+pub struct AbortedBatchFilter {
+    /// The aborted transactions that start later in the log, in descending offset order.
+    upcoming: Vec<AbortedTransaction>,
+    /// The producer ids of the aborted transactions that are open at the current offset.
     open: HashSet<u64>,
 }
 
-impl Aborted {
-    /// Starts before the first record.
-    pub fn new(mut all: Vec<AbortedTransaction>) -> Self {
-        all.sort_unstable_by_key(|transaction| std::cmp::Reverse(transaction.first_offset));
-        Self { to_come: all, open: HashSet::new() }
+impl AbortedBatchFilter {
+    /// Creates a filter positioned before the first record.
+    pub fn new(mut transactions: Vec<AbortedTransaction>) -> Self {
+        transactions
+            .sort_unstable_by_key(|transaction| std::cmp::Reverse(transaction.first_offset));
+        Self { upcoming: transactions, open: HashSet::new() }
     }
 
-    /// Whether the next batch belongs to an aborted transaction.
-    pub fn has(&mut self, stored: &Record<'_>) -> bool {
-        if self.to_come.is_empty() && self.open.is_empty() {
+    /// Advances to the next batch and returns whether it belongs to an aborted transaction.
+    pub fn is_aborted(&mut self, payload: &Payload<'_>) -> bool {
+        if self.upcoming.is_empty() && self.open.is_empty() {
             return false;
         }
-        let offset = base_offset(stored);
-        while let Some(begun) = self.to_come.pop_if(|next| next.first_offset <= offset) {
-            self.open.insert(begun.producer);
+        let offset = base_offset(payload);
+        while let Some(started) = self.upcoming.pop_if(|next| next.first_offset <= offset) {
+            self.open.insert(started.producer);
         }
-        let Some(producer) = transactional_producer(stored.bytes) else { return false };
-        if is_control(stored.bytes) {
+        let Some(producer) = transactional_producer_id(payload.bytes) else { return false };
+        if is_control(payload.bytes) {
             self.open.remove(&producer)
         } else {
             self.open.contains(&producer)

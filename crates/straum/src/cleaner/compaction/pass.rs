@@ -4,140 +4,152 @@
 use std::io;
 use std::path::PathBuf;
 
-use straum_engine::{AbortedTransaction, Offset, Records};
+use straum_engine::{AbortedTransaction, Offset, Payloads};
 
-use super::aborted::Aborted;
-use super::copying::{BatchCopy, Copying};
-use super::looking::{Found, Looking, records_in};
+use super::aborted::AbortedBatchFilter;
+use super::rewrite::{BatchRewriter, CompactedBatch};
+use super::scan::{KeyScanResult, KeyScanner, header_and_count};
 
-/// Some records of a log, and the aborted transactions among them.
+/// Consecutive batches of a log, and the aborted transactions that overlap them.
 #[derive(Debug)]
-pub struct Part {
-    /// The records.
-    pub records: Records,
+pub struct LogSlice {
+    /// The record batches.
+    pub records: Payloads,
     /// The aborted transactions, in any order.
     pub aborted: Vec<AbortedTransaction>,
 }
 
-/// A log that is compacted.
-pub trait Log {
-    /// Reads some records, starting at the first one at or after an offset. `None` at the end.
+/// The I/O interface of a log under compaction.
+pub trait CompactableLog {
+    /// Reads batches starting at the first one at or after `from`. Returns `None` at the end of the
+    /// log.
     ///
     /// # Errors
     /// Any error aborts the pass.
-    fn read(&mut self, from: Offset) -> io::Result<Option<Part>>;
+    fn read(&mut self, from: Offset) -> io::Result<Option<LogSlice>>;
 
     /// Appends batches to the compacted prefix.
     ///
     /// # Errors
     /// Any error aborts the pass.
-    fn append(&mut self, copies: Vec<BatchCopy>) -> io::Result<()>;
+    fn append(&mut self, batches: Vec<CompactedBatch>) -> io::Result<()>;
 }
 
-/// The work of a pass.
+/// The parameters of a compaction pass.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct PassPlan {
     /// The end of the range to scan.
     pub end: Offset,
-    /// The end of the previous compacted prefix; 0 if there is none.
-    pub copies_end: Offset,
+    /// The end of the previous compacted prefix, or 0 before the first compaction.
+    pub prefix_end: Offset,
     /// Tombstones below this offset are deleted.
-    pub deletes_before: Offset,
+    pub tombstone_horizon: Offset,
     /// The directory for temporary files.
-    pub folder: PathBuf,
+    pub temp_dir: PathBuf,
 }
 
-/// The outcome of a pass.
+/// The outcome of a compaction pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct PassOutcome {
     /// The end of the compacted prefix, which replaces the log before it. `None` if no record is
     /// retained; then the log is unchanged.
     pub end: Option<Offset>,
     /// The number of records before the pass.
     pub records: u64,
     /// The number of retained records.
-    pub kept: u64,
+    pub retained: u64,
     /// The number of keyless records. They are deleted.
     pub keyless: u64,
     /// The number of unreadable records. They are retained.
     pub unreadable: u64,
 }
 
-/// The first record of a read: its offset, and its number in the pass.
-type Place = (Offset, u64);
+/// The start of a read: the offset and the record number of its first record.
+type ReadPosition = (Offset, u64);
 
-/// Runs a pass.
+/// Runs a compaction pass.
 ///
 /// # Errors
-/// An error of the log or of a temporary file. The prefix is incomplete.
-pub fn run(log: &mut impl Log, plan: &Plan) -> io::Result<Outcome> {
-    let (found, places) = look(log, plan)?;
-    let Found { mut marks, records, keyless, unreadable } = found;
-    let kept = marks.count(0..records);
-    let outcome = Outcome { end: None, records, kept, keyless, unreadable };
-    let Some(last) = marks.last() else { return Ok(outcome) };
-    let mut copying = Copying::default();
-    for places in places.windows(2) {
-        let &[(from, first), (to, next)] = places else { continue };
+/// Fails on an I/O error in the log or a temporary file. The compacted prefix is then incomplete.
+pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<PassOutcome> {
+    let (scan, positions) = scan_keys(log, plan)?;
+    let KeyScanResult { retained: mut bitmap, records, keyless, unreadable } = scan;
+    let retained = bitmap.count_in(0..records);
+    let outcome = PassOutcome { end: None, records, retained, keyless, unreadable };
+    let Some(last) = bitmap.last() else { return Ok(outcome) };
+    let mut rewriter = BatchRewriter::default();
+    for window in positions.windows(2) {
+        let &[(from, first), (to, next)] = window else { continue };
         if first > last {
             break;
         }
-        if marks.count(first..next) == 0 {
+        if bitmap.count_in(first..next) == 0 {
             continue;
         }
-        let parts = read_between(log, from, to)?;
-        let all = || parts.iter().flatten();
+        let slices = read_between(log, from, to)?;
+        let batches = || slices.iter().flatten();
         // The start of the log may have been truncated since, so count from the end.
-        let count: u64 = all().map(|stored| records_in(&stored).1).sum();
+        let count: u64 = batches().map(|payload| header_and_count(&payload).1).sum();
         let mut number = next.checked_sub(count).ok_or(io::ErrorKind::InvalidData)?;
-        for stored in all() {
-            let next = number + records_in(&stored).1;
+        for payload in batches() {
+            let next = number + header_and_count(&payload).1;
             if (number..next).contains(&last) {
-                marks.set(next - 1); // So the prefix ends at a batch boundary.
+                bitmap.insert(next - 1); // The prefix must end at a batch boundary.
             }
-            copying.copy(&stored, &marks, number)?;
+            rewriter.rewrite_batch(&payload, &bitmap, number)?;
             number = next;
         }
-        log.append(copying.take())?;
+        log.append(rewriter.take_batches())?;
     }
-    copying.close()?;
-    log.append(copying.take())?;
-    Ok(Outcome { end: Some(copying.end()), ..outcome })
+    rewriter.close_batch()?;
+    log.append(rewriter.take_batches())?;
+    Ok(PassOutcome { end: Some(rewriter.end_offset()), ..outcome })
 }
 
-/// The first scan. Returns the position of each read, and that of the end.
-fn look(log: &mut impl Log, plan: &Plan) -> io::Result<(Found, Vec<Place>)> {
-    let mut looking = Looking::new(plan.folder.clone(), plan.deletes_before, plan.copies_end);
-    let (mut places, mut next) = (Vec::new(), 0);
+/// Runs the first scan. Returns its result, and the start of each read followed by the end
+/// position.
+fn scan_keys(
+    log: &mut impl CompactableLog,
+    plan: &PassPlan,
+) -> io::Result<(KeyScanResult, Vec<ReadPosition>)> {
+    let mut scanner =
+        KeyScanner::new(plan.temp_dir.clone(), plan.tombstone_horizon, plan.prefix_end);
+    let (mut positions, mut next) = (Vec::new(), 0);
     while next < plan.end
-        && let Some(Part { mut records, aborted }) = log.read(next)?
+        && let Some(LogSlice { mut records, aborted }) = log.read(next)?
     {
-        records.end_before(plan.end);
+        records.truncate_from(plan.end);
         let Some(end) = records.next_offset() else { break };
-        places.extend(records.iter().next().map(|first| (first.offset, looking.next_number())));
-        let mut aborted = Aborted::new(aborted);
-        for stored in &records {
-            looking.look_at(&stored, aborted.has(&stored))?;
+        positions.extend(
+            records.iter().next().map(|first| (first.offset, scanner.next_record_number())),
+        );
+        let mut aborted = AbortedBatchFilter::new(aborted);
+        for payload in &records {
+            scanner.scan_batch(&payload, aborted.is_aborted(&payload))?;
         }
         next = end;
     }
-    places.push((next, looking.next_number()));
-    Ok((looking.finish()?, places))
+    positions.push((next, scanner.next_record_number()));
+    Ok((scanner.finish()?, positions))
 }
 
-/// Reads all remaining records between two offsets.
-fn read_between(log: &mut impl Log, from: Offset, to: Offset) -> io::Result<Vec<Records>> {
-    let (mut parts, mut next) = (Vec::new(), from);
+/// Reads the batches that still exist between two offsets.
+fn read_between(
+    log: &mut impl CompactableLog,
+    from: Offset,
+    to: Offset,
+) -> io::Result<Vec<Payloads>> {
+    let (mut slices, mut next) = (Vec::new(), from);
     while next < to
-        && let Some(Part { mut records, .. }) = log.read(next)?
+        && let Some(LogSlice { mut records, .. }) = log.read(next)?
     {
-        records.end_before(to);
+        records.truncate_from(to);
         let Some(end) = records.next_offset() else { break };
         if records.iter().next().is_some_and(|first| first.offset > next) {
-            parts.clear(); // They were deleted meanwhile.
+            slices.clear(); // The earlier batches were deleted in the meantime.
         }
         next = end;
-        parts.push(records);
+        slices.push(records);
     }
-    Ok(parts)
+    Ok(slices)
 }

@@ -1,4 +1,4 @@
-//! TLS as a client begins it, with a sentence for each way in which it can fail.
+//! The client side of a TLS handshake, with a diagnosis for each common failure.
 
 use std::io;
 use std::net::TcpStream;
@@ -7,81 +7,114 @@ use std::sync::Arc;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
-use rustls::{CertificateError, ClientConfig, ClientConnection, Error, RootCertStore, StreamOwned};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore, StreamOwned,
+};
 
-use super::client_settings::ClientSettings;
-use crate::cli::trust::{certificates, systems_file};
+use super::properties::ClientProperties;
+use crate::cli::truststore::{TruststoreError, read_certificates, system_bundle};
 use crate::crypto::provider;
 
-/// The settings of a client for TLS.
-#[derive(Debug)]
-pub(super) struct Tls {
-    config: Arc<ClientConfig>,
-    /// The file with what the client trusts.
-    trusted: String,
+/// The reason why a TLS connection could not be established.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TlsClientError {
+    #[error(transparent)]
+    Truststore(#[from] TruststoreError),
+    #[error("ssl.keystore.location {0} does not exist")]
+    MissingKeystore(String),
+    #[error("{0} contains no unencrypted PEM private key")]
+    NoPrivateKey(String),
+    #[error("invalid TLS client configuration: {0}")]
+    Config(#[from] rustls::Error),
+    #[error("{0} is not a valid hostname")]
+    InvalidHostname(String),
+    #[error("the broker's certificate is not valid for {host}: {reason}")]
+    HostnameMismatch { host: String, reason: CertificateError },
+    #[error("the certificate of {host} has expired: {reason}")]
+    Expired { host: String, reason: CertificateError },
+    #[error("the certificate of {host} is not signed by any CA in {truststore}")]
+    Untrusted { host: String, truststore: String },
+    #[error("the certificate of {host} is invalid: {reason}")]
+    InvalidCertificate { host: String, reason: CertificateError },
+    #[error(
+        "the listener on {0} does not use TLS; try security.protocol=PLAINTEXT or SASL_PLAINTEXT"
+    )]
+    NotTls(String),
+    #[error(
+        "{host} rejected the TLS handshake ({alert:?}); it may require a client certificate \
+         (ssl.keystore.location)"
+    )]
+    Rejected { host: String, alert: AlertDescription },
+    #[error("the TLS handshake with {host} failed: {source}")]
+    Handshake { host: String, source: io::Error },
 }
 
-impl Tls {
-    /// Reads the files that the settings name.
-    pub(super) fn new(settings: &ClientSettings) -> Result<Self, String> {
-        let trusted = settings.get("ssl.truststore.location");
-        let trusted = trusted.map_or_else(systems_file, str::to_owned);
+/// A client's TLS configuration.
+#[derive(Debug)]
+pub(super) struct TlsClient {
+    config: Arc<ClientConfig>,
+    /// The path of the trusted CA certificates, for error messages.
+    truststore: String,
+}
+
+impl TlsClient {
+    /// Loads the trust store and the key store that the properties name.
+    pub(super) fn new(properties: &ClientProperties) -> Result<Self, TlsClientError> {
+        let truststore =
+            properties.get("ssl.truststore.location").map_or_else(system_bundle, str::to_owned);
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates(&trusted)?);
-        let provider = provider();
-        let config =
-            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let config = config.map_err(|error| error.to_string())?.with_root_certificates(roots);
-        let config = match settings.get("ssl.keystore.location") {
-            Some(own) if Path::new(own).exists() => {
-                let key = PrivateKeyDer::from_pem_file(own)
-                    .map_err(|_| format!("{own} has no key as PEM without a password"))?;
-                config
-                    .with_client_auth_cert(certificates(own)?, key)
-                    .map_err(|error| format!("{own}: {error}"))?
+        roots.add_parsable_certificates(read_certificates(&truststore)?);
+        let builder = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
+        let config = match properties.get("ssl.keystore.location") {
+            Some(keystore) if Path::new(keystore).exists() => {
+                let key = PrivateKeyDer::from_pem_file(keystore)
+                    .map_err(|_| TlsClientError::NoPrivateKey(keystore.to_owned()))?;
+                builder.with_client_auth_cert(read_certificates(keystore)?, key)?
             }
-            Some(own) => return Err(format!("{own} is not there")),
-            None => config.with_no_client_auth(),
+            Some(keystore) => return Err(TlsClientError::MissingKeystore(keystore.to_owned())),
+            None => builder.with_no_client_auth(),
         };
-        Ok(Self { config: Arc::new(config), trusted })
+        Ok(Self { config: Arc::new(config), truststore })
     }
 
-    /// Begins TLS on a connection to a host, and checks the certificate.
-    pub(super) fn begin(
+    /// Performs the handshake, and verifies the broker's certificate against `host`.
+    pub(super) fn handshake(
         &self,
         host: &str,
         mut stream: TcpStream,
-    ) -> Result<StreamOwned<ClientConnection, TcpStream>, String> {
-        let name =
-            ServerName::try_from(host.to_owned()).map_err(|_| format!("{host} is no name"))?;
-        let connection = ClientConnection::new(Arc::clone(&self.config), name);
-        let mut connection = connection.map_err(|error| error.to_string())?;
+    ) -> Result<StreamOwned<ClientConnection, TcpStream>, TlsClientError> {
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|_| TlsClientError::InvalidHostname(host.to_owned()))?;
+        let mut connection = ClientConnection::new(Arc::clone(&self.config), name)?;
         while connection.is_handshaking() {
-            connection.complete_io(&mut stream).map_err(|error| self.in_words(host, &error))?;
+            connection.complete_io(&mut stream).map_err(|error| self.diagnose(host, error))?;
         }
         Ok(StreamOwned::new(connection, stream))
     }
 
-    fn in_words(&self, host: &str, error: &io::Error) -> String {
-        let reason = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
-        match reason {
-            Some(Error::InvalidCertificate(reason)) => match reason {
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                    format!("its certificate is not for {host}: {reason}")
+    fn diagnose(&self, host: &str, source: io::Error) -> TlsClientError {
+        let host = host.to_owned();
+        match source.get_ref().and_then(|error| error.downcast_ref()).cloned() {
+            Some(rustls::Error::InvalidCertificate(reason)) => match reason {
+                CertificateError::NotValidForName
+                | CertificateError::NotValidForNameContext { .. } => {
+                    TlsClientError::HostnameMismatch { host, reason }
                 }
                 CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                    format!("its certificate has expired: {reason}")
+                    TlsClientError::Expired { host, reason }
                 }
-                // An authority that was made anew has the same name, and another key.
+                // A recreated CA has the same name but a different key.
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                    format!("nobody whom {} trusts has signed its certificate", self.trusted)
+                    TlsClientError::Untrusted { host, truststore: self.truststore.clone() }
                 }
-                reason => format!("its certificate is refused: {reason}"),
+                reason => TlsClientError::InvalidCertificate { host, reason },
             },
-            Some(Error::InvalidMessage(_)) => "it speaks no TLS: is this its port for security.protocol=PLAINTEXT or SASL_PLAINTEXT?".into(),
-            Some(Error::AlertReceived(alert)) => format!("it refuses TLS with this client ({alert:?}): does it want a client's certificate (ssl.keystore.location)?"),
-            _ if error.kind() == io::ErrorKind::UnexpectedEof => "it ends the connection when TLS begins: is this its port for security.protocol=PLAINTEXT or SASL_PLAINTEXT?".into(),
-            _ => format!("TLS fails: {error}"),
+            Some(rustls::Error::InvalidMessage(_)) => TlsClientError::NotTls(host),
+            Some(rustls::Error::AlertReceived(alert)) => TlsClientError::Rejected { host, alert },
+            _ if source.kind() == io::ErrorKind::UnexpectedEof => TlsClientError::NotTls(host),
+            _ => TlsClientError::Handshake { host, source },
         }
     }
 }

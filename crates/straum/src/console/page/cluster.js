@@ -1,56 +1,62 @@
-// Brokers, listeners, open transactions, users, rules, and what the log warned of.
-import { ask, bytes, count, duration, element, fill, sentence, table, time } from './parts.js'
+// The cluster page: brokers, listeners, open transactions, users, ACLs and logged warnings.
+import { callApi, element, formatBytes, formatDuration, formatNumber, formatTimestamp, table, toSentence, updateContent } from './common.js'
 
-export const STALE = 'This broker cannot reach its object storage, and serves no clients.'
+export const STALE_MESSAGE = 'This broker cannot reach object storage and is not serving clients.'
 
-export async function showCluster(place) {
-  const parts = element('div')
-  place.append(element('h1', {}, 'Cluster'), parts)
-  const listeners = await ask('listeners')
-  async function draw() {
-    const cluster = await ask('cluster')
-    if (cluster.isStale) return fill(parts, words(STALE), ...part('Warnings in the log', warnings(cluster)))
-    fill(parts, ...[
-      part('Brokers', brokers(cluster)), part('Where clients connect', listenerTable(listeners)),
-      part('Open transactions', transactions(cluster)), part('Users', users(cluster)), part('Rights', rules(cluster)),
-      part('Warnings in the log', warnings(cluster)),
+export async function showCluster(container) {
+  const sections = element('div')
+  container.append(element('h1', {}, 'Cluster'), sections)
+  const listeners = await callApi('listeners')
+  async function refresh() {
+    const cluster = await callApi('cluster')
+    if (cluster.isStale) return updateContent(sections, paragraph(STALE_MESSAGE), ...section('Warnings', warningTable(cluster)))
+    updateContent(sections, ...[
+      section('Brokers', brokerTable(cluster)), section('Listeners', listenerTable(listeners)),
+      section('Open transactions', transactionTable(cluster)), section('Users', userList(cluster)), section('ACLs', aclTable(cluster)),
+      section('Warnings', warningTable(cluster)),
     ].flat())
   }
-  await draw()
-  return draw
+  await refresh()
+  return refresh
 }
 
-const part = (title, content) => [element('h2', {}, title), content]
-const words = text => element('p', {}, text)
+const section = (title, content) => [element('h2', {}, title), content]
+const paragraph = text => element('p', {}, text)
 
-function brokers({ brokers, here, disk }) {
-  const rows = brokers.map(it => [`${it.host}:${it.port}`, count(it.id), it.rack ?? '–', it.id === here && disk ? `${bytes(disk.free)} of ${bytes(disk.all)}` : '–'])
-  return table([['Address', 'name'], ['Id', 'number'], ['Rack', ''], ['Free on its disk', '']], rows)
+function brokerTable({ brokers, localBrokerId, disk }) {
+  const freeSpace = id => id === localBrokerId && disk ? `${formatBytes(disk.freeBytes)} of ${formatBytes(disk.totalBytes)}` : '–'
+  const rows = brokers.map(({ host, port, id, rack }) => [`${host}:${port}`, formatNumber(id), rack ?? '–', freeSpace(id)])
+  return table([['Address', 'name'], ['Broker ID', 'number'], ['Rack', ''], ['Free disk space', '']], rows)
 }
 
-const listenerTable = listeners => table([['Listens at', 'name'], ['Protocol', ''], ['Clients are then told', ''], ['', '']],
-  listeners.map(it => [it.listens.join(', '), it.protocol, it.told ?? 'the address where they came', it.failure ? `nobody answers there: ${it.failure}` : '']))
+const listenerTable = listeners => table([['Listen address', 'name'], ['Protocol', ''], ['Advertised address', ''], ['', '']],
+  listeners.map(({ addresses, protocol, advertised, error }) =>
+    [addresses.join(', '), protocol, advertised ?? 'The address the client connected to', error ? `Unreachable: ${error}` : '']))
 
-function transactions({ transactions }) {
-  if (!transactions.length) return words('None.')
-  const topics = it => it.topics.map(([name, partitions]) => `${name}:${partitions.join(',')}`).join(' ')
-  return table([['Transactional id', 'name'], ['Open for', ''], ['Aborted after', ''], ['Partitions', ''], ['Producer', 'number']],
-    transactions.map(it => [it.id, duration(Date.now() - it.since), duration(it.timeout), topics(it), String(it.producer)]))
+function transactionTable({ transactions }) {
+  if (!transactions.length) return paragraph('No open transactions.')
+  const partitionList = topics => topics.map(([name, partitions]) => `${name}:${partitions.join(',')}`).join(' ')
+  return table([['Transactional ID', 'name'], ['Age', ''], ['Timeout', ''], ['Partitions', ''], ['Producer ID', 'number']],
+    transactions.map(({ id, startTime, timeout, topics, producer }) =>
+      [id, formatDuration(Date.now() - startTime), formatDuration(timeout), partitionList(topics), String(producer)]))
 }
 
-function users({ users }) {
-  if (!users) return words('You may not see them.')
-  return words(users.length ? users.join(', ') : 'None has a password here.')
+function userList({ users }) {
+  if (!users) return paragraph('You are not authorized to view users.')
+  return paragraph(users.length ? users.join(', ') : 'No users with SCRAM credentials.')
 }
 
-function rules({ rules }) {
-  if (!Array.isArray(rules)) return words(rules ? sentence(rules) : 'You may not see them.')
-  if (!rules.length) return words('There is no rule: only super users may do something.')
-  return table([['User', 'name'], ['May', ''], ['What', ''], ['From', '']], rules.map(it => [
-    it.user, (it.allows ? '' : 'not ') + it.operation.toLowerCase(), `${it.resource.toLowerCase()} ${it.name}${it.begins ? '…' : ''}`, it.host === '*' ? 'anywhere' : it.host]))
+function aclTable({ acls }) {
+  if (!Array.isArray(acls)) return paragraph(acls ? toSentence(acls) : 'You are not authorized to view ACLs.')
+  if (!acls.length) return paragraph('No ACLs. Only super users have access.')
+  return table([['Principal', 'name'], ['Permission', ''], ['Operation', ''], ['Resource', ''], ['Host', '']], acls.map(acl => [
+    acl.principal, acl.isAllow ? 'Allow' : 'Deny', acl.operation,
+    `${acl.resourceType} ${acl.resourceName}${acl.isPrefixed ? ' (prefixed)' : ''}`, acl.host,
+  ]))
 }
 
-function warnings({ warnings }) {
-  if (!warnings.length) return words('None since the broker was started.')
-  return table([['Time', 'time'], ['', 'name']], warnings.map(it => [time(it.time), it.times > 1 ? `${it.words} (${count(it.times)} times)` : it.words]))
+function warningTable({ warnings }) {
+  if (!warnings.length) return paragraph('No warnings since the broker started.')
+  return table([['Time', 'time'], ['Message', 'name']], warnings.map(warning =>
+    [formatTimestamp(warning.time), warning.count > 1 ? `${warning.message} (${formatNumber(warning.count)} times)` : warning.message]))
 }

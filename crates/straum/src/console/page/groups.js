@@ -1,124 +1,138 @@
-// Consumer groups: the list, and one with its members, its lag, and other offsets for it.
-import { ask, choice, count, counted, element, field, fill, growth, link, onSubmit, rate, table, timeField, timeValue } from './parts.js'
+// The consumer group list, and the page of one group with its lag, members and offset reset form.
+import {
+  callApi, dropdown, element, field, formatNumber, formatRate, link, onSubmit, pluralize, sampleRate, table, timeField, toDatetimeLocal,
+  toSentence, updateContent,
+} from './common.js'
 
-const STATES = { Empty: 'no members', Stable: 'reads', Dead: 'gone' }
+/** Returns the label for a group state. All transitional states are shown as "Rebalancing". */
+const stateLabel = state => ['Empty', 'Stable', 'Dead'].includes(state) ? state : 'Rebalancing'
 
-/** The state of a group, in words. */
-export const state = name => STATES[name] ?? 'shares out partitions'
+/** A group counts as stuck after this long without progress. Consumers auto-commit every 5 seconds by default. */
+const STUCK_SECONDS = 15
 
-/** A group whose offsets stand still for so many seconds is stuck: programs commit every five seconds. */
-const STUCK_S = 15
-
-/** Why a group is behind, by how its offsets and its lag grow, and whether that is a problem; null if it is not behind. */
-export function reason({ name, state, lag, free, read }) {
-  const [reads, grows] = [growth('read ' + name, read, STUCK_S), growth('lag ' + name, lag, STUCK_S)]
+/** Infers from the trend of a group's offsets and lag why it lags, and whether that merits a warning. Returns null if it has no lag. */
+export function diagnoseLag({ name, state, lag, stableLag, offsetSum }) {
+  const consumeRate = sampleRate('committed ' + name, offsetSum, STUCK_SECONDS)
+  const lagRate = sampleRate('lag ' + name, lag, STUCK_SECONDS)
   if (!lag) return null
-  if (state === 'Empty') return { why: 'no program reads for it', isWrong: true }
-  if (!free) return { why: 'an open transaction holds back all that it has not read', isWrong: reads != null && reads <= 0 }
-  if (reads == null) return { why: 'it has members; this page looks what they do', isWrong: false }
-  if (reads <= 0) return { why: 'it has members, but they commit nothing and may be stuck', isWrong: true }
-  if (grows > 0 && lag > 10 * reads) return { why: `it reads ${rate(reads)}, and ${rate(reads + grows)} come in`, isWrong: true }
-  return { why: `it reads ${rate(reads)}, and catches up`, isWrong: false }
+  if (state === 'Empty') return { cause: 'No active consumers', isWarning: true }
+  if (!stableLag) return { cause: 'Blocked by an open transaction', isWarning: consumeRate != null && consumeRate <= 0 }
+  if (consumeRate == null) return { cause: 'Measuring the consumption rate', isWarning: false }
+  if (consumeRate <= 0) return { cause: 'Members are not committing offsets and may be stuck', isWarning: true }
+  if (lagRate > 0 && lag > 10 * consumeRate) {
+    return { cause: `Falling behind: ${formatRate(consumeRate)} consumed, ${formatRate(consumeRate + lagRate)} produced`, isWarning: true }
+  }
+  return { cause: `Catching up: ${formatRate(consumeRate)} consumed`, isWarning: false }
 }
 
-export async function showGroups(place) {
-  const name = element('input', { type: 'search', placeholder: 'A part of the name', autocomplete: 'off' })
+export async function showGroups(container) {
+  const filter = element('input', { type: 'search', placeholder: 'Group ID', autocomplete: 'off' })
   const list = element('div')
-  async function draw() {
-    const { groups, count: all, looked } = await ask('groups', { name: name.value })
-    const rows = groups.map(group => [link(group.name, 'group', group.name), count(group.lag), state(group.state), reason(group)?.why ?? 'has read all'])
-    const rest = all > groups.length ? element('p', { class: 'quiet' }, `${count(looked)} of ${count(all)} groups were looked at; here are those with the largest lag.`) : ''
-    const none = element('p', {}, name.value ? 'No group has this in its name.' : 'No group has read anything yet.')
-    fill(list, rows.length ? table([['Group', 'name'], ['Messages behind', 'number'], ['State', ''], ['Why', '']], rows) : none, rest)
+  async function refresh() {
+    const { groups, count, scanned } = await callApi('groups', { name: filter.value })
+    const rows = groups.map(group =>
+      [link(group.name, 'group', group.name), formatNumber(group.lag), stateLabel(group.state), diagnoseLag(group)?.cause ?? 'Up to date'])
+    const truncationNote = count > groups.length
+      ? element('p', { class: 'muted' }, `Showing the groups with the highest lag. Scanned ${formatNumber(scanned)} of ${formatNumber(count)} groups.`)
+      : ''
+    const emptyState = element('p', {}, filter.value ? 'No consumer groups match the filter.' : 'No consumer groups yet.')
+    updateContent(list, rows.length ? table([['Group', 'name'], ['Lag', 'number'], ['State', ''], ['Status', '']], rows) : emptyState, truncationNote)
   }
-  name.addEventListener('input', draw)
-  await draw()
-  const find = element('form', { role: 'search', onsubmit: event => event.preventDefault() }, field('Find a group', name, 'wide'))
-  place.append(element('h1', {}, 'Consumer groups'), find, list, await elsewhere())
-  return draw
+  filter.addEventListener('input', refresh)
+  await refresh()
+  const form = element('form', { role: 'search', onsubmit: event => event.preventDefault() }, field('Filter consumer groups', filter, 'wide'))
+  container.append(element('h1', {}, 'Consumer groups'), form, list, await otherCoordinatorsNote())
+  return refresh
 }
 
-/** Says where the groups are that other brokers coordinate. */
-async function elsewhere() {
-  const { isShared } = await ask('about')
-  if (!isShared) return ''
-  const { brokers, here } = await ask('cluster')
-  const others = brokers.filter(broker => broker.id !== here).map(broker => `${broker.host}:${broker.port}`)
-  const words = others.length ? `The brokers at ${others.join(', ')} coordinate further groups: these are in their consoles.` : ''
-  return element('p', { class: 'quiet' }, words)
+/** Returns a note that points to the other brokers, since each lists only the groups it coordinates. */
+async function otherCoordinatorsNote() {
+  const { isClustered } = await callApi('about')
+  if (!isClustered) return ''
+  const { brokers, localBrokerId } = await callApi('cluster')
+  const peers = brokers.filter(broker => broker.id !== localBrokerId).map(broker => `${broker.host}:${broker.port}`)
+  const text = peers.length ? `Only groups that this broker coordinates are listed. For the others, open the console of each other broker: ${peers.join(', ')}.` : ''
+  return element('p', { class: 'muted' }, text)
 }
 
-export async function showGroup(place, name) {
+export async function showGroup(container, name) {
   const summary = element('p')
-  const [members, partitions, move] = [element('div'), element('div'), element('div')]
-  let canMove = null
-  async function draw() {
-    const group = await ask('group', { group: name })
-    const lag = group.partitions.reduce((sum, it) => sum + behind(it), 0)
-    const free = group.partitions.reduce((sum, it) => sum + behind({ ...it, end: it.stable }), 0)
-    const read = group.partitions.reduce((sum, it) => sum + (it.committed ?? 0), 0)
-    const why = reason({ name, state: group.state, lag, free, read })?.why
-    fill(summary, element('b', {}, lag ? `${counted(lag, 'message')} behind` : 'Has read all'), why ? `: ${why}.` : '.', ...remarks(group))
-    fill(members, memberTable(group))
-    fill(partitions, partitionTable(group))
-    const isEmpty = group.state === 'Empty' && group.partitions.length > 0
-    if (isEmpty === canMove) return
-    canMove = isEmpty
-    move.replaceChildren(isEmpty ? mover(group, draw) : element('p', { class: 'quiet' }, 'They can be moved while the group has no members: stop its programs first.'))
+  const [members, partitions, reset] = [element('div'), element('div'), element('div')]
+  let couldReset = null
+  async function refresh() {
+    const group = await callApi('group', { group: name })
+    const lag = sumBy(group.partitions, partitionLag)
+    const stableLag = sumBy(group.partitions, ({ committed, stable }) => partitionLag({ committed, end: stable }))
+    const offsetSum = sumBy(group.partitions, ({ committed }) => committed ?? 0)
+    const cause = diagnoseLag({ name, state: group.state, lag, stableLag, offsetSum })?.cause
+    updateContent(summary, element('b', {}, `Lag: ${pluralize(lag, 'message')}.`), ' ' + toSentence(cause ?? 'Up to date'), ...lagNotes(group))
+    updateContent(members, memberTable(group))
+    updateContent(partitions, partitionTable(group))
+    const canReset = group.state === 'Empty' && group.partitions.length > 0
+    if (canReset === couldReset) return
+    couldReset = canReset
+    reset.replaceChildren(canReset
+      ? resetOffsetsForm(group, refresh)
+      : element('p', { class: 'muted' }, 'Offsets can only be reset while the group is empty. Stop its consumers first.'))
   }
-  await draw()
-  place.append(element('h1', {}, name), summary, element('h2', {}, 'Partitions'), partitions,
-    element('h2', {}, 'Members'), members, element('h2', {}, 'Move its offsets'), move)
-  return draw
+  await refresh()
+  container.append(element('h1', {}, name), summary, element('h2', {}, 'Partitions'), partitions,
+    element('h2', {}, 'Members'), members, element('h2', {}, 'Reset offsets'), reset)
+  return refresh
 }
 
-/** The messages that a group has not read, by what it has committed. */
-const behind = ({ committed, end }) => committed == null || end == null ? 0 : Math.max(end - committed, 0)
+const sumBy = (items, value) => items.reduce((sum, item) => sum + value(item), 0)
 
-/** What else keeps a group from messages. */
-function remarks({ partitions, members }) {
-  const gone = partitions.reduce((sum, it) => sum + Math.max(it.start - (it.committed ?? it.start), 0), 0)
-  const held = partitions.reduce((sum, it) => sum + it.end - it.stable, 0)
-  const idle = members.length && partitions.filter(it => it.member == null && behind(it)).length
+const partitionLag = ({ committed, end }) => committed == null || end == null ? 0 : Math.max(end - committed, 0)
+
+/** Returns a sentence for each other condition that keeps the group from consuming messages. */
+function lagNotes({ partitions, members }) {
+  const deleted = sumBy(partitions, ({ start, committed }) => Math.max(start - (committed ?? start), 0))
+  const unstable = sumBy(partitions, ({ end, stable }) => end - stable)
+  const unassigned = members.length && partitions.filter(partition => partition.member == null && partitionLag(partition)).length
   return [
-    gone > 0 && ` ${counted(gone, 'message')} were deleted before it read them.`,
-    held > 0 && ` ${counted(held, 'message')} are in or behind an open transaction: consumers with read_committed wait for its end.`,
-    idle > 0 && ` No member has ${counted(idle, 'partition')} of these.`,
+    deleted > 0 && ` The group missed ${pluralize(deleted, 'deleted message')}.`,
+    unstable > 0 && ` An open transaction hides ${pluralize(unstable, 'message')} from read_committed consumers.`,
+    unassigned > 0 && ` No member is assigned to ${pluralize(unassigned, 'lagging partition')}.`,
   ].filter(Boolean)
 }
 
 function memberTable({ members, partitions }) {
-  if (!members.length) return element('p', {}, 'None.')
-  const owned = number => partitions.filter(it => it.member === number).map(it => `${it.topic}:${it.partition}`).join(', ')
-  return table([['Client', 'name'], ['Address', ''], ['Partitions', ''], ['Id', 'mono']],
-    members.map((member, number) => [member.client || '–', member.host.replace('/', ''), owned(number) || 'none', member.id]))
+  if (!members.length) return element('p', {}, 'No active members.')
+  const assignment = index => partitions.filter(({ member }) => member === index).map(({ topic, partition }) => `${topic}:${partition}`).join(', ')
+  return table([['Client ID', 'name'], ['Host', ''], ['Assigned partitions', ''], ['Member ID', 'mono']],
+    members.map((member, index) => [member.client || '–', member.host.replace('/', ''), assignment(index) || 'None', member.id]))
 }
 
 const partitionTable = ({ partitions, members }) => table(
-  [['Topic', 'name'], ['Partition', 'number'], ['Committed', 'number'], ['End', 'number'], ['Behind', 'number'], ['Member', '']],
-  partitions.map(it => [link(it.topic, 'topic', it.topic), count(it.partition), count(it.committed), count(it.end), count(behind(it)), members[it.member]?.client ?? '–']))
+  [['Topic', 'name'], ['Partition', 'number'], ['Committed offset', 'number'], ['End offset', 'number'], ['Lag', 'number'], ['Consumer', '']],
+  partitions.map(({ topic, partition, committed, end, member }) => [
+    link(topic, 'topic', topic), formatNumber(partition), formatNumber(committed), formatNumber(end),
+    formatNumber(partitionLag({ committed, end })), members[member]?.client ?? '–',
+  ]))
 
-const PLACES = [['earliest', 'the beginning'], ['latest', 'the end'], ['time', 'a time'], ['offset', 'an offset']]
+const RESET_TARGETS = [['earliest', 'Earliest'], ['latest', 'Latest'], ['time', 'Timestamp'], ['offset', 'Offset']]
 
-/** The form that moves the offsets of an empty group. */
-function mover({ name, partitions }, moved) {
+/** Creates the form that resets the offsets of an empty group. `onReset` is called after each reset. */
+function resetOffsetsForm({ name, partitions }, onReset) {
   const status = element('p', { role: 'status' })
-  const topics = [...new Set(partitions.map(it => it.topic))].map(topic => [topic, topic])
-  const numbers = [...new Set(partitions.map(it => it.partition))].sort((a, b) => a - b).map(number => [String(number), String(number)])
-  const at = timeField('Time', 'time', timeValue(Date.now()))
+  const topicOptions = [...new Set(partitions.map(({ topic }) => topic))].map(topic => [topic, topic])
+  const partitionOptions = [...new Set(partitions.map(({ partition }) => partition))].sort((a, b) => a - b).map(index => [String(index), String(index)])
+  const timestamp = timeField('Timestamp', 'time', toDatetimeLocal(Date.now()))
   const offset = field('Offset', element('input', { name: 'offset', type: 'number', min: 0, value: 0 }))
-  const to = choice('to', PLACES)
-  const adapt = () => { at.hidden = to.value !== 'time'; offset.hidden = to.value !== 'offset' }
-  to.addEventListener('change', adapt)
-  adapt()
-  const form = element('form', {}, field('Topic', choice('topic', topics)), field('Partition', choice('partition', [['', 'all'], ...numbers])),
-    field('To', to), at, offset, element('button', { class: 'first' }, 'Move'))
-  onSubmit(form, status, async given => {
-    const places = { time: { time: Date.parse(given.time) || 0 }, offset: { offset: Number(given.offset) } }
-    const partition = given.partition === '' ? null : Number(given.partition)
-    const done = await ask('move', { group: name, topic: given.topic, partition, to: places[given.to] ?? given.to })
-    status.textContent = `Moved in ${counted(done.partitions, 'partition')}.`
-    await moved()
+  const target = dropdown('to', RESET_TARGETS)
+  const toggleFields = () => { timestamp.hidden = target.value !== 'time'; offset.hidden = target.value !== 'offset' }
+  target.addEventListener('change', toggleFields)
+  toggleFields()
+  const form = element('form', {},
+    field('Topic', dropdown('topic', topicOptions)), field('Partition', dropdown('partition', [['', 'All'], ...partitionOptions])),
+    field('Reset to', target), timestamp, offset, element('button', { class: 'primary' }, 'Reset offsets'))
+  onSubmit(form, status, async values => {
+    const offsetSpecs = { time: { time: Date.parse(values.time) || 0 }, offset: { offset: Number(values.offset) } }
+    const partition = values.partition === '' ? null : Number(values.partition)
+    const result = await callApi('reset-offsets', { group: name, topic: values.topic, partition, to: offsetSpecs[values.to] ?? values.to })
+    status.textContent = `Offsets reset for ${pluralize(result.partitions, 'partition')}.`
+    await onReset()
   })
   return element('div', {}, form, status)
 }

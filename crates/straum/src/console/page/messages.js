@@ -1,154 +1,161 @@
-// The messages of a topic: the newest ones, and a search that shows how far it is and can be stopped.
-import { address, ask, bytes, choice, count, counted, element, field, onSubmit, table, time, timeField, timeValue } from './parts.js'
+// A topic's message browser: the newest messages, and a cancelable search with a progress bar.
+import {
+  callApi, dropdown, element, field, formatBytes, formatNumber, formatTimestamp, onSubmit, pluralize, routeUrl, table, timeField,
+  toDatetimeLocal,
+} from './common.js'
 
-/** So many messages are shown before somebody asks for more. */
-const PAGE = 50
+/** The number of matches after which a search pauses until the user asks for more. */
+const PAGE_SIZE = 50
 
-const BEGINNINGS = [['', 'newest first'], ['earliest', 'from the beginning'], ['time', 'from a time on'], ['offset', 'from an offset on']]
+const START_POSITIONS = [['', 'Newest'], ['earliest', 'Oldest'], ['time', 'Timestamp'], ['offset', 'Offset']]
 
-/** The fields of times. A link has them in milliseconds since 1970, so it means the same in every zone. */
-const TIMES = ['time', 'until']
+/** The form fields that hold timestamps. URLs carry them as Unix milliseconds, so a link works in any time zone. */
+const TIMESTAMP_FIELDS = ['time', 'until']
 
-/** The part of a page that shows and finds messages. `held` says how many an open transaction hides. `renew` begins again. */
-export function messages(topic, partitions, held) {
+/**
+ * Creates the message browser. `unstableCount` returns the number of messages that open transactions hide.
+ * Returns the element and a `restart` function that runs the search again.
+ */
+export function messageBrowser(topic, partitionCount, unstableCount) {
   const list = element('div')
   const progress = element('div', { class: 'progress', role: 'status' })
-  const [bar, said] = [element('progress', { 'aria-label': 'Progress of the search' }), element('span')]
-  const stop = element('button', { type: 'button', onclick: () => { search.isStopped = true } }, 'Stop')
-  const { form, question, link } = finder(partitions)
-  let search = null
-  async function begin() {
-    if (!form.isConnected) return // Another page has come.
-    if (search) search.isStopped = true
-    history.replaceState(null, '', address('topic', topic) + link())
-    search = { question: { topic, ...question() }, found: [], isStopped: false, ways: null }
-    await goOn(search)
+  const [progressBar, progressText] = [element('progress', { 'aria-label': 'Search progress' }), element('span')]
+  const stop = element('button', { type: 'button', onclick: () => { current.isStopped = true } }, 'Stop')
+  const { form, readQuery, toQueryString } = searchForm(partitionCount)
+  let current = null
+  async function restart() {
+    if (!form.isConnected) return // The user has navigated away.
+    if (current) current.isStopped = true
+    history.replaceState(null, '', routeUrl('topic', topic) + toQueryString())
+    current = { query: { topic, ...readQuery() }, matches: [], isStopped: false, ranges: null }
+    await loadPage(current)
   }
-  async function goOn(own) {
-    own.isStopped = false
-    progress.replaceChildren(bar, said, stop)
-    const wanted = own.found.length + PAGE
-    let left = 1
-    while (left > 0 && own.found.length < wanted && !own.isStopped) {
-      const answer = await ask('search', { ...own.question, ways: own.ways })
-      if (own !== search) return // Another search has begun.
-      own.ways = answer.ways
-      own.found.push(...answer.messages)
-      left = answer.left
-      draw(own, answer)
+  async function loadPage(search) {
+    search.isStopped = false
+    progress.replaceChildren(progressBar, progressText, stop)
+    const targetCount = search.matches.length + PAGE_SIZE
+    let remaining = 1
+    while (remaining > 0 && search.matches.length < targetCount && !search.isStopped) {
+      const response = await callApi('search', { ...search.query, ranges: search.ranges })
+      if (search !== current) return // A newer search has replaced this one.
+      search.ranges = response.ranges
+      search.matches.push(...response.messages)
+      remaining = response.remaining
+      render(search, response)
     }
-    progress.replaceChildren(...outcome(own, left))
+    progress.replaceChildren(...resultSummary(search, remaining))
   }
-  function draw(own, { left, all }) {
-    const sign = own.question.from ? 1 : -1
-    own.found.sort((one, other) => sign * (one.time - other.time))
-    list.replaceChildren(own.found.length ? table(columns, own.found.map(it => row(topic, it)), 'messages') : '')
-    Object.assign(bar, { max: all, value: all - left })
-    said.textContent = `${count(all - left)} of ${count(all)} offsets`
+  function render({ query, matches }, { remaining, total }) {
+    const direction = query.from ? 1 : -1
+    matches.sort((a, b) => direction * (a.time - b.time))
+    list.replaceChildren(matches.length ? table(COLUMNS, matches.map(message => messageRow(topic, message)), 'messages') : '')
+    Object.assign(progressBar, { max: total, value: total - remaining })
+    progressText.textContent = `Scanned ${formatNumber(total - remaining)} of ${formatNumber(total)} offsets`
   }
-  function outcome(own, left) {
-    const more = element('button', { type: 'button', onclick: () => goOn(own) }, own.found.length ? 'Find more' : 'Go on')
-    if (left > 0) return [`${counted(own.found.length, 'message')} so far`, more]
-    const end = own.found.length ? `${counted(own.found.length, 'message')}, and no more` : 'There is no such message'
-    return [held() > 0 ? `${end}: an open transaction hides ${counted(held(), 'message')} until it ends.` : `${end}.`]
+  function resultSummary(search, remaining) {
+    const count = search.matches.length
+    const more = element('button', { type: 'button', onclick: () => loadPage(search) }, count ? 'Load more' : 'Continue')
+    if (remaining > 0) return [`${pluralize(count, 'message')} found so far`, more]
+    const summary = count ? `${pluralize(count, 'message')} found.` : 'No messages found.'
+    return [unstableCount() > 0 ? `${summary} An open transaction hides ${pluralize(unstableCount(), 'message')} until it ends.` : summary]
   }
-  onSubmit(form, progress, begin)
-  return { element: element('section', { 'aria-label': 'Messages' }, form, list, progress), renew: begin }
+  onSubmit(form, progress, restart)
+  return { element: element('section', { 'aria-label': 'Messages' }, form, list, progress), restart }
 }
 
-/** The form that says which messages are wanted, and a function that reads it. */
-function finder(partitions) {
-  const numbers = Array.from({ length: partitions }, (_, number) => [String(number), String(number)])
-  const [at, until] = [timeField('Time', 'time', timeValue(Date.now())), timeField('Until', 'until')]
+/** Creates the search form, prefilled from the URL. Also returns functions that read it as an API query and as a URL query string. */
+function searchForm(partitionCount) {
+  const partitionOptions = Array.from({ length: partitionCount }, (_, index) => [String(index), String(index)])
+  const [startTime, endTime] = [timeField('Start time', 'time', toDatetimeLocal(Date.now())), timeField('End time', 'until')]
   const offset = field('Offset', element('input', { name: 'offset', type: 'number', min: 0, value: 0 }))
-  const from = choice('from', BEGINNINGS)
-  const adapt = () => { at.hidden = until.hidden = from.value !== 'time'; offset.hidden = from.value !== 'offset' }
-  from.addEventListener('change', adapt)
+  const from = dropdown('from', START_POSITIONS)
+  const toggleFields = () => { startTime.hidden = endTime.hidden = from.value !== 'time'; offset.hidden = from.value !== 'offset' }
+  from.addEventListener('change', toggleFields)
   const form = element('form', { role: 'search' },
     field('Text in key, value or headers', element('input', { name: 'text', type: 'search', autocomplete: 'off' }), 'wide'),
     field('Key', element('input', { name: 'key', autocomplete: 'off' })),
-    field('Order', from), at, until, offset,
-    partitions > 1 ? field('Partition', choice('partition', [['', 'all'], ...numbers])) : null,
-    element('button', { class: 'first' }, 'Find'))
+    field('Start from', from), startTime, endTime, offset,
+    partitionCount > 1 ? field('Partition', dropdown('partition', [['', 'All'], ...partitionOptions])) : null,
+    element('button', { class: 'primary' }, 'Search'))
   for (const [name, value] of new URLSearchParams(location.hash.split('?')[1])) {
     const input = form.elements.namedItem(name)
-    if (input) input.value = TIMES.includes(name) ? timeValue(Number(value)) : value
+    if (input) input.value = TIMESTAMP_FIELDS.includes(name) ? toDatetimeLocal(Number(value)) : value
   }
-  adapt()
-  const link = () => {
-    const seen = [...new FormData(form)].filter(([name, value]) => value && form.elements[name].offsetParent)
-    const given = new URLSearchParams(seen.map(([name, value]) => [name, TIMES.includes(name) ? Date.parse(value) : value]))
-    return given.size ? '?' + given : ''
+  toggleFields()
+  const toQueryString = () => {
+    const visible = [...new FormData(form)].filter(([name, value]) => value && form.elements[name].offsetParent)
+    const params = new URLSearchParams(visible.map(([name, value]) => [name, TIMESTAMP_FIELDS.includes(name) ? Date.parse(value) : value]))
+    return params.size ? '?' + params : ''
   }
-  const question = () => {
-    const given = Object.fromEntries(new FormData(form))
-    const beginnings = { time: { time: Date.parse(given.time) || 0 }, offset: { offset: Number(given.offset) }, earliest: 'earliest' }
-    const until = given.from === 'time' && given.until ? { time: Date.parse(given.until) } : null
-    return { text: given.text, key: given.key, from: beginnings[given.from], until, partition: given.partition ? Number(given.partition) : null }
+  const readQuery = () => {
+    const values = Object.fromEntries(new FormData(form))
+    const offsetSpecs = { time: { time: Date.parse(values.time) || 0 }, offset: { offset: Number(values.offset) }, earliest: 'earliest' }
+    const until = values.from === 'time' && values.until ? { time: Date.parse(values.until) } : null
+    return { text: values.text, key: values.key, from: offsetSpecs[values.from], until, partition: values.partition ? Number(values.partition) : null }
   }
-  return { form, question, link }
+  return { form, readQuery, toQueryString }
 }
 
-const columns = [['Time', 'time'], ['Place', 'place'], ['Key', 'key'], ['Value', 'value']]
+const COLUMNS = [['Timestamp', 'time'], ['Partition', 'position'], ['Offset', 'position'], ['Key', 'key'], ['Value', 'value']]
 
-const row = (topic, message) => [
-  time(message.time), `${message.partition}:${message.offset}`, shown(message.key, 'no key'), details(topic, message),
+const messageRow = (topic, message) => [
+  formatTimestamp(message.time), String(message.partition), String(message.offset), renderData(message.key), expandableValue(topic, message),
 ]
 
-/** A text, or binary data in hexadecimal, or a word for nothing. */
-function shown(data, nothing) {
-  if (!data) return element('span', { class: 'gone' }, nothing)
+/** Renders a key, value or header as text, as hex if it is binary, or as a placeholder if it is null. */
+function renderData(data) {
+  if (!data) return element('span', { class: 'null' }, 'null')
   return data.text ?? `0x${data.hex}${data.hex.length < data.size * 2 ? '…' : ''}`
 }
 
-/** A value in short, and all of the message when it is opened. */
-function details(topic, message) {
-  const whole = element('div')
-  const made = element('details', {}, element('summary', {}, shown(message.value, 'no value')), whole)
-  made.addEventListener('toggle', async () => {
-    if (!made.open || whole.hasChildNodes()) return
-    const isCut = [message.key, message.value, ...message.headers.flat()].some(data => (data?.text ?? '').length < (data?.text == null ? 0 : data.size))
+/** Creates a preview of the value that expands to the whole message. */
+function expandableValue(topic, message) {
+  const body = element('div')
+  const details = element('details', {}, element('summary', {}, renderData(message.value)), body)
+  details.addEventListener('toggle', async () => {
+    if (!details.open || body.hasChildNodes()) return
+    const isTruncated = [message.key, message.value, ...message.headers.flat()].some(data => (data?.text ?? '').length < (data?.text == null ? 0 : data.size))
     const { partition, offset } = message
-    whole.replaceChildren(...everything(isCut ? await ask('message', { topic, partition, offset }) : message))
+    body.replaceChildren(...messageDetails(isTruncated ? await callApi('message', { topic, partition, offset }) : message))
   })
-  return made
+  return details
 }
 
-function everything({ partition, offset, time: at, key, value, headers, moreHeaders, producer }) {
-  const facts = [
-    ['time', time(at)], ['partition', String(partition)], ['offset', String(offset)], ['key', shown(key, 'none')],
-    ...headers.map(([name, value]) => ['header ' + shown(name), shown(value, 'no value')]),
-    ['more headers', moreHeaders ? count(moreHeaders) : null],
-    ['producer', producer == null ? null : String(producer)], ['size', bytes(value?.size ?? 0)],
+function messageDetails({ partition, offset, time, key, value, headers, moreHeaders, producer }) {
+  const properties = [
+    ['Timestamp', formatTimestamp(time)], ['Partition', String(partition)], ['Offset', String(offset)], ['Key', renderData(key)],
+    ...headers.map(([name, value]) => ['Header ' + renderData(name), renderData(value)]),
+    ['Headers not shown', moreHeaders ? formatNumber(moreHeaders) : null],
+    ['Producer ID', producer == null ? null : String(producer)], ['Value size', formatBytes(value?.size ?? 0)],
   ]
-  const listed = facts.filter(([, fact]) => fact != null).flatMap(([name, fact]) => [element('dt', {}, name), element('dd', {}, fact)])
-  return [element('pre', { tabindex: 0 }, pretty(value)), element('dl', {}, listed)]
+  const entries = properties.filter(([, content]) => content != null).flatMap(([name, content]) => [element('dt', {}, name), element('dd', {}, content)])
+  return [element('pre', { tabindex: 0 }, prettyPrint(value)), element('dl', {}, entries)]
 }
 
-/** A value as people read it: JSON with its structure. */
-function pretty(value) {
-  if (value?.text == null) return shown(value, 'no value')
-  const rest = new TextEncoder().encode(value.text).length < value.size ? '\n… and more' : ''
-  if (!/^\s*[[{]/.test(value.text)) return value.text + rest
+/** Renders a value, indenting it if it is a JSON object or array. */
+function prettyPrint(value) {
+  if (value?.text == null) return renderData(value)
+  const suffix = new TextEncoder().encode(value.text).length < value.size ? '\n… (truncated)' : ''
+  if (!/^\s*[[{]/.test(value.text)) return value.text + suffix
   try {
     JSON.parse(value.text)
   } catch {
-    return value.text + rest
+    return value.text + suffix
   }
-  return indented(value.text)
+  return indentJson(value.text)
 }
 
-/** The largest indentation: a small text may have a hundred thousand brackets. */
+/** The maximum indentation depth. A small value can nest 100,000 levels deep, which would make the output quadratic in size. */
 const MAX_DEPTH = 40
 
-/** JSON with its structure. Keys, texts and numbers stay as they were written. */
-function indented(json) {
+/** Indents JSON without reserializing it, so keys, strings and numbers appear exactly as produced. */
+function indentJson(json) {
   let depth = 0
-  const line = step => '\n' + '  '.repeat(Math.min(depth += step, MAX_DEPTH))
-  return json.replace(/"(?:[^"\\]+|\\.)*"|\s+|\{\s*\}|\[\s*\]|[[\]{},:]/g, part => {
-    if (/^\s/.test(part)) return ''
-    if (part === '{' || part === '[') return part + line(1)
-    if (part === '}' || part === ']') return line(-1) + part
-    return part === ',' ? ',' + line(0) : part === ':' ? ': ' : part
+  const newline = depthChange => '\n' + '  '.repeat(Math.min(depth += depthChange, MAX_DEPTH))
+  return json.replace(/"(?:[^"\\]+|\\.)*"|\s+|\{\s*\}|\[\s*\]|[[\]{},:]/g, token => {
+    if (/^\s/.test(token)) return ''
+    if (token === '{' || token === '[') return token + newline(1)
+    if (token === '}' || token === ']') return newline(-1) + token
+    return token === ',' ? ',' + newline(0) : token === ':' ? ': ' : token
   })
 }

@@ -1,19 +1,19 @@
-// The frame of the console: which page is shown, what is wrong, and who has logged in.
-import { address, ask, element, field, fill, onSubmit } from './parts.js'
+// The console's entry point: routing, sign-in and the polling loop.
+import { callApi, element, field, onSubmit, routeUrl, updateContent } from './common.js'
 import { showCluster } from './cluster.js'
 import { showGroup, showGroups } from './groups.js'
-import { problems } from './problems.js'
 import { showTopic, showTopics } from './topics.js'
+import { warningBanner } from './warnings.js'
 
-/** So often the page looks again, in milliseconds. */
-const PERIOD = 5000
+const POLL_INTERVAL_MS = 5000
 
 const main = document.getElementById('main')
+/** Each page renders into a container and returns a function that refreshes it. */
 const pages = { topics: showTopics, topic: showTopic, groups: showGroups, group: showGroup, cluster: showCluster }
 let refresh = async () => {}
 
-/** The page and its arguments in the address: #/topic/orders. None if a browser cannot read it. */
-function path() {
+/** Parses the URL fragment, such as `#/topic/orders`, into a page and its arguments. Returns [] if it is malformed. */
+function parseRoute() {
   try {
     return location.hash.slice(2).split('?')[0].split('/').map(decodeURIComponent)
   } catch {
@@ -21,77 +21,77 @@ function path() {
   }
 }
 
-async function show() {
-  const [page, ...names] = path()
-  const isComplete = Object.hasOwn(pages, page) && names.filter(Boolean).length >= pages[page].length - 1
-  if (!isComplete) return location.replace(address('topics'))
-  for (const one of document.querySelectorAll('nav a')) {
-    const isCurrent = one.getAttribute('href').startsWith('#/' + page)
-    isCurrent ? one.setAttribute('aria-current', 'page') : one.removeAttribute('aria-current')
+async function showCurrentPage() {
+  const [page, ...args] = parseRoute()
+  const isValid = Object.hasOwn(pages, page) && args.filter(Boolean).length >= pages[page].length - 1
+  if (!isValid) return location.replace(routeUrl('topics'))
+  for (const navLink of document.querySelectorAll('nav a')) {
+    const isCurrent = navLink.getAttribute('href').startsWith('#/' + page)
+    isCurrent ? navLink.setAttribute('aria-current', 'page') : navLink.removeAttribute('aria-current')
   }
-  document.title = [...names, 'Straum'].join(' – ')
-  const place = element('div')
-  main.replaceChildren(place)
+  document.title = [...args, 'Straum'].join(' – ')
+  const container = element('div')
+  main.replaceChildren(container)
   refresh = async () => {}
   try {
-    const next = await pages[page](place, ...names)
-    if (place.isConnected) refresh = next ?? refresh
-  } catch (problem) {
-    say(place, problem)
+    const refreshPage = await pages[page](container, ...args)
+    if (container.isConnected) refresh = refreshPage ?? refresh
+  } catch (error) {
+    showError(container, error)
   }
 }
 
-function say(place, problem) {
-  if (problem.status === 401) return showLogin()
-  place.prepend(element('p', { role: 'alert' }, problem.message))
+function showError(container, error) {
+  if (error.status === 401) return showSignIn()
+  container.prepend(element('p', { role: 'alert' }, error.message))
 }
 
-function showLogin() {
-  if (document.getElementById('login')) return
+function showSignIn() {
+  if (document.getElementById('sign-in')) return
   const status = element('p', { role: 'alert' })
-  const form = element('form', { id: 'login' },
-    field('User', element('input', { name: 'user', autocomplete: 'username', required: true })),
+  const form = element('form', { id: 'sign-in' },
+    field('Username', element('input', { name: 'user', autocomplete: 'username', required: true })),
     field('Password', element('input', { name: 'password', type: 'password', autocomplete: 'current-password', required: true })),
-    element('button', { class: 'first' }, 'Log in'))
-  onSubmit(form, status, async who => {
-    await ask('login', who)
+    element('button', { class: 'primary' }, 'Sign in'))
+  onSubmit(form, status, async credentials => {
+    await callApi('login', credentials)
     location.reload()
   })
   refresh = async () => {}
-  main.replaceChildren(element('h1', {}, 'Log in'), element('p', { class: 'quiet' }, 'As a user of this broker.'), form, status)
+  main.replaceChildren(element('h1', {}, 'Sign in'), element('p', { class: 'muted' }, 'Use your SASL username and password.'), form, status)
   form.querySelector('input').focus()
 }
 
 async function showUser() {
-  const about = await ask('about')
-  const logOut = element('button', { onclick: () => ask('logout').then(() => location.reload()) }, 'Log out')
-  const logIn = element('button', { onclick: showLogin }, 'Log in')
+  const about = await callApi('about')
+  const signOut = element('button', { onclick: () => callApi('logout').then(() => location.reload()) }, 'Sign out')
+  const signIn = element('button', { onclick: showSignIn }, 'Sign in')
   const user = document.getElementById('user')
-  user.replaceChildren(...about.user ? [about.user, ' ', logOut] : about.hasUsers ? [logIn] : [])
+  user.replaceChildren(...about.user ? [about.user, ' ', signOut] : about.hasUsers ? [signIn] : [])
 }
 
-/** Looks again, unless nobody sees it. */
-async function look() {
+/** Refreshes the page and the warning banner, unless the tab is hidden. */
+async function poll() {
   if (document.hidden) return
-  const place = document.getElementById('problems')
+  const banner = document.getElementById('warnings')
   try {
     await refresh()
-    fill(place, await problems())
-  } catch (problem) {
-    if (problem.status === 401) showLogin()
-    else fill(place, element('ul', {}, element('li', {}, problem.message)))
+    updateContent(banner, await warningBanner())
+  } catch (error) {
+    if (error.status === 401) showSignIn()
+    else updateContent(banner, element('ul', {}, element('li', {}, error.message)))
   }
 }
 
 addEventListener('hashchange', async () => {
-  await show()
+  await showCurrentPage()
   main.focus()
 })
-await showUser().catch(problem => say(main, problem))
-await show()
+await showUser().catch(error => showError(main, error))
+await showCurrentPage()
 for (;;) {
-  const begun = performance.now()
-  await look()
-  // A broker that needs long for an answer is asked less often.
-  await new Promise(done => setTimeout(done, Math.max(PERIOD, 10 * (performance.now() - begun))))
+  const startedAt = performance.now()
+  await poll()
+  // Back off when the broker responds slowly.
+  await new Promise(resolve => setTimeout(resolve, Math.max(POLL_INTERVAL_MS, 10 * (performance.now() - startedAt))))
 }

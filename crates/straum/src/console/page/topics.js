@@ -1,91 +1,95 @@
-// Topics: the list, and one with its messages, its partitions and its configuration.
-import { ask, bytes, count, counted, duration, element, field, fill, growth, link, rate, table } from './parts.js'
-import { messages } from './messages.js'
-import { writer } from './writer.js'
+// The topic list, and the page of one topic with its messages, partitions and configuration.
+import {
+  callApi, element, field, formatBytes, formatDuration, formatNumber, formatRate, link, pluralize, sampleRate, table, updateContent,
+} from './common.js'
+import { messageBrowser } from './messages.js'
+import { produceForm } from './produce.js'
 
-/** How long messages stay, in words. */
-function kept({ 'cleanup.policy': [policy] = [], 'retention.ms': [ms] = [], 'retention.bytes': [size] = [] }) {
-  const limits = [ms >= 0 && duration(ms), size >= 0 && `${bytes(size)} a partition`].filter(Boolean)
-  const newest = policy?.includes('compact') ? 'the newest of each key' : ''
-  if (policy === 'compact') return newest
-  return [limits.join(', at most ') || 'for ever', newest].filter(Boolean).join('; ')
+/** Summarizes a topic's retention limits and cleanup policy. */
+function formatRetention({ 'cleanup.policy': [policy] = [], 'retention.ms': [ms] = [], 'retention.bytes': [bytes] = [] }) {
+  const limits = [ms >= 0 && formatDuration(ms), bytes >= 0 && `${formatBytes(bytes)} per partition`].filter(Boolean)
+  const compaction = policy?.includes('compact') ? 'compacted' : ''
+  if (policy === 'compact') return compaction
+  return [limits.join(' or ') || 'unlimited', compaction].filter(Boolean).join(', ')
 }
 
-const columns = [['Topic', 'name'], ['Messages', 'number'], ['New', 'number'], ['Size', 'number'], ['Partitions', 'number'], ['Kept', '']]
+const COLUMNS = [['Topic', 'name'], ['Messages', 'number'], ['Produce rate', 'number'], ['Size', 'number'], ['Partitions', 'number'], ['Retention', '']]
 
-const row = topic => [
-  link(topic.name, 'topic', topic.name), count(topic.end - topic.start), rate(growth('topic ' + topic.name, topic.end)),
-  bytes(topic.bytes), count(topic.partitions), topic.configs ? kept(topic.configs) : '–',
+const topicRow = topic => [
+  link(topic.name, 'topic', topic.name), formatNumber(topic.end - topic.start), formatRate(sampleRate('topic ' + topic.name, topic.end)),
+  formatBytes(topic.bytes), formatNumber(topic.partitions), topic.configs ? formatRetention(topic.configs) : '–',
 ]
 
-export async function showTopics(place) {
-  const name = element('input', { type: 'search', placeholder: 'A part of the name', autocomplete: 'off' })
+export async function showTopics(container) {
+  const filter = element('input', { type: 'search', placeholder: 'Topic name', autocomplete: 'off' })
   const list = element('div')
-  const more = element('button', { hidden: true, onclick: () => { pages += 1; return draw() } }, 'Show more')
-  let pages = 1
-  async function draw() {
-    const asked = name.value
-    const answers = []
-    for (let page = 0; page < pages; page++) answers.push(await ask('topics', { name: asked, skip: page * 100 }))
-    const topics = answers.flatMap(answer => answer.topics)
-    const none = topics.length ? null : await nothing(asked)
-    if (asked !== name.value) return // Another answer is on its way.
-    more.hidden = topics.length >= answers[0].count
-    fill(list, topics.length ? table(columns, topics.map(row)) : none)
+  const more = element('button', { hidden: true, onclick: () => { pageCount += 1; return refresh() } }, 'Load more')
+  let pageCount = 1
+  async function refresh() {
+    const filterText = filter.value
+    const responses = []
+    for (let page = 0; page < pageCount; page++) responses.push(await callApi('topics', { name: filterText, skip: page * 100 }))
+    const topics = responses.flatMap(response => response.topics)
+    const placeholder = topics.length ? null : await emptyState(filterText)
+    if (filterText !== filter.value) return // A request for the new filter is in flight.
+    more.hidden = topics.length >= responses[0].count
+    updateContent(list, topics.length ? table(COLUMNS, topics.map(topicRow)) : placeholder)
   }
-  name.addEventListener('input', () => { pages = 1; return draw() })
-  await draw()
-  const find = element('form', { role: 'search', onsubmit: event => event.preventDefault() }, field('Find a topic', name, 'wide'))
-  place.append(element('h1', {}, 'Topics'), find, list, more)
-  return draw
+  filter.addEventListener('input', () => { pageCount = 1; return refresh() })
+  await refresh()
+  const form = element('form', { role: 'search', onsubmit: event => event.preventDefault() }, field('Filter topics', filter, 'wide'))
+  container.append(element('h1', {}, 'Topics'), form, list, more)
+  return refresh
 }
 
-async function nothing(asked) {
-  if (asked) return element('p', {}, 'No topic has this in its name.')
-  const { brokers, here } = await ask('cluster')
-  const { host, port } = brokers.find(broker => broker.id === here) ?? brokers[0]
-  return element('p', {}, 'There is no topic yet. A program that writes to one creates it, and so does ',
+async function emptyState(filterText) {
+  if (filterText) return element('p', {}, 'No topics match the filter.')
+  const { brokers, localBrokerId } = await callApi('cluster')
+  const { host, port } = brokers.find(broker => broker.id === localBrokerId) ?? brokers[0]
+  return element('p', {}, 'No topics yet. Producing to a topic creates it, for example with ',
     element('code', {}, `echo apple | kcat -P -b ${host}:${port} -t fruit`), '.')
 }
 
-export async function showTopic(place, name) {
-  let topic = await ask('topic', { topic: name })
-  const facts = element('p', { class: 'facts' })
+export async function showTopic(container, name) {
+  let topic = await callApi('topic', { topic: name })
+  const stats = element('p', { class: 'stats' })
   const partitions = element('div')
-  const list = messages(name, topic.partitions.length, () => held(topic))
-  place.append(element('h1', {}, name), facts, list.element,
-    part('Write a message', writer(name, topic.partitions.length, list.renew)), part('Partitions', partitions), part('Configuration', configuration(topic.configs)))
-  async function draw() {
-    topic = await ask('topic', { topic: name })
-    fill(facts, ...describe(topic))
-    fill(partitions, table([['Partition', 'number'], ['First offset', 'number'], ['End', 'number'], ['Size', 'number']],
-      topic.partitions.map(it => [count(it.partition), count(it.start), count(it.end), bytes(it.bytes)])))
+  const browser = messageBrowser(name, topic.partitions.length, () => unstableCount(topic))
+  container.append(element('h1', {}, name), stats, browser.element,
+    collapsible('Produce message', produceForm(name, topic.partitions.length, browser.restart)),
+    collapsible('Partitions', partitions), collapsible('Configuration', configTable(topic.configs)))
+  async function refresh() {
+    topic = await callApi('topic', { topic: name })
+    updateContent(stats, ...topicStats(topic))
+    updateContent(partitions, table([['Partition', 'number'], ['Start offset', 'number'], ['End offset', 'number'], ['Size', 'number']],
+      topic.partitions.map(({ partition, start, end, bytes }) => [formatNumber(partition), formatNumber(start), formatNumber(end), formatBytes(bytes)])))
   }
-  await draw()
-  await list.renew()
-  return draw
+  await refresh()
+  await browser.restart()
+  return refresh
 }
 
-const part = (title, content) => element('details', { class: 'part' }, element('summary', {}, title), content)
+const collapsible = (title, content) => element('details', { class: 'collapsible' }, element('summary', {}, title), content)
 
-/** The number of messages in or behind an open transaction. */
-const held = ({ partitions }) => partitions.reduce((sum, it) => sum + (it.end ?? 0) - (it.stable ?? 0), 0)
+/** Returns the number of offsets between the last stable offset and the high watermark, over all partitions. */
+const unstableCount = ({ partitions }) => partitions.reduce((sum, { end, stable }) => sum + (end ?? 0) - (stable ?? 0), 0)
 
-function describe(topic) {
+function topicStats(topic) {
   const { name, partitions, configs } = topic
-  const sum = field => partitions.reduce((sum, it) => sum + (it[field] ?? 0), 0)
-  const fact = (value, words) => element('span', {}, element('b', {}, value), ' ' + words)
-  const open = held(topic)
+  const total = key => partitions.reduce((sum, partition) => sum + (partition[key] ?? 0), 0)
+  const stat = (label, value) => element('span', {}, label + ' ', element('b', {}, value))
+  const unstable = unstableCount(topic)
   return [
-    fact(count(sum('end') - sum('start')), 'messages'), fact(rate(growth('topic ' + name, sum('end'))), 'new'), fact(bytes(sum('bytes')), ''),
-    fact(count(partitions.length), partitions.length === 1 ? 'partition' : 'partitions'), configs && element('span', {}, 'kept ', element('b', {}, kept(configs))),
-    open > 0 && element('span', {}, element('b', {}, counted(open, 'message')), ' behind the begin of an open transaction'),
+    stat('Messages', formatNumber(total('end') - total('start'))), stat('Produce rate', formatRate(sampleRate('topic ' + name, total('end')))),
+    stat('Size', formatBytes(total('bytes'))), stat('Partitions', formatNumber(partitions.length)),
+    configs && stat('Retention', formatRetention(configs)),
+    unstable > 0 && stat('Hidden by open transactions', pluralize(unstable, 'message')),
   ].filter(Boolean)
 }
 
-function configuration(configs) {
-  if (!configs) return element('p', {}, 'You may not see it.')
-  const [changed, defaults] = [false, true].map(isDefault => Object.entries(configs).filter(([, config]) => config[1] === isDefault))
-  const rows = [...changed.map(([name, [value]]) => [name, value, 'given']), ...defaults.map(([name, [value]]) => [name, value, 'default'])]
-  return element('div', {}, table([['Name', 'name'], ['Value', 'mono'], ['', 'quiet']], rows))
+function configTable(configs) {
+  if (!configs) return element('p', {}, 'You are not authorized to view the configuration of this topic.')
+  const [overrides, defaults] = [false, true].map(isDefault => Object.entries(configs).filter(([, config]) => config[1] === isDefault))
+  const rows = [...overrides.map(([name, [value]]) => [name, value, 'Override']), ...defaults.map(([name, [value]]) => [name, value, 'Default'])]
+  return element('div', {}, table([['Name', 'name'], ['Value', 'mono'], ['Source', 'muted']], rows))
 }

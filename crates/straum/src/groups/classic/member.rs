@@ -9,32 +9,32 @@ use kafka_protocol::protocol::StrBytes;
 use tokio::sync::oneshot;
 
 use crate::groups::member::MemberInfo;
-use crate::groups::stored::{StoredMember, from_base64, text, to_base64};
-use crate::groups::{ClientInfo, metadata, own};
+use crate::groups::stored::{StoredMember, from_base64, to_base64, to_str_bytes};
+use crate::groups::{ClientInfo, consumer_protocol, copy_str};
 
-/// A member. Times are in milliseconds of the monotonic clock.
+/// A member of a classic group. Times are in milliseconds of the monotonic clock.
 #[derive(Debug, Default)]
-pub(super) struct Member {
+pub(super) struct ClassicMember {
     pub(super) info: MemberInfo,
     pub(super) assignment: Bytes,
     pub(super) last_seen_ms: u64,
     /// The deadline for `SyncGroup` after the member has joined.
-    pub(super) sync_by_ms: Option<u64>,
+    pub(super) sync_deadline_ms: Option<u64>,
     /// Whether the member has been part of a generation.
     pub(super) had_generation: bool,
     /// Whether the member has changed since its register was written.
     pub(super) is_unsaved: bool,
-    /// The client that waits for its response to `JoinGroup`.
-    pub(super) joining: Option<oneshot::Sender<JoinGroupResponse>>,
-    /// The client that waits for its response to `SyncGroup`.
-    pub(super) syncing: Option<oneshot::Sender<SyncGroupResponse>>,
+    /// The sender of the pending `JoinGroup` response.
+    pub(super) awaiting_join: Option<oneshot::Sender<JoinGroupResponse>>,
+    /// The sender of the pending `SyncGroup` response.
+    pub(super) awaiting_sync: Option<oneshot::Sender<SyncGroupResponse>>,
 }
 
-fn is_waiting<T>(client: Option<&oneshot::Sender<T>>) -> bool {
-    client.is_some_and(|client| !client.is_closed())
+fn is_waiting<T>(sender: Option<&oneshot::Sender<T>>) -> bool {
+    sender.is_some_and(|sender| !sender.is_closed())
 }
 
-impl Member {
+impl ClassicMember {
     pub(super) fn restore(stored: &StoredMember, now_ms: u64) -> (StrBytes, Self) {
         let member = Self {
             info: MemberInfo::restore(stored),
@@ -43,69 +43,74 @@ impl Member {
             had_generation: true,
             ..Self::default()
         };
-        (text(&stored.id), member)
+        (to_str_bytes(&stored.id), member)
     }
 
-    /// The member as its register holds it, if it has changed since the last call.
+    /// Returns the member in its stored form, if it has changed since the last call.
     pub(super) fn take_unsaved(&mut self, id: &StrBytes) -> Option<(StrBytes, StoredMember)> {
         std::mem::take(&mut self.is_unsaved).then(|| {
             let assignment = to_base64(&self.assignment);
-            (id.clone(), StoredMember { assignment, ..self.info.stored(id) })
+            (id.clone(), StoredMember { assignment, ..self.info.to_stored(id) })
         })
     }
 
-    /// Copies the facts in a request to join. Returns whether the protocols have changed.
+    /// Updates the member from a `JoinGroup` request. Returns whether its protocols have changed.
     pub(super) fn update(
         &mut self,
         request: &JoinGroupRequest,
         client: ClientInfo,
         now_ms: u64,
     ) -> bool {
-        let before = std::mem::take(&mut self.info.protocols);
+        let previous_protocols = std::mem::take(&mut self.info.protocols);
         self.info.update(request, client);
-        self.info.instance_id = request.group_instance_id.as_ref().map(own);
+        self.info.instance_id = request.group_instance_id.as_ref().map(copy_str);
         self.last_seen_ms = now_ms;
-        before != self.info.protocols
+        previous_protocols != self.info.protocols
     }
 
-    /// The time at which the member is removed if nothing is heard of it. A member that waits for a response does not expire.
+    /// Returns when the member expires without a heartbeat. A member that is waiting for a response
+    /// does not expire.
     pub(super) fn expires_at_ms(&self) -> u64 {
-        if is_waiting(self.joining.as_ref()) || is_waiting(self.syncing.as_ref()) {
+        if is_waiting(self.awaiting_join.as_ref()) || is_waiting(self.awaiting_sync.as_ref()) {
             return u64::MAX;
         }
         let session_ms = self.last_seen_ms + self.info.session_timeout_ms;
-        self.sync_by_ms.map_or(session_ms, |sync_by_ms| session_ms.min(sync_by_ms))
+        self.sync_deadline_ms.map_or(session_ms, |deadline_ms| session_ms.min(deadline_ms))
     }
 
-    /// Answers the requests that wait with an error.
-    pub(super) fn refuse(&mut self, error: ResponseError) {
-        if let Some(joining) = self.joining.take() {
-            joining.send(JoinGroupResponse::default().with_error_code(error.code())).ok();
+    /// Fails the pending `JoinGroup` and `SyncGroup` requests.
+    pub(super) fn fail_pending_requests(&mut self, error: ResponseError) {
+        if let Some(sender) = self.awaiting_join.take() {
+            sender.send(JoinGroupResponse::default().with_error_code(error.code())).ok();
         }
-        if let Some(syncing) = self.syncing.take() {
-            syncing.send(SyncGroupResponse::default().with_error_code(error.code())).ok();
+        if let Some(sender) = self.awaiting_sync.take() {
+            sender.send(SyncGroupResponse::default().with_error_code(error.code())).ok();
         }
     }
 
     pub(super) fn metadata(&self, protocol: &StrBytes) -> Bytes {
-        let known = self.info.protocols.iter().find(|known| known.name == *protocol);
-        known.map_or_else(Bytes::new, |known| known.metadata.clone())
+        let found = self.info.protocols.iter().find(|supported| supported.name == *protocol);
+        found.map_or_else(Bytes::new, |supported| supported.metadata.clone())
     }
 
-    /// Whether the member joined with a partition that the leader has since given to another one. The member must join again
-    /// without that partition, so that the next owner can get it (KIP-429).
+    /// Returns whether the member joined with a partition that the leader has since reassigned. The
+    /// member must rejoin without it, so that the new owner can receive it (KIP-429).
     pub(super) fn has_lost_partitions(&self, protocol: &StrBytes) -> bool {
-        let Some(joined) = metadata::subscription(&self.metadata(protocol)) else { return false };
-        let each = |(topic, partitions): (TopicName, Vec<i32>)| {
+        let Some(subscription) = consumer_protocol::decode_subscription(&self.metadata(protocol))
+        else {
+            return false;
+        };
+        let flatten = |(topic, partitions): (TopicName, Vec<i32>)| {
             partitions.into_iter().map(move |partition| (topic.clone(), partition))
         };
-        let assigned = metadata::assigned_partitions(&self.assignment);
-        let kept: BTreeSet<_> = assigned.into_iter().flat_map(each).collect();
-        let owned = joined.owned_partitions.into_iter().map(|it| (it.topic, it.partitions));
-        owned.flat_map(each).any(|partition| !kept.contains(&partition))
+        let assigned = consumer_protocol::assigned_partitions(&self.assignment);
+        let retained: BTreeSet<_> = assigned.into_iter().flat_map(flatten).collect();
+        let owned =
+            subscription.owned_partitions.into_iter().map(|entry| (entry.topic, entry.partitions));
+        owned.flat_map(flatten).any(|partition| !retained.contains(&partition))
     }
 
-    pub(super) fn supports(&self, protocol: &StrBytes) -> bool {
-        self.info.protocols.iter().any(|known| known.name == *protocol)
+    pub(super) fn supports_protocol(&self, protocol: &StrBytes) -> bool {
+        self.info.protocols.iter().any(|supported| supported.name == *protocol)
     }
 }

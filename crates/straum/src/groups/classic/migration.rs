@@ -1,5 +1,5 @@
-//! The change of a group from one kind to the other while its members go on, as in Kafka: upgrades to a consumer group, and
-//! downgrades to a classic one.
+//! Online migration between the group protocols, as in Kafka: upgrades to a consumer group, and
+//! downgrades to a classic group.
 
 use std::collections::BTreeSet;
 
@@ -7,13 +7,13 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
 
-use super::member::Member;
-use super::{CONSUMER, ClassicGroup, State, static_members};
+use super::member::ClassicMember;
+use super::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, ClassicGroupState, index_static_members};
 use crate::groups::member::MemberInfo;
-use crate::groups::{metadata, own};
-use crate::protocol::batch::Refusal;
+use crate::groups::{consumer_protocol, copy_str};
+use crate::protocol::batch::StaticApiError;
 
-/// A member that goes on in a group of the other kind.
+/// A member that is carried over to a group of the other protocol.
 #[derive(Debug)]
 pub(in crate::groups) struct MigratingMember {
     pub(in crate::groups) id: StrBytes,
@@ -24,31 +24,31 @@ pub(in crate::groups) struct MigratingMember {
 }
 
 impl ClassicGroup {
-    /// The group that takes the place of a consumer group. Its members must join again. Generations before the next one go up to
-    /// `highest`.
-    pub(in crate::groups) fn downgraded(
+    /// Creates the classic group that replaces a consumer group. Its members must rejoin, and the
+    /// next generation is greater than `group_epoch`.
+    pub(in crate::groups) fn from_consumer_group(
         generation: i32,
-        highest: i32,
+        group_epoch: i32,
         members: Vec<MigratingMember>,
         now_ms: u64,
     ) -> Self {
         let member = |MigratingMember { id, info, .. }| {
-            let member = Member {
+            let member = ClassicMember {
                 info,
                 last_seen_ms: now_ms,
                 had_generation: true,
                 is_unsaved: true,
-                ..Member::default()
+                ..ClassicMember::default()
             };
             (id, member)
         };
         let members = members.into_iter().map(member).collect();
         let mut group = Self {
-            state: State::Stable,
+            state: ClassicGroupState::Stable,
             generation,
-            highest_generation: highest,
-            protocol_type: StrBytes::from_static_str(CONSUMER),
-            static_members: static_members(&members),
+            highest_generation: group_epoch,
+            protocol_type: StrBytes::from_static_str(CONSUMER_PROTOCOL_TYPE),
+            static_members: index_static_members(&members),
             members,
             ..Self::default()
         };
@@ -56,34 +56,42 @@ impl ClassicGroup {
         group
     }
 
-    /// The members, for an upgrade to a consumer group.
+    /// Returns the members, for an upgrade to a consumer group.
     ///
     /// # Errors
-    /// [`Refusal`], if the members are no consumers, or have an assignor that the broker does not know.
-    pub(in crate::groups) fn migrating_members(&self) -> Result<Vec<MigratingMember>, Refusal> {
-        let migrate = |(id, member): (&StrBytes, &Member)| {
-            let joined = metadata::subscription(&member.info.protocols.first()?.metadata)?;
-            if metadata::has_user_data(&member.assignment) {
-                return None; // The broker cannot assign anything but partitions.
+    /// Fails if the members are not consumers, or their assignments carry user data.
+    pub(in crate::groups) fn migrating_members(
+        &self,
+    ) -> Result<Vec<MigratingMember>, StaticApiError> {
+        let migrate = |(id, member): (&StrBytes, &ClassicMember)| {
+            let subscription =
+                consumer_protocol::decode_subscription(&member.info.protocols.first()?.metadata)?;
+            if consumer_protocol::has_user_data(&member.assignment) {
+                return None; // The broker can only assign partitions.
             }
-            let owned = if self.state == State::CompletingRebalance {
-                joined.owned_partitions.into_iter().map(|it| (it.topic, it.partitions)).collect()
+            let owned = if self.state == ClassicGroupState::CompletingRebalance {
+                subscription
+                    .owned_partitions
+                    .into_iter()
+                    .map(|entry| (entry.topic, entry.partitions))
+                    .collect()
             } else {
-                metadata::assigned_partitions(&member.assignment)
+                consumer_protocol::assigned_partitions(&member.assignment)
             };
-            let topic_names = joined.topics.iter().map(|name| TopicName(own(name))).collect();
+            let topic_names =
+                subscription.topics.iter().map(|name| TopicName(copy_str(name))).collect();
             Some(MigratingMember { id: id.clone(), info: member.info.clone(), topic_names, owned })
         };
-        let is_consumer = self.members.is_empty() || *self.protocol_type == *CONSUMER;
+        let is_consumer = self.members.is_empty() || *self.protocol_type == *CONSUMER_PROTOCOL_TYPE;
         let members = is_consumer.then(|| self.members.iter().map(migrate).collect());
-        let reason = "the group's members are no consumers, or share out more than partitions";
+        let reason = "cannot upgrade the classic group: its members are not consumers, or use a custom assignor with user data";
         members.flatten().ok_or((ResponseError::GroupIdNotFound, reason))
     }
 
-    /// Tells clients that wait to join again, after an upgrade.
-    pub(in crate::groups) fn refuse_waiting(&mut self) {
+    /// Fails the pending requests after an upgrade, so that their clients rejoin.
+    pub(in crate::groups) fn fail_pending_requests(&mut self) {
         for member in self.members.values_mut() {
-            member.refuse(ResponseError::RebalanceInProgress);
+            member.fail_pending_requests(ResponseError::RebalanceInProgress);
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Classic members in a consumer group. Thanks to them, the consumers of a group can change their protocol one after the other, as
-//! with Kafka. Such a member joins again whenever its assignment changes, and nobody is the leader.
+//! Classic members in a consumer group. They allow a rolling upgrade of a group's consumers to the
+//! new protocol, as in Kafka. A classic member rejoins whenever its assignment changes, and the
+//! group has no leader.
 
 use std::collections::BTreeSet;
 
@@ -11,27 +12,27 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 
-use super::member::Member;
-use super::{ConsumerGroup, by_topic};
-use crate::groups::assignor::Partition;
+use super::member::ConsumerMember;
+use super::{ConsumerGroup, group_by_topic};
+use crate::groups::assignor::PartitionId;
 use crate::groups::classic::migration::MigratingMember;
-use crate::groups::classic::{CONSUMER, ClassicGroup};
-use crate::groups::stored::text;
-use crate::groups::{ClientInfo, Group, metadata, own};
+use crate::groups::classic::{CONSUMER_PROTOCOL_TYPE, ClassicGroup};
+use crate::groups::stored::to_str_bytes;
+use crate::groups::{ClientInfo, Group, consumer_protocol, copy_str};
 use crate::metadata::image::MetadataImage;
-use crate::protocol::batch::Refusal;
+use crate::protocol::batch::StaticApiError;
 
 impl ConsumerGroup {
-    /// The group that takes the place of a classic one, with all its members.
-    pub(in crate::groups) fn upgraded(
+    /// Creates the consumer group that replaces a classic group, with all its members.
+    pub(in crate::groups) fn from_classic_group(
         group: &ClassicGroup,
         image: &MetadataImage,
         now_ms: u64,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, StaticApiError> {
         let epoch = group.generation();
         let member = |MigratingMember { id, info, topic_names, owned }| {
-            let assigned = partitions(owned, image);
-            let member = Member {
+            let assigned = resolve_partitions(owned, image);
+            let member = ConsumerMember {
                 info,
                 topic_names,
                 epoch,
@@ -39,7 +40,7 @@ impl ConsumerGroup {
                 assigned,
                 last_seen_ms: now_ms,
                 is_unsaved: true,
-                ..Member::default()
+                ..ConsumerMember::default()
             };
             (id, member)
         };
@@ -47,9 +48,10 @@ impl ConsumerGroup {
         Ok(Self { epoch, members, ..Self::default() })
     }
 
-    /// The members, for a downgrade to a classic group; `None` unless all of them are classic.
+    /// Returns the members for a downgrade to a classic group, or `None` unless all of them are
+    /// classic.
     pub(in crate::groups) fn migrating_members(&self) -> Option<Vec<MigratingMember>> {
-        let migrate = |(id, member): (&StrBytes, &Member)| {
+        let migrate = |(id, member): (&StrBytes, &ConsumerMember)| {
             member.is_classic().then(|| MigratingMember {
                 id: id.clone(),
                 info: member.info.clone(),
@@ -60,7 +62,7 @@ impl ConsumerGroup {
         (!self.members.is_empty()).then(|| self.members.iter().map(migrate).collect())?
     }
 
-    /// Handles `JoinGroup` of a new or a known member.
+    /// Handles `JoinGroup` from a new or existing member.
     pub(in crate::groups) fn join_classic(
         &mut self,
         request: &JoinGroupRequest,
@@ -69,35 +71,40 @@ impl ConsumerGroup {
         image: &MetadataImage,
         now_ms: u64,
     ) -> Result<JoinGroupResponse, ResponseError> {
-        let consumer = request.protocols.first().filter(|_| *request.protocol_type == *CONSUMER);
-        let read = consumer.and_then(|it| Some((it, metadata::subscription(&it.metadata)?)));
-        let (protocol, subscription) = read.ok_or(ResponseError::InconsistentGroupProtocol)?;
+        let consumer =
+            request.protocols.first().filter(|_| *request.protocol_type == *CONSUMER_PROTOCOL_TYPE);
+        let parsed = consumer.and_then(|protocol| {
+            Some((protocol, consumer_protocol::decode_subscription(&protocol.metadata)?))
+        });
+        let (protocol, subscription) = parsed.ok_or(ResponseError::InconsistentGroupProtocol)?;
         let instance = request.group_instance_id.as_ref();
         let is_known = new_id.is_none() && self.members.contains_key(&request.member_id);
         if new_id.is_none() {
             self.classic_member(&request.member_id, instance)?;
         }
-        let id = new_id.unwrap_or_else(|| own(&request.member_id));
+        let id = new_id.unwrap_or_else(|| copy_str(&request.member_id));
         let is_new = !is_known && self.add_member(&id, instance, None);
-        let names: BTreeSet<_> = subscription.topics.iter().map(|it| TopicName(own(it))).collect();
+        let names: BTreeSet<_> =
+            subscription.topics.iter().map(|name| TopicName(copy_str(name))).collect();
         let member = self.members.get_mut(&id).ok_or(ResponseError::UnknownMemberId)?;
         let has_changed = names != member.topic_names;
         member.topic_names = names;
         member.info.update(request, client);
         member.is_unsaved = true;
         member.last_seen_ms = now_ms;
-        self.update_targets(image, is_new || has_changed);
-        let owned = subscription.owned_partitions.into_iter().map(|it| (it.topic, it.partitions));
-        self.reconcile(&id, Some(&partitions(owned, image)), now_ms);
+        self.update_target_assignment(image, is_new || has_changed);
+        let owned =
+            subscription.owned_partitions.into_iter().map(|entry| (entry.topic, entry.partitions));
+        self.reconcile(&id, Some(&resolve_partitions(owned, image)), now_ms);
         let epoch = self.members.get(&id).map_or(0, |member| member.epoch);
         Ok(JoinGroupResponse::default()
             .with_generation_id(epoch)
-            .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER)))
+            .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER_PROTOCOL_TYPE)))
             .with_protocol_name(Some(protocol.name.clone()))
             .with_member_id(id))
     }
 
-    /// Handles `SyncGroup`, by which a member gets its assignment.
+    /// Handles `SyncGroup`, which returns the member's assignment.
     pub(in crate::groups) fn sync_classic(
         &mut self,
         request: &SyncGroupRequest,
@@ -109,15 +116,15 @@ impl ConsumerGroup {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen_ms = now_ms;
-        let assigned = by_topic(&member.assigned, |topic, partitions| {
+        let assigned = group_by_topic(&member.assigned, |topic, partitions| {
             let name = image.topic_by_id(topic).map_or("", |topic| &topic.name);
-            let topic = TopicPartition::default().with_topic(TopicName(text(name)));
+            let topic = TopicPartition::default().with_topic(TopicName(to_str_bytes(name)));
             topic.with_partitions(partitions)
         });
         Ok(SyncGroupResponse::default()
-            .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER)))
+            .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER_PROTOCOL_TYPE)))
             .with_protocol_name(member.info.protocols.first().map(|protocol| protocol.name.clone()))
-            .with_assignment(metadata::encode_assignment(assigned)))
+            .with_assignment(consumer_protocol::encode_assignment(assigned)))
     }
 
     /// Handles `Heartbeat`.
@@ -133,22 +140,24 @@ impl ConsumerGroup {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen_ms = now_ms;
-        self.update_targets(image, false);
+        self.update_target_assignment(image, false);
         if self.must_rejoin(id) { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// Removes a member that leaves. For a static member, the instance id is enough.
+    /// Handles `LeaveGroup` for one member. A static member may be identified by its instance id
+    /// alone.
     pub(in crate::groups) fn leave_classic(
         &mut self,
         id: &StrBytes,
         instance: Option<&StrBytes>,
         image: &MetadataImage,
     ) -> Result<(), ResponseError> {
-        let named = instance.filter(|_| id.is_empty()).and_then(|it| self.static_member(it));
-        let id = named.map_or_else(|| id.clone(), |(id, _)| id.clone());
+        let static_member =
+            instance.filter(|_| id.is_empty()).and_then(|instance| self.static_member(instance));
+        let id = static_member.map_or_else(|| id.clone(), |(id, _)| id.clone());
         self.classic_member(&id, instance)?;
         self.members.remove(&id);
-        self.update_targets(image, true);
+        self.update_target_assignment(image, true);
         Ok(())
     }
 
@@ -156,18 +165,18 @@ impl ConsumerGroup {
         &mut self,
         id: &StrBytes,
         instance: Option<&StrBytes>,
-    ) -> Result<&mut Member, ResponseError> {
-        let known = instance.and_then(|instance| self.static_member(instance));
-        if known.is_some_and(|(known, _)| known != id) {
+    ) -> Result<&mut ConsumerMember, ResponseError> {
+        let holder = instance.and_then(|instance| self.static_member(instance));
+        if holder.is_some_and(|(holder_id, _)| holder_id != id) {
             return Err(ResponseError::FencedInstanceId);
         }
         self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)
     }
 
-    /// Whether a member would get or lose partitions if it joined again.
+    /// Returns whether a member would gain or lose partitions by rejoining.
     fn must_rejoin(&self, id: &StrBytes) -> bool {
         let Some(member) = self.members.get(id) else { return false };
-        if member.epoch != self.epoch || !member.revoked.is_empty() {
+        if member.epoch != self.epoch || !member.pending_revocation.is_empty() {
             return true;
         }
         let mut free: BTreeSet<_> = member.target.difference(&member.assigned).collect();
@@ -181,14 +190,14 @@ impl ConsumerGroup {
     }
 }
 
-/// The partitions of topics that exist.
-fn partitions(
+/// Resolves topic names to ids, skipping topics that do not exist.
+fn resolve_partitions(
     topics: impl IntoIterator<Item = (TopicName, Vec<i32>)>,
     image: &MetadataImage,
-) -> BTreeSet<Partition> {
-    let of_topic = |(name, partitions): (TopicName, Vec<i32>)| {
+) -> BTreeSet<PartitionId> {
+    let resolve_topic = |(name, partitions): (TopicName, Vec<i32>)| {
         let id = image.topic(&name).map(|topic| topic.id);
         partitions.into_iter().filter_map(move |partition| Some((id?, partition)))
     };
-    topics.into_iter().flat_map(of_topic).collect()
+    topics.into_iter().flat_map(resolve_topic).collect()
 }

@@ -1,5 +1,5 @@
-//! Bugs in `SyncGroup`, where the leader of a group says who gets which partitions, and in `ConsumerGroupHeartbeat`, where the
-//! broker does.
+//! Bugs in partition assignment: in `SyncGroup`, where the group leader assigns, and in
+//! `ConsumerGroupHeartbeat`, where the broker does.
 
 use std::io;
 
@@ -10,17 +10,17 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Encodable};
 
-use super::connection::{Ask, NoResponse};
-use super::memory::Planted;
+use super::connection::{ForwardFn, NoResponseReason};
+use super::state::BugInjector;
 
-/// The first member that has partitions shares them with the next one.
-pub(crate) fn own_twice(
+/// Also assigns the partitions of the first member that has any to the next member.
+pub(crate) fn assign_twice(
     mut request: SyncGroupRequest,
-    ask: &mut Ask<SyncGroupRequest>,
-) -> Result<SyncGroupResponse, NoResponse> {
+    forward: &mut ForwardFn<SyncGroupRequest>,
+) -> Result<SyncGroupResponse, NoResponseReason> {
     let mut owned = Vec::new();
     for member in &mut request.assignments {
-        let (version, mut assignment) = decode(member.assignment.clone())?;
+        let (version, mut assignment) = decode_assignment(member.assignment.clone())?;
         if owned.is_empty() {
             owned = assignment.assigned_partitions;
             continue;
@@ -32,29 +32,30 @@ pub(crate) fn own_twice(
                 None => topics.push(shared),
             }
         }
-        member.assignment = encode(version, &assignment)?;
+        member.assignment = encode_assignment(version, &assignment)?;
         break;
     }
-    Ok(ask(&request)?)
+    Ok(forward(&request)?)
 }
 
-/// Each member also gets the partitions of the first one in its group, which has not given them up.
-pub(crate) fn give_early(
-    planted: &Planted,
+/// Also assigns every member the partitions of the group's first member, which has not revoked
+/// them.
+pub(crate) fn assign_before_revoke(
+    injector: &BugInjector,
     request: &ConsumerGroupHeartbeatRequest,
-    ask: &mut Ask<ConsumerGroupHeartbeatRequest>,
-) -> Result<ConsumerGroupHeartbeatResponse, NoResponse> {
-    let mut response = ask(request)?;
+    forward: &mut ForwardFn<ConsumerGroupHeartbeatRequest>,
+) -> Result<ConsumerGroupHeartbeatResponse, NoResponseReason> {
+    let mut response = forward(request)?;
     let Some(assignment) = &mut response.assignment else { return Ok(response) };
-    let mut memory = planted.memory();
-    let first = memory.first_assigned.entry(request.group_id.clone());
-    let (first, theirs) =
+    let mut state = injector.state();
+    let first = state.first_assigned.entry(request.group_id.clone());
+    let (first_member, first_partitions) =
         first.or_insert_with(|| (request.member_id.clone(), assignment.topic_partitions.clone()));
-    if *first == request.member_id {
-        theirs.clone_from(&assignment.topic_partitions);
+    if *first_member == request.member_id {
+        first_partitions.clone_from(&assignment.topic_partitions);
         return Ok(response);
     }
-    for shared in theirs.iter() {
+    for shared in first_partitions.iter() {
         let topics = &mut assignment.topic_partitions;
         match topics.iter_mut().find(|topic| topic.topic_id == shared.topic_id) {
             Some(topic) => {
@@ -68,8 +69,8 @@ pub(crate) fn give_early(
     Ok(response)
 }
 
-/// Decodes an assignment, which follows its version.
-fn decode(mut bytes: Bytes) -> io::Result<(i16, ConsumerProtocolAssignment)> {
+/// Decodes a version-prefixed assignment.
+fn decode_assignment(mut bytes: Bytes) -> io::Result<(i16, ConsumerProtocolAssignment)> {
     if bytes.len() < 2 {
         return Ok((0, ConsumerProtocolAssignment::default()));
     }
@@ -78,7 +79,10 @@ fn decode(mut bytes: Bytes) -> io::Result<(i16, ConsumerProtocolAssignment)> {
     Ok((version, assignment.map_err(io::Error::other)?))
 }
 
-pub(crate) fn encode(version: i16, assignment: &ConsumerProtocolAssignment) -> io::Result<Bytes> {
+pub(crate) fn encode_assignment(
+    version: i16,
+    assignment: &ConsumerProtocolAssignment,
+) -> io::Result<Bytes> {
     let mut bytes = BytesMut::new();
     bytes.put_i16(version);
     assignment.encode(&mut bytes, version).map_err(io::Error::other)?;

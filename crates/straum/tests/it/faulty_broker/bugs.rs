@@ -1,137 +1,145 @@
-//! The bugs that can be planted: how often each strikes, and by which anomalies a judge finds it.
+//! The injectable bugs, how often each triggers, and the anomalies that the checker must report.
 
 use kafka_protocol::messages::ApiKey;
 
-/// A bug of a broker. It strikes by count, never by time or chance.
+/// An injectable broker bug. Bugs trigger on a counter, never on time or at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// Nobody gets the first record of a batch of two or more whose offset is a multiple of 16.
+    /// Fetches omit the first record of each multi-record batch whose base offset is a multiple of
+    /// 16.
     DropRecord,
-    /// Every 20th batch is acknowledged at the end of its log, but never reaches the broker.
+    /// Every 20th batch is acknowledged at the log end offset but never reaches the broker.
     SwallowProduce,
-    /// Every 50th batch is refused (`INVALID_RECORD`), and those that its producer sent after it are appended.
-    RefuseAndGoOn,
-    /// Every 50th batch is appended, but refused (`INVALID_RECORD`).
-    RefuseStored,
+    /// Every 50th batch is rejected with `INVALID_RECORD`, but its producer's later batches are
+    /// appended.
+    RejectAndContinue,
+    /// Every 50th batch is appended but rejected with `INVALID_RECORD`.
+    RejectAppended,
     /// Every 20th batch is appended a second time, as if from another producer.
     AppendTwice,
-    /// Every 50th batch is appended, but the connection closed. A batch that comes again is acknowledged at the end of
-    /// its log.
+    /// Every 50th batch is appended, but the connection is closed. The retry is acknowledged at the
+    /// log end offset instead of its original offset.
     NewOffsetForDuplicate,
-    /// The partition of each 100th batch gets no more, and connections that send to it get no more responses.
-    NeverAnswer,
-    /// Every 20th response with records has a batch of another partition in place of its first.
-    OtherPartition,
-    /// Every 3rd response with two or more batches of a partition lacks the last but one.
+    /// Every 100th batch stalls its partition: connections that produce to it get no more
+    /// responses.
+    NeverRespond,
+    /// In every 20th non-empty response, the first batch is replaced with one from another
+    /// partition.
+    WrongPartition,
+    /// Every 3rd response with two or more batches for a partition omits the second-to-last batch.
     SkipBatch,
-    /// Every 3rd response with two or more batches of a partition has the last two in the wrong order.
-    Reorder,
-    /// Compaction removes the newest value of a key, if its offset is a multiple of 8.
+    /// Every 3rd response with two or more batches for a partition swaps the last two.
+    ReorderBatches,
+    /// Compaction removes the latest value of a key if its offset is a multiple of 8.
     RemoveNewest,
-    /// Compaction removes tombstones at once.
+    /// Compaction removes tombstones immediately.
     RemoveTombstone,
-    /// Values that compaction has removed are there again later, if their offset is a multiple of 8.
-    BringBack,
-    /// Every 20th fetch at the end of a log is refused (`OFFSET_OUT_OF_RANGE`).
+    /// A value that compaction has removed reappears later if its offset is a multiple of 8.
+    ResurrectRecord,
+    /// Every 20th fetch at the log end offset fails with `OFFSET_OUT_OF_RANGE`.
     OutOfRange,
-    /// Every 3rd latest offset above 0 is reported as 0.
-    LowerLatest,
-    /// A member gets the partitions of another one, too.
-    OwnTwice,
-    /// Where the broker assigns the partitions, members get those of another one before it gave them up.
-    GiveEarly,
-    /// A group's first commit of a partition is kept, each later one acknowledged and forgotten.
-    ForgetCommit,
-    /// One member of each generation is put out of its group without being told, and its commits are acknowledged.
-    CommitAnyway,
-    /// A topic that is created again has the first batch of the deleted one.
-    KeepBatch,
-    /// A deleted topic is created again when it was refused twice.
-    BringTopicBack,
-    /// `read_committed` shows open transactions, too: the last stable offset is the end.
-    ReadOpen,
-    /// Nobody is told which transactions were aborted.
-    HideAborted,
-    /// The log of every 20th batch takes its transaction for an aborted one, however it ends elsewhere.
-    LeaveOut,
-    /// After every 10th batch its transaction is committed, as by a commit that comes late.
+    /// Every 3rd nonzero latest offset is reported as 0.
+    ZeroLatestOffset,
+    /// A member is also assigned another member's partitions.
+    AssignTwice,
+    /// With broker-side assignment, members get another member's partitions before it revokes them.
+    AssignBeforeRevoke,
+    /// Only a group's first offset commit per partition is stored. Later ones are acknowledged but
+    /// lost.
+    LoseOffsetCommit,
+    /// One member per generation is silently evicted, and its offset commits are still
+    /// acknowledged.
+    AcceptZombieCommit,
+    /// A recreated topic contains the first batch of the deleted topic.
+    LeakDeletedBatch,
+    /// A deleted topic is recreated after two `ListOffsets` requests for it have failed.
+    ResurrectTopic,
+    /// `read_committed` exposes open transactions: the last stable offset equals the high
+    /// watermark.
+    ExposeOpenTransactions,
+    /// Fetch responses omit the list of aborted transactions.
+    OmitAbortedList,
+    /// For every 20th batch, its partition reports the transaction as aborted, whatever the real
+    /// outcome.
+    AbortInOnePartition,
+    /// The transaction is committed after every 10th batch, as if a delayed `EndTxn` had arrived.
     CommitEarly,
-    /// Offsets are committed at once, whatever comes of their transaction. Every 5th commit of a transaction is refused
-    /// (`PRODUCER_FENCED`), and it is aborted.
-    CommitStaged,
-    /// Offsets are not committed with their transaction.
-    ForgetStaged,
+    /// Transactional offsets are committed immediately, whatever the transaction's outcome. Every
+    /// 5th transaction commit is turned into an abort and fails with `PRODUCER_FENCED`.
+    CommitStagedOffsets,
+    /// Transactional offsets are acknowledged but never committed.
+    LoseStagedOffsets,
 }
 
-/// A bug, the kinds of requests that it touches, at every how many occasions it strikes, and the anomalies of which a
-/// judge must find one.
-type Row = (Bug, &'static [ApiKey], u64, &'static [&'static str]);
+/// A bug, the APIs it intercepts, its trigger interval, and its expected anomalies. The checker
+/// must report at least one of them.
+type BugSpec = (Bug, &'static [ApiKey], u64, &'static [&'static str]);
 
-const TABLE: [Row; 27] = [
+const BUG_SPECS: [BugSpec; 27] = [
     (Bug::DropRecord, &[ApiKey::Fetch], 1, &["lost-write"]),
     (Bug::SwallowProduce, &[ApiKey::Produce], 20, &["lost-write", "unseen"]),
-    (Bug::RefuseAndGoOn, &[ApiKey::Produce], 50, &["sequence-gap"]),
-    (Bug::RefuseStored, &[ApiKey::Produce], 50, &["G1a"]),
+    (Bug::RejectAndContinue, &[ApiKey::Produce], 50, &["sequence-gap"]),
+    (Bug::RejectAppended, &[ApiKey::Produce], 50, &["G1a"]),
     (Bug::AppendTwice, &[ApiKey::Produce], 20, &["duplicate-append"]),
     (Bug::NewOffsetForDuplicate, &[ApiKey::Produce], 50, &["wrong-duplicate-offset"]),
-    (Bug::NeverAnswer, &[ApiKey::Produce], 100, &["stuck"]),
-    (Bug::OtherPartition, &[ApiKey::Fetch], 20, &["invented"]),
+    (Bug::NeverRespond, &[ApiKey::Produce], 100, &["stuck"]),
+    (Bug::WrongPartition, &[ApiKey::Fetch], 20, &["garbage-read"]),
     (Bug::SkipBatch, &[ApiKey::Fetch], 3, &["int-poll-skip", "poll-skip"]),
-    (Bug::Reorder, &[ApiKey::Fetch], 3, &["int-nonmonotonic-poll"]),
-    (Bug::RemoveNewest, &[ApiKey::Fetch], 1, &["newest-gone"]),
-    (Bug::RemoveTombstone, &[ApiKey::Fetch], 1, &["newest-gone"]),
-    (Bug::BringBack, &[ApiKey::Fetch], 1, &["came-back"]),
-    (Bug::OutOfRange, &[ApiKey::Fetch], 20, &["unread-after-restart"]),
-    (Bug::LowerLatest, &[ApiKey::ListOffsets], 3, &["latest-went-back"]),
-    (Bug::OwnTwice, &[ApiKey::SyncGroup], 1, &["owned-twice"]),
+    (Bug::ReorderBatches, &[ApiKey::Fetch], 3, &["int-nonmonotonic-poll"]),
+    (Bug::RemoveNewest, &[ApiKey::Fetch], 1, &["lost-latest-record"]),
+    (Bug::RemoveTombstone, &[ApiKey::Fetch], 1, &["lost-latest-record"]),
+    (Bug::ResurrectRecord, &[ApiKey::Fetch], 1, &["resurrected-record"]),
+    (Bug::OutOfRange, &[ApiKey::Fetch], 20, &["spurious-out-of-range"]),
+    (Bug::ZeroLatestOffset, &[ApiKey::ListOffsets], 3, &["nonmonotonic-end-offset"]),
+    (Bug::AssignTwice, &[ApiKey::SyncGroup], 1, &["double-assignment"]),
     (
-        Bug::GiveEarly,
+        Bug::AssignBeforeRevoke,
         &[ApiKey::ConsumerGroupHeartbeat],
         1,
-        &["owned-twice", "commit-of-old-generation"],
+        &["double-assignment", "stale-generation-commit"],
     ),
-    (Bug::ForgetCommit, &[ApiKey::OffsetCommit], 1, &["commit-went-back", "commit-missing"]),
+    (Bug::LoseOffsetCommit, &[ApiKey::OffsetCommit], 1, &["nonmonotonic-commit", "lost-commit"]),
     (
-        Bug::CommitAnyway,
+        Bug::AcceptZombieCommit,
         &[ApiKey::OffsetCommit, ApiKey::Heartbeat],
         1,
-        &["commit-of-old-generation"],
+        &["stale-generation-commit"],
     ),
-    (Bug::KeepBatch, &[ApiKey::Produce, ApiKey::CreateTopics], 1, &["undeleted"]),
-    (Bug::BringTopicBack, &[ApiKey::ListOffsets], 2, &["undeleted"]),
-    (Bug::ReadOpen, &[ApiKey::Fetch], 1, &["read-before-commit"]),
-    (Bug::HideAborted, &[ApiKey::Fetch], 1, &["G1a"]),
-    (Bug::LeaveOut, &[ApiKey::Produce, ApiKey::Fetch], 20, &["lost-write", "unseen"]),
+    (Bug::LeakDeletedBatch, &[ApiKey::Produce, ApiKey::CreateTopics], 1, &["resurrected-topic"]),
+    (Bug::ResurrectTopic, &[ApiKey::ListOffsets], 2, &["resurrected-topic"]),
+    (Bug::ExposeOpenTransactions, &[ApiKey::Fetch], 1, &["read-before-commit"]),
+    (Bug::OmitAbortedList, &[ApiKey::Fetch], 1, &["G1a"]),
+    (Bug::AbortInOnePartition, &[ApiKey::Produce, ApiKey::Fetch], 20, &["lost-write", "unseen"]),
     (Bug::CommitEarly, &[ApiKey::Produce], 10, &["G1a", "read-before-commit"]),
-    (Bug::CommitStaged, &[ApiKey::TxnOffsetCommit, ApiKey::EndTxn], 5, &["not-copied"]),
-    (Bug::ForgetStaged, &[ApiKey::TxnOffsetCommit], 1, &["copied-twice", "commit-missing"]),
+    (Bug::CommitStagedOffsets, &[ApiKey::TxnOffsetCommit, ApiKey::EndTxn], 5, &["missing-output"]),
+    (Bug::LoseStagedOffsets, &[ApiKey::TxnOffsetCommit], 1, &["duplicate-output", "lost-commit"]),
 ];
 
 impl Bug {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        TABLE.iter().map(|row| row.0)
+        BUG_SPECS.iter().map(|row| row.0)
     }
 
-    /// The anomalies of which a judge must find one.
-    pub(crate) fn anomalies(self) -> &'static [&'static str] {
-        self.row().3
+    /// Returns the expected anomalies. The checker must report at least one of them.
+    pub(crate) fn expected_anomalies(self) -> &'static [&'static str] {
+        self.spec().3
     }
 
-    /// Whether only transactions show it.
-    pub(crate) fn is_of_transactions(self) -> bool {
-        self as usize >= Self::ReadOpen as usize
+    /// Returns whether only a transactional workload can expose the bug.
+    pub(crate) fn needs_transactions(self) -> bool {
+        self as usize >= Self::ExposeOpenTransactions as usize
     }
 
-    /// The kind of request with this number, if the bug touches it.
-    pub(super) fn touched(self, key: i16) -> Option<ApiKey> {
-        self.row().1.iter().copied().find(|touched| *touched as i16 == key)
+    /// Returns the API with this key, if the bug intercepts it.
+    pub(super) fn intercepted_api(self, key: i16) -> Option<ApiKey> {
+        self.spec().1.iter().copied().find(|api| *api as i16 == key)
     }
 
-    pub(super) fn every(self) -> u64 {
-        self.row().2
+    pub(super) fn trigger_interval(self) -> u64 {
+        self.spec().2
     }
 
-    fn row(self) -> &'static Row {
-        TABLE.iter().find(|row| row.0 == self).unwrap()
+    fn spec(self) -> &'static BugSpec {
+        BUG_SPECS.iter().find(|row| row.0 == self).unwrap()
     }
 }

@@ -1,4 +1,4 @@
-//! Bugs in `OffsetCommit`, and in `Heartbeat`, by which a member learns that it may not commit any more.
+//! Bugs in `OffsetCommit`, and in `Heartbeat`, which tells a member that it has been fenced.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{
@@ -7,43 +7,47 @@ use kafka_protocol::messages::{
 };
 
 use super::bugs::Bug;
-use super::connection::{Ask, NoResponse};
-use super::memory::{Memory, Planted};
+use super::connection::{ForwardFn, NoResponseReason};
+use super::state::{BugInjector, InjectorState};
 
-pub(crate) fn commit(
+pub(crate) fn handle_offset_commit(
     bug: Bug,
-    planted: &Planted,
+    injector: &BugInjector,
     mut request: OffsetCommitRequest,
-    ask: &mut Ask<OffsetCommitRequest>,
-) -> Result<OffsetCommitResponse, NoResponse> {
-    if bug == Bug::ForgetCommit {
-        commit_first_again(&mut planted.memory(), &mut request);
-        return Ok(ask(&request)?);
+    forward: &mut ForwardFn<OffsetCommitRequest>,
+) -> Result<OffsetCommitResponse, NoResponseReason> {
+    if bug == Bug::LoseOffsetCommit {
+        rewind_to_first_commit(&mut injector.state(), &mut request);
+        return Ok(forward(&request)?);
     }
-    let mut response = ask(&request)?;
+    let mut response = forward(&request)?;
     for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-        conceal(&mut partition.error_code);
+        hide_fencing_error(&mut partition.error_code);
     }
     Ok(response)
 }
 
-/// Puts the first offset that was committed in place of later ones. The broker still decides whether this member may
-/// commit.
-fn commit_first_again(memory: &mut Memory, request: &mut OffsetCommitRequest) {
+/// Replaces each offset with the first one ever committed. The broker still decides whether the
+/// member may commit.
+fn rewind_to_first_commit(state: &mut InjectorState, request: &mut OffsetCommitRequest) {
     for topic in &mut request.topics {
         for partition in &mut topic.partitions {
-            let log = (topic.name.clone(), partition.partition_index);
-            let first = memory.committed.entry((request.group_id.clone(), log));
+            let key = (topic.name.clone(), partition.partition_index);
+            let first = state.first_committed.entry((request.group_id.clone(), key));
             partition.committed_offset = *first.or_insert(partition.committed_offset);
         }
     }
 }
 
-/// Makes the second member of a generation that sends a heartbeat leave, so that another one goes on without it.
-pub(crate) fn put_out(planted: &Planted, request: &HeartbeatRequest) -> Option<LeaveGroupRequest> {
+/// Returns a `LeaveGroup` request if the sender is the second member to heartbeat in its
+/// generation. The group then rebalances without that member.
+pub(crate) fn second_member_leave_request(
+    injector: &BugInjector,
+    request: &HeartbeatRequest,
+) -> Option<LeaveGroupRequest> {
     let generation = (request.group_id.clone(), request.generation_id);
-    let mut memory = planted.memory();
-    let members = memory.members.entry(generation).or_default();
+    let mut state = injector.state();
+    let members = state.members.entry(generation).or_default();
     if members.len() == 2 || members.contains(&request.member_id) {
         return None;
     }
@@ -52,19 +56,19 @@ pub(crate) fn put_out(planted: &Planted, request: &HeartbeatRequest) -> Option<L
     (members.len() == 2).then(|| leave.with_member_id(request.member_id.clone()))
 }
 
-pub(crate) fn beat(
+pub(crate) fn handle_heartbeat(
     request: &HeartbeatRequest,
-    ask: &mut Ask<HeartbeatRequest>,
-) -> Result<HeartbeatResponse, NoResponse> {
-    let mut response = ask(request)?;
-    conceal(&mut response.error_code);
+    forward: &mut ForwardFn<HeartbeatRequest>,
+) -> Result<HeartbeatResponse, NoResponseReason> {
+    let mut response = forward(request)?;
+    hide_fencing_error(&mut response.error_code);
     Ok(response)
 }
 
-/// Hides from a member that it is none any more.
-fn conceal(error_code: &mut i16) {
-    let out = [ResponseError::IllegalGeneration, ResponseError::UnknownMemberId];
-    if out.iter().any(|error| error.code() == *error_code) {
+/// Clears the errors that would tell a member that it has been evicted.
+fn hide_fencing_error(error_code: &mut i16) {
+    let fencing_errors = [ResponseError::IllegalGeneration, ResponseError::UnknownMemberId];
+    if fencing_errors.iter().any(|error| error.code() == *error_code) {
         *error_code = 0;
     }
 }

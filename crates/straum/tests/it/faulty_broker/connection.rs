@@ -1,4 +1,4 @@
-//! A client's connection, and one to the broker for it.
+//! Proxies one client connection over its own connection to the broker.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,137 +11,156 @@ use kafka_protocol::protocol::{
 };
 
 use super::bugs::Bug;
-use super::memory::Planted;
+use super::state::BugInjector;
 use super::{assignments, commits, fetch, offsets, produce, topics, transactions};
 
-/// A reason why a client gets no response.
+/// The reason why a client gets no response.
 #[derive(Debug)]
-pub(crate) enum NoResponse {
+pub(crate) enum NoResponseReason {
     /// The connection is closed.
     Close,
-    /// The connection stays open, and nothing comes any more.
-    Silence,
-    /// The client or the broker is gone.
+    /// The connection stays open, but no further responses are sent.
+    Hang,
+    /// The client or the broker has disconnected.
     Io(io::Error),
 }
 
-impl From<io::Error> for NoResponse {
+impl From<io::Error> for NoResponseReason {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
 }
 
-/// Asks the broker: a bug may do it once, not at all, or twice.
-pub(crate) type Ask<'a, Q> = dyn FnMut(&Q) -> io::Result<<Q as Request>::Response> + 'a;
+/// Forwards a request to the broker. A bug may call it once, twice or not at all.
+pub(crate) type ForwardFn<'a, Q> = dyn FnMut(&Q) -> io::Result<<Q as Request>::Response> + 'a;
 
-/// Serves a client until it or the broker is gone.
+/// Serves a client until it or the broker disconnects.
 pub(crate) fn serve(
     mut client: TcpStream,
     broker: SocketAddr,
-    planted: &Planted,
+    injector: &BugInjector,
 ) -> io::Result<()> {
     let mut broker = TcpStream::connect(broker)?;
     client.set_nodelay(true)?;
     broker.set_nodelay(true)?;
     loop {
-        let request = read(&mut client)?;
-        match answer(&mut broker, request, planted) {
-            // All requests of a client are carried out, also if it is gone by now.
-            Ok(Some(answer)) => _ = write(&mut client, &answer),
+        let request = read_frame(&mut client)?;
+        match handle_request(&mut broker, request, injector) {
+            // Keep processing the client's requests even if it has disconnected.
+            Ok(Some(response)) => _ = write_frame(&mut client, &response),
             Ok(None) => {}
-            Err(NoResponse::Close) => return Ok(()),
-            Err(NoResponse::Silence) => return io::copy(&mut client, &mut io::sink()).map(|_| ()),
-            Err(NoResponse::Io(error)) => return Err(error),
+            Err(NoResponseReason::Close) => return Ok(()),
+            Err(NoResponseReason::Hang) => {
+                return io::copy(&mut client, &mut io::sink()).map(|_| ());
+            }
+            Err(NoResponseReason::Io(error)) => return Err(error),
         }
     }
 }
 
 /// Returns the response to a request, if it has one.
-fn answer(
+fn handle_request(
     broker: &mut TcpStream,
     request: Bytes,
-    planted: &Planted,
-) -> Result<Option<Bytes>, NoResponse> {
+    injector: &BugInjector,
+) -> Result<Option<Bytes>, NoResponseReason> {
     let key = request.first_chunk().map_or(-1, |key| i16::from_be_bytes(*key));
     let is_produce = key == ApiKey::Produce as i16;
-    if is_produce && decode::<ProduceRequest>(request.clone())?.1.acks == 0 {
-        write(broker, &request)?;
+    if is_produce && decode_request::<ProduceRequest>(request.clone())?.1.acks == 0 {
+        write_frame(broker, &request)?;
         return Ok(None);
     }
-    let touched = planted.bug.and_then(|bug| Some((bug, bug.touched(key)?)));
-    let Some((bug, key)) = touched else {
-        write(broker, &request)?;
-        return Ok(Some(read(broker)?));
+    let intercepted = injector.bug.and_then(|bug| Some((bug, bug.intercepted_api(key)?)));
+    let Some((bug, key)) = intercepted else {
+        write_frame(broker, &request)?;
+        return Ok(Some(read_frame(broker)?));
     };
-    let answer = match key {
-        ApiKey::Produce if bug == Bug::KeepBatch => Ok(topics::keep(planted, broker, &request)?),
-        ApiKey::CreateTopics => Ok(topics::fill(planted, broker, &request)?),
-        ApiKey::ListOffsets if bug == Bug::BringTopicBack => {
-            Ok(topics::bring_back(planted, broker, request)?)
+    let result = match key {
+        ApiKey::Produce if bug == Bug::LeakDeletedBatch => {
+            Ok(topics::save_first_produce(injector, broker, &request)?)
+        }
+        ApiKey::CreateTopics => Ok(topics::create_and_replay(injector, broker, &request)?),
+        ApiKey::ListOffsets if bug == Bug::ResurrectTopic => {
+            Ok(topics::resurrect_topic(injector, broker, request)?)
         }
         ApiKey::Produce if bug == Bug::CommitEarly => {
-            write(broker, &request)?;
-            let response = read(broker)?;
-            if let Some(end) = transactions::end_early(planted, &decode(request)?.1) {
-                ask(broker, &header(ApiKey::EndTxn), &end)?;
+            write_frame(broker, &request)?;
+            let response = read_frame(broker)?;
+            if let Some(end) =
+                transactions::premature_commit_request(injector, &decode_request(request)?.1)
+            {
+                call_broker(broker, &request_header(ApiKey::EndTxn), &end)?;
             }
             Ok(response)
         }
-        ApiKey::Produce => {
-            spoil(broker, request, |request, ask| produce::spoil(bug, planted, request, ask))
+        ApiKey::Produce => intercept(broker, request, |request, forward| {
+            produce::handle_produce(bug, injector, request, forward)
+        }),
+        ApiKey::Fetch if bug.needs_transactions() => {
+            intercept(broker, request, |request, forward| {
+                transactions::handle_fetch(bug, injector, request, forward)
+            })
         }
-        ApiKey::Fetch if bug.is_of_transactions() => {
-            spoil(broker, request, |request, ask| transactions::fetch(bug, planted, request, ask))
-        }
-        ApiKey::Fetch => {
-            spoil(broker, request, |request, ask| fetch::spoil(bug, planted, &request, ask))
-        }
-        ApiKey::ListOffsets => {
-            spoil(broker, request, |request, ask| offsets::lower_latest(planted, &request, ask))
-        }
-        ApiKey::SyncGroup => spoil(broker, request, assignments::own_twice),
-        ApiKey::ConsumerGroupHeartbeat => {
-            spoil(broker, request, |request, ask| assignments::give_early(planted, &request, ask))
-        }
+        ApiKey::Fetch => intercept(broker, request, |request, forward| {
+            fetch::handle_fetch(bug, injector, &request, forward)
+        }),
+        ApiKey::ListOffsets => intercept(broker, request, |request, forward| {
+            offsets::zero_latest_offset(injector, &request, forward)
+        }),
+        ApiKey::SyncGroup => intercept(broker, request, assignments::assign_twice),
+        ApiKey::ConsumerGroupHeartbeat => intercept(broker, request, |request, forward| {
+            assignments::assign_before_revoke(injector, &request, forward)
+        }),
         ApiKey::Heartbeat => {
-            if let Some(leave) = commits::put_out(planted, &decode(request.clone())?.1) {
-                ask(broker, &header(ApiKey::LeaveGroup), &leave)?;
+            if let Some(leave) =
+                commits::second_member_leave_request(injector, &decode_request(request.clone())?.1)
+            {
+                call_broker(broker, &request_header(ApiKey::LeaveGroup), &leave)?;
             }
-            spoil(broker, request, |request, ask| commits::beat(&request, ask))
+            intercept(broker, request, |request, forward| {
+                commits::handle_heartbeat(&request, forward)
+            })
         }
-        ApiKey::TxnOffsetCommit if bug == Bug::ForgetStaged => {
-            spoil(broker, request, |request, _| Ok(transactions::forget(&request)))
+        ApiKey::TxnOffsetCommit if bug == Bug::LoseStagedOffsets => {
+            intercept(broker, request, |request, _| Ok(transactions::fake_acknowledgment(&request)))
         }
         ApiKey::TxnOffsetCommit => {
-            let at_once = transactions::at_once(&decode(request.clone())?.1);
-            ask(broker, &header(ApiKey::OffsetCommit).with_request_api_version(2), &at_once)?;
-            write(broker, &request)?;
-            Ok(read(broker)?)
+            let immediate_commit =
+                transactions::to_immediate_commit(&decode_request(request.clone())?.1);
+            call_broker(
+                broker,
+                &request_header(ApiKey::OffsetCommit).with_request_api_version(2),
+                &immediate_commit,
+            )?;
+            write_frame(broker, &request)?;
+            Ok(read_frame(broker)?)
         }
-        ApiKey::EndTxn => {
-            spoil(broker, request, |request, ask| transactions::abort(planted, request, ask))
-        }
-        _ => spoil(broker, request, |request, ask| commits::commit(bug, planted, request, ask)),
+        ApiKey::EndTxn => intercept(broker, request, |request, forward| {
+            transactions::abort_instead_of_commit(injector, request, forward)
+        }),
+        _ => intercept(broker, request, |request, forward| {
+            commits::handle_offset_commit(bug, injector, request, forward)
+        }),
     };
-    answer.map(Some)
+    result.map(Some)
 }
 
-pub(crate) fn header(key: ApiKey) -> RequestHeader {
+pub(crate) fn request_header(key: ApiKey) -> RequestHeader {
     RequestHeader::default().with_request_api_key(key as i16)
 }
 
-/// Decodes a request, lets a bug answer it, and encodes the answer.
-fn spoil<Q: Request>(
+/// Decodes a request, passes it to a bug's handler, and encodes the response.
+fn intercept<Q: Request>(
     broker: &mut TcpStream,
     request: Bytes,
-    bug: impl FnOnce(Q, &mut Ask<Q>) -> Result<Q::Response, NoResponse>,
-) -> Result<Bytes, NoResponse> {
-    let (header, request) = decode::<Q>(request)?;
-    let response = bug(request, &mut |request| ask(broker, &header, request))?;
-    Ok(encode(&header, &response)?)
+    handler: impl FnOnce(Q, &mut ForwardFn<Q>) -> Result<Q::Response, NoResponseReason>,
+) -> Result<Bytes, NoResponseReason> {
+    let (header, request) = decode_request::<Q>(request)?;
+    let response = handler(request, &mut |request| call_broker(broker, &header, request))?;
+    Ok(encode_response(&header, &response)?)
 }
 
-pub(crate) fn encode<A: Encodable + HeaderVersion>(
+pub(crate) fn encode_response<A: Encodable + HeaderVersion>(
     header: &RequestHeader,
     response: &A,
 ) -> io::Result<Bytes> {
@@ -155,7 +174,7 @@ pub(crate) fn encode<A: Encodable + HeaderVersion>(
     Ok(frame.freeze())
 }
 
-pub(crate) fn decode<Q: Request>(mut frame: Bytes) -> io::Result<(RequestHeader, Q)> {
+pub(crate) fn decode_request<Q: Request>(mut frame: Bytes) -> io::Result<(RequestHeader, Q)> {
     if frame.len() < 4 {
         return Err(io::ErrorKind::InvalidData.into());
     }
@@ -164,7 +183,7 @@ pub(crate) fn decode<Q: Request>(mut frame: Bytes) -> io::Result<(RequestHeader,
     Ok((header, request))
 }
 
-pub(crate) fn ask<Q: Request>(
+pub(crate) fn call_broker<Q: Request>(
     broker: &mut TcpStream,
     header: &RequestHeader,
     request: &Q,
@@ -173,15 +192,15 @@ pub(crate) fn ask<Q: Request>(
     let mut frame = BytesMut::new();
     encode_request_header_into_buffer(&mut frame, header).map_err(io::Error::other)?;
     request.encode(&mut frame, version).map_err(io::Error::other)?;
-    write(broker, &frame)?;
-    let mut answer = read(broker)?;
-    ResponseHeader::decode(&mut answer, Q::Response::header_version(version))
+    write_frame(broker, &frame)?;
+    let mut body = read_frame(broker)?;
+    ResponseHeader::decode(&mut body, Q::Response::header_version(version))
         .map_err(io::Error::other)?;
-    Q::Response::decode(&mut answer, version).map_err(io::Error::other)
+    Q::Response::decode(&mut body, version).map_err(io::Error::other)
 }
 
-/// Reads a frame without its length.
-pub(crate) fn read(stream: &mut TcpStream) -> io::Result<Bytes> {
+/// Reads a frame and strips its length prefix.
+pub(crate) fn read_frame(stream: &mut TcpStream) -> io::Result<Bytes> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
     let length = u32::from_be_bytes(length);
@@ -193,7 +212,7 @@ pub(crate) fn read(stream: &mut TcpStream) -> io::Result<Bytes> {
     Ok(frame.into())
 }
 
-pub(crate) fn write(stream: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
+pub(crate) fn write_frame(stream: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
     let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes(), frame].concat())
 }

@@ -1,4 +1,4 @@
-//! Bugs in `Fetch`. They change the response, not the log: another fetch may get it whole.
+//! Bugs in `Fetch`. They alter the response, not the log, so another fetch may return correct data.
 
 use std::thread;
 use std::time::Duration;
@@ -8,66 +8,67 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
 
-use super::batch::Batch;
+use super::batch::RawBatch;
 use super::bugs::Bug;
-use super::connection::{Ask, NoResponse};
-use super::memory::{Log, Memory, Planted};
+use super::connection::{ForwardFn, NoResponseReason};
+use super::state::{BugInjector, InjectorState, PartitionKey};
 
-/// The delay of a fetch that is to get more than one batch.
-const SLOW: Duration = Duration::from_millis(200);
+/// The delay that lets several batches accumulate for one fetch.
+const FETCH_DELAY: Duration = Duration::from_millis(200);
 
-/// `Bug::DropRecord` strikes at offsets that are a multiple of this.
-const DROPPED_EVERY: i64 = 16;
+/// `Bug::DropRecord` affects offsets that are a multiple of this.
+const DROPPED_OFFSET_INTERVAL: i64 = 16;
 
-pub(crate) fn spoil(
+pub(crate) fn handle_fetch(
     bug: Bug,
-    planted: &Planted,
+    injector: &BugInjector,
     request: &FetchRequest,
-    ask: &mut Ask<FetchRequest>,
-) -> Result<FetchResponse, NoResponse> {
-    if matches!(bug, Bug::SkipBatch | Bug::Reorder) {
-        thread::sleep(SLOW);
+    forward: &mut ForwardFn<FetchRequest>,
+) -> Result<FetchResponse, NoResponseReason> {
+    if matches!(bug, Bug::SkipBatch | Bug::ReorderBatches) {
+        thread::sleep(FETCH_DELAY);
     }
-    let at_end = if bug == Bug::OutOfRange { at_end(&planted.memory(), request) } else { vec![] };
-    let mut response = ask(request)?;
-    let mut memory = planted.memory();
+    let at_end =
+        if bug == Bug::OutOfRange { partitions_at_end(&injector.state(), request) } else { vec![] };
+    let mut response = forward(request)?;
+    let mut state = injector.state();
     for topic in &mut response.responses {
         for partition in &mut topic.partitions {
-            let log = (topic.topic.clone(), partition.partition_index);
+            let key = (topic.topic.clone(), partition.partition_index);
             if partition.error_code != 0 {
                 continue;
             }
             if bug == Bug::OutOfRange {
-                memory.told(log.clone(), partition.high_watermark);
-                if at_end.contains(&log) && memory.strikes(bug) {
-                    refuse(partition);
+                state.record_end_offset(key.clone(), partition.high_watermark);
+                if at_end.contains(&key) && state.should_trigger(bug) {
+                    reject_out_of_range(partition);
                 }
                 continue;
             }
-            let batches = Batch::all(partition.records.as_deref().unwrap_or_default());
-            if let Some(batches) = spoil_batches(bug, &mut memory, &log, batches) {
-                partition.records = Some(Batch::join(&batches));
+            let batches = RawBatch::parse_all(partition.records.as_deref().unwrap_or_default());
+            if let Some(batches) = tamper_with_batches(bug, &mut state, &key, batches) {
+                partition.records = Some(RawBatch::concat(&batches));
             }
         }
     }
     Ok(response)
 }
 
-/// The logs of which the request wants what comes after the last record that clients know of.
-fn at_end(memory: &Memory, request: &FetchRequest) -> Vec<Log> {
-    let mut logs = Vec::new();
+/// Returns the partitions that the request fetches at or beyond their known end offset.
+fn partitions_at_end(state: &InjectorState, request: &FetchRequest) -> Vec<PartitionKey> {
+    let mut keys = Vec::new();
     for topic in &request.topics {
         for partition in &topic.partitions {
-            let log = (topic.topic.clone(), partition.partition);
-            if memory.end(&log) > 0 && partition.fetch_offset >= memory.end(&log) {
-                logs.push(log);
+            let key = (topic.topic.clone(), partition.partition);
+            if state.end_offset(&key) > 0 && partition.fetch_offset >= state.end_offset(&key) {
+                keys.push(key);
             }
         }
     }
-    logs
+    keys
 }
 
-fn refuse(partition: &mut PartitionData) {
+fn reject_out_of_range(partition: &mut PartitionData) {
     partition.error_code = ResponseError::OffsetOutOfRange.code();
     partition.high_watermark = -1;
     partition.last_stable_offset = -1;
@@ -75,36 +76,38 @@ fn refuse(partition: &mut PartitionData) {
     partition.records = Some(Bytes::new());
 }
 
-/// Returns the batches to send in place of these, if the bug strikes.
-fn spoil_batches(
+/// Returns the batches to send instead, if the bug triggers.
+fn tamper_with_batches(
     bug: Bug,
-    memory: &mut Memory,
-    log: &Log,
-    mut batches: Vec<Batch>,
-) -> Option<Vec<Batch>> {
+    state: &mut InjectorState,
+    key: &PartitionKey,
+    mut batches: Vec<RawBatch>,
+) -> Option<Vec<RawBatch>> {
     let last = batches.len().checked_sub(1)?;
     match bug {
         Bug::DropRecord => {
-            let is_struck = |batch: &&mut Batch| batch.base_offset() % DROPPED_EVERY == 0;
-            batches.iter_mut().filter(is_struck).for_each(Batch::drop_first);
+            let is_affected =
+                |batch: &&mut RawBatch| batch.base_offset() % DROPPED_OFFSET_INTERVAL == 0;
+            batches.iter_mut().filter(is_affected).for_each(RawBatch::remove_first_record);
         }
-        Bug::OtherPartition => {
+        Bug::WrongPartition => {
             let first = batches.first_mut()?;
-            memory.read.insert(log.clone(), first.clone());
-            // Of as many records, so that all else in the answer is right.
-            let mut others = memory.read.iter().filter(|(other, _)| *other != log);
-            let other = others.find(|(_, other)| other.count() == first.count());
+            state.last_fetched.insert(key.clone(), first.clone());
+            // Pick a batch with the same record count, so that the rest of the response stays
+            // valid.
+            let mut others = state.last_fetched.iter().filter(|(other, _)| *other != key);
+            let other = others.find(|(_, other)| other.record_count() == first.record_count());
             let mut other = other.map(|(_, other)| other.clone())?;
-            if !memory.strikes(bug) {
+            if !state.should_trigger(bug) {
                 return None;
             }
             other.set_base_offset(first.base_offset());
             *first = other;
         }
-        Bug::RemoveNewest | Bug::RemoveTombstone | Bug::BringBack => {
-            memory.compacted.entry(log.clone()).or_default().compact(bug, &mut batches);
+        Bug::RemoveNewest | Bug::RemoveTombstone | Bug::ResurrectRecord => {
+            state.compacted.entry(key.clone()).or_default().compact(bug, &mut batches);
         }
-        _ if last == 0 || !memory.strikes(bug) => return None,
+        _ if last == 0 || !state.should_trigger(bug) => return None,
         Bug::SkipBatch => drop(batches.remove(last - 1)),
         _ => batches.swap(last - 1, last),
     }

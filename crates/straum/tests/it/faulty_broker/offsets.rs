@@ -3,22 +3,22 @@
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse};
 
 use super::bugs::Bug;
-use super::connection::{Ask, NoResponse};
-use super::memory::Planted;
+use super::connection::{ForwardFn, NoResponseReason};
+use super::state::BugInjector;
 
-/// The time that stands for the end of the log.
+/// The sentinel timestamp for the end of the log.
 const LATEST: i64 = -1;
 
-pub(crate) fn lower_latest(
-    planted: &Planted,
+pub(crate) fn zero_latest_offset(
+    injector: &BugInjector,
     request: &ListOffsetsRequest,
-    ask: &mut Ask<ListOffsetsRequest>,
-) -> Result<ListOffsetsResponse, NoResponse> {
-    let mut response = ask(request)?;
-    let mut asked = request.topics.iter().flat_map(|topic| &topic.partitions);
-    if asked.all(|partition| partition.timestamp == LATEST) {
+    forward: &mut ForwardFn<ListOffsetsRequest>,
+) -> Result<ListOffsetsResponse, NoResponseReason> {
+    let mut response = forward(request)?;
+    let mut requested = request.topics.iter().flat_map(|topic| &topic.partitions);
+    if requested.all(|partition| partition.timestamp == LATEST) {
         for partition in response.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            if partition.offset > 0 && planted.memory().strikes(Bug::LowerLatest) {
+            if partition.offset > 0 && injector.state().should_trigger(Bug::ZeroLatestOffset) {
                 partition.offset = 0;
             }
         }

@@ -1,4 +1,5 @@
-//! Bugs in `Produce`. They strike batches of idempotent producers, and never one that is sent again.
+//! Bugs in `Produce`. They affect only batches from idempotent producers, and never trigger on a
+//! retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,203 +12,226 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse};
 
-use super::batch::Batch;
+use super::batch::RawBatch;
 use super::bugs::Bug;
-use super::connection::{Ask, NoResponse};
-use super::memory::{Log, Planted, Withheld};
+use super::connection::{ForwardFn, NoResponseReason};
+use super::state::{BugInjector, PartitionKey, WithheldBatch};
 
-/// The delay of a refusal. The producer has sent more by then.
-const REFUSAL: Duration = Duration::from_millis(100);
+/// The delay before a rejection, which gives the producer time to send further batches.
+const REJECTION_DELAY: Duration = Duration::from_millis(100);
 
-/// A request, and the logs where the bug strikes it.
-struct Produced<'a> {
+/// A `Produce` request, with the partitions for which the bug has triggered.
+struct InterceptedProduce<'a> {
     bug: Bug,
-    planted: &'a Planted,
+    injector: &'a BugInjector,
     request: ProduceRequest,
-    batches: BTreeMap<Log, Batch>,
-    struck: BTreeSet<Log>,
-    /// The logs to which a batch is sent again.
-    again: BTreeSet<Log>,
+    batches: BTreeMap<PartitionKey, RawBatch>,
+    triggered: BTreeSet<PartitionKey>,
+    /// The partitions whose batch is a retry.
+    retried: BTreeSet<PartitionKey>,
 }
 
-pub(crate) fn spoil(
+pub(crate) fn handle_produce(
     bug: Bug,
-    planted: &Planted,
+    injector: &BugInjector,
     request: ProduceRequest,
-    ask: &mut Ask<ProduceRequest>,
-) -> Result<ProduceResponse, NoResponse> {
-    let produced = Produced::new(bug, planted, request);
-    let batches = produced.batches.clone();
-    let ask: &mut Ask<ProduceRequest> = &mut |request| {
-        let mut response = ask(request)?;
-        for (log, answer) in answers(&mut response) {
-            if let (0, Some(batch)) = (answer.error_code, batches.get(&log)) {
-                let end = answer.base_offset + i64::from(batch.count());
-                planted.memory().told(log, end);
+    forward: &mut ForwardFn<ProduceRequest>,
+) -> Result<ProduceResponse, NoResponseReason> {
+    let intercepted = InterceptedProduce::new(bug, injector, request);
+    let batches = intercepted.batches.clone();
+    let forward: &mut ForwardFn<ProduceRequest> = &mut |request| {
+        let mut response = forward(request)?;
+        for (key, result) in partition_responses(&mut response) {
+            if let (0, Some(batch)) = (result.error_code, batches.get(&key)) {
+                let end = result.base_offset + i64::from(batch.record_count());
+                injector.state().record_end_offset(key, end);
             }
         }
         Ok(response)
     };
     match bug {
-        Bug::RefuseStored => Ok(produced.refuse_stored(ask)?),
-        Bug::AppendTwice => Ok(produced.append_twice(ask)?),
-        Bug::NewOffsetForDuplicate => produced.new_offset_for_duplicate(ask),
-        Bug::NeverAnswer => produced.never_answer(ask),
-        Bug::LeaveOut => Ok(produced.leave_out(ask)?),
-        _ => Ok(produced.withhold(ask)?),
+        Bug::RejectAppended => Ok(intercepted.append_but_report_error(forward)?),
+        Bug::AppendTwice => Ok(intercepted.append_twice(forward)?),
+        Bug::NewOffsetForDuplicate => intercepted.new_offset_for_duplicate(forward),
+        Bug::NeverRespond => intercepted.never_respond(forward),
+        Bug::AbortInOnePartition => Ok(intercepted.abort_in_one_partition(forward)?),
+        _ => Ok(intercepted.withhold(forward)?),
     }
 }
 
-impl<'a> Produced<'a> {
-    fn new(bug: Bug, planted: &'a Planted, request: ProduceRequest) -> Self {
+impl<'a> InterceptedProduce<'a> {
+    fn new(bug: Bug, injector: &'a BugInjector, request: ProduceRequest) -> Self {
         let mut batches = BTreeMap::new();
         for topic in &request.topic_data {
             for data in &topic.partition_data {
-                if let Some(batch) = Batch::idempotent(data.records.as_ref()) {
+                if let Some(batch) = RawBatch::parse_idempotent(data.records.as_ref()) {
                     batches.insert((topic.name.clone(), data.index), batch);
                 }
             }
         }
-        let (mut struck, mut again) = (BTreeSet::new(), BTreeSet::new());
-        let mut memory = planted.memory();
-        for (log, batch) in &batches {
-            if !memory.is_new(log, batch) {
-                again.insert(log.clone());
-            } else if memory.strikes(bug) {
-                struck.insert(log.clone());
+        let (mut triggered, mut retried) = (BTreeSet::new(), BTreeSet::new());
+        let mut state = injector.state();
+        for (key, batch) in &batches {
+            if !state.record_batch(key, batch) {
+                retried.insert(key.clone());
+            } else if state.should_trigger(bug) {
+                triggered.insert(key.clone());
             }
         }
-        Self { bug, planted, request, batches, struck, again }
+        Self { bug, injector, request, batches, triggered, retried }
     }
 
-    fn leave_out(self, ask: &mut Ask<ProduceRequest>) -> io::Result<ProduceResponse> {
-        let mut response = ask(&self.request)?;
-        for (log, answer) in answers(&mut response) {
-            if answer.error_code == 0 && self.struck.contains(&log) {
-                self.planted.memory().left_out.insert((log, answer.base_offset));
-            }
-        }
-        Ok(response)
-    }
-
-    fn refuse_stored(self, ask: &mut Ask<ProduceRequest>) -> io::Result<ProduceResponse> {
-        let mut response = ask(&self.request)?;
-        for (log, answer) in answers(&mut response) {
-            if self.struck.contains(&log) {
-                *answer = refusal(log.1);
+    fn abort_in_one_partition(
+        self,
+        forward: &mut ForwardFn<ProduceRequest>,
+    ) -> io::Result<ProduceResponse> {
+        let mut response = forward(&self.request)?;
+        for (key, result) in partition_responses(&mut response) {
+            if result.error_code == 0 && self.triggered.contains(&key) {
+                self.injector.state().falsely_aborted.insert((key, result.base_offset));
             }
         }
         Ok(response)
     }
 
-    fn append_twice(mut self, ask: &mut Ask<ProduceRequest>) -> io::Result<ProduceResponse> {
-        let response = ask(&self.request)?;
-        if !self.struck.is_empty() {
-            retain(&mut self.request, |log, records| {
-                let Some(batch) = self.batches.get_mut(log) else { return false };
-                batch.forget_producer();
-                *records = Some(Batch::join(slice::from_ref(batch)));
-                self.struck.contains(log)
+    fn append_but_report_error(
+        self,
+        forward: &mut ForwardFn<ProduceRequest>,
+    ) -> io::Result<ProduceResponse> {
+        let mut response = forward(&self.request)?;
+        for (key, result) in partition_responses(&mut response) {
+            if self.triggered.contains(&key) {
+                *result = invalid_record_response(key.1);
+            }
+        }
+        Ok(response)
+    }
+
+    fn append_twice(
+        mut self,
+        forward: &mut ForwardFn<ProduceRequest>,
+    ) -> io::Result<ProduceResponse> {
+        let response = forward(&self.request)?;
+        if !self.triggered.is_empty() {
+            retain_partitions(&mut self.request, |key, records| {
+                let Some(batch) = self.batches.get_mut(key) else { return false };
+                batch.clear_producer();
+                *records = Some(RawBatch::concat(slice::from_ref(batch)));
+                self.triggered.contains(key)
             });
-            ask(&self.request)?;
+            forward(&self.request)?;
         }
         Ok(response)
     }
 
     fn new_offset_for_duplicate(
         self,
-        ask: &mut Ask<ProduceRequest>,
-    ) -> Result<ProduceResponse, NoResponse> {
-        let mut response = ask(&self.request)?;
-        if !self.struck.is_empty() {
-            return Err(NoResponse::Close);
+        forward: &mut ForwardFn<ProduceRequest>,
+    ) -> Result<ProduceResponse, NoResponseReason> {
+        let mut response = forward(&self.request)?;
+        if !self.triggered.is_empty() {
+            return Err(NoResponseReason::Close);
         }
-        for (log, answer) in answers(&mut response) {
-            if answer.error_code == 0 && self.again.contains(&log) {
-                answer.base_offset = self.planted.memory().end(&log);
+        for (key, result) in partition_responses(&mut response) {
+            if result.error_code == 0 && self.retried.contains(&key) {
+                result.base_offset = self.injector.state().end_offset(&key);
             }
         }
         Ok(response)
     }
 
-    fn never_answer(self, ask: &mut Ask<ProduceRequest>) -> Result<ProduceResponse, NoResponse> {
-        let mut memory = self.planted.memory();
-        memory.silent.extend(self.struck);
-        let is_silent = self.batches.keys().any(|log| memory.silent.contains(log));
-        drop(memory);
-        if is_silent { Err(NoResponse::Silence) } else { Ok(ask(&self.request)?) }
+    fn never_respond(
+        self,
+        forward: &mut ForwardFn<ProduceRequest>,
+    ) -> Result<ProduceResponse, NoResponseReason> {
+        let mut state = self.injector.state();
+        state.stalled.extend(self.triggered);
+        let is_stalled = self.batches.keys().any(|key| state.stalled.contains(key));
+        drop(state);
+        if is_stalled { Err(NoResponseReason::Hang) } else { Ok(forward(&self.request)?) }
     }
 
-    /// Withholds batches from the broker, and makes up their responses. Later batches of their producer get the sequence
-    /// that the broker expects.
-    fn withhold(mut self, ask: &mut Ask<ProduceRequest>) -> io::Result<ProduceResponse> {
-        let refuses = self.bug == Bug::RefuseAndGoOn;
-        if refuses && !self.struck.is_empty() {
-            thread::sleep(REFUSAL);
+    /// Withholds batches from the broker and fabricates their responses. Renumbers the producer's
+    /// later batches, so that the broker sees no sequence gap.
+    fn withhold(mut self, forward: &mut ForwardFn<ProduceRequest>) -> io::Result<ProduceResponse> {
+        let rejects = self.bug == Bug::RejectAndContinue;
+        if rejects && !self.triggered.is_empty() {
+            thread::sleep(REJECTION_DELAY);
         }
-        let mut made_up = Vec::new();
-        retain(&mut self.request, |log, records| {
-            let Some(batch) = self.batches.get_mut(log) else { return true };
-            let mut memory = self.planted.memory();
-            let (sequence, count, offset) = (batch.sequence(), batch.count(), memory.end(log));
-            let withheld = &mut memory.sent(log, batch).withheld;
-            if self.struck.contains(log) {
-                withheld.push(Withheld { sequence, count, offset });
+        let mut fabricated = Vec::new();
+        retain_partitions(&mut self.request, |key, records| {
+            let Some(batch) = self.batches.get_mut(key) else { return true };
+            let mut state = self.injector.state();
+            let (sequence, count, offset) =
+                (batch.base_sequence(), batch.record_count(), state.end_offset(key));
+            let withheld = &mut state.producer_state(key, batch).withheld;
+            if self.triggered.contains(key) {
+                withheld.push(WithheldBatch { sequence, count, offset });
             }
             if let Some(withheld) = withheld.iter().find(|withheld| withheld.sequence == sequence) {
-                let said = PartitionProduceResponse::default().with_index(log.1);
-                let said = said.with_base_offset(withheld.offset);
-                made_up.push((log.clone(), if refuses { refusal(log.1) } else { said }));
+                let ack = PartitionProduceResponse::default().with_index(key.1);
+                let ack = ack.with_base_offset(withheld.offset);
+                fabricated.push((
+                    key.clone(),
+                    if rejects { invalid_record_response(key.1) } else { ack },
+                ));
                 return false;
             }
             let before = withheld.iter().filter(|withheld| withheld.sequence < sequence);
-            batch.set_sequence(sequence - before.map(|withheld| withheld.count).sum::<i32>());
-            *records = Some(Batch::join(slice::from_ref(batch)));
+            batch.set_base_sequence(sequence - before.map(|withheld| withheld.count).sum::<i32>());
+            *records = Some(RawBatch::concat(slice::from_ref(batch)));
             true
         });
         let mut response = if self.request.topic_data.is_empty() {
             ProduceResponse::default()
         } else {
-            ask(&self.request)?
+            forward(&self.request)?
         };
-        for (log, answer) in made_up {
-            add(&mut response, log, answer);
+        for (key, result) in fabricated {
+            add_partition_response(&mut response, key, result);
         }
         Ok(response)
     }
 }
 
-/// Takes out the records for each log for which `keep` is false. It may change them, too.
-fn retain(request: &mut ProduceRequest, mut keep: impl FnMut(&Log, &mut Option<Bytes>) -> bool) {
+/// Retains only the partitions for which `keep` returns true. `keep` may modify their records.
+fn retain_partitions(
+    request: &mut ProduceRequest,
+    mut keep: impl FnMut(&PartitionKey, &mut Option<Bytes>) -> bool,
+) {
     for topic in &mut request.topic_data {
         topic.partition_data.retain_mut(|data| {
-            let log = (topic.name.clone(), data.index);
-            keep(&log, &mut data.records)
+            let key = (topic.name.clone(), data.index);
+            keep(&key, &mut data.records)
         });
     }
     request.topic_data.retain(|topic| !topic.partition_data.is_empty());
 }
 
-fn answers(
+fn partition_responses(
     response: &mut ProduceResponse,
-) -> impl Iterator<Item = (Log, &mut PartitionProduceResponse)> {
+) -> impl Iterator<Item = (PartitionKey, &mut PartitionProduceResponse)> {
     response.responses.iter_mut().flat_map(|topic| {
         let name = topic.name.clone();
         let partitions = topic.partition_responses.iter_mut();
-        partitions.map(move |answer| ((name.clone(), answer.index), answer))
+        partitions.map(move |result| ((name.clone(), result.index), result))
     })
 }
 
-fn add(response: &mut ProduceResponse, (name, _): Log, answer: PartitionProduceResponse) {
+fn add_partition_response(
+    response: &mut ProduceResponse,
+    (name, _): PartitionKey,
+    result: PartitionProduceResponse,
+) {
     match response.responses.iter_mut().find(|topic| topic.name == name) {
-        Some(topic) => topic.partition_responses.push(answer),
+        Some(topic) => topic.partition_responses.push(result),
         None => response.responses.push(
-            TopicProduceResponse::default().with_name(name).with_partition_responses(vec![answer]),
+            TopicProduceResponse::default().with_name(name).with_partition_responses(vec![result]),
         ),
     }
 }
 
-fn refusal(index: i32) -> PartitionProduceResponse {
+fn invalid_record_response(index: i32) -> PartitionProduceResponse {
     PartitionProduceResponse::default()
         .with_index(index)
         .with_error_code(ResponseError::InvalidRecord.code())

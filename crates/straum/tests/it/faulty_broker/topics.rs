@@ -1,4 +1,4 @@
-//! Bugs in the deletion of topics.
+//! Bugs in topic deletion.
 
 use std::io;
 use std::net::TcpStream;
@@ -11,64 +11,68 @@ use kafka_protocol::messages::{
 };
 
 use super::bugs::Bug;
-use super::connection::{ask, decode, header, read, write};
-use super::memory::Planted;
+use super::connection::{call_broker, decode_request, read_frame, request_header, write_frame};
+use super::state::BugInjector;
 
-/// The number of partitions of a topic that comes back.
+/// The partition count of a resurrected topic.
 const PARTITIONS: i32 = 4;
 
-/// Passes a produce on, and keeps it if it is the first one to its topic.
-pub(crate) fn keep(
-    planted: &Planted,
+/// Forwards a `Produce` request, and saves it if it is the first for its topic.
+pub(crate) fn save_first_produce(
+    injector: &BugInjector,
     broker: &mut TcpStream,
     request: &Bytes,
 ) -> io::Result<Bytes> {
-    let produce: ProduceRequest = decode(request.clone())?.1;
+    let produce: ProduceRequest = decode_request(request.clone())?.1;
     for topic in produce.topic_data {
-        planted.memory().kept.entry(topic.name).or_insert_with(|| request.clone());
+        injector.state().first_produce.entry(topic.name).or_insert_with(|| request.clone());
     }
-    write(broker, request)?;
-    read(broker)
+    write_frame(broker, request)?;
+    read_frame(broker)
 }
 
-/// Creates topics. One that was there before gets the first batch that it had.
-pub(crate) fn fill(
-    planted: &Planted,
+/// Forwards a `CreateTopics` request, then replays the saved `Produce` of each recreated topic.
+pub(crate) fn create_and_replay(
+    injector: &BugInjector,
     broker: &mut TcpStream,
     request: &Bytes,
 ) -> io::Result<Bytes> {
-    let created: CreateTopicsRequest = decode(request.clone())?.1;
-    write(broker, request)?;
-    let response = read(broker)?;
-    for topic in created.topics {
-        let kept = planted.memory().kept.remove(&topic.name);
-        if let Some(produce) = kept {
-            write(broker, &produce)?;
-            read(broker)?;
+    let create_topics: CreateTopicsRequest = decode_request(request.clone())?.1;
+    write_frame(broker, request)?;
+    let response = read_frame(broker)?;
+    for topic in create_topics.topics {
+        let saved = injector.state().first_produce.remove(&topic.name);
+        if let Some(produce) = saved {
+            write_frame(broker, &produce)?;
+            read_frame(broker)?;
         }
     }
     Ok(response)
 }
 
-/// Lists offsets. A topic that was refused often enough is created then.
-pub(crate) fn bring_back(
-    planted: &Planted,
+/// Forwards a `ListOffsets` request, and recreates a deleted topic when the bug triggers.
+pub(crate) fn resurrect_topic(
+    injector: &BugInjector,
     broker: &mut TcpStream,
     request: Bytes,
 ) -> io::Result<Bytes> {
-    let (its_header, list): (_, ListOffsetsRequest) = decode(request)?;
-    let response: ListOffsetsResponse = ask(broker, &its_header, &list)?;
+    let (header, list): (_, ListOffsetsRequest) = decode_request(request)?;
+    let response: ListOffsetsResponse = call_broker(broker, &header, &list)?;
     let unknown = ResponseError::UnknownTopicOrPartition.code();
     for topic in &response.topics {
-        let is_gone = topic.partitions.iter().any(|partition| partition.error_code == unknown);
-        if is_gone && planted.memory().strikes(Bug::BringTopicBack) {
+        let is_deleted = topic.partitions.iter().any(|partition| partition.error_code == unknown);
+        if is_deleted && injector.state().should_trigger(Bug::ResurrectTopic) {
             let topic = CreatableTopic::default()
                 .with_name(topic.name.clone())
                 .with_num_partitions(PARTITIONS)
                 .with_replication_factor(1);
             let create = CreateTopicsRequest::default().with_topics(vec![topic]);
-            ask(broker, &header(ApiKey::CreateTopics).with_request_api_version(2), &create)?;
+            call_broker(
+                broker,
+                &request_header(ApiKey::CreateTopics).with_request_api_version(2),
+                &create,
+            )?;
         }
     }
-    super::connection::encode(&its_header, &response)
+    super::connection::encode_response(&header, &response)
 }

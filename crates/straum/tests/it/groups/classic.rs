@@ -1,4 +1,5 @@
-//! Members that share out the partitions themselves, eagerly (they give up all before they join) or cooperatively (KIP-429).
+//! Simulation of the classic protocol, in which the group leader assigns partitions. Rebalancing is
+//! either eager (members revoke all partitions before they rejoin) or cooperative (KIP-429).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,81 +16,95 @@ use kafka_protocol::messages::{
     JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
-use straum::groups::{Committer, Pending};
+use straum::groups::{DelayedResponse, OffsetCommitter};
 use straum::metadata::image::MetadataImage;
 use tokio::sync::oneshot::error::TryRecvError;
 use uuid::Uuid;
 
-use super::{Durable, at, client, empty_image, free_instance, seeds, text};
+use super::{
+    DurableGroups, client_info, empty_image, now_at, seeds_to_run, str_bytes, unused_instance_id,
+};
 
 const PARTITIONS: i32 = 7;
-const SESSION_MS: u64 = 10_000;
-const REBALANCE_MS: u64 = 30_000;
-const HEARTBEAT_MS: u64 = 3_000;
+const SESSION_TIMEOUT_MS: u64 = 10_000;
+const REBALANCE_TIMEOUT_MS: u64 = 30_000;
+const HEARTBEAT_INTERVAL_MS: u64 = 3_000;
 
-/// The next step of a member.
-enum Phase {
-    Joins,
-    WaitsToJoin(Pending<JoinGroupResponse>),
-    WaitsToSync(Pending<SyncGroupResponse>),
-    Consumes,
+/// The state of a simulated member, which determines its next step.
+enum MemberPhase {
+    Joining,
+    AwaitingJoin(DelayedResponse<JoinGroupResponse>),
+    AwaitingSync(DelayedResponse<SyncGroupResponse>),
+    Consuming,
 }
 
 struct Member {
     id: StrBytes,
-    instance: Option<StrBytes>,
+    instance_id: Option<StrBytes>,
     generation: i32,
-    phase: Phase,
+    phase: MemberPhase,
     owned: BTreeSet<i32>,
-    /// The time of its next step.
+    /// The time of the member's next step.
     next_ms: u64,
-    /// The number of responses in a row that say that it is unknown.
-    unknown: u32,
+    /// The number of consecutive `UNKNOWN_MEMBER_ID` errors.
+    unknown_id_errors: u32,
 }
 
 impl Member {
-    fn new(instance: Option<StrBytes>, next_ms: u64) -> Self {
+    fn new(instance_id: Option<StrBytes>, next_ms: u64) -> Self {
         let (id, owned) = (StrBytes::default(), BTreeSet::new());
-        Self { id, instance, generation: -1, phase: Phase::Joins, owned, next_ms, unknown: 0 }
+        Self {
+            id,
+            instance_id,
+            generation: -1,
+            phase: MemberPhase::Joining,
+            owned,
+            next_ms,
+            unknown_id_errors: 0,
+        }
     }
 }
 
 fn topic() -> TopicName {
-    TopicName(text("a"))
+    TopicName(str_bytes("a"))
 }
 
-/// A message from member to member, as Kafka's clients write it: behind its version.
-fn written(message: &impl Encodable, version: i16) -> Bytes {
+/// Encodes a consumer protocol message with a version prefix, as Kafka clients do.
+fn encode_versioned(message: &impl Encodable, version: i16) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_i16(version);
     message.encode(&mut bytes, version).unwrap();
     bytes.freeze()
 }
 
-fn owned(metadata: &Bytes) -> Vec<i32> {
-    let read = ConsumerProtocolSubscription::decode(&mut metadata.slice(2..), 1).unwrap();
-    read.owned_partitions[0].partitions.clone()
+fn decode_owned_partitions(metadata: &Bytes) -> Vec<i32> {
+    let decoded = ConsumerProtocolSubscription::decode(&mut metadata.slice(2..), 1).unwrap();
+    decoded.owned_partitions[0].partitions.clone()
 }
 
-/// A member that the leader did not know is assigned nothing.
-fn assigned(assignment: &Bytes) -> BTreeSet<i32> {
+/// Decodes an assignment. It is empty for a member that the leader did not know about.
+fn decode_assignment(assignment: &Bytes) -> BTreeSet<i32> {
     if assignment.is_empty() {
         return BTreeSet::new();
     }
-    let read = ConsumerProtocolAssignment::decode(&mut assignment.slice(2..), 1).unwrap();
-    read.assigned_partitions.into_iter().flat_map(|topic| topic.partitions).collect()
+    let decoded = ConsumerProtocolAssignment::decode(&mut assignment.slice(2..), 1).unwrap();
+    decoded.assigned_partitions.into_iter().flat_map(|topic| topic.partitions).collect()
 }
 
-/// The answer, if it is there. It must come some time.
-fn take<T>(waiting: &mut Pending<T>) -> Option<T> {
-    let answer = waiting.try_recv();
-    assert_ne!(answer.as_ref().err(), Some(&TryRecvError::Closed), "it is never answered");
-    answer.ok()
+/// Returns the response if it has arrived. Panics if the request was dropped without one.
+fn poll_response<T>(pending: &mut DelayedResponse<T>) -> Option<T> {
+    let response = pending.try_recv();
+    assert_ne!(
+        response.as_ref().err(),
+        Some(&TryRecvError::Closed),
+        "the request was dropped without a response"
+    );
+    response.ok()
 }
 
-pub(crate) struct World {
-    random: Rng,
-    pub(crate) broker: Durable,
+pub(crate) struct Simulation {
+    rng: Rng,
+    pub(crate) broker: DurableGroups,
     pub(crate) topics: Arc<MetadataImage>,
     members: Vec<Member>,
     is_cooperative: bool,
@@ -98,28 +113,28 @@ pub(crate) struct World {
     /// The owner of each partition in each generation.
     owners: BTreeMap<(i32, i32), StrBytes>,
     generation: i32,
-    /// There are no members of the other protocol, which change the generation, too.
-    pub(crate) is_alone: bool,
+    /// Whether all members use this protocol. Consumer protocol members also bump the generation.
+    pub(crate) is_single_protocol: bool,
 }
 
-impl World {
-    pub(crate) fn new(seed: u64, random: &mut Rng) -> Self {
+impl Simulation {
+    pub(crate) fn new(seed: u64, rng: &mut Rng) -> Self {
         Self {
-            random: random.fork(),
-            broker: Durable::new(seed),
+            rng: rng.fork(),
+            broker: DurableGroups::new(seed),
             topics: empty_image(),
             members: Vec::new(),
-            is_cooperative: random.bool(),
-            version: if random.bool() { 9 } else { 3 },
+            is_cooperative: rng.bool(),
+            version: if rng.bool() { 9 } else { 3 },
             now_ms: 0,
             owners: BTreeMap::new(),
             generation: 0,
-            is_alone: true,
+            is_single_protocol: true,
         }
     }
 
-    fn join(&mut self, at_member: usize) {
-        let member = &mut self.members[at_member];
+    fn join(&mut self, index: usize) {
+        let member = &mut self.members[index];
         if !self.is_cooperative {
             member.owned.clear();
         }
@@ -128,37 +143,37 @@ impl World {
             subscription::TopicPartition::default().with_topic(topic()).with_partitions(owned);
         let subscription =
             ConsumerProtocolSubscription::default().with_owned_partitions(vec![owned]);
-        let metadata = written(&subscription, 1);
+        let metadata = encode_versioned(&subscription, 1);
         let protocol =
-            JoinGroupRequestProtocol::default().with_name(text("p")).with_metadata(metadata);
+            JoinGroupRequestProtocol::default().with_name(str_bytes("p")).with_metadata(metadata);
         let request = JoinGroupRequest::default()
             .with_group_id(self.broker.id.clone())
-            .with_session_timeout_ms(i32::try_from(SESSION_MS).unwrap())
-            .with_rebalance_timeout_ms(i32::try_from(REBALANCE_MS).unwrap())
+            .with_session_timeout_ms(i32::try_from(SESSION_TIMEOUT_MS).unwrap())
+            .with_rebalance_timeout_ms(i32::try_from(REBALANCE_TIMEOUT_MS).unwrap())
             .with_member_id(member.id.clone())
-            .with_group_instance_id(member.instance.clone())
-            .with_protocol_type(text("consumer"))
+            .with_group_instance_id(member.instance_id.clone())
+            .with_protocol_type(str_bytes("consumer"))
             .with_protocols(vec![protocol]);
         match self.broker.groups.join(
             &request,
             self.version,
-            client(),
+            client_info(),
             &self.topics,
-            at(self.now_ms),
+            now_at(self.now_ms),
         ) {
-            Ok(joined) => member.phase = Phase::WaitsToJoin(joined),
-            Err(error) => self.fail(at_member, error),
+            Ok(joined) => member.phase = MemberPhase::AwaitingJoin(joined),
+            Err(error) => self.handle_error(index, error),
         }
     }
 
-    /// Reacts to an error, as a client does.
-    fn fail(&mut self, at_member: usize, error: ResponseError) {
-        let member = &mut self.members[at_member];
-        member.phase = Phase::Joins;
-        member.unknown += u32::from(error == ResponseError::UnknownMemberId);
-        assert!(member.unknown < 3, "a member that nobody knows gets in");
+    /// Handles an error as a client would.
+    fn handle_error(&mut self, index: usize, error: ResponseError) {
+        let member = &mut self.members[index];
+        member.phase = MemberPhase::Joining;
+        member.unknown_id_errors += u32::from(error == ResponseError::UnknownMemberId);
+        assert!(member.unknown_id_errors < 3, "an unknown member must be able to rejoin");
         if error != ResponseError::RebalanceInProgress {
-            // No two members have the same instance here, so nobody is fenced.
+            // Instance ids are unique in this simulation, so no member is ever fenced.
             let lost = [ResponseError::UnknownMemberId, ResponseError::IllegalGeneration];
             assert!(lost.contains(&error), "{error:?}");
             member.owned.clear();
@@ -166,75 +181,84 @@ impl World {
         }
     }
 
-    fn joined(&mut self, at_member: usize, joined: &JoinGroupResponse) {
-        let member = &mut self.members[at_member];
+    fn handle_join_response(&mut self, index: usize, joined: &JoinGroupResponse) {
+        let member = &mut self.members[index];
         if joined.error_code == ResponseError::MemberIdRequired.code() {
             member.id = joined.member_id.clone();
-            member.phase = Phase::Joins;
+            member.phase = MemberPhase::Joining;
             return;
         }
         if let Some(error) = ResponseError::try_from_code(joined.error_code) {
-            return self.fail(at_member, error);
+            return self.handle_error(index, error);
         }
         member.id = joined.member_id.clone();
-        let before = std::mem::replace(&mut member.generation, joined.generation_id);
+        let previous_generation = std::mem::replace(&mut member.generation, joined.generation_id);
         self.generation = self.generation.max(joined.generation_id);
-        if (0..joined.generation_id).contains(&before) {
-            // A commit from a moment ago may arrive only now.
-            let late = self.commit(at_member, before);
-            assert!(late.is_err(), "a commit of generation {before} lands in {}", self.generation);
+        if (0..joined.generation_id).contains(&previous_generation) {
+            // A delayed offset commit from the previous generation may arrive now.
+            let late = self.commit(index, previous_generation);
+            assert!(
+                late.is_err(),
+                "commit from generation {previous_generation} accepted in {}",
+                self.generation
+            );
         }
         let assignments = if joined.leader == joined.member_id && !joined.skip_assignment {
             Self::assign(joined)
         } else {
             Vec::new()
         };
-        let member = &mut self.members[at_member];
+        let member = &mut self.members[index];
         let request = SyncGroupRequest::default()
             .with_group_id(self.broker.id.clone())
             .with_generation_id(member.generation)
             .with_member_id(member.id.clone())
-            .with_group_instance_id(member.instance.clone())
+            .with_group_instance_id(member.instance_id.clone())
             .with_assignments(assignments);
-        match self.broker.groups.sync(&request, &self.topics, at(self.now_ms)) {
-            Ok(synced) => member.phase = Phase::WaitsToSync(synced),
-            Err(error) => self.fail(at_member, error),
+        match self.broker.groups.sync(&request, &self.topics, now_at(self.now_ms)) {
+            Ok(synced) => member.phase = MemberPhase::AwaitingSync(synced),
+            Err(error) => self.handle_error(index, error),
         }
     }
 
-    /// The assignment of a leader: an equal share for each member. A partition that another member still owns is left out.
+    /// Computes the leader's round-robin assignment, withholding partitions that another member
+    /// still owns.
     fn assign(joined: &JoinGroupResponse) -> Vec<SyncGroupRequestAssignment> {
-        let share = |at_member: usize| {
+        let assignment_for = |index: usize| {
             let count = i32::try_from(joined.members.len()).unwrap();
-            let is_own = |partition: &i32| usize::try_from(*partition % count) == Ok(at_member);
+            let is_assigned = |partition: &i32| usize::try_from(*partition % count) == Ok(index);
             let is_free = |partition: &i32| {
-                let others =
-                    joined.members.iter().enumerate().filter(|(other, _)| *other != at_member);
-                others.into_iter().all(|(_, other)| !owned(&other.metadata).contains(partition))
+                let others = joined.members.iter().enumerate().filter(|(other, _)| *other != index);
+                others
+                    .into_iter()
+                    .all(|(_, other)| !decode_owned_partitions(&other.metadata).contains(partition))
             };
-            let partitions = (0..PARTITIONS).filter(is_own).filter(is_free).collect();
+            let partitions = (0..PARTITIONS).filter(is_assigned).filter(is_free).collect();
             let assigned = assignment::TopicPartition::default().with_topic(topic());
             let assigned = vec![assigned.with_partitions(partitions)];
-            written(&ConsumerProtocolAssignment::default().with_assigned_partitions(assigned), 1)
+            encode_versioned(
+                &ConsumerProtocolAssignment::default().with_assigned_partitions(assigned),
+                1,
+            )
         };
-        let members = joined.members.iter().enumerate().map(|(at_member, member)| {
+        let members = joined.members.iter().enumerate().map(|(index, member)| {
             SyncGroupRequestAssignment::default()
                 .with_member_id(member.member_id.clone())
-                .with_assignment(share(at_member))
+                .with_assignment(assignment_for(index))
         });
         members.collect()
     }
 
-    fn synced(&mut self, at_member: usize, synced: &SyncGroupResponse) {
+    fn handle_sync_response(&mut self, index: usize, synced: &SyncGroupResponse) {
         if let Some(error) = ResponseError::try_from_code(synced.error_code) {
-            return self.fail(at_member, error);
+            return self.handle_error(index, error);
         }
-        let member = &mut self.members[at_member];
-        let assigned = assigned(&synced.assignment);
+        let member = &mut self.members[index];
+        let assigned = decode_assignment(&synced.assignment);
         for partition in &assigned {
             let owner =
                 self.owners.entry((member.generation, *partition)).or_insert(member.id.clone());
-            let is_same_instance = member.instance.is_some(); // Another life of it, with another id.
+            let is_same_instance = member.instance_id.is_some(); // A restarted static member has a new member id.
             assert!(
                 *owner == member.id || is_same_instance,
                 "two members own a partition in one generation"
@@ -242,138 +266,145 @@ impl World {
         }
         let has_lost = !member.owned.is_subset(&assigned);
         member.owned = assigned;
-        member.unknown = 0;
-        // A member that lost a partition joins again, so that the next owner can get it.
-        member.phase = if has_lost { Phase::Joins } else { Phase::Consumes };
+        member.unknown_id_errors = 0;
+        // A member that lost a partition rejoins, so that the partition can be reassigned.
+        member.phase = if has_lost { MemberPhase::Joining } else { MemberPhase::Consuming };
     }
 
-    fn commit(&mut self, at_member: usize, generation: i32) -> Result<(), ResponseError> {
-        let member = &self.members[at_member];
-        let by =
-            Committer { member_id: &member.id, instance_id: member.instance.as_ref(), generation };
-        self.broker.groups.check_commit(
+    fn commit(&mut self, index: usize, generation: i32) -> Result<(), ResponseError> {
+        let member = &self.members[index];
+        let committer = OffsetCommitter {
+            member_id: &member.id,
+            instance_id: member.instance_id.as_ref(),
+            generation,
+        };
+        self.broker.groups.validate_offset_commit(
             &self.broker.id.clone(),
-            &by,
+            &committer,
             (Uuid::nil(), 0),
-            at(self.now_ms),
+            now_at(self.now_ms),
         )
     }
 
-    fn heartbeat(&mut self, at_member: usize) -> Result<(), ResponseError> {
-        let member = &self.members[at_member];
+    fn heartbeat(&mut self, index: usize) -> Result<(), ResponseError> {
+        let member = &self.members[index];
         let request = HeartbeatRequest::default()
             .with_group_id(self.broker.id.clone())
             .with_generation_id(member.generation)
             .with_member_id(member.id.clone())
-            .with_group_instance_id(member.instance.clone());
-        self.broker.groups.heartbeat(&request, &self.topics, at(self.now_ms))
+            .with_group_instance_id(member.instance_id.clone());
+        self.broker.groups.heartbeat(&request, &self.topics, now_at(self.now_ms))
     }
 
-    fn wait(&mut self, at_member: usize, phase: Phase) {
-        self.members[at_member].phase = phase;
-        self.members[at_member].next_ms = self.now_ms + self.random.u64(10..2_000);
+    fn schedule_poll(&mut self, index: usize, phase: MemberPhase) {
+        self.members[index].phase = phase;
+        self.members[index].next_ms = self.now_ms + self.rng.u64(10..2_000);
     }
 
-    /// Lets a member take its next step.
-    fn act(&mut self, at_member: usize) {
-        let phase = std::mem::replace(&mut self.members[at_member].phase, Phase::Joins);
+    /// Runs a member's next step.
+    fn step_member(&mut self, index: usize) {
+        let phase = std::mem::replace(&mut self.members[index].phase, MemberPhase::Joining);
         match phase {
-            Phase::Joins => self.join(at_member),
-            Phase::WaitsToJoin(mut joined) => match take(&mut joined) {
-                Some(joined) => self.joined(at_member, &joined),
-                None => self.wait(at_member, Phase::WaitsToJoin(joined)),
+            MemberPhase::Joining => self.join(index),
+            MemberPhase::AwaitingJoin(mut joined) => match poll_response(&mut joined) {
+                Some(joined) => self.handle_join_response(index, &joined),
+                None => self.schedule_poll(index, MemberPhase::AwaitingJoin(joined)),
             },
-            Phase::WaitsToSync(mut synced) => match take(&mut synced) {
-                Some(synced) => self.synced(at_member, &synced),
-                None => self.wait(at_member, Phase::WaitsToSync(synced)),
+            MemberPhase::AwaitingSync(mut synced) => match poll_response(&mut synced) {
+                Some(synced) => self.handle_sync_response(index, &synced),
+                None => self.schedule_poll(index, MemberPhase::AwaitingSync(synced)),
             },
-            Phase::Consumes => {
-                self.members[at_member].phase = Phase::Consumes;
-                self.members[at_member].next_ms = self.now_ms + HEARTBEAT_MS;
-                let generation = self.members[at_member].generation;
-                let committed = self.commit(at_member, generation);
-                let is_current = !self.is_alone || generation == self.generation;
+            MemberPhase::Consuming => {
+                self.members[index].phase = MemberPhase::Consuming;
+                self.members[index].next_ms = self.now_ms + HEARTBEAT_INTERVAL_MS;
+                let generation = self.members[index].generation;
+                let committed = self.commit(index, generation);
+                let is_current = !self.is_single_protocol || generation == self.generation;
                 assert!(committed.is_err() || is_current);
-                let told = committed.and_then(|()| self.heartbeat(at_member));
-                if let Err(error) = told {
-                    self.fail(at_member, error);
+                let result = committed.and_then(|()| self.heartbeat(index));
+                if let Err(error) = result {
+                    self.handle_error(index, error);
                 }
             }
         }
     }
 
-    /// Runs the simulation until a time.
+    /// Runs the simulation until `until_ms`.
     pub(crate) fn run(&mut self, until_ms: u64) {
         while self.now_ms < until_ms {
             let next_ms = self.members.iter().map(|member| member.next_ms).min();
             let next_ms = next_ms.unwrap_or(until_ms).min(until_ms);
-            self.now_ms = self.broker.tick(&self.topics, self.now_ms, next_ms);
-            for at_member in 0..self.members.len() {
-                if self.members[at_member].next_ms <= self.now_ms {
-                    let thinks_ms = if self.random.bool() { 1 } else { 300 };
-                    self.members[at_member].next_ms = self.now_ms + thinks_ms;
-                    self.act(at_member);
+            self.now_ms = self.broker.advance_to_next_timer(&self.topics, self.now_ms, next_ms);
+            for index in 0..self.members.len() {
+                if self.members[index].next_ms <= self.now_ms {
+                    let delay_ms = if self.rng.bool() { 1 } else { 300 };
+                    self.members[index].next_ms = self.now_ms + delay_ms;
+                    self.step_member(index);
                     self.broker.save();
                 }
             }
         }
     }
 
-    /// Lets something happen to a random member, or restarts the broker.
-    pub(crate) fn disturb(&mut self) {
-        let random = &mut self.random;
-        if random.u8(0..8) == 0 {
+    /// Adds, removes, crashes or pauses a random member, or restarts the broker.
+    pub(crate) fn inject_random_event(&mut self) {
+        let rng = &mut self.rng;
+        if rng.u8(0..8) == 0 {
             self.broker.restart(self.now_ms);
             for member in &mut self.members {
-                member.unknown = 0;
-                if let Phase::WaitsToJoin(_) | Phase::WaitsToSync(_) = member.phase {
-                    member.phase = Phase::Joins; // Nobody answers any more.
+                member.unknown_id_errors = 0;
+                if let MemberPhase::AwaitingJoin(_) | MemberPhase::AwaitingSync(_) = member.phase {
+                    member.phase = MemberPhase::Joining; // The pending response is lost.
                 }
             }
             return;
         }
-        let soon = self.now_ms + random.u64(0..500);
+        let soon = self.now_ms + rng.u64(0..500);
         let is_full = self.members.len() >= 6;
-        if self.members.is_empty() || (!is_full && random.u8(0..3) == 0) {
-            let taken = self.members.iter().filter_map(|member| member.instance.as_ref());
-            let instance = Some(free_instance("i", taken)).filter(|_| random.u8(0..3) == 0);
+        if self.members.is_empty() || (!is_full && rng.u8(0..3) == 0) {
+            let taken = self.members.iter().filter_map(|member| member.instance_id.as_ref());
+            let instance = Some(unused_instance_id("i", taken)).filter(|_| rng.u8(0..3) == 0);
             self.members.push(Member::new(instance, soon));
             return;
         }
-        let chosen = random.usize(0..self.members.len());
-        match random.u8(0..4) {
+        let chosen = rng.usize(0..self.members.len());
+        match rng.u8(0..4) {
             0 => {
-                let Member { id, instance, .. } = self.members.swap_remove(chosen);
+                let Member { id, instance_id, .. } = self.members.swap_remove(chosen);
                 self.broker
                     .groups
                     .leave(
                         &self.broker.id.clone(),
                         &id,
-                        instance.as_ref(),
+                        instance_id.as_ref(),
                         &self.topics,
-                        at(self.now_ms),
+                        now_at(self.now_ms),
                     )
                     .ok();
             }
-            // The member dies: for good, or it comes back at once, without its memory.
+            // The member crashes, and either stays down or restarts immediately with no state.
             1 => _ = self.members.swap_remove(chosen),
             2 => {
-                let instance = self.members[chosen].instance.clone();
+                let instance = self.members[chosen].instance_id.clone();
                 self.members[chosen] = Member::new(instance, soon);
             }
-            // The member is halted, perhaps for longer than its session, and then goes on.
+            // The member pauses, possibly for longer than its session timeout.
             _ => {
-                self.members[chosen].next_ms = self.now_ms + random.u64(0..3 * SESSION_MS);
-                self.members[chosen].unknown = 0;
+                self.members[chosen].next_ms = self.now_ms + rng.u64(0..3 * SESSION_TIMEOUT_MS);
+                self.members[chosen].unknown_id_errors = 0;
             }
         }
     }
 
-    /// The partitions that members own when no rebalance goes on. All are of one generation, and no partition has two owners.
-    pub(crate) fn check_quiet(&self) -> BTreeSet<i32> {
+    /// Checks that the group is stable: all members are in one generation and no partition has two
+    /// owners. Returns the owned partitions.
+    pub(crate) fn check_stable(&self) -> BTreeSet<i32> {
         let mut owned = BTreeSet::new();
         for member in &self.members {
-            assert!(matches!(member.phase, Phase::Consumes), "a member does not come to rest");
+            assert!(
+                matches!(member.phase, MemberPhase::Consuming),
+                "a member is still rebalancing"
+            );
             assert_eq!(member.generation, self.generation);
             assert!(member.owned.iter().all(|partition| owned.insert(*partition)));
         }
@@ -381,25 +412,25 @@ impl World {
     }
 }
 
-fn live(seed: u64) {
-    let mut random = Rng::with_seed(seed);
-    let mut world = World::new(seed, &mut random);
+fn simulate(seed: u64) {
+    let mut rng = Rng::with_seed(seed);
+    let mut simulation = Simulation::new(seed, &mut rng);
     for _ in 0..3 {
-        for _ in 0..random.usize(1..12) {
-            world.disturb();
-            let pause_ms = if random.bool() { 100 } else { 2 * SESSION_MS };
-            world.run(world.now_ms + random.u64(0..pause_ms));
+        for _ in 0..rng.usize(1..12) {
+            simulation.inject_random_event();
+            let pause_ms = if rng.bool() { 100 } else { 2 * SESSION_TIMEOUT_MS };
+            simulation.run(simulation.now_ms + rng.u64(0..pause_ms));
         }
-        world.run(world.now_ms + 4 * (SESSION_MS + REBALANCE_MS));
-        let owned = world.check_quiet();
-        assert!(world.members.is_empty() || owned.len() == 7, "{owned:?}");
+        simulation.run(simulation.now_ms + 4 * (SESSION_TIMEOUT_MS + REBALANCE_TIMEOUT_MS));
+        let owned = simulation.check_stable();
+        assert!(simulation.members.is_empty() || owned.len() == 7, "{owned:?}");
     }
 }
 
 #[test]
-fn members_that_share_out_partitions_never_share_one() {
-    for seed in seeds() {
-        let lived = std::panic::catch_unwind(|| live(seed));
-        assert!(lived.is_ok(), "seed {seed}");
+fn classic_protocol_never_assigns_partition_twice() {
+    for seed in seeds_to_run() {
+        let result = std::panic::catch_unwind(|| simulate(seed));
+        assert!(result.is_ok(), "seed {seed}");
     }
 }

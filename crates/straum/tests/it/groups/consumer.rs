@@ -1,5 +1,5 @@
-//! Members to which the broker assigns partitions (KIP-848). Heartbeats and their responses get lost, and members take time to
-//! give up a partition.
+//! Simulation of the consumer protocol (KIP-848), in which the broker assigns partitions.
+//! Heartbeats and their responses can be lost, and members take time to revoke partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,87 +11,99 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicName,
 };
 use kafka_protocol::protocol::StrBytes;
-use straum::groups::Committer;
-use straum::metadata::configs::Configs;
+use straum::groups::OffsetCommitter;
+use straum::metadata::configs::TopicConfigs;
 use straum::metadata::image::MetadataImage;
 use straum::metadata::topics;
-use straum::protocol::batch::Refusal;
+use straum::protocol::batch::StaticApiError;
 use straum_engine::{Engine, WriteBatch};
 use uuid::Uuid;
 
-use super::{Durable, at, client, empty_image, free_instance, seeds, text};
+use super::{
+    DurableGroups, client_info, empty_image, now_at, seeds_to_run, str_bytes, unused_instance_id,
+};
 
-const SESSION_MS: u64 = 45_000;
-const REBALANCE_MS: i32 = 20_000;
+const SESSION_TIMEOUT_MS: u64 = 45_000;
+const REBALANCE_TIMEOUT_MS: i32 = 20_000;
 
-type Owned = BTreeSet<(Uuid, i32)>;
+type PartitionSet = BTreeSet<(Uuid, i32)>;
 
 struct Member {
     id: StrBytes,
-    instance: Option<StrBytes>,
+    instance_id: Option<StrBytes>,
     epoch: i32,
-    owned: Owned,
-    /// The partitions that it is to own.
-    assigned: Owned,
-    /// The time at which it has given up or begun with partitions.
+    owned: PartitionSet,
+    /// The latest assignment from the broker.
+    assigned: PartitionSet,
+    /// The time at which the member finishes revoking or acquiring partitions.
     ready_ms: u64,
-    /// The next heartbeat must list the partitions that it owns.
-    must_tell: bool,
+    /// Whether the next heartbeat must list the owned partitions.
+    must_report_owned: bool,
     next_ms: u64,
-    refused: u32,
+    consecutive_errors: u32,
 }
 
-pub(crate) struct World {
-    pub(crate) broker: Durable,
+pub(crate) struct Simulation {
+    pub(crate) broker: DurableGroups,
     engine: Engine,
     pub(crate) topics: Arc<MetadataImage>,
     members: Vec<Member>,
     last_id: u32,
     now_ms: u64,
-    /// The percentage of heartbeats that get lost, and of responses.
-    losses: u32,
-    /// There are no members of the other protocol. Then topics change, too.
-    pub(crate) is_alone: bool,
+    /// The percentage of heartbeats, and of responses, that are lost.
+    loss_percent: u32,
+    /// Whether all members use this protocol. Topic changes and restarts are only injected if so.
+    pub(crate) is_single_protocol: bool,
 }
 
-impl World {
-    pub(crate) fn new(seed: u64, losses: u32) -> Self {
+impl Simulation {
+    pub(crate) fn new(seed: u64, loss_percent: u32) -> Self {
         Self {
-            broker: Durable::new(seed),
+            broker: DurableGroups::new(seed),
             engine: Engine::in_memory(),
             topics: empty_image(),
             members: Vec::new(),
             last_id: 0,
             now_ms: 0,
-            losses,
-            is_alone: true,
+            loss_percent,
+            is_single_protocol: true,
         }
     }
 
-    fn add(&mut self, instance: Option<StrBytes>, next_ms: u64) {
+    fn add_member(&mut self, instance_id: Option<StrBytes>, next_ms: u64) {
         self.last_id += 1;
         self.members.push(Member {
-            id: text(&self.last_id.to_string()),
-            instance,
+            id: str_bytes(&self.last_id.to_string()),
+            instance_id,
             epoch: 0,
-            owned: Owned::new(),
-            assigned: Owned::new(),
+            owned: PartitionSet::new(),
+            assigned: PartitionSet::new(),
             ready_ms: 0,
-            must_tell: true,
+            must_report_owned: true,
             next_ms,
-            refused: 0,
+            consecutive_errors: 0,
         });
     }
 
     pub(crate) fn put_topic(&mut self, name: &str, partitions: u32) {
         let id = name.bytes().fold(0, |id, byte| id << 8 | u128::from(byte));
         let mut batch = WriteBatch::default();
-        topics::put(&mut batch, name, Uuid::from_u128(id), partitions, &Configs::default());
+        topics::push_upsert_command(
+            &mut batch,
+            name,
+            Uuid::from_u128(id),
+            partitions,
+            &TopicConfigs::default(),
+        );
         self.engine.write(&batch).unwrap();
-        MetadataImage::update(&mut self.topics, &self.engine, &topics::register(name)).unwrap();
+        MetadataImage::update(&mut self.topics, &self.engine, &topics::register_name(name))
+            .unwrap();
     }
 
-    fn heartbeat(&mut self, member: usize) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+    fn heartbeat(
+        &mut self,
+        member: usize,
+    ) -> Result<ConsumerGroupHeartbeatResponse, StaticApiError> {
         let member = &self.members[member];
         let mut owned: BTreeMap<Uuid, Vec<i32>> = BTreeMap::new();
         for (topic, number) in &member.owned {
@@ -104,188 +116,201 @@ impl World {
             .with_group_id(self.broker.id.clone())
             .with_member_id(member.id.clone())
             .with_member_epoch(member.epoch)
-            .with_instance_id(member.instance.clone())
-            .with_rebalance_timeout_ms(REBALANCE_MS)
-            .with_subscribed_topic_names((member.epoch == 0).then(|| vec![TopicName(text("a"))]))
-            .with_subscribed_topic_regex((member.epoch == 0).then(|| text("b+")))
-            .with_topic_partitions(member.must_tell.then(|| owned.collect()));
-        let (groups, now) = (&mut self.broker.groups, at(self.now_ms));
-        let heard = groups.consumer_heartbeat(&request, client(), &self.topics, now);
+            .with_instance_id(member.instance_id.clone())
+            .with_rebalance_timeout_ms(REBALANCE_TIMEOUT_MS)
+            .with_subscribed_topic_names(
+                (member.epoch == 0).then(|| vec![TopicName(str_bytes("a"))]),
+            )
+            .with_subscribed_topic_regex((member.epoch == 0).then(|| str_bytes("b+")))
+            .with_topic_partitions(member.must_report_owned.then(|| owned.collect()));
+        let (groups, now) = (&mut self.broker.groups, now_at(self.now_ms));
+        let response = groups.consumer_heartbeat(&request, client_info(), &self.topics, now);
         self.broker.save();
-        heard
+        response
     }
 
-    fn act(&mut self, at_member: usize, random: &mut Rng) {
+    fn step_member(&mut self, index: usize, rng: &mut Rng) {
         let now_ms = self.now_ms;
-        let member = &mut self.members[at_member];
+        let member = &mut self.members[index];
         member.next_ms = now_ms + 5_000;
         if member.owned != member.assigned && member.ready_ms <= now_ms {
-            // First it gives up partitions, then it begins with others.
-            let kept: Owned = member.owned.intersection(&member.assigned).copied().collect();
-            member.owned = if kept == member.owned { member.assigned.clone() } else { kept };
-            member.must_tell = true;
-            member.ready_ms = now_ms + random.u64(0..3_000);
+            // Revoke partitions first, then acquire the new ones.
+            let retained: PartitionSet =
+                member.owned.intersection(&member.assigned).copied().collect();
+            member.owned =
+                if retained == member.owned { member.assigned.clone() } else { retained };
+            member.must_report_owned = true;
+            member.ready_ms = now_ms + rng.u64(0..3_000);
         }
-        if random.u32(0..100) < self.losses {
-            member.must_tell = true;
+        if rng.u32(0..100) < self.loss_percent {
+            member.must_report_owned = true;
             return;
         }
-        let heard = self.heartbeat(at_member);
-        let member = &mut self.members[at_member];
-        if random.u32(0..100) < self.losses {
-            member.must_tell = true;
+        let result = self.heartbeat(index);
+        let member = &mut self.members[index];
+        if rng.u32(0..100) < self.loss_percent {
+            member.must_report_owned = true;
             return;
         }
-        match heard {
+        match result {
             Ok(response) => {
-                member.refused = 0;
-                let before = std::mem::replace(&mut member.epoch, response.member_epoch);
-                member.must_tell = false;
+                member.consecutive_errors = 0;
+                let previous_epoch = std::mem::replace(&mut member.epoch, response.member_epoch);
+                member.must_report_owned = false;
                 if let Some(assignment) = response.assignment {
                     let partitions = assignment.topic_partitions.into_iter().flat_map(|topic| {
                         topic.partitions.into_iter().map(move |number| (topic.topic_id, number))
                     });
                     member.assigned = partitions.collect();
-                    member.ready_ms = now_ms + random.u64(0..3_000);
+                    member.ready_ms = now_ms + rng.u64(0..3_000);
                 }
                 if member.owned != member.assigned {
                     member.next_ms = member.next_ms.min(member.ready_ms.max(now_ms + 1));
                 }
-                if before < response.member_epoch {
-                    self.check_late(at_member, before);
+                if previous_epoch < response.member_epoch {
+                    self.check_stale_epoch(index, previous_epoch);
                 }
             }
             Err((ResponseError::CoordinatorLoadInProgress, _)) => member.next_ms = now_ms + 100,
             Err((error, reason)) => {
-                member.refused += 1;
-                assert!(member.refused < 4, "a member gets in: {error:?} {reason}");
+                member.consecutive_errors += 1;
+                assert!(
+                    member.consecutive_errors < 4,
+                    "a member must be able to rejoin: {error:?} {reason}"
+                );
                 assert!(
                     [ResponseError::UnknownMemberId, ResponseError::FencedMemberEpoch]
                         .contains(&error),
                     "{error:?} {reason}"
                 );
-                (member.epoch, member.must_tell, member.next_ms) = (0, true, now_ms + 10);
+                (member.epoch, member.must_report_owned, member.next_ms) = (0, true, now_ms + 10);
                 member.owned.clear();
                 member.assigned.clear();
             }
         }
     }
 
-    /// Sends an old commit and an old heartbeat of a member: these must fail for partitions of other owners.
-    fn check_late(&mut self, member: usize, epoch: i32) {
-        let owned = self.owned();
-        let now = std::mem::replace(&mut self.members[member].epoch, epoch);
+    /// Sends an offset commit and a heartbeat with stale epochs. The heartbeat must fail, as must
+    /// commits for other members' partitions.
+    fn check_stale_epoch(&mut self, member: usize, epoch: i32) {
+        let owned = self.owned_partitions();
+        let current_epoch = std::mem::replace(&mut self.members[member].epoch, epoch);
         for partition in owned.difference(&self.members[member].owned.clone()) {
             assert!(
                 !self.may_commit(member, *partition),
-                "a commit of epoch {epoch} lands in {now}"
+                "commit from epoch {epoch} accepted in {current_epoch}"
             );
         }
         self.members[member].epoch = epoch - 1;
-        assert!(epoch < 2 || self.heartbeat(member).is_err(), "epoch {epoch} counts in {now}");
-        self.members[member].epoch = now;
+        assert!(
+            epoch < 2 || self.heartbeat(member).is_err(),
+            "epoch {epoch} accepted in {current_epoch}"
+        );
+        self.members[member].epoch = current_epoch;
     }
 
     fn may_commit(&mut self, member: usize, partition: (Uuid, i32)) -> bool {
         let Member { id, epoch, .. } = &self.members[member];
-        let by = Committer { member_id: id, instance_id: None, generation: *epoch };
-        let Durable { groups, id, .. } = &mut self.broker;
-        *epoch > 0 && groups.check_commit(id, &by, partition, at(self.now_ms)).is_ok()
+        let committer = OffsetCommitter { member_id: id, instance_id: None, generation: *epoch };
+        let DurableGroups { groups, id, .. } = &mut self.broker;
+        *epoch > 0
+            && groups.validate_offset_commit(id, &committer, partition, now_at(self.now_ms)).is_ok()
     }
 
-    /// The partitions of all members that may commit. None has two owners.
-    pub(crate) fn owned(&mut self) -> Owned {
-        let mut all = Owned::new();
+    /// Returns the owned partitions whose owners may commit, and checks that none has two owners.
+    pub(crate) fn owned_partitions(&mut self) -> PartitionSet {
+        let mut partitions = PartitionSet::new();
         for member in 0..self.members.len() {
             for partition in self.members[member].owned.clone() {
                 if self.may_commit(member, partition) {
-                    assert!(all.insert(partition), "two members own {partition:?}");
+                    assert!(partitions.insert(partition), "two members own {partition:?}");
                 }
             }
         }
-        all
+        partitions
     }
 
-    pub(crate) fn run(&mut self, until_ms: u64, random: &mut Rng) {
+    pub(crate) fn run(&mut self, until_ms: u64, rng: &mut Rng) {
         while self.now_ms < until_ms {
             let next_ms = self.members.iter().map(|member| member.next_ms).min();
             let next_ms = next_ms.unwrap_or(until_ms).min(until_ms);
-            self.now_ms = self.broker.tick(&self.topics, self.now_ms, next_ms);
+            self.now_ms = self.broker.advance_to_next_timer(&self.topics, self.now_ms, next_ms);
             for member in 0..self.members.len() {
                 if self.members[member].next_ms <= self.now_ms {
                     self.members[member].next_ms = self.now_ms + 1;
-                    self.act(member, random);
-                    self.owned();
+                    self.step_member(member, rng);
+                    self.owned_partitions();
                 }
             }
         }
     }
 
-    pub(crate) fn disturb(&mut self, random: &mut Rng) {
-        if self.is_alone && random.u8(0..8) == 0 {
+    pub(crate) fn inject_random_event(&mut self, rng: &mut Rng) {
+        if self.is_single_protocol && rng.u8(0..8) == 0 {
             return self.broker.restart(self.now_ms);
         }
-        let soon = self.now_ms + random.u64(0..500);
-        if self.members.is_empty() || (self.members.len() < 6 && random.u8(0..3) == 0) {
-            let taken = self.members.iter().filter_map(|member| member.instance.as_ref());
-            let instance = Some(free_instance("s", taken));
-            // A member that died without leaving keeps its instance until its session ends.
-            let instance = instance.filter(|_| self.losses == 0 && random.u8(0..3) == 0);
-            return self.add(instance, soon);
+        let soon = self.now_ms + rng.u64(0..500);
+        if self.members.is_empty() || (self.members.len() < 6 && rng.u8(0..3) == 0) {
+            let taken = self.members.iter().filter_map(|member| member.instance_id.as_ref());
+            let instance = Some(unused_instance_id("s", taken));
+            // A member that crashed without leaving holds its instance id until its session
+            // expires.
+            let instance = instance.filter(|_| self.loss_percent == 0 && rng.u8(0..3) == 0);
+            return self.add_member(instance, soon);
         }
-        let chosen = random.usize(0..self.members.len());
-        match random.u8(0..5) {
+        let chosen = rng.usize(0..self.members.len());
+        match rng.u8(0..5) {
             0 | 1 => {
                 let mut member = self.members.swap_remove(chosen);
-                let comes_back = member.instance.is_some() && random.bool();
-                member.epoch = if comes_back { -2 } else { -1 };
-                let instance = member.instance.clone();
+                let will_rejoin = member.instance_id.is_some() && rng.bool();
+                member.epoch = if will_rejoin { -2 } else { -1 };
+                let instance = member.instance_id.clone();
                 self.members.push(member);
                 self.heartbeat(self.members.len() - 1).ok();
                 self.members.pop();
-                if comes_back {
-                    self.add(instance, soon);
+                if will_rejoin {
+                    self.add_member(instance, soon);
                 }
             }
-            2 if self.members[chosen].instance.is_none() => _ = self.members.swap_remove(chosen),
-            3 if self.is_alone => {
-                self.put_topic(["a", "b", "bb"][random.usize(0..3)], random.u32(1..9));
+            2 if self.members[chosen].instance_id.is_none() => _ = self.members.swap_remove(chosen),
+            3 if self.is_single_protocol => {
+                self.put_topic(["a", "b", "bb"][rng.usize(0..3)], rng.u32(1..9));
             }
-            _ => self.members[chosen].next_ms = self.now_ms + random.u64(0..2 * SESSION_MS),
+            _ => self.members[chosen].next_ms = self.now_ms + rng.u64(0..2 * SESSION_TIMEOUT_MS),
         }
     }
 
-    fn check_quiet(&mut self) {
+    fn check_stable(&mut self) {
         let count: usize = self.topics.topics_from("").map(|topic| topic.logs.len()).sum();
-        let wanted = if self.members.is_empty() { 0 } else { count };
-        assert_eq!(self.owned().len(), wanted, "every partition has an owner");
+        let expected = if self.members.is_empty() { 0 } else { count };
+        assert_eq!(self.owned_partitions().len(), expected, "every partition must have an owner");
     }
 }
 
-fn live(seed: u64) {
-    let mut random = Rng::with_seed(seed);
-    let mut world = World::new(seed, if random.bool() { 0 } else { 20 });
-    world.put_topic("a", 4);
-    world.put_topic("b", 3);
-    let losses = world.losses;
+fn simulate(seed: u64) {
+    let mut rng = Rng::with_seed(seed);
+    let mut simulation = Simulation::new(seed, if rng.bool() { 0 } else { 20 });
+    simulation.put_topic("a", 4);
+    simulation.put_topic("b", 3);
+    let loss_percent = simulation.loss_percent;
     for _ in 0..3 {
-        world.losses = losses;
-        for _ in 0..random.usize(1..12) {
-            world.disturb(&mut random);
-            let pause_ms = if random.bool() { 100 } else { 2 * SESSION_MS };
-            let until_ms = world.now_ms + random.u64(0..pause_ms);
-            world.run(until_ms, &mut random);
+        simulation.loss_percent = loss_percent;
+        for _ in 0..rng.usize(1..12) {
+            simulation.inject_random_event(&mut rng);
+            let pause_ms = if rng.bool() { 100 } else { 2 * SESSION_TIMEOUT_MS };
+            let until_ms = simulation.now_ms + rng.u64(0..pause_ms);
+            simulation.run(until_ms, &mut rng);
         }
-        world.losses = 0;
-        world.run(world.now_ms + 6 * SESSION_MS, &mut random);
-        world.check_quiet();
+        simulation.loss_percent = 0;
+        simulation.run(simulation.now_ms + 6 * SESSION_TIMEOUT_MS, &mut rng);
+        simulation.check_stable();
     }
 }
 
 #[test]
-fn members_that_are_given_partitions_never_share_one() {
-    for seed in seeds() {
-        let lived = std::panic::catch_unwind(|| live(seed));
-        assert!(lived.is_ok(), "seed {seed}");
+fn consumer_protocol_never_assigns_partition_twice() {
+    for seed in seeds_to_run() {
+        let result = std::panic::catch_unwind(|| simulate(seed));
+        assert!(result.is_ok(), "seed {seed}");
     }
 }

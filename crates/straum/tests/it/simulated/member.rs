@@ -1,5 +1,5 @@
-//! A member of a consumer group. It finds its coordinator, joins, and sends heartbeats and commits. What it sees must fit to what the
-//! other members of its group saw.
+//! A simulated consumer group member. It finds its coordinator, joins, heartbeats and commits
+//! offsets, and asserts that its observations are consistent with those of the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,125 +22,129 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use super::{History, Network};
-use crate::common::{Client, group, name, text};
+use super::{BrokersByPort, GroupHistories};
+use crate::common::{Client, group_id, str_bytes, topic_name};
 
-/// The number of partitions of the topic `t`, which all groups consume.
+/// The partition count of topic `t`, which all groups consume.
 pub(super) const PARTITIONS: i32 = 4;
 
-/// The time between two heartbeats of a member.
+/// The interval between a member's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time after which a member asks another broker.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// The time after which a member abandons a request and looks up its coordinator again.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy)]
-pub(crate) enum Protocol {
-    /// The members share out the partitions.
+pub(crate) enum RebalanceProtocol {
+    /// The group leader assigns the partitions.
     Classic,
-    /// The coordinator does (KIP-848).
+    /// The coordinator assigns the partitions (KIP-848).
     Consumer,
 }
 
-impl Protocol {
-    /// The protocol of a group: half of them have each.
-    pub(crate) fn of(group: usize) -> Self {
+impl RebalanceProtocol {
+    /// Returns the protocol for a group index, alternating between the two.
+    pub(crate) fn for_group(group: usize) -> Self {
         if group.is_multiple_of(2) { Self::Classic } else { Self::Consumer }
     }
 }
 
-/// The history of a group, as its members saw it.
+/// The history of a group, as its members observed it.
 #[derive(Debug, Default)]
 pub(super) struct GroupHistory {
     /// The owner of each partition in each generation.
     owners: BTreeMap<(i32, i32), StrBytes>,
-    /// The acknowledged commits with the latest generation and offset, by partition.
+    /// The generation and offset of the latest acknowledged commit, by partition.
     committed: BTreeMap<i32, (i32, i64)>,
     pub(super) generation: i32,
     pub(super) commits: u64,
-    heard: Option<Instant>,
-    /// The longest time without an answer that was no error.
-    pub(super) silence: Duration,
+    last_heartbeat_at: Option<Instant>,
+    /// The longest gap between successful heartbeats.
+    pub(super) max_heartbeat_gap: Duration,
 }
 
 impl GroupHistory {
-    fn own(&mut self, generation: i32, partition: i32, member: &StrBytes) {
+    fn record_owner(&mut self, generation: i32, partition: i32, member: &StrBytes) {
         self.generation = self.generation.max(generation);
         let owner = self.owners.entry((generation, partition)).or_insert_with(|| member.clone());
-        assert_eq!(owner, member, "two own partition {partition} in generation {generation}");
+        assert_eq!(
+            owner, member,
+            "partition {partition} has two owners in generation {generation}"
+        );
     }
 
-    /// The members that own something in the latest generation.
+    /// Returns the members that own a partition in the latest generation.
     pub(super) fn owners(&self) -> BTreeSet<StrBytes> {
         let latest = self.owners.range((self.generation, 0)..);
         latest.map(|(_, owner)| owner.clone()).collect()
     }
 
-    pub(super) fn forget_silence(&mut self) {
-        self.silence = Duration::ZERO;
+    pub(super) fn reset_heartbeat_gap(&mut self) {
+        self.max_heartbeat_gap = Duration::ZERO;
     }
 
-    fn hear(&mut self) {
+    fn record_heartbeat(&mut self) {
         let now = Instant::now();
-        let heard = self.heard.replace(now).unwrap_or(now);
-        self.silence = self.silence.max(now - heard);
+        let previous = self.last_heartbeat_at.replace(now).unwrap_or(now);
+        self.max_heartbeat_gap = self.max_heartbeat_gap.max(now - previous);
     }
 }
 
-/// A client that asks the coordinator of a group, wherever that is.
-pub(super) struct Coordinator {
-    network: Network,
+/// A client that follows a group's coordinator from broker to broker.
+pub(super) struct CoordinatorClient {
+    network: BrokersByPort,
     group: String,
     client: Option<Client>,
-    /// The port of the client's broker.
+    /// The port of the broker that the client is connected to.
     pub(super) port: u16,
 }
 
-impl Coordinator {
-    /// The coordinator of a group or a transactional id.
-    pub(super) fn new(network: Network, group: &str) -> Self {
+impl CoordinatorClient {
+    /// Creates a client for the coordinator of a group or a transactional ID.
+    pub(super) fn new(network: BrokersByPort, group: &str) -> Self {
         Self { network, group: group.into(), client: None, port: 0 }
     }
 
-    /// The answer of the coordinator. This asks until there is one.
-    pub(super) async fn ask<Q: Request>(
+    /// Sends a request to the coordinator, rediscovering it and retrying until it responds.
+    pub(super) async fn call<Q: Request>(
         &mut self,
         request: &Q,
         version: i16,
-        error: fn(&Q::Response) -> i16,
+        error_code: fn(&Q::Response) -> i16,
     ) -> Q::Response {
         loop {
             if let Some(client) = &mut self.client
-                && let Ok(Some(answer)) = timeout(PATIENCE, client.try_ask(request, version)).await
-                && !is_elsewhere(error(&answer))
+                && let Ok(Some(response)) =
+                    timeout(REQUEST_TIMEOUT, client.try_call(request, version)).await
+                && !is_coordinator_error(error_code(&response))
             {
-                return answer;
+                return response;
             }
             sleep(Duration::from_millis(100)).await;
-            self.client = self.find().await;
+            self.client = self.find_coordinator().await;
         }
     }
 
-    async fn find(&mut self) -> Option<Client> {
+    async fn find_coordinator(&mut self) -> Option<Client> {
         let brokers: Vec<_> = self.network.lock().unwrap().values().map(Arc::clone).collect();
         let broker = &brokers.get(fastrand::usize(..brokers.len().max(1)))?;
-        let request = FindCoordinatorRequest::default().with_key(text(&self.group));
+        let request = FindCoordinatorRequest::default().with_key(str_bytes(&self.group));
         let mut client = Client::new(broker);
-        let found = timeout(PATIENCE, client.try_ask(&request, 3)).await.ok()??;
-        self.port = u16::try_from(found.port).ok()?;
-        let found = self.network.lock().unwrap().get(&self.port).cloned();
-        found.map(|broker| Client::new(&broker))
+        let response = timeout(REQUEST_TIMEOUT, client.try_call(&request, 3)).await.ok()??;
+        self.port = u16::try_from(response.port).ok()?;
+        let coordinator = self.network.lock().unwrap().get(&self.port).cloned();
+        coordinator.map(|broker| Client::new(&broker))
     }
 }
 
-fn is_elsewhere(error: i16) -> bool {
+fn is_coordinator_error(error: i16) -> bool {
     use ResponseError::{CoordinatorNotAvailable, NotCoordinator};
-    [NotCoordinator, CoordinatorNotAvailable].iter().any(|it| it.code() == error)
+    [NotCoordinator, CoordinatorNotAvailable].iter().any(|candidate| candidate.code() == error)
 }
 
 struct Member {
-    coordinator: Coordinator,
-    history: History,
+    coordinator: CoordinatorClient,
+    history: GroupHistories,
     group: String,
     id: StrBytes,
     generation: i32,
@@ -148,91 +152,103 @@ struct Member {
     owned: BTreeMap<i32, i64>,
 }
 
-/// Takes part in a group for ever.
-pub(super) async fn work(network: Network, history: History, group: String, protocol: Protocol) {
-    let coordinator = Coordinator::new(network, &group);
+/// Runs a group member forever.
+pub(super) async fn run_member(
+    network: BrokersByPort,
+    history: GroupHistories,
+    group: String,
+    protocol: RebalanceProtocol,
+) {
+    let coordinator = CoordinatorClient::new(network, &group);
     let (id, owned) = (StrBytes::default(), BTreeMap::new());
     let mut member = Member { coordinator, history, group, id, generation: 0, owned };
     match protocol {
-        Protocol::Classic => loop {
-            let is_known = member.consume_as_assigned_by_members().await;
+        RebalanceProtocol::Classic => loop {
+            let is_known = member.run_classic_generation().await;
             if !is_known {
                 member.id = StrBytes::default();
             }
         },
-        Protocol::Consumer => loop {
-            member.consume_as_assigned_by_coordinator().await;
+        RebalanceProtocol::Consumer => loop {
+            member.run_consumer_protocol().await;
         },
     }
 }
 
 impl Member {
-    /// Takes part in one generation. Returns whether the coordinator still knows this member.
-    async fn consume_as_assigned_by_members(&mut self) -> bool {
-        let protocol = JoinGroupRequestProtocol::default().with_name(text("p"));
+    /// Participates in one generation with the classic protocol. Returns whether the coordinator
+    /// still knows this member.
+    async fn run_classic_generation(&mut self) -> bool {
+        let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("p"));
         let join = JoinGroupRequest::default()
-            .with_group_id(group(&self.group))
+            .with_group_id(group_id(&self.group))
             .with_session_timeout_ms(45_000)
             .with_rebalance_timeout_ms(10_000)
             .with_member_id(self.id.clone())
-            .with_protocol_type(text("test"))
+            .with_protocol_type(str_bytes("test"))
             .with_protocols(vec![protocol]);
-        let joined = self.coordinator.ask(&join, 5, |it| it.error_code).await;
+        let joined = self.coordinator.call(&join, 5, |response| response.error_code).await;
         if joined.error_code != 0 {
             self.id = joined.member_id;
             return joined.error_code == ResponseError::MemberIdRequired.code();
         }
         (self.id, self.generation) = (joined.member_id.clone(), joined.generation_id);
         let sync = SyncGroupRequest::default()
-            .with_group_id(group(&self.group))
+            .with_group_id(group_id(&self.group))
             .with_generation_id(self.generation)
             .with_member_id(self.id.clone())
-            .with_assignments(assignments(&joined));
-        let synced = self.coordinator.ask(&sync, 3, |it| it.error_code).await;
+            .with_assignments(round_robin_assignments(&joined));
+        let synced = self.coordinator.call(&sync, 3, |response| response.error_code).await;
         if synced.error_code == 0 {
-            self.own(synced.assignment.iter().map(|partition| i32::from(*partition))).await;
+            self.apply_assignment(synced.assignment.iter().map(|partition| i32::from(*partition)))
+                .await;
         }
         let mut error = synced.error_code;
         while error == 0 {
             self.commit().await;
             sleep(HEARTBEAT_INTERVAL).await;
             let heartbeat = HeartbeatRequest::default()
-                .with_group_id(group(&self.group))
+                .with_group_id(group_id(&self.group))
                 .with_generation_id(self.generation)
                 .with_member_id(self.id.clone());
-            error = self.coordinator.ask(&heartbeat, 3, |it| it.error_code).await.error_code;
-            self.hear(error);
+            error = self
+                .coordinator
+                .call(&heartbeat, 3, |response| response.error_code)
+                .await
+                .error_code;
+            self.record_heartbeat(error);
         }
         self.owned.clear();
         error != ResponseError::UnknownMemberId.code()
     }
 
-    /// Takes part until the coordinator no longer knows this member.
-    async fn consume_as_assigned_by_coordinator(&mut self) {
-        self.id = text(&Uuid::new_v4().to_string());
+    /// Participates with the consumer protocol until the coordinator returns an error.
+    async fn run_consumer_protocol(&mut self) {
+        self.id = str_bytes(&Uuid::new_v4().to_string());
         (self.generation, self.owned) = (0, BTreeMap::new());
         let mut topic_id = Uuid::nil();
         loop {
             let heartbeat = ConsumerGroupHeartbeatRequest::default()
-                .with_group_id(group(&self.group))
+                .with_group_id(group_id(&self.group))
                 .with_member_id(self.id.clone())
                 .with_member_epoch(self.generation)
                 .with_rebalance_timeout_ms(10_000)
-                .with_subscribed_topic_names(Some(vec![name("t")]))
-                .with_topic_partitions(Some(self.owned_of(topic_id)));
-            let told = self.coordinator.ask(&heartbeat, 1, |it| it.error_code).await;
-            self.hear(told.error_code);
-            if told.error_code != 0 {
+                .with_subscribed_topic_names(Some(vec![topic_name("t")]))
+                .with_topic_partitions(Some(self.owned_topic_partitions(topic_id)));
+            let response =
+                self.coordinator.call(&heartbeat, 1, |response| response.error_code).await;
+            self.record_heartbeat(response.error_code);
+            if response.error_code != 0 {
                 return;
             }
-            self.generation = told.member_epoch;
-            let assigned = told.assignment.map(|assigned| assigned.topic_partitions);
+            self.generation = response.member_epoch;
+            let assigned = response.assignment.map(|assigned| assigned.topic_partitions);
             let assigned = assigned.map(|topics| {
                 topic_id = topics.first().map_or(topic_id, |topic| topic.topic_id);
                 topics.into_iter().flat_map(|topic| topic.partitions).collect()
             });
             let assigned: Vec<i32> = assigned.unwrap_or_else(|| self.partitions());
-            self.own(assigned.into_iter()).await;
+            self.apply_assignment(assigned.into_iter()).await;
             self.commit().await;
             sleep(HEARTBEAT_INTERVAL).await;
         }
@@ -242,7 +258,7 @@ impl Member {
         self.owned.keys().copied().collect()
     }
 
-    fn owned_of(&self, topic_id: Uuid) -> Vec<TopicPartitions> {
+    fn owned_topic_partitions(&self, topic_id: Uuid) -> Vec<TopicPartitions> {
         if self.owned.is_empty() {
             return Vec::new();
         }
@@ -250,64 +266,74 @@ impl Member {
         vec![topic.with_partitions(self.partitions())]
     }
 
-    fn hear(&self, error: i16) {
+    fn record_heartbeat(&self, error: i16) {
         if error == 0 {
-            self.history.lock().unwrap().entry(self.group.clone()).or_default().hear();
+            self.history.lock().unwrap().entry(self.group.clone()).or_default().record_heartbeat();
         }
     }
 
-    /// Gives up all other partitions, and goes on in new ones behind what was committed.
-    async fn own(&mut self, partitions: impl Iterator<Item = i32>) {
+    /// Applies an assignment: revokes all other partitions, and resumes new ones after their
+    /// committed offset.
+    async fn apply_assignment(&mut self, partitions: impl Iterator<Item = i32>) {
         let partitions: BTreeSet<_> = partitions.collect();
         self.owned.retain(|partition, _| partitions.contains(partition));
-        let new = partitions.iter().copied().filter(|it| !self.owned.contains_key(it));
+        let new =
+            partitions.iter().copied().filter(|partition| !self.owned.contains_key(partition));
         let new: Vec<_> = new.collect();
-        let known = {
+        let acknowledged = {
             let mut history = self.history.lock().unwrap();
             let history = history.entry(self.group.clone()).or_default();
             for partition in partitions {
-                history.own(self.generation, partition, &self.id);
+                history.record_owner(self.generation, partition, &self.id);
             }
             history.committed.clone()
         };
         if new.is_empty() {
             return;
         }
-        let topic = OffsetFetchRequestTopic::default().with_name(name("t"));
+        let topic = OffsetFetchRequestTopic::default().with_name(topic_name("t"));
         let topics = vec![topic.with_partition_indexes(new)];
-        let fetch = OffsetFetchRequest::default().with_group_id(group(&self.group));
+        let fetch = OffsetFetchRequest::default().with_group_id(group_id(&self.group));
         let fetch = fetch.with_topics(Some(topics));
-        let mut fetched = self.coordinator.ask(&fetch, 7, |it| it.error_code).await;
-        for found in fetched.topics.remove(0).partitions {
-            let by = found.metadata.unwrap_or_default();
-            let committed = (by.parse().unwrap_or(0), found.committed_offset);
-            let known = known.get(&found.partition_index).copied().unwrap_or((0, -1));
-            assert!(committed.0 >= known.0, "{committed:?} is committed, and was {known:?}");
-            assert!(committed.1 >= known.1, "{committed:?} is committed, and was {known:?}");
-            self.owned.insert(found.partition_index, found.committed_offset + 1);
+        let mut fetched = self.coordinator.call(&fetch, 7, |it| it.error_code).await;
+        for partition in fetched.topics.remove(0).partitions {
+            let generation = partition.metadata.unwrap_or_default();
+            let committed = (generation.parse().unwrap_or(0), partition.committed_offset);
+            let previous = acknowledged.get(&partition.partition_index).copied().unwrap_or((0, -1));
+            assert!(
+                committed.0 >= previous.0,
+                "committed offset regressed from {previous:?} to {committed:?}"
+            );
+            assert!(
+                committed.1 >= previous.1,
+                "committed offset regressed from {previous:?} to {committed:?}"
+            );
+            self.owned.insert(partition.partition_index, partition.committed_offset + 1);
         }
     }
 
     async fn commit(&mut self) {
-        let generation = text(&self.generation.to_string());
+        let generation = str_bytes(&self.generation.to_string());
         let partitions = self.owned.iter().map(|(partition, offset)| {
             OffsetCommitRequestPartition::default()
                 .with_partition_index(*partition)
                 .with_committed_offset(*offset)
                 .with_committed_metadata(Some(generation.clone()))
         });
-        let topic = OffsetCommitRequestTopic::default().with_name(name("t"));
+        let topic = OffsetCommitRequestTopic::default().with_name(topic_name("t"));
         let topic = topic.with_partitions(partitions.collect());
         let commit = OffsetCommitRequest::default()
-            .with_group_id(group(&self.group))
+            .with_group_id(group_id(&self.group))
             .with_member_id(self.id.clone())
             .with_generation_id_or_member_epoch(self.generation)
             .with_topics(vec![topic]);
-        let error = |partitions: &kafka_protocol::messages::OffsetCommitResponse| {
-            partitions.topics[0].partitions.first().map_or(0, |partition| partition.error_code)
+        let error_code = |response: &kafka_protocol::messages::OffsetCommitResponse| {
+            response.topics[0].partitions.first().map_or(0, |partition| partition.error_code)
         };
-        if self.owned.is_empty() || error(&self.coordinator.ask(&commit, 9, error).await) != 0 {
-            return; // The next heartbeat says what is wrong.
+        if self.owned.is_empty()
+            || error_code(&self.coordinator.call(&commit, 9, error_code).await) != 0
+        {
+            return; // The next heartbeat reports the error.
         }
         let mut history = self.history.lock().unwrap();
         let history = history.entry(self.group.clone()).or_default();
@@ -320,17 +346,17 @@ impl Member {
     }
 }
 
-/// The shares that the leader gives to all members: the numbers of their partitions.
-fn assignments(joined: &JoinGroupResponse) -> Vec<SyncGroupRequestAssignment> {
+/// Builds the leader's round-robin assignment, encoded as one byte per partition index.
+fn round_robin_assignments(joined: &JoinGroupResponse) -> Vec<SyncGroupRequestAssignment> {
     let count = i32::try_from(joined.members.len()).unwrap();
-    let share = |number: i32| {
+    let partitions_for = |number: i32| {
         let partitions = (0..PARTITIONS).filter(|partition| partition % count == number);
         partitions.map(|partition| u8::try_from(partition).unwrap()).collect::<Bytes>()
     };
     let members = (0..).zip(&joined.members).map(|(number, member)| {
         SyncGroupRequestAssignment::default()
             .with_member_id(member.member_id.clone())
-            .with_assignment(share(number))
+            .with_assignment(partitions_for(number))
     });
     members.collect()
 }

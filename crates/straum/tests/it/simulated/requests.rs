@@ -1,4 +1,4 @@
-//! Requests that the simulation and the write path tests share.
+//! Request builders shared by the simulation and the write path tests.
 
 use std::collections::BTreeMap;
 
@@ -20,30 +20,30 @@ use kafka_protocol::messages::{
     TxnOffsetCommitRequest,
 };
 
-use crate::common::{group, name, text};
+use crate::common::{group_id, str_bytes, topic_name};
 
-/// Kafka's resource types of configs.
+/// Kafka's config resource types.
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 
-/// Kafka's `DYNAMIC_TOPIC_CONFIG`.
-const SET_ON_TOPIC: i8 = 1;
+/// Kafka's config source for a per-topic override.
+const DYNAMIC_TOPIC_CONFIG: i8 = 1;
 
 pub(crate) fn create_topic(topic: &str, partitions: i32) -> CreateTopicsRequest {
-    let topic = CreatableTopic::default().with_name(name(topic));
+    let topic = CreatableTopic::default().with_name(topic_name(topic));
     let topic = topic.with_num_partitions(partitions).with_replication_factor(1);
     CreateTopicsRequest::default().with_topics(vec![topic])
 }
 
 pub(crate) fn create_partitions(topic: &str, count: i32) -> CreatePartitionsRequest {
-    let topic = CreatePartitionsTopic::default().with_name(name(topic));
+    let topic = CreatePartitionsTopic::default().with_name(topic_name(topic));
     let topic = topic.with_count(count).with_assignments(None);
     CreatePartitionsRequest::default().with_topics(vec![topic])
 }
 
-/// For versions up to 5.
+/// Builds a `DeleteTopics` request for versions up to 5.
 pub(crate) fn delete_topic(topic: &str) -> DeleteTopicsRequest {
-    DeleteTopicsRequest::default().with_topic_names(vec![name(topic)])
+    DeleteTopicsRequest::default().with_topic_names(vec![topic_name(topic)])
 }
 
 pub(crate) fn set_config(
@@ -51,10 +51,11 @@ pub(crate) fn set_config(
     config: &str,
     value: &str,
 ) -> IncrementalAlterConfigsRequest {
-    let config = AlterableConfig::default().with_name(text(config)).with_value(Some(text(value)));
+    let config =
+        AlterableConfig::default().with_name(str_bytes(config)).with_value(Some(str_bytes(value)));
     let resource = AlterConfigsResource::default()
         .with_resource_type(resource_type)
-        .with_resource_name(text(resource))
+        .with_resource_name(str_bytes(resource))
         .with_configs(vec![config]);
     IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
@@ -62,59 +63,67 @@ pub(crate) fn set_config(
 pub(crate) fn describe_configs(topic: &str) -> DescribeConfigsRequest {
     let resource = DescribeConfigsResource::default()
         .with_resource_type(TOPIC)
-        .with_resource_name(text(topic))
+        .with_resource_name(str_bytes(topic))
         .with_configuration_keys(None);
     DescribeConfigsRequest::default().with_resources(vec![resource])
 }
 
-/// The configs that are set on the topic itself.
-pub(crate) fn topic_configs(described: &DescribeConfigsResponse) -> BTreeMap<String, String> {
-    let set = described.results[0].configs.iter().filter(|it| it.config_source == SET_ON_TOPIC);
-    set.map(|it| (it.name.to_string(), it.value.as_ref().unwrap().to_string())).collect()
+/// Returns the configs that are overridden on the topic.
+pub(crate) fn topic_config_overrides(
+    described: &DescribeConfigsResponse,
+) -> BTreeMap<String, String> {
+    let overrides = described.results[0]
+        .configs
+        .iter()
+        .filter(|config| config.config_source == DYNAMIC_TOPIC_CONFIG);
+    overrides
+        .map(|config| (config.name.to_string(), config.value.as_ref().unwrap().to_string()))
+        .collect()
 }
 
 pub(crate) fn metadata(topic: &str, auto_creates: bool) -> MetadataRequest {
-    let topic = MetadataRequestTopic::default().with_name(Some(name(topic)));
+    let topic = MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
     let request = MetadataRequest::default().with_topics(Some(vec![topic]));
     request.with_allow_auto_topic_creation(auto_creates)
 }
 
-/// A member that does not rejoin is removed two seconds into a rebalance.
+/// Builds a `JoinGroup` request. A member that does not rejoin is evicted two seconds into a
+/// rebalance.
 pub(crate) fn join_group(id: &str) -> JoinGroupRequest {
     JoinGroupRequest::default()
-        .with_group_id(group(id))
+        .with_group_id(group_id(id))
         .with_session_timeout_ms(300_000)
         .with_rebalance_timeout_ms(2_000)
-        .with_protocol_type(text("test"))
-        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(text("p"))])
+        .with_protocol_type(str_bytes("test"))
+        .with_protocols(vec![JoinGroupRequestProtocol::default().with_name(str_bytes("p"))])
 }
 
 pub(crate) fn init_producer(id: &str) -> InitProducerIdRequest {
     InitProducerIdRequest::default()
-        .with_transactional_id(Some(TransactionalId(text(id))))
+        .with_transactional_id(Some(TransactionalId(str_bytes(id))))
         .with_transaction_timeout_ms(600_000)
 }
 
-/// Stages an offset of partition 0 of a topic, from outside the group. For version 5.
+/// Builds a version 5 `TxnOffsetCommit` request for partition 0 of a topic, from outside the group.
 pub(crate) fn stage_offset(
     (id, producer): (&str, &InitProducerIdResponse),
-    group_id: &str,
+    group: &str,
     topic: &str,
     offset: i64,
 ) -> TxnOffsetCommitRequest {
     let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
-    let topic = TxnOffsetCommitRequestTopic::default().with_name(name(topic));
+    let topic = TxnOffsetCommitRequestTopic::default().with_name(topic_name(topic));
     TxnOffsetCommitRequest::default()
-        .with_transactional_id(TransactionalId(text(id)))
+        .with_transactional_id(TransactionalId(str_bytes(id)))
         .with_producer_id(producer.producer_id)
         .with_producer_epoch(producer.producer_epoch)
-        .with_group_id(group(group_id))
+        .with_group_id(group_id(group))
         .with_topics(vec![topic.with_partitions(vec![partition])])
 }
 
 pub(crate) fn commit_transaction((id, producer): (&str, &InitProducerIdResponse)) -> EndTxnRequest {
     EndTxnRequest::default()
-        .with_transactional_id(TransactionalId(text(id)))
+        .with_transactional_id(TransactionalId(str_bytes(id)))
         .with_producer_id(producer.producer_id)
         .with_producer_epoch(producer.producer_epoch)
         .with_committed(true)

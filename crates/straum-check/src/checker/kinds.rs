@@ -1,0 +1,265 @@
+//! The kinds of anomalies, with the names defined in `docs/checker/anomalies.md`.
+
+use crate::history::ProtocolRule;
+
+/// A kind of anomaly. Variants are in report order, most severe first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AnomalyKind {
+    LostWrite,
+    Unseen,
+    Vanished,
+    LostLatestRecord,
+    ResurrectedRecord,
+    AbortedRead,
+    ReadBeforeCommit,
+    TornTransaction,
+    DuplicateOutput,
+    MissingOutput,
+    GarbageRead,
+    ResurrectedTopic,
+    NonlinearizableTopic,
+    InconsistentOffsets,
+    Duplicate,
+    DuplicateAppend,
+    WrongDuplicateOffset,
+    SequenceGap,
+    Unprocessed,
+    DoubleAssignment,
+    LostCommit,
+    NonmonotonicCommit,
+    StaleGenerationCommit,
+    ZombieCommit,
+    PhantomCommit,
+    EndNotReached,
+    SpuriousOutOfRange,
+    NonmonotonicEndOffset,
+    IntPollSkip,
+    PollSkip,
+    IntNonmonotonicPoll,
+    NonmonotonicPoll,
+    NonmonotonicSend,
+    NotJson,
+    MalformedEnvelope,
+    UnknownDestination,
+    LateReply,
+    MalformedReply,
+    UnexpectedReply,
+    NeverSucceeds,
+    Stuck,
+    Availability,
+}
+
+/// The name and explanation of each anomaly, in the order of [`AnomalyKind`].
+pub(super) const ANOMALY_TABLE: [(AnomalyKind, &str, &str); 42] = [
+    (AnomalyKind::LostWrite, "lost-write", "An acknowledged message was lost."),
+    (AnomalyKind::Unseen, "unseen", "An acknowledged message never became readable."),
+    (
+        AnomalyKind::Vanished,
+        "vanished",
+        "A message that had been read was missing from the final polls.",
+    ),
+    (
+        AnomalyKind::LostLatestRecord,
+        "lost-latest-record",
+        "Compaction removed the latest record for a key.",
+    ),
+    (
+        AnomalyKind::ResurrectedRecord,
+        "resurrected-record",
+        "A record removed by compaction reappeared.",
+    ),
+    (
+        AnomalyKind::AbortedRead,
+        "G1a",
+        "A poll returned a message from a failed send or an aborted transaction.",
+    ),
+    (
+        AnomalyKind::ReadBeforeCommit,
+        "read-before-commit",
+        "A read_committed poll returned a message from an open transaction.",
+    ),
+    (
+        AnomalyKind::TornTransaction,
+        "torn-transaction",
+        "Only part of a transaction became visible.",
+    ),
+    (
+        AnomalyKind::DuplicateOutput,
+        "duplicate-output",
+        "Two committed transactions processed the same input.",
+    ),
+    (
+        AnomalyKind::MissingOutput,
+        "missing-output",
+        "An input offset was committed without its output.",
+    ),
+    (
+        AnomalyKind::GarbageRead,
+        "garbage-read",
+        "A poll returned a message that no client had sent.",
+    ),
+    (AnomalyKind::ResurrectedTopic, "resurrected-topic", "A deleted topic or its data reappeared."),
+    (
+        AnomalyKind::NonlinearizableTopic,
+        "nonlinearizable-topic",
+        "The admin requests for a topic were not linearizable.",
+    ),
+    (
+        AnomalyKind::InconsistentOffsets,
+        "inconsistent-offsets",
+        "Two different messages had the same offset.",
+    ),
+    (AnomalyKind::Duplicate, "duplicate", "A message appeared at two offsets."),
+    (
+        AnomalyKind::DuplicateAppend,
+        "duplicate-append",
+        "An idempotent producer's message appeared at two offsets.",
+    ),
+    (
+        AnomalyKind::WrongDuplicateOffset,
+        "wrong-duplicate-offset",
+        "A message was acknowledged with the wrong offset.",
+    ),
+    (
+        AnomalyKind::SequenceGap,
+        "sequence-gap",
+        "An idempotent producer's message was missing, but a later one was written.",
+    ),
+    (
+        AnomalyKind::Unprocessed,
+        "unprocessed",
+        "A consumer group never received an acknowledged message.",
+    ),
+    (
+        AnomalyKind::DoubleAssignment,
+        "double-assignment",
+        "A partition was assigned to two group members in the same generation.",
+    ),
+    (AnomalyKind::LostCommit, "lost-commit", "An acknowledged offset commit was lost."),
+    (AnomalyKind::NonmonotonicCommit, "nonmonotonic-commit", "A committed offset moved backward."),
+    (
+        AnomalyKind::StaleGenerationCommit,
+        "stale-generation-commit",
+        "An offset commit from a stale generation was accepted.",
+    ),
+    (AnomalyKind::ZombieCommit, "zombie-commit", "A replaced group member committed an offset."),
+    (
+        AnomalyKind::PhantomCommit,
+        "phantom-commit",
+        "An offset fetch returned an offset that no client had committed.",
+    ),
+    (
+        AnomalyKind::EndNotReached,
+        "end-not-reached",
+        "A consumer could not reach the reported end offset.",
+    ),
+    (
+        AnomalyKind::SpuriousOutOfRange,
+        "spurious-out-of-range",
+        "A poll at a valid offset was rejected as out of range.",
+    ),
+    (
+        AnomalyKind::NonmonotonicEndOffset,
+        "nonmonotonic-end-offset",
+        "A log's end offset moved backward.",
+    ),
+    (
+        AnomalyKind::IntPollSkip,
+        "int-poll-skip",
+        "A poll skipped a message in the middle of its response.",
+    ),
+    (AnomalyKind::PollSkip, "poll-skip", "A poll skipped a message at the start of its response."),
+    (
+        AnomalyKind::IntNonmonotonicPoll,
+        "int-nonmonotonic-poll",
+        "Offsets did not increase within a poll response.",
+    ),
+    (
+        AnomalyKind::NonmonotonicPoll,
+        "nonmonotonic-poll",
+        "A poll returned messages below the requested offset.",
+    ),
+    (
+        AnomalyKind::NonmonotonicSend,
+        "nonmonotonic-send",
+        "A client's later send did not get a higher offset.",
+    ),
+    (
+        AnomalyKind::NotJson,
+        ProtocolRule::NotJson.name(),
+        "A node wrote a line that is not a JSON object.",
+    ),
+    (
+        AnomalyKind::MalformedEnvelope,
+        ProtocolRule::MalformedEnvelope.name(),
+        "A node wrote a JSON object that is not a valid message envelope.",
+    ),
+    (
+        AnomalyKind::UnknownDestination,
+        ProtocolRule::UnknownDestination.name(),
+        "A node sent a message to an unknown destination.",
+    ),
+    (
+        AnomalyKind::LateReply,
+        ProtocolRule::LateReply.name(),
+        "A node replied after the client had timed out.",
+    ),
+    (
+        AnomalyKind::MalformedReply,
+        ProtocolRule::MalformedReply.name(),
+        "A reply had missing, invalid or unknown fields.",
+    ),
+    (
+        AnomalyKind::UnexpectedReply,
+        ProtocolRule::UnexpectedReply.name(),
+        "A node replied to an unknown request, or replied twice.",
+    ),
+    (AnomalyKind::NeverSucceeds, "never-succeeds", "One type of operation never succeeded."),
+    (AnomalyKind::Stuck, "stuck", "A client was blocked for at least 10 s with no fault active."),
+    (
+        AnomalyKind::Availability,
+        "availability",
+        "Fewer operations succeeded than --availability requires.",
+    ),
+];
+
+impl From<ProtocolRule> for AnomalyKind {
+    fn from(rule: ProtocolRule) -> Self {
+        match rule {
+            ProtocolRule::NotJson => Self::NotJson,
+            ProtocolRule::MalformedEnvelope => Self::MalformedEnvelope,
+            ProtocolRule::UnknownDestination => Self::UnknownDestination,
+            ProtocolRule::LateReply => Self::LateReply,
+            ProtocolRule::MalformedReply => Self::MalformedReply,
+            ProtocolRule::UnexpectedReply => Self::UnexpectedReply,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ANOMALY_TABLE, ProtocolRule};
+
+    #[test]
+    fn table_order_matches_enum_order() {
+        for (index, (kind, ..)) in ANOMALY_TABLE.into_iter().enumerate() {
+            assert_eq!(kind as usize, index);
+        }
+    }
+
+    #[test]
+    fn rule_names_match_serialized_names() {
+        let names = ANOMALY_TABLE.iter().map(|(_, name, _)| *name);
+        let rules =
+            names.filter_map(|name| serde_json::from_value::<ProtocolRule>(name.into()).ok());
+        assert_eq!(rules.count(), 6);
+    }
+
+    #[test]
+    fn docs_define_every_anomaly_in_order() {
+        let page = include_str!("../../../../docs/checker/anomalies.md");
+        let defined: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("## `")).collect();
+        let names: Vec<_> = ANOMALY_TABLE.iter().map(|(_, name, _)| format!("{name}`")).collect();
+        assert_eq!(defined, names);
+    }
+}

@@ -1,0 +1,184 @@
+//! Encoding of the transaction commands.
+//!
+//! ```text
+//! init-producer = 11 transactional-id timeout new-producer flags expected? observed?
+//!                                                    flags: 1 expected, 2 observed
+//! add           = 12 issuer participant name         participant: 0 log, 1 group
+//! stage-offset  = 13 issuer group log offset metadata
+//! end           = 14 issuer flags new-producer control-record
+//!                                                    flags: 1 commit, 2 bump the epoch
+//! expire-offset = 15 group log time
+//! issuer        = transactional-id producer number
+//! expected      = producer
+//! observed      = producer number
+//! producer      = id epoch
+//! ```
+
+use super::encoding::read_name;
+use super::{
+    Command, ProducerEpoch, TransactionEnd, TransactionParticipant, TransactionalProducer,
+};
+use crate::bytes::{ByteReader, put_bytes, put_varint};
+
+pub(super) const INIT_PRODUCER: u8 = 11;
+pub(super) const ADD_TO_TRANSACTION: u8 = 12;
+pub(super) const STAGE_OFFSET: u8 = 13;
+pub(super) const END_TRANSACTION: u8 = 14;
+pub(super) const EXPIRE_OFFSET: u8 = 15;
+
+const HAS_EXPECTED: u8 = 1;
+const HAS_OBSERVED: u8 = 2;
+const IS_COMMIT: u8 = 1;
+const BUMPS_EPOCH: u8 = 2;
+
+pub(crate) fn put_producer_epoch(producer: ProducerEpoch, out: &mut Vec<u8>) {
+    put_varint(producer.id, out);
+    put_varint(producer.epoch.into(), out);
+}
+
+pub(crate) fn read_producer_epoch(reader: &mut ByteReader<'_>) -> Option<ProducerEpoch> {
+    Some(ProducerEpoch { id: reader.varint()?, epoch: reader.varint()?.try_into().ok()? })
+}
+
+fn put_kind_and_producer(kind: u8, issuer: &TransactionalProducer<'_>, out: &mut Vec<u8>) {
+    out.push(kind);
+    put_bytes(issuer.transactional_id.as_bytes(), out);
+    put_producer_epoch(issuer.producer, out);
+    put_varint(issuer.transaction, out);
+}
+
+fn read_transactional_producer<'a>(
+    reader: &mut ByteReader<'a>,
+) -> Option<TransactionalProducer<'a>> {
+    let (transactional_id, producer) = (read_name(reader)?, read_producer_epoch(reader)?);
+    Some(TransactionalProducer { transactional_id, producer, transaction: reader.varint()? })
+}
+
+/// Reads a flags byte and rejects unknown flags.
+fn read_flags(reader: &mut ByteReader<'_>, valid_flags: u8) -> Option<u8> {
+    reader.byte().filter(|flags| flags & !valid_flags == 0)
+}
+
+/// Encodes a transaction command. Ignores any other command.
+pub(super) fn encode(command: &Command<'_>, out: &mut Vec<u8>) {
+    match command {
+        Command::InitProducer {
+            transactional_id,
+            timeout_ms,
+            new_producer_id,
+            expected,
+            observed,
+        } => {
+            out.push(INIT_PRODUCER);
+            put_bytes(transactional_id.as_bytes(), out);
+            put_varint((*timeout_ms).into(), out);
+            put_varint(*new_producer_id, out);
+            let has_expected = if expected.is_some() { HAS_EXPECTED } else { 0 };
+            out.push(has_expected | if observed.is_some() { HAS_OBSERVED } else { 0 });
+            if let Some(expected) = expected {
+                put_producer_epoch(*expected, out);
+            }
+            if let Some((producer, number)) = observed {
+                put_producer_epoch(*producer, out);
+                put_varint(*number, out);
+            }
+        }
+        Command::AddToTransaction { issuer, participant } => {
+            put_kind_and_producer(ADD_TO_TRANSACTION, issuer, out);
+            let (is_group, name) = participant.kind_and_name();
+            out.push(is_group.into());
+            put_bytes(name.as_bytes(), out);
+        }
+        Command::StageOffset { issuer, group, log, offset, metadata } => {
+            put_kind_and_producer(STAGE_OFFSET, issuer, out);
+            put_bytes(group.as_bytes(), out);
+            put_bytes(log.as_bytes(), out);
+            put_varint(*offset, out);
+            put_bytes(metadata, out);
+        }
+        Command::EndTransaction(TransactionEnd {
+            issuer,
+            is_commit,
+            bumps_epoch,
+            new_producer_id,
+            control_record,
+        }) => {
+            put_kind_and_producer(END_TRANSACTION, issuer, out);
+            let is_commit = if *is_commit { IS_COMMIT } else { 0 };
+            out.push(is_commit | if *bumps_epoch { BUMPS_EPOCH } else { 0 });
+            put_varint(*new_producer_id, out);
+            put_bytes(control_record, out);
+        }
+        Command::ExpireOffset { group, log, time_ms } => {
+            out.push(EXPIRE_OFFSET);
+            put_bytes(group.as_bytes(), out);
+            put_bytes(log.as_bytes(), out);
+            put_varint(*time_ms, out);
+        }
+        _ => {}
+    }
+}
+
+/// Decodes the body of a command of this kind, or returns `None` if it is invalid.
+pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<Command<'a>> {
+    Some(match kind {
+        INIT_PRODUCER => {
+            let (transactional_id, timeout_ms) = (read_name(reader)?, reader.varint32()?);
+            let (new_producer_id, flags) =
+                (reader.varint()?, read_flags(reader, HAS_EXPECTED | HAS_OBSERVED)?);
+            let mut expected = None;
+            if flags & HAS_EXPECTED != 0 {
+                expected = Some(read_producer_epoch(reader)?);
+            }
+            let mut observed = None;
+            if flags & HAS_OBSERVED != 0 {
+                observed = Some((read_producer_epoch(reader)?, reader.varint()?));
+            }
+            Command::InitProducer {
+                transactional_id,
+                timeout_ms,
+                new_producer_id,
+                expected,
+                observed,
+            }
+        }
+        ADD_TO_TRANSACTION => {
+            let (issuer, is_group, name) =
+                (read_transactional_producer(reader)?, read_flags(reader, 1)?, read_name(reader)?);
+            let participant = match is_group {
+                0 => TransactionParticipant::Log(name),
+                _ => TransactionParticipant::Group(name),
+            };
+            Command::AddToTransaction { issuer, participant }
+        }
+        STAGE_OFFSET => Command::StageOffset {
+            issuer: read_transactional_producer(reader)?,
+            group: read_name(reader)?,
+            log: read_name(reader)?,
+            offset: reader.varint()?,
+            metadata: reader.length_prefixed_bytes()?,
+        },
+        END_TRANSACTION => {
+            let (issuer, flags) = (
+                read_transactional_producer(reader)?,
+                read_flags(reader, IS_COMMIT | BUMPS_EPOCH)?,
+            );
+            let (is_commit, bumps_epoch) = (flags & IS_COMMIT != 0, flags & BUMPS_EPOCH != 0);
+            let (new_producer_id, control_record) =
+                (reader.varint()?, reader.length_prefixed_bytes()?);
+            Command::EndTransaction(TransactionEnd {
+                issuer,
+                is_commit,
+                bumps_epoch,
+                new_producer_id,
+                control_record,
+            })
+        }
+        EXPIRE_OFFSET => Command::ExpireOffset {
+            group: read_name(reader)?,
+            log: read_name(reader)?,
+            time_ms: reader.varint()?,
+        },
+        _ => return None,
+    })
+}

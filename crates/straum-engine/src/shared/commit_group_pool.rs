@@ -1,0 +1,165 @@
+//! Commit groups to include in this replica's next entry, mostly forwarded by peers. There is at
+//! most one per instance, because an instance has only one in flight.
+
+use std::sync::Arc;
+
+use super::applied::AppliedState;
+use super::format::CommitGroup;
+use super::segments::SEGMENT_LIST_REGISTER;
+use crate::command::Command;
+use crate::offset::Position;
+use crate::state::instances::FINAL_COMMIT_GROUP;
+
+/// The maximum size of an entry, in bytes, unless its first commit group alone is larger.
+const MAX_ENTRY_BYTES: usize = 256 * 1024;
+
+/// The maximum total size of the pool, in bytes (16 MiB), unless it holds a single commit group.
+/// The oldest group is evicted first, and its sender puts it after a timeout.
+const MAX_POOL_BYTES: usize = 16 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct CommitGroupPool {
+    /// The commit groups, in arrival order.
+    groups: Vec<PooledCommitGroup>,
+}
+
+#[derive(Debug)]
+struct PooledCommitGroup {
+    instance: u64,
+    number: u64,
+    bytes: Arc<[u8]>,
+    /// Whether it only updates the segment list.
+    is_list_update: bool,
+    /// Whether this replica generated it, to update the segment list or to terminate an instance.
+    is_internal: bool,
+}
+
+impl CommitGroupPool {
+    pub(super) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Returns whether the pool has a commit group that no other replica would retry if it were
+    /// lost.
+    pub(super) fn has_internal_commit_group(&self) -> bool {
+        self.groups.iter().any(|pooled| pooled.is_internal)
+    }
+
+    /// Takes all commit groups, to forward them. If one is lost, its sender puts it after a
+    /// timeout.
+    pub(super) fn take_all(&mut self) -> Vec<Arc<[u8]>> {
+        std::mem::take(&mut self.groups).into_iter().map(|pooled| pooled.bytes).collect()
+    }
+
+    /// Returns whether the pool has a segment list update.
+    pub(super) fn has_segment_list_update(&self) -> bool {
+        self.groups.iter().any(|pooled| pooled.is_list_update)
+    }
+
+    /// Adds a commit group, unless it is already applied, pooled or superseded.
+    pub(super) fn add(&mut self, group: &CommitGroup<'_>, applied: &AppliedState) {
+        let CommitGroup { instance, number, .. } = *group;
+        let supersedes =
+            |pooled: &PooledCommitGroup| pooled.instance == instance && pooled.number >= number;
+        if applied.is_commit_group_settled(instance, number) || self.groups.iter().any(supersedes) {
+            return;
+        }
+        self.groups.retain(|pooled| pooled.instance != instance);
+        let bytes: Arc<[u8]> = group.to_bytes().into();
+        let mut size_bytes: usize = self.groups.iter().map(|pooled| pooled.bytes.len()).sum();
+        while size_bytes + bytes.len() > MAX_POOL_BYTES
+            && let Some(oldest) = self.groups.iter().position(|pooled| !pooled.is_list_update)
+        {
+            size_bytes -= self.groups.remove(oldest).bytes.len();
+        }
+        let mut write_batches = group.write_batches();
+        let is_list_update = write_batches.next().is_some_and(|first| {
+            matches!(first.commands[..], [Command::SetRegister { name: SEGMENT_LIST_REGISTER, .. }])
+        }) && write_batches.next().is_none();
+        let is_internal = is_list_update || number == FINAL_COMMIT_GROUP;
+        self.groups.push(PooledCommitGroup {
+            instance,
+            number,
+            bytes,
+            is_list_update,
+            is_internal,
+        });
+    }
+
+    /// Removes commit groups that have taken effect.
+    pub(super) fn remove_applied(&mut self, applied: &AppliedState) {
+        self.groups
+            .retain(|pooled| !applied.is_commit_group_settled(pooled.instance, pooled.number));
+    }
+
+    /// Returns the segment list updates, for an entry that contains nothing else.
+    pub(super) fn segment_list_updates(&self) -> Vec<Arc<[u8]>> {
+        let updates = self.groups.iter().filter(|pooled| pooled.is_list_update);
+        updates.map(|pooled| Arc::clone(&pooled.bytes)).collect()
+    }
+
+    /// Selects the commit groups for the entry at `position`: the forwarded groups, oldest first,
+    /// and the `local` group, as many as fit. The local group comes first at even positions, so
+    /// that no group starves.
+    pub(super) fn select_for_entry(
+        &self,
+        position: Position,
+        local: Option<Arc<[u8]>>,
+    ) -> Vec<Arc<[u8]>> {
+        let (first, last) = if position.is_multiple_of(2) { (local, None) } else { (None, local) };
+        let pooled_groups = self.groups.iter().map(|pooled| Arc::clone(&pooled.bytes));
+        let mut size_bytes = 0;
+        let candidates = first.into_iter().chain(pooled_groups).chain(last);
+        candidates
+            .filter(|group| {
+                let fits = size_bytes == 0 || size_bytes + group.len() <= MAX_ENTRY_BYTES;
+                size_bytes += if fits { group.len() } else { 0 };
+                fits
+            })
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Append;
+    use crate::command::encoding::put_command;
+
+    fn encoded_append(bytes: usize) -> Vec<u8> {
+        let mut body = Vec::new();
+        put_command(&Command::Append(Append::new("k", &vec![0; bytes])), &mut body);
+        body
+    }
+
+    /// A large commit group that cannot share an entry must still be selected eventually.
+    #[test]
+    fn small_commit_groups_do_not_starve_large_one() {
+        let mut pool = CommitGroupPool::default();
+        let small = encoded_append(1);
+        let group = CommitGroup { instance: 1, number: 1, body: &small };
+        pool.add(&group, &AppliedState::default());
+        let large: Arc<[u8]> = vec![0; MAX_ENTRY_BYTES + 1].into();
+        let sizes = |position| -> Vec<usize> {
+            let groups = pool.select_for_entry(position, Some(Arc::clone(&large)));
+            groups.iter().map(|group| group.len()).collect()
+        };
+        assert_eq!(sizes(0), [MAX_ENTRY_BYTES + 1]);
+        assert_eq!(sizes(1), [group.to_bytes().len()]);
+    }
+
+    #[test]
+    fn pool_size_is_bounded() {
+        let mut pool = CommitGroupPool::default();
+        let body = encoded_append(MAX_POOL_BYTES / 3);
+        for instance in 0..10 {
+            pool.add(&CommitGroup { instance, number: 1, body: &body }, &AppliedState::default());
+            assert!(
+                pool.groups.iter().map(|pooled| pooled.bytes.len()).sum::<usize>()
+                    <= MAX_POOL_BYTES
+            );
+        }
+        let retained: Vec<_> = pool.groups.iter().map(|pooled| pooled.instance).collect();
+        assert_eq!(retained, [8, 9]);
+    }
+}

@@ -1,0 +1,238 @@
+//! Requests from this replica's own clients: a queue, and the single commit group in flight.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use super::format::CommitGroup;
+use super::{Peer, RequestToken};
+use crate::command::Outcome;
+use crate::errors::Rejection;
+use crate::state::instances::FINAL_COMMIT_GROUP;
+
+/// The maximum size of a commit group, in bytes, unless its first request alone is larger.
+const MAX_GROUP_BYTES: usize = 128 * 1024;
+
+/// The maximum total size of the queue, in bytes (64 MiB), unless it holds a single request.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+
+#[derive(Debug)]
+pub(super) struct LocalRequestQueue {
+    instance: u64,
+    last_number: u64,
+    /// The queued requests, keyed by arrival sequence number.
+    queue: BTreeMap<u64, QueuedRequest>,
+    /// The sequence numbers of queued requests that have a single token.
+    sequence_by_token: HashMap<RequestToken, u64>,
+    /// The sequence number of the next request.
+    next_sequence: u64,
+    /// The total size of the queue, in bytes.
+    queued_bytes: usize,
+    sealed: Option<SealedCommitGroup>,
+}
+
+/// The commands of one request, or of several requests that must share a commit group.
+#[derive(Debug)]
+struct QueuedRequest {
+    /// The token and command count of each request, in order.
+    tokens: Vec<(RequestToken, usize)>,
+    body: Vec<u8>,
+}
+
+/// The commit group in flight. Its commands never change, because peers may already have it.
+#[derive(Debug)]
+struct SealedCommitGroup {
+    number: u64,
+    bytes: Arc<[u8]>,
+    body: Vec<u8>,
+    /// The token and command count of each request, in order.
+    tokens: Vec<(RequestToken, usize)>,
+    pending_forward: Option<PendingForward>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingForward {
+    pub(super) to: Peer,
+    /// The time at which the forward times out.
+    pub(super) deadline_ns: u64,
+}
+
+impl LocalRequestQueue {
+    pub(super) fn new(instance: u64) -> Self {
+        Self {
+            instance,
+            last_number: 0,
+            queue: BTreeMap::new(),
+            sequence_by_token: HashMap::new(),
+            next_sequence: 0,
+            queued_bytes: 0,
+            sealed: None,
+        }
+    }
+
+    /// # Errors
+    /// [`Rejection::NoCapacity`] if the queue is full.
+    pub(super) fn push(
+        &mut self,
+        token: RequestToken,
+        body: Vec<u8>,
+        commands: usize,
+    ) -> Result<(), Rejection> {
+        if !self.queue.is_empty() && self.queued_bytes + body.len() > MAX_QUEUED_BYTES {
+            return Err(Rejection::NoCapacity(
+                "too many requests are waiting to be written to storage".into(),
+            ));
+        }
+        self.push_all(vec![(token, commands)], body);
+        Ok(())
+    }
+
+    /// Queues encoded commands that must share a commit group. `tokens` has the token and command
+    /// count of each request.
+    pub(super) fn push_all(&mut self, tokens: Vec<(RequestToken, usize)>, body: Vec<u8>) {
+        self.queued_bytes += body.len();
+        if let [(token, _)] = tokens[..] {
+            self.sequence_by_token.insert(token, self.next_sequence);
+        }
+        self.queue.insert(self.next_sequence, QueuedRequest { tokens, body });
+        self.next_sequence += 1;
+    }
+
+    /// Returns whether the queue should be given more requests.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.queued_bytes < 8 * MAX_GROUP_BYTES
+    }
+
+    /// Cancels a request, unless it is already in a commit group.
+    pub(super) fn cancel(&mut self, token: RequestToken) {
+        if let Some(sequence) = self.sequence_by_token.remove(&token)
+            && let Some(request) = self.queue.remove(&sequence)
+        {
+            self.queued_bytes -= request.body.len();
+        }
+    }
+
+    /// Returns whether any request is queued or in flight.
+    pub(super) fn has_pending(&self) -> bool {
+        self.sealed.is_some() || !self.queue.is_empty()
+    }
+
+    pub(super) fn pending_forward(&self) -> Option<PendingForward> {
+        self.sealed.as_ref()?.pending_forward
+    }
+
+    pub(super) fn set_pending_forward(&mut self, pending_forward: Option<PendingForward>) {
+        if let Some(sealed) = &mut self.sealed {
+            sealed.pending_forward = pending_forward;
+        }
+    }
+
+    /// Returns the encoded commit group in flight. If there is none, seals one from the queued
+    /// requests.
+    pub(super) fn seal(&mut self) -> Option<Arc<[u8]>> {
+        if self.sealed.is_none() && !self.queue.is_empty() {
+            self.sealed = Some(self.seal_queued_requests());
+        }
+        Some(Arc::clone(&self.sealed.as_ref()?.bytes))
+    }
+
+    pub(super) fn in_flight(&self) -> Option<CommitGroup<'_>> {
+        let SealedCommitGroup { number, body, .. } = self.sealed.as_ref()?;
+        Some(CommitGroup { instance: self.instance, number: *number, body })
+    }
+
+    fn seal_queued_requests(&mut self) -> SealedCommitGroup {
+        let mut body = Vec::new();
+        let mut tokens = Vec::new();
+        while let Some(request) = self.queue.first_entry()
+            && (body.is_empty() || body.len() + request.get().body.len() <= MAX_GROUP_BYTES)
+        {
+            let request = request.remove();
+            for (token, _) in &request.tokens {
+                self.sequence_by_token.remove(token);
+            }
+            self.queued_bytes -= request.body.len();
+            body.extend_from_slice(&request.body);
+            tokens.extend(request.tokens);
+        }
+        debug_assert_eq!(
+            self.queued_bytes,
+            self.queue.values().map(|request| request.body.len()).sum::<usize>()
+        );
+        self.last_number += 1;
+        let number = self.last_number;
+        let group = CommitGroup { instance: self.instance, number, body: &body };
+        let bytes = group.to_bytes().into();
+        SealedCommitGroup { number, bytes, body, tokens, pending_forward: None }
+    }
+
+    pub(super) fn is_local_instance(&self, instance: u64) -> bool {
+        self.instance == instance
+    }
+
+    /// Returns whether `group` terminates this instance, which means that peers have declared this
+    /// replica dead.
+    pub(super) fn is_terminated_by(&self, group: &CommitGroup<'_>) -> bool {
+        group.instance == self.instance && group.number == FINAL_COMMIT_GROUP
+    }
+
+    /// Handles a commit group that took effect. If it is the one in flight, appends the outcomes of
+    /// its requests.
+    pub(super) fn handle_applied(
+        &mut self,
+        group: &CommitGroup<'_>,
+        results: &[Outcome],
+        outcomes: &mut Vec<(RequestToken, Outcome)>,
+    ) {
+        let is_ours = |sealed: &mut SealedCommitGroup| {
+            (group.instance, group.number) == (self.instance, sealed.number)
+        };
+        let Some(sealed) = self.sealed.take_if(is_ours) else { return };
+        let mut results = results.iter();
+        for (token, commands) in &sealed.tokens {
+            let results = results.by_ref().take(*commands);
+            outcomes.extend(results.map(|outcome| (*token, *outcome)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::encoding::put_command;
+    use crate::command::{Append, Command};
+
+    fn push_append(
+        local: &mut LocalRequestQueue,
+        token: RequestToken,
+        bytes: usize,
+    ) -> Result<(), Rejection> {
+        let mut body = Vec::new();
+        put_command(&Command::Append(Append::new("k", &vec![0; bytes])), &mut body);
+        local.push(token, body, 1)
+    }
+
+    #[test]
+    fn queue_is_bounded_but_always_accepts_one_request() {
+        let mut local = LocalRequestQueue::new(1);
+        push_append(&mut local, 1, MAX_QUEUED_BYTES + 1).unwrap();
+        assert!(matches!(push_append(&mut local, 2, 1), Err(Rejection::NoCapacity(_))));
+        local.cancel(1);
+        push_append(&mut local, 3, 1).unwrap();
+    }
+
+    #[test]
+    fn canceled_requests_are_not_sealed() {
+        let mut local = LocalRequestQueue::new(1);
+        for token in 0..10 {
+            push_append(&mut local, token, 1).unwrap();
+        }
+        (0..10).filter(|token| token % 2 == 0).for_each(|token| local.cancel(token));
+        local.cancel(77);
+        local.seal();
+        let body = local.in_flight().unwrap().body.to_vec();
+        let group = CommitGroup { instance: 1, number: 1, body: &body };
+        let mut outcomes = Vec::new();
+        local.handle_applied(&group, &[Outcome::Done; 5], &mut outcomes);
+        assert_eq!(outcomes.iter().map(|(token, _)| *token).collect::<Vec<_>>(), [1, 3, 5, 7, 9]);
+    }
+}

@@ -1,0 +1,259 @@
+//! Buffers requests before they join a commit group. Requests linger for a while. If they are large
+//! in total, their payloads are first uploaded as one data object for all logs. Several uploads may
+//! be in flight, but requests are released in arrival order.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::RequestToken;
+use super::local_requests::LocalRequestQueue;
+use crate::command::encoding::put_command;
+use crate::command::write_batch::{DecodedWriteBatch, WriteBatch, put_conditions};
+use crate::command::{Append, Command, PayloadRef};
+use crate::errors::Rejection;
+use crate::objects::PayloadPointer;
+use crate::objects::location::ObjectLocation;
+
+/// The maximum size of buffered requests that are stored inline in the journal, in bytes. This
+/// saves a round trip and an object.
+const MAX_INLINE_BYTES: usize = 64 * 1024;
+
+/// The minimum size of a payload that is moved to a data object, in bytes. For smaller payloads, a
+/// reference saves too little.
+const MIN_EXTERNAL_PAYLOAD_BYTES: usize = 256;
+
+/// The buffered size that triggers a flush, in bytes.
+const TARGET_OBJECT_BYTES: usize = 4 << 20;
+
+/// After an entry with requests from several replicas, all replicas linger for the same period.
+/// They flush early by the linger time divided by this number, so that forwarded requests arrive in
+/// time for the next entry.
+const FORWARD_MARGIN_DIVISOR: u64 = 8;
+
+/// The maximum number of uploads in flight.
+const MAX_UPLOADS: usize = 16;
+
+/// The total size of buffered requests at which new requests are rejected, in bytes.
+const MAX_BUFFERED_BYTES: usize = 64 << 20;
+
+#[derive(Debug)]
+pub(super) struct RequestBuffer {
+    instance: u64,
+    /// How long requests are buffered under load, in nanoseconds. After an idle period they are
+    /// flushed immediately.
+    linger_ns: u64,
+    /// The requests that have arrived since the last flush.
+    open: BufferedRequests,
+    flushed_at_ns: Option<u64>,
+    /// The time of the last entry with requests from another replica. All replicas see it at about
+    /// the same time.
+    shared_entry_at_ns: Option<u64>,
+    /// Flushed requests that are waiting for their upload or for earlier requests.
+    flushed: VecDeque<BufferedRequests>,
+    /// The number of data objects created so far.
+    object_count: u64,
+    /// The total original size of all buffered requests, in bytes.
+    buffered_bytes: usize,
+}
+
+/// Requests that are flushed together and join the same commit group.
+#[derive(Debug, Default)]
+struct BufferedRequests {
+    /// The arrival time of the first request.
+    first_arrival_ns: u64,
+    /// The token and command count of each request.
+    tokens: Vec<(RequestToken, usize)>,
+    body: Vec<u8>,
+    /// The size of the requests before their payloads were moved to a data object, in bytes.
+    original_bytes: usize,
+    /// The number of the data object with its payloads, while the upload is in flight.
+    pending_object: Option<u64>,
+}
+
+impl RequestBuffer {
+    pub(super) fn new(instance: u64, linger_ns: u64) -> Self {
+        Self {
+            instance,
+            linger_ns,
+            open: BufferedRequests::default(),
+            flushed_at_ns: None,
+            shared_entry_at_ns: None,
+            flushed: VecDeque::new(),
+            object_count: 0,
+            buffered_bytes: 0,
+        }
+    }
+
+    /// # Errors
+    /// [`Rejection::NoCapacity`] if the buffer is full.
+    pub(super) fn push(
+        &mut self,
+        now_ns: u64,
+        token: RequestToken,
+        write_batch: &WriteBatch,
+    ) -> Result<(), Rejection> {
+        if self.buffered_bytes >= MAX_BUFFERED_BYTES {
+            return Err(Rejection::NoCapacity(
+                "too many requests are waiting to be written to storage".into(),
+            ));
+        }
+        if self.open.tokens.is_empty() {
+            self.open.first_arrival_ns = now_ns;
+        }
+        let before_bytes = self.open.body.len();
+        write_batch.encode(&mut self.open.body);
+        self.buffered_bytes += self.open.body.len() - before_bytes;
+        self.open.tokens.push((token, write_batch.len()));
+        Ok(())
+    }
+
+    pub(super) fn mark_uploaded(&mut self, object: u64) {
+        for requests in &mut self.flushed {
+            requests.pending_object.take_if(|pending| *pending == object);
+        }
+    }
+
+    /// Returns the time at which the open requests are due to be flushed.
+    pub(super) fn next_timeout_ns(&self) -> Option<u64> {
+        let is_waiting = !self.open.tokens.is_empty() && self.can_upload();
+        is_waiting.then(|| {
+            let linger_end_ns = self.flushed_at_ns.map_or(0, |at_ns| at_ns + self.linger_ns);
+            if self.open.body.len() > MAX_INLINE_BYTES {
+                return linger_end_ns;
+            }
+            // Align with the other replicas so that all small requests share one entry, but bound
+            // the extra wait.
+            let latest_ns = self.open.first_arrival_ns + self.linger_ns * 3 / 2;
+            linger_end_ns.max(self.synchronized_flush_at_ns().min(latest_ns))
+        })
+    }
+
+    /// Returns the time at which all replicas flush, if the last entry had requests from several.
+    fn synchronized_flush_at_ns(&self) -> u64 {
+        self.shared_entry_at_ns.map_or(0, |at_ns| at_ns + self.linger_ns - self.forward_margin_ns())
+    }
+
+    fn forward_margin_ns(&self) -> u64 {
+        self.linger_ns / FORWARD_MARGIN_DIVISOR
+    }
+
+    /// Returns the interval between entries under load.
+    pub(super) fn linger_ns(&self) -> u64 {
+        self.linger_ns
+    }
+
+    /// Records an entry with requests from another replica.
+    pub(super) fn record_multi_replica_entry(&mut self, now_ns: u64) {
+        self.shared_entry_at_ns = Some(now_ns);
+    }
+
+    /// Returns the earliest time at which the next entry can include the buffered requests of all
+    /// replicas.
+    pub(super) fn earliest_entry_at_ns(&self, now_ns: u64) -> u64 {
+        let (shared_flush_at_ns, forward_margin_ns) =
+            (self.synchronized_flush_at_ns(), self.forward_margin_ns());
+        if now_ns + forward_margin_ns < shared_flush_at_ns {
+            0
+        } else {
+            shared_flush_at_ns + forward_margin_ns
+        }
+    }
+
+    fn can_upload(&self) -> bool {
+        self.flushed.iter().filter(|requests| requests.pending_object.is_some()).count()
+            < MAX_UPLOADS
+    }
+
+    /// Flushes the open requests if they are due, and passes requests whose uploads have finished
+    /// to `local`.
+    pub(super) fn flush_if_due(
+        &mut self,
+        now_ns: u64,
+        local: &mut LocalRequestQueue,
+        slot_of: impl Fn(&str) -> u32,
+        mut put: impl FnMut(ObjectLocation, Arc<[u8]>),
+    ) {
+        let is_full = self.open.body.len() >= TARGET_OBJECT_BYTES && self.can_upload();
+        if is_full || self.next_timeout_ns().is_some_and(|at_ns| at_ns <= now_ns) {
+            self.flushed_at_ns = Some(now_ns);
+            let mut requests = std::mem::take(&mut self.open);
+            requests.original_bytes = requests.body.len();
+            if requests.original_bytes > MAX_INLINE_BYTES {
+                self.upload_payloads(&mut requests, slot_of, &mut put);
+            }
+            self.flushed.push_back(requests);
+        }
+        while local.has_capacity()
+            && let Some(requests) =
+                self.flushed.pop_front_if(|requests| requests.pending_object.is_none())
+        {
+            self.buffered_bytes -= requests.original_bytes;
+            local.push_all(requests.tokens, requests.body);
+        }
+        let flushed_bytes =
+            || self.flushed.iter().map(|requests| requests.original_bytes).sum::<usize>();
+        debug_assert_eq!(self.buffered_bytes, self.open.body.len() + flushed_bytes());
+    }
+
+    /// Uploads the payloads as one data object, grouped by log in slot order, and replaces them
+    /// with references in the commands.
+    fn upload_payloads(
+        &mut self,
+        requests: &mut BufferedRequests,
+        slot_of: impl Fn(&str) -> u32,
+        put: &mut impl FnMut(ObjectLocation, Arc<[u8]>),
+    ) {
+        let body = std::mem::take(&mut requests.body);
+        let write_batches: Vec<_> = DecodedWriteBatch::decode_all(&body).collect();
+        let commands: Vec<_> =
+            write_batches.iter().flat_map(|write_batch| &write_batch.commands).collect();
+        let mut external: Vec<_> = (0..commands.len())
+            .filter_map(|index| match commands[index] {
+                Command::Append(append) if append.payload.len() >= MIN_EXTERNAL_PAYLOAD_BYTES => {
+                    Some((slot_of(append.log), append.log, index, append))
+                }
+                _ => None,
+            })
+            .collect();
+        if external.is_empty() {
+            requests.body = body;
+            return;
+        }
+        external.sort_by_key(|(slot, log, index, _)| (*slot, *log, *index));
+        let number = self.object_count + 1;
+        let mut object = Vec::with_capacity(body.len());
+        let mut pointers = vec![None; commands.len()];
+        for (_, _, index, append) in &external {
+            let pointer =
+                PayloadPointer::new(self.instance, number, object.len() as u64, append.payload);
+            pointers[*index] = Some(pointer);
+            object.extend_from_slice(append.payload);
+        }
+        let mut pointers = pointers.into_iter();
+        for DecodedWriteBatch { conditions, commands } in &write_batches {
+            put_conditions(conditions, commands.len(), &mut requests.body);
+            for command in commands {
+                match (command, pointers.next().flatten()) {
+                    (Command::Append(append), Some(pointer)) => {
+                        encode_append_reference(append, &pointer, &mut requests.body);
+                    }
+                    _ => put_command(command, &mut requests.body),
+                }
+            }
+        }
+        self.object_count = number;
+        requests.pending_object = Some(number);
+        let location = ObjectLocation::Data { instance: self.instance, number };
+        put(location, Arc::from(object));
+    }
+}
+
+/// Encodes a command that appends a payload by its pointer.
+#[expect(clippy::expect_used, reason = "commands are checked on submission")]
+fn encode_append_reference(append: &Append<'_>, pointer: &PayloadPointer, body: &mut Vec<u8>) {
+    let mut encoded_pointer = Vec::new();
+    pointer.encode(&mut encoded_pointer);
+    let size_bytes = u32::try_from(append.payload.len()).expect("a payload is at most 1 GiB");
+    let append = Append { payload: &encoded_pointer, ..*append };
+    put_command(&Command::AppendRef(PayloadRef { append, size_bytes }), body);
+}

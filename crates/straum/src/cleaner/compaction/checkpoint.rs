@@ -1,0 +1,101 @@
+//! The cleaner checkpoint, which is stored with the compacted prefix and determines when tombstones
+//! expire.
+
+use serde::{Deserialize, Serialize};
+use straum_engine::Offset;
+
+/// The maximum number of horizons. A checkpoint is limited to 1 KiB.
+const MAX_HORIZONS: usize = 16;
+
+/// The checkpoint of a compaction pass.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CleanerCheckpoint {
+    /// The end of the scanned range.
+    pub end: Offset,
+    /// When the compacted prefix was installed, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// Pairs of an offset and a time (milliseconds since the Unix epoch), both increasing. By that
+    /// time, every value superseded by a tombstone below that offset had been removed.
+    #[serde(rename = "moments")]
+    pub horizons: Vec<(Offset, u64)>,
+}
+
+impl CleanerCheckpoint {
+    /// Decodes a checkpoint. An unreadable one is empty, which only retains tombstones longer.
+    pub fn from_bytes(bytes: &[u8]) -> Self {
+        serde_json::from_slice(bytes).unwrap_or_default()
+    }
+
+    /// Encodes the checkpoint.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default() // Numbers always serialize.
+    }
+
+    /// Returns the offset below which tombstones may be deleted. A consumer that read an older
+    /// value has had `retention_ms` to read them.
+    pub fn tombstone_horizon(&self, now_ms: u64, retention_ms: u64) -> Offset {
+        let mut horizons = self.horizons.iter().rev();
+        let expired = horizons.find(|(_, at_ms)| at_ms.saturating_add(retention_ms) <= now_ms);
+        expired.map_or(0, |(before, _)| *before)
+    }
+
+    /// Returns the checkpoint for a new pass that scanned up to `end`. Passes within the same
+    /// eighth of `retention_ms` share one horizon, so a few horizons suffice at any compaction
+    /// frequency.
+    #[must_use]
+    pub fn advance(&self, end: Offset, now_ms: u64, retention_ms: u64) -> Self {
+        let tombstone_horizon = self.tombstone_horizon(now_ms, retention_ms);
+        let mut horizons = self.horizons.clone();
+        horizons.retain(|(before, _)| *before >= tombstone_horizon);
+        let at_ms = horizons.last().map_or(now_ms, |(_, last_ms)| now_ms.max(*last_ms)); // The clock may have gone back.
+        let time_slot = |at_ms: u64| at_ms / (retention_ms / 8).max(1);
+        horizons.pop_if(|(_, last_ms)| time_slot(*last_ms) == time_slot(at_ms));
+        horizons.push((end, at_ms));
+        horizons.drain(..horizons.len().saturating_sub(MAX_HORIZONS));
+        Self { end, time_ms: now_ms, horizons }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY_MS: u64 = 86_400_000;
+
+    /// Regression test for KAFKA-4529. A pass runs every 10 seconds and scans one more record.
+    #[test]
+    fn tombstone_lifetime_is_independent_of_pass_frequency() {
+        let (mut checkpoint, mut longest_ms) = (CleanerCheckpoint::default(), 0);
+        for pass in 1..30_000 {
+            let now_ms = 10_000 * pass;
+            let before = checkpoint.tombstone_horizon(now_ms, DAY_MS);
+            // Pass n was the first to scan the record at offset n - 1.
+            assert!(before == 0 || now_ms - 10_000 * before >= DAY_MS, "{pass} {before}");
+            longest_ms = longest_ms.max(now_ms - 10_000 * (before + 1));
+            checkpoint = checkpoint.advance(pass, now_ms, DAY_MS);
+            assert!(checkpoint.to_bytes().len() <= 1_024 && checkpoint.horizons.len() <= 10);
+            assert_eq!(CleanerCheckpoint::from_bytes(&checkpoint.to_bytes()), checkpoint);
+        }
+        assert!((DAY_MS..=DAY_MS / 8 * 9).contains(&longest_ms), "{longest_ms}");
+    }
+
+    #[test]
+    fn checkpoint_fits_size_limit_in_worst_case() {
+        let mut checkpoint = CleanerCheckpoint::default();
+        let start = u64::MAX / 2;
+        for pass in 0..100 {
+            checkpoint =
+                checkpoint.advance(start + pass, start + pass * 1_000, 8_000 + pass * 100_000);
+        }
+        assert!(checkpoint.to_bytes().len() <= 1_024, "{}", checkpoint.to_bytes().len());
+    }
+
+    #[test]
+    fn backward_clock_jump_does_not_expire_tombstones_early() {
+        let checkpoint =
+            CleanerCheckpoint::default().advance(5, 3 * DAY_MS, DAY_MS).advance(9, DAY_MS, DAY_MS);
+        assert_eq!(checkpoint.tombstone_horizon(4 * DAY_MS - 1, DAY_MS), 0);
+        assert_eq!(checkpoint.tombstone_horizon(4 * DAY_MS, DAY_MS), 9);
+    }
+}

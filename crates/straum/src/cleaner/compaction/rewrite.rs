@@ -1,0 +1,192 @@
+//! The second scan of a compaction pass. It rewrites the retained records, keeping their original
+//! batches or merging them into new ones.
+
+use std::{io, mem};
+
+use straum_engine::{Offset, Payload};
+
+use super::bitmap::RecordBitmap;
+use super::scan::header_and_count;
+use crate::protocol::batch::{self, BatchHeader, base_offset, encode_header, rebuild_with_records};
+use crate::protocol::compression::Codec;
+use crate::protocol::records::{self, RecordIter, decompress, put_record};
+
+/// A batch of at least this many bytes is copied unchanged if all its records are retained.
+const MIN_VERBATIM_BATCH_BYTES: usize = 8 * 1024;
+
+/// The maximum uncompressed size of a merged batch, in bytes. A single record may exceed it.
+const MAX_BATCH_BYTES: usize = 64 * 1024;
+
+/// The maximum number of offsets that a batch spans.
+const MAX_OFFSET_SPAN: u32 = 1 << 31;
+
+/// A batch to append to the compacted prefix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CompactedBatch {
+    /// The encoded batch.
+    pub bytes: Vec<u8>,
+    /// The number of offsets from the end of the previous batch through this batch's last record.
+    pub count: u32,
+    /// The maximum timestamp, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+}
+
+/// A batch that is being built.
+#[derive(Debug)]
+struct OpenBatch {
+    header: BatchHeader,
+    /// The offsets of the first and last records.
+    offsets: [Offset; 2],
+    /// The log's timestamp for records without one.
+    fallback_time_ms: u64,
+    body: Vec<u8>,
+}
+
+/// Builds the compacted prefix, in offset order.
+#[derive(Debug, Default)]
+pub struct BatchRewriter {
+    end: Offset,
+    open: Option<OpenBatch>,
+    finished: Vec<CompactedBatch>,
+}
+
+impl BatchRewriter {
+    /// Rewrites the retained records of a batch. `first` is the number of its first record in the
+    /// pass.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be compressed.
+    pub fn rewrite_batch(
+        &mut self,
+        payload: &Payload<'_>,
+        retained: &RecordBitmap,
+        first: u64,
+    ) -> io::Result<()> {
+        let (header, count) = header_and_count(payload);
+        let retained_count = retained.count_in(first..first + count);
+        if retained_count == 0 {
+            return Ok(());
+        }
+        let body = match header {
+            Some(header)
+                if retained_count < count || payload.bytes.len() < MIN_VERBATIM_BATCH_BYTES =>
+            {
+                decompress(&header, payload.bytes).ok().map(|body| (header, body))
+            }
+            _ => None,
+        };
+        // An unreadable batch is retained whole.
+        let Some((header, body)) = body else { return self.copy_verbatim(payload) };
+        let base = base_offset(payload);
+        for (number, record) in (first..first + count).zip(RecordIter::new(header, &body)) {
+            if retained.contains(number) {
+                let offset = base + u64::from(record.offset_delta);
+                self.add_record(&header, payload.time_ms, offset, &record)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn copy_verbatim(&mut self, payload: &Payload<'_>) -> io::Result<()> {
+        self.close_batch()?;
+        let end = payload.offset + u64::from(payload.count);
+        self.push_batch(payload.bytes.to_vec(), end, payload.time_ms)
+    }
+
+    /// Adds a record to the open batch, or to a new one.
+    fn add_record(
+        &mut self,
+        source: &BatchHeader,
+        fallback_time_ms: u64,
+        offset: Offset,
+        record: &records::Record<'_>,
+    ) -> io::Result<()> {
+        if self.open.as_ref().is_some_and(|open| !open.can_append(source, offset, record)) {
+            self.close_batch()?;
+        }
+        let open = self.open.get_or_insert_with(|| OpenBatch {
+            header: BatchHeader {
+                count: 0,
+                base_time_ms: record.time_ms,
+                max_time_ms: record.time_ms,
+                producer: None,
+                ..*source
+            },
+            offsets: [offset; 2],
+            fallback_time_ms,
+            body: Vec::new(),
+        });
+        let OpenBatch { header, offsets, .. } = open;
+        header.count += 1;
+        header.max_time_ms = header.max_time_ms.max(record.time_ms);
+        offsets[1] = offset;
+        let time_delta = record.time_ms.saturating_sub(header.base_time_ms);
+        put_record(time_delta, open.last_offset_delta(), record.content, &mut open.body);
+        Ok(())
+    }
+
+    /// Closes the open batch, if there is one.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be compressed.
+    pub fn close_batch(&mut self) -> io::Result<()> {
+        let Some(open) = self.open.take() else { return Ok(()) };
+        let codec = Codec::from_id(open.header.compression).ok_or(io::ErrorKind::Unsupported)?;
+        let batch =
+            codec.recompress(&encode_header(&open.header, open.last_offset_delta()), &open.body)?;
+        let time_ms = open.header.max_time_ms.try_into().unwrap_or(open.fallback_time_ms);
+        self.push_batch(batch, open.offsets[1] + 1, time_ms)
+    }
+
+    /// Appends a batch that also covers the offset gap before it. A gap that is too long is filled
+    /// with empty batches.
+    fn push_batch(&mut self, bytes: Vec<u8>, end: Offset, time_ms: u64) -> io::Result<()> {
+        while end - self.end > MAX_OFFSET_SPAN.into() {
+            let bytes = rebuild_with_records(
+                &encode_header(&batch::EMPTY_HEADER, MAX_OFFSET_SPAN - 1),
+                0,
+                &[],
+            )?;
+            self.finished.push(CompactedBatch { bytes, count: MAX_OFFSET_SPAN, time_ms: 0 });
+            self.end += u64::from(MAX_OFFSET_SPAN);
+        }
+        let count = u32::try_from(end - self.end).map_err(io::Error::other)?;
+        self.finished.push(CompactedBatch { bytes, count, time_ms });
+        self.end = end;
+        Ok(())
+    }
+
+    /// Takes the batches finished since the last call.
+    pub fn take_batches(&mut self) -> Vec<CompactedBatch> {
+        mem::take(&mut self.finished)
+    }
+
+    /// Returns the offset after the last record of the last batch.
+    pub fn end_offset(&self) -> Offset {
+        self.end
+    }
+}
+
+impl OpenBatch {
+    /// Returns whether a record can be added to this batch.
+    fn can_append(
+        &self,
+        source: &BatchHeader,
+        offset: Offset,
+        record: &records::Record<'_>,
+    ) -> bool {
+        let Self { header, offsets, body, .. } = self;
+        let is_same_time = !source.has_append_time || source.max_time_ms == header.max_time_ms;
+        is_same_time
+            && source.has_append_time == header.has_append_time
+            && source.compression == header.compression
+            && offset - offsets[0] < MAX_OFFSET_SPAN.into()
+            && body.len() + record.content.len() <= MAX_BATCH_BYTES
+    }
+
+    /// Returns the offset delta of the last record.
+    #[expect(clippy::cast_possible_truncation, reason = "a batch spans at most 2³¹ offsets")]
+    fn last_offset_delta(&self) -> u32 {
+        (self.offsets[1] - self.offsets[0]) as u32
+    }
+}

@@ -1,0 +1,136 @@
+//! The first scan of a compaction pass, which decides which records are retained.
+
+use std::io;
+use std::path::PathBuf;
+
+use straum_engine::{Offset, Payload};
+
+use super::bitmap::RecordBitmap;
+use super::key_map::KeyMap;
+use crate::protocol::batch::{
+    BatchHeader, base_offset, is_control, is_gap_placeholder, read_header,
+};
+use crate::protocol::records::{RecordIter, decompress};
+
+/// Returns the header and record count of a stored batch. A batch with an unreadable header counts
+/// as one record. A transaction marker counts as zero, so it is always deleted.
+pub fn header_and_count(payload: &Payload<'_>) -> (Option<BatchHeader>, u64) {
+    if is_gap_placeholder(payload.bytes) || is_control(payload.bytes) {
+        return (None, 0);
+    }
+    let header = read_header(payload.bytes);
+    (header, header.map_or(1, |header| header.count.into()))
+}
+
+/// The state of the first scan. Records are numbered from 0.
+#[derive(Debug)]
+pub struct KeyScanner {
+    keys: KeyMap,
+    retained: RecordBitmap,
+    next_number: u64,
+    /// Tombstones below this offset are deleted.
+    tombstone_horizon: Offset,
+    /// The end of the previous compacted prefix.
+    prefix_end: Offset,
+    last_prefix_record: Option<u64>,
+    keyless: u64,
+    unreadable: u64,
+}
+
+/// The result of the first scan.
+#[derive(Debug)]
+pub struct KeyScanResult {
+    /// The retained records.
+    pub retained: RecordBitmap,
+    /// The number of scanned records.
+    pub records: u64,
+    /// The number of records without a key. They are deleted.
+    pub keyless: u64,
+    /// The number of records in unreadable batches. They are retained.
+    pub unreadable: u64,
+}
+
+impl KeyScanner {
+    /// Starts a scan. `prefix_end` is the end of the previous compacted prefix, or 0. Temporary
+    /// files are created in `temp_dir`.
+    pub fn new(temp_dir: PathBuf, tombstone_horizon: Offset, prefix_end: Offset) -> Self {
+        Self {
+            keys: KeyMap::new(temp_dir),
+            retained: RecordBitmap::default(),
+            next_number: 0,
+            tombstone_horizon,
+            prefix_end,
+            last_prefix_record: None,
+            keyless: 0,
+            unreadable: 0,
+        }
+    }
+
+    /// Returns the number of the next record.
+    pub fn next_record_number(&self) -> u64 {
+        self.next_number
+    }
+
+    /// Scans the next batch. Records of aborted transactions are deleted.
+    ///
+    /// # Errors
+    /// Fails if the temporary file cannot be written.
+    pub fn scan_batch(&mut self, payload: &Payload<'_>, is_aborted: bool) -> io::Result<()> {
+        let (header, count) = header_and_count(payload);
+        let (mut number, end) = (self.next_number, self.next_number + count);
+        if is_aborted {
+            self.next_number = end;
+            return Ok(());
+        }
+        if let Some(header) = header
+            && let Ok(body) = decompress(&header, payload.bytes)
+        {
+            let base = base_offset(payload);
+            for record in RecordIter::new(header, &body).take(header.count as usize) {
+                match record.key {
+                    Some(key) => {
+                        let offset = base + u64::from(record.offset_delta);
+                        let is_expired_tombstone =
+                            !record.has_value && offset < self.tombstone_horizon;
+                        self.keys.insert(key, number, is_expired_tombstone)?;
+                    }
+                    None => self.keyless += 1,
+                }
+                number += 1;
+            }
+        }
+        if number < end {
+            // The unreadable batch may hold an older value for any later tombstone.
+            self.tombstone_horizon = 0;
+            self.unreadable += count;
+            (self.next_number..end).for_each(|number| self.retained.insert(number));
+        }
+        if count > 0 && payload.offset < self.prefix_end {
+            self.last_prefix_record = Some(end - 1);
+        }
+        self.next_number = end;
+        Ok(())
+    }
+
+    /// Determines the retained records. The new prefix must not end before the previous one, so the
+    /// last record of the previous prefix is retained if no later record is.
+    ///
+    /// # Errors
+    /// Fails if the temporary file cannot be read.
+    pub fn finish(self) -> io::Result<KeyScanResult> {
+        let Self {
+            keys,
+            mut retained,
+            next_number: records,
+            last_prefix_record,
+            keyless,
+            unreadable,
+            ..
+        } = self;
+        keys.for_each_retained(|number| retained.insert(number))?;
+        if let Some(last) = last_prefix_record.filter(|last| retained.last() < Some(*last)) {
+            retained.insert(last);
+        }
+        Ok(KeyScanResult { retained, records, keyless, unreadable })
+    }
+}

@@ -1,0 +1,141 @@
+//! The broker's log: its format, and a rate limit on repeated warnings and errors.
+//!
+//! Clients can trigger warnings at will, for example one per retry while the disk is full, and the
+//! log may be on that same disk.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io::{self, IsTerminal};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tracing::callsite::Identifier;
+use tracing::field::Field;
+use tracing::level_filters::LevelFilter;
+use tracing::{Event, Level, Subscriber};
+use tracing_appender::non_blocking::WorkerGuard;
+use tracing_subscriber::Layer;
+use tracing_subscriber::field::MakeExt;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
+use tracing_subscriber::layer::{Context, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+
+use super::settings::Settings;
+use crate::console::warnings::RecentWarningsLayer;
+
+/// The maximum number of events logged per call site in one [`WINDOW`].
+const MAX_EVENTS: u64 = 10;
+
+const WINDOW: Duration = Duration::from_mins(1);
+
+const MAX_FIELD_CHARS: usize = 2_000;
+
+/// Starts logging to stderr from a background thread. If stderr is not drained fast enough, lines
+/// are dropped instead of blocking the broker. Dropping the guard flushes the log.
+pub(super) fn init(settings: &Settings) -> WorkerGuard {
+    let (stderr, guard) = tracing_appender::non_blocking(io::stderr());
+    let format = tracing_subscriber::fmt()
+        .with_max_level(settings.log_level.parse().unwrap_or(LevelFilter::INFO))
+        .with_writer(stderr)
+        .with_ansi(io::stderr().is_terminal())
+        .with_target(false)
+        .log_internal_errors(false);
+    if settings.log_format == "json" {
+        format.json().finish().with(RecentWarningsLayer).with(RateLimitLayer::default()).init();
+    } else {
+        let format = format.fmt_fields(debug_fn(write_field).delimited(" "));
+        format.finish().with(RecentWarningsLayer).with(RateLimitLayer::default()).init();
+    }
+    guard
+}
+
+/// Writes one field of a text log line. A value may quote a client's input, so it is truncated and
+/// its control characters are escaped: it cannot forge a line or drive the reader's terminal.
+fn write_field(out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+    if field.name() != "message" {
+        write!(out, "{field}=")?;
+    }
+    for (index, character) in format!("{value:?}").chars().enumerate() {
+        match character {
+            _ if index == MAX_FIELD_CHARS => return out.write_char('…'),
+            _ if character.is_control() => write!(out, "{}", character.escape_default())?,
+            _ => out.write_char(character)?,
+        }
+    }
+    Ok(())
+}
+
+/// Suppresses warnings and errors beyond [`MAX_EVENTS`] per call site, and later logs their count.
+#[derive(Debug, Default)]
+struct RateLimitLayer(Mutex<HashMap<Identifier, RateWindow>>);
+
+#[derive(Debug)]
+struct RateWindow {
+    started_at: Instant,
+    events: u64,
+}
+
+impl RateWindow {
+    /// Counts an event. Returns whether to log it and, if it opens a new window, how many events
+    /// the previous window suppressed.
+    fn record_event(&mut self, now: Instant) -> (bool, u64) {
+        let mut suppressed = 0;
+        if now.duration_since(self.started_at) >= WINDOW {
+            suppressed = self.events.saturating_sub(MAX_EVENTS);
+            *self = Self { started_at: now, events: 0 };
+        }
+        self.events += 1;
+        (self.events <= MAX_EVENTS, suppressed)
+    }
+}
+
+impl<S: Subscriber> Layer<S> for RateLimitLayer {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        if *event.metadata().level() > Level::WARN {
+            return true;
+        }
+        let now = Instant::now();
+        let (is_enabled, suppressed) = {
+            let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let window = windows.entry(event.metadata().callsite());
+            window.or_insert(RateWindow { started_at: now, events: 0 }).record_event(now)
+        };
+        if suppressed > 0 {
+            tracing::warn!(
+                count = suppressed,
+                "earlier repeats of the following message were suppressed"
+            );
+        }
+        is_enabled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn field_values_are_escaped_and_truncated() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt()
+            .with_writer(file.reopen().unwrap())
+            .fmt_fields(debug_fn(write_field).delimited(" "))
+            .finish();
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::warn!(error = %"a\nINFO \u{1b}[2J", long = %"x".repeat(5_000), "failed");
+        });
+        let log = std::fs::read_to_string(file).unwrap();
+        let expected = format!("failed error=a\\nINFO \\u{{1b}}[2J long={}…\n", "x".repeat(2_000));
+        assert!(log.ends_with(&expected), "{log}");
+    }
+
+    #[test]
+    fn excess_events_are_suppressed_and_counted() {
+        let start = Instant::now();
+        let mut window = RateWindow { started_at: start, events: 0 };
+        let logged = (0..1_000).filter(|_| window.record_event(start) == (true, 0)).count();
+        assert_eq!(logged, 10);
+        assert_eq!(window.record_event(start + WINDOW), (true, 990));
+        assert_eq!(window.record_event(start + 2 * WINDOW), (true, 0));
+    }
+}

@@ -1,0 +1,354 @@
+//! `straum serve`: assembles a broker from its settings, and runs it until a signal arrives.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::{env, path};
+
+use straum_engine::{Now, OpenError, WriteBatch, system};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+use tracing::{error, info, warn};
+
+use super::error::ServeError;
+use super::listeners::{self, BoundListener};
+use super::settings::Settings;
+use super::{jwks, logging, users};
+use crate::api::server::ServerState;
+use crate::auth::oauth::OauthValidator;
+use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
+use crate::broker::{Broker, BrokerOptions, FatalError};
+use crate::cleaner::{compaction, retention};
+use crate::cluster::journal::SharedJournal;
+use crate::console::http;
+use crate::console::listeners::ListenerInfo;
+use crate::metadata::nodes::BrokerAddress;
+use crate::metrics::Metrics;
+use crate::net::listener::accept_connections;
+use crate::storage::probe::ProbeError;
+use crate::storage::{Store, StoreOpenError};
+use crate::transactions;
+
+/// File descriptors that client connections must leave for storage and monitoring.
+const RESERVED_FILE_DESCRIPTORS: u64 = 128;
+
+/// The default port of the console and the monitoring endpoints.
+const CONSOLE_PORT: u16 = 8_092;
+
+/// The size of a standalone broker's blocking pool, which reads from disk and decompresses records.
+const STANDALONE_BLOCKING_THREADS: usize = 16;
+
+/// The size of a clustered broker's blocking pool. It exceeds the limit on concurrent reads,
+/// because the object storage client needs threads of its own.
+const CLUSTERED_BLOCKING_THREADS: usize = 1_024;
+
+/// Runs a broker until it receives SIGTERM or SIGINT, or fails.
+pub(super) fn run(settings: &Settings) -> ExitCode {
+    let _flush_on_drop = logging::init(settings);
+    info!(version = %env!("CARGO_PKG_VERSION"), "starting Straum");
+    match start_and_serve(settings) {
+        Ok(()) => {
+            info!("shutdown complete");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            error!(%error, "broker failed");
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
+    let max_connections = fit_connections_to_file_limit(settings.max_connections);
+    raise_malloc_trim_threshold();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .max_blocking_threads(match settings.store {
+            Some(_) => CLUSTERED_BLOCKING_THREADS,
+            None => STANDALONE_BLOCKING_THREADS,
+        })
+        .build()?;
+    let metrics = Metrics::default();
+    let listeners = runtime.block_on(listeners::bind_all(settings, &metrics))?;
+    let broker = match &settings.store {
+        Some(url) => open_clustered(settings, &listeners, url, runtime.handle(), &metrics)?,
+        None => open_standalone(settings)?,
+    };
+    let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
+    let mut server = ServerState::new(broker, metrics, max_connections);
+    if let (Some(issuer), Some(audience)) = (&settings.oauth_issuer, &settings.oauth_audience) {
+        server.auth.oauth = Some(OauthValidator::new(issuer.clone(), audience.clone()));
+    }
+    let result = runtime.block_on(serve(settings, listeners, Arc::new(server), stopped));
+    // The remaining tasks serve clients that are not reading their responses. Let their threads die
+    // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
+    // 19951).
+    std::mem::forget(runtime);
+    result
+}
+
+/// Makes glibc reuse request buffers. By default it returns about half of them to the kernel, and
+/// faulting them back in costs a fifth of the CPU time. The trim threshold is twice the largest
+/// block freed so far (`mallopt(3)`, "dynamic mmap threshold").
+fn raise_malloc_trim_threshold() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(4 * 1024 * 1024)));
+}
+
+/// Raises the open file limit, and returns how many of the requested connections fit within it.
+fn fit_connections_to_file_limit(requested: u32) -> u32 {
+    let file_limit = match rlimit::increase_nofile_limit(u64::MAX) {
+        Ok(file_limit) => file_limit,
+        Err(_) => rlimit::Resource::NOFILE.get_soft().unwrap_or(u64::MAX),
+    };
+    let available = file_limit.saturating_sub(RESERVED_FILE_DESCRIPTORS).max(file_limit / 4);
+    let max_connections = u32::try_from(available).unwrap_or(u32::MAX).min(requested);
+    if max_connections < requested {
+        warn!(
+            file_limit,
+            max_connections,
+            "lowered --max-connections to fit the open file limit; raise `ulimit -n`"
+        );
+    }
+    max_connections
+}
+
+fn open_standalone(settings: &Settings) -> Result<Broker, ServeError> {
+    let data_dir = &settings.data_dir;
+    let absolute = path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone());
+    let path = absolute.display();
+    info!(%path, "storing data in a local directory");
+    let options = straum_engine::Options::default().create(!settings.existing);
+    let (engine, report) =
+        options.open(data_dir).map_err(|error| ServeError::unusable(&path, error))?;
+    if let Some((file, position)) = &report.torn_tail {
+        warn!(%file, position, "truncated a torn write that a crash left in the write-ahead log");
+    }
+    Broker::standalone(engine, broker_options(settings), system::now())
+        .map_err(|error| ServeError::unusable(&path, error))
+}
+
+fn open_clustered(
+    settings: &Settings,
+    listeners: &[BoundListener],
+    url: &str,
+    runtime: &Handle,
+    metrics: &Metrics,
+) -> Result<Broker, ServeError> {
+    if settings.uses_memory_store() {
+        info!(store = %url, "storing data in memory; it is lost when the broker exits");
+    } else {
+        info!(store = %url, "storing data in object storage");
+    }
+    let address = advertised_address(settings, listeners)?;
+    let mut store =
+        Store::open(url, runtime.clone(), metrics.clone()).map_err(|source| match source {
+            StoreOpenError::InvalidUrl(_) | StoreOpenError::UnsupportedUrl => {
+                ServeError::StoreUrl { url: url.to_owned(), source }
+            }
+            _ => ServeError::unusable(&url, source),
+        })?;
+    if let Some(path) = &settings.cache_dir {
+        store
+            .enable_disk_cache(path, settings.cache_gib << 30)
+            .map_err(|source| ServeError::CacheDirectory { path: path.clone(), source })?;
+    }
+    let store = Arc::new(store);
+    // Probe conditional writes while the journal is being read.
+    let probe = runtime.spawn({
+        let store = Arc::clone(&store);
+        async move {
+            store.check_format().await?;
+            let (probed, time_ms) = tokio::join!(store.probe(), store.read_clock_ms());
+            probed?;
+            Ok::<_, ProbeError>(Now { time_ms: time_ms?, ..system::now() })
+        }
+    });
+    let journal = SharedJournal::open(store, settings.linger_ms(), runtime.clone());
+    let probed = runtime.block_on(probe).map_err(|error| ServeError::unusable(&url, error))?;
+    let now = probed.map_err(|error| match error {
+        ProbeError::Failed(_) => ServeError::unreachable(url, error),
+        _ => ServeError::unusable(&url, error),
+    })?;
+    let journal = journal.map_err(|error| match error {
+        OpenError::Io { .. } => ServeError::unreachable(url, error),
+        _ => ServeError::unusable(&url, error),
+    })?;
+    Broker::clustered(journal, address, broker_options(settings), now)
+        .map_err(|error| ServeError::unusable(&url, error))
+}
+
+/// Returns the endpoints that a clustered broker registers, one for each listener.
+fn advertised_address(
+    settings: &Settings,
+    listeners: &[BoundListener],
+) -> Result<BrokerAddress, ServeError> {
+    let listeners = || listeners.iter().map(|bound| &bound.listener);
+    let mut endpoints = listeners().filter_map(|listener| listener.advertised.clone());
+    let mut is_on_network = false;
+    for (host, port) in endpoints.clone() {
+        let ip: Option<IpAddr> = host.parse().ok();
+        if ip.is_some_and(|ip| ip.is_unspecified()) {
+            return Err(ServeError::WildcardAdvertised(host));
+        }
+        if host != "localhost" && !ip.is_some_and(|ip| ip.is_loopback()) {
+            is_on_network = true;
+        } else if !settings.uses_memory_store() {
+            warn!(%host, port, "only clients on this host can reach the advertised address");
+        }
+    }
+    if is_on_network && listeners().all(|listener| listener.tls.is_none()) {
+        warn!("inter-broker traffic is unencrypted and can contain records; add a TLS listener");
+    }
+    let (host, port) = endpoints.next().unwrap_or_default();
+    let protocols = listeners().map(|listener| listener.protocol).collect();
+    Ok(BrokerAddress {
+        host,
+        port,
+        rack: settings.rack.clone(),
+        additional_listeners: endpoints.collect(),
+        protocols,
+    })
+}
+
+fn broker_options(settings: &Settings) -> BrokerOptions {
+    BrokerOptions {
+        data_dir: settings.local_data_dir().cloned().unwrap_or_default(),
+        configs: settings.broker_configs.0.clone(),
+        super_users: settings.super_users(),
+        enforce_acls: settings.acls,
+    }
+}
+
+async fn serve(
+    settings: &Settings,
+    listeners: Vec<BoundListener>,
+    server: Arc<ServerState>,
+    mut stopped: BrokerExitReceiver,
+) -> Result<(), ServeError> {
+    // A clustered broker runs this read only once it has caught up with the journal.
+    let is_clustered = settings.store.is_some();
+    if server
+        .broker
+        .read_local(move |broker| log_cluster_summary(broker, is_clustered))
+        .await
+        .is_err()
+    {
+        return Err(to_fatal_error(stopped.await));
+    }
+    if let Some(path) = &settings.users {
+        let imported = users::import(path, &server).await;
+        imported.map_err(|source| ServeError::UsersFile { path: path.clone(), source })?;
+    }
+    if let Some(location) = settings.oauth_keys.clone() {
+        let loaded = jwks::load_and_watch(location.clone(), Arc::clone(&server)).await;
+        loaded.map_err(|source| ServeError::Jwks { location, source })?;
+    }
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    start_listeners(settings, listeners, &server).await?;
+    start_maintenance(settings, &server);
+    info!("broker is ready");
+
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+        result = &mut stopped => return Err(to_fatal_error(result)),
+    }
+    info!("shutting down after in-flight requests complete");
+    tokio::select! {
+        () = server.shut_down() => {}
+        result = &mut stopped => return Err(to_fatal_error(result)),
+    }
+    // Acknowledged writes are already durable. An empty write batch waits for the rest (`acks=0`).
+    match server.broker.propose(WriteBatch::default()).await {
+        Ok(_) => Ok(()),
+        Err(_) => Err(to_fatal_error(stopped.await)),
+    }
+}
+
+/// Logs the facts that reveal a broker started against the wrong storage or with unsafe settings.
+fn log_cluster_summary(broker: &Broker, is_clustered: bool) {
+    let image = broker.image();
+    let cluster_id = image.cluster_id().unwrap_or_default();
+    let node_id = broker.node_id();
+    if broker.is_cluster_creator() {
+        info!(%cluster_id, node_id, "created a new cluster");
+    } else if is_clustered {
+        info!(%cluster_id, node_id, "joined an existing cluster");
+    } else {
+        info!(%cluster_id, node_id, "recovered an existing single-broker cluster");
+    }
+    if image.acls().are_enforced() {
+        info!("ACLs are enforced");
+    } else {
+        info!("ACLs are not enforced; use --acls to enable authorization");
+    }
+    info!(retained = image.broker_configs().describe_retention(), "default topic retention");
+}
+
+async fn start_listeners(
+    settings: &Settings,
+    listeners: Vec<BoundListener>,
+    server: &Arc<ServerState>,
+) -> Result<(), ServeError> {
+    if let Some(tls) = listeners.iter().find_map(|bound| bound.listener.tls.clone()) {
+        tokio::spawn(tls.reload_periodically());
+    }
+    let mut endpoints = Vec::new();
+    for bound in listeners {
+        let (listener, host) = (bound.listener.clone(), bound.address.host.clone());
+        let sockets = bound.listen()?;
+        let addresses = sockets.iter().filter_map(|socket| socket.local_addr().ok()).collect();
+        for socket in sockets {
+            tokio::spawn(accept_connections(Arc::clone(server), socket, listener.clone()));
+        }
+        endpoints.push(ListenerInfo { listener, host, addresses });
+    }
+    if let Some(socket) = bind_console(settings.monitor.as_ref()).await? {
+        tokio::spawn(http::serve(socket, Arc::clone(server), endpoints));
+    }
+    Ok(())
+}
+
+fn start_maintenance(settings: &Settings, server: &ServerState) {
+    let scratch_dir: Option<&PathBuf> = settings.local_data_dir().or(settings.cache_dir.as_ref());
+    let scratch_dir = scratch_dir.cloned().unwrap_or_else(env::temp_dir);
+    tokio::spawn(retention::run_retention(server.broker.clone()));
+    tokio::spawn(transactions::enforce_timeouts(server.broker.clone()));
+    tokio::spawn(compaction::run_compactor(
+        server.broker.clone(),
+        server.metrics.clone(),
+        scratch_dir,
+    ));
+}
+
+/// Binds the HTTP listener for the console and monitoring. Without `--monitor` it falls back to a
+/// free port, and failing to bind is not fatal.
+async fn bind_console(address: Option<&(String, u16)>) -> Result<Option<TcpListener>, ServeError> {
+    let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let socket = match address {
+        Some((host, port)) => TcpListener::bind((&**host, *port))
+            .await
+            .map_err(|error| ServeError::listen(&format_args!("{host}:{port}"), error))?,
+        None => match TcpListener::bind([loopback(CONSOLE_PORT), loopback(0)].as_slice()).await {
+            Ok(socket) => socket,
+            Err(error) => {
+                warn!(%error, "cannot bind the console's port; continuing without the console");
+                return Ok(None);
+            }
+        },
+    };
+    let mut address = socket.local_addr()?;
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    info!(url = %format_args!("http://{address}/"), "serving the console and metrics");
+    Ok(Some(socket))
+}
+
+fn to_fatal_error(result: Result<Result<(), FatalError>, oneshot::error::RecvError>) -> ServeError {
+    ServeError::Fatal(result.ok().and_then(Result::err).unwrap_or(FatalError::EventLoopExited))
+}

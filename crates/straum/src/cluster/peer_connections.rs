@@ -1,0 +1,229 @@
+//! Inter-broker connections, over the client listeners. A broker pushes new entries to the others,
+//! and forwards proposals to them. Messages only reduce latency, and any may be lost. No broker
+//! waits for another.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, BytesMut};
+use straum_engine::shared::Peer;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::handshake::{
+    self, ChannelBinding, ClusterSecret, HandshakeResponse, PeerSession,
+};
+use crate::cluster::tls;
+use crate::convert::lossless_cast;
+use crate::metadata::nodes::PeerAddress;
+
+/// The API key of inter-broker messages. Kafka does not use it.
+pub const PEER_API_KEY: i16 = 0x5354;
+
+/// The version of inter-broker messages. Earlier ones were unauthenticated.
+pub const PEER_API_VERSION: i16 = 2;
+
+/// The maximum number of messages queued for one broker.
+const MAX_QUEUED_MESSAGES: usize = 64;
+
+/// The maximum number of peers.
+const MAX_PEERS: u32 = 1_000;
+
+/// The timeout for the response to a hello.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The backoff before reconnecting. The peer may not have the newest secret yet.
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A message, shared by all connections that send it.
+type PeerMessage = Arc<[u8]>;
+
+/// The connections to the other brokers, by instance id.
+#[derive(Default)]
+pub(super) struct PeerConnections {
+    /// The secret that authenticates all connections.
+    secret: Option<ClusterSecret>,
+    by_id: BTreeMap<i32, (Peer, Sender<PeerMessage>)>,
+}
+
+/// The peers that were added and removed.
+pub(super) struct PeerChanges {
+    pub(super) added: Vec<Peer>,
+    pub(super) removed: Vec<Peer>,
+}
+
+impl PeerConnections {
+    /// Connects to exactly the brokers in `peers`, and closes connections that use an old secret.
+    /// Without a secret, no connection is opened.
+    pub(super) fn update(
+        &mut self,
+        (own_id, own_address): (i32, &[u8]),
+        secret: Option<ClusterSecret>,
+        peers: &[PeerAddress],
+        runtime: &Handle,
+    ) -> PeerChanges {
+        let is_retained =
+            |id: i32| secret == self.secret && peers.iter().any(|address| address.id == id);
+        let removed = self.by_id.extract_if(.., |id, _| !is_retained(*id));
+        let removed = removed.map(|(_, (peer, _))| peer).collect();
+        self.secret = secret;
+        let mut added = Vec::new();
+        let Some(secret) = secret else { return PeerChanges { added, removed } };
+        for address in peers {
+            if self.by_id.contains_key(&address.id) {
+                continue;
+            }
+            let is_free = |peer: &Peer| self.by_id.values().all(|(used, _)| used != peer);
+            let Some(peer) = (0..MAX_PEERS).map(Peer).find(is_free) else { continue };
+            let (sender, receiver) = channel(MAX_QUEUED_MESSAGES);
+            let connection = PeerConnection {
+                ids: [own_id, address.id],
+                own_address: own_address.into(),
+                peer_address: address.clone(),
+                secret,
+            };
+            runtime.spawn(connection.run(receiver));
+            self.by_id.insert(address.id, (peer, sender));
+            added.push(peer);
+        }
+        PeerChanges { added, removed }
+    }
+
+    pub(super) fn peer(&self, id: i32) -> Option<Peer> {
+        self.by_id.get(&id).map(|(peer, _)| *peer)
+    }
+
+    pub(super) fn send(&self, peer: Peer, message: PeerMessage) {
+        let Some((_, sender)) = self.by_id.values().find(|(candidate, _)| *candidate == peer)
+        else {
+            return;
+        };
+        sender.try_send(message).ok(); // Dropped if the queue is full.
+    }
+}
+
+/// A TLS or plaintext stream.
+trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
+
+/// An outgoing connection to another broker, re-established on failure.
+struct PeerConnection {
+    /// The instance ids of this broker and the peer.
+    ids: [i32; 2],
+    own_address: Box<[u8]>,
+    peer_address: PeerAddress,
+    secret: ClusterSecret,
+}
+
+impl PeerConnection {
+    /// Sends messages until the channel is closed. Reconnects after an error.
+    async fn run(self, mut messages: Receiver<PeerMessage>) {
+        while !messages.is_closed() {
+            if let Ok(Ok((mut stream, mut session))) =
+                timeout(HANDSHAKE_TIMEOUT, self.connect()).await
+            {
+                while let Some(message) = messages.recv().await
+                    && send_frame(&mut stream, &session.sign(&message), &message).await.is_ok()
+                {
+                }
+            }
+            sleep(RECONNECT_BACKOFF).await;
+        }
+    }
+
+    /// Connects to the peer, authenticates it, and sends this broker's address. The journal may not
+    /// have the address yet, and on slow storage a broker can hardly win a write race unless its
+    /// peers push entries to it.
+    async fn connect(&self) -> io::Result<(Box<dyn PeerStream>, PeerSession)> {
+        let stream = TcpStream::connect((&*self.peer_address.host, self.peer_address.port)).await?;
+        stream.set_nodelay(true)?;
+        let (mut stream, binding): (Box<dyn PeerStream>, _) = if self.peer_address.has_tls {
+            let stream = tls::connect(stream).await?;
+            let binding = tls::channel_binding(stream.get_ref().1);
+            (Box::new(stream), binding)
+        } else {
+            (Box::new(stream), ChannelBinding::default())
+        };
+        let hello = handshake::build_hello(self.ids[0], self.ids[1]);
+        send_frame(&mut stream, &[], &hello).await?;
+        stream.read_u64().await?; // The length, and correlation id 0.
+        let mut response: HandshakeResponse = [0; 64];
+        stream.read_exact(&mut response).await?;
+        let session = handshake::verify_response(&self.secret, &hello, &response, &binding);
+        let mut session = session.ok_or(io::ErrorKind::PermissionDenied)?;
+        send_frame(&mut stream, &session.sign(&self.own_address), &self.own_address).await?;
+        Ok((stream, session))
+    }
+}
+
+/// Sends a message framed as a Kafka request: length, API key, version, correlation id 0 and no
+/// client id, followed by the MAC and the message.
+async fn send_frame(stream: &mut impl PeerStream, mac: &[u8], message: &[u8]) -> io::Result<()> {
+    let mut head = BytesMut::with_capacity(46);
+    head.put_u32(lossless_cast(10 + mac.len() + message.len()));
+    head.put_i16(PEER_API_KEY);
+    head.put_i16(PEER_API_VERSION);
+    head.put_i32(0);
+    head.put_i16(-1);
+    head.put_slice(mac);
+    stream.write_all_buf(&mut head.chain(message)).await?;
+    stream.flush().await // TLS may buffer the end.
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const SECRET: ClusterSecret = [7; 32];
+
+    /// Reads the next message and strips its header.
+    async fn receive(stream: &mut TcpStream) -> Bytes {
+        let length = stream.read_u32().await.unwrap();
+        let mut frame = vec![0; length.try_into().unwrap()];
+        stream.read_exact(&mut frame).await.unwrap();
+        Bytes::from(frame).slice(10..)
+    }
+
+    /// Responds to a handshake as broker 3.
+    async fn accept_handshake(stream: &mut TcpStream, secret: ClusterSecret) -> PeerSession {
+        let hello = receive(stream).await;
+        let (response, session) =
+            handshake::respond_to_hello(&secret, 3, &hello, &ChannelBinding::default()).unwrap();
+        stream.write_all(&[&[0; 8], &response[..]].concat()).await.unwrap();
+        session
+    }
+
+    #[tokio::test]
+    async fn messages_are_sent_only_to_authenticated_peers() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let peers = [PeerAddress { id: 3, host: "127.0.0.1".into(), port, has_tls: false }];
+        let mut connections = PeerConnections::default();
+        let this_broker = (2, &b"here"[..]);
+        assert!(connections.update(this_broker, None, &peers, &Handle::current()).added.is_empty());
+        let changes = connections.update(this_broker, Some(SECRET), &peers, &Handle::current());
+        connections.send(changes.added[0], b"entry"[..].into());
+
+        let (mut impostor, _) = listener.accept().await.unwrap();
+        accept_handshake(&mut impostor, [8; 32]).await;
+        assert_eq!(impostor.read(&mut [0]).await.unwrap(), 0);
+
+        let (mut broker, _) = listener.accept().await.unwrap();
+        let mut session = accept_handshake(&mut broker, SECRET).await;
+        assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "here");
+        assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "entry");
+
+        let changes = connections.update(this_broker, Some([9; 32]), &peers, &Handle::current());
+        assert_eq!((changes.removed.len(), changes.added.len()), (1, 1));
+        assert_eq!(broker.read(&mut [0]).await.unwrap(), 0);
+    }
+}

@@ -1,0 +1,136 @@
+//! Console access control, derived from the broker's client listeners.
+//!
+//! A remote client is admitted under the rules of a listener that accepts remote connections
+//! without TLS. A local client may be admitted under the rules of any listener.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::metadata::clients::Client;
+use crate::net::listener::{self, ListenerConfig, is_loopback};
+
+/// A client listener and the socket addresses it is bound to.
+#[derive(Clone, Debug)]
+pub struct ListenerInfo {
+    /// The listener's configuration.
+    pub listener: ListenerConfig,
+    /// The host given in its `--listen` flag.
+    pub host: String,
+    /// The bound socket addresses.
+    pub addresses: Vec<SocketAddr>,
+}
+
+/// A client that may use the console, possibly only after signing in.
+#[derive(Clone, Debug)]
+pub(super) struct AdmittedClient {
+    pub(super) client: Client,
+    pub(super) must_sign_in: bool,
+}
+
+impl ListenerInfo {
+    /// Returns whether the listener is bound to a non-loopback address.
+    pub(super) fn accepts_remote_clients(&self) -> bool {
+        self.addresses.iter().any(|address| !is_loopback(address.ip()))
+    }
+
+    /// Returns whether the listener requires neither SASL nor a client certificate.
+    fn allows_anonymous(&self) -> bool {
+        let requires_client_certificate =
+            self.listener.tls.as_ref().is_some_and(|tls| tls.requires_client_certificate());
+        !self.listener.protocol.has_sasl() && !requires_client_certificate
+    }
+
+    /// Returns the listener's advertised host, if any, and its configured host.
+    pub(super) fn host_names(&self) -> impl Iterator<Item = &str> {
+        let advertised = self.listener.advertised.as_ref().map(|(host, _)| host.as_str());
+        advertised.into_iter().chain([self.host.as_str()])
+    }
+
+    /// Returns the advertised address. `local_ip` is the address that the browser connected to.
+    pub(super) fn advertised_address(&self, local_ip: IpAddr) -> (String, u16) {
+        self.listener.advertised.clone().unwrap_or_else(|| {
+            let address = self.addresses.first().copied().unwrap_or((local_ip, 0).into());
+            let ip = if address.ip().is_unspecified() { local_ip } else { address.ip() };
+            (ip.to_canonical().to_string(), address.port())
+        })
+    }
+}
+
+/// Admits a client under the rules of one of the listeners, preferring one that allows anonymous
+/// access. Returns `None` if no listener admits clients from `remote`.
+pub(super) fn admit_client(
+    listeners: &[ListenerInfo],
+    local: SocketAddr,
+    remote: SocketAddr,
+) -> Option<AdmittedClient> {
+    let is_local = is_loopback(remote.ip());
+    let usable = |info: &&ListenerInfo| {
+        is_local || info.accepts_remote_clients() && !info.listener.protocol.has_tls()
+    };
+    let anonymous = listeners.iter().filter(usable).find(|info| info.allows_anonymous());
+    let info = anonymous.or_else(|| listeners.iter().find(usable))?;
+    let advertised = Some(info.advertised_address(local.ip()));
+    let client = listener::anonymous_client(
+        &ListenerConfig { advertised, ..info.listener.clone() },
+        local,
+        remote,
+    );
+    Some(AdmittedClient { client, must_sign_in: anonymous.is_none() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::security_protocol::SecurityProtocol::{
+        self, Plaintext, SaslPlaintext, SaslSsl,
+    };
+
+    fn bound_listener(protocol: SecurityProtocol, address: &str) -> ListenerInfo {
+        let listener = ListenerConfig { protocol, ..ListenerConfig::default() };
+        ListenerInfo { listener, host: String::new(), addresses: vec![address.parse().unwrap()] }
+    }
+
+    /// Returns whether a client from `remote` must sign in, or `None` if it is not admitted.
+    fn must_sign_in(listeners: &[ListenerInfo], remote: &str) -> Option<bool> {
+        let local = "192.0.2.1:8092".parse().unwrap();
+        Some(admit_client(listeners, local, remote.parse().unwrap())?.must_sign_in)
+    }
+
+    #[test]
+    fn console_access_follows_listener_access() {
+        let (local, remote) = ("127.0.0.1:5", "192.0.2.2:5");
+        for (listeners, expected_local, expected_remote) in [
+            (vec![bound_listener(Plaintext, "127.0.0.1:1")], Some(false), None),
+            (vec![bound_listener(SaslSsl, "0.0.0.0:1")], Some(true), None),
+            (
+                vec![bound_listener(Plaintext, "[::1]:1"), bound_listener(SaslSsl, "0.0.0.0:2")],
+                Some(false),
+                None,
+            ),
+            (vec![bound_listener(SaslPlaintext, "0.0.0.0:1")], Some(true), Some(true)),
+            (
+                vec![
+                    bound_listener(SaslPlaintext, "0.0.0.0:1"),
+                    bound_listener(Plaintext, "127.0.0.1:2"),
+                ],
+                Some(false),
+                Some(true),
+            ),
+            (vec![bound_listener(Plaintext, "0.0.0.0:1")], Some(false), Some(false)),
+        ] {
+            assert_eq!(must_sign_in(&listeners, local), expected_local, "{listeners:?}");
+            assert_eq!(must_sign_in(&listeners, remote), expected_remote, "{listeners:?}");
+        }
+    }
+
+    #[test]
+    fn advertises_listener_port_not_console_port() {
+        let addresses = ["127.0.0.1:8092", "127.0.0.1:5"].map(|address| address.parse().unwrap());
+        let admitted =
+            admit_client(&[bound_listener(Plaintext, "0.0.0.0:9092")], addresses[0], addresses[1])
+                .unwrap();
+        assert_eq!(
+            (&*admitted.client.broker.host, admitted.client.broker.port),
+            ("127.0.0.1", 9092)
+        );
+    }
+}

@@ -1,0 +1,91 @@
+//! Values that may exceed the size limit of a register, and are split across several registers. If
+//! a value changes while an earlier change is still in flight, an orphaned part may remain. It is
+//! never read.
+
+use std::borrow::Cow;
+
+use straum_engine::{Command, Engine, MAX_VALUE_BYTES, WriteBatch};
+
+use crate::metadata::registers::CONTINUATION_PREFIX;
+
+/// Returns the name of the register that holds a part. The first part uses the value's own name.
+fn part_register(name: &str, part: usize) -> String {
+    if part == 0 { name.to_owned() } else { format!("{CONTINUATION_PREFIX}{part}/{name}") }
+}
+
+/// Splits a value into parts. Only the last part is shorter than the limit, and it may be empty.
+fn split_value(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let end = |part: usize| value.len().min(part * MAX_VALUE_BYTES);
+    (0..=value.len() / MAX_VALUE_BYTES).map(move |part| &value[end(part)..end(part + 1)])
+}
+
+/// Adds the commands that write a value, or delete it if `value` is `None`.
+pub(super) fn push_write_commands(
+    batch: &mut WriteBatch,
+    engine: &Engine,
+    name: &str,
+    value: Option<&[u8]>,
+) {
+    let parts: Vec<_> = value.into_iter().flat_map(split_value).collect();
+    let part_count = parts.len().max(1);
+    let stale_parts =
+        (part_count..).take_while(|part| engine.register(&part_register(name, *part)).is_some());
+    for part in (0..part_count).chain(stale_parts) {
+        batch.push(&Command::SetRegister {
+            name: &part_register(name, part),
+            value: parts.get(part).copied(),
+        });
+    }
+}
+
+/// Returns all values whose names start with `prefix`.
+pub(super) fn scan_prefix<'a>(
+    engine: &'a Engine,
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a str, Cow<'a, [u8]>)> {
+    let first_parts =
+        engine.registers(prefix).filter(|(name, _, _)| !name.starts_with(CONTINUATION_PREFIX));
+    first_parts.map(move |(name, _, first)| (name, reassemble(engine, name, first)))
+}
+
+fn reassemble<'a>(engine: &'a Engine, name: &str, first: &'a [u8]) -> Cow<'a, [u8]> {
+    let mut value = Cow::Borrowed(first);
+    let mut last = first;
+    for part in 1.. {
+        if last.len() < MAX_VALUE_BYTES {
+            break;
+        }
+        let Some((_, next)) = engine.register(&part_register(name, part)) else { break };
+        value.to_mut().extend_from_slice(next);
+        last = next;
+    }
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(engine: &mut Engine, name: &str, value: Option<&[u8]>) {
+        let mut batch = WriteBatch::default();
+        push_write_commands(&mut batch, engine, name, value);
+        engine.write(&batch).unwrap();
+    }
+
+    #[test]
+    fn values_of_any_length_round_trip_without_leftover_parts() {
+        let mut engine = Engine::in_memory();
+        write(&mut engine, "member/b", Some(b"another"));
+        let lengths = [3 * MAX_VALUE_BYTES, 5, MAX_VALUE_BYTES, 2 * MAX_VALUE_BYTES + 1, 0];
+        for (fill, length) in (b'a'..).zip(lengths) {
+            let value = vec![fill; length];
+            write(&mut engine, "member/a", Some(&value));
+            let found: Vec<_> = scan_prefix(&engine, "member/").collect();
+            assert!(found == [("member/a", value.into()), ("member/b", b"another".into())]);
+            assert_eq!(engine.registers("").count(), 2 + length / MAX_VALUE_BYTES);
+        }
+        write(&mut engine, "member/a", Some(&vec![0; 2 * MAX_VALUE_BYTES]));
+        write(&mut engine, "member/a", None);
+        assert_eq!(engine.registers("").count(), 1);
+    }
+}

@@ -1,0 +1,249 @@
+//! Validates a request against its schema before it is decoded. The request must be long enough for
+//! every length and count in it, so that the decoder can safely allocate by those counts.
+//!
+//! `schemas.rs` has the schema of each request. A test compares them with `kafka-protocol`'s
+//! messages.
+
+use std::ops::{Range, RangeInclusive};
+
+/// The maximum total number of array elements in a request. Each uses at most about 200 bytes of
+/// memory.
+const MAX_ELEMENTS: u32 = 500_000;
+
+/// The maximum length of a string, in bytes. Non-flexible versions encode it in 2 bytes.
+const MAX_STRING_BYTES: u32 = i16::MAX as u32;
+
+/// The maximum number of tagged fields in a request header. Kafka's clients send none.
+const MAX_HEADER_FIELDS: u32 = 100;
+
+/// A field and the versions of the request that have it.
+#[derive(Debug)]
+pub struct Field {
+    kind: FieldKind,
+    versions: RangeInclusive<i16>,
+}
+
+#[derive(Debug)]
+pub(super) enum FieldKind {
+    /// A fixed-width value of this many bytes.
+    Fixed(usize),
+    /// A nullable, length-prefixed string.
+    String,
+    /// Nullable, length-prefixed bytes.
+    Bytes,
+    /// An array of fixed-width values of this many bytes each.
+    FixedArray(usize),
+    /// An array of strings.
+    StringArray,
+    /// An array of structs with these fields.
+    StructArray(&'static [Field]),
+    /// A nullable struct with these fields.
+    NullableStruct(&'static [Field]),
+}
+
+impl Field {
+    pub(super) const fn new(kind: FieldKind) -> Self {
+        Self { kind, versions: 0..=i16::MAX }
+    }
+
+    /// Restricts the field to version `first` and later. By default, a field exists in all
+    /// versions.
+    pub(super) const fn since_version(self, first: i16) -> Self {
+        Self { kind: self.kind, versions: first..=i16::MAX }
+    }
+
+    pub(super) const fn between_versions(self, first: i16, last: i16) -> Self {
+        Self { kind: self.kind, versions: first..=last }
+    }
+}
+
+/// The reason a request fails schema validation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SchemaError {
+    /// The request is shorter than its lengths and counts require.
+    Truncated,
+    /// The request has too many elements, or a string that is too long.
+    LimitExceeded,
+}
+
+impl std::fmt::Display for SchemaError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Truncated => "a length or count exceeds the request size",
+            Self::LimitExceeded => "too many array elements, or a string is too long",
+        })
+    }
+}
+
+/// Validates a request body against a schema. From `first_flexible_version`, lengths are varints
+/// and structs have tagged fields (KIP-482).
+///
+/// # Errors
+/// Returns a [`SchemaError`] if the body is truncated or exceeds a limit.
+pub fn validate(
+    body: &[u8],
+    fields: &[Field],
+    version: i16,
+    first_flexible_version: i16,
+) -> Result<(), SchemaError> {
+    let mut skipper = FieldSkipper {
+        rest: body,
+        version,
+        is_flexible: version >= first_flexible_version,
+        remaining_elements: MAX_ELEMENTS,
+    };
+    skipper.skip_struct(fields) // Like Kafka, ignore trailing bytes: librdkafka 2.16 sends one.
+}
+
+/// The header of a request.
+#[derive(Debug)]
+pub struct ParsedRequestHeader {
+    /// The API key.
+    pub key: i16,
+    /// The version of the request.
+    pub version: i16,
+    /// The correlation id, which the response echoes.
+    pub correlation_id: i32,
+    /// The byte range of the client id in the request.
+    pub client_id: Range<usize>,
+    /// The size of the header, in bytes.
+    pub size_bytes: usize,
+}
+
+/// Parses a request header. It ends with tagged fields if `is_flexible` holds for its API key and
+/// version.
+///
+/// # Errors
+/// Returns a [`SchemaError`] if the header is truncated or exceeds a limit.
+pub fn parse_header(
+    request: &[u8],
+    is_flexible: impl FnOnce(i16, i16) -> bool,
+) -> Result<ParsedRequestHeader, SchemaError> {
+    let Some(([key0, key1, version0, version1, id @ ..], _)) = request.split_first_chunk::<8>()
+    else {
+        return Err(SchemaError::Truncated);
+    };
+    let key = i16::from_be_bytes([*key0, *key1]);
+    let version = i16::from_be_bytes([*version0, *version1]);
+    // The client id's length is never a varint (KIP-482).
+    let mut skipper = FieldSkipper {
+        rest: &request[8..],
+        version,
+        is_flexible: false,
+        remaining_elements: MAX_HEADER_FIELDS,
+    };
+    skipper.skip_string()?;
+    let client_id = 10..request.len() - skipper.rest.len();
+    if is_flexible(key, version) {
+        skipper.skip_tagged_fields()?;
+    }
+    let size_bytes = request.len() - skipper.rest.len();
+    Ok(ParsedRequestHeader {
+        key,
+        version,
+        correlation_id: i32::from_be_bytes(*id),
+        client_id,
+        size_bytes,
+    })
+}
+
+/// A cursor that skips over the fields of a request, checking their bounds.
+struct FieldSkipper<'a> {
+    rest: &'a [u8],
+    version: i16,
+    is_flexible: bool,
+    /// The number of array elements that the request may still contain.
+    remaining_elements: u32,
+}
+
+impl FieldSkipper<'_> {
+    fn skip(&mut self, bytes: usize) -> Result<(), SchemaError> {
+        self.rest = self.rest.get(bytes..).ok_or(SchemaError::Truncated)?;
+        Ok(())
+    }
+
+    fn skip_struct(&mut self, fields: &[Field]) -> Result<(), SchemaError> {
+        let version = self.version;
+        for field in fields.iter().filter(|field| field.versions.contains(&version)) {
+            self.skip_field(&field.kind)?;
+        }
+        if self.is_flexible { self.skip_tagged_fields() } else { Ok(()) }
+    }
+
+    fn skip_field(&mut self, kind: &FieldKind) -> Result<(), SchemaError> {
+        match kind {
+            FieldKind::Fixed(bytes) => self.skip(*bytes),
+            FieldKind::String => self.skip_string(),
+            FieldKind::Bytes => {
+                let length = self.read_length(4)?;
+                self.skip(length.unwrap_or(0) as usize)
+            }
+            FieldKind::FixedArray(bytes) => {
+                let count = self.read_count()?;
+                self.skip(count as usize * bytes)
+            }
+            FieldKind::StringArray => (0..self.read_count()?).try_for_each(|_| self.skip_string()),
+            FieldKind::StructArray(fields) => {
+                (0..self.read_count()?).try_for_each(|_| self.skip_struct(fields))
+            }
+            FieldKind::NullableStruct(fields) => {
+                let (presence, rest) = self.rest.split_first().ok_or(SchemaError::Truncated)?;
+                self.rest = rest;
+                if *presence == 1 { self.skip_struct(fields) } else { Ok(()) }
+            }
+        }
+    }
+
+    fn skip_string(&mut self) -> Result<(), SchemaError> {
+        let length = self.read_length(2)?.unwrap_or(0);
+        if length > MAX_STRING_BYTES {
+            return Err(SchemaError::LimitExceeded); // As in Kafka.
+        }
+        self.skip(length as usize)
+    }
+
+    fn read_count(&mut self) -> Result<u32, SchemaError> {
+        let count = self.read_length(4)?.unwrap_or(0);
+        self.remaining_elements =
+            self.remaining_elements.checked_sub(count).ok_or(SchemaError::LimitExceeded)?;
+        Ok(count)
+    }
+
+    /// Reads a length or count: a varint in flexible versions, and otherwise `width` bytes. Returns
+    /// `None` for null.
+    fn read_length(&mut self, width: usize) -> Result<Option<u32>, SchemaError> {
+        if self.is_flexible {
+            return Ok(self.read_varint()?.checked_sub(1));
+        }
+        let (length, rest) = self.rest.split_at_checked(width).ok_or(SchemaError::Truncated)?;
+        self.rest = rest;
+        let is_negative = length[0] & 0x80 != 0;
+        let length = length.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
+        Ok((!is_negative).then_some(length))
+    }
+
+    fn read_varint(&mut self) -> Result<u32, SchemaError> {
+        let mut value = 0;
+        for shift in (0..35).step_by(7) {
+            let (byte, rest) = self.rest.split_first().ok_or(SchemaError::Truncated)?;
+            self.rest = rest;
+            value |= u64::from(byte & 0x7F) << shift;
+            if byte & 0x80 == 0 {
+                break;
+            }
+        }
+        u32::try_from(value).map_err(|_| SchemaError::Truncated)
+    }
+
+    fn skip_tagged_fields(&mut self) -> Result<(), SchemaError> {
+        let count = self.read_varint()?;
+        self.remaining_elements =
+            self.remaining_elements.checked_sub(count).ok_or(SchemaError::LimitExceeded)?;
+        for _ in 0..count {
+            self.read_varint()?;
+            let length = self.read_varint()?;
+            self.skip(length as usize)?;
+        }
+        Ok(())
+    }
+}

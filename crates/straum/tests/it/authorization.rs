@@ -1,0 +1,322 @@
+//! Tests of authorization with ACLs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::api_versions::send_all_apis;
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, enforce_acls, fetch_request, group_id, in_memory_server,
+    list_offsets_request, offset_commit_request, partition_log_name, produce_request,
+    server_with_super_user, str_bytes, topic_name,
+};
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::consumer_group_heartbeat_response::Assignment;
+use kafka_protocol::messages::create_acls_request::AclCreation;
+use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
+use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{
+    ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest, DeleteTopicsRequest,
+    DescribeAclsRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest,
+    TransactionalId,
+};
+use straum::api::APIS;
+use straum::api::server::ServerState;
+use straum::metadata::acl_binding::{Operation, PatternType, Permission, ResourceType};
+
+pub(crate) const ADMIN: &str = "User:admin";
+pub(crate) const ALICE: &str = "User:alice";
+pub(crate) const EVE: &str = "User:eve";
+
+/// Starts a broker that enforces ACLs, with the admin as its super user.
+fn server_with_acls() -> Arc<ServerState> {
+    server_with_super_user(ADMIN, true)
+}
+
+/// Builds an ACL binding for all hosts.
+fn acl(
+    permission: Permission,
+    principal: &str,
+    operation: Operation,
+    resource: (ResourceType, PatternType, &str),
+) -> AclCreation {
+    AclCreation::default()
+        .with_resource_type(resource.0 as i8)
+        .with_resource_pattern_type(resource.1 as i8)
+        .with_resource_name(str_bytes(resource.2))
+        .with_principal(str_bytes(principal))
+        .with_host(str_bytes("*"))
+        .with_operation(operation as i8)
+        .with_permission_type(permission as i8)
+}
+
+pub(crate) fn topic_resource(name: &str) -> (ResourceType, PatternType, &str) {
+    (ResourceType::Topic, PatternType::Literal, name)
+}
+
+fn topic_prefix(prefix: &str) -> (ResourceType, PatternType, &str) {
+    (ResourceType::Topic, PatternType::Prefixed, prefix)
+}
+
+async fn create_acls(admin: &mut Client, acls: Vec<AclCreation>) {
+    let created = admin.call(&CreateAclsRequest::default().with_creations(acls), 3).await;
+    assert!(created.results.iter().all(|result| result.error_code == 0), "{created:?}");
+}
+
+pub(crate) async fn allow(
+    admin: &mut Client,
+    principal: &str,
+    operation: Operation,
+    resource: (ResourceType, PatternType, &str),
+) {
+    create_acls(admin, vec![acl(Permission::Allow, principal, operation, resource)]).await;
+}
+
+/// Deletes all ACLs for an operation and returns their count.
+async fn delete_acls(admin: &mut Client, operation: Operation) -> usize {
+    let filter = DeleteAclsFilter::default()
+        .with_resource_type_filter(1)
+        .with_resource_name_filter(None)
+        .with_pattern_type_filter(1)
+        .with_principal_filter(None)
+        .with_host_filter(None)
+        .with_operation(operation as i8)
+        .with_permission_type(1);
+    let deleted = admin.call(&DeleteAclsRequest::default().with_filters(vec![filter]), 3).await;
+    deleted.filter_results[0].matching_acls.len()
+}
+
+/// Returns the topics visible to a client, each with its authorized operations.
+async fn visible_topics(client: &mut Client) -> Vec<(String, i32)> {
+    let request = MetadataRequest::default().with_topics(None);
+    let metadata = client.call(&request.with_include_topic_authorized_operations(true), 9).await;
+    let topics = metadata.topics.iter();
+    topics
+        .map(|topic| (topic.name.as_ref().unwrap().to_string(), topic.topic_authorized_operations))
+        .collect()
+}
+
+/// Returns the error codes that an unauthorized user gets from each API. Apache Kafka 4.4 returns
+/// the same ones. An API without an error either returns empty lists or is open to everyone.
+fn expected_denial_codes(key: i16) -> &'static [i16] {
+    const TOPIC: i16 = 29;
+    const GROUP: i16 = 30;
+    const CLUSTER: i16 = 31;
+    const TRANSACTIONAL_ID: i16 = 53;
+    const UNKNOWN_ID: i16 = 100;
+    const ILLEGAL_SASL_STATE: i16 = 34;
+    match key {
+        0 | 2 | 3 | 19 | 20 | 21 | 23 | 37 | 61 | 75 => &[TOPIC],
+        1 => &[TOPIC, UNKNOWN_ID],
+        8 | 9 | 11..=15 | 42 | 47 | 68 | 69 => &[GROUP],
+        10 => &[GROUP, TRANSACTIONAL_ID],
+        22 | 29 | 30 | 31 | 35 | 48 | 50 | 51 => &[CLUSTER],
+        24 | 25 | 26 | 28 | 65 => &[TRANSACTIONAL_ID],
+        32 | 33 | 44 => &[TOPIC, CLUSTER],
+        17 | 36 => &[ILLEGAL_SASL_STATE],
+        16 | 18 | 60 | 66 => &[],
+        _ => panic!("no expected authorization error is listed for API key {key}"),
+    }
+}
+
+/// Extracts the nonzero error codes from a response's debug output.
+fn error_codes(response: &str) -> Vec<i16> {
+    let codes = response.split("error_code: ").skip(1);
+    let code = |text: &str| text.split([',', ' ', '}']).next().unwrap().parse().unwrap();
+    // Ignore `INVALID_REQUEST`: a duplicate name causes it regardless of authorization.
+    codes
+        .map(code)
+        .filter(|code| ![0, ResponseError::InvalidRequest.code()].contains(code))
+        .collect()
+}
+
+#[tokio::test]
+async fn unauthorized_user_can_neither_modify_nor_discover_resources() {
+    let (full, empty) = (server_with_acls(), server_with_acls());
+    let mut admin = Client::authenticated_as(&full, ADMIN);
+    admin.create_topic("t", 2, &[]).await;
+    assert_eq!(
+        admin.produce("t", batch(NON_IDEMPOTENT, &[(5, None, "secret")])).await.error_code,
+        0
+    );
+    admin.call(&offset_commit_request("g", 1), 8).await;
+    let init_producer_id = InitProducerIdRequest::default().with_transaction_timeout_ms(1_000);
+    let init_producer_id =
+        init_producer_id.with_transactional_id(Some(TransactionalId(str_bytes("a"))));
+    assert_eq!(admin.call(&init_producer_id, 4).await.error_code, 0);
+
+    let state = |server: &Arc<ServerState>| {
+        let log = partition_log_name(server, "t");
+        server.broker.read(move |broker| {
+            let registers = broker.engine().registers("");
+            let registers = registers.map(|(name, version, _)| (name.to_owned(), version));
+            let registers: BTreeMap<_, _> = registers.collect();
+            let commits = broker.engine().groups().map(str::to_owned).collect::<Vec<_>>();
+            let transactions = broker.engine().transactions().count();
+            (registers, commits, transactions, format!("{:?}", broker.engine().bounds(&log)))
+        })
+    };
+    let before = state(&full).await.unwrap();
+    let cluster_ids =
+        [&full, &empty].map(|server| server.broker.image().cluster_id().unwrap().to_owned());
+    let from_full = send_all_apis(&mut Client::authenticated_as(&full, EVE)).await;
+    assert_eq!(state(&full).await.unwrap(), before);
+
+    let from_empty = send_all_apis(&mut Client::authenticated_as(&empty, EVE)).await;
+    assert_eq!(from_full.len(), APIS.len());
+    for ((key, responses), (_, empty_responses)) in from_full.iter().zip(&from_empty) {
+        for (response, empty_response) in responses.iter().zip(empty_responses) {
+            assert_eq!(
+                response.replace(&cluster_ids[0], ""),
+                empty_response.replace(&cluster_ids[1], ""),
+                "{key}"
+            );
+            let errors = error_codes(response);
+            let expected = expected_denial_codes(*key);
+            assert!(errors.iter().all(|error| expected.contains(error)), "{key}: {response}");
+        }
+        // Early versions of some APIs have no error code field.
+        let is_rejected =
+            responses.last().is_some_and(|response| !error_codes(response).is_empty());
+        assert_eq!(is_rejected, !expected_denial_codes(*key).is_empty(), "{key}: {responses:?}");
+    }
+}
+
+#[tokio::test]
+async fn acls_grant_access_and_deny_overrides_allow() {
+    use Operation::{Describe, Read, Write};
+    let server = server_with_acls();
+    let (mut admin, mut alice) =
+        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, ALICE));
+    for topic in ["orders", "orders-secret", "other"] {
+        admin.create_topic(topic, 1, &[]).await;
+    }
+    let denied = ResponseError::TopicAuthorizationFailed.code();
+    let new_batch = || batch(NON_IDEMPOTENT, &[(5, None, "v")]);
+    assert_eq!(alice.produce_to_existing("orders", new_batch()).await.error_code, denied);
+    assert_eq!(visible_topics(&mut alice).await, []);
+    // franz-go requests a producer ID by default, so `Write` on a single topic must suffice for
+    // that.
+    let init_producer_id = InitProducerIdRequest::default().with_transactional_id(None);
+    let error_code = alice.call(&init_producer_id, 4).await.error_code;
+    assert_eq!(error_code, ResponseError::ClusterAuthorizationFailed.code());
+
+    allow(&mut admin, ALICE, Write, topic_resource("orders")).await;
+    assert_eq!(alice.call(&init_producer_id, 4).await.error_code, 0);
+    assert_eq!(alice.produce_to_existing("orders", new_batch()).await.error_code, 0);
+    assert_eq!(alice.fetch("orders", 0).await.0, denied);
+    assert_eq!(alice.produce_to_existing("orders-secret", new_batch()).await.error_code, denied);
+    let bitmask = |operations: &[Operation]| {
+        operations.iter().fold(0, |mask, operation| mask | 1 << *operation as i32)
+    };
+    assert_eq!(
+        visible_topics(&mut alice).await,
+        [("orders".to_owned(), bitmask(&[Write, Describe]))]
+    );
+
+    allow(&mut admin, "User:*", Read, topic_prefix("orders")).await;
+    assert_eq!(alice.fetch("orders", 0).await.0, 0);
+    assert_eq!(alice.fetch("orders-secret", 0).await.0, 0);
+    assert_eq!(alice.fetch("other", 0).await.0, denied);
+    let deny = acl(Permission::Deny, ALICE, Read, topic_prefix("orders-"));
+    create_acls(&mut admin, vec![deny]).await;
+    allow(&mut admin, ALICE, Read, topic_resource("orders-secret")).await;
+    assert_eq!(alice.fetch("orders-secret", 0).await.0, denied);
+    let latest = alice.call(&list_offsets_request("orders-secret", &[0], -1), 5).await;
+    assert_eq!(latest.topics[0].partitions[0].error_code, 0, "Describe should still be allowed");
+
+    // Deleting some of a topic's ACLs leaves the rest in force. Without any, everything is denied.
+    assert_eq!(delete_acls(&mut admin, Read).await, 3);
+    assert_eq!(alice.produce_to_existing("orders", new_batch()).await.error_code, 0);
+    assert_eq!(delete_acls(&mut admin, Write).await, 1);
+    assert_eq!(alice.produce_to_existing("orders", new_batch()).await.error_code, denied);
+    assert_eq!(admin.fetch("orders", 0).await.0, 0);
+}
+
+#[tokio::test]
+async fn listings_are_filtered_and_topic_ids_do_not_leak_names() {
+    let server = server_with_acls();
+    let (mut admin, mut alice) =
+        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, ALICE));
+    admin.create_topic("t", 1, &[]).await;
+    admin.call(&offset_commit_request("billing", 1), 8).await;
+    admin.call(&offset_commit_request("hidden", 1), 8).await;
+    let billing = (ResourceType::Group, PatternType::Prefixed, "bill");
+    allow(&mut admin, ALICE, Operation::Read, billing).await;
+    let groups = alice.call(&ListGroupsRequest::default(), 3).await.groups;
+    assert_eq!(groups.iter().map(|group| &**group.group_id).collect::<Vec<_>>(), ["billing"]);
+
+    let by_name = MetadataRequestTopic::default().with_name(Some(topic_name("t")));
+    let request = MetadataRequest::default().with_topics(Some(vec![by_name]));
+    let id = admin.call(&request, 12).await.topics[0].topic_id;
+    let by_id = MetadataRequestTopic::default().with_name(None).with_topic_id(id);
+    let request = MetadataRequest::default().with_topics(Some(vec![by_id]));
+    let result = alice.call(&request, 12).await.topics.remove(0);
+    assert_eq!((result.error_code, result.name), (29, None));
+    let state = DeleteTopicState::default().with_name(None).with_topic_id(id);
+    let delete = DeleteTopicsRequest::default().with_topics(vec![state]);
+    let result = alice.call(&delete, 6).await.responses.remove(0);
+    assert_eq!((result.error_code, result.name), (29, None));
+    allow(&mut admin, ALICE, Operation::Describe, topic_resource("t")).await;
+    let result = alice.call(&delete, 6).await.responses.remove(0);
+    assert_eq!((result.error_code, result.name), (29, Some(topic_name("t"))));
+}
+
+/// Sends a heartbeat that subscribes to all topics. Returns the member epoch and the number of
+/// assigned partitions.
+async fn heartbeat_with_regex(client: &mut Client, epoch: i32) -> (i32, usize) {
+    let request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("g"))
+        .with_member_id(str_bytes("m"))
+        .with_member_epoch(epoch)
+        .with_rebalance_timeout_ms(10_000)
+        .with_subscribed_topic_names(None)
+        .with_subscribed_topic_regex(Some(str_bytes(".*")))
+        .with_topic_partitions(Some(Vec::new()));
+    let response = client.call(&request, 1).await;
+    assert_eq!(response.error_code, 0, "{response:?}");
+    let Assignment { topic_partitions, .. } = response.assignment.unwrap();
+    (response.member_epoch, topic_partitions.iter().map(|topic| topic.partitions.len()).sum())
+}
+
+#[tokio::test]
+async fn regex_subscription_matches_only_authorized_topics() {
+    let server = server_with_acls();
+    let (mut admin, mut alice) =
+        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, ALICE));
+    for topic in ["a", "b", "c"] {
+        admin.create_topic(topic, 1, &[]).await;
+    }
+    let groups = (ResourceType::Group, PatternType::Literal, "*");
+    allow(&mut admin, ALICE, Operation::Read, groups).await;
+    allow(&mut admin, ALICE, Operation::Read, topic_resource("a")).await;
+    let (epoch, count) = heartbeat_with_regex(&mut alice, 0).await;
+    assert_eq!(count, 1);
+    allow(&mut admin, ALICE, Operation::Read, topic_resource("b")).await;
+    assert_eq!(heartbeat_with_regex(&mut alice, epoch).await.1, 2);
+}
+
+#[tokio::test]
+async fn before_enforcement_only_super_users_manage_acls_and_all_else_is_allowed() {
+    let server = in_memory_server();
+    let mut eve = Client::authenticated_as(&server, EVE);
+    let rejected = eve.call(&DescribeAclsRequest::default(), 3).await;
+    assert_eq!(rejected.error_code, ResponseError::SecurityDisabled.code());
+    let server = server_with_super_user(ADMIN, false);
+    let mut eve = Client::authenticated_as(&server, EVE);
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    allow(&mut admin, ALICE, Operation::Read, topic_resource("t")).await;
+    let rejected = eve.call(&DescribeAclsRequest::default(), 3).await;
+    assert_eq!(rejected.error_code, ResponseError::SecurityDisabled.code());
+    eve.create_topic("t", 1, &[]).await;
+
+    enforce_acls(&server).await;
+    assert_eq!(eve.fetch("t", 0).await.0, ResponseError::TopicAuthorizationFailed.code());
+    assert_eq!(Client::authenticated_as(&server, ALICE).fetch("t", 0).await.0, 0);
+    let fetched = eve.call(&fetch_request("t", &[0], 0), 11).await;
+    assert!(fetched.responses[0].partitions[0].records.as_ref().is_none_or(bytes::Bytes::is_empty));
+    let rejected = eve
+        .call(&produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(5, None, "v")]))]), 9)
+        .await;
+    assert_eq!(rejected.responses[0].partition_responses[0].error_code, 29);
+}

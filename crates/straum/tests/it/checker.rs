@@ -1,0 +1,156 @@
+//! The checker (`straum-check kafka`) finds no anomaly in this broker, and detects every injected
+//! bug.
+
+use std::thread;
+
+use crate::common::in_memory_server;
+use crate::faulty_broker::Bug;
+use straum::net::listener::{ListenerConfig, accept_connections};
+use straum::transactions::enforce_timeouts;
+use straum_check::checker::{Validity, Verdict, check};
+use straum_check::kafka::fault::BrokerFaultKind;
+use straum_check::kafka::machine::BrokerMachine;
+use straum_check::kafka::{BrokersUnderTest, KafkaRunSettings, run};
+use straum_check::run::{RunObserver, RunProgress};
+use straum_check::time::{Nanos, SECOND};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+
+/// The maximum number of runs to detect an injected bug. Most bugs need one.
+const MAX_ATTEMPTS: u64 = 20;
+
+/// The duration of a workload.
+const TIME_LIMIT: Nanos = 4 * SECOND;
+
+fn run_and_check(
+    broker: &mut BrokersUnderTest,
+    rate: f64,
+    seed: u64,
+    observer: &mut dyn RunObserver,
+) -> Verdict {
+    run_and_check_with(&settings(rate, seed), broker, observer)
+}
+
+fn settings(rate: f64, seed: u64) -> KafkaRunSettings {
+    KafkaRunSettings {
+        clients: 2,
+        groups: 2,
+        transactions: false,
+        time_limit_ns: TIME_LIMIT,
+        rate,
+        fault_interval_ns: SECOND / 2,
+        seed,
+    }
+}
+
+fn run_and_check_with(
+    settings: &KafkaRunSettings,
+    broker: &mut BrokersUnderTest,
+    observer: &mut dyn RunObserver,
+) -> Verdict {
+    let output = run(settings, broker, observer).unwrap();
+    assert_eq!(output.history.crash, None);
+    check(&output.history, None)
+}
+
+/// Stops a run whose clients hang, 11 seconds after the workload and the last fault have ended.
+#[derive(Default)]
+struct HangWatchdog {
+    now: Nanos,
+    quiet_since: Nanos,
+}
+
+impl RunObserver for HangWatchdog {
+    fn on_progress(&mut self, progress: &RunProgress) {
+        self.now = progress.elapsed_ns;
+        if progress.phase == "workload" || !progress.faults.is_empty() {
+            self.quiet_since = self.now;
+        }
+    }
+
+    fn should_stop(&mut self) -> bool {
+        self.now - self.quiet_since > 11 * SECOND
+    }
+}
+
+#[test]
+fn checker_detects_every_injected_bug_without_false_positives() {
+    let runtime = Runtime::new().unwrap();
+    let start = |bug| {
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let address = listener.local_addr().unwrap();
+        let server = in_memory_server();
+        runtime.spawn(enforce_timeouts(server.broker.clone())); // Some producers crash mid-transaction.
+        runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
+        crate::faulty_broker::start_proxy(address, bug)
+    };
+    let check_run = |bug: Option<Bug>, transactions, address, seed| {
+        // This bug is only visible if the producer has further batches in flight to the partition.
+        let rate = if bug == Some(Bug::RejectAndContinue) { 1_000.0 } else { 100.0 };
+        // A resurrected record only counts as an anomaly if it was absent for 5 seconds.
+        let time_limit_ns =
+            if bug == Some(Bug::ResurrectRecord) { 3 * TIME_LIMIT } else { TIME_LIMIT };
+        let broker = &mut BrokersUnderTest::External(vec![address]);
+        let settings = KafkaRunSettings { time_limit_ns, transactions, ..settings(rate, seed) };
+        match bug {
+            Some(_) => run_and_check_with(&settings, broker, &mut HangWatchdog::default()),
+            None => run_and_check_with(&settings, broker, &mut ()), // Finishes even on a busy machine.
+        }
+    };
+    let assert_detected = |bug: Bug, address| {
+        let is_detected = |seed| {
+            let findings = check_run(Some(bug), bug.needs_transactions(), address, seed).findings;
+            let names: Vec<_> = findings.iter().map(|finding| finding.name).collect();
+            println!("{bug:?}, seed {seed}: {names:?}");
+            names.iter().any(|name| bug.expected_anomalies().contains(name))
+        };
+        // Bugs trigger on a counter, so a single run may miss the window in which one is visible.
+        assert!((1..=MAX_ATTEMPTS).any(is_detected), "{bug:?} was not detected");
+    };
+    thread::scope(|scope| {
+        for bug in Bug::all() {
+            let address = start(Some(bug));
+            scope.spawn(move || assert_detected(bug, address));
+        }
+        for transactions in [false, true] {
+            let address = start(None);
+            scope.spawn(move || {
+                let verdict = check_run(None, transactions, address, 1);
+                assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
+            });
+        }
+    });
+}
+
+#[test]
+fn standalone_broker_is_valid_under_kills_and_pauses() {
+    let dir = TempDir::new().unwrap();
+    let binary = env!("CARGO_BIN_EXE_straum").into();
+    let arguments = ["serve", "--data-dir={dir}", "--listen=127.0.0.1:{port}"].map(str::to_owned);
+    let faults = vec![BrokerFaultKind::Kill, BrokerFaultKind::Pause];
+    let mut machine = BrokerMachine::new(binary, &arguments, dir.path(), &faults, 1).unwrap();
+    machine.wait_until_ready(|| false).unwrap();
+    let verdict =
+        run_and_check(&mut BrokersUnderTest::Managed(vec![machine], faults), 500.0, 1, &mut ());
+    assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
+}
+
+#[test]
+fn cluster_is_valid_under_kills_and_pauses() {
+    let dir = TempDir::new().unwrap();
+    let store = format!("--store=file://{}/store", dir.path().display());
+    let arguments =
+        ["serve".into(), store, "--listen=127.0.0.1:{port}".into(), "--linger=5".into()];
+    let faults = vec![BrokerFaultKind::Kill, BrokerFaultKind::Pause];
+    let start = |seed: u64| {
+        let binary = env!("CARGO_BIN_EXE_straum").into();
+        let dir = dir.path().join(format!("broker-{seed}"));
+        let mut machine = BrokerMachine::new(binary, &arguments, &dir, &faults, seed).unwrap();
+        machine.wait_until_ready(|| false).unwrap();
+        machine
+    };
+    let mut machines = BrokersUnderTest::Managed((1..=3).map(start).collect(), faults.clone());
+    let verdict = run_and_check(&mut machines, 200.0, 1, &mut ());
+    assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
+}

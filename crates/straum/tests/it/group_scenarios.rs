@@ -1,0 +1,411 @@
+//! Consumer group scenarios at the protocol level. The `groups` module simulates groups with many
+//! members.
+
+use crate::common::{Client, OnDiskBroker, group_id, in_memory_server, str_bytes, topic_name};
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::error::ResponseError::{self, *};
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::offset_delete_request::{
+    OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
+};
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{
+    ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, ConsumerProtocolSubscription,
+    DeleteGroupsRequest, DescribeGroupsRequest, FindCoordinatorRequest, HeartbeatRequest,
+    JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest,
+    OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest, TopicName,
+};
+use kafka_protocol::protocol::{Encodable, StrBytes};
+
+/// Builds a request for a new member to join group `g` with the given subscription.
+fn join_request(subscription: &'static [u8]) -> JoinGroupRequest {
+    let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
+    JoinGroupRequest::default()
+        .with_group_id(group_id("g"))
+        .with_session_timeout_ms(6_000)
+        .with_protocol_type(str_bytes("consumer"))
+        .with_protocols(vec![protocol.with_metadata(Bytes::from_static(subscription))])
+}
+
+/// Joins group `g` with the `range` protocol. On `MEMBER_ID_REQUIRED`, retries with the assigned
+/// member id.
+async fn join_group(
+    client: &mut Client,
+    member: &str,
+    instance: Option<&str>,
+) -> JoinGroupResponse {
+    let request = join_request(b"?")
+        .with_rebalance_timeout_ms(6_000)
+        .with_member_id(str_bytes(member))
+        .with_group_instance_id(instance.map(str_bytes));
+    let joined = client.call(&request, 9).await;
+    if joined.error_code != MemberIdRequired.code() {
+        return joined;
+    }
+    client.call(&request.with_member_id(joined.member_id), 9).await
+}
+
+async fn sync_group(
+    client: &mut Client,
+    joined: &JoinGroupResponse,
+    assignment: &'static [u8],
+) -> Bytes {
+    let assigned = SyncGroupRequestAssignment::default().with_member_id(joined.member_id.clone());
+    let request = SyncGroupRequest::default()
+        .with_group_id(group_id("g"))
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id.clone())
+        .with_assignments(vec![assigned.with_assignment(Bytes::from_static(assignment))]);
+    let synced = client.call(&request, 5).await;
+    assert_eq!(synced.error_code, 0);
+    synced.assignment
+}
+
+async fn heartbeat(client: &mut Client, joined: &JoinGroupResponse, instance: Option<&str>) -> i16 {
+    let request = HeartbeatRequest::default()
+        .with_group_id(group_id("g"))
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id.clone())
+        .with_group_instance_id(instance.map(str_bytes));
+    client.call(&request, 4).await.error_code
+}
+
+/// Removes a member by member id or instance id. Returns the error code.
+async fn leave_group(client: &mut Client, member: MemberIdentity) -> i16 {
+    let request = LeaveGroupRequest::default().with_group_id(group_id("g"));
+    client.call(&request.with_members(vec![member]), 5).await.members[0].error_code
+}
+
+fn member_identity(joined: &JoinGroupResponse) -> MemberIdentity {
+    MemberIdentity::default().with_member_id(joined.member_id.clone())
+}
+
+/// Deletes the committed offset of partition 0 of topic `t`. Returns the error code.
+async fn delete_offset(client: &mut Client) -> i16 {
+    let partition = OffsetDeleteRequestPartition::default();
+    let topic = OffsetDeleteRequestTopic::default().with_name(topic_name("t"));
+    let request = OffsetDeleteRequest::default().with_group_id(group_id("g"));
+    let request = request.with_topics(vec![topic.with_partitions(vec![partition])]);
+    client.call(&request, 0).await.topics[0].partitions[0].error_code
+}
+
+/// Commits an offset for partition 0 of topic `t`, as a member or from outside the group. Returns
+/// the error code.
+async fn commit_offset(
+    client: &mut Client,
+    committer: Option<&JoinGroupResponse>,
+    offset: i64,
+) -> i16 {
+    let partition = OffsetCommitRequestPartition::default()
+        .with_committed_offset(offset)
+        .with_committed_leader_epoch(0)
+        .with_committed_metadata(Some(str_bytes("metadata")));
+    let topic = OffsetCommitRequestTopic::default().with_name(topic_name("t"));
+    let request = OffsetCommitRequest::default()
+        .with_group_id(group_id("g"))
+        .with_member_id(committer.map_or_else(StrBytes::default, |joined| joined.member_id.clone()))
+        .with_generation_id_or_member_epoch(committer.map_or(-1, |joined| joined.generation_id))
+        .with_topics(vec![topic.with_partitions(vec![partition])]);
+    client.call(&request, 9).await.topics[0].partitions[0].error_code
+}
+
+/// Returns the offset, leader epoch and metadata of each of the group's committed offsets.
+async fn committed_offsets(client: &mut Client) -> Vec<(i64, i32, String)> {
+    let group_request =
+        OffsetFetchRequestGroup::default().with_group_id(group_id("g")).with_topics(None);
+    let mut fetched =
+        client.call(&OffsetFetchRequest::default().with_groups(vec![group_request]), 9).await;
+    let topics = fetched.groups.remove(0).topics.into_iter();
+    let partitions = topics.flat_map(|topic| topic.partitions).map(|offset| {
+        (
+            offset.committed_offset,
+            offset.committed_leader_epoch,
+            offset.metadata.unwrap().to_string(),
+        )
+    });
+    partitions.collect()
+}
+
+fn code(error: ResponseError) -> i16 {
+    error.code()
+}
+
+#[tokio::test]
+async fn membership_and_offsets_survive_restart() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 2, &[]).await;
+    let joined = join_group(&mut broker.client, "", None).await;
+    assert_eq!(sync_group(&mut broker.client, &joined, b"all").await, "all");
+    assert_eq!(commit_offset(&mut broker.client, Some(&joined), 7).await, 0);
+    let before = vec![(7, 0, "metadata".to_owned())];
+    assert_eq!(committed_offsets(&mut broker.client).await, before);
+
+    broker.restart().await;
+    assert_eq!(committed_offsets(&mut broker.client).await, before);
+    assert_eq!(heartbeat(&mut broker.client, &joined, None).await, 0);
+    assert_eq!(sync_group(&mut broker.client, &joined, b"").await, "all");
+    assert_eq!(commit_offset(&mut broker.client, Some(&joined), 8).await, 0);
+    let older = joined;
+    let joined = join_group(&mut broker.client, &older.member_id, None).await;
+    assert_eq!(joined.generation_id, older.generation_id + 1);
+    sync_group(&mut broker.client, &joined, b"all").await;
+    assert_eq!(commit_offset(&mut broker.client, Some(&older), 8).await, code(IllegalGeneration));
+    assert_eq!(
+        commit_offset(&mut broker.client, Some(&joined), 5).await,
+        0,
+        "offsets may be rewound"
+    );
+    assert_eq!(committed_offsets(&mut broker.client).await[0].0, 5);
+    assert_eq!(
+        commit_offset(&mut broker.client, Some(&joined), -2).await,
+        0,
+        "kafkajs commits -2 to mean the earliest offset"
+    );
+    assert_eq!(committed_offsets(&mut broker.client).await[0].0, -2);
+}
+
+/// The Java consumer sends its subscription twice, once per assignor.
+#[tokio::test]
+async fn subscription_to_thousands_of_topics_survives_restart() {
+    let mut broker = OnDiskBroker::with_segment_bytes(16 << 20);
+    let topics =
+        (0..6_000).map(|n| str_bytes(&format!("tenant-{n:05}.orders-of-the-eastern-warehouse")));
+    let topics: Vec<_> = topics.collect();
+    let mut subscription = BytesMut::from(&b"\0\0"[..]);
+    let subscribed = ConsumerProtocolSubscription::default().with_topics(topics.clone());
+    subscribed.encode(&mut subscription, 0).unwrap();
+    let subscription = subscription.freeze();
+    let protocols = ["range", "cooperative-sticky"].map(|name| {
+        let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes(name));
+        protocol.with_metadata(subscription.clone())
+    });
+    let request = join_request(b"").with_protocols(protocols.into());
+    let joined = broker.client.call(&request, 1).await;
+    sync_group(&mut broker.client, &joined, b"all").await;
+    let heartbeat = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("new"))
+        .with_member_id(str_bytes("m"))
+        .with_rebalance_timeout_ms(10_000)
+        .with_topic_partitions(Some(Vec::new()))
+        .with_subscribed_topic_names(Some(topics.into_iter().map(TopicName).collect()));
+    assert_eq!(broker.client.call(&heartbeat, 1).await.error_code, 0);
+
+    broker.restart().await;
+    let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("g")]);
+    let described = broker.client.call(&describe, 5).await.groups.remove(0).members.remove(0);
+    assert_eq!(described.member_id, joined.member_id);
+    assert!(described.member_metadata == subscription && described.member_assignment == "all");
+    let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("new")]);
+    let described = broker.client.call(&describe, 1).await.groups.remove(0).members.remove(0);
+    assert_eq!(described.subscribed_topic_names.len(), 6_000);
+}
+
+#[tokio::test]
+async fn non_member_commits_only_to_empty_group() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    assert_eq!(commit_offset(&mut client, None, 3).await, 0);
+    let joined = join_group(&mut client, "", None).await;
+    sync_group(&mut client, &joined, b"").await;
+    assert_eq!(commit_offset(&mut client, None, 4).await, code(UnknownMemberId));
+    let old = joined.clone().with_generation_id(joined.generation_id - 1);
+    assert_eq!(commit_offset(&mut client, Some(&old), 4).await, code(IllegalGeneration));
+    assert_eq!(committed_offsets(&mut client).await[0].0, 3);
+}
+
+#[tokio::test]
+async fn rejoining_static_member_keeps_assignment_and_fences_old_incarnation() {
+    let mut client = Client::new(&in_memory_server());
+    let first = join_group(&mut client, "", Some("i")).await;
+    sync_group(&mut client, &first, b"mine").await;
+    let second = join_group(&mut client, "", Some("i")).await;
+    assert_eq!(second.generation_id, first.generation_id, "there must be no rebalance");
+    assert!(second.skip_assignment);
+    assert_ne!(second.member_id, first.member_id);
+    assert_eq!(sync_group(&mut client, &second, b"").await, "mine");
+    assert_eq!(heartbeat(&mut client, &first, Some("i")).await, code(FencedInstanceId));
+    assert_eq!(heartbeat(&mut client, &second, Some("i")).await, 0);
+    let by_instance = MemberIdentity::default().with_group_instance_id(Some(str_bytes("i")));
+    assert_eq!(
+        leave_group(&mut client, by_instance).await,
+        0,
+        "admin tools remove members by instance id"
+    );
+    assert_eq!(heartbeat(&mut client, &second, Some("i")).await, code(UnknownMemberId));
+}
+
+#[tokio::test]
+async fn only_empty_group_is_deleted_with_its_offsets() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let joined = join_group(&mut client, "", None).await;
+    sync_group(&mut client, &joined, b"").await;
+    commit_offset(&mut client, Some(&joined), 3).await;
+    let delete =
+        DeleteGroupsRequest::default().with_groups_names(vec![group_id("g"), group_id("none")]);
+    let deleted = client.call(&delete, 2).await;
+    let codes = [NonEmptyGroup, GroupIdNotFound].map(code);
+    assert_eq!([deleted.results[0].error_code, deleted.results[1].error_code], codes);
+    // The broker cannot parse this member's subscription, so it must assume that it covers every
+    // topic.
+    assert_eq!(delete_offset(&mut client).await, code(GroupSubscribedToTopic));
+    leave_group(&mut client, member_identity(&joined)).await;
+    assert_eq!(client.call(&delete, 2).await.results[0].error_code, 0);
+    assert_eq!(committed_offsets(&mut client).await, []);
+    assert_eq!(client.call(&ListGroupsRequest::default(), 5).await.groups, []);
+}
+
+#[tokio::test]
+async fn empty_group_can_switch_protocol() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 2, &[]).await;
+    let heartbeat = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("g"))
+        .with_member_id(str_bytes("m"))
+        .with_rebalance_timeout_ms(10_000)
+        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
+        .with_topic_partitions(Some(Vec::new()));
+    let joined = join_group(&mut client, "", None).await;
+    let rejected = client.call(&heartbeat, 1).await;
+    assert_eq!(rejected.error_code, code(GroupIdNotFound));
+    assert!(rejected.error_message.unwrap().contains("not consumers"));
+
+    leave_group(&mut client, member_identity(&joined)).await;
+    let response = client.call(&heartbeat, 1).await;
+    assert_eq!(response.error_code, 0);
+    assert!(response.member_epoch > joined.generation_id);
+    assert_eq!(response.assignment.unwrap().topic_partitions[0].partitions, [0, 1]);
+    let rejected = join_group(&mut client, "", None).await;
+    assert_eq!(rejected.error_code, code(InconsistentGroupProtocol));
+}
+
+#[tokio::test]
+async fn subscription_with_overstated_version_is_parsed() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    // As `@platformatic/kafka` encodes it: version 1, one topic and null user data, but no
+    // `owned_partitions` field.
+    let join = join_request(b"\0\x01\0\0\0\x01\0\x05other\xff\xff\xff\xff");
+    let joined = client.call(&join, 1).await;
+    commit_offset(&mut client, Some(&joined), 3).await;
+    assert_eq!(delete_offset(&mut client).await, 0);
+}
+
+#[tokio::test]
+async fn unknown_member_does_not_change_group_protocol() {
+    let mut client = Client::new(&in_memory_server());
+    let joined = join_group(&mut client, "", None).await;
+    sync_group(&mut client, &joined, b"mine").await;
+    let heartbeat_request = |epoch| {
+        ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group_id("g"))
+            .with_member_id(str_bytes("unknown"))
+            .with_member_epoch(epoch)
+    };
+    for epoch in [7, -1] {
+        let response = client.call(&heartbeat_request(epoch), 1).await;
+        assert_eq!(response.error_code, code(UnknownMemberId));
+    }
+    assert_eq!(heartbeat(&mut client, &joined, None).await, 0);
+}
+
+#[tokio::test]
+async fn static_member_with_zero_rebalance_timeout_does_not_block_broker() {
+    let server = in_memory_server();
+    let (mut dynamic_client, mut static_client) = (Client::new(&server), Client::new(&server));
+    let (dynamic, first) = tokio::join!(
+        join_group(&mut dynamic_client, "", None),
+        join_group(&mut static_client, "", Some("i"))
+    );
+    // The leader assigns no partitions.
+    tokio::join!(
+        sync_group(&mut dynamic_client, &dynamic, b""),
+        sync_group(&mut static_client, &first, b"")
+    );
+    let zero_timeout = join_request(b"").with_rebalance_timeout_ms(0);
+    let zero_timeout = zero_timeout.with_group_instance_id(Some(str_bytes("i")));
+    assert_eq!(static_client.call(&zero_timeout, 9).await.error_code, 0);
+    leave_group(&mut dynamic_client, member_identity(&dynamic)).await;
+    dynamic_client.create_topic("t", 1, &[]).await;
+}
+
+/// Sends a `ConsumerGroupHeartbeat` to join, remain in or leave a group. Returns the member epoch.
+async fn consumer_heartbeat(client: &mut Client, group: &str, member: &str, epoch: i32) -> i32 {
+    let request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id(group))
+        .with_member_id(str_bytes(member))
+        .with_member_epoch(epoch)
+        .with_rebalance_timeout_ms(10_000)
+        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
+        .with_topic_partitions(Some(Vec::new()));
+    let response = client.call(&request, 1).await;
+    assert_eq!(response.error_code, 0, "{response:?}");
+    response.member_epoch
+}
+
+#[tokio::test]
+async fn admin_commits_to_consumer_protocol_group_only_while_empty() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let states = async |client: &mut Client| {
+        let groups = client.call(&ListGroupsRequest::default(), 5).await.groups;
+        groups.iter().map(|group| group.group_state.to_string()).collect::<Vec<_>>()
+    };
+    consumer_heartbeat(&mut client, "g", "m", 0).await;
+    assert_eq!(states(&mut client).await, ["Stable"]);
+    assert_eq!(commit_offset(&mut client, None, 3).await, code(UnknownMemberId));
+    consumer_heartbeat(&mut client, "g", "m", -1).await;
+    assert_eq!(states(&mut client).await, ["Empty"]);
+    assert_eq!(commit_offset(&mut client, None, 3).await, 0);
+}
+
+#[tokio::test]
+async fn classic_member_remains_after_last_consumer_protocol_member_leaves() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    // Version 0, topic `t`, null user data.
+    let mut request = join_request(b"\0\0\0\0\0\x01\0\x01t\xff\xff\xff\xff");
+    let joined = client.call(&request, 1).await;
+    sync_group(&mut client, &joined, b"").await;
+    consumer_heartbeat(&mut client, "g", "new", 0).await;
+    request.member_id = joined.member_id;
+    let joined = client.call(&request, 1).await;
+    consumer_heartbeat(&mut client, "g", "new", -1).await;
+    assert_eq!(commit_offset(&mut client, Some(&joined), 3).await, 0);
+    assert_eq!(heartbeat(&mut client, &joined, None).await, code(RebalanceInProgress));
+}
+
+#[tokio::test]
+async fn maximum_length_ids_survive_restart_and_longer_member_id_is_rejected() {
+    let mut broker = OnDiskBroker::with_segment_bytes(1 << 20);
+    broker.client.create_topic("t", 1, &[]).await;
+    let long = "x".repeat(32_767);
+    let long_epoch = consumer_heartbeat(&mut broker.client, &long, &long[..32_000], 0).await;
+    let too_long = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id(&long))
+        .with_member_id(str_bytes(&long))
+        .with_rebalance_timeout_ms(10_000)
+        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
+        .with_topic_partitions(Some(Vec::new()));
+    assert_eq!(broker.client.call(&too_long, 1).await.error_code, InvalidRequest.code());
+    let epoch = consumer_heartbeat(&mut broker.client, "g", "m", 0).await;
+    broker.restart().await;
+    assert_eq!(delete_offset(&mut broker.client).await, code(GroupSubscribedToTopic));
+    consumer_heartbeat(&mut broker.client, "g", "m", epoch).await;
+    consumer_heartbeat(&mut broker.client, &long, &long[..32_000], long_epoch).await;
+}
+
+/// Kafka 4.4 sends the same response.
+#[tokio::test]
+async fn find_coordinator_rejects_unknown_key_type() {
+    let mut client = Client::new(&in_memory_server());
+    let request = FindCoordinatorRequest::default().with_key(str_bytes("g")).with_key_type(5);
+    let response = client.call(&request, 3).await;
+    assert_eq!(response.error_code, InvalidRequest.code());
+    assert_eq!((response.node_id.0, &*response.host, response.port), (-1, "", -1));
+}

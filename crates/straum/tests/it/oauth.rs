@@ -1,0 +1,203 @@
+//! Tests of SASL/OAUTHBEARER authentication, whose sessions expire with the token.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use kafka_protocol::error::ResponseError::{SaslAuthenticationFailed, UnsupportedSaslMechanism};
+use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::{CreateTopicsRequest, FetchRequest};
+use ring::hmac;
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
+use serde_json::{Value, json};
+use straum::api::server::ServerState;
+use straum::auth::oauth::OauthValidator;
+use tokio::time::sleep;
+
+use crate::authentication::{can_send_requests, handshake_request, sasl_authenticate_request};
+use crate::common::{Client, encode_frame, in_memory_server, topic_name};
+
+/// A JWT issuer with an ES256 key.
+pub(crate) struct TokenIssuer(EcdsaKeyPair);
+
+fn base64url(value: impl AsRef<[u8]>) -> String {
+    URL_SAFE_NO_PAD.encode(value)
+}
+
+/// Returns the Unix time `seconds` from now.
+fn unix_time_from_now(seconds: u64) -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + seconds
+}
+
+pub(crate) fn claims(user: &str) -> Value {
+    json!({"sub": user, "iss": "idp", "aud": ["kafka", "other"], "exp": unix_time_from_now(300)})
+}
+
+impl TokenIssuer {
+    pub(crate) fn new() -> Self {
+        let (rng, algorithm) = (SystemRandom::new(), &ECDSA_P256_SHA256_FIXED_SIGNING);
+        let key = EcdsaKeyPair::generate_pkcs8(algorithm, &rng).unwrap();
+        Self(EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &rng).unwrap())
+    }
+
+    /// Returns a JWKS with the issuer's public key and a symmetric key that the broker must ignore.
+    pub(crate) fn jwks(&self) -> String {
+        let (x, y) = self.0.public_key().as_ref()[1..].split_at(32);
+        let (x, y) = (base64url(x), base64url(y));
+        let secret = json!({"kty": "oct", "kid": "s", "k": base64url("secret")});
+        let public = json!({"kty": "EC", "crv": "P-256", "kid": "k", "x": x, "y": y, "use": "sig"});
+        json!({"keys": [secret, public]}).to_string()
+    }
+
+    /// Starts a broker that trusts this issuer.
+    fn start_trusting_server(&self) -> Arc<ServerState> {
+        let oauth = OauthValidator::new("idp".into(), "kafka".into());
+        assert!(oauth.set_keys(self.jwks().as_bytes()).unwrap());
+        assert!(!oauth.set_keys(self.jwks().as_bytes()).unwrap());
+        assert!(oauth.set_keys(br#"{"keys": []}"#).is_err());
+        let mut server = in_memory_server();
+        Arc::get_mut(&mut server).unwrap().auth.oauth = Some(oauth);
+        server
+    }
+
+    fn sign(&self, header: &Value, claims: &Value) -> String {
+        let signed = format!("{}.{}", base64url(header.to_string()), base64url(claims.to_string()));
+        let signature = self.0.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();
+        format!("{signed}.{}", base64url(signature))
+    }
+
+    pub(crate) fn issue_token(&self, claims: &Value) -> String {
+        self.sign(&json!({"alg": "ES256", "kid": "k"}), claims)
+    }
+}
+
+/// Authenticates with a token. Returns the error code and the session lifetime in milliseconds.
+pub(crate) async fn authenticate_with_token(client: &mut Client, jwt: &str) -> (i16, i64) {
+    let negotiated = client.call(&handshake_request("OAUTHBEARER"), 1).await;
+    if negotiated.error_code != 0 {
+        return (negotiated.error_code, 0);
+    }
+    let message = format!("n,,\x01auth=Bearer {jwt}\x01host=here\x01\x01");
+    let mut response = client.call(&sasl_authenticate_request(message), 2).await;
+    if !response.auth_bytes.is_empty() {
+        assert_eq!(&response.auth_bytes[..], br#"{"status":"invalid_token"}"#);
+        response = client.call(&sasl_authenticate_request("\x01"), 2).await;
+    }
+    (response.error_code, response.session_lifetime_ms)
+}
+
+#[tokio::test]
+async fn only_valid_tokens_from_trusted_issuer_authenticate() {
+    let issuer = TokenIssuer::new();
+    let server = issuer.start_trusting_server();
+    let with_claim = |name: &str, value: Value| {
+        let mut claims = claims("alice");
+        claims[name] = value;
+        issuer.issue_token(&claims)
+    };
+    let es256 = json!({"alg": "ES256"});
+    for valid in [issuer.issue_token(&claims("alice")), issuer.sign(&es256, &claims("alice"))] {
+        let mut client = Client::unauthenticated(&server);
+        let (error, lifetime_ms) = authenticate_with_token(&mut client, &valid).await;
+        assert!(error == 0 && (1_000..=300_000).contains(&lifetime_ms), "{lifetime_ms}");
+        assert!(can_send_requests(&mut client).await);
+    }
+    let valid = issuer.issue_token(&claims("alice"));
+    let (signed, _) = valid.rsplit_once('.').unwrap();
+    let sign_with_hmac = |header: Value, secret: &[u8]| {
+        let signed =
+            format!("{}.{}", base64url(header.to_string()), base64url(claims("alice").to_string()));
+        let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+        format!("{signed}.{}", base64url(hmac::sign(&key, signed.as_bytes())))
+    };
+    let invalid = [
+        with_claim("iss", json!("another")),
+        with_claim("aud", json!("another")),
+        with_claim("aud", Value::Null),
+        with_claim("exp", json!(unix_time_from_now(0) - 1)),
+        with_claim("exp", json!("tomorrow")),
+        with_claim("nbf", json!(unix_time_from_now(100))),
+        with_claim("sub", json!("")),
+        TokenIssuer::new().issue_token(&claims("alice")),
+        issuer.sign(&json!({"alg": "ES256", "kid": "other"}), &claims("alice")),
+        issuer.sign(&json!({"alg": "none"}), &claims("alice")),
+        format!("{}.{}.", base64url(r#"{"alg":"none"}"#), base64url(claims("alice").to_string())),
+        sign_with_hmac(json!({"alg": "HS256", "kid": "k"}), issuer.0.public_key().as_ref()),
+        sign_with_hmac(json!({"alg": "HS256", "kid": "s"}), b"secret"),
+        format!("{signed}."),
+        signed.to_owned(),
+        String::new(),
+    ];
+    for jwt in invalid {
+        let mut client = Client::unauthenticated(&server);
+        assert_eq!(
+            authenticate_with_token(&mut client, &jwt).await.0,
+            SaslAuthenticationFailed.code(),
+            "{jwt}"
+        );
+        assert!(client.receive().await.is_none());
+    }
+}
+
+#[tokio::test]
+async fn expired_token_requires_reauthentication() {
+    let issuer = TokenIssuer::new();
+    let server = issuer.start_trusting_server();
+    let alice = issuer.issue_token(&claims("alice"));
+    for reauthenticates in [true, false] {
+        let mut client = Client::unauthenticated(&server);
+        assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(301)).await;
+        tokio::time::resume();
+        if reauthenticates {
+            assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+        }
+        assert_eq!(can_send_requests(&mut client).await, reauthenticates);
+    }
+}
+
+#[tokio::test]
+async fn queued_requests_are_dropped_when_token_expires() {
+    let issuer = TokenIssuer::new();
+    let server = issuer.start_trusting_server();
+    let mut client = Client::unauthenticated(&server);
+    assert_eq!(
+        authenticate_with_token(&mut client, &issuer.issue_token(&claims("alice"))).await.0,
+        0
+    );
+    let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
+    client.send(&encode_frame(&long_poll.with_max_bytes(9), 11, 1)).await;
+    let topic = CreatableTopic::default().with_name(topic_name("late")).with_num_partitions(1);
+    client
+        .send(&encode_frame(&CreateTopicsRequest::default().with_topics(vec![topic]), 7, 2))
+        .await;
+    sleep(Duration::from_millis(50)).await; // Give the broker time to read both requests.
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(301)).await;
+    tokio::time::resume();
+    while client.receive().await.is_some() {}
+    let topics = server.broker.read(|broker| broker.image().topics_from("").count());
+    assert_eq!(topics.await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn reauthentication_cannot_change_user_or_mechanism() {
+    let issuer = TokenIssuer::new();
+    let server = issuer.start_trusting_server();
+    let [alice, bob] = ["alice", "bob"].map(|user| issuer.issue_token(&claims(user)));
+    let mut client = Client::unauthenticated(&server);
+    for _ in 0..2 {
+        assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+    }
+    assert_eq!(authenticate_with_token(&mut client, &bob).await.0, SaslAuthenticationFailed.code());
+    assert!(!can_send_requests(&mut client).await);
+
+    let mut client = Client::unauthenticated(&server);
+    assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+    let response = client.call(&handshake_request("PLAIN"), 1).await;
+    assert_eq!(response.error_code, UnsupportedSaslMechanism.code());
+    assert!(!can_send_requests(&mut client).await);
+}

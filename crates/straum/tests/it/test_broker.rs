@@ -1,0 +1,32 @@
+//! Tests of `TestBroker`, the in-process broker for other projects' tests.
+
+use std::net::TcpStream;
+
+use straum::testing::TestBroker;
+
+use crate::common::{Client, NON_IDEMPOTENT, batch, iter_batches};
+
+async fn client(broker: &TestBroker) -> Client {
+    Client::from_stream(tokio::net::TcpStream::connect(broker.bootstrap()).await.unwrap())
+}
+
+#[tokio::test]
+async fn test_brokers_are_isolated() {
+    let (first, second) = (TestBroker::start(), TestBroker::start());
+    let produced =
+        client(&first).await.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "a")])).await;
+    assert_eq!((produced.error_code, produced.base_offset), (0, 0));
+    let (error, end, records) = client(&first).await.fetch("t", 0).await;
+    assert_eq!((error, end, iter_batches(&records).count()), (0, 1, 1));
+    client(&second).await.create_topic("t", 1, &[]).await;
+    assert_eq!(client(&second).await.fetch("t", 0).await.1, 0);
+}
+
+#[test]
+fn drop_stops_broker_despite_connected_clients() {
+    let broker = TestBroker::start();
+    let address = broker.bootstrap();
+    let _client = TcpStream::connect(&address).unwrap();
+    drop(broker);
+    assert!(TcpStream::connect(address).is_err());
+}
