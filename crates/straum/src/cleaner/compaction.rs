@@ -255,6 +255,6 @@ fn log_pass_stats(topic: &str, partition: u32, elapsed: Duration, outcome: &Pass
         tracing::warn!(%topic, partition, records = keyless, "compaction retained keyless records because deleting them would leave no records");
     }
     if unreadable > 0 {
-        tracing::warn!(%topic, partition, records = unreadable, "compaction retained records in unreadable batches");
+        tracing::warn!(%topic, partition, records = unreadable, "compaction kept batches that it could not read");
     }
 }

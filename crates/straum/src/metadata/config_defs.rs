@@ -146,7 +146,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     topic_and_broker_def("message.timestamp.type", "log.message.timestamp.type", "CreateTime", OneOf(TIMESTAMP_TYPES),
         Supported("The source of record timestamps. `CreateTime` uses the timestamp set by the producer. `LogAppendTime` uses the time at which the broker appends the record.")),
     topic_and_broker_def("min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", "0.5", Ratio,
-        Supported("A partition is compacted when its dirty ratio (uncompacted bytes / total bytes) exceeds this value, from 0 to 1. If less than 1 MiB is uncompacted, compaction also waits until `segment.ms` (`log.roll.ms`) has elapsed.")),
+        Supported("A partition is compacted when its dirty ratio (uncompacted bytes / total bytes) exceeds this value, from 0 to 1. A partition with under 1 MiB of new data is compacted at most once per `segment.ms` (`log.roll.ms`).")),
     topic_and_broker_def("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", "0", Long(0),
         Supported("The minimum time a record remains uncompacted, in milliseconds. Compaction stops at the first record that is younger than this.")),
     topic_and_broker_def("min.insync.replicas", "min.insync.replicas", "1", Int(1..=i32::MAX), NO_REPLICATION),
