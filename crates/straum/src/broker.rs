@@ -27,15 +27,16 @@ use crate::broker::cluster_loop::ClusterState;
 use crate::broker::delayed_fetches::DelayedFetches;
 use crate::cluster::handshake;
 use crate::cluster::journal::SharedJournal;
-use crate::cluster::membership::Membership;
+use crate::cluster::membership::{DuplicateAddress, Membership};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
 use crate::metadata::clients::Client;
+use crate::metadata::cluster_name::{self, ClusterNameMismatch};
 use crate::metadata::configs::ConfigMap;
 use crate::metadata::image::{MetadataImage, SUPPORTED_CLUSTER_VERSION};
 use crate::metadata::nodes::{BrokerAddress, Node};
 use crate::metadata::registers::{
-    ACLS_ENFORCED, CLUSTER_ID, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET, TOPIC_PREFIX,
-    UnreadableRegister, set_register,
+    ACLS_ENFORCED, CLUSTER_ID, CLUSTER_NAME, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
+    STATIC_BROKER_CONFIGS, TOPIC_PREFIX, UnreadableRegister, set_register, to_json,
 };
 use crate::metadata::shards::{Shard, ShardOwner};
 use crate::metadata::topics::Topic;
@@ -96,6 +97,12 @@ pub enum FatalError {
     /// The writes that create a cluster were rejected.
     #[error(transparent)]
     Bootstrap(#[from] Rejection),
+    /// The journal belongs to another cluster. This broker has changed nothing in it.
+    #[error(transparent)]
+    WrongCluster(#[from] ClusterNameMismatch),
+    /// An older broker advertises the same address.
+    #[error(transparent)]
+    DuplicateAddress(#[from] DuplicateAddress),
     /// The event loop ended without an error, as it does after a panic.
     #[error("the broker's event loop exited unexpectedly")]
     EventLoopExited,
@@ -136,7 +143,12 @@ enum JournalBackend {
 pub struct BrokerOptions {
     /// The data directory; empty if the journal is not on a local disk.
     pub data_dir: PathBuf,
-    /// The static broker configs.
+    /// The name of a new cluster, which an existing cluster must have.
+    pub cluster_name: Option<String>,
+    /// Identifies this process to an operator, in the messages of other brokers.
+    pub process: String,
+    /// The static broker configs. They take effect only through the journal: a standalone broker
+    /// stores them at every start, and a clustered broker when it creates the cluster.
     pub configs: ConfigMap,
     /// The principals that bypass ACLs at this broker, such as `User:admin`.
     pub super_users: HashSet<String>,
@@ -157,6 +169,8 @@ pub struct Broker {
     /// A fatal error. The event loop must stop without running further completions.
     failure: Option<UnreadableRegister>,
     options: BrokerOptions,
+    /// A standalone broker's write of its static configs, while a full disk rejects it.
+    pending_configs: Option<WriteBatch>,
     /// The cluster id that this broker proposes if the journal has none.
     proposed_cluster_id: String,
     now: Now,
@@ -168,17 +182,35 @@ impl Broker {
     /// Creates a standalone broker. A new journal is bootstrapped and fsynced.
     ///
     /// # Errors
-    /// Fails if the journal has unreadable metadata or cannot be written.
+    /// Fails if the journal belongs to another cluster, has unreadable metadata or cannot be
+    /// bootstrapped.
     pub fn standalone(
         engine: Engine,
         options: BrokerOptions,
         now: Now,
     ) -> Result<Self, FatalError> {
         let mut broker = Self::new(JournalBackend::Local(Box::new(engine)), options, now)?;
-        for batch in broker.bootstrap_writes() {
+        broker.check_cluster_name()?;
+        let previous = &broker.image.broker_configs().static_configs;
+        if broker.image.cluster_id().is_some() && *previous != broker.options.configs {
+            let (previous, new) = (to_json(previous), to_json(&broker.options.configs));
+            tracing::info!(%previous, %new, "broker config options have changed");
+            broker.pending_configs =
+                Some(set_register(STATIC_BROKER_CONFIGS, new.as_bytes()).into());
+        }
+        if let Some(batch) = broker.bootstrap_write() {
             broker.local_engine().write(&batch)?;
             broker.local_engine().sync(now)?;
             broker.update_image(batch.target_registers());
+        }
+        if broker.pending_configs.is_some() {
+            match broker.write_pending_configs() {
+                Ok(()) => _ = broker.local_engine().sync(now)?,
+                Err(error) => tracing::warn!(
+                    %error,
+                    "cannot store the changed broker configs; the previous values apply until there is disk space"
+                ),
+            }
         }
         broker.reconcile_shards();
         broker.check_failure()?;
@@ -195,7 +227,7 @@ impl Broker {
         options: BrokerOptions,
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
-        let membership = Membership::new(address, journal.engine(), now);
+        let membership = Membership::new(address, options.process.clone(), journal.engine(), now);
         Self::new(
             JournalBackend::Cluster(Box::new(ClusterState::new(journal, membership))),
             options,
@@ -208,15 +240,15 @@ impl Broker {
         options: BrokerOptions,
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
-        let (configs, super_users) = (options.configs.clone(), options.super_users.clone());
         Ok(Self {
-            image: MetadataImage::load(journal.engine(), configs, super_users)?,
+            image: MetadataImage::load(journal.engine(), options.super_users.clone())?,
             journal,
             coordinator: GroupCoordinator::default(),
             delayed_fetches: RefCell::default(),
             completions: Vec::new(),
             failure: None,
             options,
+            pending_configs: None,
             proposed_cluster_id: Uuid::new_v4().simple().to_string(),
             now,
             wall_clock_ms: now.time_ms,
@@ -416,11 +448,20 @@ impl Broker {
         self.failure = self.failure.take().or(loaded.err());
     }
 
-    /// Returns the writes that a journal still needs before any request can be served.
-    fn bootstrap_writes(&self) -> Vec<WriteBatch> {
-        let mut batches = Vec::new();
-        if self.image.cluster_id().is_none() {
-            let mut batch = WriteBatch::default();
+    /// Checks that an existing cluster is the one that this broker was started for.
+    fn check_cluster_name(&self) -> Result<(), ClusterNameMismatch> {
+        match self.image.cluster_id() {
+            Some(_) => cluster_name::check(self.engine(), self.options.cluster_name.as_deref()),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the write that a journal still needs before any request can be served. Creating a
+    /// cluster is atomic, so a broker that loses the race for it has changed nothing.
+    fn bootstrap_write(&self) -> Option<WriteBatch> {
+        let mut batch = WriteBatch::default();
+        let is_new = self.image.cluster_id().is_none();
+        if is_new {
             batch.require_version(CLUSTER_ID, 0);
             batch.push(&set_register(CLUSTER_ID, self.proposed_cluster_id.as_bytes()));
             batch.push(&set_register(
@@ -428,12 +469,33 @@ impl Broker {
                 SUPPORTED_CLUSTER_VERSION.to_string().as_bytes(),
             ));
             batch.push(&set_register(FAKE_CREDENTIAL_SECRET, &handshake::random_bytes()));
-            batches.push(batch);
+            if let Some(name) = &self.options.cluster_name {
+                batch.push(&set_register(CLUSTER_NAME, name.as_bytes()));
+            }
+        }
+        // A cluster from an earlier build has no static configs yet. It must not fall back to the
+        // default retention.
+        let may_set_configs = is_new || self.membership().is_some();
+        if may_set_configs && self.engine().register(STATIC_BROKER_CONFIGS).is_none() {
+            let configs = to_json(&self.options.configs);
+            batch.require_version(STATIC_BROKER_CONFIGS, 0);
+            batch.push(&set_register(STATIC_BROKER_CONFIGS, configs.as_bytes()));
         }
         if self.options.enforce_acls && !self.image.acls().are_enforced() {
-            batches.push(set_register(ACLS_ENFORCED, b"").into());
+            batch.push(&set_register(ACLS_ENFORCED, b""));
         }
-        batches
+        (!batch.is_empty()).then_some(batch)
+    }
+
+    fn write_pending_configs(&mut self) -> Result<(), Rejection> {
+        if let (Some(batch), JournalBackend::Local(engine)) =
+            (&self.pending_configs, &mut self.journal)
+        {
+            engine.write(batch)?;
+            self.pending_configs = None;
+            self.update_image([STATIC_BROKER_CONFIGS].into_iter());
+        }
+        Ok(())
     }
 
     /// Advances the clock, which expires group sessions and completes rebalances.
@@ -445,6 +507,7 @@ impl Broker {
             JournalBackend::Local(engine) => engine.set_time(self.now),
             JournalBackend::Cluster(cluster) => cluster.journal.set_time(self.now),
         }
+        self.write_pending_configs().ok(); // The failure was logged at startup.
         self.coordinator.groups_mut().tick(&self.image, self.now);
         for (shard, batch) in self.coordinator.take_writes(self.journal.engine()) {
             self.propose(&batch, ProposalRecipient::Coordinator(shard));

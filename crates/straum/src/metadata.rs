@@ -4,6 +4,7 @@
 pub mod acl_binding;
 pub mod acls;
 pub mod clients;
+pub mod cluster_name;
 pub mod config_defs;
 pub mod configs;
 pub mod credentials;

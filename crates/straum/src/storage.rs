@@ -10,6 +10,7 @@ mod cache;
 mod cloud;
 mod disk_cache;
 mod local_lock;
+pub mod location;
 pub mod probe;
 pub mod transactional_read;
 

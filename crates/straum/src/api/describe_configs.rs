@@ -151,8 +151,18 @@ fn describe_config(
             synonym.with_value(Some(to_wire_string(value))).with_source(source)
         };
         described.synonyms.push(synonym(name, &value, source_code));
+        let name = def.broker.unwrap_or(name);
+        let static_value = match resource {
+            ConfigResource::Topic(configs) => configs.broker_defaults().static_value(def),
+            ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
+                configs.static_value(def)
+            }
+        };
+        if let Some(value) = static_value.filter(|_| source != ConfigSource::StaticBroker) {
+            let source_code = config_source_code(ConfigSource::StaticBroker);
+            described.synonyms.push(synonym(name, &value, source_code));
+        }
         if source != ConfigSource::Default {
-            let name = def.broker.unwrap_or(name);
             described.synonyms.push(synonym(
                 name,
                 def.default,

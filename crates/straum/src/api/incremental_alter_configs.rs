@@ -16,9 +16,12 @@ use super::describe_configs::{
 };
 use super::{error_code_and_message, find_duplicates, to_api_error};
 use crate::broker::Broker;
+use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
 use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
 use crate::metadata::image::MetadataImage;
-use crate::metadata::registers::{BROKER_CONFIGS, set_register, to_json};
+use crate::metadata::registers::{
+    BROKER_CONFIGS, CLUSTER_NAME, delete_register, set_register, to_json,
+};
 use crate::metadata::topics::{self, Topic};
 
 /// Kafka's code for setting a value.
@@ -161,8 +164,18 @@ fn plan_broker_configs(
     if resets_others {
         configs.dynamic_configs.clear();
     }
-    changes.iter().try_for_each(|(name, change)| configs.alter(name, *change))?;
     let mut batch = image.require_broker_configs_unchanged();
+    for change in changes {
+        match *change {
+            (CLUSTER_NAME_CONFIG, ConfigChange::Set(name)) => {
+                batch.push(&set_register(CLUSTER_NAME, cluster_name::parse(name)?.as_bytes()));
+            }
+            (CLUSTER_NAME_CONFIG, ConfigChange::Reset) => {
+                batch.push(&delete_register(CLUSTER_NAME));
+            }
+            (name, change) => configs.alter(name, change)?,
+        }
+    }
     batch.push(&set_register(BROKER_CONFIGS, to_json(&configs.dynamic_configs).as_bytes()));
     Ok(batch)
 }

@@ -17,7 +17,7 @@ use crate::broker::{
 };
 use crate::cluster::journal::{JournalProgress, SharedJournal};
 use crate::cluster::membership::Membership;
-use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
+use crate::metadata::registers::{BROKER_PREFIX, CLUSTER_ID, COORDINATOR_PREFIX, PEER_SECRET};
 use crate::metadata::shards::ShardOwner;
 
 /// The time limit for jobs in one iteration, so that a flood of requests does not delay heartbeats
@@ -215,10 +215,15 @@ impl ClusterLoop {
         self.broker.update_image(applied.registers.iter().map(|register| &**register));
         let changed =
             |prefix| applied.registers.iter().any(|register| register.starts_with(prefix));
+        if changed(CLUSTER_ID) && !self.broker.is_cluster_creator() {
+            // The first heartbeat was conditional on creating the cluster.
+            self.cluster().membership.retry_heartbeat();
+        }
         let cluster = self.cluster();
         for register in &applied.registers {
             cluster.membership.apply_register_change(register, cluster.journal.engine(), now);
         }
+        cluster.membership.check_address()?;
         if changed(BROKER_PREFIX) || changed(PEER_SECRET) {
             cluster.update_peer_connections(now);
         }
@@ -245,7 +250,8 @@ impl ClusterLoop {
             self.set_stale(false);
         }
         if !self.cluster().is_ready && self.cluster().journal.is_ready() {
-            self.cluster().is_ready = self.broker.bootstrap_writes().is_empty();
+            self.broker.check_cluster_name()?;
+            self.cluster().is_ready = self.broker.bootstrap_write().is_none();
         }
         self.broker.check_failure()?;
         if self.cluster().is_ready {
@@ -320,7 +326,7 @@ impl ClusterLoop {
             self.cluster().update_peer_connections(now);
             self.broker.delayed_fetches.get_mut().purge_completed();
         }
-        let mut batches = self.broker.bootstrap_writes();
+        let bootstrap = self.broker.bootstrap_write();
         let Broker { journal: JournalBackend::Cluster(cluster), coordinator, image, .. } =
             &mut self.broker
         else {
@@ -328,8 +334,15 @@ impl ClusterLoop {
         };
         let ClusterState { journal, membership, maintenance, .. } = &mut **cluster;
         if journal.is_ready() && !journal.is_unavailable() && maintenance.is_none() {
-            batches.extend(membership.heartbeat_if_due(now));
+            let mut batches = Vec::from_iter(membership.heartbeat_if_due(now));
             batches.extend(membership.plan_shard_moves(image, coordinator.groups(), now));
+            if image.cluster_id().is_none() {
+                // A broker with another cluster name may create the cluster first.
+                for batch in &mut batches {
+                    batch.require_version(CLUSTER_ID, 0);
+                }
+            }
+            batches.extend(bootstrap);
             let is_due = !batches.is_empty();
             for batch in batches {
                 self.broker.propose(&batch, ProposalRecipient::Maintenance);

@@ -140,6 +140,7 @@ fn check_storage(url: &str, out: &mut impl Write) -> Result<(), DoctorError> {
     let unusable = |source| DoctorError::Storage { url: url.to_owned(), source };
     let store = Store::open(url, runtime.handle().clone(), Metrics::default())
         .map_err(|error| unusable(error.into()))?;
+    runtime.block_on(store.check_location(false)).map_err(|error| unusable(error.into()))?;
     runtime
         .block_on(store.check_format().and_then(|()| store.probe()))
         .map_err(|error| unusable(error.into()))?;

@@ -7,6 +7,7 @@ use super::jwks::JwksError;
 use super::settings::ListenAddress;
 use super::users::UsersFileError;
 use crate::broker::FatalError;
+use crate::cluster::membership::DuplicateAddress;
 use crate::metadata::security_protocol::SecurityProtocol;
 use crate::net::tls::TlsError;
 use crate::storage::StoreOpenError;
@@ -45,6 +46,8 @@ pub(super) enum ServeError {
          for each --listen"
     )]
     WildcardAdvertised(String),
+    #[error(transparent)]
+    DuplicateAddress(DuplicateAddress),
     #[error("cannot import the users file {}: {source}", path.display())]
     UsersFile { path: PathBuf, source: UsersFileError },
     #[error("cannot load the OAuth signing keys from {location}: {source}")]
@@ -82,6 +85,7 @@ impl ServeError {
             | Self::MissingCertificate { .. }
             | Self::UnusedCertificate
             | Self::WildcardAdvertised(_)
+            | Self::DuplicateAddress(_)
             | Self::UsersFile { .. }
             | Self::Jwks { .. } => 2,
             Self::UnusableStorage { .. } => 3,

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::{env, path};
+use std::{env, path, process};
 
 use straum_engine::{Now, OpenError, WriteBatch, system};
 use tokio::net::TcpListener;
@@ -25,9 +25,12 @@ use crate::cleaner::{compaction, retention};
 use crate::cluster::journal::SharedJournal;
 use crate::console::http;
 use crate::console::listeners::ListenerInfo;
+use crate::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
 use crate::metadata::nodes::BrokerAddress;
+use crate::metadata::registers::to_json;
 use crate::metrics::Metrics;
 use crate::net::listener::accept_connections;
+use crate::storage::location::{self, LocationError};
 use crate::storage::probe::ProbeError;
 use crate::storage::{Store, StoreOpenError};
 use crate::transactions;
@@ -75,7 +78,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     let listeners = runtime.block_on(listeners::bind_all(settings, &metrics))?;
     let broker = match &settings.store {
         Some(url) => open_clustered(settings, &listeners, url, runtime.handle(), &metrics)?,
-        None => open_standalone(settings)?,
+        None => open_standalone(settings, &listeners)?,
     };
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
     let mut server = ServerState::new(broker, metrics, max_connections);
@@ -115,18 +118,19 @@ fn fit_connections_to_file_limit(requested: u32) -> u32 {
     max_connections
 }
 
-fn open_standalone(settings: &Settings) -> Result<Broker, ServeError> {
+fn open_standalone(settings: &Settings, listeners: &[BoundListener]) -> Result<Broker, ServeError> {
     let data_dir = &settings.data_dir;
     let absolute = path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone());
     let path = absolute.display();
     info!(%path, "storing data in a local directory");
+    location::check_data_dir(data_dir).map_err(|error| ServeError::unusable(&path, error))?;
     let options = straum_engine::Options::default().create(!settings.existing);
     let (engine, report) =
         options.open(data_dir).map_err(|error| ServeError::unusable(&path, error))?;
     if let Some((file, position)) = &report.torn_tail {
         warn!(%file, position, "truncated a torn write that a crash left in the write-ahead log");
     }
-    Broker::standalone(engine, broker_options(settings), system::now())
+    Broker::standalone(engine, broker_options(settings, listeners), system::now())
         .map_err(|error| ServeError::unusable(&path, error))
 }
 
@@ -143,6 +147,9 @@ fn open_clustered(
         info!(store = %url, "storing data in object storage");
     }
     let address = advertised_address(settings, listeners)?;
+    if settings.existing {
+        location::check_directory_exists(url).map_err(|error| ServeError::unusable(&url, error))?;
+    }
     let mut store =
         Store::open(url, runtime.clone(), metrics.clone()).map_err(|source| match source {
             StoreOpenError::InvalidUrl(_) | StoreOpenError::UnsupportedUrl => {
@@ -150,6 +157,10 @@ fn open_clustered(
             }
             _ => ServeError::unusable(&url, source),
         })?;
+    runtime.block_on(store.check_location(settings.existing)).map_err(|error| match error {
+        LocationError::Failed(_) => ServeError::unreachable(url, error),
+        _ => ServeError::unusable(&url, error),
+    })?;
     if let Some(path) = &settings.cache_dir {
         store
             .enable_disk_cache(path, settings.cache_gib << 30)
@@ -176,7 +187,7 @@ fn open_clustered(
         OpenError::Io { .. } => ServeError::unreachable(url, error),
         _ => ServeError::unusable(&url, error),
     })?;
-    Broker::clustered(journal, address, broker_options(settings), now)
+    Broker::clustered(journal, address, broker_options(settings, listeners), now)
         .map_err(|error| ServeError::unusable(&url, error))
 }
 
@@ -213,8 +224,16 @@ fn advertised_address(
     })
 }
 
-fn broker_options(settings: &Settings) -> BrokerOptions {
+fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOptions {
+    let addresses: Vec<_> = listeners.iter().map(|bound| bound.address.host_and_port()).collect();
     BrokerOptions {
+        cluster_name: settings.cluster_name.clone(),
+        process: format!(
+            "host {}, pid {}, listening on {}",
+            rustix::system::uname().nodename().to_string_lossy(),
+            process::id(),
+            addresses.join(" and ")
+        ),
         data_dir: settings.local_data_dir().cloned().unwrap_or_default(),
         configs: settings.broker_configs.0.clone(),
         super_users: settings.super_users(),
@@ -229,14 +248,17 @@ async fn serve(
     mut stopped: BrokerExitReceiver,
 ) -> Result<(), ServeError> {
     // A clustered broker runs this read only once it has caught up with the journal.
-    let is_clustered = settings.store.is_some();
-    if server
-        .broker
-        .read_local(move |broker| log_cluster_summary(broker, is_clustered))
-        .await
-        .is_err()
-    {
-        return Err(to_fatal_error(stopped.await));
+    let summary = server.broker.read_local({
+        let settings = settings.clone();
+        move |broker| log_cluster_summary(broker, &settings)
+    });
+    if summary.await.is_err() {
+        return Err(match (to_fatal_error(stopped.await), &settings.store) {
+            (ServeError::Fatal(FatalError::WrongCluster(error)), Some(url)) => {
+                ServeError::unusable(url, error)
+            }
+            (error, _) => error,
+        });
     }
     if let Some(path) = &settings.users {
         let imported = users::import(path, &server).await;
@@ -270,23 +292,40 @@ async fn serve(
 }
 
 /// Logs the facts that reveal a broker started against the wrong storage or with unsafe settings.
-fn log_cluster_summary(broker: &Broker, is_clustered: bool) {
+fn log_cluster_summary(broker: &Broker, settings: &Settings) {
     let image = broker.image();
     let cluster_id = image.cluster_id().unwrap_or_default();
-    let node_id = broker.node_id();
+    let (cluster_name, node_id) = (settings.cluster_name.as_deref(), broker.node_id());
     if broker.is_cluster_creator() {
-        info!(%cluster_id, node_id, "created a new cluster");
-    } else if is_clustered {
-        info!(%cluster_id, node_id, "joined an existing cluster");
+        info!(cluster_name, %cluster_id, node_id, "created a new cluster");
+    } else if settings.store.is_some() {
+        info!(cluster_name, %cluster_id, node_id, "joined an existing cluster");
     } else {
-        info!(%cluster_id, node_id, "recovered an existing single-broker cluster");
+        info!(cluster_name, %cluster_id, node_id, "recovered an existing single-broker cluster");
     }
     if image.acls().are_enforced() {
         info!("ACLs are enforced");
     } else {
         info!("ACLs are not enforced; use --acls to enable authorization");
     }
-    info!(retained = image.broker_configs().describe_retention(), "default topic retention");
+    let configs = image.broker_configs();
+    info!(retained = configs.describe_retention(), "default topic retention");
+    if **configs != BrokerConfigs::default() {
+        let [static_configs, dynamic_configs] =
+            [&configs.static_configs, &configs.dynamic_configs].map(to_json);
+        info!(%static_configs, %dynamic_configs, "the cluster's broker configs");
+    }
+    for ignored in configs.find_ignored_options(&settings.broker_configs.0) {
+        let IgnoredOption { option, config, option_value, cluster_value } = ignored;
+        warn!(
+            option,
+            config,
+            option_value,
+            cluster_value,
+            command = alter_command(config, &option_value),
+            "ignoring an option that differs from the cluster's value; remove it, or run the command to change the cluster's value"
+        );
+    }
 }
 
 async fn start_listeners(
@@ -350,5 +389,8 @@ async fn bind_console(address: Option<&(String, u16)>) -> Result<Option<TcpListe
 }
 
 fn to_fatal_error(result: Result<Result<(), FatalError>, oneshot::error::RecvError>) -> ServeError {
-    ServeError::Fatal(result.ok().and_then(Result::err).unwrap_or(FatalError::EventLoopExited))
+    match result.ok().and_then(Result::err).unwrap_or(FatalError::EventLoopExited) {
+        FatalError::DuplicateAddress(error) => ServeError::DuplicateAddress(error),
+        error => ServeError::Fatal(error),
+    }
 }

@@ -13,6 +13,7 @@ use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
 use url::Url;
 
 use super::config_options::ConfigOptions;
+use crate::metadata::cluster_name;
 use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
 use crate::net::tls::TlsFilePaths;
 
@@ -52,9 +53,9 @@ Examples:
 Exit codes:
   0  Shut down cleanly after SIGTERM or SIGINT
   1  An address cannot be bound, object storage is unreachable, or a system call failed
-  2  A setting is unknown or invalid
-  3  The storage is locked or corrupt, has an unsupported format version, or does not support
-     conditional writes
+  2  A setting is unknown or invalid, or an older broker advertises the same address
+  3  The storage is locked or corrupt, does not hold the expected cluster, has an unsupported
+     format version, or does not support conditional writes
   4  A write or an fsync failed, or the broker fell too far behind its cluster. Acknowledged
      writes are safe; restart the broker to recover";
 
@@ -71,9 +72,17 @@ pub struct Settings {
     #[arg(long, value_name = "DIR", default_value = "./straum-data", help_heading = "Storage")]
     pub(super) data_dir: PathBuf,
 
-    /// Fail if the data directory is missing or empty. This guards against an unmounted disk.
-    #[arg(long, conflicts_with = "store", help_heading = "Storage")]
+    /// Fail instead of creating a cluster. This guards against an unmounted disk or a mistyped URL.
+    #[arg(long, help_heading = "Storage")]
     pub(super) existing: bool,
+
+    /// Name of the cluster. This guards against starting on another cluster's storage.
+    ///
+    /// A new cluster gets this name. A broker starts on an existing cluster only if both have the
+    /// same name, or neither has one. To name or rename an existing cluster, set the broker config
+    /// `cluster.name` with `kafka-configs`.
+    #[arg(long, value_name = "NAME", value_parser = cluster_name::parse, help_heading = "Storage")]
+    pub(super) cluster_name: Option<String>,
 
     /// Object storage location. All brokers with the same URL form one cluster.
     ///
@@ -134,7 +143,8 @@ pub struct Settings {
     /// Set this if clients cannot reach the --listen address, for example behind NAT or a
     /// container's port mapping. The first --advertise applies to the first --listen, and so on. By
     /// default, a standalone broker advertises the local address of each connection, and a
-    /// clustered broker advertises its --listen address.
+    /// clustered broker advertises its --listen address. No two brokers may advertise the same
+    /// address.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_advertised, help_heading = "Network")]
     advertise: Vec<(String, u16)>,
 
@@ -577,7 +587,6 @@ mod tests {
             assert_eq!(parse(&[memory], &[]).unwrap().linger_ms(), 0);
         }
         assert_rejected(&["--store=memory:", "--data-dir=d"], &[], "cannot be used with");
-        assert_rejected(&["--store=memory:", "--existing"], &[], "cannot be used with");
     }
 
     #[test]

@@ -2,11 +2,16 @@
 //!
 //! Liveness is a guess, and safety never depends on it: any broker serves any partition, and a
 //! shard moves only by a compare-and-swap on its register, which fences the previous owner.
+//!
+//! A broker that finds its own address registered assumes that it has been restarted, and takes
+//! over at once. If the other broker is in fact alive, that one's next heartbeat names the newer
+//! broker as a duplicate, which then exits. A dead broker's delayed heartbeat cannot do that.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::iter;
 
-use straum_engine::{Engine, Now, WriteBatch};
+use serde::{Deserialize, Serialize};
+use straum_engine::{Engine, Now, RegisterVersion, WriteBatch};
 use uuid::Uuid;
 
 use crate::cluster::handshake;
@@ -38,12 +43,48 @@ const JOIN_TIMEOUT_MS: u64 = 60_000;
 /// The maximum number of joining brokers that are not registered yet.
 const MAX_JOINING_BROKERS: usize = 64;
 
+/// The contents of a broker's register.
+#[derive(Debug, Serialize, Deserialize)]
+struct Registration {
+    #[serde(flatten)]
+    address: BrokerAddress,
+    /// Identifies the broker to an operator.
+    #[serde(default)]
+    process: String,
+    /// The broker epoch: the version of the broker's first heartbeat, which orders brokers by age.
+    /// `None` in that heartbeat itself.
+    epoch: Option<RegisterVersion>,
+    /// The instance ids of newer brokers whose addresses conflict with this one's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    duplicates: Vec<i32>,
+}
+
+/// The error for a broker that clients could not tell from an older, live one.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "this broker ({this_broker}) and an older broker ({other_broker}) advertise {conflict}; give \
+     each broker its own --advertise address. A load balancer can only be a bootstrap address"
+)]
+pub struct DuplicateAddress {
+    this_broker: String,
+    other_broker: String,
+    conflict: String,
+}
+
 /// The brokers that share a journal. Times are in milliseconds of the monotonic clock.
 #[derive(Debug)]
 pub struct Membership {
     /// A random id of this process. Clients know the broker by [`BrokerAddress::node_id`].
     instance_id: i32,
     own_address: BrokerAddress,
+    /// See [`Registration::process`].
+    process: String,
+    /// See [`Registration::epoch`].
+    epoch: Option<RegisterVersion>,
+    /// The newer brokers that must exit, with the time of their last heartbeats.
+    duplicates: BTreeMap<i32, u64>,
+    /// Set once an older broker has named this one as a duplicate.
+    rejection: Option<DuplicateAddress>,
     /// The time of this broker's first heartbeat.
     first_heartbeat_ms: Option<u64>,
     /// The time of its next heartbeat; `u64::MAX` when it leaves.
@@ -84,13 +125,17 @@ fn assign_shard(image: &MetadataImage, shard: Shard, broker: i32) -> WriteBatch 
 
 impl Membership {
     /// Creates the membership view of a broker that advertises `own_address`, from the
-    /// registrations in the journal.
-    pub fn new(own_address: BrokerAddress, engine: &Engine, now: Now) -> Self {
+    /// registrations in the journal. `process` identifies the broker to an operator.
+    pub fn new(own_address: BrokerAddress, process: String, engine: &Engine, now: Now) -> Self {
         let (random, ..) = Uuid::new_v4().as_fields();
         let instance_id = (random >> 1).cast_signed();
         let mut membership = Self {
             instance_id,
             own_address,
+            process,
+            epoch: None,
+            duplicates: BTreeMap::new(),
+            rejection: None,
             first_heartbeat_ms: None,
             next_heartbeat_ms: 0,
             other_brokers: BTreeMap::new(),
@@ -116,22 +161,56 @@ impl Membership {
     pub fn apply_register_change(&mut self, register: &str, engine: &Engine, now: Now) {
         let Some(id) = parse_broker_id(register) else { return };
         self.joining.remove(&id);
-        let value =
-            engine.register(register).and_then(|(_, value)| serde_json::from_slice(value).ok());
-        match value {
-            Some(address) if id != self.instance_id => {
-                self.other_brokers.insert(id, (address, now.elapsed_ms));
+        let decode =
+            |(version, value)| Some((version, serde_json::from_slice::<Registration>(value).ok()?));
+        match engine.register(register).and_then(decode) {
+            Some((version, other)) if id != self.instance_id => {
+                self.detect_duplicate(id, &other, other.epoch.unwrap_or(version), now);
+                self.other_brokers.insert(id, (other.address, now.elapsed_ms));
                 let is_recent = now.time_ms < engine.time_ms() + SESSION_TIMEOUT_MS;
                 if is_recent || self.first_heartbeat_ms.is_some() {
                     self.active_ids.insert(id);
                 }
             }
-            Some(_) => {}
+            Some((version, _)) => self.epoch = self.epoch.or(Some(version)),
             None => {
                 self.other_brokers.remove(&id);
                 self.active_ids.remove(&id);
             }
         }
+    }
+
+    /// Decides which broker must exit if another one's address conflicts with this one's.
+    fn detect_duplicate(
+        &mut self,
+        id: i32,
+        other: &Registration,
+        epoch: RegisterVersion,
+        now: Now,
+    ) {
+        let Some(conflict) = self.own_address.find_conflict(&other.address) else { return };
+        let (this_broker, other_broker) = (self.process.clone(), other.process.clone());
+        if other.duplicates.contains(&self.instance_id) {
+            self.rejection = Some(DuplicateAddress { this_broker, other_broker, conflict });
+        } else if self.epoch.is_some_and(|own_epoch| own_epoch < epoch) && !self.is_leaving() {
+            self.retry_heartbeat();
+            if self.duplicates.insert(id, now.elapsed_ms).is_none() {
+                tracing::error!(
+                    this_broker,
+                    other_broker,
+                    conflict,
+                    "a newer broker advertises a conflicting address and will exit; give each broker its own --advertise address"
+                );
+            }
+        }
+    }
+
+    /// Checks that this broker may keep its address.
+    ///
+    /// # Errors
+    /// Fails if an older broker has claimed it.
+    pub fn check_address(&self) -> Result<(), DuplicateAddress> {
+        self.rejection.clone().map_or(Ok(()), Err)
     }
 
     /// Adds a joining broker, unless there are too many.
@@ -157,24 +236,33 @@ impl Membership {
         self.joining.iter().filter(move |(_, (_, since_ms))| is_recent(*since_ms))
     }
 
-    /// Returns this broker's address, encoded as in its register.
+    /// Returns this broker's address, encoded for other brokers.
     pub fn encoded_address(&self) -> Vec<u8> {
         to_json(&self.own_address).into_bytes()
     }
 
-    /// Returns the heartbeat write, if one is due. It also deregisters long-dead brokers.
+    /// Returns the heartbeat write, if one is due. It also deregisters long-dead brokers and
+    /// duplicates.
     pub fn heartbeat_if_due(&mut self, now: Now) -> Option<WriteBatch> {
         if now.elapsed_ms < self.next_heartbeat_ms {
             return None;
         }
         self.next_heartbeat_ms = now.elapsed_ms + HEARTBEAT_INTERVAL_MS;
         self.first_heartbeat_ms.get_or_insert(now.elapsed_ms);
+        self.duplicates.retain(|_, seen_ms| now.elapsed_ms < *seen_ms + 2 * SESSION_TIMEOUT_MS);
+        let registration = Registration {
+            address: self.own_address.clone(),
+            process: self.process.clone(),
+            epoch: self.epoch,
+            duplicates: self.duplicates.keys().copied().collect(),
+        };
         let mut batch = WriteBatch::from(set_register(
             &broker_register(self.instance_id),
-            &self.encoded_address(),
+            to_json(&registration).as_bytes(),
         ));
         for (id, other) in &self.other_brokers {
             if self.is_previous_incarnation(other)
+                || self.duplicates.contains_key(id)
                 || now.elapsed_ms >= other.1 + 2 * SESSION_TIMEOUT_MS
             {
                 batch.push(&delete_register(&broker_register(*id)));
@@ -183,7 +271,7 @@ impl Membership {
         Some(batch)
     }
 
-    /// Makes a heartbeat due immediately, because the last one was rejected.
+    /// Makes a heartbeat due immediately.
     pub fn retry_heartbeat(&mut self) {
         if !self.is_leaving() {
             self.next_heartbeat_ms = 0;
@@ -360,6 +448,10 @@ mod tests {
         BrokerAddress { host, port, rack: None, additional_listeners, protocols: Vec::new() }
     }
 
+    fn join(port: u16, engine: &Engine, now: Now) -> Membership {
+        Membership::new(address_with_port(port), String::new(), engine, now)
+    }
+
     fn time_at_ms(elapsed_ms: u64) -> Now {
         Now { elapsed_ms, ..Now::default() }
     }
@@ -367,7 +459,7 @@ mod tests {
     #[test]
     fn previous_incarnation_is_dead_unless_it_heartbeats_again() {
         let mut engine = Engine::in_memory();
-        let mut membership = Membership::new(address_with_port(1), &engine, time_at_ms(0));
+        let mut membership = join(1, &engine, time_at_ms(0));
         let mut receive_heartbeat = |membership: &mut Membership, id, port, now| {
             let (name, value) = (
                 format!("{BROKER_PREFIX}{id}"),
@@ -386,14 +478,35 @@ mod tests {
         assert_eq!([5, 6].map(|id| membership.is_alive(id, time_at_ms(30))), [true, true]);
     }
 
+    /// A killed broker's last heartbeat may be applied after its successor's first.
+    #[test]
+    fn delayed_heartbeat_of_killed_broker_does_not_stop_its_successor() {
+        fn apply(engine: &mut Engine, membership: &mut Membership, batch: &WriteBatch) {
+            engine.write(batch).unwrap();
+            for register in batch.target_registers() {
+                membership.apply_register_change(register, engine, time_at_ms(0));
+            }
+        }
+        let mut engine = Engine::in_memory();
+        let mut killed = join(1, &engine, time_at_ms(0));
+        let first = killed.heartbeat_if_due(time_at_ms(0)).unwrap();
+        apply(&mut engine, &mut killed, &first);
+        let delayed = killed.heartbeat_if_due(time_at_ms(HEARTBEAT_INTERVAL_MS)).unwrap();
+        let mut successor = join(1, &engine, time_at_ms(0));
+        for batch in [successor.heartbeat_if_due(time_at_ms(0)).unwrap(), delayed] {
+            apply(&mut engine, &mut successor, &batch);
+        }
+        assert!(successor.check_address().is_ok() && successor.duplicates.is_empty());
+    }
+
     /// Some clients cache a coordinator's id for minutes, and would wait for a broker that never
     /// returns.
     #[test]
     fn node_id_is_stable_across_restarts() {
         let mut engine = Engine::in_memory();
-        let mut other = Membership::new(address_with_port(2), &engine, time_at_ms(0));
+        let mut other = join(2, &engine, time_at_ms(0));
         for time in [time_at_ms(0), time_at_ms(10)] {
-            let mut started = Membership::new(address_with_port(1), &engine, time);
+            let mut started = join(1, &engine, time);
             engine.write(&started.heartbeat_if_due(time).unwrap()).unwrap();
             other.apply_register_change(
                 &format!("{BROKER_PREFIX}{}", started.instance_id),
@@ -412,9 +525,9 @@ mod tests {
         let at_time = |time_ms| Now { time_ms, elapsed_ms: 0 };
         let mut engine = Engine::in_memory();
         engine.set_time(at_time(50_000));
-        let mut original = Membership::new(address_with_port(1), &engine, at_time(50_000));
+        let mut original = join(1, &engine, at_time(50_000));
         engine.write(&original.heartbeat_if_due(at_time(50_000)).unwrap()).unwrap();
-        let start = |time_ms| Membership::new(address_with_port(2), &engine, at_time(time_ms));
+        let start = |time_ms| join(2, &engine, at_time(time_ms));
         assert_eq!(start(51_000).peers(at_time(51_000)).len(), 1);
         let (mut late, now) = (start(60_000), at_time(60_000));
         assert_eq!(late.peers(now).len(), 0);
@@ -433,8 +546,7 @@ mod tests {
     #[test]
     fn brokers_agree_on_shard_assignment_and_each_gets_shards() {
         let mut engine = Engine::in_memory();
-        let mut brokers =
-            [1, 2, 3].map(|port| Membership::new(address_with_port(port), &engine, time_at_ms(0)));
+        let mut brokers = [1, 2, 3].map(|port| join(port, &engine, time_at_ms(0)));
         for broker in &mut brokers {
             engine.write(&broker.heartbeat_if_due(time_at_ms(0)).unwrap()).unwrap();
         }
@@ -451,8 +563,7 @@ mod tests {
 
     #[test]
     fn unregistered_broker_is_peer_but_not_advertised() {
-        let mut membership =
-            Membership::new(address_with_port(1), &Engine::in_memory(), time_at_ms(0));
+        let mut membership = join(1, &Engine::in_memory(), time_at_ms(0));
         for id in 100..1_000 {
             membership.add_joining_broker(id, address_with_port(2), time_at_ms(10));
         }

@@ -2,9 +2,10 @@
 //! override, the dynamic broker config, the static broker config, and Kafka's default.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::cluster_name::InvalidClusterName;
 use super::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect, ValidValues, split_list};
 use crate::protocol::compression::Codec;
 
@@ -31,12 +32,12 @@ const RETENTION_TIME_CONFIGS: [(&str, i64); 3] = [
     ("log.retention.hours", 3_600_000),
 ];
 
-/// The dynamic and static broker configs.
+/// The dynamic and static broker configs. Both are stored in the journal, so all brokers agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokerConfigs {
-    /// The dynamic configs, shared by the cluster.
+    /// The configs that were set at runtime.
     pub dynamic_configs: ConfigMap,
-    /// The static configs of this broker.
+    /// The configs that were set as options.
     pub static_configs: ConfigMap,
 }
 
@@ -48,19 +49,78 @@ fn retention_ms(configs: &ConfigMap) -> Option<i64> {
     RETENTION_TIME_CONFIGS.iter().find_map(time)
 }
 
+/// Returns the value of a broker config, if it is set.
+fn look_up<'a>(configs: &'a ConfigMap, def: &ConfigDef) -> Option<Cow<'a, str>> {
+    match def.broker? {
+        "log.retention.ms" => retention_ms(configs).map(|ms| ms.to_string().into()),
+        name => configs.get(name).map(|value| Cow::Borrowed(value.as_str())),
+    }
+}
+
+/// Returns a form of a value that ignores case, the order of a list and the notation of a number.
+fn normalize(value: &str) -> BTreeSet<String> {
+    let normalize_item = |item: &str| match item.parse::<f64>() {
+        Ok(number) => number.to_string(),
+        Err(_) => item.to_ascii_lowercase(),
+    };
+    split_list(value).map(normalize_item).collect()
+}
+
+/// Returns the shell command that sets a broker config for the whole cluster.
+pub fn alter_command(name: &str, value: &str) -> String {
+    let is_list = value.contains(',') || value.is_empty();
+    let config = if is_list { format!("'{name}=[{value}]'") } else { format!("{name}={value}") };
+    format!(
+        "kafka-configs --bootstrap-server HOST:PORT --alter --entity-type brokers \
+         --entity-default --add-config {config}"
+    )
+}
+
+/// An option of a broker that has no effect, because the cluster has a different value.
+#[derive(Debug, PartialEq, Eq)]
+pub struct IgnoredOption {
+    /// The option as on the command line, such as `--log-retention-hours=1`.
+    pub option: String,
+    /// The config's name. A retention time in any unit is `log.retention.ms`.
+    pub config: &'static str,
+    /// The value that the option asks for.
+    pub option_value: String,
+    /// The effective value.
+    pub cluster_value: String,
+}
+
 impl BrokerConfigs {
     /// Returns the effective value of a config, and its source.
     pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
-        let name = def.broker.unwrap_or_default();
-        let look_up = |configs| match name {
-            "log.retention.ms" => retention_ms(configs).map(|ms| ms.to_string().into()),
-            _ => ConfigMap::get(configs, name).map(|value| Cow::Borrowed(value.as_str())),
-        };
         let dynamic =
-            look_up(&self.dynamic_configs).map(|value| (value, ConfigSource::DynamicBroker));
+            look_up(&self.dynamic_configs, def).map(|value| (value, ConfigSource::DynamicBroker));
         let explicit =
-            dynamic.or_else(|| Some((look_up(&self.static_configs)?, ConfigSource::StaticBroker)));
+            dynamic.or_else(|| Some((self.static_value(def)?, ConfigSource::StaticBroker)));
         explicit.unwrap_or((def.default.into(), ConfigSource::Default))
+    }
+
+    /// Returns the static value of a config, which applies unless a dynamic value overrides it.
+    pub fn static_value(&self, def: &ConfigDef) -> Option<Cow<'_, str>> {
+        look_up(&self.static_configs, def)
+    }
+
+    /// Returns those of a broker's `options` that differ from the effective values.
+    pub fn find_ignored_options(&self, options: &ConfigMap) -> Vec<IgnoredOption> {
+        let compare = |def: &ConfigDef| {
+            let is_coarser_unit =
+                |name: &&str| RETENTION_TIME_CONFIGS[1..].iter().any(|(unit, _)| unit == name);
+            let config = def.broker.filter(|name| !is_coarser_unit(name))?;
+            let option_value = look_up(options, def)?.into_owned();
+            let cluster_value = self.value(def).0.into_owned();
+            let is_retention_time = config == RETENTION_TIME_CONFIGS[0].0;
+            let units = RETENTION_TIME_CONFIGS.iter().filter(|_| is_retention_time);
+            let mut names = units.map(|(name, _)| *name).chain([config]);
+            let (name, value) = names.find_map(|name| options.get_key_value(name))?;
+            let option = format!("--{}={value}", name.replace('.', "-"));
+            let differs = normalize(&option_value) != normalize(&cluster_value);
+            differs.then_some(IgnoredOption { option, config, option_value, cluster_value })
+        };
+        CONFIG_DEFS.iter().filter_map(compare).collect()
     }
 
     /// Returns the effective value of the config with this name.
@@ -147,6 +207,9 @@ pub enum ConfigError {
         /// The config's documentation.
         documentation: String,
     },
+    /// The value of `cluster.name` is invalid.
+    #[error(transparent)]
+    ClusterName(#[from] InvalidClusterName),
     /// The minimum compaction lag exceeds the maximum.
     #[error("min.compaction.lag.ms ({0}) must not exceed max.compaction.lag.ms ({1})")]
     InvertedCompactionLag(i64, i64),
@@ -331,6 +394,11 @@ impl TopicConfigs {
         if self.broker == *broker { self } else { Self::new(self.overrides, Arc::clone(broker)) }
     }
 
+    /// Returns the broker configs, which apply unless the topic overrides them.
+    pub fn broker_defaults(&self) -> &BrokerConfigs {
+        &self.broker
+    }
+
     /// Returns the topic's overrides.
     pub fn overrides(&self) -> &ConfigMap {
         &self.overrides
@@ -492,6 +560,43 @@ mod tests {
             config_map([("log.retention.ms", "-1"), ("log.retention.bytes", "5")]);
         let expected = "indefinitely, up to 5 bytes per partition";
         assert_eq!(retention(minutes, dynamic_configs), (None, expected.into()));
+    }
+
+    #[test]
+    fn only_options_with_a_different_meaning_are_reported_as_ignored() {
+        let static_configs = config_map([
+            ("log.cleanup.policy", "compact,delete"),
+            ("log.retention.hours", "2"),
+            ("num.partitions", "3"),
+        ]);
+        let dynamic_configs = config_map([("num.partitions", "4")]);
+        let cluster = BrokerConfigs { dynamic_configs, static_configs };
+        let equivalent = config_map([
+            ("auto.create.topics.enable", "TRUE"),
+            ("log.cleaner.min.cleanable.ratio", "0.50"),
+            ("log.cleanup.policy", "delete, compact"),
+            ("log.retention.hours", "9"),
+            ("log.retention.minutes", "120"),
+            ("num.partitions", "4"),
+        ]);
+        assert_eq!(cluster.find_ignored_options(&equivalent), []);
+        let different = config_map([
+            ("log.retention.minutes", "1"),
+            ("num.partitions", "3"),
+            ("offsets.retention.minutes", "5"),
+        ]);
+        let expected = [
+            ("--log-retention-minutes=1", "log.retention.ms", "60000", "7200000"),
+            ("--num-partitions=3", "num.partitions", "3", "4"),
+            ("--offsets-retention-minutes=5", "offsets.retention.minutes", "5", "10080"),
+        ];
+        let expected = expected.map(|(option, config, value, cluster)| IgnoredOption {
+            option: option.into(),
+            config,
+            option_value: value.into(),
+            cluster_value: cluster.into(),
+        });
+        assert_eq!(cluster.find_ignored_options(&different), expected);
     }
 
     /// Otherwise a typo would empty every topic.

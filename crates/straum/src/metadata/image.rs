@@ -12,11 +12,11 @@ use straum_engine::{Engine, RegisterVersion, WriteBatch, split_partition_log};
 use uuid::Uuid;
 
 use crate::metadata::acls::Acls;
-use crate::metadata::configs::{BrokerConfigs, ConfigMap};
+use crate::metadata::configs::BrokerConfigs;
 use crate::metadata::credentials::ScramUsers;
 use crate::metadata::registers::{
     ACL_PREFIX, ACLS_ENFORCED, BROKER_CONFIGS, CLUSTER_ID, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
-    TOPIC_PREFIX, USER_PREFIX, UnreadableRegister,
+    STATIC_BROKER_CONFIGS, TOPIC_PREFIX, USER_PREFIX, UnreadableRegister,
 };
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic};
@@ -34,32 +34,32 @@ pub struct MetadataImage {
     total_partitions: u32,
     topics_version: u64,
     broker_configs: Arc<BrokerConfigs>,
-    broker_configs_version: RegisterVersion,
+    dynamic_configs_version: RegisterVersion,
+    static_configs_version: RegisterVersion,
     acls: Acls,
     users: ScramUsers,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
 
 impl MetadataImage {
-    /// Builds the image of an engine's state. `static_configs` and `super_users` come from the
-    /// broker's command line, and are the same in every image of one process.
+    /// Builds the image of an engine's state. `super_users` comes from the broker's command line,
+    /// and is the same in every image of one process.
     ///
     /// # Errors
     /// Fails if a register is unreadable or the cluster version is unsupported.
     pub fn load(
         engine: &Engine,
-        static_configs: ConfigMap,
         super_users: HashSet<String>,
     ) -> Result<Arc<Self>, UnreadableRegister> {
-        let broker_configs = BrokerConfigs { dynamic_configs: ConfigMap::new(), static_configs };
         let mut image = Arc::new(Self {
             cluster_id: None,
             topics_by_name: RedBlackTreeMapSync::default(),
             topics_by_id: HashTrieMapSync::default(),
             total_partitions: 0,
             topics_version: 0,
-            broker_configs: Arc::new(broker_configs),
-            broker_configs_version: 0,
+            broker_configs: Arc::default(),
+            dynamic_configs_version: 0,
+            static_configs_version: 0,
             acls: Acls::new(super_users),
             users: ScramUsers::default(),
             shards: Arc::new([ShardOwner::default(); SHARD_COUNT]),
@@ -102,11 +102,18 @@ impl MetadataImage {
             let broker = value.map(serde_json::from_slice).transpose().map_err(unreadable)?;
             let owner = ShardOwner { broker, epoch: stored.map_or(0, |(version, _)| version) };
             Arc::make_mut(&mut Arc::make_mut(image).shards)[shard.index()] = owner;
-        } else if register == BROKER_CONFIGS
+        } else if [BROKER_CONFIGS, STATIC_BROKER_CONFIGS].contains(&register)
             && let Some((version, value)) = stored
         {
-            let dynamic = serde_json::from_slice(value).map_err(unreadable)?;
-            Arc::make_mut(image).set_broker_configs(dynamic, version);
+            let values = serde_json::from_slice(value).map_err(unreadable)?;
+            let image = Arc::make_mut(image);
+            let configs = Arc::make_mut(&mut image.broker_configs);
+            if register == BROKER_CONFIGS {
+                (configs.dynamic_configs, image.dynamic_configs_version) = (values, version);
+            } else {
+                (configs.static_configs, image.static_configs_version) = (values, version);
+            }
+            image.propagate_broker_configs();
         } else if register == CLUSTER_ID {
             Arc::make_mut(image).cluster_id = value.map(|id| String::from_utf8_lossy(id).into());
         } else if register == CLUSTER_VERSION
@@ -138,10 +145,7 @@ impl MetadataImage {
         self.topics_version += 1;
     }
 
-    fn set_broker_configs(&mut self, dynamic_configs: ConfigMap, version: RegisterVersion) {
-        let static_configs = self.broker_configs.static_configs.clone();
-        self.broker_configs = Arc::new(BrokerConfigs { dynamic_configs, static_configs });
-        self.broker_configs_version = version;
+    fn propagate_broker_configs(&mut self) {
         for topic in self.topics_by_name.clone().values() {
             let configs = topic.configs.clone().with_broker_defaults(&self.broker_configs);
             self.set_topic(&topic.name, Some(Topic { configs, ..Topic::clone(topic) }));
@@ -215,7 +219,8 @@ impl MetadataImage {
     /// this image.
     pub fn require_broker_configs_unchanged(&self) -> WriteBatch {
         let mut batch = WriteBatch::default();
-        batch.require_version(BROKER_CONFIGS, self.broker_configs_version);
+        batch.require_version(BROKER_CONFIGS, self.dynamic_configs_version);
+        batch.require_version(STATIC_BROKER_CONFIGS, self.static_configs_version);
         batch
     }
 
@@ -240,7 +245,7 @@ mod tests {
     use crate::metadata::registers::set_register;
 
     fn load(engine: &Engine) -> Result<Arc<MetadataImage>, UnreadableRegister> {
-        MetadataImage::load(engine, ConfigMap::new(), HashSet::new())
+        MetadataImage::load(engine, HashSet::new())
     }
 
     fn write(engine: &mut Engine, image: &mut Arc<MetadataImage>, batch: &WriteBatch) -> Outcome {

@@ -2,11 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::iter;
 
 use kafka_protocol::protocol::StrBytes;
 use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 use uuid::Uuid;
 
 use crate::metadata::security_protocol::SecurityProtocol;
@@ -48,6 +48,24 @@ impl BrokerAddress {
         let protocols =
             self.protocols.iter().copied().chain(iter::repeat(SecurityProtocol::default()));
         endpoints.zip(protocols).map(|((host, port), protocol)| (protocol, host, port))
+    }
+
+    /// Describes why clients could not tell this broker from another, to follow "advertise" in a
+    /// message. Returns `None` if they can.
+    pub fn find_conflict(&self, other: &Self) -> Option<String> {
+        let is_shared = |(_, host, port): &(_, &str, u16)| {
+            other.listeners().any(|(_, other_host, other_port)| {
+                host.eq_ignore_ascii_case(other_host) && *port == other_port
+            })
+        };
+        if let Some((_, host, port)) = self.listeners().find(is_shared) {
+            return Some(format!("the same address, {host}:{port}"));
+        }
+        let id = self.node_id();
+        (id == other.node_id()).then(|| {
+            let [own, other] = [self, other].map(|it| format!("{}:{}", it.host, it.port));
+            format!("{own} and {other}, which hash to the same node id, {id}")
+        })
     }
 
     /// Returns the key that matches a listener with its counterparts on other brokers. Brokers may
@@ -138,10 +156,13 @@ impl Node {
 }
 
 /// Returns the rendezvous hashing weight of a broker for a partition. The broker with the highest
-/// weight is the leader.
+/// weight is the leader. All builds must compute the same result.
 pub(crate) fn leader_weight(id: i32, topic: Uuid, partition: i32) -> u64 {
-    let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    hasher.hash_one((topic.as_bytes(), partition, id))
+    let mut key = [0; 24];
+    key[..16].copy_from_slice(topic.as_bytes());
+    key[16..20].copy_from_slice(&partition.to_be_bytes());
+    key[20..].copy_from_slice(&id.to_be_bytes());
+    SipHasher13::new().hash(&key)
 }
 
 /// Returns the brokers advertised for a partition: its leader, then one in each other rack for the
@@ -210,6 +231,30 @@ mod tests {
         let peers = [own.peer_address(7), other.peer_address(8)];
         assert_eq!(peers.map(|peer| (peer.port, peer.has_tls)), [(2, true), (1, true)]);
         assert!(!broker("plain", &[]).peer_address(9).has_tls);
+    }
+
+    /// Otherwise two builds could both, or neither, compact a partition.
+    #[test]
+    fn leader_weights_are_stable_across_releases() {
+        assert_eq!(leader_weight(2, Uuid::from_u128(7), 1), 0x0c98_8244_0a3e_684a);
+    }
+
+    #[test]
+    fn addresses_conflict_on_any_listener_or_by_node_id() {
+        let broker = |host: &str, second_port| BrokerAddress {
+            host: host.to_owned(),
+            port: 1,
+            rack: None,
+            additional_listeners: vec![("proxy".to_owned(), second_port)],
+            protocols: Vec::new(),
+        };
+        let conflict = |first: BrokerAddress, second| first.find_conflict(&second);
+        assert_eq!(conflict(broker("a", 2), broker("b", 3)), None);
+        assert_eq!(conflict(broker("a", 2), broker("b", 2)).unwrap(), "the same address, proxy:2");
+        assert!(conflict(broker("a", 2), broker("PROXY", 3)).is_none());
+        assert!(conflict(broker("a", 1), broker("PROXY", 3)).is_some());
+        let collision = conflict(broker("szvmoabw", 2), broker("ronxsadf", 3)).unwrap();
+        assert!(collision.contains("the same node id"), "{collision}");
     }
 
     #[test]

@@ -8,6 +8,9 @@ pub use straum_engine::TOPIC_PREFIX;
 /// The cluster id.
 pub const CLUSTER_ID: &str = "cluster/id";
 
+/// The name that every broker's `--cluster-name` must match. An unnamed cluster has none.
+pub const CLUSTER_NAME: &str = "cluster/name";
+
 /// The cluster version, in decimal: the newest format that brokers may write to the journal.
 pub const CLUSTER_VERSION: &str = "cluster/version";
 
@@ -19,6 +22,10 @@ pub const PEER_SECRET: &str = "links/secret";
 
 /// The cluster-wide dynamic broker configs, in JSON. They are the defaults for topic configs.
 pub const BROKER_CONFIGS: &str = "configs";
+
+/// The static broker configs, in JSON: the options of the broker that created the cluster, or of a
+/// standalone broker's latest start.
+pub const STATIC_BROKER_CONFIGS: &str = "configs/static";
 
 /// An empty register whose presence enforces ACLs cluster-wide.
 pub const ACLS_ENFORCED: &str = "acls";

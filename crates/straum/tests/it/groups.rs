@@ -14,7 +14,6 @@ use std::sync::Arc;
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::StrBytes;
 use straum::groups::{ClientInfo, Groups};
-use straum::metadata::configs::ConfigMap;
 use straum::metadata::image::MetadataImage;
 use straum::metadata::registers::MEMBER_PREFIX;
 use straum_engine::{Engine, Now};
@@ -29,7 +28,7 @@ fn seeds_to_run() -> Range<u64> {
 }
 
 fn empty_image() -> Arc<MetadataImage> {
-    MetadataImage::load(&Engine::in_memory(), ConfigMap::new(), HashSet::new()).unwrap()
+    MetadataImage::load(&Engine::in_memory(), HashSet::new()).unwrap()
 }
 
 fn client_info() -> ClientInfo {

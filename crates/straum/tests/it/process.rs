@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs::{File, Permissions};
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -292,6 +292,57 @@ fn older_format_is_rejected_before_any_write() {
     }
 }
 
+#[test]
+fn wrong_storage_location_is_rejected_before_any_write() {
+    for (option, file, existing, expected) in [
+        ("--store=file://", "other/file", true, "no existing data"),
+        ("--store=file://", "data/clock", true, "no existing data"),
+        ("--store=file://", "data/00000000000000000000.wal", false, "straum storage copy"),
+        ("--data-dir=", "data/entry/00000000000000000000", false, "straum storage copy"),
+    ] {
+        let dir = TempDir::new().unwrap();
+        let file = dir.path().join(file);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, "").unwrap();
+        let before = snapshot_directory(dir.path());
+        let mut command = serve_command();
+        command.arg(format!("{option}{}/data", dir.path().display()));
+        command.arg("--listen=127.0.0.1:0").args(existing.then_some("--existing"));
+        let (code, reason) = run_to_exit(command);
+        assert!(code == Some(3) && reason.contains(expected), "{code:?} {reason}");
+        assert_eq!(snapshot_directory(dir.path()), before, "{reason}");
+    }
+}
+
+#[test]
+fn restart_checks_cluster_name_and_only_standalone_broker_applies_changed_option() {
+    for (option, expected) in [
+        ("--data-dir=", ["for 1 minutes", "options have changed"]),
+        ("--store=file://", ["for 7 days", "--add-config log.retention.ms=60000"]),
+    ] {
+        let dir = TempDir::new().unwrap();
+        let command = |options: &[&str]| {
+            let mut command = serve_command();
+            command.arg(format!("{option}{}", dir.path().display())).arg("--listen=127.0.0.1:0");
+            command.args(options).stderr(Stdio::piped());
+            command
+        };
+        let startup_log = |options: &[&str]| {
+            let mut broker = BrokerProcess { child: command(options).spawn().unwrap(), port: 0 };
+            let lines = BufReader::new(broker.child.stderr.take().unwrap()).lines();
+            let lines = lines.map(Result::unwrap).take_while(|line| !line.contains("is ready"));
+            lines.collect::<String>()
+        };
+        assert!(startup_log(&["--cluster-name=production"]).contains("production"));
+        let (code, reason) = run_to_exit(command(&["--cluster-name=staging"]));
+        let message = "named production, but this broker has --cluster-name staging";
+        assert!(code == Some(3) && reason.contains(message), "{code:?} {reason}");
+        let log =
+            startup_log(&["--cluster-name=production", "--existing", "--log-retention-minutes=1"]);
+        assert!(expected.iter().all(|text| log.contains(text)), "{log}");
+    }
+}
+
 /// A power failure leaves a torn tail. The segment is small because recovery scans the whole of a
 /// torn segment.
 #[tokio::test]
@@ -484,6 +535,30 @@ async fn full_disk_fails_produce_retriably_and_serves_fetches() {
     }
     disk.grow(400);
     assert_eq!(client.produce("t", large).await.base_offset, stored);
+}
+
+#[tokio::test]
+async fn changed_option_does_not_prevent_start_on_full_disk() {
+    let Some(disk) = SmallDisk::mount(100) else {
+        println!("skipped: mounting is not permitted");
+        return;
+    };
+    let mut broker = BrokerProcess::start(disk.0.path());
+    let mut client = broker.client().await;
+    for size in [1_000_000, 100_000, 10_000, 1_000, 100, 1] {
+        let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
+        while client.produce("t", filler.clone()).await.error_code == 0 {}
+    }
+    broker.kill();
+    let port = free_port();
+    let mut command = broker_command(disk.0.path(), port);
+    let child = command.arg("--num-partitions=3").stderr(Stdio::inherit()).spawn().unwrap();
+    let mut broker = BrokerProcess { child, port };
+    let mut client = broker.client().await;
+    disk.grow(400);
+    while client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await.error_code != 0 {}
+    let created = client.call(&crate::simulated::requests::metadata("new", true), 12).await;
+    assert_eq!(created.topics[0].partitions.len(), 3);
 }
 
 /// Otherwise the only way to recover would be a larger disk.

@@ -2,6 +2,7 @@
 //! Brokers start, stop, pause and lose object storage. They communicate only through the journal.
 
 mod admin;
+mod identity;
 pub(crate) mod member;
 mod random;
 pub(crate) mod requests;
@@ -20,7 +21,7 @@ use object_store::path::Path;
 use straum::api::server::ServerState;
 use straum::broker::cluster_loop::ClusterLoop;
 use straum::broker::handle::BrokerHandle;
-use straum::broker::{Broker, BrokerOptions};
+use straum::broker::{Broker, BrokerOptions, FatalError};
 use straum::cluster::journal::SharedJournal;
 use straum::metadata::nodes::BrokerAddress;
 use straum::metadata::registers;
@@ -89,6 +90,8 @@ pub(crate) struct Simulation {
     pub(crate) network: BrokersByPort,
     history: GroupHistories,
     last_port: u16,
+    /// The errors of the brokers that have exited, by port. If `None`, an exit fails the test.
+    exits: Option<BTreeMap<u16, FatalError>>,
 }
 
 impl Simulation {
@@ -105,6 +108,7 @@ impl Simulation {
             network: BrokersByPort::default(),
             history: GroupHistories::default(),
             last_port: 0,
+            exits: None,
         };
         for _ in 0..broker_count {
             simulation.start_broker();
@@ -148,6 +152,11 @@ impl Simulation {
     }
 
     fn start_broker_at(&mut self, port: u16) {
+        self.start_broker_with(port, &[port], broker_options());
+    }
+
+    /// Starts a broker at `port` that has one listener for each advertised port.
+    fn start_broker_with(&mut self, port: u16, advertised: &[u16], options: BrokerOptions) {
         let now = self.now();
         let _entered = self.runtime.enter();
         let inner = Arc::clone(&self.bucket);
@@ -158,12 +167,15 @@ impl Simulation {
         let journal = SharedJournal::open(Arc::new(backend), 5, runtime).unwrap();
         let address = BrokerAddress {
             host: "127.0.0.1".into(),
-            port,
+            port: advertised[0],
             rack: None,
-            additional_listeners: Vec::new(),
+            additional_listeners: advertised[1..]
+                .iter()
+                .map(|port| ("127.0.0.1".into(), *port))
+                .collect(),
             protocols: vec![SecurityProtocol::Plaintext],
         };
-        let broker = Broker::clustered(journal, address, broker_options(), now).unwrap();
+        let broker = Broker::clustered(journal, address, options, now).unwrap();
         let (handle, cluster_loop) = BrokerHandle::new_for_simulation(broker);
         let server = ServerState::new(handle, metrics, 1_000);
         self.network.lock().unwrap().insert(port, Arc::new(server));
@@ -205,11 +217,16 @@ impl Simulation {
         let now = self.now();
         {
             let _entered = self.runtime.enter();
-            for broker in self.brokers.values_mut() {
-                if broker.paused_until <= Instant::now() {
-                    assert!(broker.cluster_loop.run_once(now).unwrap());
+            self.brokers.retain(|port, broker| {
+                if broker.paused_until > Instant::now() {
+                    return true;
                 }
-            }
+                match (broker.cluster_loop.run_once(now), &mut self.exits) {
+                    (Err(error), Some(exits)) => _ = exits.insert(*port, error),
+                    (result, _) => assert!(result.unwrap()),
+                }
+                self.exits.as_ref().is_none_or(|exits| !exits.contains_key(port))
+            });
         }
         self.runtime.block_on(async { sleep(STEP).await });
         drop(self.group_histories()); // Propagates a member's panic through the poisoned lock.
