@@ -93,6 +93,8 @@ struct Instruments {
     compaction_written_bytes: Counter,
     store_requests: Family<StoreRequestLabels, Counter>,
     store_failures: Family<StoreRequestLabels, Counter>,
+    store_throttled: Family<StoreRequestLabels, Counter>,
+    store_hedges: Family<StoreRequestLabels, Counter>,
     store_bytes: Family<StoreRequestLabels, Counter>,
     store_dollars: Counter<f64, AtomicU64>,
     registry: Registry,
@@ -137,8 +139,10 @@ impl Default for Metrics {
             compaction_seconds: register(metrics, ("compaction", Some(Unit::Seconds)), "Time spent in log compaction", Counter::default()),
             compaction_read_bytes: register(metrics, ("compaction_read", Some(Unit::Bytes)), "Bytes read by log compaction", Counter::default()),
             compaction_written_bytes: register(metrics, ("compaction_written", Some(Unit::Bytes)), "Bytes written by log compaction", Counter::default()),
-            store_requests: register(metrics, ("store_requests", None), "Object storage requests, by `kind`", Family::default()),
-            store_failures: register(metrics, ("store_failures", None), "Object storage requests that failed or timed out, by `kind`", Family::default()),
+            store_requests: register(metrics, ("store_requests", None), "Object storage requests, including retries and hedges, by `kind`", Family::default()),
+            store_failures: register(metrics, ("store_failures", None), "Object storage requests that failed or timed out, even if a retry succeeded, by `kind`", Family::default()),
+            store_throttled: register(metrics, ("store_throttled", None), "Object storage requests that failed with HTTP status 429 or 503, by `kind`", Family::default()),
+            store_hedges: register(metrics, ("store_hedges", None), "Object storage requests that duplicated a slow request, by `kind`", Family::default()),
             store_bytes: register(metrics, ("store", Some(Unit::Bytes)), "Bytes transferred to and from object storage, by `kind`", Family::default()),
             store_dollars: register(metrics, ("store_dollars", None), "Estimated cost of object storage requests in US dollars, at the prices of S3 Standard in us-east-1", Counter::default()),
             registry,
@@ -229,8 +233,23 @@ impl Metrics {
     /// Counts an object storage request and the bytes that it transferred.
     pub fn record_store_request(&self, kind: StoreRequestKind, bytes: usize) {
         self.0.store_requests.get_or_create(&StoreRequestLabels { kind }).inc();
-        self.0.store_bytes.get_or_create(&StoreRequestLabels { kind }).inc_by(bytes as u64);
+        self.record_store_bytes(kind, bytes);
         self.0.store_dollars.inc_by(kind.price_dollars());
+    }
+
+    /// Counts more bytes of an object storage request that is already counted.
+    pub fn record_store_bytes(&self, kind: StoreRequestKind, bytes: usize) {
+        self.0.store_bytes.get_or_create(&StoreRequestLabels { kind }).inc_by(bytes as u64);
+    }
+
+    /// Counts an object storage request that was throttled.
+    pub fn record_store_throttling(&self, kind: StoreRequestKind) {
+        self.0.store_throttled.get_or_create(&StoreRequestLabels { kind }).inc();
+    }
+
+    /// Counts an object storage request that duplicates a slow one.
+    pub fn record_store_hedge(&self, kind: StoreRequestKind) {
+        self.0.store_hedges.get_or_create(&StoreRequestLabels { kind }).inc();
     }
 
     /// Counts an object storage request that failed or timed out.

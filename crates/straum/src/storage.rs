@@ -8,10 +8,12 @@
 pub mod backend;
 mod cache;
 mod cloud;
+pub mod counted;
 mod disk_cache;
 mod local_lock;
 pub mod location;
 pub mod probe;
+pub mod requests;
 pub mod transactional_read;
 
 use std::collections::BTreeMap;
@@ -39,14 +41,12 @@ use url::Url;
 use crate::metrics::{Metrics, StoreRequestKind};
 use crate::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
 use cache::BlockCache;
+use counted::CountedStore;
 use disk_cache::DiskCache;
 use local_lock::ConditionalPutLock;
 
 /// The part size of a segment's multipart upload, in bytes.
 const PART_BYTES: usize = 8 * 1024 * 1024;
-
-/// The number of objects per list request.
-const LIST_PAGE_SIZE: usize = 1_000;
 
 /// The maximum number of concurrent requests for object sizes.
 const MAX_CONCURRENT_HEADS: usize = 32;
@@ -66,6 +66,9 @@ pub enum StoreOpenError {
     /// The directory of a `file://` URL cannot be created.
     #[error("cannot create the directory: {0}")]
     Directory(#[from] io::Error),
+    /// This environment variable selects an AWS profile, and there are no other credentials.
+    #[error("{0} is set, but AWS profiles are not supported; {hint}", hint = cloud::AWS_CREDENTIALS_HINT)]
+    AwsProfile(&'static str),
     /// The provider's settings in the environment are invalid.
     #[error(transparent)]
     Client(#[from] Error),
@@ -112,22 +115,24 @@ impl Store {
         let (scheme, mut base) =
             ObjectStoreScheme::parse(&parsed).map_err(|_| StoreOpenError::UnsupportedUrl)?;
         let mut lock = None;
-        let inner: object_store::Result<Arc<dyn ObjectStore>> = match scheme {
+        let inner: Arc<dyn ObjectStore> = match scheme {
             ObjectStoreScheme::Local => {
                 let dir = parsed.to_file_path().map_err(|()| StoreOpenError::UnsupportedUrl)?;
                 std::fs::create_dir_all(&dir)?;
                 lock = Some(ConditionalPutLock::new(&dir));
                 base = Path::default(); // The directory is the root.
-                LocalFileSystem::new_with_prefix(&dir)
-                    .map(|store| Arc::new(store.with_fsync(true)) as _)
+                let files = LocalFileSystem::new_with_prefix(&dir)?.with_fsync(true);
+                Arc::new(CountedStore::new(files, metrics.clone()))
             }
-            ObjectStoreScheme::Memory => Ok(Arc::new(InMemory::new())),
+            ObjectStoreScheme::Memory => {
+                Arc::new(CountedStore::new(InMemory::new(), metrics.clone()))
+            }
             ObjectStoreScheme::Http => {
                 return Err(StoreOpenError::UnsupportedUrl);
             }
-            provider => cloud::open(&provider, url),
+            provider => cloud::open(&provider, url, &metrics)?,
         };
-        Ok(Self::new(inner?, base, lock, runtime, metrics))
+        Ok(Self::new(inner, base, lock, runtime, metrics))
     }
 
     /// Creates a client for the objects whose keys start with `base`.
@@ -138,7 +143,7 @@ impl Store {
         runtime: Handle,
         metrics: Metrics,
     ) -> Self {
-        let (cache, versions) = (BlockCache::new(metrics.clone()), Mutex::default());
+        let (cache, versions) = (BlockCache::new(), Mutex::default());
         Self { inner, base, lock, cache, versions, runtime, metrics }
     }
 
@@ -197,18 +202,13 @@ impl Store {
         payload: PutPayload,
         mode: PutMode,
     ) -> object_store::Result<UpdateVersion> {
-        self.metrics.record_store_request(StoreRequestKind::Put, payload.content_length());
         let put = match (&self.lock, mode) {
             (Some(lock), PutMode::Update(version)) => {
                 lock.compare_and_swap(&self.inner, path, payload, version, &self.runtime).await
             }
             (_, mode) => self.inner.put_opts(path, payload, mode.into()).await,
         };
-        let put = put.map(Into::into);
-        if !matches!(put, Ok(_) | Err(Error::AlreadyExists { .. } | Error::Precondition { .. })) {
-            self.metrics.record_store_failure(StoreRequestKind::Put);
-        }
-        put
+        put.map(Into::into)
     }
 
     async fn classify_put(
@@ -301,13 +301,8 @@ impl Store {
     ) -> object_store::Result<Vec<(ObjectLocation, u64)>> {
         let prefix = self.key_for_name(kind);
         let mut listing = self.inner.list(Some(&prefix));
-        let (mut selected, mut count) = (Vec::new(), 0);
-        let failed = |_: &Error| self.metrics.record_store_failure(StoreRequestKind::List);
-        while let Some(meta) = listing.try_next().await.inspect_err(failed)? {
-            if count % LIST_PAGE_SIZE == 0 {
-                self.metrics.record_store_request(StoreRequestKind::List, 0);
-            }
-            count += 1;
+        let mut selected = Vec::new();
+        while let Some(meta) = listing.try_next().await? {
             let Some(rest) = meta.location.prefix_match(&prefix) else { continue };
             let rest: Vec<_> = rest.map(|part| part.as_ref().to_owned()).collect();
             let location = ObjectLocation::from_object_key(&format!("{kind}/{}", rest.join("/")));
@@ -326,9 +321,7 @@ impl Store {
     pub async fn read_clock_ms(&self) -> object_store::Result<u64> {
         let path = self.key_for_name("clock");
         self.put_object(&path, PutPayload::default(), PutMode::Overwrite).await?;
-        self.metrics.record_store_request(StoreRequestKind::Get, 0);
-        let failed = |_: &Error| self.metrics.record_store_failure(StoreRequestKind::Get);
-        self.inner.head(&path).await.map(|meta| last_modified_ms(&meta)).inspect_err(failed)
+        self.inner.head(&path).await.map(|meta| last_modified_ms(&meta))
     }
 
     async fn read_range(&self, location: ObjectLocation, range: Range<u64>) -> io::Result<Bytes> {
@@ -371,11 +364,9 @@ impl StorageBackend for Store {
     fn delete(&self, locations: Vec<ObjectLocation>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             for location in locations {
-                self.metrics.record_store_request(StoreRequestKind::Delete, 0);
                 match self.inner.delete(&self.object_key(location)).await {
                     Ok(()) | Err(Error::NotFound { .. }) => {}
                     Err(error) => {
-                        self.metrics.record_store_failure(StoreRequestKind::Delete);
                         tracing::warn!(store = ?self, path = %location.object_key(), %error, "failed to delete an object");
                     }
                 }
@@ -399,13 +390,8 @@ impl BlockingObjectStore for Store {
     }
 
     fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
-        let size = |location| async move {
-            self.metrics.record_store_request(StoreRequestKind::Get, 0);
-            let found = self.inner.head(&self.object_key(location)).await;
-            Ok(found
-                .inspect_err(|_| self.metrics.record_store_failure(StoreRequestKind::Get))?
-                .size)
-        };
+        let size =
+            |location| async move { Ok(self.inner.head(&self.object_key(location)).await?.size) };
         let sizes =
             stream::iter(locations).map(|location| size(*location)).buffered(MAX_CONCURRENT_HEADS);
         self.runtime.block_on(sizes.try_collect())
@@ -416,17 +402,13 @@ impl BlockingObjectStore for Store {
         location: ObjectLocation,
         next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
-        let failed = |error: Error| {
-            self.metrics.record_store_failure(StoreRequestKind::Put);
-            ReadError::Io { file: location.object_key(), error: error.into() }
-        };
+        let failed =
+            |error: Error| ReadError::Io { file: location.object_key(), error: error.into() };
         let (path, _in_runtime) = (self.object_key(location), self.runtime.enter());
         let upload = self.runtime.block_on(self.inner.put_multipart(&path)).map_err(failed)?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
-        let mut bytes = 0;
         let mut put_all = || {
             while let Some(part) = next()? {
-                bytes += part.len();
                 upload.put(part.into());
                 self.runtime.block_on(upload.wait_for_capacity(1)).map_err(failed)?;
             }
@@ -436,10 +418,6 @@ impl BlockingObjectStore for Store {
             self.runtime.block_on(upload.abort()).ok(); // If this fails, the parts are left to expire.
             return Err(error);
         }
-        // The requests that start and complete the upload cost as much as a part.
-        (0..=bytes / PART_BYTES + 1)
-            .for_each(|_| self.metrics.record_store_request(StoreRequestKind::Put, 0));
-        self.metrics.record_store_request(StoreRequestKind::Put, bytes);
         self.runtime.block_on(upload.finish()).map(|_| ()).map_err(failed)
     }
 }

@@ -92,7 +92,9 @@ impl RateWindow {
 impl<S: Subscriber> Layer<S> for RateLimitLayer {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         if *event.metadata().level() > Level::WARN {
-            return true;
+            // object_store logs each of its own retries at INFO.
+            return !event.metadata().target().starts_with("object_store")
+                || LevelFilter::current() > LevelFilter::INFO;
         }
         let now = Instant::now();
         let (is_enabled, suppressed) = {

@@ -152,9 +152,9 @@ fn open_clustered(
     }
     let mut store =
         Store::open(url, runtime.clone(), metrics.clone()).map_err(|source| match source {
-            StoreOpenError::InvalidUrl(_) | StoreOpenError::UnsupportedUrl => {
-                ServeError::StoreUrl { url: url.to_owned(), source }
-            }
+            StoreOpenError::InvalidUrl(_)
+            | StoreOpenError::UnsupportedUrl
+            | StoreOpenError::AwsProfile(_) => ServeError::StoreUrl { url: url.to_owned(), source },
             _ => ServeError::unusable(&url, source),
         })?;
     runtime.block_on(store.check_location(settings.existing)).map_err(|error| match error {

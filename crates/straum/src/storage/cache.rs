@@ -14,7 +14,6 @@ use tokio::sync::Semaphore;
 
 use super::disk_cache::DiskCache;
 use crate::convert::lossless_cast;
-use crate::metrics::{Metrics, StoreRequestKind};
 
 /// The block size, in bytes. A smaller read would take about as long.
 pub(super) const BLOCK_BYTES: u64 = 512 * 1024;
@@ -49,12 +48,11 @@ pub(super) struct BlockCache {
     /// The larger disk cache behind this one, if configured.
     pub(super) disk: Option<Arc<DiskCache>>,
     requests: Semaphore,
-    metrics: Metrics,
 }
 
 impl BlockCache {
     #[expect(clippy::expect_used, reason = "building the options fails only without a capacity")]
-    pub(super) fn new(metrics: Metrics) -> Self {
+    pub(super) fn new() -> Self {
         let blocks = lossless_cast(2 * CACHE_BYTES / BLOCK_BYTES);
         let options = OptionsBuilder::new()
             .estimated_items_capacity(blocks)
@@ -66,7 +64,7 @@ impl BlockCache {
         let (hasher, lifecycle) = Default::default();
         let blocks =
             quick_cache::sync::Cache::with_options(options, BlockWeighter, hasher, lifecycle);
-        Self { blocks, disk: None, requests: Semaphore::new(MAX_REQUESTS), metrics }
+        Self { blocks, disk: None, requests: Semaphore::new(MAX_REQUESTS) }
     }
 
     /// Caches an object that was just written, because waiting fetches are about to read it.
@@ -91,10 +89,7 @@ impl BlockCache {
         }
         let _permit = self.requests.acquire().await.ok(); // The semaphore is never closed.
         let start = block.1 * BLOCK_BYTES;
-        let failed = |_: &Error| self.metrics.record_store_failure(StoreRequestKind::Get);
-        let range = start..start + BLOCK_BYTES;
-        let bytes = store.get_range(path, range).await.inspect_err(failed)?;
-        self.metrics.record_store_request(StoreRequestKind::Get, bytes.len());
+        let bytes = store.get_range(path, start..start + BLOCK_BYTES).await?;
         if let Some(disk) = &self.disk {
             disk.insert(block, bytes.clone());
         }

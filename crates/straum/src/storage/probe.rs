@@ -86,11 +86,10 @@ impl Store {
     pub async fn probe(&self) -> Result<(), ProbeError> {
         let path = self.key_for_name(&format!("probe/{}", uuid::Uuid::new_v4().simple()));
         let checked = self.check_puts(&path).await;
-        self.inner.delete(&path).await.or_else(|error| match error {
-            Error::NotFound { .. } => Ok(()),
-            error => Err(error),
-        })?;
-        checked
+        match self.inner.delete(&path).await {
+            Ok(()) | Err(Error::NotFound { .. }) => checked,
+            Err(error) => checked.and(Err(error.into())),
+        }
     }
 
     async fn check_puts(&self, path: &Path) -> Result<(), ProbeError> {
@@ -127,7 +126,7 @@ impl Store {
         let bytes = found.bytes().await?;
         match winners[..] {
             [winner] if bytes[..] == value(winner) => Ok(version),
-            // The winner's response may have been lost, and its request retried by the library.
+            // The winner's request may have been retried or hedged, and have lost against itself.
             [] if (0..CONCURRENT_PUTS).any(|writer| bytes[..] == value(writer)) => Ok(version),
             [_] => Err(ProbeError::StaleRead),
             _ => Err(ProbeError::WrongWinnerCount(winners.len())),

@@ -134,6 +134,8 @@ fn metrics_reference_is_up_to_date() {
     metrics.record_authentication(true);
     metrics.record_store_request(StoreRequestKind::Get, 0);
     metrics.record_store_failure(StoreRequestKind::Get);
+    metrics.record_store_throttling(StoreRequestKind::Get);
+    metrics.record_store_hedge(StoreRequestKind::Get);
     let sampled = metrics.to_open_metrics();
     let registered = include_str!("../../src/metrics.rs").matches("register(metrics,").count();
     assert_eq!(sampled.matches("# HELP").count(), registered, "record a sample above");

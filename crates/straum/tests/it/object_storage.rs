@@ -9,6 +9,7 @@ use object_store::path::Path;
 use straum::metrics::Metrics;
 use straum::storage::Store;
 use straum::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
+use straum::storage::counted::CountedStore;
 use straum::storage::probe::ProbeError;
 use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
 use tempfile::TempDir;
@@ -94,6 +95,7 @@ fn failure_metric_counts_failed_puts_but_not_conflicts() {
     let full = FaultyStore { is_read_only: true.into(), ..FaultyStore::default() };
     let failures = |inner: FaultyStore| {
         let handle = runtime.handle().clone();
+        let inner = CountedStore::new(inner, metrics.clone());
         let store = Store::new(Arc::new(inner), Path::default(), None, handle, metrics.clone());
         for entry in ["first", "second"] {
             runtime.block_on(put_entry(&store, 0, entry));

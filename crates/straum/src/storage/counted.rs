@@ -1,0 +1,126 @@
+//! Request metrics for a local directory and for memory, which have no HTTP requests to count. Each
+//! call counts as the requests that it would take on S3, and a listing as one.
+
+use std::fmt;
+
+use async_trait::async_trait;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
+};
+
+use crate::convert::lossless_cast;
+use crate::metrics::Metrics;
+use crate::metrics::StoreRequestKind::{self, Delete, Get, List, Put};
+
+/// An object store, or a multipart upload to it, whose requests are counted.
+#[derive(Debug)]
+pub struct CountedStore<T> {
+    inner: T,
+    metrics: Metrics,
+}
+
+impl<T> CountedStore<T> {
+    /// Counts the requests to `inner` in `metrics`.
+    pub fn new(inner: T, metrics: Metrics) -> Self {
+        Self { inner, metrics }
+    }
+}
+
+fn count<T>(
+    metrics: &Metrics,
+    kind: StoreRequestKind,
+    bytes: usize,
+    result: Result<T>,
+) -> Result<T> {
+    metrics.record_store_request(kind, bytes);
+    match &result {
+        Ok(_)
+        | Err(Error::NotFound { .. } | Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
+        }
+        Err(_) => metrics.record_store_failure(kind),
+    }
+    result
+}
+
+impl<T: fmt::Display> fmt::Display for CountedStore<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+#[async_trait]
+impl<T: ObjectStore> ObjectStore for CountedStore<T> {
+    async fn put_opts(
+        &self,
+        path: &Path,
+        payload: PutPayload,
+        options: PutOptions,
+    ) -> Result<PutResult> {
+        let bytes = payload.content_length();
+        count(&self.metrics, Put, bytes, self.inner.put_opts(path, payload, options).await)
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        path: &Path,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        let upload = self.inner.put_multipart_opts(path, options).await;
+        let upload = count(&self.metrics, Put, 0, upload)?;
+        Ok(Box::new(CountedStore::new(upload, self.metrics.clone())))
+    }
+
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        let has_body = !options.head;
+        let result = self.inner.get_opts(path, options).await;
+        let bytes = match &result {
+            Ok(found) if has_body => found.range.end - found.range.start,
+            _ => 0,
+        };
+        count(&self.metrics, Get, lossless_cast(bytes), result)
+    }
+
+    fn delete_stream(
+        &self,
+        paths: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
+        let metrics = self.metrics.clone();
+        self.inner.delete_stream(paths).map(move |path| count(&metrics, Delete, 0, path)).boxed()
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let metrics = self.metrics.clone();
+        metrics.record_store_request(List, 0);
+        self.inner.list(prefix).inspect_err(move |_| metrics.record_store_failure(List)).boxed()
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        count(&self.metrics, List, 0, self.inner.list_with_delimiter(prefix).await)
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        count(&self.metrics, Put, 0, self.inner.copy_opts(from, to, options).await)
+    }
+}
+
+#[async_trait]
+impl MultipartUpload for CountedStore<Box<dyn MultipartUpload>> {
+    fn put_part(&mut self, part: PutPayload) -> UploadPart {
+        let (metrics, bytes) = (self.metrics.clone(), part.content_length());
+        self.inner.put_part(part).map(move |result| count(&metrics, Put, bytes, result)).boxed()
+    }
+
+    async fn complete(&mut self) -> Result<PutResult> {
+        let result = self.inner.complete().await;
+        count(&self.metrics, Put, 0, result)
+    }
+
+    async fn abort(&mut self) -> Result<()> {
+        let result = self.inner.abort().await;
+        count(&self.metrics, Delete, 0, result)
+    }
+}
