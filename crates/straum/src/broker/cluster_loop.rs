@@ -35,8 +35,9 @@ const IDLE_POLL_INTERVAL_MS: u64 = 2_000;
 const MAX_PAUSE_MS: u64 = 3_000;
 
 /// How long a read at a stale broker waits for its barrier, in milliseconds. It is long enough for
-/// a briefly paused broker to catch up without clients seeing an error.
-const STALE_READ_TIMEOUT_MS: u64 = 1_000;
+/// a briefly paused broker to catch up without clients seeing an error, and longer than the
+/// journal's backoff during an outage (up to 1.5 s).
+const STALE_READ_TIMEOUT_MS: u64 = 1_750;
 
 /// The interval between garbage collections of unreferenced objects, in milliseconds.
 const GC_INTERVAL_MS: u64 = 10 * 60_000;
@@ -314,6 +315,7 @@ impl ClusterLoop {
         } else {
             tracing::info!("caught up with the cluster; serving client requests");
             self.cluster().membership.reset_timeouts(now);
+            self.cluster().journal.reset_write_timeouts();
         }
     }
 

@@ -172,6 +172,13 @@ impl SharedJournal {
             || oldest.is_some_and(|(_, at_ns)| self.now_ns() >= at_ns + WRITE_TIMEOUT_NS)
     }
 
+    /// Restarts the timeouts of the proposals in flight. After an outage they are about to
+    /// complete, so their age is no reason to reject new ones.
+    pub fn reset_write_timeouts(&mut self) {
+        let now_ns = self.now_ns();
+        self.proposals.iter_mut().for_each(|(_, at_ns)| *at_ns = now_ns);
+    }
+
     /// Sets the time of future entries. Brokers should agree on it, since retention depends on it.
     pub fn set_time(&mut self, now: Now) {
         self.replica.set_time(self.now_ns(), now.time_ms);

@@ -14,6 +14,8 @@ use kafka_protocol::messages::{
 };
 use object_store::ObjectStore;
 use straum::broker::Broker;
+use straum::metadata::registers::set_register;
+use straum_engine::WriteBatch;
 
 use super::member::{PARTITIONS, RebalanceProtocol};
 use super::{GROUPS, Simulation, numbered_topic_request};
@@ -144,6 +146,27 @@ fn generations_survive_cluster_wide_object_storage_outage() {
             .iter()
             .all(|(group, history)| history.commits > commits[group])
     );
+}
+
+#[test]
+fn first_requests_after_object_storage_outage_succeed() {
+    let mut simulation = cluster_with_groups(1, 0);
+    let server = simulation.server(1);
+    let write = || server.broker.propose(WriteBatch::from(set_register("test", b"value")));
+    // The outages end at different points of the journal's backoff.
+    for outage_ms in (26_000..29_000).step_by(200) {
+        simulation.set_store_unreachable(1, true);
+        drop(write());
+        simulation.advance(Duration::from_millis(outage_ms));
+        // The interrupted write is still pending when reads succeed again.
+        simulation.set_store_read_only(1, true);
+        simulation.set_store_unreachable(1, false);
+        simulation.read_broker_state(1, |_| ());
+        let written = write();
+        simulation.advance(seconds(1));
+        simulation.set_store_read_only(1, false);
+        simulation.wait_for(written).unwrap();
+    }
 }
 
 #[test]
