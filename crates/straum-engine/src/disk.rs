@@ -5,13 +5,15 @@
 //! A full WAL segment is sorted while the next one fills (`sorting.rs`). The sorted segment then
 //! replaces the WAL segment, or refers to it if most of its payloads are large. At most two
 //! segments are therefore unsorted, and only their payloads are in memory. Sorted segments with
-//! many dead payloads are rewritten (`rewriting.rs`). Startup is handled by `recovery.rs`.
+//! many dead payloads are rewritten (`rewriting.rs`). Startup is handled by `recovery.rs`, and a
+//! full disk by `space.rs`.
 
 mod cache_policy;
 mod entry_buffer;
 pub(crate) mod recovery;
 pub(crate) mod rewriting;
 pub(crate) mod sorting;
+mod space;
 pub(crate) mod wal;
 pub(crate) mod wal_format;
 mod zero_fill;
@@ -22,17 +24,18 @@ use std::sync::Arc;
 
 use self::cache_policy::PageCachePolicy;
 use self::recovery::{RecoveredJournal, recover};
-use self::rewriting::{RewriteSizes, SegmentRewriter};
+use self::rewriting::{RewriteLimits, SegmentRewriter};
 use self::sorting::SortJob;
+use self::space::{DiskSpace, WriteClass};
 use self::wal::{ActiveSegment, Wal, WalFlush};
 use self::wal_format::ENTRY_HEADER_BYTES;
 use crate::chunk::{PayloadLocation, WalLocation};
 use crate::command::encoding::encoded_len;
 use crate::command::{Append, Command, Outcome};
-use crate::errors::{JournalFailure, Rejection};
-use crate::files::FileSystem;
+use crate::errors::{JournalFailure, ReadError, Rejection};
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::open_error::OpenError;
+use crate::files::{FileSystem, ignore_not_found, is_out_of_space};
 use crate::identity::JournalId;
 use crate::read::ColdStorage;
 use crate::sorted::SortedSegments;
@@ -88,8 +91,8 @@ impl DiskSettings {
     }
 }
 
-/// The segment size divided by this value is reserved for commands that free disk space.
-const RESERVE_DIVISOR: usize = 1_024;
+/// The factor by which a slice of rewrite work is larger on a full disk, where it delays no append.
+const FULL_DISK_WORK_FACTOR: usize = 16;
 
 /// A journal stored in a directory.
 #[derive(Debug)]
@@ -111,9 +114,9 @@ pub(crate) struct DiskStorage<F: FileSystem> {
     rewrite_debt_bytes: usize,
     /// Sorted segments that have been replaced but may still be in use by reads.
     retired: VecDeque<Arc<SortedSegment>>,
-    /// The reason why the last attempt to allocate a segment ran out of space. It is retried after
-    /// the next sync.
-    disk_full_reason: Option<String>,
+    /// Whether the sort ran out of disk space in the last round of maintenance.
+    is_sort_stalled: bool,
+    space: DiskSpace,
     /// The fatal failure, if any. It blocks all further appends and syncs.
     failure: Option<JournalFailure>,
     warnings: Vec<String>,
@@ -150,6 +153,7 @@ impl<F: FileSystem> DiskStorage<F> {
             torn_tail,
             warnings,
         } = recover(&files, settings)?;
+        let space = DiskSpace::new(&*files, settings, active.as_ref().map(|(active, _)| active));
         let storage = Self {
             wal: Wal::new(Arc::clone(&files), journal_id, active, next_position),
             files,
@@ -162,7 +166,8 @@ impl<F: FileSystem> DiskStorage<F> {
             rewriter: SegmentRewriter::default(),
             rewrite_debt_bytes: 0,
             retired: VecDeque::new(),
-            disk_full_reason: None,
+            is_sort_stalled: false,
+            space,
             failure: None,
             warnings,
         };
@@ -186,6 +191,18 @@ impl<F: FileSystem> DiskStorage<F> {
         std::mem::take(&mut self.warnings)
     }
 
+    pub(crate) fn take_read_errors(&mut self) -> Vec<ReadError> {
+        std::mem::take(&mut self.rewriter.read_errors)
+    }
+
+    pub(crate) fn has_pending_maintenance(&self) -> bool {
+        self.sort_job.is_some() && !self.is_sort_stalled || self.has_rewrite_work()
+    }
+
+    fn has_rewrite_work(&self) -> bool {
+        self.sorted.segments().len() > 1 && self.rewriter.has_work(self.settings.segment_bytes)
+    }
+
     /// Atomically adds commands to the open commit group and applies them. Passes each outcome to
     /// `on_outcome`, in order.
     ///
@@ -195,11 +212,14 @@ impl<F: FileSystem> DiskStorage<F> {
         &mut self,
         state: &mut State,
         commands: &[Command<'_>],
+        may_use_reserve: bool,
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), Rejection> {
-        self.ensure_capacity(state, commands)?;
+        self.ensure_capacity(state, commands, WriteClass::of(commands, may_use_reserve))?;
         for command in commands {
-            self.rewriter.track_command(command, state);
+            if self.rewriter.track_command(command, state) {
+                self.track_deletion();
+            }
             let end = self.wal.push(command, state.time_ms);
             on_outcome(state.apply(
                 command,
@@ -215,24 +235,21 @@ impl<F: FileSystem> DiskStorage<F> {
         &mut self,
         state: &mut State,
         commands: &[Command<'_>],
+        class: WriteClass,
     ) -> Result<(), Rejection> {
         self.check_healthy()?;
         self.check_compaction_allowed(commands)?;
         let size_bytes = commands.iter().map(encoded_len).sum();
-        if !self.can_fit(size_bytes, commands) || self.exceeds_memory_limit() {
+        if !self.can_fit(size_bytes, class) || self.exceeds_memory_limit() {
             let headers_bytes = SEGMENT_HEADER_BYTES + ENTRY_HEADER_BYTES;
             Rejection::check_size(
                 "request",
                 size_bytes,
                 MAX_SEGMENT_BYTES as usize - headers_bytes,
             )?;
-            if let Some(reason) = &self.disk_full_reason {
-                return Err(Rejection::NoCapacity(reason.clone()));
-            }
-            self.seal_commit_group();
             #[expect(clippy::expect_used, reason = "the size was checked above")]
             let min_bytes = u32::try_from(size_bytes + headers_bytes).expect("at most 1 GiB");
-            self.roll_segment(state, min_bytes)?;
+            self.make_room(state, min_bytes, class)?;
             self.check_compaction_allowed(commands)?;
         }
         Ok(())
@@ -254,25 +271,6 @@ impl<F: FileSystem> DiskStorage<F> {
         self.marker_bytes >= u64::from(self.settings.segment_bytes)
     }
 
-    /// Returns whether commands of `size_bytes` fit into the active segment. The end of the segment
-    /// is reserved for commands that free space, so that data can be deleted from a full disk, even
-    /// after a restart.
-    fn can_fit(&self, size_bytes: usize, commands: &[Command<'_>]) -> bool {
-        let reserved_bytes = self.settings.segment_bytes as usize / RESERVE_DIVISOR;
-        let frees_space = || {
-            matches!(
-                commands.first(),
-                Some(
-                    Command::DeleteTopic { .. }
-                        | Command::DeleteLog { .. }
-                        | Command::Truncate { .. }
-                )
-            )
-        };
-        self.wal.can_fit(size_bytes + reserved_bytes)
-            || self.wal.can_fit(size_bytes) && (frees_space() || self.wal.is_empty())
-    }
-
     /// Seals the open commit group. Once the returned [`WalFlush`] has run, all commands so far are
     /// durable.
     ///
@@ -280,7 +278,7 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Returns [`JournalFailure`] if the journal has failed. No command in the commit group may be
     /// acknowledged.
     pub(crate) fn begin_sync(&mut self) -> Result<WalFlush<F>, JournalFailure> {
-        self.disk_full_reason = None;
+        self.space.rejected = None;
         self.check_healthy()?;
         self.seal_commit_group();
         Ok(self.wal.pending_flush())
@@ -331,53 +329,36 @@ impl<F: FileSystem> DiskStorage<F> {
 
     fn run_due_maintenance(&mut self, state: &mut State) -> Result<(), Rejection> {
         let sort_result = self.run_due_sort_work(state);
+        self.is_sort_stalled = sort_result.is_err();
         // Rewrite even if sorting ran out of space, because rewriting frees some.
         self.check_healthy()?;
         let rewrite_result = self.run_due_rewrite_work(state);
         self.check_healthy()?;
         self.delete_retired_segments()?;
+        self.manage_space(state)?;
         sort_result.and(rewrite_result)
     }
 
-    /// Closes the active segment and creates a new one of at least `min_bytes`. This is the only
-    /// point at which a full disk is recoverable, because nothing has been attempted except
-    /// reserving space.
-    fn roll_segment(&mut self, state: &mut State, min_bytes: u32) -> Result<(), Rejection> {
-        let result = self.finish_sort(state).and_then(|()| {
-            let size_bytes = self.next_segment_bytes(state).max(min_bytes);
-            let is_direct = self.wal.active_segment().is_some_and(|active| {
-                let was_read = self.sorted.take_read_flag();
-                self.cache_policy.should_bypass_cache(
-                    active.header.created_at_ms,
-                    state.time_ms,
-                    was_read,
-                )
-            });
-            let result = self.check_disk_headroom(size_bytes).and_then(|()| {
-                self.wal.roll_segment(&*self.files, size_bytes, state.time_ms, is_direct)
-            });
-            result.map_err(|error| self.classify_io_error("create a segment", &error))
+    /// Closes the active segment and creates a new one of `size_bytes`. No sort may be running.
+    /// This is the only point at which a full disk is recoverable, because nothing has been
+    /// attempted except reserving space.
+    fn roll_segment(&mut self, state: &mut State, size_bytes: u32) -> Result<(), Rejection> {
+        self.wal.seal_commit_group();
+        let is_direct = self.wal.active_segment().is_some_and(|active| {
+            let was_read = self.sorted.take_read_flag();
+            self.cache_policy.should_bypass_cache(
+                active.header.created_at_ms,
+                state.time_ms,
+                was_read,
+            )
         });
-        let previous = result.inspect_err(|rejection| {
-            if let Rejection::NoCapacity(reason) = rejection {
-                self.disk_full_reason = Some(reason.clone());
-            }
-        })?;
+        let previous = self
+            .wal
+            .roll_segment(&*self.files, size_bytes, state.time_ms, is_direct)
+            .map_err(|error| self.classify_io_error("create a segment", &error))?;
         self.marker_bytes = 0;
         if let Some(previous) = previous.filter(|previous| !previous.is_empty()) {
             self.start_sort(state, &previous);
-        }
-        Ok(())
-    }
-
-    /// Fails if a new segment of `size_bytes` would leave too little space to sort the active
-    /// segment and to rewrite others. Without that headroom, a full disk could never be reclaimed.
-    fn check_disk_headroom(&self, size_bytes: u32) -> io::Result<()> {
-        let Some(active) = self.wal.active_segment() else { return Ok(()) };
-        let sorted_bytes = active.size_bytes() + active.size_bytes() / 8;
-        if self.files.free_bytes()? < u64::from(size_bytes) + sorted_bytes {
-            let reason = "the remaining disk space is reserved for reclaiming deleted data";
-            return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }
         Ok(())
     }
@@ -394,16 +375,18 @@ impl<F: FileSystem> DiskStorage<F> {
         let segments = vec![(previous.header.first_position, previous.size_bytes())];
         let (end, use_incremental_producers) =
             (self.wal.next_position(), self.use_incremental_producers(state));
-        self.sort_job =
-            Some(SortJob::start(state, header, segments, end, use_incremental_producers));
+        let sort_job = SortJob::start(state, header, segments, end, use_incremental_producers);
+        self.space.has_pinned_garbage &= sort_job.retains_wal();
+        self.sort_job = Some(sort_job);
         self.sort_debt_bytes = 0;
     }
 
     /// Returns whether sorted segments should omit the producers that a base segment already has.
-    /// The base is pinned until a later segment is sorted, which never happens on a full disk.
+    /// The base is pinned until a later segment is sorted, which a nearly full disk cannot afford.
     fn use_incremental_producers(&self, state: &State) -> bool {
         let segment_bytes = self.settings.segment_bytes;
         state.producers.approx_len() > u64::from(segment_bytes / SEGMENT_BYTES_PER_PRODUCER)
+            && self.full_reason().is_none()
             && self.files.free_bytes().is_ok_and(|free| free > 16 * u64::from(segment_bytes))
     }
 
@@ -472,6 +455,9 @@ impl<F: FileSystem> DiskStorage<F> {
                 );
             }
             Arc::make_mut(&mut self.sorted).push(sorted);
+            if self.full_reason().is_some() {
+                self.rewriter.request_pass();
+            }
         }
         if is_done {
             self.sort_job = None;
@@ -483,21 +469,26 @@ impl<F: FileSystem> DiskStorage<F> {
     /// much is due.
     fn run_due_rewrite_work(&mut self, state: &State) -> Result<(), Rejection> {
         let slice_bytes = self.work_slice_bytes();
-        let has_work =
-            self.sorted.segments().len() > 1 && self.rewriter.has_work(self.settings.segment_bytes);
-        if self.rewrite_debt_bytes < slice_bytes || !has_work {
+        if self.rewrite_debt_bytes < slice_bytes || !self.has_rewrite_work() {
             return Ok(());
         }
         self.rewrite_debt_bytes = 0;
         if self.rewriter.may_install_segment() {
             self.make_durable()?;
         }
-        let sizes = RewriteSizes { segment_bytes: self.settings.segment_bytes, slice_bytes };
-        let rewritten = self
-            .rewriter
-            .run_slice(&self.files, self.sorted.segments(), state, sizes)
-            .map_err(|error| self.classify_io_error("rewrite a segment", &error))?;
-        self.warnings.extend(self.rewriter.take_warning());
+        let is_disk_full = self.full_reason().is_some();
+        let limits = RewriteLimits {
+            segment_bytes: self.settings.segment_bytes,
+            slice_bytes: slice_bytes * if is_disk_full { FULL_DISK_WORK_FACTOR } else { 1 },
+            is_disk_full,
+            has_reserve: self.space.has_reserve(),
+        };
+        let result = self.rewriter.run_slice(&*self.files, self.sorted.segments(), state, limits);
+        let rewritten = match result {
+            Ok(rewritten) => rewritten,
+            Err(error) if is_out_of_space(error.kind()) => return self.release_reserve(),
+            Err(error) => return Err(self.mark_failed("rewrite a segment", &error).into()),
+        };
         if let Some((range, sorted)) = rewritten {
             let replaced = Arc::make_mut(&mut self.sorted).replace(range, Some(sorted));
             self.retired.extend(replaced);
@@ -517,7 +508,7 @@ impl<F: FileSystem> DiskStorage<F> {
                 }
             };
             let removed = oldest.file_names().try_for_each(|name| {
-                self.files.remove(&name)?;
+                ignore_not_found(self.files.remove(&name))?;
                 self.files.sync_dir()
             });
             removed.map_err(|error| self.mark_failed("delete a segment", &error))?;
@@ -532,12 +523,10 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Converts an I/O error into a rejection. Running out of space is recoverable; any other error
     /// fails the journal.
     fn classify_io_error(&mut self, operation: &'static str, error: &io::Error) -> Rejection {
-        match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                Rejection::NoCapacity(format!("out of disk space ({error})"))
-            }
-            _ => self.mark_failed(operation, error).into(),
+        if is_out_of_space(error.kind()) {
+            return Rejection::NoCapacity(format!("out of disk space ({error})"));
         }
+        self.mark_failed(operation, error).into()
     }
 
     fn mark_failed(&mut self, operation: &'static str, error: &io::Error) -> JournalFailure {

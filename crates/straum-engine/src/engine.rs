@@ -12,7 +12,7 @@ use crate::command::write_batch::WriteBatch;
 use crate::command::{Append, Command, OffsetCommitMode, Outcome};
 use crate::disk::DiskStorage;
 use crate::disk::wal::WalFlush;
-use crate::errors::{JournalFailure, Rejection};
+use crate::errors::{JournalFailure, ReadError, Rejection};
 use crate::files::FileSystem;
 use crate::files::real::RealFileSystem;
 use crate::objects::ObjectColdStorage;
@@ -160,7 +160,7 @@ impl<F: FileSystem> Engine<F> {
         on_outcome: impl FnMut(Outcome),
     ) -> Result<(), Rejection> {
         commands.iter().try_for_each(validate_command)?;
-        self.apply_validated(commands, on_outcome)
+        self.apply_validated(commands, false, on_outcome)
     }
 
     /// Applies a write batch and returns the outcome of each command. The outcomes, including
@@ -177,7 +177,9 @@ impl<F: FileSystem> Engine<F> {
         let mut commands = Vec::with_capacity(write_batch.len());
         commands.extend(write_batch.commands());
         let mut outcomes = Vec::with_capacity(write_batch.len());
-        self.apply_validated(&commands, |outcome| outcomes.push(outcome))?;
+        self.apply_validated(&commands, write_batch.may_use_reserve, |outcome| {
+            outcomes.push(outcome);
+        })?;
         Ok(outcomes)
     }
 
@@ -185,12 +187,13 @@ impl<F: FileSystem> Engine<F> {
     fn apply_validated(
         &mut self,
         commands: &[Command<'_>],
+        may_use_reserve: bool,
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), Rejection> {
         if let Storage::Disk(disk) = &mut self.storage
             && !commands.iter().all(|command| self.state.is_no_op(command))
         {
-            return disk.apply(&mut self.state, commands, on_outcome);
+            return disk.apply(&mut self.state, commands, may_use_reserve, on_outcome);
         }
         for command in commands {
             on_outcome(self.state.apply(command, PayloadLocation::Memory));
@@ -300,6 +303,28 @@ impl<F: FileSystem> Engine<F> {
         match &self.storage {
             Storage::Disk(disk) => disk.unsynced_bytes(),
             Storage::Memory | Storage::Shared(_) => 0,
+        }
+    }
+
+    /// Returns whether further syncs, even empty ones, would advance background maintenance.
+    pub fn has_pending_maintenance(&self) -> bool {
+        matches!(&self.storage, Storage::Disk(disk) if disk.has_pending_maintenance())
+    }
+
+    /// Returns why there is no disk space for new payloads, or `None` if there is. Maintenance
+    /// notices when space has been freed.
+    pub fn disk_full_reason(&self) -> Option<&str> {
+        match &self.storage {
+            Storage::Disk(disk) => disk.full_reason(),
+            Storage::Memory | Storage::Shared(_) => None,
+        }
+    }
+
+    /// Takes the errors of the reads that maintenance has stepped over since the last call.
+    pub fn take_read_errors(&mut self) -> Vec<ReadError> {
+        match &mut self.storage {
+            Storage::Disk(disk) => disk.take_read_errors(),
+            Storage::Memory | Storage::Shared(_) => Vec::new(),
         }
     }
 

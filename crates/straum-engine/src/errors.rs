@@ -3,6 +3,8 @@
 use std::fmt;
 use std::io;
 
+use crate::offset::Offset;
+
 /// The reason why a command was rejected. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -113,9 +115,28 @@ pub enum ReadError {
 }
 
 impl ReadError {
+    pub(crate) fn missing(file: String) -> Self {
+        Self::Io { file, error: io::ErrorKind::NotFound.into() }
+    }
+
     /// Returns whether the payloads were deleted before they could be read.
     pub fn is_deleted(&self) -> bool {
         matches!(self, Self::Io { error, .. } if error.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// Returns whether the file is corrupt, truncated, missing or on a bad sector, so that a retry
+    /// is unlikely to succeed.
+    pub fn is_corruption(&self) -> bool {
+        const EIO: i32 = 5;
+        let Self::Io { error, .. } = self else { return true };
+        matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+            || error.raw_os_error() == Some(EIO)
+    }
+
+    /// Returns the name of the file or object that could not be read.
+    pub fn file(&self) -> &str {
+        let (Self::Io { file, .. } | Self::Corrupt { file, .. }) = self;
+        file
     }
 }
 
@@ -129,3 +150,18 @@ impl fmt::Display for ReadError {
 }
 
 impl std::error::Error for ReadError {}
+
+/// A search that failed partway.
+#[derive(Debug)]
+pub struct SearchError {
+    /// The read that failed.
+    pub error: ReadError,
+    /// No payload before this offset matches.
+    pub searched_to: Offset,
+}
+
+impl From<SearchError> for ReadError {
+    fn from(failed: SearchError) -> Self {
+        failed.error
+    }
+}

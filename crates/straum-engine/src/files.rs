@@ -61,11 +61,31 @@ pub trait FileSystem: Directory<File: File> {
     /// Returns any file system error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
+    /// Like [`remove`](Self::remove), but frees the disk space before it returns. That may delay
+    /// concurrent fsyncs.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    fn remove_immediately(&self, name: &str) -> io::Result<()> {
+        self.remove(name)
+    }
+
     /// Fsyncs the directory, which makes all creates, renames and deletes durable.
     ///
     /// # Errors
     /// Returns any file system error. No directory change may then be assumed durable.
     fn sync_dir(&self) -> io::Result<()>;
+}
+
+/// Treats deleting a file that is already gone as a success.
+pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    result
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Returns whether an error means that the disk or a quota is full.
+pub fn is_out_of_space(kind: io::ErrorKind) -> bool {
+    matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// A file that can be read from any thread.

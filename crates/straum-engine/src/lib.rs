@@ -118,7 +118,7 @@ pub use command::{
 pub use disk::wal::WalFlush;
 pub use engine::Engine;
 pub use engine::reads::{CompactedPrefixInfo, LogBounds, TransactionState};
-pub use errors::{JournalFailure, ReadError, Rejection};
+pub use errors::{JournalFailure, ReadError, Rejection, SearchError};
 pub use files::open_error::OpenError;
 #[doc(hidden)]
 pub use identity::JournalId;

@@ -20,7 +20,7 @@ use crate::bytes::{ByteReader, put_varint};
 use crate::chunk::budget::LogBudget;
 use crate::chunk::frames::OwnedFrames;
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
-use crate::errors::ReadError;
+use crate::errors::{ReadError, SearchError};
 use crate::files::names::FileKind;
 use crate::files::{Directory, ReadFile};
 use crate::objects::location::ObjectLocation;
@@ -135,12 +135,16 @@ pub(crate) fn read_payloads(
             byte: pointer.byte_offset,
         });
     }
-    result.map_err(|error| {
-        let file = pointers
-            .first()
-            .map_or_else(String::new, |(pointer, _)| pointer.object_location().object_key());
-        ReadError::Io { file, error }
-    })
+    let Err(error) = result else { return Ok(()) };
+    let mut location = parts.first().map(|(location, _)| *location);
+    if parts.len() > 1
+        && matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+    {
+        // The error does not say which object is lost.
+        let lost = parts.chunks(1).find(|part| object_store.read(part, &mut |_| ()).is_err());
+        location = lost.map(|part| part[0].0).or(location);
+    }
+    Err(ReadError::Io { file: location.map(ObjectLocation::object_key).unwrap_or_default(), error })
 }
 
 /// The cold storage of a shared journal: its sorted segments, and the data objects that segments
@@ -173,7 +177,7 @@ impl ColdStorage for ObjectColdStorage {
         &self,
         log: &ColdLogId,
         threshold: SearchThreshold,
-    ) -> Result<Option<PayloadMatch>, ReadError> {
+    ) -> Result<Option<PayloadMatch>, SearchError> {
         self.sorted.search(log, threshold)
     }
 
@@ -183,12 +187,23 @@ impl ColdStorage for ObjectColdStorage {
 
     fn resolve_object_refs(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
         let mut resolved = Payloads::default();
-        for slice in payloads.into_chunk_slices() {
-            resolved.push(if slice.has_object_refs() {
-                ChunkSlice::Copied(fetch_payloads(&slice, &*self.object_store)?)
-            } else {
-                slice
-            });
+        for mut slice in payloads.into_chunk_slices() {
+            if !slice.has_object_refs() {
+                resolved.push(slice);
+                continue;
+            }
+            match fetch_payloads(&slice, &*self.object_store) {
+                Ok(frames) => resolved.push(ChunkSlice::Copied(frames)),
+                Err(error) if !error.is_corruption() => return Err(error),
+                // Only a read that starts at the corrupt payload fails.
+                Err(_) if !resolved.is_empty() => break,
+                Err(error) => {
+                    let second = slice.payloads().nth(1).ok_or(error)?.offset;
+                    slice.truncate_from(second);
+                    resolved.push(ChunkSlice::Copied(fetch_payloads(&slice, &*self.object_store)?));
+                    break;
+                }
+            }
         }
         Ok(resolved)
     }

@@ -14,7 +14,7 @@ use crate::chunk::budget::LogBudget;
 use crate::chunk::frames::{ChunkPayloadIter, OwnedFrames, Payload};
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::chunk::{Chunk, ChunkCursor};
-use crate::errors::ReadError;
+use crate::errors::{ReadError, SearchError};
 use crate::offset::Offset;
 
 /// Storage for payloads that have been evicted from memory.
@@ -33,7 +33,7 @@ pub(crate) trait ColdStorage: fmt::Debug + Send + Sync {
         &self,
         log: &ColdLogId,
         threshold: SearchThreshold,
-    ) -> Result<Option<PayloadMatch>, ReadError>;
+    ) -> Result<Option<PayloadMatch>, SearchError>;
 
     /// Returns whether this is object storage.
     fn is_remote(&self) -> bool {
@@ -112,7 +112,7 @@ impl ChunkSlice {
         }
     }
 
-    fn truncate_from(&mut self, end: Offset) {
+    pub(crate) fn truncate_from(&mut self, end: Offset) {
         match self {
             Self::Shared { chunk, to, .. } => *to = chunk.seek(end),
             Self::Copied(frames) => frames.truncate_from(end),

@@ -287,7 +287,7 @@ impl Replica {
 
     /// Returns whether the backlog of entries that are not yet in a sorted segment is large enough
     /// that sorting takes priority.
-    fn has_sorting_backlog(&self) -> bool {
+    pub fn has_sorting_backlog(&self) -> bool {
         self.applied.unsorted_entry_count() >= self.retained_entries / 2
     }
 

@@ -4,6 +4,7 @@
 mod bookmarks;
 pub(crate) mod file;
 pub(crate) mod format;
+pub(crate) mod inference;
 pub(crate) mod merging;
 mod retained_wal;
 pub(crate) mod state_items;
@@ -15,13 +16,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use self::bookmarks::ReadBookmarks;
-use self::file::{SegmentReader, SortedSegment};
+use self::file::{LogInSegment, SegmentReader, SortedSegment};
 use self::format::{SortedHeader, StoredChunk};
 use self::retained_wal::RetainedWalCache;
 use crate::chunk::Chunk;
 use crate::chunk::budget::LogBudget;
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
-use crate::errors::ReadError;
+use crate::errors::{ReadError, SearchError};
 use crate::files::Directory;
 use crate::offset::{Offset, Position};
 use crate::read::located::{LocatedPayloads, StoredPayload};
@@ -30,6 +31,9 @@ use crate::state::log::LogSummary;
 
 /// The approximate maximum size of a single file read.
 const MAX_READ_BYTES: u64 = 4 * 1024 * 1024;
+
+/// An open segment, and a log's row in it.
+type OpenLog<T> = (SegmentReader<T>, LogInSegment);
 
 /// A snapshot of the list of sorted segments. A read holds a snapshot, and no file is deleted while
 /// a snapshot refers to it.
@@ -110,73 +114,96 @@ impl<F: Directory> SortedSegments<F> {
         replaced
     }
 
-    fn open(&self, index: usize) -> Result<Option<SegmentReader<F::File>>, ReadError> {
-        let Some(sorted) = self.segments.get(index) else { return Ok(None) };
-        let retained_wal = self.retained_wal.open(&*self.files, sorted)?;
-        sorted.open_with_wal(&*self.files, retained_wal).map(Some)
+    /// Returns the log's row in a segment, or `None` if the log has no live payloads up to there.
+    fn find_log(
+        &self,
+        sorted: &SortedSegment,
+        log: &ColdLogId,
+    ) -> Result<Option<LogInSegment>, ReadError> {
+        if log.id >= sorted.trailer.next_log_id {
+            return Ok(None);
+        }
+        sorted.open_without_wal(&*self.files)?.find_log(log.slot, log.id)
     }
 
-    /// Returns the index of the first segment in which the log's summary satisfies `predicate`. The
-    /// predicate must also hold for all later segments.
+    /// Returns the index of the first segment in which the log's summary may satisfy `predicate`,
+    /// and the log's first live offset from there on. The predicate must also hold for all later
+    /// segments. A corrupt segment may satisfy it unless a later segment does not.
     fn first_segment_matching(
         &self,
         log: &ColdLogId,
         predicate: impl Fn(&LogSummary) -> bool,
-    ) -> Result<usize, ReadError> {
-        let (mut low, mut high) = (0, self.segments.len());
+    ) -> Result<(usize, Offset), ReadError> {
+        let (mut low, mut high, mut offset) = (0, self.segments.len(), log.start_offset);
         while low < high {
             let middle = low.midpoint(high);
-            let Some(sorted) = self.segments.get(middle) else { break };
-            match sorted.open_without_wal(&*self.files)?.find_log(log.slot, log.id)? {
-                Some(log_in_segment) if predicate(&log_in_segment.summary) => high = middle,
-                _ => low = middle + 1,
+            let probe = (middle..high)
+                .map(|index| Ok((index, self.find_log(&self.segments[index], log)?)))
+                .find(|probe| !probe.as_ref().is_err_and(ReadError::is_corruption));
+            match probe.transpose()? {
+                Some((index, None)) => low = index + 1,
+                Some((index, Some(row))) if !predicate(&row.summary) => {
+                    (low, offset) = (index + 1, offset.max(row.summary.next_offset));
+                }
+                _ => high = middle,
             }
         }
-        Ok(low)
+        Ok((low, offset))
     }
-}
 
-impl<F: Directory> ColdStorage for SortedSegments<F> {
-    fn locate(
+    /// Opens the next segment in `segments` that has a row of the log. It steps over corrupt
+    /// segments only if a later one shows that they have no offset from `from` on.
+    fn open_next(
         &self,
+        segments: &mut std::slice::Iter<'_, Arc<SortedSegment>>,
         log: &ColdLogId,
         from: Offset,
+    ) -> Result<Option<OpenLog<F::File>>, ReadError> {
+        let mut corruption = None;
+        for sorted in segments.filter(|sorted| log.id < sorted.trailer.next_log_id) {
+            let open = || -> Result<_, ReadError> {
+                let retained_wal = self.retained_wal.open(&*self.files, sorted)?;
+                let reader = sorted.open_with_wal(&*self.files, retained_wal)?;
+                Ok(reader.find_log(log.slot, log.id)?.map(|row| (reader, row)))
+            };
+            match open() {
+                Ok(Some((_, row))) if corruption.is_some() && row.first_offset > from => break,
+                Ok(Some(found)) => return Ok(Some(found)),
+                Ok(None) => corruption = None,
+                Err(error) if error.is_corruption() => _ = corruption.get_or_insert(error),
+                Err(error) => return Err(error),
+            }
+        }
+        corruption.map_or(Ok(None), Err)
+    }
+
+    /// Adds the log's payloads from offset `from` on to `payloads`, as far as the budget allows.
+    fn locate_into(
+        &self,
+        log: &ColdLogId,
+        mut from: Offset,
         mut budget: LogBudget,
-    ) -> Result<LocatedPayloads, ReadError> {
-        self.was_read.store(true, Ordering::Relaxed);
-        let mut from = from.max(log.start_offset);
-        let mut payloads = LocatedPayloads::default();
+        payloads: &mut LocatedPayloads,
+    ) -> Result<(), ReadError> {
         let first = match self.bookmarks.take(log.id, from) {
             Some(position) => {
                 self.segments.partition_point(|segment| segment.trailer.end_position <= position)
             }
-            None => self.first_segment_matching(log, |summary| summary.next_offset > from)?,
+            None => self.first_segment_matching(log, |summary| summary.next_offset > from)?.0,
         };
-        for index in first..self.segments.len() {
-            let Some(reader) = self.open(index)? else { break };
-            let Some(log_in_segment) = reader.find_log(log.slot, log.id)? else { continue };
+        let mut segments = self.segments[first..].iter();
+        while let Some((reader, log_in_segment)) = self.open_next(&mut segments, log, from)? {
             let is_suspect = self.retained_wal.has_read_error(&reader.sorted);
             while from < log_in_segment.summary.next_offset && !budget.is_exhausted() {
                 let max_bytes = budget.remaining_bytes().min(MAX_READ_BYTES);
                 let initial_from = from;
                 for chunk in reader.read_stored_chunks(&log_in_segment, from, max_bytes)? {
-                    let chunk = if is_suspect {
-                        reader.load_chunk(chunk).map(StoredChunk::Inline)
-                    } else {
-                        Ok(chunk)
-                    };
                     from = match chunk {
-                        Ok(StoredChunk::Inline(chunk)) => {
-                            push_chunk(chunk, from, &mut budget, &mut payloads)
+                        StoredChunk::InWal(payload) if !is_suspect => {
+                            let payload = reader.stored_payload(&payload)?;
+                            push_stored_payload(payload, from, &mut budget, payloads)
                         }
-                        Ok(StoredChunk::InWal(payload)) => push_stored_payload(
-                            reader.stored_payload(&payload)?,
-                            from,
-                            &mut budget,
-                            &mut payloads,
-                        ),
-                        Err(error) if payloads.next_offset().is_none() => return Err(error),
-                        Err(_) => return Ok(payloads), // The next read hits the error.
+                        chunk => push_chunk(reader.load_chunk(chunk)?, from, &mut budget, payloads),
                     };
                 }
                 if from == initial_from {
@@ -191,26 +218,48 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
                 break;
             }
         }
-        Ok(payloads)
+        Ok(())
+    }
+}
+
+impl<F: Directory> ColdStorage for SortedSegments<F> {
+    fn locate(
+        &self,
+        log: &ColdLogId,
+        from: Offset,
+        budget: LogBudget,
+    ) -> Result<LocatedPayloads, ReadError> {
+        self.was_read.store(true, Ordering::Relaxed);
+        let mut payloads = LocatedPayloads::default();
+        match self.locate_into(log, from.max(log.start_offset), budget, &mut payloads) {
+            Err(error) if payloads.next_offset().is_none() => Err(error),
+            _ => Ok(payloads), // The next read hits the error, if there was one.
+        }
     }
 
     fn search(
         &self,
         log: &ColdLogId,
         threshold: SearchThreshold,
-    ) -> Result<Option<PayloadMatch>, ReadError> {
-        let first = self.first_segment_matching(log, |summary| match threshold {
-            SearchThreshold::Time(time_ms) => summary.max_time_ms >= time_ms,
-            SearchThreshold::CumulativeBytes(bytes) => summary.end_bytes > bytes,
-        })?;
-        for index in first..self.segments.len() {
-            let Some(reader) = self.open(index)? else { break };
-            let Some(log_in_segment) = reader.find_log(log.slot, log.id)? else { continue };
-            if let Some(found) = reader.search(&log_in_segment, log.start_offset, threshold)? {
+    ) -> Result<Option<PayloadMatch>, SearchError> {
+        let (first, mut from) = self
+            .first_segment_matching(log, |summary| match threshold {
+                SearchThreshold::Time(time_ms) => summary.max_time_ms >= time_ms,
+                SearchThreshold::CumulativeBytes(bytes) => summary.end_bytes > bytes,
+            })
+            .map_err(|error| SearchError { error, searched_to: log.start_offset })?;
+        let mut segments = self.segments[first..].iter();
+        loop {
+            let failed = |error| SearchError { error, searched_to: from };
+            let next = self.open_next(&mut segments, log, from).map_err(failed)?;
+            let Some((reader, row)) = next else { return Ok(None) };
+            if row.summary.next_offset > from
+                && let Some(found) = reader.search(&row, from, threshold).map_err(failed)?
+            {
                 return Ok(Some(found));
             }
+            from = from.max(row.summary.next_offset);
         }
-        Ok(None)
     }
 }
 

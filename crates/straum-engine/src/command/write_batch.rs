@@ -43,6 +43,7 @@ pub struct WriteBatch {
     len: usize,
     max_bytes: Option<usize>,
     has_register_commands: bool,
+    pub(crate) may_use_reserve: bool,
     /// The first limit violation. Commands that violate a limit are not encoded.
     rejection: Option<Rejection>,
 }
@@ -62,6 +63,12 @@ impl WriteBatch {
             MAX_NAME_BYTES,
         ));
         self.conditions.push(Condition { register: register.into(), version });
+    }
+
+    /// Lets the write batch use the disk space that is reserved for deletions. This is for small
+    /// writes that an operator needs in order to empty a full disk, such as a shorter retention.
+    pub fn allow_reserve(&mut self) {
+        self.may_use_reserve = true;
     }
 
     /// Adds a command, copying all data that it borrows.

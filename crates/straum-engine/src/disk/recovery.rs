@@ -116,7 +116,7 @@ impl DirectoryListing {
                 }
                 FileKind::Unfinished => listing.unfinished.push(file),
                 FileKind::Legacy => return Err(OpenError::UnsupportedVersion { file, version: 1 }),
-                FileKind::Foreign => return Err(OpenError::ForeignFile { file }),
+                FileKind::Foreign => {}
             }
         }
         listing.wal_segments.sort_unstable();

@@ -5,6 +5,9 @@
 //! A pass first scans all segments to measure their live bytes. Then, for each run of adjacent
 //! segments, it writes a new file, verifies it by reading it back, and swaps it in. All work is
 //! done in slices, and the state is never modified.
+//!
+//! A pass steps over a segment whose live payloads it cannot read. Corruption that affects nothing
+//! live is dropped unread (`sorted/inference.rs`).
 
 use std::io;
 use std::ops::Range;
@@ -13,15 +16,25 @@ use std::sync::Arc;
 use super::sorting::install_segment;
 use crate::command::Command;
 use crate::errors::ReadError;
-use crate::files::{File, FileSystem};
+use crate::files::{File, FileSystem, ignore_not_found, is_out_of_space};
 use crate::sorted::file::{LogInSegment, SortedSegment};
 use crate::sorted::format::SortedTrailer;
+use crate::sorted::inference::infer_dead_rows;
 use crate::sorted::merging::{SegmentMerge, log_start_lookup};
 use crate::sorted::writer::{ReadBackVerifier, SegmentWriter, temp_name};
 use crate::state::State;
 
 /// The cost of scanning one row block, in bytes of work.
 const SCAN_COST_BYTES: usize = 4096;
+
+/// The maximum number of segments that are merged at once. Their files are all open meanwhile.
+const MAX_RUN_SEGMENTS: usize = 32;
+
+/// A pass that starts on a full disk rewrites a segment once one in this many bytes is dead.
+const FULL_DISK_DEAD_DIVISOR: u64 = 16;
+
+/// The number of slices to wait before repeating a pass that ran out of disk space.
+const RETRY_AFTER_SLICES: u32 = 1_000;
 
 /// Finds dead payloads and rewrites segments without them.
 #[derive(Debug)]
@@ -33,31 +46,38 @@ pub(crate) struct SegmentRewriter<T> {
     /// that base is no longer needed.
     has_skipped_base: bool,
     pass: RewritePass<T>,
-    /// A partially written file that has to be deleted.
-    abandoned_file: Option<String>,
-    warning: Option<String>,
+    /// What the current pass has found out about each segment that it has scanned.
+    scanned: Vec<ScannedSegment>,
+    /// The current pass rewrites a segment once one in this many bytes is dead.
+    dead_divisor: u64,
+    /// The number of idle slices until the next pass, if the last one ran out of disk space.
+    retry_after_slices: Option<u32>,
+    /// The errors that passes have stepped over.
+    pub(super) read_errors: Vec<ReadError>,
 }
 
 #[derive(Debug)]
 enum RewritePass<T> {
     Idle,
-    /// Scanning all segments; `index` and `block` identify the next row block.
+    /// Scanning the segment after those in `scanned`; `block` is its next row block.
     Scan {
-        index: usize,
         block: u32,
-        live_bytes: u64,
-        live_sizes: Vec<u64>,
+        segment: ScannedSegment,
     },
-    /// Choosing the next run of segments, starting at `index`. `live_sizes` holds each segment's
-    /// live bytes.
+    /// Choosing the next run of segments, starting at `index`.
     Choose {
         index: usize,
-        live_sizes: Vec<u64>,
     },
-    Rewrite {
-        rewrite: Box<RewriteJob<T>>,
-        live_sizes: Vec<u64>,
-    },
+    Rewrite(Box<RewriteJob<T>>),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct ScannedSegment {
+    live_bytes: u64,
+    /// Whether a row block is corrupt. If it has nothing live, a rewrite gets rid of it.
+    has_corrupt_rows: bool,
+    /// Whether payloads that may be live cannot be read.
+    is_unreadable: bool,
 }
 
 impl<T> Default for SegmentRewriter<T> {
@@ -67,25 +87,31 @@ impl<T> Default for SegmentRewriter<T> {
             dead_bytes: u64::MAX,
             has_skipped_base: false,
             pass: RewritePass::Idle,
-            abandoned_file: None,
-            warning: None,
+            scanned: Vec::new(),
+            dead_divisor: 2,
+            retry_after_slices: None,
+            read_errors: Vec::new(),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RewriteSizes {
+pub(crate) struct RewriteLimits {
     pub(crate) segment_bytes: u32,
     pub(crate) slice_bytes: usize,
+    pub(crate) is_disk_full: bool,
+    /// Whether the caller can free disk space if a rewrite runs out of it.
+    pub(crate) has_reserve: bool,
 }
 
 /// A range of segment indexes, and the segment that replaces them.
 type SegmentReplacement = (Range<usize>, SortedSegment);
 
 impl<T: File> SegmentRewriter<T> {
-    /// Accounts for the garbage that a command will create. Call this before applying the command.
+    /// Accounts for the garbage that a command will create, and returns whether there is any. Call
+    /// this before applying the command.
     #[expect(clippy::expect_used, reason = "a fraction of a u64 fits into one")]
-    pub(crate) fn track_command(&mut self, command: &Command<'_>, state: &State) {
+    pub(crate) fn track_command(&mut self, command: &Command<'_>, state: &State) -> bool {
         let (log_name, before) = match *command {
             Command::Truncate { log, before } => (log, before),
             Command::DeleteLog { log } => (log, u64::MAX),
@@ -95,11 +121,13 @@ impl<T: File> SegmentRewriter<T> {
                     .topic(register)
                     .into_iter()
                     .flat_map(|topic| state.logs.topic_logs(topic.id));
-                return self.add_dead_bytes(logs.map(|(_, log)| log.size_bytes()).sum());
+                let dead_bytes = logs.map(|(_, log)| log.size_bytes()).sum();
+                self.add_dead_bytes(dead_bytes);
+                return dead_bytes > 0;
             }
-            _ => return,
+            _ => return false,
         };
-        let Some(log) = state.logs.get(log_name) else { return };
+        let Some(log) = state.logs.get(log_name) else { return false };
         let prefix = state.compacted_prefix(log.id).map(|(_, _, prefix)| prefix);
         let dead_bytes = prefix.into_iter().chain([log]).map(|log| {
             let (start, next) = (log.start_offset(), log.next_offset());
@@ -108,7 +136,9 @@ impl<T: File> SegmentRewriter<T> {
             u64::try_from(truncated / u128::from((next - start).max(1)))
                 .expect("at most the log's size")
         });
-        self.add_dead_bytes(dead_bytes.sum());
+        let dead_bytes = dead_bytes.sum();
+        self.add_dead_bytes(dead_bytes);
+        dead_bytes > 0
     }
 
     /// Accounts for the state section of a segment that is no longer the newest. It counts as
@@ -120,7 +150,7 @@ impl<T: File> SegmentRewriter<T> {
         segment_bytes: u32,
     ) {
         if newest.header.base.is_none() && std::mem::take(&mut self.has_skipped_base) {
-            self.add_dead_bytes(u64::MAX);
+            self.request_pass();
         }
         if segment.payload_section_bytes() <= u64::from(segment_bytes) / 2 {
             self.add_dead_bytes(
@@ -132,204 +162,226 @@ impl<T: File> SegmentRewriter<T> {
     /// Returns whether the next slice may swap in a new file. If so, all commands must be durable
     /// first, because the file omits the payloads that they truncated.
     pub(crate) fn may_install_segment(&self) -> bool {
-        matches!(&self.pass, RewritePass::Rewrite { rewrite, .. } if rewrite.verifier.is_some())
+        matches!(&self.pass, RewritePass::Rewrite(rewrite) if rewrite.verifier.is_some())
     }
 
     fn add_dead_bytes(&mut self, bytes: u64) {
         self.dead_bytes = self.dead_bytes.saturating_add(bytes);
     }
 
-    /// Returns whether a pass is in progress or there is enough garbage to start one.
+    /// Makes another pass due, however little garbage there is.
+    pub(crate) fn request_pass(&mut self) {
+        self.dead_bytes = u64::MAX;
+    }
+
+    /// Returns whether a pass is in progress or due, now or after a wait for disk space.
     pub(crate) fn has_work(&self, segment_bytes: u32) -> bool {
         !matches!(self.pass, RewritePass::Idle)
-            || self.abandoned_file.is_some()
+            || self.retry_after_slices.is_some()
             || self.has_enough_garbage(segment_bytes)
     }
 
-    /// Takes the pending warning for the operator, if any.
-    pub(crate) fn take_warning(&mut self) -> Option<String> {
-        self.warning.take()
-    }
-
-    /// Does about `slice_bytes` of work, if there is any.
-    ///
-    /// # Errors
-    /// Fails if a file cannot be deleted or renamed. This is fatal for the journal.
-    pub(crate) fn run_slice<F: FileSystem<File = T>>(
-        &mut self,
-        files: &Arc<F>,
-        segments: &[Arc<SortedSegment>],
-        state: &State,
-        sizes: RewriteSizes,
-    ) -> io::Result<Option<SegmentReplacement>> {
-        let RewriteSizes { segment_bytes, slice_bytes } = sizes;
-        if let Some(name) = self.abandoned_file.take() {
-            match files.remove(&name) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-        }
-        let mut worked_bytes = 0;
-        while worked_bytes < slice_bytes {
-            worked_bytes += SCAN_COST_BYTES;
-            self.pass = match std::mem::replace(&mut self.pass, RewritePass::Idle) {
-                RewritePass::Idle
-                    if segments.len() > 1 && self.has_enough_garbage(segment_bytes) =>
-                {
-                    self.dead_bytes = 0;
-                    RewritePass::Scan { index: 0, block: 0, live_bytes: 0, live_sizes: Vec::new() }
-                }
-                RewritePass::Idle => return Ok(None),
-                RewritePass::Scan { index, live_sizes, .. } if index + 1 >= segments.len() => {
-                    self.has_skipped_base |= has_small_base(segments, &live_sizes, segment_bytes);
-                    RewritePass::Choose { index: 0, live_sizes }
-                }
-                RewritePass::Scan { index, block, live_bytes, live_sizes } => self.scan_next_block(
-                    &**files,
-                    segments,
-                    state,
-                    (index, block),
-                    live_bytes,
-                    live_sizes,
-                ),
-                RewritePass::Choose { index, live_sizes } => {
-                    match choose_segments_to_rewrite(index, &live_sizes, segments, segment_bytes) {
-                        None => RewritePass::Idle,
-                        Some(run) => self.start_rewrite(&**files, run, segments, live_sizes),
-                    }
-                }
-                RewritePass::Rewrite { mut rewrite, live_sizes } => {
-                    match rewrite.run_slice(&**files, state, slice_bytes) {
-                        Ok(None) => {
-                            self.pass = RewritePass::Rewrite { rewrite, live_sizes };
-                            return Ok(None);
-                        }
-                        Ok(Some(sorted)) => {
-                            install_segment(&**files, &sorted)?;
-                            let run = rewrite.run;
-                            let index = run.start + 1;
-                            let mut live_sizes = live_sizes;
-                            let sum = live_sizes[run.clone()].iter().sum();
-                            live_sizes.splice(run.clone(), [sum]);
-                            self.pass = RewritePass::Choose { index, live_sizes };
-                            return Ok(Some((run, sorted)));
-                        }
-                        Err(error) => {
-                            self.warn_failure(&error);
-                            self.abandoned_file = Some(rewrite.temp_name());
-                            RewritePass::Idle
-                        }
-                    }
-                }
-            };
-        }
-        Ok(None)
+    /// Returns whether the last pass ran out of disk space, and the next one has not started.
+    pub(crate) fn is_waiting_for_space(&self) -> bool {
+        matches!(self.pass, RewritePass::Idle) && self.retry_after_slices.is_some()
     }
 
     fn has_enough_garbage(&self, segment_bytes: u32) -> bool {
         self.dead_bytes >= u64::from(segment_bytes) / 2
     }
 
-    fn warn_failure(&mut self, error: &dyn std::fmt::Display) {
-        self.warning = Some(format!("failed to reclaim the disk space of deleted data: {error}"));
-    }
-
-    fn scan_next_block(
+    /// Does about `slice_bytes` of work, if there is any.
+    ///
+    /// # Errors
+    /// Fails if the disk is full, in which case the pass can continue. Also fails if a file cannot
+    /// be deleted or renamed, which is fatal for the journal.
+    pub(crate) fn run_slice(
         &mut self,
         files: &impl FileSystem<File = T>,
         segments: &[Arc<SortedSegment>],
         state: &State,
-        (index, block): (usize, u32),
-        live_bytes: u64,
-        mut live_sizes: Vec<u64>,
-    ) -> RewritePass<T> {
-        match live_bytes_in_block(files, &segments[index], block, state) {
-            Ok(Some(block_bytes)) => {
-                let live_bytes = live_bytes + block_bytes;
-                RewritePass::Scan { index, block: block + 1, live_bytes, live_sizes }
-            }
-            Ok(None) => {
-                live_sizes.push(live_bytes);
-                RewritePass::Scan { index: index + 1, block: 0, live_bytes: 0, live_sizes }
-            }
-            Err(error) => {
-                self.warn_failure(&error);
+        limits: RewriteLimits,
+    ) -> io::Result<Option<SegmentReplacement>> {
+        let RewriteLimits { segment_bytes, slice_bytes, is_disk_full, .. } = limits;
+        let start_scan = || RewritePass::Scan { block: 0, segment: ScannedSegment::default() };
+        let mut worked_bytes = 0;
+        while worked_bytes < slice_bytes {
+            worked_bytes += SCAN_COST_BYTES;
+            self.pass = match std::mem::replace(&mut self.pass, RewritePass::Idle) {
                 RewritePass::Idle
+                    if self.has_enough_garbage(segment_bytes)
+                        || self.retry_after_slices == Some(0) =>
+                {
+                    (self.dead_bytes, self.retry_after_slices) = (0, None);
+                    self.dead_divisor = if is_disk_full { FULL_DISK_DEAD_DIVISOR } else { 2 };
+                    self.scanned.clear();
+                    start_scan()
+                }
+                RewritePass::Idle => {
+                    self.retry_after_slices = self.retry_after_slices.map(|slices| slices - 1);
+                    return Ok(None);
+                }
+                RewritePass::Scan { .. } if self.scanned.len() + 1 >= segments.len() => {
+                    self.has_skipped_base |= self.has_small_base(segments, segment_bytes);
+                    RewritePass::Choose { index: 0 }
+                }
+                RewritePass::Scan { block, segment }
+                    if segment.is_unreadable
+                        || block >= segments[self.scanned.len()].trailer.block_count() =>
+                {
+                    self.scanned.push(segment);
+                    start_scan()
+                }
+                RewritePass::Scan { block, mut segment } => {
+                    self.scan_block(files, segments, state, block, &mut segment);
+                    RewritePass::Scan { block: block + 1, segment }
+                }
+                RewritePass::Choose { index } => {
+                    match self.choose_run(index, segments, segment_bytes) {
+                        None => RewritePass::Idle,
+                        Some(run) => match RewriteJob::new(files, run.clone(), segments) {
+                            Ok(rewrite) => RewritePass::Rewrite(Box::new(rewrite)),
+                            Err(error) => self.step_over(run, segments, error),
+                        },
+                    }
+                }
+                RewritePass::Rewrite(rewrite) => {
+                    return self.continue_rewrite(rewrite, files, segments, state, limits);
+                }
+            };
+        }
+        Ok(None)
+    }
+
+    /// Adds the live payload bytes of a row block to the segment that is being scanned.
+    fn scan_block(
+        &mut self,
+        files: &impl FileSystem,
+        segments: &[Arc<SortedSegment>],
+        state: &State,
+        block: u32,
+        segment: &mut ScannedSegment,
+    ) {
+        let (index, starts) = (self.scanned.len(), log_start_lookup(state));
+        let live_bytes = |(_, slot, log_in_segment): &(String, u32, LogInSegment)| {
+            let (start, _) = starts(*slot, log_in_segment.summary.id)?;
+            let total_bytes = log_in_segment.size_bytes();
+            Some(total_bytes - log_in_segment.bytes_before(start).min(total_bytes))
+        };
+        match segments[index].open_without_wal(files).and_then(|reader| reader.read_rows(block)) {
+            Ok(rows) => segment.live_bytes += rows.iter().filter_map(live_bytes).sum::<u64>(),
+            Err(error) => {
+                segment.is_unreadable = !error.is_corruption()
+                    || infer_dead_rows(files, segments, (index, block), &starts).is_none();
+                if !std::mem::replace(&mut segment.has_corrupt_rows, true) {
+                    self.read_errors.push(error);
+                }
             }
         }
     }
 
-    fn start_rewrite(
+    fn continue_rewrite(
         &mut self,
+        mut rewrite: Box<RewriteJob<T>>,
         files: &impl FileSystem<File = T>,
+        segments: &[Arc<SortedSegment>],
+        state: &State,
+        limits: RewriteLimits,
+    ) -> io::Result<Option<SegmentReplacement>> {
+        let run = rewrite.run.clone();
+        let error = match rewrite.run_slice(files, segments, state, limits.slice_bytes) {
+            Ok(None) => {
+                self.pass = RewritePass::Rewrite(rewrite);
+                return Ok(None);
+            }
+            Ok(Some(sorted)) => {
+                install_segment(files, &sorted)?;
+                let live_bytes = sorted.payload_section_bytes();
+                let merged = ScannedSegment { live_bytes, ..ScannedSegment::default() };
+                self.scanned.splice(run.clone(), [merged]);
+                // A run that was cut short continues with the new segment.
+                let index = run.start + usize::from(run.len() < MAX_RUN_SEGMENTS);
+                self.pass = RewritePass::Choose { index };
+                return Ok(Some((run, sorted)));
+            }
+            Err(error) => error,
+        };
+        // Hide the error kind, so that a failure here is never treated as a recoverable full disk.
+        ignore_not_found(files.remove_immediately(&rewrite.temp_name()))
+            .map_err(io::Error::other)?;
+        match error {
+            ReadError::Io { error, .. } if is_out_of_space(error.kind()) => {
+                self.pass = RewritePass::Choose { index: run.start };
+                if !limits.has_reserve {
+                    // Later runs may need less space, and free some for this one.
+                    self.pass = RewritePass::Choose { index: run.start + 1 };
+                    self.retry_after_slices = Some(RETRY_AFTER_SLICES);
+                }
+                Err(error)
+            }
+            error => {
+                self.pass = self.step_over(run, segments, error);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Continues the pass without the segment that caused an error, or else without the whole run.
+    fn step_over(
+        &mut self,
         run: Range<usize>,
         segments: &[Arc<SortedSegment>],
-        live_sizes: Vec<u64>,
+        error: ReadError,
     ) -> RewritePass<T> {
-        match RewriteJob::new(files, run.clone(), &segments[run]) {
-            Ok(rewrite) => RewritePass::Rewrite { rewrite: Box::new(rewrite), live_sizes },
-            Err(error) => {
-                self.warn_failure(&error);
-                RewritePass::Idle
-            }
-        }
+        let is_cause =
+            |index: &usize| segments[*index].file_names().any(|name| name == error.file());
+        let cause = run.clone().find(is_cause);
+        self.read_errors.push(error);
+        let Some(cause) = cause else { return RewritePass::Choose { index: run.end } };
+        self.scanned[cause].is_unreadable = true;
+        RewritePass::Choose { index: run.start }
     }
-}
 
-/// Returns whether the newest segment's base has so few live bytes that it would be a rewrite
-/// candidate if it were not a base.
-fn has_small_base(segments: &[Arc<SortedSegment>], live_sizes: &[u64], segment_bytes: u32) -> bool {
-    let Some(newest) = segments.last() else { return false };
-    segments.iter().zip(live_sizes).any(|(sorted, live_bytes)| {
-        sorted.is_base_of(newest)
-            && *live_bytes <= sorted.payload_section_bytes().max(segment_bytes.into()) / 2
-    })
-}
+    /// Returns whether the newest segment's base has so few live bytes that it would be a rewrite
+    /// candidate if it were not a base.
+    fn has_small_base(&self, segments: &[Arc<SortedSegment>], segment_bytes: u32) -> bool {
+        let Some(newest) = segments.last() else { return false };
+        segments.iter().zip(&self.scanned).any(|(sorted, scanned)| {
+            sorted.is_base_of(newest)
+                && scanned.live_bytes
+                    <= sorted.payload_section_bytes().max(segment_bytes.into()) / 2
+        })
+    }
 
-/// Chooses the next run of adjacent segments to rewrite, starting at index `from`. A run is one
-/// segment that is at least half dead, or several whose live bytes total at most half a segment.
-/// The leftmost, longest run wins.
-fn choose_segments_to_rewrite(
-    from: usize,
-    live_sizes: &[u64],
-    segments: &[Arc<SortedSegment>],
-    segment_bytes: u32,
-) -> Option<Range<usize>> {
-    let half = u64::from(segment_bytes) / 2;
-    let newest = segments.last()?;
-    let is_eligible =
-        |index: usize| segments.get(index).is_some_and(|sorted| !sorted.is_base_of(newest));
-    (from..live_sizes.len()).filter(|start| is_eligible(*start)).find_map(|start| {
-        let mut sum = live_sizes[start];
-        let mut end = start + 1;
-        while end < live_sizes.len() && is_eligible(end) && sum + live_sizes[end] <= half {
-            sum += live_sizes[end];
-            end += 1;
-        }
-        let payload_section_bytes = segments.get(start)?.payload_section_bytes();
-        let is_dead = live_sizes[start] <= payload_section_bytes / 2;
-        let has_payloads = payload_section_bytes > 0;
-        (end > start + 1 || (is_dead && has_payloads)).then_some(start..end)
-    })
-}
-
-/// Returns the live payload bytes of the logs in a row block, or `None` if the block does not
-/// exist.
-fn live_bytes_in_block(
-    files: &impl FileSystem,
-    sorted: &SortedSegment,
-    number: u32,
-    state: &State,
-) -> Result<Option<u64>, ReadError> {
-    let reader = sorted.open_without_wal(files)?;
-    let Some(block) = reader.read_row_block(number)? else { return Ok(None) };
-    let starts = log_start_lookup(state);
-    let live_bytes = |(_, slot, log_in_segment): &(String, u32, LogInSegment)| {
-        let (start, _) = starts(*slot, log_in_segment.summary.id)?;
-        let total_bytes = log_in_segment.size_bytes();
-        Some(total_bytes - log_in_segment.bytes_before(start).min(total_bytes))
-    };
-    Ok(Some(reader.decode_rows(&block)?.iter().filter_map(live_bytes).sum()))
+    /// Chooses the next run of adjacent segments to rewrite, starting at index `from`. A run is one
+    /// segment with enough garbage, or several whose live bytes total at most half a segment. The
+    /// leftmost, longest run wins.
+    fn choose_run(
+        &self,
+        from: usize,
+        segments: &[Arc<SortedSegment>],
+        segment_bytes: u32,
+    ) -> Option<Range<usize>> {
+        let (half, newest) = (u64::from(segment_bytes) / 2, segments.last()?);
+        let eligible = |index: usize| {
+            let scanned = self.scanned.get(index).filter(|scanned| !scanned.is_unreadable)?;
+            (!segments[index].is_base_of(newest)).then_some(scanned)
+        };
+        (from..self.scanned.len()).find_map(|start| {
+            let first = eligible(start)?;
+            let (mut sum, mut end) = (first.live_bytes, start + 1);
+            while end - start < MAX_RUN_SEGMENTS
+                && let Some(next) = eligible(end).filter(|next| sum + next.live_bytes <= half)
+            {
+                sum += next.live_bytes;
+                end += 1;
+            }
+            let total_bytes = segments[start].payload_section_bytes();
+            let dead_bytes = total_bytes.saturating_sub(first.live_bytes);
+            let has_garbage = dead_bytes > 0 && dead_bytes * self.dead_divisor >= total_bytes;
+            (end > start + 1 || has_garbage || first.has_corrupt_rows).then_some(start..end)
+        })
+    }
 }
 
 /// An in-progress rewrite of a run of sorted segments into one.
@@ -347,7 +399,7 @@ impl<T: File> RewriteJob<T> {
         run: Range<usize>,
         segments: &[Arc<SortedSegment>],
     ) -> Result<Self, ReadError> {
-        let merge = SegmentMerge::new(files, segments)?;
+        let merge = SegmentMerge::new(files, &segments[run.clone()])?;
         Ok(Self { run, merge, writer: None, verifier: None })
     }
 
@@ -359,6 +411,7 @@ impl<T: File> RewriteJob<T> {
     fn run_slice(
         &mut self,
         files: &impl FileSystem<File = T>,
+        segments: &[Arc<SortedSegment>],
         state: &State,
         slice_bytes: usize,
     ) -> Result<Option<SortedSegment>, ReadError> {
@@ -373,11 +426,20 @@ impl<T: File> RewriteJob<T> {
             Some(writer) => writer,
             None => SegmentWriter::create(files, header, generation).map_err(map_io_error)?,
         };
+        let (first, starts) = (self.run.start, log_start_lookup(state));
+        let infer = &mut |source: usize, block, error| {
+            infer_dead_rows(files, segments, (first + source, block), &starts).ok_or(error)
+        };
         let before_bytes = writer.buffered_bytes();
         let mut scanned_bytes = 0;
         while writer.buffered_bytes() - before_bytes + scanned_bytes < slice_bytes {
             scanned_bytes += SCAN_COST_BYTES;
-            if let Some(trailer) = self.merge.write_next(&log_start_lookup(state), &mut writer)? {
+            if let Some(trailer) = self.merge.write_next_or_infer(
+                &starts,
+                &mut writer,
+                &mut |chunk| vec![chunk],
+                infer,
+            )? {
                 writer.flush().map_err(&map_io_error)?;
                 self.verifier =
                     Some((writer.start_verification().map_err(&map_io_error)?, trailer));

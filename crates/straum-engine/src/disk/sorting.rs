@@ -6,7 +6,7 @@
 use std::io;
 
 use crate::files::names::{sorted_segment_name, wal_segment_name};
-use crate::files::{File, FileSystem};
+use crate::files::{File, FileSystem, ignore_not_found};
 use crate::offset::Position;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::{SortedHeader, SortedTrailer};
@@ -73,7 +73,7 @@ impl<T: File> SortJob<T> {
     ) -> Self {
         let large_bytes = state.freeze();
         let retained_wal_bytes = match segments[..] {
-            [(_, size_bytes)] if large_bytes >= size_bytes / 2 => size_bytes as u32,
+            [(_, size_bytes)] if should_retain_wal(large_bytes, size_bytes) => size_bytes as u32,
             _ => 0,
         };
         let mut state_writer = StateWriter::new(state, end_position);
@@ -102,6 +102,11 @@ impl<T: File> SortJob<T> {
             verifier: None,
             required_ops: None,
         }
+    }
+
+    /// Returns whether the WAL segment is retained, including any payloads that are already dead.
+    pub(crate) fn retains_wal(&self) -> bool {
+        self.header.retained_wal_bytes > 0
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -199,13 +204,20 @@ impl<T: File> SortJob<T> {
         install_segment(files, &sorted)?;
         let segments = std::mem::take(&mut self.segments);
         if self.header.retained_wal_bytes == 0 {
-            segments.iter().try_for_each(|(first, _)| files.remove(&wal_segment_name(*first)))?;
+            for (first, _) in segments {
+                ignore_not_found(files.remove(&wal_segment_name(first)))?;
+            }
             files.sync_dir()?;
         }
         self.verifier = None;
         self.phase = SortPhase::Release(0);
         Ok(Some(sorted))
     }
+}
+
+/// Returns whether a WAL segment has so many large payloads that they stay in it.
+pub(super) fn should_retain_wal(large_bytes: u64, segment_bytes: u64) -> bool {
+    large_bytes >= segment_bytes / 2
 }
 
 /// Durably renames a complete file to its final name.

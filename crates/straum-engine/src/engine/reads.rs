@@ -223,7 +223,8 @@ impl<F: FileSystem> Engine<F> {
             }
         };
         let first = log.first_offset_in_memory().max(log.start_offset());
-        let cold = self.cold_storage().filter(|_| log.start_offset() < first);
+        let may_match = threshold.is_reached(log.end_bytes(), log.max_time_ms());
+        let cold = self.cold_storage().filter(|_| may_match && log.start_offset() < first);
         let cold = cold.map(|storage| (storage, log.cold_log_id(slot)));
         let recent = log.read(first, &mut LogBudget::unlimited());
         LogSearch { threshold, cold, recent, bytes_before: log.bytes_before(first) }

@@ -8,6 +8,9 @@ const SORTED_SUFFIX: &str = ".sorted";
 /// The suffix of a file whose contents are not durable yet.
 pub(crate) const TEMP_SUFFIX: &str = ".new";
 
+/// The file that holds disk space in reserve. It has no contents, and recovery ignores it.
+pub(crate) const RESERVE_FILE: &str = "straum.reserve";
+
 /// The file suffixes of format version 1.
 const LEGACY_SUFFIXES: [&str; 2] = [".segment", ".sealed"];
 

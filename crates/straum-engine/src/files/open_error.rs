@@ -24,11 +24,8 @@ pub enum OpenError {
         /// The underlying I/O error.
         error: io::Error,
     },
-    /// The directory contains a file that is not part of a journal.
-    ForeignFile {
-        /// The file name.
-        file: String,
-    },
+    /// The directory holds the objects of a shared journal.
+    SharedJournal,
     /// A file belongs to a different journal than the files before it.
     JournalIdMismatch {
         /// The file name.
@@ -64,9 +61,9 @@ impl fmt::Display for OpenError {
                 "no existing data was found and creation is disabled; check that the disk is mounted",
             ),
             Self::Io { file, error } => write!(f, "cannot read or write {file}: {error}"),
-            Self::ForeignFile { file } => {
-                write!(f, "unexpected file {file}; move it out of the data directory")
-            }
+            Self::SharedJournal => f.write_str(
+                "the directory holds a cluster's objects; use --store file://PATH, not --data-dir",
+            ),
             Self::JournalIdMismatch { file } => {
                 write!(f, "{file} belongs to a different data directory; restore the correct file from a backup")
             }

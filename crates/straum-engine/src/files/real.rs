@@ -175,6 +175,12 @@ impl FileSystem for RealFileSystem {
         Ok(())
     }
 
+    /// Truncates the file first, because XFS frees an unlinked file in the background.
+    fn remove_immediately(&self, name: &str) -> io::Result<()> {
+        self.open_file(name, OFlags::TRUNC)?;
+        Ok(unlinkat(&self.dir, name, AtFlags::empty())?)
+    }
+
     fn sync_dir(&self) -> io::Result<()> {
         self.dir.sync_all()
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{ColdLogId, ColdStorage, Payloads};
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
-use crate::errors::ReadError;
+use crate::errors::{ReadError, SearchError};
 
 /// The payload that a search looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +57,14 @@ impl SearchPlan {
     /// # Errors
     /// Returns [`ReadError`] if a read fails. A retry may succeed.
     pub fn execute(self) -> Result<Option<PayloadMatch>, ReadError> {
+        Ok(self.execute_with_progress()?)
+    }
+
+    /// Like [`execute`](Self::execute), but an error also says how far the search got.
+    ///
+    /// # Errors
+    /// Returns [`SearchError`] if a read fails. A retry may succeed.
+    pub fn execute_with_progress(self) -> Result<Option<PayloadMatch>, SearchError> {
         if let Some(in_prefix) = self.in_prefix
             && let Some(found) = in_prefix.execute()?
         {
@@ -67,7 +75,7 @@ impl SearchPlan {
 }
 
 impl LogSearch {
-    fn execute(self) -> Result<Option<PayloadMatch>, ReadError> {
+    fn execute(self) -> Result<Option<PayloadMatch>, SearchError> {
         if let Some((storage, log)) = &self.cold
             && let Some(found) = storage.search(log, self.threshold)?
         {

@@ -185,7 +185,14 @@ fn mostly_live_objects(
     let to_location = |(instance, number): (u64, u64)| ObjectLocation::Data { instance, number };
     let locations: Vec<_> = sources.iter().map(|(object, _)| to_location(**object)).collect();
     let sizes = object_store.sizes(&locations);
-    let sizes = sizes.map_err(|error| ReadError::Io { file: "data".into(), error })?;
+    let sizes = sizes.map_err(|error| match (ReadError::Io { file: "data".into(), error }) {
+        // The error does not say which object is missing.
+        error if error.is_deleted() => locations
+            .chunks(1)
+            .find(|location| object_store.sizes(location).is_err())
+            .map_or(error, |location| ReadError::missing(location[0].object_key())),
+        error => error,
+    })?;
     let with_sizes = sources.iter().zip(sizes);
     let live = with_sizes.filter(|((_, source), size_bytes)| source.live_bytes >= size_bytes / 2);
     Ok(live.map(|((object, _), _)| **object).collect())

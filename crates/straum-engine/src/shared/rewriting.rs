@@ -1,10 +1,14 @@
 //! Rewrites sorted segments. It merges adjacent segments, omitting truncated payloads and deleted
 //! logs, packs the payloads of each log together, and deletes the oldest segment once it has no
 //! live data. The work runs on another thread and takes effect when the segment list is updated.
+//!
+//! A job steps over a segment whose live payloads it cannot read. Corruption that affects nothing
+//! live is dropped unread (`sorted/inference.rs`).
 
+use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use super::Replica;
 use super::packing::{MAX_OBJECT_RANGES, pack_segment, payload_pointers};
@@ -12,10 +16,12 @@ use super::segments::{DataObjectRange, ListedSegment, SegmentList};
 use crate::chunk::Chunk;
 use crate::command::RegisterVersion;
 use crate::errors::ReadError;
+use crate::lock::lock;
 use crate::objects::location::ObjectLocation;
 use crate::objects::{BlockingObjectStore, InMemorySegment, SegmentObjectDirectory};
 use crate::offset::Offset;
-use crate::sorted::file::SortedSegment;
+use crate::sorted::file::{Rows, SortedSegment};
+use crate::sorted::inference::infer_dead_rows;
 use crate::sorted::merging::{LogStartLookup, SegmentMerge};
 use crate::sorted::writer::SegmentWriter;
 
@@ -34,6 +40,9 @@ const MAX_PACKABLE_BYTES: u64 = 64 << 20;
 /// The part size for uploading a segment, in bytes.
 const PART_BYTES: usize = 8 << 20;
 
+/// One in this many jobs tries to merge the segments that earlier jobs could not read.
+const RETRY_UNREADABLE_ONE_IN: u64 = 32;
+
 /// A rewrite job that can run on any thread.
 #[derive(Debug)]
 pub struct SegmentRewriteJob {
@@ -45,6 +54,12 @@ pub struct SegmentRewriteJob {
     /// The start offset of each log and the total size of the payloads before it, keyed by slot and
     /// id.
     starts: HashMap<(u32, u64), (Offset, u64)>,
+    /// The segments in `list`.
+    segments: Vec<Arc<SortedSegment>>,
+    /// The first error from each corrupt object that the job has met.
+    corruption: RefCell<Vec<ReadError>>,
+    /// The names of the segments that recent jobs could not rewrite.
+    unreadable: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// The result of a [`SegmentRewriteJob`], to be applied to the segment list.
@@ -71,6 +86,8 @@ pub(super) struct PendingRewrite {
 struct SegmentUtilization {
     live: f64,
     total: f64,
+    /// Whether a row block without live payloads is corrupt.
+    has_corrupt_rows: bool,
 }
 
 impl SegmentRewriteJob {
@@ -78,24 +95,75 @@ impl SegmentRewriteJob {
     /// for minutes.
     ///
     /// # Errors
-    /// [`ReadError`]. The segment list is unchanged.
+    /// [`ReadError`] if object storage fails. The segment list is unchanged.
     pub fn run(self) -> Result<Option<RewrittenSegments>, ReadError> {
+        self.run_and_report(|_| ())
+    }
+
+    /// Like [`run`](Self::run), but passes the corruption that it steps over to `report`.
+    ///
+    /// # Errors
+    /// Same as [`run`](Self::run).
+    pub fn run_and_report(
+        self,
+        report: impl FnMut(&ReadError),
+    ) -> Result<Option<RewrittenSegments>, ReadError> {
+        let result = self.rewrite();
+        self.corruption.into_inner().iter().for_each(report);
+        result
+    }
+
+    fn rewrite(&self) -> Result<Option<RewrittenSegments>, ReadError> {
         // The newest segment is never rewritten, because replicas start from it.
-        let Some((_, [oldest, ..])) = self.list.segments.split_last() else { return Ok(None) };
-        if self.estimate_live_bytes(oldest)?.live == 0.0 {
+        if self.segments.len() < 2 {
+            return Ok(None);
+        }
+        if self.step_over(self.estimate_live_bytes(0))?.is_some_and(|oldest| oldest.live == 0.0) {
             return Ok(Some(self.build_result(0..1, None)));
         }
-        if let Some(range) = self.select_segments() {
-            return self.rewrite_range(range, false).map(Some);
+        if let Some(range) = self.select_segments()
+            && let Some(rewritten) = self.step_over(self.rewrite_range(range, false))?
+        {
+            return Ok(Some(rewritten));
         }
         // Check whether a random segment is mostly dead.
-        let index = self.random_index(self.list.segments.len() - 1);
-        let SegmentUtilization { live, total } =
-            self.estimate_live_bytes(&self.list.segments[index])?;
-        if live < total / 2.0 {
-            return self.rewrite_range(index..index + 1, true).map(Some);
+        let index = self.random_index(self.segments.len() - 1);
+        match self.step_over(self.estimate_live_bytes(index))? {
+            Some(segment) if segment.live < segment.total / 2.0 || segment.has_corrupt_rows => {
+                self.step_over(self.rewrite_range(index..index + 1, true))
+            }
+            _ => Ok(None),
         }
-        Ok(None)
+    }
+
+    /// Turns corruption into `None`, and keeps the corrupt segment out of later merges.
+    fn step_over<T>(&self, result: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
+        match result {
+            Err(error) if error.is_corruption() => {
+                lock(&self.unreadable).insert(error.file().into());
+                self.record_corruption(error);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    fn record_corruption(&self, error: ReadError) {
+        let mut corruption = self.corruption.borrow_mut();
+        if corruption.iter().all(|recorded| recorded.file() != error.file()) {
+            corruption.push(error);
+        }
+    }
+
+    /// Returns the rows that replace an unreadable row block, or the error if it may be live.
+    fn infer_rows(&self, index: usize, block: u32, error: ReadError) -> Result<Rows, ReadError> {
+        let files = SegmentObjectDirectory(Arc::clone(&self.object_store));
+        let starts = |slot, id| self.log_start(slot, id);
+        let Some(rows) = infer_dead_rows(&files, &self.segments, (index, block), &starts) else {
+            return Err(error);
+        };
+        self.record_corruption(error);
+        Ok(rows)
     }
 
     /// Picks a random index below `count`, so that a job that always fails does not block the
@@ -108,8 +176,11 @@ impl SegmentRewriteJob {
     fn select_segments(&self) -> Option<Range<usize>> {
         let size = |listed: &ListedSegment| listed.sorted.size_bytes();
         let segments = &self.list.segments[..self.list.segments.len() - 1];
-        let is_small =
-            |listed: &ListedSegment| size(listed) <= MAX_SEGMENT_BYTES / MERGE_FAN_IN as u64;
+        let unreadable = lock(&self.unreadable);
+        let is_readable = |listed: &ListedSegment| !unreadable.contains(&listed.sorted.name());
+        let is_small = |listed: &ListedSegment| {
+            size(listed) <= MAX_SEGMENT_BYTES / MERGE_FAN_IN as u64 && is_readable(listed)
+        };
         // The largest input is at most half of the output, which bounds write amplification.
         let is_balanced = |window: &[ListedSegment]| {
             let sizes = window.iter().map(size);
@@ -119,8 +190,9 @@ impl SegmentRewriteJob {
         let mergeable =
             mergeable.filter(|(_, window)| window.iter().all(is_small) && is_balanced(window));
         let mergeable: Vec<_> = mergeable.map(|(index, _)| index..index + MERGE_FAN_IN).collect();
-        let needs_packing =
-            |listed: &ListedSegment| !listed.is_packed && size(listed) <= MAX_PACKABLE_BYTES;
+        let needs_packing = |listed: &ListedSegment| {
+            !listed.is_packed && size(listed) <= MAX_PACKABLE_BYTES && is_readable(listed)
+        };
         let packable = segments.iter().enumerate().filter(|(_, listed)| needs_packing(listed));
         let packable: Vec<_> = packable.map(|(index, _)| index..index + 1).collect();
         let prefer_merge = packable.is_empty()
@@ -138,14 +210,20 @@ impl SegmentRewriteJob {
         clippy::cast_precision_loss,
         reason = "only an estimate of whether a rewrite is worthwhile"
     )]
-    fn estimate_live_bytes(&self, listed: &ListedSegment) -> Result<SegmentUtilization, ReadError> {
-        let reader = listed
-            .sorted
-            .open_without_wal(&SegmentObjectDirectory(Arc::clone(&self.object_store)))?;
-        let (mut total, mut live) = (0.0, 0.0);
-        for block_index in 0..listed.sorted.trailer.block_count() {
-            let Some(block) = reader.read_row_block(block_index)? else { break };
-            for (_, slot, row) in reader.decode_rows(&block)? {
+    fn estimate_live_bytes(&self, index: usize) -> Result<SegmentUtilization, ReadError> {
+        let sorted = &self.segments[index];
+        let reader =
+            sorted.open_without_wal(&SegmentObjectDirectory(Arc::clone(&self.object_store)))?;
+        let (mut total, mut live, mut has_corrupt_rows) = (0.0, 0.0, false);
+        for block in 0..sorted.trailer.block_count() {
+            let rows = match reader.read_rows(block) {
+                Err(error) if error.is_corruption() => {
+                    has_corrupt_rows = true;
+                    self.infer_rows(index, block, error)
+                }
+                rows => rows,
+            };
+            for (_, slot, row) in rows? {
                 let (first, next) = (row.first_offset, row.summary.next_offset);
                 if row.chunk_count == 0 || first >= next {
                     continue;
@@ -157,7 +235,7 @@ impl SegmentRewriteJob {
                     bytes * next.saturating_sub(start.max(first)) as f64 / (next - first) as f64;
             }
         }
-        Ok(SegmentUtilization { live, total })
+        Ok(SegmentUtilization { live, total, has_corrupt_rows })
     }
 
     fn build_result(
@@ -179,8 +257,7 @@ impl SegmentRewriteJob {
     ) -> Result<RewrittenSegments, ReadError> {
         let sources = &self.list.segments[range.clone()];
         let starts: &LogStartLookup<'_> = &|slot, id| self.log_start(slot, id);
-        let mut builder =
-            SegmentBuilder::new(sources, &self.object_store, self.unused_generation(), starts)?;
+        let mut builder = SegmentBuilder::new(self, range.clone())?;
         if let [listed] = sources
             && listed.sorted.size_bytes() <= MAX_PACKABLE_BYTES
         {
@@ -189,9 +266,9 @@ impl SegmentRewriteJob {
             let mut data_objects =
                 DataObjectRange::covering(&referenced_objects, MAX_OBJECT_RANGES);
             let mut segment = InMemorySegment { sorted, bytes: Arc::new(bytes) };
-            if let Some(packed) =
-                pack_segment(&segment, starts, self.instance, &*self.object_store)?
-            {
+            // If a data object is corrupt, the segment's payloads stay where they are.
+            let packed = pack_segment(&segment, starts, self.instance, &*self.object_store);
+            if let Some(packed) = self.step_over(packed)?.flatten() {
                 (sorted, data_objects) = (packed.segment.sorted, packed.data_objects);
                 segment = packed.segment;
             } else if !is_mostly_dead {
@@ -233,23 +310,20 @@ impl SegmentRewriteJob {
 struct SegmentBuilder<'a> {
     merge: SegmentMerge<crate::objects::SegmentObject>,
     writer: SegmentWriter<()>,
-    starts: &'a LogStartLookup<'a>,
+    job: &'a SegmentRewriteJob,
+    /// The index of the first source segment.
+    first: usize,
     /// The data objects that it references, by instance and number.
     referenced_objects: BTreeSet<(u64, u64)>,
     finished: Option<SortedSegment>,
 }
 
 impl<'a> SegmentBuilder<'a> {
-    fn new(
-        sources: &[ListedSegment],
-        object_store: &Arc<dyn BlockingObjectStore>,
-        generation: u32,
-        starts: &'a LogStartLookup<'a>,
-    ) -> Result<Self, ReadError> {
-        let sources: Vec<_> = sources.iter().map(|listed| Arc::new(listed.sorted)).collect();
-        let merge = SegmentMerge::new(&SegmentObjectDirectory(Arc::clone(object_store)), &sources)?;
-        let writer = SegmentWriter::in_memory(merge.header, generation);
-        Ok(Self { merge, writer, starts, referenced_objects: BTreeSet::new(), finished: None })
+    fn new(job: &'a SegmentRewriteJob, range: Range<usize>) -> Result<Self, ReadError> {
+        let (files, first) = (SegmentObjectDirectory(Arc::clone(&job.object_store)), range.start);
+        let merge = SegmentMerge::new(&files, &job.segments[range])?;
+        let writer = SegmentWriter::in_memory(merge.header, job.unused_generation());
+        Ok(Self { merge, writer, job, first, referenced_objects: BTreeSet::new(), finished: None })
     }
 
     fn location(&self) -> ObjectLocation {
@@ -261,7 +335,10 @@ impl<'a> SegmentBuilder<'a> {
     /// Returns the next part, or `None` after the last. Every part but the last has at least
     /// `min_bytes`.
     fn next_part(&mut self, min_bytes: usize) -> Result<Option<Vec<u8>>, ReadError> {
-        let Self { merge, writer, starts, referenced_objects, finished } = self;
+        let Self { merge, writer, job, first, referenced_objects, finished } = self;
+        let starts = &|slot, id| job.log_start(slot, id);
+        let infer =
+            &mut |source: usize, block, error| job.infer_rows(*first + source, block, error);
         let mut collect_objects = |chunk: Chunk| {
             referenced_objects.extend(
                 payload_pointers(&chunk).map(|(pointer, _)| (pointer.instance, pointer.number)),
@@ -270,7 +347,7 @@ impl<'a> SegmentBuilder<'a> {
         };
         while finished.is_none() && writer.buffered_bytes() < min_bytes {
             let header = merge.header;
-            let trailer = merge.write_next_with(starts, writer, &mut collect_objects)?;
+            let trailer = merge.write_next_or_infer(starts, writer, &mut collect_objects, infer)?;
             *finished = trailer.map(|trailer| SortedSegment { header, trailer });
         }
         Ok(Some(writer.take_buffered()).filter(|part| !part.is_empty()))
@@ -316,6 +393,11 @@ impl Replica {
     pub fn next_rewrite(&mut self) -> Option<SegmentRewriteJob> {
         let segments = self.applied.segment_tracker().filter(|_| self.pending_rewrite.is_none())?;
         let instance = self.latency.rng.next();
+        // Now and then, try the unreadable segments again: their corrupt payloads may have expired.
+        if (instance >> 16).is_multiple_of(RETRY_UNREADABLE_ONE_IN) {
+            lock(&segments.unreadable).clear();
+        }
+        let unreadable = Arc::clone(&segments.unreadable);
         let (object_store, list) = (Arc::clone(&segments.object_store), segments.list.clone());
         let logs = &self.applied.state().logs;
         let starts = (0..u32::try_from(logs.slot_count()).ok()?).filter_map(|slot| {
@@ -323,7 +405,15 @@ impl Replica {
             Some(((slot, log.id), (log.start_offset(), log.start_bytes())))
         });
         let starts = starts.collect();
-        Some(SegmentRewriteJob { object_store, list, instance, starts })
+        Some(SegmentRewriteJob {
+            segments: list.segments.iter().map(|listed| Arc::new(listed.sorted)).collect(),
+            object_store,
+            list,
+            instance,
+            starts,
+            corruption: RefCell::default(),
+            unreadable,
+        })
     }
 
     /// Returns whether the result of a rewrite is being journaled.

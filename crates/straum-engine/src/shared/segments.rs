@@ -7,7 +7,7 @@
 //! upload the same one.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use crate::bytes::{ByteReader, put_varint};
 use crate::command::RegisterVersion;
@@ -152,6 +152,8 @@ struct FrozenSegment {
 #[derive(Debug)]
 pub(crate) struct SegmentTracker {
     pub(crate) object_store: Arc<dyn BlockingObjectStore>,
+    /// The names of the segments that recent rewrites could not read.
+    pub(crate) unreadable: Arc<Mutex<BTreeSet<String>>>,
     limits: FreezeThresholds,
     pub(crate) list: SegmentList,
     version: RegisterVersion,
@@ -171,6 +173,7 @@ impl SegmentTracker {
     ) -> Self {
         Self {
             object_store,
+            unreadable: Arc::default(),
             limits,
             list: SegmentList::default(),
             version: 0,

@@ -150,6 +150,9 @@ pub(crate) struct LogInSegment {
     retained_wal_bytes: u64,
 }
 
+/// The name, slot and location of each log in a row block.
+pub(crate) type Rows = Vec<(String, u32, LogInSegment)>;
+
 /// A sorted segment that is open for reading.
 #[derive(Debug)]
 pub(crate) struct SegmentReader<T> {
@@ -248,6 +251,11 @@ impl<T: ReadFile> SegmentReader<T> {
         Ok(rows.into_iter().map(locate_log).collect())
     }
 
+    /// Reads and decodes a row block. A block that does not exist has no rows.
+    pub(crate) fn read_rows(&self, number: u32) -> Result<Rows, ReadError> {
+        self.read_row_block(number)?.map_or(Ok(Vec::new()), |block| self.decode_rows(&block))
+    }
+
     /// Looks up a log. Returns `None` if it was created after this segment.
     pub(crate) fn find_log(&self, slot: u32, id: u64) -> Result<Option<LogInSegment>, ReadError> {
         let Some(block) = self.read_row_block(slot / SLOTS_PER_BLOCK)? else { return Ok(None) };
@@ -306,7 +314,11 @@ impl<T: ReadFile> SegmentReader<T> {
             let bytes = || bytes.get(relative_pos(range.start)?..relative_pos(range.end)?);
             let stored =
                 bytes().and_then(|bytes| read_chunk(bytes, &self.sorted.header, log.summary.id));
-            let chunk = stored.ok_or_else(|| self.corruption_error(range.start))?;
+            let chunk = match stored {
+                Some(chunk) => chunk,
+                None if chunks.is_empty() => return Err(self.corruption_error(range.start)),
+                None => break, // The next read hits the error.
+            };
             read_bytes += u64::from(chunk.payload_bytes());
             chunks.push(chunk);
             if read_bytes >= max_bytes {
@@ -318,7 +330,9 @@ impl<T: ReadFile> SegmentReader<T> {
 
     /// Returns a handle to a payload in the retained WAL segment.
     pub(crate) fn stored_payload(&self, chunk: &WalChunk) -> Result<StoredPayload, ReadError> {
-        let Some(retained_wal) = &self.retained_wal else { return Err(self.corruption_error(0)) };
+        let Some(retained_wal) = &self.retained_wal else {
+            return Err(ReadError::missing(wal_segment_name(self.sorted.header.first_position)));
+        };
         let WalChunk { first_offset, start_bytes, time_ms, count, pos, payload_bytes, crc } =
             *chunk;
         Ok(StoredPayload {
@@ -559,6 +573,12 @@ impl LogInSegment {
         let first_offset = row.summary.next_offset.saturating_sub(row.offset_count);
         let LogRow { summary, chunk_count, retained_wal_bytes, .. } = *row;
         Self { summary, first_offset, byte_range, chunk_count, retained_wal_bytes }
+    }
+
+    /// Returns the log's row in a following segment that has no payloads of it.
+    pub(super) fn without_payloads(&self) -> Self {
+        let (summary, first_offset) = (self.summary, self.summary.next_offset);
+        Self { summary, first_offset, byte_range: 0..0, chunk_count: 0, retained_wal_bytes: 0 }
     }
 
     /// Returns the byte position of the chunk rows. A log with fewer than two chunks has none.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use super::file::{LogInSegment, SegmentReader, SortedSegment};
+use super::file::{LogInSegment, Rows, SegmentReader, SortedSegment};
 use super::format::{SortedHeader, SortedTrailer};
 use super::writer::{SegmentTotals, SegmentWriter};
 use crate::chunk::Chunk;
@@ -25,9 +25,27 @@ pub(crate) fn log_start_lookup(state: &State) -> impl Fn(u32, u64) -> Option<(Of
     }
 }
 
+/// A function that receives the index of a source segment, the number of a row block and the error
+/// from reading it. It returns the rows to use instead, or the error.
+pub(crate) type RowFallback<'a> = dyn FnMut(usize, u32, ReadError) -> Result<Rows, ReadError> + 'a;
+
+/// A segment that is being merged.
+#[derive(Debug)]
+struct MergeSource<T> {
+    sorted: SortedSegment,
+    /// `None` if the file is missing.
+    reader: Option<SegmentReader<T>>,
+}
+
+impl<T> MergeSource<T> {
+    fn reader(&self) -> Result<&SegmentReader<T>, ReadError> {
+        self.reader.as_ref().ok_or_else(|| ReadError::missing(self.sorted.name()))
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct SegmentMerge<T> {
-    sources: Vec<SegmentReader<T>>,
+    sources: Vec<MergeSource<T>>,
     pub(crate) header: SortedHeader,
     pub(crate) generation: u32,
     /// The next row block.
@@ -52,8 +70,11 @@ impl<T: ReadFile> SegmentMerge<T> {
         files: &impl Directory<File = T>,
         segments: &[Arc<SortedSegment>],
     ) -> Result<Self, ReadError> {
-        let sources: Vec<_> =
-            segments.iter().map(|sorted| sorted.open(files)).collect::<Result<_, _>>()?;
+        let open = |sorted: &Arc<SortedSegment>| match sorted.open(files) {
+            Err(error) if !error.is_deleted() => Err(error),
+            reader => Ok(MergeSource { sorted: **sorted, reader: reader.ok() }),
+        };
+        let sources: Vec<_> = segments.iter().map(open).collect::<Result<_, _>>()?;
         let header = segments.first().map(|sorted| SortedHeader {
             retained_wal_bytes: 0,
             base: None,
@@ -68,24 +89,27 @@ impl<T: ReadFile> SegmentMerge<T> {
         Ok(Self { sources, header, generation, block: 0, logs: VecDeque::new() })
     }
 
-    /// Writes the next part of the output. At the end, writes the trailer and returns it.
-    pub(crate) fn write_next<W>(
-        &mut self,
-        starts: &LogStartLookup<'_>,
-        writer: &mut SegmentWriter<W>,
-    ) -> Result<Option<SortedTrailer>, ReadError> {
-        self.write_next_with(starts, writer, &mut |chunk| vec![chunk])
-    }
-
-    /// Like [`write_next`](Self::write_next), but replaces each chunk with the chunks that
-    /// `transform` returns.
+    /// Writes the next part of the output, replacing each chunk with the chunks that `transform`
+    /// returns. At the end, writes the trailer and returns it.
     pub(crate) fn write_next_with<W>(
         &mut self,
         starts: &LogStartLookup<'_>,
         writer: &mut SegmentWriter<W>,
         transform: &mut dyn FnMut(Chunk) -> Vec<Chunk>,
     ) -> Result<Option<SortedTrailer>, ReadError> {
-        if self.write_log(starts, writer, transform)? || self.load_next_block(starts)? {
+        self.write_next_or_infer(starts, writer, transform, &mut |_, _, error| Err(error))
+    }
+
+    /// Like [`write_next_with`](Self::write_next_with), but asks `fallback` for the row blocks that
+    /// are corrupt.
+    pub(crate) fn write_next_or_infer<W>(
+        &mut self,
+        starts: &LogStartLookup<'_>,
+        writer: &mut SegmentWriter<W>,
+        transform: &mut dyn FnMut(Chunk) -> Vec<Chunk>,
+        fallback: &mut RowFallback<'_>,
+    ) -> Result<Option<SortedTrailer>, ReadError> {
+        if self.write_log(starts, writer, transform)? || self.load_next_block(starts, fallback)? {
             return Ok(None);
         }
         Ok(Some(self.finish(writer)))
@@ -104,7 +128,7 @@ impl<T: ReadFile> SegmentMerge<T> {
             log.begin_log(starts, writer);
         }
         if let Some((source, log_in_segment)) = log.parts.front() {
-            let source = &self.sources[*source];
+            let source = self.sources[*source].reader()?;
             let chunks = source.read_chunks(log_in_segment, log.from, 1)?;
             let next = chunks.last().map(Chunk::next_offset);
             let trim = |chunk: Chunk| match chunk.seek(log.from) {
@@ -131,19 +155,30 @@ impl<T: ReadFile> SegmentMerge<T> {
     }
 
     /// Loads the logs of the next row block. Returns `false` if there are no more blocks.
-    fn load_next_block(&mut self, starts: &LogStartLookup<'_>) -> Result<bool, ReadError> {
+    fn load_next_block(
+        &mut self,
+        starts: &LogStartLookup<'_>,
+        fallback: &mut RowFallback<'_>,
+    ) -> Result<bool, ReadError> {
         let Some(last) = self.sources.len().checked_sub(1) else { return Ok(false) };
+        if self.block >= self.sources[last].sorted.trailer.block_count() {
+            return Ok(false);
+        }
+        let mut read_rows = |index: usize| match self.sources[index]
+            .reader()
+            .and_then(|reader| reader.read_rows(self.block))
+        {
+            Err(error) if error.is_corruption() => fallback(index, self.block, error),
+            rows => rows,
+        };
         let mut logs: VecDeque<MergedLog> = VecDeque::new();
-        let Some(block) = self.sources[last].read_row_block(self.block)? else { return Ok(false) };
-        for (name, slot, log_in_segment) in self.sources[last].decode_rows(&block)? {
+        for (name, slot, log_in_segment) in read_rows(last)? {
             let Some((from, _)) = starts(slot, log_in_segment.summary.id) else { continue };
             let parts = VecDeque::from([(last, log_in_segment)]);
             logs.push_back(MergedLog { slot, name, parts, is_started: false, from });
         }
         for source in (0..last).rev() {
-            let Some(block) = self.sources[source].read_row_block(self.block)? else { continue };
-            let rows = self.sources[source].decode_rows(&block)?;
-            for (_, slot, log_in_segment) in rows {
+            for (_, slot, log_in_segment) in read_rows(source)? {
                 let is_same_log = |log: &&mut MergedLog| {
                     log.slot == slot && log.id() == log_in_segment.summary.id
                 };
@@ -190,6 +225,7 @@ impl MergedLog {
         }
         let offset_count = summary.next_offset - first.first_offset.max(summary.start_offset);
         writer.begin_log(self.slot, &self.name, summary, offset_count);
-        self.parts.retain(|(_, log_in_segment)| log_in_segment.chunk_count > 0);
+        // Dead parts are not read, because they may be corrupt.
+        self.parts.retain(|(_, part)| part.chunk_count > 0 && part.summary.next_offset > self.from);
     }
 }

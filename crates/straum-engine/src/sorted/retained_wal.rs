@@ -76,8 +76,12 @@ impl<T: ReadFile> RetainedWalSegment<T> {
         suspects: &SegmentsWithReadErrors,
     ) -> Result<Option<Arc<Self>>, ReadError> {
         let Some(name) = sorted.retained_wal_name() else { return Ok(None) };
+        let file = match NamedFile::open(files, name) {
+            Err(error) if error.is_deleted() => return Ok(None), // Small payloads stay readable.
+            result => result?,
+        };
         Ok(Some(Arc::new(Self {
-            file: NamedFile::open(files, name)?,
+            file,
             header: sorted.header,
             sorted: Arc::downgrade(sorted),
             suspects: Arc::clone(suspects),

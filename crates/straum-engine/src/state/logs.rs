@@ -305,6 +305,10 @@ impl LogTable {
         self.name_bytes
     }
 
+    pub(crate) fn large_payload_bytes(&self) -> u64 {
+        self.large_payload_bytes
+    }
+
     /// Deletes a log. `flushing_epoch` is the epoch whose frozen state is being written, if any.
     pub(crate) fn delete_log(&mut self, name: &str, flushing_epoch: Option<u32>) -> Option<LogId> {
         let slot = self.find_slot(name)?;

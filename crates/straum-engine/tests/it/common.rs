@@ -16,6 +16,9 @@ pub(crate) type SimulatedEngine = Engine<SimulatedFileSystem>;
 /// The identity of every journal in these tests.
 pub(crate) const IDENTITY: [u8; 16] = *b"identity of test";
 
+/// The file that holds disk space in reserve, and no data.
+pub(crate) const RESERVE_FILE: &str = "straum.reserve";
+
 /// The register of the topic that [`PUT_TOPIC`] creates.
 pub(crate) const TOPIC: &str = "topic/t";
 

@@ -59,6 +59,7 @@ fn read_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let mut files: Vec<_> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap())
+        .filter(|entry| entry.file_name() != crate::common::RESERVE_FILE)
         .map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()))
         .collect();
     files.sort();
@@ -359,7 +360,7 @@ fn error_names_missing_retained_segment() {
 }
 
 #[test]
-fn error_names_missing_or_foreign_file() {
+fn error_names_missing_file() {
     let dir = small_payload_journal(60);
     let saved = read_files(dir.path());
     let required_files: Vec<_> =
@@ -376,11 +377,25 @@ fn error_names_missing_or_foreign_file() {
             "{name}: {opened:?}"
         );
     }
-    for foreign in ["x", "7.wal", "00000000000000000000-7.sorted", "x.new"] {
-        restore_files(dir.path(), &saved);
-        fs::write(dir.path().join(foreign), "").unwrap();
-        let error = open(dir.path()).unwrap_err();
-        assert!(matches!(&error, OpenError::ForeignFile { file } if file == foreign), "{error}");
+}
+
+#[test]
+fn foreign_files_are_ignored_and_retained() {
+    let dir = small_payload_journal(60);
+    let foreign = [".DS_Store", ".nfs0001", "7.wal", "00000000000000000000-7.sorted", "x.new"];
+    for name in foreign {
+        fs::write(dir.path().join(name), "").unwrap();
+    }
+    assert_eq!(read_log(&open(dir.path()).unwrap().0).unwrap().len(), 60);
+    assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
+}
+
+#[test]
+fn directory_of_shared_journal_is_rejected() {
+    for name in ["entry", "segment"] {
+        let dir = TempDir::new().unwrap();
+        fs::create_dir(dir.path().join(name)).unwrap();
+        assert!(matches!(options(SEGMENT_BYTES).open(dir.path()), Err(OpenError::SharedJournal)));
     }
 }
 

@@ -8,7 +8,8 @@ use straum_engine::{Command, LocatedPart, Offset, OffsetCommitMode, ReadBudget};
 
 fn disk_usage_bytes(files: &SimulatedFileSystem) -> u64 {
     let names = files.list_files().unwrap();
-    names.iter().map(|name| files.open(name).unwrap().size_bytes().unwrap()).sum()
+    let names = names.iter().filter(|name| *name != common::RESERVE_FILE);
+    names.map(|name| files.open(name).unwrap().size_bytes().unwrap()).sum()
 }
 
 fn append(engine: &mut SimulatedEngine, log: &str, payload_count: u64, time_ms: u64) {

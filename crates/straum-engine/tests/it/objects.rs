@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use simulation::{FaultRates, Simulation};
 use store::InjectedBug;
-use straum_engine::shared::ReplicaFailure;
+use straum_engine::shared::{ObjectLocation, ReplicaFailure};
 
 use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC};
 
@@ -281,6 +281,54 @@ fn objects_of_deleted_topic_are_garbage_collected() {
     sim.propose(0, DELETE_TOPIC);
     assert_bounded_space_amplification(&mut sim);
     assert_eq!(sim.message_numbers(1, "a").len(), 20);
+}
+
+/// The oldest segment stays live, so the damaged one cannot simply be dropped from the front.
+#[test]
+fn rewriting_steps_over_damaged_object_and_drops_it_once_dead() {
+    type Damage = fn(&[u8]) -> Option<Vec<u8>>;
+    let damages: [Damage; 3] =
+        [|_| None, |bytes| Some(bytes[..70].to_vec()), |bytes| Some(vec![0; bytes.len()])];
+    for (is_segment, damage) in
+        damages.into_iter().flat_map(|damage| [(true, damage), (false, damage)])
+    {
+        let mut sim = Simulation::new(1, FaultRates::none());
+        sim.run_for_ms(1_000);
+        sim.append(0, "b", 100);
+        for _ in 0..24 {
+            sim.run_for_ms(200);
+            sim.append(0, "a", 70_000);
+        }
+        sim.run_for_ms(1_000);
+        let store = sim.store.clone();
+        let (location, intact) = {
+            let objects = &mut store.contents().objects;
+            let is_kind = |location: &ObjectLocation| {
+                matches!(location, ObjectLocation::Segment { .. }) == is_segment
+            };
+            let index = if is_segment { 1 } else { 6 };
+            let location = objects.keys().copied().filter(is_kind).nth(index).unwrap();
+            (location, objects[&location].clone())
+        };
+        let replace = |bytes: Option<Vec<u8>>| match bytes {
+            Some(bytes) => _ = store.contents().objects.insert(location, bytes.into()),
+            None => _ = store.contents().objects.remove(&location),
+        };
+        replace(damage(&intact));
+        for _ in 0..30 {
+            sim.rewrite_segments(0);
+            sim.run_for_ms(1_000);
+        }
+        assert!(sim.packed_object_count() > 0, "other segments are packed");
+        replace(Some(intact.to_vec()));
+        assert_eq!(sim.message_numbers(1, "a").len(), 24, "live offsets are never dropped");
+
+        replace(damage(&intact));
+        sim.truncate_before(0, "a", 16);
+        assert_bounded_space_amplification(&mut sim);
+        assert!(!store.contents().objects.contains_key(&location), "{location:?}");
+        assert_eq!(["a", "b"].map(|log| sim.message_numbers(1, log).len()), [8, 1]);
+    }
 }
 
 /// Asserts that, after enough maintenance, at most three times the live bytes are stored.

@@ -34,6 +34,7 @@ fn roll_segment(engine: &mut SimulatedEngine) {
 
 fn read_all_files(files: &SimulatedFileSystem) -> Vec<(String, Vec<u8>)> {
     let mut names = files.list_files().unwrap();
+    names.retain(|name| name != crate::common::RESERVE_FILE);
     names.sort_unstable();
     let read = |name: String| {
         let file = files.open(&name).unwrap();
@@ -119,11 +120,11 @@ fn base_is_reclaimed_only_after_new_base_is_written() {
     assert_retries_are_deduplicated(&files);
 }
 
-/// A full disk cannot start a new segment, so a replacement base could never be written.
+/// A base pins its segment until a replacement is written, for which a full disk has no space.
 #[test]
 fn nearly_full_disk_writes_producer_state_without_base() {
     let (files, mut engine) = journal_with_base();
-    files.set_capacity(10 * u64::from(SEGMENT_BYTES));
+    files.set_capacity(16 * u64::from(SEGMENT_BYTES));
     roll_segment(&mut engine);
     assert_eq!(newest_segment_base(&files), None);
 }

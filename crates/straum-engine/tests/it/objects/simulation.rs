@@ -142,7 +142,7 @@ pub(crate) struct Simulation {
     rng: Rng,
     faults: FaultRates,
     now_ns: u64,
-    store: SimulatedStore,
+    pub(crate) store: SimulatedStore,
     nodes: Vec<SimulatedNode>,
     /// Scheduled events in time order, each with its node and instance.
     events: BTreeMap<(u64, u64), (usize, u64, NetworkEvent)>,

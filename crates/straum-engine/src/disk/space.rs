@@ -1,0 +1,340 @@
+//! Keeps a full disk reclaimable.
+//!
+//! Deleting data first needs space: for the command in the WAL, for sorting the WAL, and for
+//! rewriting segments. No fixed amount covers every sequence of commands, so the space is recycled
+//! instead. When a regular WAL segment does not fit, writes other than appends go to a *small
+//! segment*. Rolling it sorts the previous segment, and rewriting then merges the resulting
+//! snapshots. That cycle adds no payloads, so it can repeat indefinitely in bounded space. It also
+//! runs unprompted to reach garbage in the WAL and in the newest sorted segment, neither of which
+//! can be rewritten.
+//!
+//! The *reserve* is a preallocated file that protects the working space of one cycle from other
+//! programs. It is deleted only for a deletion or a rewrite that needs the space, and appends
+//! resume only once it has been restored.
+
+use std::io;
+
+use super::sorting::should_retain_wal;
+use super::wal::ActiveSegment;
+use super::{DiskSettings, DiskStorage};
+use crate::command::Command;
+use crate::command::encoding::encoded_len;
+use crate::errors::Rejection;
+use crate::files::names::RESERVE_FILE;
+use crate::files::{File, FileSystem, ignore_not_found};
+use crate::state::State;
+
+/// The segment size divided by this value is kept free at the end of each WAL segment, so that a
+/// few deletions need no new segment.
+const TAIL_DIVISOR: usize = 1_024;
+
+/// Enough for the segment header and one short entry.
+const MIN_SMALL_SEGMENT_BYTES: u32 = 128;
+
+const NO_HEADROOM: &str =
+    "out of disk space (the remaining space is reserved for reclaiming deleted data)";
+
+/// The disk space that a write may use, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WriteClass {
+    /// Regular segments only.
+    Append,
+    /// Small segments too, while the reserve is intact. This keeps consumer groups working.
+    Metadata,
+    /// The reserve too.
+    Deletion,
+}
+
+impl WriteClass {
+    pub(super) fn of(commands: &[Command<'_>], may_use_reserve: bool) -> Self {
+        let class = |command: &Command<'_>| match command {
+            Command::Append(_) | Command::AppendRef(_) => Self::Append,
+            Command::DeleteTopic { .. } | Command::DeleteLog { .. } | Command::Truncate { .. } => {
+                Self::Deletion
+            }
+            _ if may_use_reserve => Self::Deletion,
+            _ => Self::Metadata,
+        };
+        commands.iter().map(class).min().unwrap_or(Self::Metadata)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct DiskSpace {
+    /// The size of the reserve file.
+    reserve_bytes: u64,
+    /// Why no regular segment could be created. Always set while the active segment is small.
+    full_reason: Option<String>,
+    /// The last write that got no segment since the last sync. Until the next sync, no other
+    /// attempt is made for its class or a lower one.
+    pub(super) rejected: Option<(WriteClass, Rejection)>,
+    /// Whether the WAL or the newest sorted segment may hold dead payloads, or data has been
+    /// deleted since that segment was frozen.
+    pub(super) has_pinned_garbage: bool,
+}
+
+impl DiskSpace {
+    pub(super) fn new(
+        files: &impl FileSystem,
+        settings: DiskSettings,
+        active: Option<&ActiveSegment>,
+    ) -> Self {
+        let is_full = active.is_some_and(|active| settings.is_small(active));
+        Self {
+            reserve_bytes: files.open(RESERVE_FILE).and_then(|file| file.size_bytes()).unwrap_or(0),
+            full_reason: is_full.then(|| NO_HEADROOM.into()),
+            rejected: None,
+            has_pinned_garbage: active.is_some(),
+        }
+    }
+
+    pub(super) fn has_reserve(&self) -> bool {
+        self.reserve_bytes > 0
+    }
+}
+
+impl DiskSettings {
+    /// Returns the minimum size of a small segment, which is also the granularity of the reserve.
+    fn step_bytes(&self) -> u32 {
+        self.segment_bytes / 32
+    }
+
+    fn is_small(&self, segment: &ActiveSegment) -> bool {
+        segment.header.size_bytes < self.segment_bytes
+    }
+}
+
+impl<F: FileSystem> DiskStorage<F> {
+    pub(crate) fn full_reason(&self) -> Option<&str> {
+        self.space.full_reason.as_deref()
+    }
+
+    fn is_active_segment_small(&self) -> bool {
+        self.wal.active_segment().is_some_and(|active| self.settings.is_small(active))
+    }
+
+    /// Returns whether a write of `size_bytes` may go to the active segment.
+    pub(super) fn can_fit(&self, size_bytes: usize, class: WriteClass) -> bool {
+        if self.is_active_segment_small() && class == WriteClass::Append {
+            return false;
+        }
+        self.wal.can_fit(size_bytes + self.settings.segment_bytes as usize / TAIL_DIVISOR)
+            || self.wal.can_fit(size_bytes)
+                && (class == WriteClass::Deletion || self.wal.is_empty())
+    }
+
+    /// Rolls to a segment of at least `min_bytes` that a write of this class may use.
+    pub(super) fn make_room(
+        &mut self,
+        state: &mut State,
+        min_bytes: u32,
+        class: WriteClass,
+    ) -> Result<(), Rejection> {
+        if let Some((rejected_class, rejection)) = &self.space.rejected
+            && class <= *rejected_class
+        {
+            return Err(rejection.clone());
+        }
+        self.seal_commit_group();
+        let result = match self.roll_regular_segment(state, min_bytes) {
+            Err(Rejection::NoCapacity(_))
+                if class > WriteClass::Append && self.wal.active_segment().is_some() =>
+            {
+                self.roll_small_segment(state, min_bytes, class)
+            }
+            result => result,
+        };
+        result.inspect_err(|rejection| self.space.rejected = Some((class, rejection.clone())))
+    }
+
+    fn roll_regular_segment(&mut self, state: &mut State, min_bytes: u32) -> Result<(), Rejection> {
+        let regular_bytes = self.next_segment_bytes(state);
+        let (size_bytes, had_reserve) = (regular_bytes.max(min_bytes), self.space.has_reserve());
+        let result = self.finish_sort(state).and_then(|()| {
+            if let Some(active) = self.wal.active_segment() {
+                let room_for_small_segments = active.end / 8;
+                let needed_bytes = u64::from(size_bytes) + self.sort_bytes(state);
+                self.restore_reserve(state, needed_bytes + room_for_small_segments)?;
+            }
+            self.roll_segment(state, size_bytes)
+        });
+        match &result {
+            Ok(()) => self.space.full_reason = None,
+            // If only an oversized write does not fit, the disk is not full.
+            Err(Rejection::NoCapacity(reason)) if size_bytes == regular_bytes => {
+                self.mark_full(reason);
+            }
+            Err(_) => {}
+        }
+        // Under a quota, the free space is overstated. A rewrite may still need the released space.
+        if matches!(result, Err(Rejection::NoCapacity(_))) && !had_reserve {
+            self.release_reserve()?;
+        }
+        result
+    }
+
+    fn mark_full(&mut self, reason: &str) {
+        if self.space.full_reason.is_none() {
+            self.space.full_reason = Some(reason.into());
+            self.rewriter.request_pass();
+        }
+    }
+
+    fn roll_small_segment(
+        &mut self,
+        state: &mut State,
+        min_bytes: u32,
+        class: WriteClass,
+    ) -> Result<(), Rejection> {
+        // Each roll writes a snapshot, so a segment much smaller than that would be inefficient.
+        let snapshot_bytes = self.snapshot_bytes(state);
+        let size_bytes = u32::try_from(snapshot_bytes)
+            .unwrap_or(u32::MAX)
+            .clamp(self.settings.step_bytes(), self.settings.segment_bytes / 2)
+            .max(min_bytes.max(MIN_SMALL_SEGMENT_BYTES));
+        let mut roll = |storage: &mut Self| {
+            storage.finish_sort(state)?;
+            // Merging snapshots needs room for one more. Without it, the cycle would stop for good.
+            let needed_bytes = u64::from(size_bytes) + storage.sort_bytes(state) + snapshot_bytes;
+            match class {
+                WriteClass::Deletion => storage.check_free_space(needed_bytes)?,
+                _ => storage.restore_reserve(state, needed_bytes)?,
+            }
+            storage.mark_full(NO_HEADROOM);
+            storage.roll_segment(state, size_bytes)
+        };
+        match roll(self) {
+            Err(Rejection::NoCapacity(_))
+                if class == WriteClass::Deletion && self.space.has_reserve() =>
+            {
+                self.release_reserve()?;
+                roll(self)
+            }
+            result => result,
+        }
+    }
+
+    /// Accounts for a command that deletes payloads.
+    pub(super) fn track_deletion(&mut self) {
+        self.space.has_pinned_garbage = true;
+        if self.full_reason().is_some() {
+            self.rewriter.request_pass();
+        }
+    }
+
+    /// Leaves the full state if space has been freed, or else unpins garbage. Restores the reserve
+    /// once no other maintenance needs its space.
+    pub(super) fn manage_space(&mut self, state: &mut State) -> Result<(), Rejection> {
+        if self.wal.active_segment().is_none() || self.sort_job.is_some() && !self.is_sort_stalled {
+            return Ok(());
+        }
+        if self.full_reason().is_some() {
+            match self.roll_regular_segment(state, 0) {
+                // An empty segment shares its name with the next one, so it must be in place first.
+                Ok(()) => return Ok(self.make_durable()?),
+                Err(Rejection::NoCapacity(_)) => {}
+                Err(rejection) => return Err(rejection),
+            }
+            let may_free_space = self.has_rewrite_work() && !self.rewriter.is_waiting_for_space();
+            if self.space.has_pinned_garbage && !may_free_space {
+                return self.unpin_garbage(state);
+            }
+        }
+        let missing_bytes = self.missing_reserve_bytes(state);
+        if missing_bytes > 0 && self.sort_job.is_none() && !self.has_rewrite_work() {
+            // The file system needs some space for its own metadata.
+            let free_bytes = self.free_bytes()?.saturating_sub(self.settings.step_bytes().into());
+            self.grow_reserve(missing_bytes.min(free_bytes))?;
+        }
+        Ok(())
+    }
+
+    /// Sorts the active segment, which drops its dead payloads and lets the newest sorted segment
+    /// be rewritten.
+    fn unpin_garbage(&mut self, state: &mut State) -> Result<(), Rejection> {
+        const NO_OP: Command<'_> = Command::Truncate { log: "", before: 0 };
+        // A sorted segment covers at least one entry.
+        if self.wal.is_empty() && self.wal.can_fit(encoded_len(&NO_OP)) {
+            self.wal.push(&NO_OP, state.time_ms);
+        }
+        let result = self.roll_small_segment(state, 0, WriteClass::Deletion);
+        self.make_durable()?;
+        result
+    }
+
+    /// Estimates the size of a sorted segment, excluding payloads.
+    fn snapshot_bytes(&self, state: &State) -> u64 {
+        let newest = self.sorted.segments().last();
+        let stored =
+            newest.map_or(0, |newest| newest.trailer.size_bytes - newest.trailer.state_pos);
+        state.estimated_metadata_bytes().max(stored)
+    }
+
+    /// Estimates the space that sorting the active segment needs.
+    fn sort_bytes(&self, state: &State) -> u64 {
+        let copied_bytes = self.wal.active_segment().map_or(0, |active| {
+            let large_bytes = state.logs.large_payload_bytes();
+            let is_retained = should_retain_wal(large_bytes, active.size_bytes());
+            active.end.saturating_sub(if is_retained { large_bytes } else { 0 })
+        });
+        copied_bytes + copied_bytes / 8 + self.marker_bytes + self.snapshot_bytes(state)
+    }
+
+    /// Returns how much the reserve has to grow. It must cover the case that another program takes
+    /// all free space just after a roll. Two WAL segments are then unsorted. Sorting each adds a
+    /// snapshot, and half a segment if the WAL segment is retained. That leaves one segment and two
+    /// snapshots for a small segment and a rewrite.
+    fn missing_reserve_bytes(&self, state: &State) -> u64 {
+        let segment_bytes = u64::from(self.next_segment_bytes(state));
+        let mut target_bytes = 2 * segment_bytes + 4 * self.snapshot_bytes(state);
+        if self.is_active_segment_small() {
+            // A disk that held only one regular segment must be able to return to one.
+            target_bytes -= segment_bytes / 8;
+        }
+        let target_bytes = target_bytes.next_multiple_of(self.settings.step_bytes().into());
+        target_bytes.saturating_sub(self.space.reserve_bytes)
+    }
+
+    /// Restores the whole reserve, provided that `needed_bytes` remain free afterward.
+    fn restore_reserve(&mut self, state: &State, needed_bytes: u64) -> Result<(), Rejection> {
+        let missing_bytes = self.missing_reserve_bytes(state);
+        self.check_free_space(missing_bytes + needed_bytes)?;
+        self.grow_reserve(missing_bytes)
+    }
+
+    fn grow_reserve(&mut self, added_bytes: u64) -> Result<(), Rejection> {
+        if added_bytes == 0 {
+            return Ok(());
+        }
+        let size_bytes = self.space.reserve_bytes + added_bytes;
+        let result = match self.files.open(RESERVE_FILE) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.files.create(RESERVE_FILE, size_bytes).map(drop)
+            }
+            file => file.and_then(|mut file| file.extend(size_bytes)),
+        };
+        result.map_err(|error| self.classify_io_error("reserve disk space", &error))?;
+        self.space.reserve_bytes = size_bytes;
+        Ok(())
+    }
+
+    pub(super) fn release_reserve(&mut self) -> Result<(), Rejection> {
+        if std::mem::take(&mut self.space.reserve_bytes) > 0 {
+            ignore_not_found(self.files.remove_immediately(RESERVE_FILE))
+                .map_err(|error| self.mark_failed("release reserved disk space", &error))?;
+        }
+        Ok(())
+    }
+
+    fn check_free_space(&mut self, needed_bytes: u64) -> Result<(), Rejection> {
+        if self.free_bytes()? < needed_bytes {
+            return Err(Rejection::NoCapacity(NO_HEADROOM.into()));
+        }
+        Ok(())
+    }
+
+    fn free_bytes(&mut self) -> Result<u64, Rejection> {
+        let result = self.files.free_bytes();
+        result.map_err(|error| self.classify_io_error("query the free disk space", &error))
+    }
+}

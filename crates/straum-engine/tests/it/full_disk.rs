@@ -1,0 +1,132 @@
+//! A full disk can always be emptied, whatever filled it and whatever was written since.
+
+use crate::common::{SimulatedEngine, now, open, options, read_from};
+use straum_engine::files::FileSystem;
+use straum_engine::files::simulated::SimulatedFileSystem;
+use straum_engine::{Command, Rejection, WriteBatch};
+
+const SEGMENT_BYTES: u32 = 32 * 1024;
+
+/// The sizes of a payload that is copied into a sorted segment, and of one that stays in the WAL.
+const PAYLOAD_BYTES: [usize; 2] = [60, 500];
+
+struct FullDisk {
+    files: SimulatedFileSystem,
+    engine: SimulatedEngine,
+    logs: Vec<String>,
+}
+
+impl FullDisk {
+    /// Appends to all logs until the disk is full. After `appends_until_foreign_fill` appends,
+    /// another program takes all free space.
+    fn new(log_count: usize, payload_bytes: usize, appends_until_foreign_fill: usize) -> Self {
+        let files = SimulatedFileSystem::new(1);
+        let capacity_bytes = 20 * u64::from(SEGMENT_BYTES);
+        files.set_capacity(capacity_bytes);
+        let mut engine = open(&files, options(SEGMENT_BYTES));
+        let logs: Vec<_> = (0..log_count).map(|n| format!("log-{n}")).collect();
+        for (n, log) in logs.iter().cycle().enumerate() {
+            if n == appends_until_foreign_fill {
+                files.set_capacity(capacity_bytes - files.free_bytes().unwrap());
+            }
+            if engine.append(log, &vec![7; payload_bytes]).is_err() {
+                break;
+            }
+            if n.is_multiple_of(4) {
+                engine.sync(now(2_000)).unwrap();
+            }
+        }
+        engine.sync(now(2_000)).unwrap();
+        assert!(engine.disk_full_reason().is_some());
+        Self { files, engine, logs }
+    }
+
+    fn restart(&mut self) {
+        self.engine.sync(now(2_000)).unwrap();
+        self.files.crash();
+        self.engine = open(&self.files, options(SEGMENT_BYTES));
+    }
+
+    /// Retries a write until it is accepted, as a client would.
+    fn write(&mut self, write_batch: &WriteBatch) {
+        for _ in 0..2_000 {
+            match self.engine.write(write_batch) {
+                Ok(_) => return,
+                Err(Rejection::NoCapacity(_)) => _ = self.engine.sync(now(2_000)).unwrap(),
+                Err(rejection) => panic!("{rejection}"),
+            }
+        }
+        panic!("{write_batch:?} is never accepted");
+    }
+
+    fn truncate_all(&mut self, before: u64) {
+        for log in self.logs.clone() {
+            self.write(&Command::Truncate { log: &log, before }.into());
+        }
+    }
+
+    /// Asserts that maintenance alone leaves the full state.
+    fn assert_recovers(&mut self) {
+        for _ in 0..2_000 {
+            self.engine.sync(now(2_000)).unwrap();
+        }
+        assert_eq!(self.engine.disk_full_reason(), None);
+        self.engine.append("new", &[7; 1_000]).unwrap();
+    }
+}
+
+#[test]
+fn truncation_empties_disk_after_many_writes_that_freed_nothing() {
+    let mut config_change =
+        WriteBatch::from(Command::SetRegister { name: "r", value: Some(&[1; 99]) });
+    config_change.allow_reserve();
+    for payload_bytes in PAYLOAD_BYTES {
+        for foreign_fill in [10, 500, 700, usize::MAX] {
+            println!("{payload_bytes} bytes, filled after {foreign_fill} appends");
+            let mut disk = FullDisk::new(300, payload_bytes, foreign_fill);
+            for _ in 0..3 {
+                disk.truncate_all(0);
+                (0..200).for_each(|_| disk.write(&config_change));
+                disk.restart();
+            }
+            for log in disk.logs.clone() {
+                // Rows of 300 logs do not fit beside a single segment.
+                let command = match foreign_fill {
+                    10 => Command::DeleteLog { log: &log },
+                    _ => Command::Truncate { log: &log, before: u64::MAX },
+                };
+                disk.write(&command.into());
+            }
+            disk.assert_recovers();
+        }
+    }
+}
+
+#[test]
+fn deleting_small_share_of_every_segment_frees_space() {
+    let mut disk = FullDisk::new(4, PAYLOAD_BYTES[0], usize::MAX);
+    let before = read_from(&disk.engine, "log-1", 0, u64::MAX).unwrap();
+    disk.write(&Command::DeleteLog { log: "log-0" }.into());
+    disk.assert_recovers();
+    assert_eq!(read_from(&disk.engine, "log-1", 0, u64::MAX).unwrap(), before);
+}
+
+#[test]
+fn offset_commits_continue_without_using_up_space() {
+    let mut disk = FullDisk::new(4, PAYLOAD_BYTES[0], usize::MAX);
+    for offset in 0..5_000 {
+        disk.engine.commit_offset("g", "log-0", offset).unwrap();
+        disk.engine.sync(now(2_000)).unwrap();
+    }
+    disk.restart();
+    assert_eq!(disk.engine.committed_offset("g", "log-0").unwrap().offset, 4_999);
+    disk.truncate_all(u64::MAX);
+    disk.assert_recovers();
+}
+
+#[test]
+fn full_state_ends_without_writes_when_disk_grows() {
+    let mut disk = FullDisk::new(4, PAYLOAD_BYTES[0], 1_000);
+    disk.files.set_capacity(u64::MAX);
+    disk.assert_recovers();
+}
