@@ -194,8 +194,11 @@ impl<F: FileSystem> DiskStorage<F> {
             .max(min_bytes.max(MIN_SMALL_SEGMENT_BYTES));
         let mut roll = |storage: &mut Self| {
             storage.finish_sort(state)?;
+            // Sorting copies only payloads. A segment that is full of offset commits has none.
+            let max_sort_bytes = state.logs.framed_payload_bytes() + snapshot_bytes;
+            let sort_bytes = storage.sort_bytes(state).min(max_sort_bytes);
             // Merging snapshots needs room for one more. Without it, the cycle would stop for good.
-            let needed_bytes = u64::from(size_bytes) + storage.sort_bytes(state) + snapshot_bytes;
+            let needed_bytes = u64::from(size_bytes) + sort_bytes + snapshot_bytes;
             match class {
                 WriteClass::Deletion => storage.check_free_space(needed_bytes)?,
                 _ => storage.restore_reserve(state, needed_bytes)?,

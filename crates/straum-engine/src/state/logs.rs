@@ -60,7 +60,13 @@ pub(crate) struct LogTable {
     /// The size of the large payloads appended since the last freeze, which are also in a WAL
     /// segment.
     large_payload_bytes: u64,
+    /// The size of all payloads appended since the last freeze, each with [`MAX_FRAMING_BYTES`].
+    framed_payload_bytes: u64,
 }
+
+/// The most that a sorted segment stores with a payload: a frame header, a chunk header and a chunk
+/// row.
+const MAX_FRAMING_BYTES: u64 = 96;
 
 #[derive(Clone, Copy, Debug)]
 struct WatermarkAdvance {
@@ -166,6 +172,7 @@ impl LogTable {
             log.last_append_sync = self.last_sync;
             self.appended.push(slot);
         }
+        self.framed_payload_bytes += payload.len() as u64 + MAX_FRAMING_BYTES;
         if let PayloadLocation::Wal(_) = location {
             self.large_payload_bytes += payload.len() as u64;
         }
@@ -309,6 +316,10 @@ impl LogTable {
         self.large_payload_bytes
     }
 
+    pub(crate) fn framed_payload_bytes(&self) -> u64 {
+        self.framed_payload_bytes
+    }
+
     /// Deletes a log. `flushing_epoch` is the epoch whose frozen state is being written, if any.
     pub(crate) fn delete_log(&mut self, name: &str, flushing_epoch: Option<u32>) -> Option<LogId> {
         let slot = self.find_slot(name)?;
@@ -358,6 +369,7 @@ impl LogTable {
     pub(crate) fn freeze(&mut self) -> u64 {
         self.epoch += 1;
         self.frozen_next_id = self.next_id;
+        self.framed_payload_bytes = 0;
         mem::take(&mut self.large_payload_bytes)
     }
 

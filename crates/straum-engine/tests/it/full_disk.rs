@@ -125,6 +125,25 @@ fn offset_commits_continue_without_using_up_space() {
 }
 
 #[test]
+fn offset_commits_continue_after_filling_last_regular_segment() {
+    let mut disk = FullDisk::new(4, PAYLOAD_BYTES[1], usize::MAX);
+    for extra_bytes in (0..).step_by(1_024) {
+        disk.files.set_capacity(20 * u64::from(SEGMENT_BYTES) + extra_bytes);
+        disk.engine.sync(now(2_000)).unwrap();
+        if disk.engine.disk_full_reason().is_none() {
+            break;
+        }
+    }
+    let mut was_full = false;
+    for offset in 0..1_000 {
+        disk.engine.commit_offset("g", "log-0", offset).unwrap();
+        was_full |= disk.engine.disk_full_reason().is_some();
+        disk.engine.sync(now(2_000)).unwrap();
+    }
+    assert!(was_full);
+}
+
+#[test]
 fn full_state_ends_without_writes_when_disk_grows() {
     let mut disk = FullDisk::new(4, PAYLOAD_BYTES[0], 1_000);
     disk.files.set_capacity(u64::MAX);
