@@ -15,7 +15,7 @@ use straum_engine::files::{File, FileSystem};
 use straum_engine::{Engine, JournalId, Now, Options, ReadBudget};
 
 const JOURNAL_ID: [u8; 16] = *b"identity of test";
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 const WAL: &str = "00000000000000000000.wal";
 const SORTED: &str = "00000000000000000000-0000000000.sorted";
 const RETAINED_WAL: &[u8] =
@@ -133,7 +133,7 @@ fn fix_up_header(bytes: &mut [u8], magic: &[u8], size: usize) {
     set_crc(bytes, 60, &[&head]);
 }
 
-/// Fixes up the header, and the position and checksum of each consecutive entry.
+/// Fixes up the header, and the position and both checksums of each consecutive entry.
 fn fix_up_wal(mut bytes: Vec<u8>) -> Vec<u8> {
     if bytes.len() < 88 {
         return bytes;
@@ -141,16 +141,18 @@ fn fix_up_wal(mut bytes: Vec<u8>) -> Vec<u8> {
     let size = bytes.len();
     fix_up_header(&mut bytes, b"STRAUMW\n", size);
     let mut position = read_u64(&bytes, 32).unwrap_or(0);
-    let mut at = 64;
+    let (mut at, mut previous_crc) = (64, [0; 4]);
     while at + 24 <= size {
         let length = u32::from_le_bytes([bytes[at], bytes[at + 1], 0, 0]) as usize;
-        if length == 0 || at + 24 + length > size {
+        if length < 4 || at + 24 + length > size {
             break;
         }
         bytes[at + 2..at + 4].fill(0);
         bytes[at + 8..at + 16].copy_from_slice(&position.to_le_bytes());
+        bytes[at + 24..at + 28].copy_from_slice(&previous_crc);
         let entry = bytes[at..at + 24 + length].to_vec();
         set_crc(&mut bytes, at + 4, &[&JOURNAL_ID, &entry[..4], &entry[8..]]);
+        previous_crc.copy_from_slice(&bytes[at + 4..at + 8]);
         position = position.wrapping_add(1);
         at += 24 + length;
     }

@@ -262,6 +262,9 @@ pub struct Append<'a> {
 }
 
 impl<'a> Command<'a> {
+    /// A command that changes nothing, for an entry that only has to exist.
+    pub(crate) const NO_OP: Self = Self::DeleteOffset { group: "", log: "\0" };
+
     /// Returns the register that the command changes if it succeeds.
     pub(crate) fn target_register(&self) -> Option<&'a str> {
         match *self {

@@ -26,14 +26,13 @@ use self::cache_policy::PageCachePolicy;
 use self::recovery::{RecoveredJournal, recover};
 use self::rewriting::{RewriteLimits, SegmentRewriter};
 use self::sorting::SortJob;
-use self::space::{DiskSpace, WriteClass};
+use self::space::{DiskSpace, WriteClass, shrinks_snapshot};
 use self::wal::{ActiveSegment, Wal, WalFlush};
-use self::wal_format::ENTRY_HEADER_BYTES;
 use crate::chunk::{PayloadLocation, WalLocation};
 use crate::command::encoding::encoded_len;
 use crate::command::{Append, Command, Outcome};
 use crate::errors::{JournalFailure, ReadError, Rejection};
-use crate::files::header::SEGMENT_HEADER_BYTES;
+use crate::files::names::wal_segment_name;
 use crate::files::open_error::OpenError;
 use crate::files::{FileSystem, ignore_not_found, is_out_of_space};
 use crate::identity::JournalId;
@@ -149,13 +148,18 @@ impl<F: FileSystem> DiskStorage<F> {
             sorted,
             sort_job,
             active,
-            next_position,
+            end,
+            is_end_replayed,
             torn_tail,
             warnings,
         } = recover(&files, settings)?;
         let space = DiskSpace::new(&*files, settings, active.as_ref().map(|(active, _)| active));
+        let mut wal = Wal::new(Arc::clone(&files), journal_id, active, end);
+        if !is_end_replayed {
+            wal.set_predecessor(|_| ());
+        }
         let storage = Self {
-            wal: Wal::new(Arc::clone(&files), journal_id, active, next_position),
+            wal,
             files,
             settings,
             cache_policy: PageCachePolicy::default(),
@@ -171,7 +175,7 @@ impl<F: FileSystem> DiskStorage<F> {
             failure: None,
             warnings,
         };
-        let created = storage.wal.active_segment().is_none() && storage.wal.next_position() == 0;
+        let created = storage.wal.active_segment().is_none() && end.position == 0;
         Ok(OpenedJournal { storage, state, torn_tail, created })
     }
 
@@ -220,6 +224,7 @@ impl<F: FileSystem> DiskStorage<F> {
             if self.rewriter.track_command(command, state) {
                 self.track_deletion();
             }
+            self.space.has_pinned_garbage |= shrinks_snapshot(command);
             let end = self.wal.push(command, state.time_ms);
             on_outcome(state.apply(
                 command,
@@ -239,20 +244,47 @@ impl<F: FileSystem> DiskStorage<F> {
     ) -> Result<(), Rejection> {
         self.check_healthy()?;
         self.check_compaction_allowed(commands)?;
+        self.describe_predecessor(state);
         let size_bytes = commands.iter().map(encoded_len).sum();
         if !self.can_fit(size_bytes, class) || self.exceeds_memory_limit() {
-            let headers_bytes = SEGMENT_HEADER_BYTES + ENTRY_HEADER_BYTES;
-            Rejection::check_size(
-                "request",
-                size_bytes,
-                MAX_SEGMENT_BYTES as usize - headers_bytes,
-            )?;
-            #[expect(clippy::expect_used, reason = "the size was checked above")]
-            let min_bytes = u32::try_from(size_bytes + headers_bytes).expect("at most 1 GiB");
-            self.make_room(state, min_bytes, class)?;
+            self.make_room(state, size_bytes, class)?;
             self.check_compaction_allowed(commands)?;
         }
         Ok(())
+    }
+
+    /// Passes the effects of the last sealed entry to the WAL, before a command changes the state.
+    fn describe_predecessor(&mut self, state: &mut State) {
+        if !self.wal.has_predecessor() {
+            self.wal.set_predecessor(|out| state.encode_entry_effects(out));
+            state.logs.forget_last_appended();
+        }
+    }
+
+    /// Checks that a restart would find the last entry.
+    ///
+    /// # Errors
+    /// Returns [`JournalFailure`] if it would not, or if the journal has failed.
+    pub(crate) fn verify_end(&mut self) -> Result<(), JournalFailure> {
+        self.finish_sync(self.wal.queued_op_count())?;
+        let is_stored = self.wal.is_stored(&self.files).unwrap_or_else(|error| {
+            // Other errors, such as running out of file descriptors, are not evidence.
+            ![io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof].contains(&error.kind())
+        });
+        let reason = match self.wal.active_segment() {
+            _ if !self.files.is_in_place() => "the data directory was moved or replaced".into(),
+            Some(active) if !is_stored => {
+                let name = wal_segment_name(active.header.first_position);
+                format!("{name} was deleted, replaced or corrupted")
+            }
+            _ => return Ok(()),
+        };
+        let error = io::Error::new(io::ErrorKind::InvalidData, reason);
+        Err(self.mark_failed(JournalFailure::VERIFY_END, &error))
+    }
+
+    pub(crate) fn is_active_segment_empty(&self) -> bool {
+        self.wal.is_empty()
     }
 
     /// Rejects compaction commands while a segment is being sorted.
@@ -371,10 +403,11 @@ impl<F: FileSystem> DiskStorage<F> {
             base: None,
             first_position: previous.header.first_position,
             base_time_ms: previous.header.created_at_ms,
+            previous_checksum: self.sorted.end().checksum,
         };
         let segments = vec![(previous.header.first_position, previous.size_bytes())];
         let (end, use_incremental_producers) =
-            (self.wal.next_position(), self.use_incremental_producers(state));
+            (self.wal.end(), self.use_incremental_producers(state));
         let sort_job = SortJob::start(state, header, segments, end, use_incremental_producers);
         self.space.has_pinned_garbage &= sort_job.retains_wal();
         self.sort_job = Some(sort_job);

@@ -292,6 +292,28 @@ impl<F: FileSystem> Engine<F> {
         }
     }
 
+    /// Checks that the data directory was not emptied or replaced while in use. Writes would
+    /// otherwise go on into a file that no restart finds. Call this about once per second; it waits
+    /// for the syncs in progress.
+    ///
+    /// # Errors
+    /// Same as [`sync`](Self::sync), or a [data loss](JournalFailure::is_data_loss).
+    pub fn verify_end(&mut self) -> Result<(), JournalFailure> {
+        match &mut self.storage {
+            Storage::Disk(disk) => disk.verify_end(),
+            Storage::Memory | Storage::Shared(_) => Ok(()),
+        }
+    }
+
+    /// Appends an empty entry before a clean shutdown. Recovery takes a
+    /// corrupt last entry for a torn write, so this makes corruption of the others detectable. The
+    /// entry is durable after the next [`sync`](Self::sync), and is omitted if the disk is full.
+    pub fn mark_shutdown(&mut self) {
+        if matches!(&self.storage, Storage::Disk(disk) if !disk.is_active_segment_empty()) {
+            self.apply(&Command::NO_OP).ok();
+        }
+    }
+
     fn publish_synced(&mut self, sync: PendingSync, now: Now) -> GrownLogIter<'_> {
         self.set_time(now);
         self.state.logs.finish_sync(sync.number)

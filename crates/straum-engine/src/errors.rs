@@ -75,6 +75,14 @@ pub struct JournalFailure {
 }
 
 impl JournalFailure {
+    pub(crate) const VERIFY_END: &str = "continue the write-ahead log";
+
+    /// Returns whether the data directory has lost acknowledged commands, as an exception to the
+    /// rule. See [`Engine::verify_end`](crate::Engine::verify_end).
+    pub fn is_data_loss(&self) -> bool {
+        self.operation == Self::VERIFY_END
+    }
+
     pub(crate) fn new(operation: &'static str, error: &io::Error) -> Self {
         Self { operation, kind: error.kind(), reason: error.to_string() }
     }

@@ -75,6 +75,11 @@ pub trait FileSystem: Directory<File: File> {
     /// # Errors
     /// Returns any file system error. No directory change may then be assumed durable.
     fn sync_dir(&self) -> io::Result<()>;
+
+    /// Returns whether the path by which the directory was opened still leads to it.
+    fn is_in_place(&self) -> bool {
+        true
+    }
 }
 
 /// Treats deleting a file that is already gone as a success.

@@ -21,6 +21,7 @@
 //!   any thread can fetch the payloads later.
 //! - [`shared::Replica`] is one process's view of a journal that many processes share through a
 //!   store of their choice.
+//! - [`admin`] verifies, repairs and copies a stored journal.
 //!
 //! The engine is deterministic. It has no clock: the caller passes the time to [`Engine::sync`] and
 //! [`Engine::set_time`]. It uses no JSON, sockets, async runtime or randomness. Only [`system`]
@@ -56,7 +57,7 @@
 //!   **conditions** on register versions hold ([`WriteBatch`]).
 //! - **Commit group**: write batches that become durable together.
 //! - **Entry**: one commit group (in a shared journal, one or more) at a **position** in the
-//!   journal. An entry takes effect atomically.
+//!   journal. An entry takes effect atomically, and records the checksum of its **predecessor**.
 //! - **Chunk**: consecutive payloads of one log, stored contiguously in memory and in files.
 //!
 //! On disk:
@@ -82,6 +83,7 @@
 //! - **Data object**: an object in which one replica stores payloads outside the journal. Entries
 //!   refer to these payloads by location.
 
+pub mod admin;
 mod bytes;
 mod chunk;
 mod command;
@@ -97,6 +99,7 @@ mod offset;
 mod options;
 #[doc(hidden)]
 pub mod platform;
+mod predecessor;
 mod random;
 mod read;
 pub mod shared;

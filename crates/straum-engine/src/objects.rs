@@ -96,7 +96,7 @@ impl PayloadPointer {
         reader.is_empty().then_some(pointer)
     }
 
-    fn object_location(&self) -> ObjectLocation {
+    pub(crate) fn object_location(&self) -> ObjectLocation {
         ObjectLocation::Data { instance: self.instance, number: self.number }
     }
 }

@@ -73,9 +73,6 @@ impl Options {
         if !self.create {
             std::fs::metadata(dir).map_err(map_io_error)?;
         }
-        if ["entry", "segment"].iter().any(|name| dir.join(name).is_dir()) {
-            return Err(OpenError::SharedJournal);
-        }
         let files = RealFileSystem::open(dir).map_err(map_io_error)?;
         let journal_id = system::random_journal_id().map_err(map_io_error)?;
         self.open_with_file_system(files, journal_id, system::now())

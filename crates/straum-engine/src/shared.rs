@@ -38,12 +38,12 @@
 mod applied;
 mod commit_group_pool;
 mod fetch;
-mod format;
+pub(crate) mod format;
 mod garbage_collection;
 mod interface;
 mod local_requests;
 mod pacing;
-mod packing;
+pub(crate) mod packing;
 mod peers;
 mod proposal;
 mod read_barriers;
@@ -60,16 +60,18 @@ mod uploads;
 
 pub use crate::objects::BlockingObjectStore;
 pub use crate::objects::location::ObjectLocation;
+pub use crate::predecessor::JournalEnd;
 pub use applied::AppliedChanges;
-pub use format::{FormatError, check_version, peer_message_type};
+pub use format::{FormatError, encode_empty_entry, entry_checksum, peer_message_type};
 pub use interface::{
-    Effect, GetResponse, ObjectStorageSettings, Peer, PutResponse, ReplicaFailure, ReplicaOutput,
-    ReplicaSettings, RequestToken,
+    ChainFault, Effect, GetResponse, ObjectStorageSettings, Peer, PutResponse, ReplicaFailure,
+    ReplicaOutput, ReplicaSettings, RequestToken,
 };
 pub use pacing::PacingSettings;
 pub use rewriting::{RewrittenSegments, SegmentRewriteJob};
 pub use snapshot::Snapshot;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::bytes::ByteReader;
@@ -79,10 +81,11 @@ use crate::engine::Engine;
 use crate::errors::Rejection;
 use crate::identity::JournalId;
 use crate::offset::Position;
+use crate::predecessor::Predecessor;
 use applied::AppliedState;
 use commit_group_pool::CommitGroupPool;
 use fetch::EntryFetcher;
-use format::{CommitGroup, Entry, PeerMessage};
+use format::{CommitGroup, PeerMessage};
 use garbage_collection::ObsoleteSegments;
 use local_requests::{LocalRequestQueue, PendingForward};
 use pacing::{Pacer, ProposerRole};
@@ -366,11 +369,17 @@ impl Replica {
                     position: self.applied.next_position(),
                 });
             }
+            (ObjectLocation::Entry(position), GetResponse::Corrupt)
+                if position == self.applied.next_position() =>
+            {
+                let fault = ChainFault::Corrupt;
+                self.failure = Some(ReplicaFailure::BrokenChain { position, fault });
+            }
             (location, GetResponse::NotFound) => {
                 self.handle_not_found(now_ns, location, requested_at_ns);
             }
             (_, GetResponse::Overwritten | GetResponse::Found(_)) => {} // The entry is already applied, or the object was not requested.
-            (location, GetResponse::Unknown) => {
+            (location, GetResponse::Unknown | GetResponse::Corrupt) => {
                 self.fetcher.handle_failure(location, now_ns, &mut self.latency);
             }
         }
@@ -440,6 +449,34 @@ impl Replica {
     /// Returns the engine, which reflects the applied prefix of the journal.
     pub fn engine(&self) -> &Engine {
         self.applied.engine()
+    }
+
+    /// Returns the end of the applied entries. A driver can compare it with the store, to notice
+    /// that the journal was deleted or replaced.
+    pub fn journal_end(&self) -> JournalEnd {
+        self.applied.end()
+    }
+
+    /// Returns the listed sorted segments.
+    pub fn listed_segments(&self) -> impl Iterator<Item = ObjectLocation> {
+        let listed = self.applied.segment_tracker().into_iter();
+        let listed = listed.flat_map(|segments| &segments.list.segments);
+        listed.map(|listed| rewriting::segment_location(&listed.sorted))
+    }
+
+    /// Returns each instance's newest data object among those with live payloads that are not yet
+    /// in a segment. These are the objects that a copy of a running journal misses first.
+    pub fn newest_data_objects(&self) -> impl Iterator<Item = ObjectLocation> + use<> {
+        let mut newest = BTreeMap::new();
+        for (_, log) in self.applied.state().logs.iter() {
+            let chunks =
+                log.chunks_in_memory().filter(|chunk| chunk.next_offset() > log.start_offset());
+            for (pointer, _) in chunks.filter_map(|chunk| packing::payload_pointers(chunk).last()) {
+                let number = newest.entry(pointer.instance).or_default();
+                *number = pointer.number.max(*number);
+            }
+        }
+        newest.into_iter().map(|(instance, number)| ObjectLocation::Data { instance, number })
     }
 
     /// Returns whether the replica has applied every entry that existed when it started. Until
@@ -595,6 +632,16 @@ impl Replica {
     }
 
     fn handle_not_found(&mut self, now_ns: u64, location: ObjectLocation, requested_at_ns: u64) {
+        let position = self.applied.next_position();
+        let was_occupied = |proposal: &Proposal| proposal.was_occupied(requested_at_ns);
+        if location == ObjectLocation::Entry(position)
+            && self.request_buffer.is_some() // A Maelstrom node must not exit.
+            && (self.fetcher.had_later_entry(position, requested_at_ns)
+                || self.proposal.as_ref().is_some_and(was_occupied))
+        {
+            self.failure =
+                Some(ReplicaFailure::BrokenChain { position, fault: ChainFault::Missing });
+        }
         self.fetcher.handle_not_found(location, requested_at_ns, now_ns, &mut self.latency);
         let is_at_location =
             |proposal: &&mut Proposal| ObjectLocation::Entry(proposal.position) == location;
@@ -685,10 +732,18 @@ impl Replica {
         let unreadable = |error: &dyn std::fmt::Display| {
             ReplicaFailure::Unreadable(format!("entry {position} of the journal: {error}"))
         };
-        let (identity, decoded) =
-            format::decode_entry(entry, position).map_err(|error| unreadable(&error))?;
-        self.check_identity(&identity).map_err(|error| unreadable(&error))?;
-        let Entry { time_ms, groups } = decoded;
+        let broken = |fault| ReplicaFailure::BrokenChain { position, fault };
+        let (identity, entry) =
+            format::decode_entry(entry, position).map_err(|error| match error {
+                FormatError::Version(_) => unreadable(&error),
+                _ => broken(ChainFault::Corrupt),
+            })?;
+        if self.check_identity(&identity).is_err()
+            || entry.predecessor.checksum != self.applied.end().checksum
+        {
+            return Err(broken(ChainFault::Forked));
+        }
+        let groups = &entry.groups;
         if groups.iter().any(|group| self.local_requests.is_terminated_by(group)) {
             return Err(ReplicaFailure::DeclaredDead);
         }
@@ -702,7 +757,7 @@ impl Replica {
         }
         let Self { local_requests, outcomes, .. } = self;
         let mut commands = 0;
-        let result = self.applied.apply(&identity, time_ms, &groups, |group, results| {
+        let result = self.applied.apply(&identity, &entry, |group, results| {
             commands += results.len() as u64;
             local_requests.handle_applied(group, results, outcomes);
         });
@@ -841,7 +896,9 @@ impl Replica {
         };
         let time_ms = self.clock_origin_ms.saturating_add(now_ns / MILLISECOND_NS);
         let groups = groups.iter().map(|group| &**group);
-        let entry = format::encode_entry(&self.identity(), position, time_ms, groups);
+        let effects = &self.applied.last_entry_effects();
+        let predecessor = Predecessor { checksum: self.applied.end().checksum, effects };
+        let entry = format::encode_entry(&self.identity(), position, time_ms, predecessor, groups);
         let Self { latency, effects, .. } = self;
         self.proposal = Some(Proposal::new(position, entry, now_ns, latency, effects));
         if self.has_lost_position_race() {

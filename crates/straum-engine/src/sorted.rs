@@ -25,6 +25,7 @@ use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::{ReadError, SearchError};
 use crate::files::Directory;
 use crate::offset::{Offset, Position};
+use crate::predecessor::JournalEnd;
 use crate::read::located::{LocatedPayloads, StoredPayload};
 use crate::read::{ChunkSlice, ColdLogId, ColdStorage};
 use crate::state::log::LogSummary;
@@ -92,6 +93,11 @@ impl<F: Directory> SortedSegments<F> {
     /// Returns the position after the last sorted entry, or `None` if there are no sorted segments.
     pub(crate) fn end_position(&self) -> Option<Position> {
         self.segments.last().map(|sorted| sorted.trailer.end_position)
+    }
+
+    /// Returns the end of the sorted entries.
+    pub(crate) fn end(&self) -> JournalEnd {
+        self.segments.last().map_or_else(JournalEnd::default, |sorted| sorted.end())
     }
 
     /// Returns the headers of the sorted segments that refer to a retained WAL segment.

@@ -21,6 +21,7 @@ use crate::command::{
     ProducerSequence, RegisterVersion, TransactionParticipant,
 };
 use crate::offset::Offset;
+use crate::predecessor::EntryEffects;
 
 use changed_producers::ChangedProducers;
 use committed_offsets::{CommittedOffset, StoredOffset, offset_key, split_offset_key};
@@ -145,6 +146,13 @@ impl State {
                 self.expire_offset(group, log, time_ms)
             }
         }
+    }
+
+    /// Encodes the effects of the latest entry, for its successor to record.
+    pub(crate) fn encode_entry_effects(&self, out: &mut Vec<u8>) {
+        let logs = self.logs.last_appended().filter_map(|slot| self.logs.get_by_slot(slot));
+        let log_ends = logs.map(|(name, log)| (name, log.next_offset()));
+        EntryEffects::encode(self.last_version, log_ends, out);
     }
 
     /// Returns whether all conditions of a write batch hold.

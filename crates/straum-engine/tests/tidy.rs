@@ -7,8 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The engine's modules, from the top layer down. Each may import only from those after it.
-const ENGINE_LAYERS: &str = "options shared engine disk objects sorted state files read chunk \
-                             command system errors offset bytes identity time random lock platform";
+const ENGINE_LAYERS: &str = "admin options shared engine disk objects sorted state files read chunk \
+                             command predecessor system errors offset bytes identity time random \
+                             lock platform";
 
 /// The broker's modules, from the top layer down.
 const BROKER_LAYERS: &str = "cli testing console net api auth cleaner transactions broker cluster \
@@ -189,8 +190,14 @@ fn engine_has_only_low_level_dependencies() {
 fn engine_confines_clocks_randomness_and_system_calls() {
     assert_absent(
         "straum-engine/src",
-        &["std::time", "std::fs", "std::net", "std::thread", "serde", "rustix", "getrandom"],
+        &["std::time", "std::fs", "std::net", "serde", "rustix", "getrandom"],
         &["system.rs", "files/real.rs", "platform", "tests", "options.rs"],
+    );
+    // `admin` reads ahead on other threads, which changes none of its results.
+    assert_absent(
+        "straum-engine/src",
+        &["std::thread", "thread}"],
+        &["files/real.rs", "tests", "admin/"],
     );
 }
 

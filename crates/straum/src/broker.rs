@@ -10,6 +10,7 @@ pub mod cluster_loop;
 pub mod coordination;
 pub mod delayed_fetches;
 pub mod handle;
+pub mod health;
 mod local_loop;
 
 use std::cell::{RefCell, RefMut};
@@ -19,13 +20,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
-use straum_engine::shared::ReplicaFailure;
+use straum_engine::admin::ORIGIN_REGISTER;
 use straum_engine::{Engine, JournalFailure, Now, Outcome, Rejection, WriteBatch};
 use uuid::Uuid;
 
 use crate::broker::cluster_loop::ClusterState;
 use crate::broker::delayed_fetches::DelayedFetches;
 use crate::cluster::handshake;
+use crate::cluster::history::JournalError;
 use crate::cluster::journal::SharedJournal;
 use crate::cluster::membership::{DuplicateAddress, Membership};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
@@ -82,7 +84,7 @@ impl fmt::Display for WriteError {
 
 impl std::error::Error for WriteError {}
 
-/// An error after which a broker must stop. Acknowledged writes remain durable.
+/// An error after which a broker must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum FatalError {
     /// A write or an fsync of the local journal failed.
@@ -90,7 +92,7 @@ pub enum FatalError {
     Journal(#[from] JournalFailure),
     /// This broker's replica can no longer follow the shared journal.
     #[error(transparent)]
-    Replica(#[from] ReplicaFailure),
+    Replica(#[from] JournalError),
     /// The journal holds metadata that this build cannot read.
     #[error(transparent)]
     Metadata(#[from] UnreadableRegister),
@@ -106,6 +108,18 @@ pub enum FatalError {
     /// The event loop ended without an error, as it does after a panic.
     #[error("the broker's event loop exited unexpectedly")]
     EventLoopExited,
+}
+
+impl FatalError {
+    /// Returns whether the storage has lost data. After any other error, acknowledged writes remain
+    /// durable.
+    pub fn is_data_loss(&self) -> bool {
+        match self {
+            Self::Journal(failure) => failure.is_data_loss(),
+            Self::Replica(error) => matches!(error, JournalError::Damaged { .. }),
+            _ => false,
+        }
+    }
 }
 
 /// The outcome of each command of a write batch, in order.
@@ -192,13 +206,21 @@ impl Broker {
         let mut broker = Self::new(JournalBackend::Local(Box::new(engine)), options, now)?;
         broker.check_cluster_name()?;
         let previous = &broker.image.broker_configs().static_configs;
-        if broker.image.cluster_id().is_some() && *previous != broker.options.configs {
-            let (previous, new) = (to_json(previous), to_json(&broker.options.configs));
+        // A cluster's brokers need not repeat its options, so the operator of a copy may not know
+        // them. Reverting to the default retention would then delete records.
+        let options = match broker.engine().register(ORIGIN_REGISTER) {
+            Some(_) => broker.image.broker_configs().static_configs_with(&broker.options.configs),
+            None => broker.options.configs.clone(),
+        };
+        if broker.image.cluster_id().is_some() && *previous != options {
+            let (previous, new) = (to_json(previous), to_json(&options));
             tracing::info!(%previous, %new, "broker config options have changed");
-            broker.pending_configs =
-                Some(set_register(STATIC_BROKER_CONFIGS, new.as_bytes()).into());
+            let mut batch = WriteBatch::from(set_register(STATIC_BROKER_CONFIGS, new.as_bytes()));
+            batch.allow_reserve(); // A lower retention may be what empties a full disk.
+            broker.pending_configs = Some(batch);
         }
-        if let Some(batch) = broker.bootstrap_write() {
+        if let Some(mut batch) = broker.bootstrap_write() {
+            batch.allow_reserve(); // A broker must start in order to empty its disk.
             broker.local_engine().write(&batch)?;
             broker.local_engine().sync(now)?;
             broker.update_image(batch.target_registers());

@@ -8,6 +8,7 @@ mod listeners;
 mod logging;
 mod serve;
 mod settings;
+mod storage;
 mod truststore;
 mod users;
 
@@ -20,6 +21,7 @@ use clap_complete::Shell;
 
 pub use doctor::DoctorArgs;
 pub use settings::Settings;
+pub use storage::StorageArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,6 +48,8 @@ pub enum Command {
     /// Diagnose a client's connection to a broker, or check an object storage location.
     Doctor(DoctorArgs),
 
+    /// Back up, restore, move, verify or repair a data directory or a cluster's object storage.
+    Storage(StorageArgs),
     /// Print a shell completion script to stdout.
     #[command(after_help = COMPLETIONS_EXAMPLES)]
     Completions {
@@ -85,6 +89,7 @@ impl Command {
     pub fn run(self) -> ExitCode {
         let succeeded = match self {
             Self::Serve(settings) => return serve::run(&settings),
+            Self::Storage(args) => return storage::run(&args),
             Self::Doctor(args) => doctor::run(&args, &mut io::stdout().lock()),
             Self::Completions { shell } => {
                 // `generate` panics on a write error, such as a closed pipe.

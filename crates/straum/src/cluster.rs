@@ -2,6 +2,7 @@
 //! assignment, and inter-broker connections.
 
 pub mod handshake;
+pub mod history;
 pub mod journal;
 pub mod membership;
 pub mod peer_connections;

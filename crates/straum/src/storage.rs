@@ -1,11 +1,8 @@
 //! The object storage that a cluster shares: immutable objects, and a ring of the latest journal
-//! entries. This module never interprets an object's contents.
-//!
-//! Entry *n* is stored in slot *n* modulo [`RING_ENTRIES`], prefixed with its 8-byte position. It
-//! can only replace the entry from one lap earlier, so a broker that was paused for a lap or more
-//! finds its position taken.
+//! entries. Apart from verifying entries, this module never interprets an object's contents.
 
 pub mod backend;
+pub mod bucket;
 mod cache;
 mod cloud;
 pub mod counted;
@@ -14,13 +11,14 @@ mod local_lock;
 pub mod location;
 pub mod probe;
 pub mod requests;
+mod ring;
 pub mod transactional_read;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,7 +36,7 @@ use straum_engine::{Position, ReadError};
 use tokio::runtime::Handle;
 use url::Url;
 
-use crate::metrics::{Metrics, StoreRequestKind};
+use crate::metrics::Metrics;
 use crate::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
 use cache::BlockCache;
 use counted::CountedStore;
@@ -85,12 +83,21 @@ pub struct Store {
     /// The known object versions of entries, by ring slot.
     versions: Mutex<BTreeMap<u64, (Position, UpdateVersion)>>,
     runtime: Handle,
-    metrics: Metrics,
 }
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.inner, self.base)
+    }
+}
+
+/// Returns the key of an object, relative to the prefix. An entry's is that of its ring slot.
+pub fn stored_name(location: ObjectLocation) -> String {
+    match location {
+        ObjectLocation::Entry(position) => {
+            ObjectLocation::Entry(position % RING_ENTRIES).object_key()
+        }
+        location => location.object_key(),
     }
 }
 
@@ -122,17 +129,15 @@ impl Store {
                 lock = Some(ConditionalPutLock::new(&dir));
                 base = Path::default(); // The directory is the root.
                 let files = LocalFileSystem::new_with_prefix(&dir)?.with_fsync(true);
-                Arc::new(CountedStore::new(files, metrics.clone()))
+                Arc::new(CountedStore::new(files, metrics))
             }
-            ObjectStoreScheme::Memory => {
-                Arc::new(CountedStore::new(InMemory::new(), metrics.clone()))
-            }
+            ObjectStoreScheme::Memory => Arc::new(CountedStore::new(InMemory::new(), metrics)),
             ObjectStoreScheme::Http => {
                 return Err(StoreOpenError::UnsupportedUrl);
             }
             provider => cloud::open(&provider, url, &metrics)?,
         };
-        Ok(Self::new(inner, base, lock, runtime, metrics))
+        Ok(Self::new(inner, base, lock, runtime))
     }
 
     /// Creates a client for the objects whose keys start with `base`.
@@ -141,10 +146,9 @@ impl Store {
         base: Path,
         lock: Option<ConditionalPutLock>,
         runtime: Handle,
-        metrics: Metrics,
     ) -> Self {
         let (cache, versions) = (BlockCache::new(), Mutex::default());
-        Self { inner, base, lock, cache, versions, runtime, metrics }
+        Self { inner, base, lock, cache, versions, runtime }
     }
 
     /// Enables a disk cache of up to `bytes` bytes in a local directory. It lasts until the process
@@ -158,13 +162,7 @@ impl Store {
     }
 
     fn object_key(&self, location: ObjectLocation) -> Path {
-        let name = match location {
-            ObjectLocation::Entry(position) => {
-                ObjectLocation::Entry(position % RING_ENTRIES).object_key()
-            }
-            location => location.object_key(),
-        };
-        self.key_for_name(&name)
+        self.key_for_name(&stored_name(location))
     }
 
     fn key_for_name(&self, name: &str) -> Path {
@@ -174,26 +172,36 @@ impl Store {
     /// Creates an object unless it exists.
     pub async fn put(&self, location: ObjectLocation, bytes: Arc<[u8]>) -> PutResponse {
         let bytes = Bytes::from_owner(bytes);
-        let ObjectLocation::Entry(position) = location else {
-            let result = self
-                .put_object(&self.object_key(location), bytes.clone().into(), PutMode::Create)
-                .await;
-            if result.is_ok() {
+        let result = match location {
+            ObjectLocation::Entry(position) => self.put_entry(position, bytes).await,
+            _ => self.put_immutable(location, bytes).await,
+        };
+        result.unwrap_or_else(|error| {
+            tracing::warn!(store = ?self, path = %stored_name(location), %error, "object storage write failed; produce requests are delayed");
+            PutResponse::Unknown
+        })
+    }
+
+    async fn put_immutable(
+        &self,
+        location: ObjectLocation,
+        bytes: Bytes,
+    ) -> object_store::Result<PutResponse> {
+        let path = self.object_key(location);
+        match self.put_object(&path, bytes.clone().into(), PutMode::Create).await {
+            Ok(_) => {
                 self.cache.insert(location, &bytes);
+                Ok(PutResponse::Created)
             }
-            return self.classify_put(location, result).await;
-        };
-        let mode = match self.put_precondition(position).await {
-            Ok(mode) => mode,
-            Err(outcome) => return outcome,
-        };
-        let prefix = Bytes::copy_from_slice(&position.to_le_bytes());
-        let payload = PutPayload::from_iter([prefix, bytes]);
-        let result = self.put_object(&self.object_key(location), payload, mode).await;
-        if let Ok(version) = &result {
-            self.record_version(position, version.clone());
+            // S3 also reports this during a concurrent put, which may yet fail.
+            Err(Error::AlreadyExists { .. }) if self.inner.head(&path).await.is_err() => {
+                Ok(PutResponse::Unknown)
+            }
+            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
+                Ok(PutResponse::AlreadyExists)
+            }
+            Err(error) => Err(error),
         }
-        self.classify_put(location, result).await
     }
 
     async fn put_object(
@@ -209,88 +217,6 @@ impl Store {
             (_, mode) => self.inner.put_opts(path, payload, mode.into()).await,
         };
         put.map(Into::into)
-    }
-
-    async fn classify_put(
-        &self,
-        location: ObjectLocation,
-        put: object_store::Result<UpdateVersion>,
-    ) -> PutResponse {
-        match put {
-            Ok(_) => PutResponse::Created,
-            // S3 also reports this during a concurrent put, which may yet fail.
-            Err(Error::AlreadyExists { .. })
-                if self.inner.head(&self.object_key(location)).await.is_err() =>
-            {
-                PutResponse::Unknown
-            }
-            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
-                PutResponse::AlreadyExists
-            }
-            Err(error) => {
-                tracing::warn!(store = ?self, path = %location.object_key(), %error, "object storage write failed; produce requests are delayed");
-                PutResponse::Unknown
-            }
-        }
-    }
-
-    /// Returns the precondition for writing an entry: it must replace the entry from one lap
-    /// earlier.
-    async fn put_precondition(&self, position: Position) -> Result<PutMode, PutResponse> {
-        let Some(previous) = position.checked_sub(RING_ENTRIES) else { return Ok(PutMode::Create) };
-        if let Some(mode) = self.cached_precondition(previous) {
-            return Ok(mode);
-        }
-        match self.get(previous).await {
-            EntryLookup::Found(_) => self.cached_precondition(previous).ok_or(PutResponse::Unknown),
-            EntryLookup::Overwritten => Err(PutResponse::AlreadyExists),
-            EntryLookup::Absent | EntryLookup::Unknown => Err(PutResponse::Unknown),
-        }
-    }
-
-    fn cached_precondition(&self, position: Position) -> Option<PutMode> {
-        let versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
-        let (stored_position, version) = versions.get(&(position % RING_ENTRIES))?;
-        (*stored_position == position).then(|| PutMode::Update(version.clone()))
-    }
-
-    fn record_version(&self, position: Position, version: UpdateVersion) {
-        let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
-        versions.insert(position % RING_ENTRIES, (position, version));
-    }
-
-    /// Reads the entry at a position.
-    pub async fn get(&self, position: Position) -> EntryLookup {
-        let found = match self.inner.get(&self.object_key(ObjectLocation::Entry(position))).await {
-            Ok(found) => found,
-            Err(Error::NotFound { .. }) => {
-                self.metrics.record_store_request(StoreRequestKind::Get, 0);
-                return EntryLookup::Absent;
-            }
-            Err(error) => {
-                self.metrics.record_store_failure(StoreRequestKind::Get);
-                tracing::warn!(store = ?self, position, %error, "object storage read failed");
-                return EntryLookup::Unknown;
-            }
-        };
-        let version = object_version(&found.meta);
-        let Ok(mut value) = found.bytes().await else {
-            self.metrics.record_store_failure(StoreRequestKind::Get);
-            return EntryLookup::Unknown;
-        };
-        self.metrics.record_store_request(StoreRequestKind::Get, value.len());
-        let Some(stored_position) =
-            value.first_chunk().map(|stored_position| u64::from_le_bytes(*stored_position))
-        else {
-            tracing::error!(store = ?self, position, "corrupt object: too short for a log entry");
-            return EntryLookup::Unknown;
-        };
-        self.record_version(stored_position, version);
-        match stored_position.cmp(&position) {
-            std::cmp::Ordering::Less => EntryLookup::Absent,
-            std::cmp::Ordering::Equal => EntryLookup::Found(value.split_off(8)),
-            std::cmp::Ordering::Greater => EntryLookup::Overwritten,
-        }
     }
 
     /// Lists the objects of a kind that satisfy `filter`, with their sizes in bytes.
@@ -324,6 +250,32 @@ impl Store {
         self.inner.head(&path).await.map(|meta| last_modified_ms(&meta))
     }
 
+    /// Creates an object from the parts that `next` yields, uploading up to `max_parts` at once.
+    fn upload(
+        &self,
+        location: ObjectLocation,
+        max_parts: usize,
+        next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
+    ) -> Result<(), ReadError> {
+        let failed =
+            |error: Error| ReadError::Io { file: location.object_key(), error: error.into() };
+        let (path, _in_runtime) = (self.object_key(location), self.runtime.enter());
+        let upload = self.runtime.block_on(self.inner.put_multipart(&path)).map_err(failed)?;
+        let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+        let mut put_all = || {
+            while let Some(part) = next()? {
+                upload.put(part.into());
+                self.runtime.block_on(upload.wait_for_capacity(max_parts)).map_err(failed)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = put_all() {
+            self.runtime.block_on(upload.abort()).ok(); // If this fails, the parts are left to expire.
+            return Err(error);
+        }
+        self.runtime.block_on(upload.finish()).map(|_| ()).map_err(failed)
+    }
+
     async fn read_range(&self, location: ObjectLocation, range: Range<u64>) -> io::Result<Bytes> {
         let path = self.object_key(location);
         self.cache.read(&self.inner, location, &path, range).await
@@ -341,6 +293,29 @@ impl StorageBackend for Store {
 
     fn list_segments(&self) -> BoxFuture<'_, object_store::Result<Vec<(ObjectLocation, u64)>>> {
         Box::pin(self.list("segment", |_| true))
+    }
+
+    fn has_objects_after(&self, position: Position) -> BoxFuture<'_, object_store::Result<bool>> {
+        Box::pin(async move {
+            // The first entry is written before any data object.
+            let has_data = position == 0
+                && self.inner.list(Some(&self.key_for_name("data"))).try_next().await?.is_some();
+            Ok(has_data || self.search_later_entries(position).await?.is_some())
+        })
+    }
+
+    fn find_missing(
+        &self,
+        locations: Vec<ObjectLocation>,
+    ) -> BoxFuture<'_, object_store::Result<Vec<ObjectLocation>>> {
+        let check = move |location| async move {
+            match self.inner.head(&self.object_key(location)).await {
+                Err(Error::NotFound { .. }) => Ok(Some(location)),
+                found => found.map(|_| None),
+            }
+        };
+        let checks = stream::iter(locations).map(check).buffered(MAX_CONCURRENT_HEADS);
+        Box::pin(checks.try_filter_map(|missing| std::future::ready(Ok(missing))).try_collect())
     }
 
     fn list_older_than(
@@ -402,22 +377,6 @@ impl BlockingObjectStore for Store {
         location: ObjectLocation,
         next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
-        let failed =
-            |error: Error| ReadError::Io { file: location.object_key(), error: error.into() };
-        let (path, _in_runtime) = (self.object_key(location), self.runtime.enter());
-        let upload = self.runtime.block_on(self.inner.put_multipart(&path)).map_err(failed)?;
-        let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
-        let mut put_all = || {
-            while let Some(part) = next()? {
-                upload.put(part.into());
-                self.runtime.block_on(upload.wait_for_capacity(1)).map_err(failed)?;
-            }
-            Ok(())
-        };
-        if let Err(error) = put_all() {
-            self.runtime.block_on(upload.abort()).ok(); // If this fails, the parts are left to expire.
-            return Err(error);
-        }
-        self.runtime.block_on(upload.finish()).map(|_| ()).map_err(failed)
+        self.upload(location, 1, next)
     }
 }

@@ -24,6 +24,7 @@ use crate::files::open_error::OpenError;
 use crate::files::{File, FileSystem, ReadFile};
 use crate::identity::JournalId;
 use crate::offset::Position;
+use crate::predecessor::{JournalEnd, Predecessor};
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::SortedHeader;
@@ -39,7 +40,9 @@ pub(crate) struct RecoveredJournal<F: FileSystem> {
     pub(crate) sorted: SortedSegments<F>,
     pub(crate) sort_job: Option<SortJob<F::File>>,
     pub(crate) active: Option<(ActiveSegment, F::File)>,
-    pub(crate) next_position: Position,
+    pub(crate) end: JournalEnd,
+    /// Whether the last entry was replayed, so that the state knows its effects.
+    pub(crate) is_end_replayed: bool,
     /// The file and byte position at which a torn tail was truncated, if any.
     pub(crate) torn_tail: Option<(String, u64)>,
     pub(crate) warnings: Vec<String>,
@@ -80,9 +83,8 @@ pub(crate) fn recover<F: FileSystem>(
         files.remove(name).map_err(OpenError::io_error_mapper(name))?;
     }
     files.sync_dir().map_err(OpenError::from_dir_io_error)?;
-    let WalReplay { mut state, next_position, sort_job, .. } = replay;
-    let sync = state.logs.begin_sync();
-    state.logs.finish_sync(sync);
+    let WalReplay { state, end, sort_job, .. } = replay;
+    let is_end_replayed = end != plan.sorted.end();
     let sorted = std::mem::replace(&mut plan.sorted, SortedSegments::new(Arc::clone(files)));
     let warnings = plan.warnings;
     Ok(RecoveredJournal {
@@ -91,7 +93,8 @@ pub(crate) fn recover<F: FileSystem>(
         sorted,
         sort_job,
         active,
-        next_position,
+        end,
+        is_end_replayed,
         torn_tail,
         warnings,
     })
@@ -143,6 +146,9 @@ impl<F: FileSystem> RecoveryPlan<F> {
         let mut plan =
             Self { journal_id: None, sorted, wal_segments, obsolete, warnings: Vec::new() };
         plan.choose_sorted_segments(&**files, &listing.sorted)?;
+        if plan.sorted.segments().last().is_some_and(|newest| newest.trailer.is_incomplete) {
+            return Err(OpenError::Incomplete);
+        }
         plan.choose_wal_segments(&**files, &listing.wal_segments)?;
         Ok(plan)
     }
@@ -164,6 +170,9 @@ impl<F: FileSystem> RecoveryPlan<F> {
                 return Err(missing_segment_error(expected));
             }
             let chosen = self.choose_generation(files, candidates, after)?;
+            if expected > 0 && chosen.header.previous_checksum != self.sorted.end().checksum {
+                return Err(OpenError::Forked { file: chosen.name() });
+            }
             let end = chosen.trailer.end_position;
             let covered = after.partition_point(|(position, _)| *position < end);
             let (covered, after) = after.split_at(covered);
@@ -304,7 +313,9 @@ struct WalReplay<T> {
     state: State,
     journal_id: JournalId,
     settings: DiskSettings,
-    next_position: Position,
+    /// The end of the sorted segments.
+    start: JournalEnd,
+    end: JournalEnd,
     /// The headers of the segments replayed so far.
     segments: Vec<WalSegmentHeader>,
     sort_job: Option<SortJob<T>>,
@@ -330,12 +341,13 @@ impl<T: File> WalReplay<T> {
             }
             newest.open_without_wal(files)?.restore(&mut state)?;
         }
-        let next_position = plan.sorted.end_position().unwrap_or(0);
+        let end = plan.sorted.end();
         Ok(Self {
             state,
             journal_id,
             settings,
-            next_position,
+            start: end,
+            end,
             segments: Vec::new(),
             sort_job: None,
         })
@@ -371,21 +383,24 @@ impl<T: File> WalReplay<T> {
                 base: None,
                 first_position: first.first_position,
                 base_time_ms: first.created_at_ms,
+                previous_checksum: self.start.checksum,
             };
             let segments = full_segments
                 .iter()
                 .map(|header| (header.first_position, u64::from(header.size_bytes)))
                 .collect();
             self.sort_job =
-                Some(SortJob::start(&mut self.state, header, segments, self.next_position, false));
+                Some(SortJob::start(&mut self.state, header, segments, self.end, false));
         }
         let segment = self.apply_segment(segment, name)?;
         if segment.has_trailing_data()
-            && has_valid_entry_after(
+            && find_entry_after(
                 &segment.bytes[segment.end..],
+                0,
                 &self.journal_id,
-                self.next_position,
+                self.end.position,
             )
+            .is_some()
         {
             return Err(OpenError::corrupt(name, segment.end));
         }
@@ -398,11 +413,11 @@ impl<T: File> WalReplay<T> {
         files: &F,
         name: &str,
     ) -> Result<LoadedSegment<T>, OpenError> {
-        let expected = wal_segment_name(self.next_position);
+        let expected = wal_segment_name(self.end.position);
         if name != expected {
             return Err(OpenError::Missing { file: expected });
         }
-        let (header, file) = open_segment(files, name, self.next_position, self.journal_id)?;
+        let (header, file) = open_segment(files, name, self.end.position, self.journal_id)?;
         let mut bytes = vec![0; header.size_bytes as usize];
         file.read_at(0, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
         let (last_entry_pos, end) = (SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES);
@@ -416,13 +431,16 @@ impl<T: File> WalReplay<T> {
         name: &str,
     ) -> Result<LoadedSegment<T>, OpenError> {
         while let Some(entry) = read_entry(&segment.bytes[segment.end..], &self.journal_id)
-            && entry.position == self.next_position
+            && entry.position == self.end.position
         {
+            if self.end.position > 0 && entry.predecessor.checksum != self.end.checksum {
+                return Err(OpenError::Forked { file: name.into() });
+            }
             self.apply_entry(&entry, segment.end)
                 .ok_or_else(|| OpenError::corrupt(name, segment.end))?;
             segment.last_entry_pos = segment.end;
-            segment.end += ENTRY_HEADER_BYTES + entry.body.len();
-            self.next_position += 1;
+            segment.end += entry.size_bytes;
+            self.end = JournalEnd { position: entry.position + 1, checksum: entry.checksum };
         }
         self.segments.push(segment.header);
         Ok(segment)
@@ -432,20 +450,23 @@ impl<T: File> WalReplay<T> {
     /// not a sequence of valid commands.
     fn apply_entry(&mut self, entry: &WalEntry<'_>, pos: usize) -> Option<()> {
         self.state.set_time(entry.time_ms);
-        let end = pos + ENTRY_HEADER_BYTES + entry.body.len();
-        let mut reader = ByteReader(entry.body);
+        let end = pos + entry.size_bytes;
+        let mut reader = ByteReader(entry.commands);
+        self.state.logs.forget_last_appended();
         while !reader.is_empty() {
             let command = read_command(&mut reader)?;
             let end = (end - reader.0.len()) as u64;
             self.state
                 .apply(&command, self.settings.payload_location(&command, end, &self.journal_id));
         }
+        let sync = self.state.logs.begin_sync();
+        self.state.logs.finish_sync(sync);
         Some(())
     }
 }
 
 /// Opens a segment and validates its header and size.
-fn open_segment<F: FileSystem>(
+pub(crate) fn open_segment<F: FileSystem>(
     files: &F,
     name: &str,
     first_position: Position,
@@ -468,7 +489,7 @@ fn open_segment<F: FileSystem>(
 }
 
 /// Opens a segment and reads its header.
-fn read_header<F: FileSystem>(
+pub(crate) fn read_header<F: FileSystem>(
     files: &F,
     name: &str,
 ) -> Result<(WalSegmentHeader, F::File), OpenError> {
@@ -519,17 +540,23 @@ fn activate_segment<T: File>(segment: LoadedSegment<T>) -> io::Result<(ActiveSeg
         file.write_at(range.start as u64, &ZEROS[..range.len()])?;
     }
     file.sync()?;
-    Ok((ActiveSegment { header, end: end as u64 }, file))
+    Ok((ActiveSegment { header, end: end as u64, last_entry_pos: last_entry_pos as u64 }, file))
 }
 
-/// Returns whether an intact entry with a later position may follow a corrupt entry. A crash cannot
-/// cause that, because an entry is written only after the previous one was fsynced.
+/// Returns the byte position, from `from` on, at which an intact entry with a later position may
+/// follow the corrupt entry that starts `bytes`. A crash cannot cause that, because an entry is
+/// written only after the previous one was fsynced.
 ///
 /// Data that repeatedly resembles entries could make this scan very slow, so it gives up and
-/// returns `true` after examining 16 times the size of the input.
-fn has_valid_entry_after(bytes: &[u8], journal_id: &JournalId, corrupt_position: Position) -> bool {
+/// returns its current position after examining 16 times the size of the input.
+pub(crate) fn find_entry_after(
+    bytes: &[u8],
+    from: usize,
+    journal_id: &JournalId,
+    corrupt_position: Position,
+) -> Option<usize> {
     let mut remaining_bytes = 16 * bytes.len();
-    for pos in 0..bytes.len() {
+    for pos in from..bytes.len() {
         // The position is bounded by the number of entries that fit since the corrupt one.
         let positions =
             corrupt_position + 1..=corrupt_position + (pos / (ENTRY_HEADER_BYTES + 1)) as u64;
@@ -539,11 +566,11 @@ fn has_valid_entry_after(bytes: &[u8], journal_id: &JournalId, corrupt_position:
         if size_bytes > remaining_bytes
             || is_plausible && read_entry(&bytes[pos..], journal_id).is_some()
         {
-            return true;
+            return Some(pos);
         }
         remaining_bytes -= size_bytes;
     }
-    false
+    None
 }
 
 /// Returns the entry body if `bytes` start with a plausible entry header whose position is in
@@ -560,8 +587,11 @@ fn plausible_entry_body(bytes: &[u8], positions: RangeInclusive<Position>) -> Op
 /// Returns the length of the prefix of `body` that decodes as commands. Payload data often
 /// resembles an entry header but rarely decodes as commands to the end, so this rules out false
 /// matches much faster than a checksum.
-fn decodable_prefix_len(body: &[u8]) -> usize {
+pub(crate) fn decodable_prefix_len(body: &[u8]) -> usize {
     let mut reader = ByteReader(body);
+    if Predecessor::decode(&mut reader).is_none() {
+        return 0;
+    }
     let mut remaining_bytes = body.len();
     while read_command(&mut reader).is_some() {
         remaining_bytes = reader.0.len();
@@ -579,6 +609,6 @@ fn torn_ranges(bytes: &[u8], end: usize) -> Vec<Range<usize>> {
 
 /// Compares whole blocks for speed: most of a segment may be empty, and every startup scans all of
 /// it.
-fn is_zero(bytes: &[u8]) -> bool {
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|block| *block == ZEROS[..block.len()])
 }

@@ -8,6 +8,7 @@ use std::io;
 use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::files::{File, FileSystem, ignore_not_found};
 use crate::offset::Position;
+use crate::predecessor::JournalEnd;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::{SortedHeader, SortedTrailer};
 use crate::sorted::state_writer::{StateWriter, VISIT_COST_BYTES};
@@ -68,7 +69,7 @@ impl<T: File> SortJob<T> {
         state: &mut State,
         header: SortedHeader,
         segments: Vec<(Position, u64)>,
-        end_position: Position,
+        end: JournalEnd,
         use_incremental_producers: bool,
     ) -> Self {
         let large_bytes = state.freeze();
@@ -76,7 +77,7 @@ impl<T: File> SortJob<T> {
             [(_, size_bytes)] if should_retain_wal(large_bytes, size_bytes) => size_bytes as u32,
             _ => 0,
         };
-        let mut state_writer = StateWriter::new(state, end_position);
+        let mut state_writer = StateWriter::new(state, end);
         let producer_count = state.producers.approx_len();
         let changed = state
             .changed_producers

@@ -16,10 +16,11 @@ use std::io;
 
 use super::sorting::should_retain_wal;
 use super::wal::ActiveSegment;
-use super::{DiskSettings, DiskStorage};
+use super::{DiskSettings, DiskStorage, MAX_SEGMENT_BYTES};
 use crate::command::Command;
 use crate::command::encoding::encoded_len;
 use crate::errors::Rejection;
+use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::RESERVE_FILE;
 use crate::files::{File, FileSystem, ignore_not_found};
 use crate::state::State;
@@ -59,11 +60,19 @@ impl WriteClass {
     }
 }
 
+/// Returns whether a command deletes state other than payloads.
+pub(super) fn shrinks_snapshot(command: &Command<'_>) -> bool {
+    matches!(
+        command,
+        Command::DeleteTopic { .. } | Command::DeleteOffset { .. } | Command::ExpireOffset { .. }
+    )
+}
+
 #[derive(Debug)]
 pub(super) struct DiskSpace {
     /// The size of the reserve file.
     reserve_bytes: u64,
-    /// Why no regular segment could be created. Always set while the active segment is small.
+    /// Why no regular segment could be created.
     full_reason: Option<String>,
     /// The last write that got no segment since the last sync. Until the next sync, no other
     /// attempt is made for its class or a lower one.
@@ -79,9 +88,14 @@ impl DiskSpace {
         settings: DiskSettings,
         active: Option<&ActiveSegment>,
     ) -> Self {
-        let is_full = active.is_some_and(|active| settings.is_small(active));
+        let reserve_bytes =
+            files.open(RESERVE_FILE).and_then(|file| file.size_bytes()).unwrap_or(0);
+        // A copy also ends with a small segment, which is empty.
+        let is_full = active.is_some_and(|active| {
+            settings.is_small(active) && (!active.is_empty() || reserve_bytes > 0)
+        });
         Self {
-            reserve_bytes: files.open(RESERVE_FILE).and_then(|file| file.size_bytes()).unwrap_or(0),
+            reserve_bytes,
             full_reason: is_full.then(|| NO_HEADROOM.into()),
             rejected: None,
             has_pinned_garbage: active.is_some(),
@@ -123,11 +137,11 @@ impl<F: FileSystem> DiskStorage<F> {
                 && (class == WriteClass::Deletion || self.wal.is_empty())
     }
 
-    /// Rolls to a segment of at least `min_bytes` that a write of this class may use.
+    /// Rolls to a segment that a write of this size and class may use.
     pub(super) fn make_room(
         &mut self,
         state: &mut State,
-        min_bytes: u32,
+        size_bytes: usize,
         class: WriteClass,
     ) -> Result<(), Rejection> {
         if let Some((rejected_class, rejection)) = &self.space.rejected
@@ -136,6 +150,11 @@ impl<F: FileSystem> DiskStorage<F> {
             return Err(rejection.clone());
         }
         self.seal_commit_group();
+        self.describe_predecessor(state);
+        let headers_bytes = SEGMENT_HEADER_BYTES + self.wal.entry_bytes();
+        Rejection::check_size("request", size_bytes, MAX_SEGMENT_BYTES as usize - headers_bytes)?;
+        #[expect(clippy::expect_used, reason = "the size was checked above")]
+        let min_bytes = u32::try_from(size_bytes + headers_bytes).expect("at most 1 GiB");
         let result = match self.roll_regular_segment(state, min_bytes) {
             Err(Rejection::NoCapacity(_))
                 if class > WriteClass::Append && self.wal.active_segment().is_some() =>
@@ -232,6 +251,11 @@ impl<F: FileSystem> DiskStorage<F> {
             return Ok(());
         }
         if self.full_reason().is_some() {
+            // The reserve cannot shrink, so it is recreated if the state has become much smaller.
+            let slack_bytes = u64::from(self.settings.segment_bytes) / 2;
+            if self.space.reserve_bytes > self.target_reserve_bytes(state) + slack_bytes {
+                self.release_reserve()?;
+            }
             match self.roll_regular_segment(state, 0) {
                 // An empty segment shares its name with the next one, so it must be in place first.
                 Ok(()) => return Ok(self.make_durable()?),
@@ -255,10 +279,15 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Sorts the active segment, which drops its dead payloads and lets the newest sorted segment
     /// be rewritten.
     fn unpin_garbage(&mut self, state: &mut State) -> Result<(), Rejection> {
-        const NO_OP: Command<'_> = Command::Truncate { log: "", before: 0 };
         // A sorted segment covers at least one entry.
-        if self.wal.is_empty() && self.wal.can_fit(encoded_len(&NO_OP)) {
-            self.wal.push(&NO_OP, state.time_ms);
+        if self.wal.is_empty() {
+            self.describe_predecessor(state);
+            if !self.wal.can_fit(encoded_len(&Command::NO_OP)) {
+                self.wal.set_predecessor(|_| ());
+            }
+            if self.wal.can_fit(encoded_len(&Command::NO_OP)) {
+                self.wal.push(&Command::NO_OP, state.time_ms);
+            }
         }
         let result = self.roll_small_segment(state, 0, WriteClass::Deletion);
         self.make_durable()?;
@@ -283,19 +312,22 @@ impl<F: FileSystem> DiskStorage<F> {
         copied_bytes + copied_bytes / 8 + self.marker_bytes + self.snapshot_bytes(state)
     }
 
-    /// Returns how much the reserve has to grow. It must cover the case that another program takes
+    fn missing_reserve_bytes(&self, state: &State) -> u64 {
+        self.target_reserve_bytes(state).saturating_sub(self.space.reserve_bytes)
+    }
+
+    /// Returns the size that the reserve should have. It must cover the case that another program takes
     /// all free space just after a roll. Two WAL segments are then unsorted. Sorting each adds a
     /// snapshot, and half a segment if the WAL segment is retained. That leaves one segment and two
     /// snapshots for a small segment and a rewrite.
-    fn missing_reserve_bytes(&self, state: &State) -> u64 {
+    fn target_reserve_bytes(&self, state: &State) -> u64 {
         let segment_bytes = u64::from(self.next_segment_bytes(state));
         let mut target_bytes = 2 * segment_bytes + 4 * self.snapshot_bytes(state);
         if self.is_active_segment_small() {
             // A disk that held only one regular segment must be able to return to one.
             target_bytes -= segment_bytes / 8;
         }
-        let target_bytes = target_bytes.next_multiple_of(self.settings.step_bytes().into());
-        target_bytes.saturating_sub(self.space.reserve_bytes)
+        target_bytes.next_multiple_of(self.settings.step_bytes().into())
     }
 
     /// Restores the whole reserve, provided that `needed_bytes` remain free afterward.

@@ -25,10 +25,11 @@ use crate::command::encoding::put_command_header;
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::{TEMP_SUFFIX, wal_segment_name};
 use crate::files::real::RealFileSystem;
-use crate::files::{File, FileSystem};
+use crate::files::{File, FileSystem, ReadFile};
 use crate::identity::JournalId;
 use crate::lock::lock;
 use crate::offset::Position;
+use crate::predecessor::{JournalEnd, Predecessor};
 
 /// The maximum number of entry buffers that are pooled for reuse.
 const MAX_POOLED_BUFFERS: usize = 4;
@@ -38,7 +39,18 @@ const MAX_POOLED_BUFFERS: usize = 4;
 pub(crate) struct Wal<F: FileSystem> {
     pub(crate) journal_id: JournalId,
     active: Option<ActiveSegment>,
-    next_position: Position,
+    end: JournalEnd,
+    /// The encoded reference to the last sealed entry, with which the next entry starts. Empty
+    /// until [`set_predecessor`](Self::set_predecessor) is called.
+    predecessor: Vec<u8>,
+    /// A scratch buffer for encoding the predecessor's effects.
+    effects: Vec<u8>,
+    /// The end of the journal at the last call of [`is_stored`](Self::is_stored).
+    checked_position: Position,
+    /// The byte positions and checksums of the active segment's entries that the next call reads:
+    /// the last one that it has seen, and later ones at doubling distances. Restoring an older file
+    /// leaves a hole before the newest entry.
+    sampled_entries: Vec<(u64, u32)>,
     /// The write alignment of the active segment, or 1 if writes go through the page cache.
     block_bytes: usize,
     /// The next write: the `lead_bytes` that precede the entry in its first block, space for the
@@ -62,6 +74,8 @@ pub(crate) struct ActiveSegment {
     pub(crate) header: WalSegmentHeader,
     /// The byte position of the next entry.
     pub(crate) end: u64,
+    /// The byte position of the last entry, or `end` if there is none.
+    pub(crate) last_entry_pos: u64,
 }
 
 #[derive(Debug)]
@@ -191,7 +205,7 @@ impl<F: FileSystem> Wal<F> {
         files: Arc<F>,
         journal_id: JournalId,
         active: Option<(ActiveSegment, F::File)>,
-        next_position: Position,
+        end: JournalEnd,
     ) -> Self {
         let (active, file) = active.unzip();
         let mut commit_group = EntryBuffer::with_capacity(ENTRY_HEADER_BYTES);
@@ -201,7 +215,15 @@ impl<F: FileSystem> Wal<F> {
         Self {
             journal_id,
             active,
-            next_position,
+            end,
+            predecessor: Vec::new(),
+            effects: Vec::new(),
+            checked_position: end.position,
+            sampled_entries: active
+                .iter()
+                .filter(|active| !active.is_empty())
+                .map(|active| (active.last_entry_pos, end.checksum))
+                .collect(),
             block_bytes: 1,
             commit_group,
             lead_bytes: 0,
@@ -222,15 +244,60 @@ impl<F: FileSystem> Wal<F> {
         self.active.as_ref()
     }
 
-    pub(crate) fn next_position(&self) -> Position {
-        self.next_position
+    /// Returns the end of the sealed entries.
+    pub(crate) fn end(&self) -> JournalEnd {
+        self.end
+    }
+
+    /// Returns whether [`set_predecessor`](Self::set_predecessor) was called since the last entry
+    /// was sealed.
+    pub(crate) fn has_predecessor(&self) -> bool {
+        !self.predecessor.is_empty()
+    }
+
+    /// Sets the next entry's reference to the last sealed one, whose effects `encode_effects` may
+    /// append. No commit group may be open.
+    pub(crate) fn set_predecessor(&mut self, encode_effects: impl FnOnce(&mut Vec<u8>)) {
+        debug_assert!(!self.has_open_commit_group());
+        self.effects.clear();
+        encode_effects(&mut self.effects);
+        self.predecessor.clear();
+        let predecessor = Predecessor { checksum: self.end.checksum, effects: &self.effects };
+        predecessor.encode(&mut self.predecessor);
+    }
+
+    /// Returns the size of the next entry without further commands.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        ENTRY_HEADER_BYTES + self.commit_group_bytes().max(self.predecessor.len())
+    }
+
+    /// Returns whether the file with the active segment's name still has the entries since the last
+    /// call, as far as a sample shows. All sealed entries must be durable.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub(crate) fn is_stored(&mut self, files: &F) -> io::Result<bool> {
+        let Some(active) = &self.active else { return Ok(true) };
+        let file = files.open(&wal_segment_name(active.header.first_position))?;
+        let (mut header, mut checksum) = ([0; SEGMENT_HEADER_BYTES], [0; 4]);
+        file.read_at(0, &mut header)?;
+        let mut is_stored =
+            header == active.header.encode() && file.size_bytes()? == active.size_bytes();
+        let last = (!active.is_empty()).then_some((active.last_entry_pos, self.end.checksum));
+        for (pos, expected) in self.sampled_entries.iter().copied().chain(last) {
+            file.read_at(pos + 4, &mut checksum)?;
+            is_stored &= u32::from_le_bytes(checksum) == expected;
+        }
+        (self.sampled_entries, self.checked_position) =
+            (last.into_iter().collect(), self.end.position);
+        Ok(is_stored)
     }
 
     pub(crate) fn has_open_commit_group(&self) -> bool {
         self.commit_group_bytes() > 0
     }
 
-    /// Returns the encoded size of the commands in the open commit group.
+    /// Returns the size of the open commit group's entry body, or 0 if none is open.
     pub(crate) fn commit_group_bytes(&self) -> usize {
         self.commit_group.bytes().len() - self.lead_bytes - ENTRY_HEADER_BYTES
     }
@@ -238,7 +305,7 @@ impl<F: FileSystem> Wal<F> {
     /// Returns whether the open commit group still fits into the active segment with `size_bytes`
     /// more.
     pub(crate) fn can_fit(&self, size_bytes: usize) -> bool {
-        let required = (ENTRY_HEADER_BYTES + self.commit_group_bytes() + size_bytes) as u64;
+        let required = (self.entry_bytes() + size_bytes) as u64;
         self.active.is_some_and(|active| active.end + required <= active.size_bytes())
     }
 
@@ -251,6 +318,10 @@ impl<F: FileSystem> Wal<F> {
     pub(crate) fn push(&mut self, command: &Command<'_>, time_ms: u64) -> u64 {
         debug_assert!(!self.has_open_commit_group() || self.commit_group_time_ms == time_ms);
         self.commit_group_time_ms = time_ms;
+        if !self.has_open_commit_group() {
+            assert!(self.has_predecessor(), "an entry starts with its predecessor");
+            self.commit_group.push(&self.predecessor);
+        }
         self.command_header.clear();
         let payload = put_command_header(command, &mut self.command_header);
         self.commit_group.push(&self.command_header);
@@ -268,6 +339,7 @@ impl<F: FileSystem> Wal<F> {
         let size_bytes = (ENTRY_HEADER_BYTES + self.commit_group_bytes()) as u64;
         let Some(active) = &mut self.active else { return };
         let pos = active.end - self.lead_bytes as u64;
+        active.last_entry_pos = active.end;
         active.end += size_bytes;
         assert!(active.end <= active.size_bytes(), "a commit group must fit into its segment");
         let zeros_end =
@@ -277,8 +349,13 @@ impl<F: FileSystem> Wal<F> {
         let next = pooled.unwrap_or_else(|| EntryBuffer::with_capacity(capacity));
         let mut write = mem::replace(&mut self.commit_group, next);
         let entry = &mut write.bytes_mut()[self.lead_bytes..];
-        write_entry_header(entry, &self.journal_id, self.next_position, self.commit_group_time_ms);
-        self.next_position += 1;
+        let (position, time_ms) = (self.end.position, self.commit_group_time_ms);
+        let checksum = write_entry_header(entry, &self.journal_id, position, time_ms);
+        self.end = JournalEnd { position: position + 1, checksum };
+        if (self.end.position - self.checked_position).is_power_of_two() {
+            self.sampled_entries.push((pos + self.lead_bytes as u64, checksum));
+        }
+        self.predecessor.clear();
         self.open_commit_group_after(&mut write);
         if let Some(size_bytes) = zeros_end.and_then(|end| usize::try_from(end - pos).ok()) {
             write.pad(size_bytes);
@@ -349,7 +426,7 @@ impl<F: FileSystem> Wal<F> {
         is_direct: bool,
     ) -> io::Result<Option<ActiveSegment>> {
         assert!(!self.has_open_commit_group(), "cannot roll a segment with an open commit group");
-        let (journal_id, first_position) = (self.journal_id, self.next_position);
+        let (journal_id, first_position) = (self.journal_id, self.end.position);
         let header = WalSegmentHeader { journal_id, first_position, size_bytes, created_at_ms };
         let name = wal_segment_name(first_position);
         let mut file = files.create(&format!("{name}{TEMP_SUFFIX}"), size_bytes.into())?;
@@ -358,7 +435,9 @@ impl<F: FileSystem> Wal<F> {
         write.push(&header.encode());
         self.open_commit_group_after(&mut write);
         self.zero_fill = ZeroFillTracker::default();
+        self.sampled_entries.clear();
         self.enqueue(WalOp::ActivateSegment { file, name, header: write });
-        Ok(self.active.replace(ActiveSegment { header, end: SEGMENT_HEADER_BYTES as u64 }))
+        let end = SEGMENT_HEADER_BYTES as u64;
+        Ok(self.active.replace(ActiveSegment { header, end, last_entry_pos: end }))
     }
 }

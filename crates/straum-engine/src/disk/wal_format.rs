@@ -7,13 +7,14 @@
 //! header  = magic (8) version (4) segment size (4) journal id (16) first position (8)
 //!           created at (8) zero (12) crc (4)
 //! entry   = body length (4) crc (4) position (8) time (8) body
-//! body    = command+
+//! body    = predecessor command+
 //! ```
 
 use crate::bytes::ByteReader;
 use crate::files::header::{FORMAT_VERSION, HeaderError, SEGMENT_HEADER_BYTES, validate_header};
 use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::Position;
+use crate::predecessor::Predecessor;
 
 /// The first bytes of every segment.
 const MAGIC: [u8; 8] = *b"STRAUMW\n";
@@ -65,23 +66,30 @@ pub(crate) struct WalEntry<'a> {
     pub(crate) position: Position,
     /// The time at which the entry's commands were applied, in Unix milliseconds.
     pub(crate) time_ms: u64,
-    pub(crate) body: &'a [u8],
+    pub(crate) checksum: u32,
+    pub(crate) predecessor: Predecessor<'a>,
+    /// The encoded commands.
+    pub(crate) commands: &'a [u8],
+    /// The size of the whole entry, including its header.
+    pub(crate) size_bytes: usize,
 }
 
 /// Fills in the entry header, which occupies the first [`ENTRY_HEADER_BYTES`] of `entry`.
+/// Returns the entry's checksum.
 #[expect(clippy::cast_possible_truncation, reason = "an entry fits into a segment")]
 pub(crate) fn write_entry_header(
     entry: &mut [u8],
     journal_id: &JournalId,
     position: Position,
     time_ms: u64,
-) {
+) -> u32 {
     let length = (entry.len() - ENTRY_HEADER_BYTES) as u32;
     entry[..4].copy_from_slice(&length.to_le_bytes());
     entry[8..16].copy_from_slice(&position.to_le_bytes());
     entry[16..24].copy_from_slice(&time_ms.to_le_bytes());
     let crc = entry_crc(journal_id, length, &entry[8..]);
     entry[4..8].copy_from_slice(&crc.to_le_bytes());
+    crc
 }
 
 /// Decodes the entry at the start of `bytes`, regardless of its position. Returns `None` if it is
@@ -91,12 +99,18 @@ pub(crate) fn read_entry<'a>(bytes: &'a [u8], journal_id: &JournalId) -> Option<
     let (length, crc) = (reader.u32()?, reader.u32()?);
     let end = ENTRY_HEADER_BYTES.checked_add(usize::try_from(length).ok()?)?;
     let checksummed = bytes.get(8..end)?;
+    let (position, time_ms) = (reader.u64()?, reader.u64()?);
+    let mut body = ByteReader(bytes.get(ENTRY_HEADER_BYTES..end)?);
+    let predecessor = Predecessor::decode(&mut body)?;
     let entry = WalEntry {
-        position: reader.u64()?,
-        time_ms: reader.u64()?,
-        body: bytes.get(ENTRY_HEADER_BYTES..end)?,
+        position,
+        time_ms,
+        checksum: crc,
+        predecessor,
+        commands: body.0,
+        size_bytes: end,
     };
-    let is_intact = length > 0 && crc == entry_crc(journal_id, length, checksummed);
+    let is_intact = crc == entry_crc(journal_id, length, checksummed);
     is_intact.then_some(entry)
 }
 
@@ -113,6 +127,8 @@ fn entry_crc(journal_id: &JournalId, length: u32, rest: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
+    const PREDECESSOR: Predecessor<'_> = Predecessor { checksum: 3, effects: b"effects" };
+
     fn sample_header() -> WalSegmentHeader {
         let journal_id = JournalId::new(*b"0123456789abcdef");
         let (first_position, size_bytes, created_at_ms) = (9, 512, 1_000);
@@ -121,6 +137,7 @@ mod tests {
 
     fn sample_entry(position: Position) -> Vec<u8> {
         let mut entry = vec![0; ENTRY_HEADER_BYTES];
+        PREDECESSOR.encode(&mut entry);
         entry.extend_from_slice(b"payload");
         write_entry_header(&mut entry, &sample_header().journal_id, position, 77);
         entry
@@ -128,10 +145,11 @@ mod tests {
 
     #[test]
     fn entry_and_header_round_trip() {
-        let expected = WalEntry { position: 5, time_ms: 77, body: b"payload" };
         let mut bytes = sample_entry(5);
         bytes.push(1);
-        assert_eq!(read_entry(&bytes, &sample_header().journal_id), Some(expected));
+        let entry = read_entry(&bytes, &sample_header().journal_id).unwrap();
+        assert_eq!((entry.position, entry.time_ms, entry.predecessor), (5, 77, PREDECESSOR));
+        assert_eq!((entry.commands, entry.size_bytes), (&b"payload"[..], bytes.len() - 1));
         assert_eq!(WalSegmentHeader::decode(&sample_header().encode()), Ok(sample_header()));
     }
 

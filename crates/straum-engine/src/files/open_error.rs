@@ -1,5 +1,4 @@
-//! Errors from opening a journal. Each message suggests a remedy, and none claims that data was
-//! lost.
+//! Errors from opening a journal. No message claims that data was lost.
 
 use std::fmt;
 use std::io;
@@ -24,8 +23,6 @@ pub enum OpenError {
         /// The underlying I/O error.
         error: io::Error,
     },
-    /// The directory holds the objects of a shared journal.
-    SharedJournal,
     /// A file belongs to a different journal than the files before it.
     JournalIdMismatch {
         /// The file name.
@@ -43,6 +40,14 @@ pub enum OpenError {
         /// The file name, or a description with the segment's first position.
         file: String,
     },
+    /// A file does not continue the history of the files before it: one of them comes from a copy
+    /// of the journal that has diverged.
+    Forked {
+        /// The file name.
+        file: String,
+    },
+    /// A copy to this location, or a repair of it, was interrupted or is still running.
+    Incomplete,
     /// A file is corrupt in a way that a crash cannot explain. Entries after the corruption may
     /// have been acknowledged.
     Corrupt {
@@ -61,21 +66,24 @@ impl fmt::Display for OpenError {
                 "no existing data was found and creation is disabled; check that the disk is mounted",
             ),
             Self::Io { file, error } => write!(f, "cannot read or write {file}: {error}"),
-            Self::SharedJournal => f.write_str(
-                "the directory holds a cluster's objects; use --store file://PATH, not --data-dir",
-            ),
             Self::JournalIdMismatch { file } => {
-                write!(f, "{file} belongs to a different data directory; restore the correct file from a backup")
+                write!(f, "{file} belongs to a different data directory")
             }
             Self::UnsupportedVersion { file, version } => write!(f, "{file} {}", UnsupportedVersion(*version)),
             Self::Missing { file } => write!(
                 f,
-                "{file} is missing from the sequence of segments; restore it from a backup"
+                "{file} is missing from the sequence of segments"
+            ),
+            Self::Forked { file } => write!(
+                f,
+                "{file} does not continue the files before it: they are from different backups"
+            ),
+            Self::Incomplete => f.write_str(
+                "a copy to this location, or a repair of it, was interrupted or is still running",
             ),
             Self::Corrupt { file, byte } => write!(
                 f,
-                "{file} is corrupt at byte {byte}, and a crash cannot have caused this; no file was modified; back up \
-                 the data directory, then see docs/internals/formats.md, \"Recovery\""
+                "{file} is corrupt at byte {byte}, and a crash cannot have caused this; no file was modified"
             ),
         }
     }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
@@ -35,6 +35,9 @@ pub struct RealFileSystem {
     /// The locked directory. Files are opened relative to this handle, because the path may later
     /// refer to a different directory.
     dir: fs::File,
+    path: PathBuf,
+    /// The access mode of all files.
+    access: OFlags,
 }
 
 impl RealFileSystem {
@@ -49,7 +52,27 @@ impl RealFileSystem {
         create_dir_durably(dir)?;
         let handle = fs::File::open(dir)?;
         lock_dir(&handle, dir)?;
-        Ok(Self { dir: handle })
+        Ok(Self { dir: handle, path: std::path::absolute(dir)?, access: OFlags::RDWR })
+    }
+
+    /// Opens an existing directory for reading, without locking it.
+    pub(crate) fn open_read_only(dir: &Path) -> io::Result<Self> {
+        let path = std::path::absolute(dir)?;
+        Ok(Self { dir: fs::File::open(dir)?, path, access: OFlags::RDONLY })
+    }
+
+    /// Returns another handle for reading, which does not hold the lock.
+    pub(crate) fn reopen_read_only(&self) -> io::Result<Self> {
+        Self::open_read_only(&self.path)
+    }
+
+    /// Durably moves a file into a subdirectory, which is created if necessary.
+    pub(crate) fn move_into(&self, name: &str, subdirectory: &str) -> io::Result<()> {
+        let path = self.path.join(subdirectory);
+        create_dir_durably(&path)?;
+        self.rename(name, &format!("{subdirectory}/{name}"))?;
+        fsync_dir(&path)?;
+        self.sync_dir()
     }
 }
 
@@ -69,6 +92,11 @@ fn create_dir_durably(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists || !dir.is_dir() => Err(error),
         _ => fsync_dir(parent),
     }
+}
+
+/// Returns whether the disk cannot read a sector.
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(Errno::IO.raw_os_error())
 }
 
 fn parent_dir(dir: &Path) -> Option<&Path> {
@@ -121,7 +149,7 @@ impl RealFileSystem {
     }
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<fs::File> {
-        let flags = flags | OFlags::RDWR | OFlags::CLOEXEC;
+        let flags = flags | self.access | OFlags::CLOEXEC;
         let mode = Mode::from_raw_mode(0o644);
         Ok(retry_on_intr(|| openat(&self.dir, name, flags, mode))?.into())
     }
@@ -183,6 +211,14 @@ impl FileSystem for RealFileSystem {
 
     fn sync_dir(&self) -> io::Result<()> {
         self.dir.sync_all()
+    }
+
+    fn is_in_place(&self) -> bool {
+        match (fs::metadata(&self.path), self.dir.metadata()) {
+            (Ok(found), Ok(open)) => (found.dev(), found.ino()) == (open.dev(), open.ino()),
+            (Err(error), _) => error.kind() != ErrorKind::NotFound,
+            (_, Err(_)) => true,
+        }
     }
 }
 

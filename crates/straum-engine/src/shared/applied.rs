@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::format::CommitGroup;
+use super::format::{CommitGroup, Entry};
 use super::segments::{FreezeThresholds, SegmentTracker};
 use crate::command::write_batch::DecodedWriteBatch;
 use crate::command::{Command, Outcome, PayloadRef};
@@ -11,6 +11,7 @@ use crate::errors::Rejection;
 use crate::identity::JournalId;
 use crate::objects::{BlockingObjectStore, ObjectColdStorage, PayloadPointer};
 use crate::offset::Position;
+use crate::predecessor::JournalEnd;
 use crate::state::State;
 use crate::time::Now;
 
@@ -18,8 +19,10 @@ use crate::time::Now;
 #[derive(Debug, Default)]
 pub(super) struct AppliedState {
     engine: Engine,
-    /// The first position that is not yet applied.
-    next_position: Position,
+    /// The end of the applied entries.
+    end: JournalEnd,
+    /// Whether the last entry was applied here, rather than loaded as part of a snapshot.
+    is_end_applied: bool,
     /// The sorted segments, which hold older payloads. `None` if all payloads stay in memory.
     segments: Option<SegmentTracker>,
     /// The changes since the last call to `take_changes`.
@@ -44,16 +47,16 @@ impl AppliedState {
     ) -> Self {
         let cold_storage = ObjectColdStorage::new(Arc::clone(&object_store));
         let engine = Engine::shared(State::default(), cold_storage);
-        Self::from_snapshot(engine, 0, SegmentTracker::new(object_store, limits))
+        Self::from_snapshot(
+            engine,
+            JournalEnd::default(),
+            SegmentTracker::new(object_store, limits),
+        )
     }
 
-    /// Creates the state from a snapshot of all entries before `next_position`.
-    pub(super) fn from_snapshot(
-        engine: Engine,
-        next_position: Position,
-        segments: SegmentTracker,
-    ) -> Self {
-        Self { engine, next_position, segments: Some(segments), changes: AppliedChanges::default() }
+    /// Creates the state from a snapshot of all entries before `end`.
+    pub(super) fn from_snapshot(engine: Engine, end: JournalEnd, segments: SegmentTracker) -> Self {
+        Self { engine, end, segments: Some(segments), ..Self::default() }
     }
 
     pub(super) fn engine(&self) -> &Engine {
@@ -65,7 +68,21 @@ impl AppliedState {
     }
 
     pub(super) fn next_position(&self) -> Position {
-        self.next_position
+        self.end.position
+    }
+
+    pub(super) fn end(&self) -> JournalEnd {
+        self.end
+    }
+
+    /// Returns the encoded effects of the last entry, for the next entry to record. They are empty
+    /// if they are unknown, or if the journal has no segments and therefore cannot be repaired.
+    pub(super) fn last_entry_effects(&self) -> Vec<u8> {
+        let mut effects = Vec::new();
+        if self.is_end_applied && self.segments.is_some() {
+            self.state().encode_entry_effects(&mut effects);
+        }
+        effects
     }
 
     pub(super) fn segment_tracker(&self) -> Option<&SegmentTracker> {
@@ -77,7 +94,7 @@ impl AppliedState {
     pub(super) fn unsorted_entry_count(&self) -> u64 {
         self.segments
             .as_ref()
-            .map_or(0, |segments| segments.unsorted_entry_count(self.next_position))
+            .map_or(0, |segments| segments.unsorted_entry_count(self.end.position))
     }
 
     /// Takes the changes since the last call.
@@ -99,14 +116,14 @@ impl AppliedState {
     pub(super) fn apply(
         &mut self,
         identity: &JournalId,
-        time_ms: u64,
-        groups: &[CommitGroup<'_>],
+        entry: &Entry<'_>,
         mut on_applied: impl FnMut(&CommitGroup<'_>, &[Outcome]),
     ) -> Result<(), Rejection> {
-        let now = Now { time_ms, elapsed_ms: 0 };
+        let now = Now { time_ms: entry.time_ms, elapsed_ms: 0 };
+        self.engine.state_mut().logs.forget_last_appended();
         self.engine.set_time(now);
         let mut bytes = 0;
-        for group in groups {
+        for group in &entry.groups {
             if self.is_commit_group_settled(group.instance, group.number) {
                 continue;
             }
@@ -115,11 +132,11 @@ impl AppliedState {
             on_applied(group, &results);
         }
         let grown = self.engine.sync(now)?;
-        self.next_position += 1;
+        self.end = JournalEnd { position: self.end.position + 1, checksum: entry.checksum };
+        self.is_end_applied = true;
         let Some(segments) = &mut self.segments else { return Ok(()) };
         self.changes.logs.extend(grown.map(|(log_name, _)| log_name.into()));
-        let changed =
-            segments.handle_applied(self.engine.state_mut(), identity, self.next_position, bytes);
+        let changed = segments.handle_applied(self.engine.state_mut(), identity, self.end, bytes);
         let unreadable = Rejection::Invalid("the segment list is corrupt");
         if let Some(cold_storage) = changed.map_err(|()| unreadable)? {
             self.engine.set_object_storage(cold_storage);

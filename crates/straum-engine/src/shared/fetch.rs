@@ -87,6 +87,12 @@ impl EntryFetcher {
         }
     }
 
+    /// Returns whether a later entry had been received before a read of `position` started.
+    pub(super) fn had_later_entry(&self, position: Position, requested_at_ns: u64) -> bool {
+        self.known_since_ns < requested_at_ns
+            && self.buffered.range(position + 1..).next().is_some()
+    }
+
     /// Records that a position is absent. If the read started after a later entry was announced,
     /// that announcement was wrong and is discarded.
     fn mark_absent(&mut self, position: Position, requested_at_ns: u64) {

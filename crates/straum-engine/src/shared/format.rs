@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! envelope = version (1) kind (1) identity (16) crc (4) body
-//! body     = time group+        kind 1, entry
+//! body     = time predecessor group+
+//!                               kind 1, entry
 //!          | entry+             kind 2, run; each entry is a length-prefixed envelope
 //!          | position entry     kind 4, announcement; the entry's envelope runs to the end
 //!          | group              kind 5, forward
@@ -11,17 +12,20 @@
 //! group    = instance (8) number length write-batch+
 //! ```
 //!
-//! Numbers other than the instance are varints. The CRC covers the identity, the kind and the index
-//! (8 bytes each), and the body. The index is an entry's position, a run's number, or 0 for a
-//! message. `docs/internals/formats.md` has diagrams.
+//! Numbers other than the instance are varints. The CRC covers the identity, the version, the kind
+//! and the index (8 bytes each), and the body. The index is an entry's position, a run's number, or
+//! 0 for a message. `docs/internals/formats.md` has diagrams.
 
 use std::fmt;
 
 use crate::bytes::{ByteReader, put_bytes, put_varint};
+use crate::command::Command;
+use crate::command::encoding::put_command;
 use crate::command::write_batch::DecodedWriteBatch;
 use crate::files::header::{FORMAT_VERSION, UnsupportedVersion};
 use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::Position;
+use crate::predecessor::{JournalEnd, Predecessor};
 
 const ENTRY: u8 = 1;
 const RUN: u8 = 2;
@@ -57,6 +61,7 @@ impl std::error::Error for FormatError {}
 struct VerifiedEnvelope<'a> {
     kind: u8,
     identity: JournalId,
+    checksum: u32,
     body: &'a [u8],
 }
 
@@ -64,36 +69,36 @@ fn encode_envelope(kind: u8, identity: &JournalId, index: u64, body: &[u8]) -> V
     let mut bytes = Vec::with_capacity(2 + JOURNAL_ID_BYTES + 4 + body.len());
     bytes.extend_from_slice(&[FORMAT_VERSION, kind]);
     bytes.extend_from_slice(identity.bytes());
-    let crc = identity.checksum(&[kind.into(), index], body);
+    let crc = identity.checksum(&[FORMAT_VERSION.into(), kind.into(), index], body);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes.extend_from_slice(body);
     bytes
 }
 
-/// Checks the format version of an entry or a peer message, given at least its first byte. A driver
-/// can call this on any stored entry before it writes to the store.
+/// Verifies that `bytes` are an intact entry at `position`, and returns its checksum.
 ///
 /// # Errors
-/// [`FormatError::Version`], or [`FormatError::Malformed`] if `bytes` is empty.
-pub fn check_version(bytes: &[u8]) -> Result<(), FormatError> {
-    match bytes.first() {
-        Some(&FORMAT_VERSION) => Ok(()),
-        Some(&version) => Err(FormatError::Version(version)),
-        None => Err(FormatError::Malformed),
-    }
+/// [`FormatError::Version`] or [`FormatError::Malformed`].
+pub fn entry_checksum(bytes: &[u8], position: Position) -> Result<u32, FormatError> {
+    decode_envelope(bytes, position).map(|envelope| envelope.checksum)
 }
 
 fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, FormatError> {
-    check_version(bytes)?;
-    let mut reader = ByteReader(&bytes[1..]);
+    let mut reader = ByteReader(bytes);
+    let version = reader.byte().ok_or(FormatError::Malformed)?;
     let mut decode = || {
         let (kind, identity) = (reader.byte()?, JournalId::new(reader.array()?));
-        let crc = reader.u32()?;
-        let body = reader.0;
-        let is_valid = crc == identity.checksum(&[kind.into(), index], body);
-        is_valid.then_some(VerifiedEnvelope { kind, identity, body })
+        let (checksum, body) = (reader.u32()?, reader.0);
+        let is_valid =
+            checksum == identity.checksum(&[FORMAT_VERSION.into(), kind.into(), index], body);
+        is_valid.then_some(VerifiedEnvelope { kind, identity, checksum, body })
     };
-    decode().ok_or(FormatError::Malformed)
+    match (version, decode()) {
+        (FORMAT_VERSION, Some(envelope)) => Ok(envelope),
+        // If the checksum is this version's, the version byte is corrupt.
+        (FORMAT_VERSION | 0, None) | (_, Some(_)) => Err(FormatError::Malformed),
+        (version, None) => Err(FormatError::Version(version)),
+    }
 }
 
 /// Write batches that become durable together, under a unique id. A commit group takes effect once,
@@ -136,6 +141,8 @@ impl<'a> CommitGroup<'a> {
 pub(crate) struct Entry<'a> {
     /// The time at which it takes effect, in milliseconds since the Unix epoch.
     pub(crate) time_ms: u64,
+    pub(crate) checksum: u32,
+    pub(crate) predecessor: Predecessor<'a>,
     /// The commit groups. Never empty.
     pub(crate) groups: Vec<CommitGroup<'a>>,
 }
@@ -145,12 +152,28 @@ pub(crate) fn encode_entry<'a>(
     identity: &JournalId,
     position: Position,
     time_ms: u64,
+    predecessor: Predecessor<'_>,
     groups: impl IntoIterator<Item = &'a [u8]>,
 ) -> Vec<u8> {
     let mut body = Vec::new();
     put_varint(time_ms, &mut body);
+    predecessor.encode(&mut body);
     groups.into_iter().for_each(|group| body.extend_from_slice(group));
     encode_envelope(ENTRY, identity, position, &body)
+}
+
+/// Encodes an entry without any effect that continues a journal at `end`. `instance` must be unique.
+pub fn encode_empty_entry(
+    identity: &JournalId,
+    end: JournalEnd,
+    instance: u64,
+    time_ms: u64,
+) -> Vec<u8> {
+    let mut body = Vec::new();
+    put_command(&Command::NO_OP, &mut body);
+    let group = CommitGroup { instance, number: 1, body: &body }.to_bytes();
+    let predecessor = Predecessor { checksum: end.checksum, effects: &[] };
+    encode_entry(identity, end.position, time_ms, predecessor, [&*group])
 }
 
 /// Decodes the entry at `position` and returns it with the journal's identity.
@@ -164,12 +187,17 @@ pub(crate) fn decode_entry(
     let envelope = decode_envelope(bytes, position)?;
     let mut reader = ByteReader(envelope.body);
     let mut decode = || {
-        let time_ms = reader.varint()?;
+        let (time_ms, predecessor) = (reader.varint()?, Predecessor::decode(&mut reader)?);
         let mut groups = vec![CommitGroup::decode(&mut reader)?];
         while !reader.is_empty() {
             groups.push(CommitGroup::decode(&mut reader)?);
         }
-        (envelope.kind == ENTRY).then_some(Entry { time_ms, groups })
+        (envelope.kind == ENTRY).then_some(Entry {
+            time_ms,
+            checksum: envelope.checksum,
+            predecessor,
+            groups,
+        })
     };
     let entry = decode();
     Ok((envelope.identity, entry.ok_or(FormatError::Malformed)?))
@@ -264,8 +292,7 @@ pub fn peer_message_type(bytes: &[u8]) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::encoding::put_command;
-    use crate::command::{Append, Command};
+    use crate::command::Append;
 
     const IDENTITY: [u8; 16] = *b"identity of test";
 
@@ -280,8 +307,10 @@ mod tests {
         let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
         let group = CommitGroup { instance: 7, number: 300, body: &body };
         let bytes = group.to_bytes();
-        let entry = encode_entry(&identity, 5, 90, [&*bytes, &*bytes]);
-        let expected = Entry { time_ms: 90, groups: vec![group, group] };
+        let predecessor = Predecessor { checksum: 3, effects: b"effects" };
+        let entry = encode_entry(&identity, 5, 90, predecessor, [&*bytes, &*bytes]);
+        let checksum = entry_checksum(&entry, 5).unwrap();
+        let expected = Entry { time_ms: 90, checksum, predecessor, groups: vec![group, group] };
         assert_eq!(decode_entry(&entry, 5), Ok((identity, expected)));
         let run = encode_run(&identity, 3, [&*entry, b"second"]);
         assert_eq!(decode_run(&run, 3), Ok(vec![&*entry, b"second"]));
@@ -298,11 +327,11 @@ mod tests {
     fn bit_flips_and_truncation_are_detected() {
         let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
         let bytes = CommitGroup { instance: 7, number: 3, body: &body }.to_bytes();
-        let good = encode_entry(&identity, 5, 90, [&*bytes]);
+        let good = encode_entry(&identity, 5, 90, Predecessor::default(), [&*bytes]);
         for bit in 0..8 * good.len() {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode_entry(&bad, 5).is_err(), "bit {bit}");
+            assert_eq!(decode_entry(&bad, 5), Err(FormatError::Malformed), "bit {bit}");
         }
         assert!((0..good.len()).all(|length| decode_entry(&good[..length], 5).is_err()));
         assert_eq!(decode_entry(&good, 6), Err(FormatError::Malformed), "wrong position");

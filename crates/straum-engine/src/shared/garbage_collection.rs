@@ -47,7 +47,6 @@ impl LiveObjects {
 
     fn contains_data_object(&self, instance: u64, number: u64) -> bool {
         let Some(ranges) = self.data.get(&instance) else { return false };
-        // The ranges do not overlap, because an instance references each object once, in order.
         let after = ranges.partition_point(|(first, _)| *first <= number);
         ranges[..after].last().is_some_and(|(_, last)| number <= *last)
     }
@@ -136,6 +135,12 @@ impl Replica {
         }
         for ranges in live.data.values_mut() {
             ranges.sort_unstable();
+            // Make the ends ascend too. Ranges overlap only in segments that a repair wrote.
+            let mut end = 0;
+            for (_, last) in ranges {
+                end = end.max(*last);
+                *last = end;
+            }
         }
         live
     }
@@ -143,7 +148,7 @@ impl Replica {
     /// Terminates an instance, so that none of its commit groups takes effect afterwards.
     fn terminate_instance(&mut self, instance: u64) {
         let mut body = Vec::new();
-        put_command(&Command::DeleteOffset { group: "", log: "" }, &mut body); // A no-op.
+        put_command(&Command::NO_OP, &mut body);
         let group = CommitGroup { instance, number: FINAL_COMMIT_GROUP, body: &body };
         self.pool.add(&group, &self.applied);
     }

@@ -123,16 +123,25 @@ pub enum GetResponse<'a> {
     NotFound,
     /// The entry existed but was overwritten by a later one.
     Overwritten,
+    /// The entry's location holds bytes that are no intact entry.
+    Corrupt,
     /// The request failed or timed out.
     Unknown,
 }
 
-/// A fatal error that stops a replica. All acknowledged writes are durable in the store.
+/// A fatal error that stops a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaFailure {
     /// The store holds data that this build cannot decode. The string has the details.
     Unreadable(String),
+    /// The store has lost or changed an entry.
+    BrokenChain {
+        /// The position of that entry.
+        position: Position,
+        /// What is wrong with it.
+        fault: ChainFault,
+    },
     /// The replica fell so far behind that the next entry it needs was overwritten.
     EntryOverwritten {
         /// The position of that entry.
@@ -142,10 +151,32 @@ pub enum ReplicaFailure {
     DeclaredDead,
 }
 
+/// What is wrong with an entry of a [broken chain](ReplicaFailure::BrokenChain).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChainFault {
+    /// It is missing, although it was written.
+    Missing,
+    /// Its checksum is wrong.
+    Corrupt,
+    /// It is intact, but belongs to another journal, or to a copy of this one that has diverged.
+    Forked,
+}
+
+impl fmt::Display for ChainFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Missing => "is missing",
+            Self::Corrupt => "is corrupt",
+            Self::Forked => "belongs to a different history",
+        })
+    }
+}
+
 impl fmt::Display for ReplicaFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreadable(message) => f.write_str(message),
+            Self::BrokenChain { position, fault } => write!(f, "journal entry {position} {fault}"),
             Self::EntryOverwritten { position } => {
                 write!(
                     f,

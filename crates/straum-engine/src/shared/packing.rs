@@ -26,7 +26,7 @@ const MAX_SOURCE_OBJECTS: usize = 64;
 
 /// The maximum number of object ranges that a long-lived segment references. The segment list must
 /// name them all.
-pub(super) const MAX_OBJECT_RANGES: usize = 64;
+pub(crate) const MAX_OBJECT_RANGES: usize = 64;
 
 /// The maximum size of a packed object, in bytes.
 const MAX_PACKED_OBJECT_BYTES: u64 = 512 << 20;
@@ -260,7 +260,7 @@ fn for_each_pointer(
 
 /// Returns the pointer and size in bytes of each payload of `chunk` that is stored in a data
 /// object.
-pub(super) fn payload_pointers(chunk: &Chunk) -> impl Iterator<Item = (PayloadPointer, u32)> {
+pub(crate) fn payload_pointers(chunk: &Chunk) -> impl Iterator<Item = (PayloadPointer, u32)> {
     let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
     let frames = std::iter::from_fn(move || payloads.next_with_object_size());
     frames.filter_map(|(payload, object_size)| {
@@ -355,8 +355,13 @@ mod tests {
             base: None,
             first_position: 0,
             base_time_ms: 0,
+            previous_checksum: 0,
         };
-        let (sorted, bytes) = encode_segment(&state, header, objects.len() as u64);
+        let (sorted, bytes) = encode_segment(
+            &state,
+            header,
+            crate::predecessor::JournalEnd { position: objects.len() as u64, checksum: 0 },
+        );
         (state, InMemorySegment { sorted, bytes: Arc::new(bytes) })
     }
 

@@ -27,12 +27,14 @@ pub(super) struct Proposal {
 /// | `Unknown` | entry found | it is applied, no matter which replica created it |
 /// | `Unknown` | not found | the put is retried: `InFlight` |
 /// | `AlreadyExists` | entry found | it is applied, no matter which replica created it |
+/// | `AlreadyExists` | a later read finds nothing | the store has lost the entry |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProposalStage {
     InFlight,
     Failed,
     Unknown,
-    AlreadyExists,
+    /// The put was rejected at this time.
+    AlreadyExists(u64),
 }
 
 impl Proposal {
@@ -68,7 +70,12 @@ impl Proposal {
         if self.stage == ProposalStage::InFlight {
             latency.record_response(&self.request, now_ns);
         }
-        self.stage = ProposalStage::AlreadyExists;
+        self.stage = ProposalStage::AlreadyExists(now_ns);
+    }
+
+    /// Returns whether the position was known to be occupied before a read of it started.
+    pub(super) fn was_occupied(&self, requested_at_ns: u64) -> bool {
+        matches!(self.stage, ProposalStage::AlreadyExists(at_ns) if at_ns < requested_at_ns)
     }
 
     /// Handles a failed put. The position is read after a backoff.

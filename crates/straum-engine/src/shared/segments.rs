@@ -14,6 +14,7 @@ use crate::command::RegisterVersion;
 use crate::identity::JournalId;
 use crate::objects::{BlockingObjectStore, ObjectColdStorage};
 use crate::offset::Position;
+use crate::predecessor::JournalEnd;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::{HEADER_BYTES, SortedHeader, SortedTrailer, TRAILER_BYTES};
 use crate::sorted::state_writer::StateWriter;
@@ -122,7 +123,7 @@ impl SegmentList {
     }
 
     /// Decodes a list. Returns `None` if `value` is malformed.
-    fn decode(value: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(value: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(value);
         let mut list = Self { epoch: reader.varint()?, segments: Vec::new() };
         while !reader.is_empty() {
@@ -160,6 +161,8 @@ pub(crate) struct SegmentTracker {
     frozen: Option<FrozenSegment>,
     /// The position after the frozen entries, or after the sorted entries if nothing is frozen.
     first_position: Position,
+    /// The checksum of the entry before `first_position`.
+    previous_checksum: u32,
     /// The time of the entry at `first_position`, in milliseconds since the Unix epoch.
     first_time_ms: u64,
     /// The size of the commands since `first_position`, in bytes.
@@ -179,6 +182,7 @@ impl SegmentTracker {
             version: 0,
             frozen: None,
             first_position: 0,
+            previous_checksum: 0,
             first_time_ms: 0,
             open_bytes: 0,
         }
@@ -205,7 +209,7 @@ impl SegmentTracker {
         &mut self,
         state: &mut State,
         identity: &JournalId,
-        next: Position,
+        end: JournalEnd,
         bytes: usize,
     ) -> Result<Option<ObjectColdStorage>, ()> {
         if self.open_bytes == 0 {
@@ -219,7 +223,7 @@ impl SegmentTracker {
             self.reload_list(state).ok_or(())?;
         }
         let FreezeThresholds { entries, bytes } = self.limits;
-        let is_full = next - self.first_position >= entries || self.open_bytes >= bytes;
+        let is_full = end.position - self.first_position >= entries || self.open_bytes >= bytes;
         if is_full && self.frozen.is_none() {
             let header = SortedHeader {
                 journal_id: *identity,
@@ -227,11 +231,12 @@ impl SegmentTracker {
                 base: None,
                 first_position: self.first_position,
                 base_time_ms: self.first_time_ms,
+                previous_checksum: self.previous_checksum,
             };
             // Encode the segment immediately. It must include logs that are deleted later, or
             // replicas would assign different slots.
             state.freeze();
-            let (sorted, bytes) = encode_segment(state, header, next);
+            let (sorted, bytes) = encode_segment(state, header, end);
             self.set_frozen_segment(state, sorted, Some(bytes));
         }
         Ok(list_changed.then(|| self.cold_storage()))
@@ -267,6 +272,7 @@ impl SegmentTracker {
         let segment = ListedSegment { sorted, is_packed: data_objects.is_empty(), data_objects };
         self.frozen = Some(FrozenSegment { segment, bytes });
         self.first_position = sorted.trailer.end_position;
+        self.previous_checksum = sorted.trailer.last_checksum;
         self.open_bytes = 0;
     }
 
@@ -321,10 +327,10 @@ impl SegmentTracker {
 }
 
 /// Encodes the frozen state, which covers all entries before `end`, as a segment.
-pub(super) fn encode_segment(
+pub(crate) fn encode_segment(
     state: &State,
     header: SortedHeader,
-    end: Position,
+    end: JournalEnd,
 ) -> (SortedSegment, Vec<u8>) {
     let mut contents = StateWriter::new(state, end);
     let mut writer = SegmentWriter::in_memory(header, 0);

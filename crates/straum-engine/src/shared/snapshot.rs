@@ -42,6 +42,9 @@ impl Snapshot {
         let name = sorted_segment_name(first_position, generation);
         let file = dir.open(&name).map_err(OpenError::io_error_mapper(&name))?;
         let sorted = SortedSegment::read_from(&file, size_bytes, &name)?;
+        if sorted.trailer.is_incomplete {
+            return Err(OpenError::Incomplete);
+        }
         let mut state = State::default();
         sorted.open_without_wal(&dir)?.restore(&mut state)?;
         let mut segments = SegmentTracker::new(
@@ -51,7 +54,7 @@ impl Snapshot {
         let cold_storage = segments.resume_from(&mut state, sorted);
         let cold_storage = cold_storage.ok_or(OpenError::Corrupt { file: name, byte: 0 })?;
         let engine = Engine::shared(state, cold_storage);
-        let applied = AppliedState::from_snapshot(engine, sorted.trailer.end_position, segments);
+        let applied = AppliedState::from_snapshot(engine, sorted.end(), segments);
         Ok(Some(Self { identity: sorted.header.journal_id, applied }))
     }
 }

@@ -20,7 +20,8 @@ use crate::files::header::HeaderError;
 use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::files::open_error::OpenError;
 use crate::files::{Directory, File, FileSystem, ReadFile};
-use crate::offset::Offset;
+use crate::offset::{Offset, Position};
+use crate::predecessor::JournalEnd;
 use crate::read::located::StoredPayload;
 use crate::state::State;
 use crate::state::log::LogSummary;
@@ -28,6 +29,10 @@ use crate::state::log::LogSummary;
 /// The read size used when verifying a whole file.
 const VERIFY_READ_BYTES: u64 = 1024 * 1024;
 
+/// How much of the end of a file is searched for its index: enough for five million logs.
+const SALVAGE_SEARCH_BYTES: u64 = 1024 * 1024;
+/// An upper bound on the size of a row block.
+const MAX_ROW_BLOCK_BYTES: u32 = SLOTS_PER_BLOCK * (1 << 17);
 /// The maximum number of chunks per read.
 const MAX_CHUNKS_PER_READ: u32 = 128;
 
@@ -45,7 +50,7 @@ impl SortedSegment {
 
     /// Returns the name of the retained WAL segment that holds this segment's large payloads, if
     /// there is one.
-    pub(super) fn retained_wal_name(&self) -> Option<String> {
+    pub(crate) fn retained_wal_name(&self) -> Option<String> {
         (self.header.retained_wal_bytes > 0).then(|| wal_segment_name(self.header.first_position))
     }
 
@@ -64,6 +69,10 @@ impl SortedSegment {
     /// in the retained WAL segment.
     pub(crate) fn payload_section_bytes(&self) -> u64 {
         self.trailer.payload_section_bytes.max(self.header.retained_wal_bytes.into())
+    }
+
+    pub(crate) fn end(&self) -> JournalEnd {
+        JournalEnd { position: self.trailer.end_position, checksum: self.trailer.last_checksum }
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
@@ -103,6 +112,49 @@ impl SortedSegment {
         let file = files.open(name).map_err(OpenError::io_error_mapper(name))?;
         let file_bytes = file.size_bytes().map_err(OpenError::io_error_mapper(name))?;
         Self::read_from(&file, file_bytes, name)
+    }
+
+    /// Reconstructs the trailer of a file whose end is corrupt or cut off, by searching for its
+    /// index. The fields that cannot be derived from the rest of the file are 0.
+    pub(crate) fn salvage(
+        file: &impl ReadFile,
+        file_bytes: u64,
+        end_position: Position,
+        generation: u32,
+    ) -> Option<Self> {
+        let (mut bytes, mut tail) = ([0; HEADER_BYTES], Vec::new());
+        file.read_at(0, &mut bytes).ok()?;
+        let header = SortedHeader::decode(&bytes).ok()?;
+        let tail_pos = file_bytes.saturating_sub(SALVAGE_SEARCH_BYTES);
+        file.append_at(tail_pos, usize::try_from(file_bytes - tail_pos).ok()?, &mut tail).ok()?;
+        // Returns the end of a row block, if the index entry at `at` in the tail points to it.
+        let block_end = |at: usize, number: u32| {
+            let (pos, size_bytes) = read_index_entry(tail.get(at..)?.first_chunk()?)?;
+            let end =
+                pos.checked_add(size_bytes.into()).filter(|end| *end <= tail_pos + at as u64)?;
+            let mut block = Vec::new();
+            let is_plausible = pos >= HEADER_BYTES as u64 && size_bytes <= MAX_ROW_BLOCK_BYTES;
+            file.append_at(pos, is_plausible.then_some(size_bytes as usize)?, &mut block).ok()?;
+            let (crc, rows) = block.split_first_chunk()?;
+            (u32::from_le_bytes(*crc) == block_crc(&header, number, rows)).then_some(end)
+        };
+        let index = (0..tail.len()).rev().find(|at| block_end(*at, 0).is_some())?;
+        let entries = (index..).step_by(INDEX_ENTRY_BYTES).zip(0..);
+        let blocks = entries.map_while(|(at, number)| Some((number + 1, block_end(at, number)?)));
+        let (block_count, state_pos) = blocks.last()?;
+        let index_pos = tail_pos + index as u64;
+        let index_bytes = u64::from(block_count) * INDEX_ENTRY_BYTES as u64;
+        let trailer = SortedTrailer {
+            end_position,
+            size_bytes: index_pos + index_bytes + TRAILER_BYTES as u64,
+            newest_time_ms: header.base_time_ms,
+            state_pos,
+            index_pos,
+            slot_count: block_count * SLOTS_PER_BLOCK,
+            generation,
+            ..SortedTrailer::default()
+        };
+        Some(Self { header, trailer })
     }
 
     /// Like [`read`](Self::read), but for a file that is already open.
@@ -328,6 +380,27 @@ impl<T: ReadFile> SegmentReader<T> {
         Ok(chunks)
     }
 
+    /// Reads the chunk with this index. It depends only on its own chunk row and the next one.
+    pub(crate) fn read_stored_chunk(
+        &self,
+        log: &LogInSegment,
+        number: u32,
+    ) -> Result<StoredChunk, ReadError> {
+        let range = match log.chunk_rows_pos() {
+            None => log.byte_range.clone(),
+            Some(rows_pos) => {
+                let pos = |number| match number {
+                    0 => Ok(log.byte_range.start),
+                    _ if number == log.chunk_count => Ok(rows_pos),
+                    _ => self.read_chunk_location(log, rows_pos, number).map(|row| row.pos),
+                };
+                pos(number)?..pos(number + 1)?
+            }
+        };
+        read_chunk(&self.read(range.clone())?, &self.sorted.header, log.summary.id)
+            .ok_or_else(|| self.corruption_error(range.start))
+    }
+
     /// Returns a handle to a payload in the retained WAL segment.
     pub(crate) fn stored_payload(&self, chunk: &WalChunk) -> Result<StoredPayload, ReadError> {
         let Some(retained_wal) = &self.retained_wal else {
@@ -483,7 +556,7 @@ impl<T: ReadFile> SegmentReader<T> {
         Ok(())
     }
 
-    fn restore_state_items(&self, state: &mut State) -> Result<(), ReadError> {
+    pub(crate) fn restore_state_items(&self, state: &mut State) -> Result<(), ReadError> {
         let SortedSegment { header, trailer } = &self.sorted;
         let mut pos = trailer.state_pos;
         while pos < trailer.index_pos {

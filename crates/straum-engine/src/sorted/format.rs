@@ -3,7 +3,7 @@
 //! ```text
 //! sorted segment = header  group*  state block*  index entry*  trailer
 //! header         = magic (8) version (4) retained WAL size (4) journal id (16) first position (8)
-//!                  base time (8) base + 1 (8) zero (4) crc (4)
+//!                  base time (8) base + 1 (8) previous checksum (4) crc (4)
 //! group          = the payloads of 64 slots, in order; then their row block
 //! payloads       = nothing, one chunk, or several chunks followed by a chunk row for each
 //! chunk          = crc (4)
@@ -58,6 +58,8 @@ pub(crate) struct SortedHeader {
     pub(crate) first_position: Position,
     /// The reference time for timestamp deltas, in Unix milliseconds.
     pub(crate) base_time_ms: u64,
+    /// The checksum of the entry before `first_position`.
+    pub(crate) previous_checksum: u32,
 }
 
 impl SortedHeader {
@@ -70,6 +72,7 @@ impl SortedHeader {
         bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.base_time_ms.to_le_bytes());
         bytes[48..56].copy_from_slice(&self.base.map_or(0, |base| base + 1).to_le_bytes());
+        bytes[56..60].copy_from_slice(&self.previous_checksum.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..60]);
         bytes[60..].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -86,6 +89,7 @@ impl SortedHeader {
                 first_position: reader.u64()?,
                 base_time_ms: reader.u64()?,
                 base: reader.u64()?.checked_sub(1),
+                previous_checksum: reader.u32()?,
             })
         };
         decode_fields().ok_or(HeaderError::Corrupt)
@@ -97,9 +101,9 @@ impl SortedHeader {
 /// ```text
 /// end position (8) file size (8) newest time (8) state position (8) index position (8)
 /// next log id (8) last version (8) payloads size (8) slots (4) body crc (4) generation (4)
-/// zero (16) crc (4)
+/// last checksum (4) incomplete (1) zero (11) crc (4)
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SortedTrailer {
     /// The position after the last entry that this segment covers.
     pub(crate) end_position: Position,
@@ -122,6 +126,11 @@ pub(crate) struct SortedTrailer {
     /// The rewrite generation. If two sorted segments cover the same entries, the higher generation
     /// wins.
     pub(crate) generation: u32,
+    /// The checksum of the last entry that this segment covers.
+    pub(crate) last_checksum: u32,
+    /// Whether a copy or a repair wrote this segment and had more to write. A journal whose newest
+    /// segment has this flag is unusable.
+    pub(crate) is_incomplete: bool,
 }
 
 impl SortedTrailer {
@@ -143,6 +152,8 @@ impl SortedTrailer {
         bytes[64..68].copy_from_slice(&self.slot_count.to_le_bytes());
         bytes[68..72].copy_from_slice(&self.body_crc.to_le_bytes());
         bytes[72..76].copy_from_slice(&self.generation.to_le_bytes());
+        bytes[76..80].copy_from_slice(&self.last_checksum.to_le_bytes());
+        bytes[80] = self.is_incomplete.into();
         let crc = header.journal_id.checksum(&[header.first_position], &bytes[..92]);
         bytes[92..].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -164,6 +175,8 @@ impl SortedTrailer {
             slot_count: reader.u32()?,
             body_crc: reader.u32()?,
             generation: reader.u32()?,
+            last_checksum: reader.u32()?,
+            is_incomplete: reader.byte()? != 0,
         };
         let index_bytes = u64::from(trailer.block_count()) * INDEX_ENTRY_BYTES as u64;
         let numbers = [
@@ -469,6 +482,7 @@ mod tests {
             base: None,
             first_position: 0,
             base_time_ms: 0,
+            previous_checksum: 0,
         };
         let end = (HEADER_BYTES + TRAILER_BYTES) as u64;
         let good = SortedTrailer {
@@ -479,10 +493,8 @@ mod tests {
             index_pos: HEADER_BYTES as u64,
             next_log_id: 1,
             last_version: 1,
-            payload_section_bytes: 0,
-            slot_count: 0,
-            body_crc: 0,
             generation: 1,
+            ..SortedTrailer::default()
         };
         let is_accepted = |trailer: SortedTrailer| {
             SortedTrailer::decode(&trailer.encode(&header), &header).is_some()

@@ -203,6 +203,8 @@ impl<T: ReadFile> SegmentMerge<T> {
             newest_time_ms: newest_time_ms.unwrap_or(0),
             next_log_id: last.map_or(0, |last| last.next_log_id),
             last_version: last.map_or(0, |last| last.last_version),
+            last_checksum: last.map_or(0, |last| last.last_checksum),
+            is_incomplete: false,
             slot_count,
         })
     }

@@ -10,7 +10,7 @@ use super::state_items::{
 };
 use super::transaction_item::put_transaction;
 use super::writer::{SegmentTotals, SegmentWriter};
-use crate::offset::Position;
+use crate::predecessor::JournalEnd;
 use crate::state::State;
 use crate::state::log::{ClosedChunk, LogId};
 
@@ -45,17 +45,9 @@ enum WriteCursor {
 }
 
 impl StateWriter {
-    /// Creates a writer for a state that has just been frozen. `end_position` is the position after
-    /// the last applied entry.
-    #[expect(clippy::cast_possible_truncation, reason = "2^32 slots do not fit in memory")]
-    pub(crate) fn new(state: &State, end_position: Position) -> Self {
-        let totals = SegmentTotals {
-            end_position,
-            newest_time_ms: state.time_ms,
-            next_log_id: state.logs.next_id,
-            last_version: state.last_version,
-            slot_count: state.logs.slot_count() as u32,
-        };
+    /// Creates a writer for a state that has just been frozen at `end`.
+    pub(crate) fn new(state: &State, end: JournalEnd) -> Self {
+        let totals = SegmentTotals::new(state, end);
         Self { totals, cursor: WriteCursor::Logs(0), chunks: VecDeque::new(), producers: None }
     }
 

@@ -13,6 +13,8 @@ use super::format::{
 use crate::chunk::{Chunk, WalLocation};
 use crate::files::names::{TEMP_SUFFIX, sorted_segment_name};
 use crate::files::{File, FileSystem};
+use crate::predecessor::JournalEnd;
+use crate::state::State;
 use crate::state::log::LogSummary;
 
 const STATE_BLOCK_BYTES: usize = 32 * 1024;
@@ -25,7 +27,7 @@ const VERIFY_READ_BYTES: usize = 64 * 1024;
 #[derive(Debug)]
 pub(crate) struct SegmentWriter<T> {
     file: T,
-    header: SortedHeader,
+    pub(crate) header: SortedHeader,
     pub(crate) generation: u32,
     /// The number of bytes written to the file so far. `body_crc` covers them.
     written_bytes: u64,
@@ -70,6 +72,23 @@ pub(crate) struct SegmentTotals {
     pub(crate) next_log_id: u64,
     pub(crate) last_version: u64,
     pub(crate) slot_count: u32,
+    pub(crate) last_checksum: u32,
+    pub(crate) is_incomplete: bool,
+}
+
+impl SegmentTotals {
+    #[expect(clippy::cast_possible_truncation, reason = "2^32 slots do not fit in memory")]
+    pub(crate) fn new(state: &State, end: JournalEnd) -> Self {
+        Self {
+            end_position: end.position,
+            newest_time_ms: state.time_ms,
+            next_log_id: state.logs.next_id,
+            last_version: state.last_version,
+            slot_count: state.logs.slot_count() as u32,
+            last_checksum: end.checksum,
+            is_incomplete: false,
+        }
+    }
 }
 
 impl<T> SegmentWriter<T> {
@@ -145,6 +164,13 @@ impl<T> SegmentWriter<T> {
             log.retained_wal_bytes += u64::from(chunk.counts().bytes);
         }
         put_chunk(chunk, retained_location, &self.header, log.summary.id, &mut self.buffer);
+    }
+
+    /// Replaces what [`begin_log`](Self::begin_log) was told about the current log.
+    pub(crate) fn update_log(&mut self, summary: LogSummary, offset_count: u64) {
+        if let Some(log) = &mut self.log {
+            (log.summary, log.offset_count) = (summary, offset_count);
+        }
     }
 
     /// Ends the current log, if there is one.
@@ -224,8 +250,7 @@ impl<T> SegmentWriter<T> {
         self.buffer.append(&mut self.index);
         let mut body_crc = self.body_crc.clone();
         body_crc.update(&self.buffer);
-        let SegmentTotals { end_position, newest_time_ms, next_log_id, last_version, slot_count } =
-            totals;
+        let SegmentTotals { end_position, newest_time_ms, next_log_id, last_version, .. } = totals;
         let trailer = SortedTrailer {
             end_position,
             size_bytes: self.current_pos() + TRAILER_BYTES as u64,
@@ -235,7 +260,9 @@ impl<T> SegmentWriter<T> {
             next_log_id,
             last_version,
             payload_section_bytes: self.payload_section_bytes,
-            slot_count,
+            slot_count: totals.slot_count,
+            last_checksum: totals.last_checksum,
+            is_incomplete: totals.is_incomplete,
             body_crc: body_crc.finalize(),
             generation: self.generation,
         };
@@ -251,6 +278,11 @@ impl SegmentWriter<()> {
 
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         self.buffer
+    }
+
+    /// Allocates memory for `size_bytes` of further output.
+    pub(crate) fn reserve(&mut self, size_bytes: usize) {
+        self.buffer.reserve(size_bytes);
     }
 
     /// Takes the bytes that were written since the last call.

@@ -101,7 +101,7 @@ impl State {
     }
 
     /// Returns whether `log_name` is a compacted prefix that is attached to a log.
-    pub(super) fn is_attached_prefix(&self, log_name: &str) -> bool {
+    pub(crate) fn is_attached_prefix(&self, log_name: &str) -> bool {
         let log = log_name.split_once(COMPACTED_PREFIX).and_then(|(log, _)| self.logs.get(log));
         log.and_then(|log| self.compacted_prefixes.get(&log.id))
             .is_some_and(|prefix| *prefix.log_name == *log_name)

@@ -47,6 +47,8 @@ pub(crate) struct LogTable {
     deleted: BTreeMap<u32, (Box<str>, LogSummary)>,
     /// The slots of the logs appended to since the last sync started.
     appended: Vec<u32>,
+    /// The slots of the logs that the last sync with any appends covers, until they are forgotten.
+    last_appended: Vec<u32>,
     /// The number of the most recently started sync. A log with unsynced payloads is already in
     /// `appended` if its `last_append_sync` equals this.
     last_sync: u32,
@@ -285,6 +287,13 @@ impl LogTable {
         self.slots.iter().flatten().map(|slot| (&self.names[slot.name.range()], &slot.log))
     }
 
+    /// Like [`iter`](Self::iter), but also returns the slots.
+    pub(crate) fn iter_slots(&self) -> impl Iterator<Item = (u32, &str, &Log)> {
+        let slots =
+            (0..).zip(&self.slots).filter_map(|(index, slot)| Some((index, slot.as_ref()?)));
+        slots.map(|(index, slot)| (index, &self.names[slot.name.range()], &slot.log))
+    }
+
     /// Returns the logs of a topic's partitions, including hidden logs.
     pub(crate) fn topic_logs(&self, id: u128) -> impl Iterator<Item = (&str, &Log)> {
         self.by_topic.items(id).filter_map(|slot| self.get_by_slot(*slot))
@@ -388,13 +397,28 @@ impl LogTable {
     pub(crate) fn begin_sync(&mut self) -> u32 {
         self.last_sync = self.last_sync.wrapping_add(1);
         let sync = self.last_sync;
-        let slots = self.appended.drain(..);
+        if self.appended.is_empty() {
+            return sync;
+        }
+        mem::swap(&mut self.appended, &mut self.last_appended);
+        self.appended.clear();
+        let slots = self.last_appended.iter().copied();
         self.pending_advances.extend(slots.filter_map(|slot| {
             let log = &self.slots.get(slot as usize)?.as_ref()?.log;
             let (from, high_watermark) = (log.high_watermark, log.next_offset());
             Some(WatermarkAdvance { sync, slot, id: log.id, from, high_watermark })
         }));
         sync
+    }
+
+    /// Returns the slots of the logs that the latest entry appended to, and possibly of some
+    /// others. Call [`forget_last_appended`](Self::forget_last_appended) before each entry.
+    pub(crate) fn last_appended(&self) -> impl Iterator<Item = u32> {
+        self.last_appended.iter().chain(&self.appended).copied()
+    }
+
+    pub(crate) fn forget_last_appended(&mut self) {
+        self.last_appended.clear();
     }
 
     /// Returns the number of the most recently started sync.

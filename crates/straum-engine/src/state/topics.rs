@@ -102,6 +102,13 @@ impl State {
         StoredTopic::decode(stored?)
     }
 
+    /// Returns all topics, each with the name of its register.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = (&str, StoredTopic<'_>)> {
+        let registers = self.registers.iter_from(TOPIC_PREFIX.into());
+        let topics = registers.take_while(|(name, _)| name.starts_with(TOPIC_PREFIX));
+        topics.filter_map(|(name, register)| Some((&**name, StoredTopic::decode(register)?)))
+    }
+
     pub(crate) fn has_partition(&self, log: &str) -> bool {
         owning_partition(log).is_some_and(|partition| self.topics.has_partition(partition))
     }
@@ -161,10 +168,9 @@ impl State {
 
     /// Rebuilds the topic and committed-offset indexes after a restore.
     pub(crate) fn rebuild_topic_indexes(&mut self) {
-        let registers = self.registers.iter_from(TOPIC_PREFIX.into());
-        let topics = registers.take_while(|(name, _)| name.starts_with(TOPIC_PREFIX));
-        for topic in topics.filter_map(|(_, register)| StoredTopic::decode(register)) {
-            self.topics.set_partitions(topic.id, topic.partitions);
+        let topics: Vec<_> = self.topics().map(|(_, topic)| (topic.id, topic.partitions)).collect();
+        for (id, partitions) in topics {
+            self.topics.set_partitions(id, partitions);
         }
         for (key, _) in self.committed_offsets.iter_from(Box::default()) {
             self.topics.committed_offsets.insert_key(key);

@@ -14,6 +14,9 @@ const SEGMENT_BYTES: u32 = 512;
 const FIRST_WAL: &str = "00000000000000000000.wal";
 const FIRST_SORTED: &str = "00000000000000000000-0000000000.sorted";
 
+/// The size of an entry's header and its reference to a predecessor that appended to one short log.
+const ENTRY_OVERHEAD_BYTES: usize = 24 + 11;
+
 type OpenResult = Result<(Engine, OpenReport), OpenError>;
 
 fn open_with(dir: &Path, options: Options) -> OpenResult {
@@ -36,7 +39,7 @@ fn large_payload_journal(payload_count: usize) -> TempDir {
 }
 
 fn large_payload(n: usize) -> String {
-    format!("record {n}, and {}", "more ".repeat(6))
+    format!("record {n}, and {}", "more ".repeat(10))
 }
 
 fn create_journal(payloads: impl Iterator<Item = String>) -> TempDir {
@@ -229,7 +232,7 @@ fn recovery_truncates_last_entry_torn_at_any_byte() {
     let path = dir.path().join(FIRST_WAL);
     let original = fs::read(&path).unwrap();
     let end = original.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    let last_entry_start = end - (24 + 4 + "record 2".len());
+    let last_entry_start = end - (ENTRY_OVERHEAD_BYTES + 4 + "record 2".len());
     for tear_start in last_entry_start..end {
         let mut corrupt = original.clone();
         corrupt[tear_start..end].fill(0);
@@ -248,32 +251,39 @@ fn recovery_truncates_last_entry_torn_at_any_byte() {
     }
 }
 
-/// A torn entry holds a log name and a payload that both contain the bytes of a later entry. The
-/// forgery fails because a client does not know the journal's identity.
+/// A torn entry holds a payload with the bytes of the next entry. The forgery fails only because a
+/// client does not know the journal's identity.
 #[test]
 fn client_bytes_cannot_forge_later_entry() {
-    let mut forged_entry = Vec::new();
-    {
-        let other_dir = TempDir::new().unwrap();
-        let files = RealFileSystem::open(other_dir.path()).unwrap();
-        let other_identity = JournalId::new([7; 16]);
-        let (mut engine, _) =
-            options(8192).open_with_file_system(files, other_identity, now(1_000)).unwrap();
-        for _ in 0..9 {
-            engine.append("k", b"m").unwrap();
-            engine.sync(now(1_000)).unwrap();
-        }
-        drop(engine);
-        let bytes = fs::read(other_dir.path().join(FIRST_WAL)).unwrap();
-        let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-        forged_entry.extend_from_slice(&bytes[end - 29..end]); // The entry at position 8.
+    let dir = torn_journal_with_forgery([7; 16]);
+    let (engine, report) = open_with(dir.path(), options(8192)).unwrap();
+    assert!(report.torn_tail.is_some());
+    assert_eq!(read_log(&engine).unwrap().len(), 1);
+    let dir = torn_journal_with_forgery(IDENTITY);
+    assert!(matches!(open_with(dir.path(), options(8192)), Err(OpenError::Corrupt { .. })));
+}
+
+fn torn_journal_with_forgery(guessed_identity: [u8; 16]) -> TempDir {
+    let other_dir = TempDir::new().unwrap();
+    let files = RealFileSystem::open(other_dir.path()).unwrap();
+    let (mut engine, _) = options(8192)
+        .open_with_file_system(files, JournalId::new(guessed_identity), now(1_000))
+        .unwrap();
+    for _ in 0..3 {
+        engine.append("k", b"m").unwrap();
+        engine.sync(now(1_000)).unwrap();
     }
-    let log_name = String::from_utf8_lossy(&forged_entry).into_owned();
+    drop(engine);
+    let bytes = fs::read(other_dir.path().join(FIRST_WAL)).unwrap();
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    let forged_entry = &bytes[end - ENTRY_OVERHEAD_BYTES - 5..end]; // The entry at position 2.
+
+    let log_name = String::from_utf8_lossy(forged_entry).into_owned();
     let dir = TempDir::new().unwrap();
     let (mut engine, _) = open_with(dir.path(), options(8192)).unwrap();
     engine.append("k", b"acknowledged").unwrap();
     engine.sync(now(1_000)).unwrap();
-    engine.append(&log_name, &forged_entry).unwrap();
+    engine.append(&log_name, forged_entry).unwrap();
     engine.append("k", &[b'x'; 2_000]).unwrap();
     engine.sync(now(1_000)).unwrap();
     drop(engine);
@@ -282,9 +292,7 @@ fn client_bytes_cannot_forge_later_entry() {
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     bytes[end - 1_000..end].fill(0);
     fs::write(&path, bytes).unwrap();
-    let (engine, report) = open_with(dir.path(), options(8192)).unwrap();
-    assert!(report.torn_tail.is_some());
-    assert_eq!(read_log(&engine).unwrap().len(), 1);
+    dir
 }
 
 #[test]
@@ -312,7 +320,8 @@ fn torn_tail_full_of_fake_entry_headers_fails_fast() {
     fake_header.extend_from_slice(&[0; 4]);
     fake_header.extend_from_slice(&5_u64.to_le_bytes());
     fake_header.extend_from_slice(&[0; 8]);
-    fake_header.extend_from_slice(&[1, 0, 24]); // An append command whose payload is the next header.
+    fake_header.extend_from_slice(&[0; 5]); // A predecessor without effects.
+    fake_header.extend_from_slice(&[1, 0, 24 + 5]); // An append whose payload is the next of each.
     let start = 200;
     for slot in bytes[start..100_000].chunks_exact_mut(fake_header.len()) {
         slot.copy_from_slice(&fake_header);
@@ -391,15 +400,6 @@ fn foreign_files_are_ignored_and_retained() {
 }
 
 #[test]
-fn directory_of_shared_journal_is_rejected() {
-    for name in ["entry", "segment"] {
-        let dir = TempDir::new().unwrap();
-        fs::create_dir(dir.path().join(name)).unwrap();
-        assert!(matches!(options(SEGMENT_BYTES).open(dir.path()), Err(OpenError::SharedJournal)));
-    }
-}
-
-#[test]
 fn other_format_version_is_rejected_without_modifying_files() {
     let dir = small_payload_journal(60);
     let with_version = |(name, mut bytes): (String, Vec<u8>), version: u8| {
@@ -415,7 +415,7 @@ fn other_format_version_is_rejected_without_modifying_files() {
     sorted_and_wal.push(("00000000000000009999.wal.new".into(), vec![1]));
     let only_wal = read_files(small_payload_journal(2).path());
     let mut cases = vec![(1, vec![("00000000000000000000.segment".to_owned(), vec![1])])];
-    for version in [2, 6, 8] {
+    for version in [2, 7, 9] {
         for saved in [&sorted_and_wal, &only_wal] {
             cases.push((
                 version,
@@ -427,7 +427,7 @@ fn other_format_version_is_rejected_without_modifying_files() {
         restore_files(dir.path(), &saved);
         let message = open(dir.path()).unwrap_err().to_string();
         let cause = format!("{} has format version {version},", saved[0].0);
-        let advice = if version < 7 { "start with an empty directory" } else { "newer build" };
+        let advice = if version < 8 { "start with an empty directory" } else { "newer build" };
         assert!(message.starts_with(&cause) && message.contains(advice), "{message}");
         assert!(read_files(dir.path()) == saved, "version {version}");
     }
@@ -497,7 +497,7 @@ fn oversized_append_gets_larger_segment_and_survives_restart() {
     let dir = TempDir::new().unwrap();
     let (mut engine, _) = open(dir.path()).unwrap();
     // Subtract the headers, the command kind, the log name and two lengths.
-    let full_bytes = SEGMENT_BYTES as usize - 64 - 24 - 1 - 2 - 2;
+    let full_bytes = SEGMENT_BYTES as usize - 64 - ENTRY_OVERHEAD_BYTES - 1 - 2 - 2;
     let sizes = [full_bytes, full_bytes + 1, 1, 100 * full_bytes, 1, full_bytes, 10 * full_bytes];
     for (offset, size) in (0..).zip(sizes) {
         assert_eq!(engine.append("k", &vec![7; size]).unwrap(), offset);

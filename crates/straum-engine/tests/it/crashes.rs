@@ -19,7 +19,7 @@ fn workload() -> Vec<(OwnedCommand, bool)> {
     let command = |n: u32| {
         let log = ["a", "b", "c"][(n % 3) as usize].to_owned();
         // In the second half, payloads are large enough that their WAL segments are retained.
-        let extra_bytes = if n < 55 { 0 } else { 80 };
+        let extra_bytes = if n < 55 { 0 } else { 100 };
         let payload = vec![n.to_le_bytes()[0]; (n * 7 % 40 + extra_bytes) as usize];
         match n % 12 {
             3 => OwnedCommand::CommitOffset { log, offset: u64::from(n) },

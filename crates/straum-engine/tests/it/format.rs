@@ -2,7 +2,7 @@
 //! bytes, and a decoder written from `docs/internals/formats.md` alone agrees with the engine. That
 //! decoder uses none of the engine's parsing code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
@@ -293,6 +293,33 @@ fn reference_decoder_agrees_with_engine() {
 }
 
 #[test]
+fn entries_record_effects_of_predecessor_across_segments() {
+    let files = [WAL, SECOND_WAL].map(|name| read_fixture(&format!("basic/{name}")));
+    let entries: Vec<_> = files.iter().flat_map(|file| decode_entries(file)).collect();
+    assert_eq!(entries.len(), 3);
+    assert_eq!(
+        apply_entries(&entries),
+        observe(&open_fixtures("basic", &[SORTED, SECOND_WAL]), &GROUPS)
+    );
+}
+
+#[test]
+fn entries_and_sorted_segments_form_one_chain() {
+    for scenario in ["base", "basic", "compacted", "retained", "topics", "transactions"] {
+        let mut checksums = BTreeMap::from([(0, 0)]);
+        for file in fs::read_dir(fixture_path(scenario)).unwrap() {
+            let path = file.unwrap().path();
+            for (position, checksum) in decode_chain_links(&fs::read(&path).unwrap()) {
+                let agreed = *checksums.entry(position).or_insert(checksum);
+                assert_eq!(checksum, agreed, "{} at {position}", path.display());
+                assert_eq!(checksum == 0, position == 0);
+            }
+        }
+        assert!(checksums.len() > 1, "{scenario}");
+    }
+}
+
+#[test]
 fn reference_decoder_reads_retained_segment() {
     let wal = read_fixture(&format!("retained/{WAL}"));
     let sorted = decode_sorted_segment(&read_fixture(&format!("retained/{SORTED}")), &wal);
@@ -419,7 +446,7 @@ fn to_usize(number: u64) -> usize {
 /// Decodes the header common to both file types. Returns the first position and the timestamp.
 fn decode_header(file: &[u8], magic: &[u8]) -> (u64, u64) {
     let mut header = ByteCursor(&file[..64]);
-    assert_eq!((header.take(8), header.fixed_int(4)), (magic, 7));
+    assert_eq!((header.take(8), header.fixed_int(4)), (magic, 8));
     header.fixed_int(4);
     assert_eq!(header.take(16), IDENTITY);
     let fields = (header.fixed_int(8), header.fixed_int(8));
@@ -428,27 +455,85 @@ fn decode_header(file: &[u8], magic: &[u8]) -> (u64, u64) {
     fields
 }
 
-fn decode_wal(file: &[u8]) -> ObservedState {
+struct Entry<'a> {
+    position: u64,
+    checksum: u64,
+    predecessor_checksum: u64,
+    predecessor_effects: &'a [u8],
+    commands: &'a [u8],
+}
+
+fn decode_entries(file: &[u8]) -> Vec<Entry<'_>> {
     let (mut position, _) = decode_header(file, b"STRAUMW\n");
-    let mut state = ObservedState::default();
+    let mut entries = Vec::new();
     let mut rest = ByteCursor(&file[64..]);
     while rest.0.len() >= 24 && rest.0[..4] != [0; 4] {
-        let (length, crc) = (rest.0[..4].to_vec(), rest.0[4..8].to_vec());
-        let mut header = ByteCursor(rest.take(24));
-        let body_bytes = to_usize(header.fixed_int(4));
-        header.take(4);
-        let checked = header.0.to_vec();
-        assert_eq!(header.fixed_int(8), position);
-        let body = rest.take(body_bytes);
-        assert_eq!(crc, crc32(&[&IDENTITY, &length, &checked, body]).to_le_bytes());
-        let mut commands = ByteCursor(body);
-        while !commands.0.is_empty() {
-            decode_command(&mut commands, &mut state);
-        }
+        let length = &rest.0[..4];
+        let (body_bytes, checksum) = (to_usize(rest.fixed_int(4)), rest.fixed_int(4));
+        let mut checked = ByteCursor(rest.take(16 + body_bytes));
+        assert_eq!(checksum, u64::from(crc32(&[&IDENTITY, length, checked.0])));
+        assert_eq!(checked.fixed_int(8), position);
+        checked.fixed_int(8);
+        entries.push(Entry {
+            position,
+            checksum,
+            predecessor_checksum: checked.fixed_int(4),
+            predecessor_effects: checked.bytes(),
+            commands: checked.0,
+        });
         position += 1;
     }
     assert!(rest.0.iter().all(|byte| *byte == 0));
+    entries
+}
+
+fn decode_wal(file: &[u8]) -> ObservedState {
+    apply_entries(&decode_entries(file))
+}
+
+/// Applies the entries of a journal from its start, and checks the effects that they record.
+fn apply_entries(entries: &[Entry<'_>]) -> ObservedState {
+    let log_ends = |state: &ObservedState| -> BTreeSet<_> {
+        let ends = state.logs.iter();
+        ends.map(|(name, log)| (u64::from(crc32(&[name.as_bytes()])), log.1)).collect()
+    };
+    let (mut state, mut last_version) = (ObservedState::default(), 0);
+    assert!(entries[0].predecessor_effects.is_empty());
+    for (index, entry) in entries.iter().enumerate() {
+        let ends_before = log_ends(&state);
+        let mut commands = ByteCursor(entry.commands);
+        while let Some(kind) = commands.0.first() {
+            last_version += u64::from(matches!(kind, 5 | 16));
+            decode_command(&mut commands, &mut state);
+        }
+        let Some(successor) = entries.get(index + 1) else { break };
+        let mut effects = ByteCursor(successor.predecessor_effects);
+        assert_eq!(effects.varint(), last_version);
+        let mut recorded = BTreeSet::new();
+        while !effects.0.is_empty() {
+            recorded.insert((effects.fixed_int(4), effects.varint()));
+        }
+        let ends = log_ends(&state);
+        assert!(recorded.is_subset(&ends) && (&ends - &ends_before).is_subset(&recorded));
+    }
     state
+}
+
+/// Returns what a file states about the chain: positions, each with the checksum of the entry
+/// before it.
+fn decode_chain_links(file: &[u8]) -> Vec<(u64, u64)> {
+    if file.starts_with(b"STRAUMW\n") {
+        let links = |entry: &Entry<'_>| {
+            [(entry.position, entry.predecessor_checksum), (entry.position + 1, entry.checksum)]
+        };
+        return decode_entries(file).iter().flat_map(links).collect();
+    }
+    let (first_position, _) = decode_header(file, b"STRAUMS\n");
+    let trailer = &file[file.len() - 96..];
+    vec![
+        (first_position, ByteCursor(&file[56..]).fixed_int(4)),
+        (ByteCursor(trailer).fixed_int(8), ByteCursor(&trailer[76..]).fixed_int(4)),
+    ]
 }
 
 /// Returns the log names of a topic's partitions, given the value of its register.
@@ -544,7 +629,8 @@ fn decode_sorted_segment(file: &[u8], retained_wal: &[u8]) -> ObservedState {
     trailer.take(24);
     let (slots, body_crc) = (to_usize(trailer.fixed_int(4)), trailer.fixed_int(4));
     assert_eq!(body_crc, u64::from(crc32(&[body])));
-    trailer.take(4 + 16);
+    trailer.take(4 + 4);
+    assert_eq!(trailer.take(1 + 11), [0; 12], "complete, and nothing in the reserved bytes");
     let first_position_bytes = first_position.to_le_bytes();
     let trailer_crc = crc32(&[&IDENTITY, &first_position_bytes, &file[body.len()..file.len() - 4]]);
     assert_eq!(trailer.fixed_int(4), u64::from(trailer_crc));

@@ -28,7 +28,7 @@ fn produce<F: FileSystem>(
 
 /// Rolls the active segment and runs the resulting background work to completion.
 fn roll_segment(engine: &mut SimulatedEngine) {
-    engine.append("filler", &[0; 1_900]).unwrap();
+    engine.append("filler", &[0; 1_850]).unwrap();
     (0..1_000).for_each(|_| _ = engine.sync(now(1_000)).unwrap());
 }
 

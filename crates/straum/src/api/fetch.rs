@@ -28,6 +28,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 use crate::broker::delayed_fetches::DelayedFetch;
 use crate::broker::handle::run_blocking;
+use crate::broker::health::StorageHealth;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
 use crate::metadata::topics;
@@ -305,7 +306,9 @@ async fn read_and_encode_response(
     let response = if reads.iter().any(|read| read.is_remote()) {
         response::encode(framer, 0, read_remote(server, plan.topics).await?)
     } else {
-        let encode = move || response::encode(framer, 0, locate_topic_records(plan.topics));
+        let health = Arc::clone(server.broker.health());
+        let encode =
+            move || response::encode(framer, 0, locate_topic_records(&health, plan.topics));
         if is_on_disk { run_blocking(encode).await? } else { encode() }
     };
     Ok(response?.map(|response| {
@@ -323,12 +326,14 @@ async fn read_remote(
     let topics = topics.into_iter().map(|topic| async move {
         let TopicFetchResult { name, id, partitions } = topic;
         let read = |partition: PartitionFetchResult<TransactionalReadPlan>| {
-            let name = name.clone();
+            let (name, health) = (name.clone(), Arc::clone(server.broker.health()));
             async move {
                 if partition.remote_log.is_none() {
-                    return Ok(locate_partition_records(&name, partition));
+                    return Ok(locate_partition_records(&health, &name, partition));
                 }
-                server.run_remote_read(move || locate_partition_records(&name, partition)).await
+                server
+                    .run_remote_read(move || locate_partition_records(&health, &name, partition))
+                    .await
             }
         };
         let partitions = try_join_all(partitions.into_iter().map(read)).await?;
@@ -347,13 +352,14 @@ async fn read_remote(
 }
 
 fn locate_topic_records(
+    health: &StorageHealth,
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
 ) -> Vec<TopicFetchResult<LocatedPayloads>> {
     let read =
         |TopicFetchResult { name, id, partitions }: TopicFetchResult<TransactionalReadPlan>| {
             let partitions = partitions
                 .into_iter()
-                .map(|partition| locate_partition_records(&name, partition))
+                .map(|partition| locate_partition_records(health, &name, partition))
                 .collect();
             TopicFetchResult { name, id, partitions }
         };
@@ -363,12 +369,14 @@ fn locate_topic_records(
 /// Locates a partition's records. Large batches stay on disk until the response is written. An
 /// error fails only this partition.
 fn locate_partition_records(
+    health: &StorageHealth,
     topic: &TopicName,
     partition: PartitionFetchResult<TransactionalReadPlan>,
 ) -> PartitionFetchResult<LocatedPayloads> {
     let (error, read) = match partition.records.map(TransactionalReadPlan::locate).transpose() {
         Ok(read) => (partition.error, read),
         Err(reason) => {
+            health.report_corruption(&reason);
             let index = partition.index;
             tracing::error!(topic = topic.as_str(), partition = index, error = %reason, "failed to read records");
             (Some(ResponseError::KafkaStorageError), None)

@@ -99,7 +99,8 @@ pub(super) async fn alter_configs(
                     let reason = "duplicate resource in request";
                     return Err((ResponseError::InvalidRequest, reason.into()));
                 }
-                let batch = plan_alteration(call, image, node_id, alteration)?;
+                let mut batch = plan_alteration(call, image, node_id, alteration)?;
+                batch.allow_reserve(); // A shorter retention empties a full disk.
                 Ok((if validate_only { WriteBatch::default() } else { batch }, ()))
             })
         });

@@ -179,6 +179,7 @@ async fn find_by_timestamp(
         Ok(Some(found)) => found.offset,
         Ok(None) => return Ok(Ok((-1, -1))),
         Err(error) => {
+            server.broker.health().report_corruption(&error);
             let SearchedPartition { topic, index, .. } = partition;
             tracing::warn!(topic, partition = index, %error, "timestamp lookup failed");
             return Ok(Err(ResponseError::KafkaStorageError));

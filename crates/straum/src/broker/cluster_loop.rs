@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Select, TryRecvError};
@@ -277,6 +278,9 @@ impl ClusterLoop {
         else {
             unreachable!("the broker is clustered")
         };
+        if cluster.is_ready {
+            self.mailbox.health.set_write_failure(cluster.journal.write_failure());
+        }
         if cluster.journal.is_unavailable() {
             for proposer in cluster.proposals.values_mut() {
                 match mem::replace(proposer, ProposalRecipient::Detached) {
@@ -357,7 +361,10 @@ impl ClusterLoop {
             return;
         }
         if now.elapsed_ms < self.last_gc_ms + GC_INTERVAL_MS {
-            self.cluster().journal.rewrite_segments();
+            let health = Arc::clone(&self.mailbox.health);
+            self.cluster()
+                .journal
+                .rewrite_segments(move |error| _ = health.report_corruption(error));
         } else if !self.cluster().journal.is_rewriting() {
             // The segment that a rewrite is uploading is not referenced yet.
             self.last_gc_ms = now.elapsed_ms;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::broker::FatalError;
 use crate::broker::cluster_loop::ClusterLoop;
 use crate::broker::coordination::CoordinatorContext;
+use crate::broker::health::StorageHealth;
 use crate::broker::local_loop::LocalLoop;
 use crate::broker::{
     Broker, CompletionCallback, JournalBackend, ProposalRecipient, WriteError, WriteResult,
@@ -63,6 +64,7 @@ pub(super) struct PublishedImage {
 pub(super) struct Mailbox {
     pub(super) jobs: Receiver<Job>,
     published: watch::Sender<PublishedImage>,
+    pub(super) health: Arc<StorageHealth>,
 }
 
 impl Mailbox {
@@ -85,6 +87,7 @@ impl Mailbox {
 pub struct BrokerHandle {
     jobs: Sender<Job>,
     published: watch::Receiver<PublishedImage>,
+    health: Arc<StorageHealth>,
 }
 
 /// Runs blocking or long-running work on the runtime's blocking pool.
@@ -127,7 +130,9 @@ impl BrokerHandle {
         let (jobs, queued) = unbounded();
         let image = Arc::clone(&broker.image);
         let (sender, published) = watch::channel(PublishedImage { image, fresh_until });
-        (Self { jobs, published }, Mailbox { jobs: queued, published: sender })
+        let health = Arc::default();
+        let mailbox = Mailbox { jobs: queued, published: sender, health: Arc::clone(&health) };
+        (Self { jobs, published, health }, mailbox)
     }
 
     /// Queues a job that delivers its result through the sender.
@@ -144,6 +149,11 @@ impl BrokerHandle {
 
 /// Metadata access that bypasses the broker thread.
 impl BrokerHandle {
+    /// Returns the health of the broker's storage.
+    pub fn health(&self) -> &Arc<StorageHealth> {
+        &self.health
+    }
+
     /// Returns the newest durable image, even if it is stale.
     pub fn image(&self) -> Arc<MetadataImage> {
         Arc::clone(&self.published.borrow().image)
@@ -179,6 +189,17 @@ impl BrokerHandle {
         let proposed = self.propose_with(|_| (batch, ()));
         proposed
             .map(|proposed| proposed.map_or(Err(WriteError::ShuttingDown), |((), result)| result))
+    }
+
+    /// Waits until all proposals so far are durable. A standalone broker also marks the end of its
+    /// journal, so that corruption of the last write is not mistaken for a crash.
+    pub fn mark_shutdown(&self) -> impl Future<Output = Result<(), BrokerError>> + use<> {
+        self.enqueue(|broker, sender| {
+            if let JournalBackend::Local(engine) = &mut broker.journal {
+                engine.mark_shutdown();
+            }
+            broker.completions.push(Box::new(move || _ = sender.send(())));
+        })
     }
 
     /// Proposes a write batch that `build` derives from the broker's state in the same job. That

@@ -37,6 +37,15 @@ const OFFLOAD_SYNC_BYTES: usize = 128 * 1024;
 /// to send their next request than the disk takes to fsync.
 const FAST_SYNC: Duration = Duration::from_millis(1);
 
+/// The interval between checks that the data directory still holds the journal.
+const VERIFY_END_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause between slices of segment maintenance while no request arrives.
+const IDLE_MAINTENANCE_PAUSE: Duration = Duration::from_millis(1);
+
+/// The interval at which an idle broker checks whether a full disk has free space again.
+const FULL_DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The thread that runs blocking writes and fsyncs.
 struct DiskThread {
     flushes: Sender<WalFlush>,
@@ -87,6 +96,7 @@ pub(super) struct LocalLoop {
     /// The number of jobs expected to share the next fsync, which waits for them until `deadline`.
     expected_jobs: usize,
     deadline: Instant,
+    verified_at: Instant,
 }
 
 impl LocalLoop {
@@ -100,6 +110,7 @@ impl LocalLoop {
             syncs: VecDeque::new(),
             expected_jobs: 0,
             deadline: Instant::now(),
+            verified_at: Instant::now(),
         })
     }
 
@@ -158,7 +169,7 @@ impl LocalLoop {
             return LoopStep::Run(job);
         }
         let timeout = if self.unsynced_jobs == 0 {
-            self.time_until_next_timer()
+            self.time_until_next_timer().min(self.time_until_maintenance())
         } else if self.unsynced_jobs < self.expected_jobs
             && !self.broker.completions.is_empty()
             && !self.should_sync_eagerly()
@@ -179,6 +190,17 @@ impl LocalLoop {
         let remaining_ms = |at_ms: u64| at_ms.saturating_sub(system::now().elapsed_ms);
         let deadline_ms = self.broker.coordinator.groups().next_deadline_ms();
         deadline_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(remaining_ms(at_ms)))
+    }
+
+    fn time_until_maintenance(&self) -> Duration {
+        let engine = self.broker.engine();
+        if engine.has_pending_maintenance() {
+            IDLE_MAINTENANCE_PAUSE
+        } else if engine.disk_full_reason().is_some() {
+            FULL_DISK_CHECK_INTERVAL
+        } else {
+            Duration::MAX
+        }
     }
 
     fn run_job(&mut self, job: Job) {
@@ -215,6 +237,13 @@ impl LocalLoop {
         engine.take_warnings().iter().for_each(
             |warning| tracing::warn!(error = %warning, "storage maintenance reported a problem"),
         );
+        let health = &self.mailbox.health;
+        for error in engine.take_read_errors() {
+            if !health.report_corruption(&error) {
+                tracing::warn!(%error, "segment rewrite failed");
+            }
+        }
+        health.set_write_failure(engine.disk_full_reason());
         Ok(())
     }
 
@@ -233,6 +262,10 @@ impl LocalLoop {
         else {
             unreachable!("the broker is standalone")
         };
+        if self.verified_at.elapsed() >= VERIFY_END_INTERVAL {
+            engine.verify_end()?;
+            self.verified_at = Instant::now();
+        }
         let grown = engine.finish_sync(*now)?;
         self.mailbox.publish_image(&image, None);
         delayed_fetches.get_mut().wake_satisfied(grown);

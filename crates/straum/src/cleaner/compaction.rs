@@ -172,6 +172,9 @@ impl Compactor {
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => history,
             Err(error) => {
+                if let Some(error) = error.get_ref().and_then(|source| source.downcast_ref()) {
+                    self.broker.health().report_corruption(error);
+                }
                 tracing::warn!(%topic, partition, %error, "compaction failed; retrying in 10 minutes");
                 CompactionHistory { not_before_ms: now_ms + RETRY_BACKOFF_MS, ..history }
             }

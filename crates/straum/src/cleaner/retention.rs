@@ -3,18 +3,23 @@
 
 use std::collections::HashMap;
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use straum_engine::{Command, Offset, PayloadMatch, SearchPlan, SearchTarget, WriteBatch};
+use straum_engine::{
+    Command, Offset, PayloadMatch, SearchError, SearchPlan, SearchTarget, WriteBatch,
+};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::broker::coordination::expire_offsets;
 use crate::broker::handle::{BrokerError, BrokerHandle, run_blocking};
+use crate::broker::health::StorageHealth;
 use crate::broker::{Broker, WriteError};
 use crate::cleaner::partitions::TopicIdPartition;
 
-/// The interval between ticks. Each also wakes an idle engine for its segment maintenance.
+/// The interval between ticks. Each also wakes an idle engine for its segment maintenance. While
+/// the disk is full, each checks retention.
 const TICK: Duration = Duration::from_secs(10);
 
 /// The ticks between retention checks: 5 minutes, as in Kafka (`log.retention.check.interval.ms`).
@@ -33,14 +38,14 @@ pub async fn run_retention(broker: BrokerHandle) {
     let mut retention = RetentionEnforcer::default();
     for tick in 0_u64.. {
         ticks.tick().await;
-        if tick.is_multiple_of(RETENTION_CHECK_TICKS) && retention.enforce(&broker).await.is_err() {
+        let is_full = broker.read_local(|broker| broker.engine().disk_full_reason().is_some());
+        let Ok(is_full) = is_full.await else { return };
+        let is_due = is_full || tick.is_multiple_of(RETENTION_CHECK_TICKS);
+        if is_due && retention.enforce(&broker).await.is_err() {
             return;
         }
         if tick > 0 && tick.is_multiple_of(OFFSET_EXPIRY_TICKS) {
             broker.run_in_coordinator(expire_offsets).await.ok();
-        }
-        if broker.read_local(|_| ()).await.is_err() {
-            return;
         }
     }
 }
@@ -81,8 +86,10 @@ impl RetentionEnforcer {
                     .collect::<Vec<_>>()
             };
             let checks = broker.read_local(plan).await?;
-            let results =
-                run_blocking(|| checks.into_iter().map(RetentionCheck::run).collect::<Vec<_>>());
+            let health = Arc::clone(broker.health());
+            let results = run_blocking(move || {
+                checks.into_iter().map(|check| check.run(&health)).collect::<Vec<_>>()
+            });
             let mut truncations = Vec::new();
             for (partition, result, truncation) in results.await? {
                 self.previous_checks.insert(partition, result);
@@ -153,17 +160,28 @@ impl RetentionCheck {
         })
     }
 
-    /// Searches for the first retained record. Returns a truncation if any records precede it.
-    fn run(self) -> (TopicIdPartition, RetentionCheckResult, Option<WriteBatch>) {
+    /// Searches for the first retained record. Returns a truncation if any records precede it. If a
+    /// search fails, the records that it got past are still deleted.
+    fn run(
+        self,
+        health: &StorageHealth,
+    ) -> (TopicIdPartition, RetentionCheckResult, Option<WriteBatch>) {
         let Self { partition, log, mut truncation, mut result, previous_end, .. } = self;
-        let [by_time, by_size] = self.searches.map(|search| {
-            let warn = |error: &_| tracing::warn!(?partition, %error, "failed to find the first record to retain");
-            search?.execute().inspect_err(warn).ok()
-        });
-        result.oldest = by_time.unwrap_or(result.oldest);
-        // If the search finds nothing, all records that existed at the previous check have expired.
-        let offset = |found: Option<PayloadMatch>| {
-            found.map_or(previous_end, |first| first.offset.min(previous_end))
+        let [by_time, by_size] =
+            self.searches.map(|search| search.map(SearchPlan::execute_with_progress));
+        if let Some(Ok(oldest)) = by_time {
+            result.oldest = oldest;
+        }
+        let offset = |searched: Result<Option<PayloadMatch>, SearchError>| match searched {
+            Ok(Some(first)) => first.offset.min(previous_end),
+            // All records that existed at the previous check have expired.
+            Ok(None) => previous_end,
+            Err(SearchError { error, searched_to }) => {
+                if !health.report_corruption(&error) {
+                    tracing::warn!(?partition, %error, "failed to find the first record to retain");
+                }
+                searched_to.min(previous_end)
+            }
         };
         let before = [by_time, by_size].into_iter().flatten().map(offset).max();
         let truncation = before.filter(|before| *before > self.start_offset).map(|before| {
@@ -211,7 +229,7 @@ mod tests {
         let check =
             RetentionCheck::plan(broker, partitions_to_check(broker)[0], *last_check).unwrap();
         let searches = check.searches.iter().flatten().count();
-        let (_, next, truncation) = check.run();
+        let (_, next, truncation) = check.run(&StorageHealth::default());
         *last_check = next;
         (searches, truncation.unwrap_or_default())
     }

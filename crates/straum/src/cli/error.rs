@@ -3,6 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use straum_engine::files::is_out_of_space;
+use straum_engine::{OpenError, Rejection};
+
 use super::jwks::JwksError;
 use super::settings::ListenAddress;
 use super::users::UsersFileError;
@@ -23,6 +26,8 @@ pub(super) enum ServeError {
     Listen { address: String, source: io::Error },
     #[error("cannot use the cache directory {}: {source}", path.display())]
     CacheDirectory { path: PathBuf, source: io::Error },
+    #[error("cannot use {location}: {source}; free some disk space")]
+    OutOfSpace { location: String, source: BoxError },
     #[error("cannot reach {url}: {source}")]
     UnreachableStorage { url: String, source: BoxError },
 
@@ -56,6 +61,16 @@ pub(super) enum ServeError {
     #[error("cannot use {location}: {source}")]
     UnusableStorage { location: String, source: BoxError },
 
+    #[error(
+        "cannot use {location}: {source}. Run `straum storage verify {location}` to see what is \
+         affected, then restore a backup or run `straum storage repair`"
+    )]
+    DamagedStorage { location: String, source: BoxError },
+    #[error(
+        "cannot use {location}: {}. Run that `straum storage` command again to finish it",
+        OpenError::Incomplete
+    )]
+    IncompleteStorage { location: String },
     #[error("{0}; acknowledged writes are safe, restart the broker to recover")]
     Fatal(FatalError),
 }
@@ -66,7 +81,26 @@ impl ServeError {
     }
 
     pub(super) fn unusable(location: &impl ToString, source: impl Into<BoxError>) -> Self {
-        Self::UnusableStorage { location: location.to_string(), source: source.into() }
+        let (location, source) = (location.to_string(), source.into());
+        if is_caused_by_full_disk(&source) {
+            return Self::OutOfSpace { location, source };
+        }
+        Self::UnusableStorage { location, source }
+    }
+
+    /// Classifies the failure to open the journal at `location`.
+    pub(super) fn open(location: &impl ToString, source: OpenError) -> Self {
+        let location = location.to_string();
+        match source {
+            OpenError::Incomplete => Self::IncompleteStorage { location },
+            OpenError::Corrupt { .. }
+            | OpenError::Missing { .. }
+            | OpenError::Forked { .. }
+            | OpenError::JournalIdMismatch { .. } => {
+                Self::DamagedStorage { location, source: source.into() }
+            }
+            _ => Self::unusable(&location, source),
+        }
     }
 
     pub(super) fn unreachable(url: &str, source: impl Into<BoxError>) -> Self {
@@ -79,6 +113,7 @@ impl ServeError {
             Self::System(_)
             | Self::Listen { .. }
             | Self::CacheDirectory { .. }
+            | Self::OutOfSpace { .. }
             | Self::UnreachableStorage { .. } => 1,
             Self::StoreUrl { .. }
             | Self::Tls(_)
@@ -88,8 +123,37 @@ impl ServeError {
             | Self::DuplicateAddress(_)
             | Self::UsersFile { .. }
             | Self::Jwks { .. } => 2,
-            Self::UnusableStorage { .. } => 3,
+            Self::UnusableStorage { .. }
+            | Self::DamagedStorage { .. }
+            | Self::IncompleteStorage { .. } => 3,
             Self::Fatal(_) => 4,
         }
+    }
+}
+
+fn is_caused_by_full_disk(error: &BoxError) -> bool {
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(OpenError::Io { error, .. }), _) => is_out_of_space(error.kind()),
+        (_, Some(FatalError::Journal(failure))) => is_out_of_space(failure.kind),
+        (_, Some(FatalError::Bootstrap(Rejection::NoCapacity(_)))) => true,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_on_full_disk_exits_with_retriable_code() {
+        let open_error =
+            |kind: io::ErrorKind| OpenError::Io { file: "f".into(), error: kind.into() };
+        let no_capacity = FatalError::Bootstrap(Rejection::NoCapacity(String::new()));
+        let errors = [
+            ServeError::unusable(&"d", no_capacity),
+            ServeError::unusable(&"d", open_error(io::ErrorKind::StorageFull)),
+            ServeError::unusable(&"d", open_error(io::ErrorKind::WouldBlock)),
+        ];
+        assert_eq!(errors.map(|error| error.exit_code()), [1, 1, 3]);
     }
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::{env, path, process};
 
-use straum_engine::{Now, OpenError, WriteBatch, system};
+use straum_engine::{Now, OpenError, system};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -90,7 +90,14 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
     // 19951).
     std::mem::forget(runtime);
-    result
+    result.map_err(|error| match error {
+        ServeError::Fatal(error) if error.is_data_loss() => {
+            let data_dir = || settings.data_dir.display().to_string();
+            let location = settings.store.clone().unwrap_or_else(data_dir);
+            ServeError::DamagedStorage { location, source: error.into() }
+        }
+        error => error,
+    })
 }
 
 /// Makes glibc reuse request buffers. By default it returns about half of them to the kernel, and
@@ -126,7 +133,7 @@ fn open_standalone(settings: &Settings, listeners: &[BoundListener]) -> Result<B
     location::check_data_dir(data_dir).map_err(|error| ServeError::unusable(&path, error))?;
     let options = straum_engine::Options::default().create(!settings.existing);
     let (engine, report) =
-        options.open(data_dir).map_err(|error| ServeError::unusable(&path, error))?;
+        options.open(data_dir).map_err(|error| ServeError::open(&path, error))?;
     if let Some((file, position)) = &report.torn_tail {
         warn!(%file, position, "truncated a torn write that a crash left in the write-ahead log");
     }
@@ -185,7 +192,7 @@ fn open_clustered(
     })?;
     let journal = journal.map_err(|error| match error {
         OpenError::Io { .. } => ServeError::unreachable(url, error),
-        _ => ServeError::unusable(&url, error),
+        _ => ServeError::open(&url, error),
     })?;
     Broker::clustered(journal, address, broker_options(settings, listeners), now)
         .map_err(|error| ServeError::unusable(&url, error))
@@ -284,9 +291,9 @@ async fn serve(
         () = server.shut_down() => {}
         result = &mut stopped => return Err(to_fatal_error(result)),
     }
-    // Acknowledged writes are already durable. An empty write batch waits for the rest (`acks=0`).
-    match server.broker.propose(WriteBatch::default()).await {
-        Ok(_) => Ok(()),
+    // Acknowledged writes are already durable. This waits for the rest (`acks=0`).
+    match server.broker.mark_shutdown().await {
+        Ok(()) => Ok(()),
         Err(_) => Err(to_fatal_error(stopped.await)),
     }
 }

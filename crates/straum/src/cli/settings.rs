@@ -52,10 +52,12 @@ Examples:
 
 Exit codes:
   0  Shut down cleanly after SIGTERM or SIGINT
-  1  An address cannot be bound, object storage is unreachable, or a system call failed
+  1  An address cannot be bound, object storage is unreachable, the disk is full, or a system
+     call failed
   2  A setting is unknown or invalid, or an older broker advertises the same address
   3  The storage is locked or corrupt, does not hold the expected cluster, has an unsupported
-     format version, or does not support conditional writes
+     format version, or does not support conditional writes. To inspect and repair damaged
+     storage, see `straum storage --help`
   4  A write or an fsync failed, or the broker fell too far behind its cluster. Acknowledged
      writes are safe; restart the broker to recover";
 

@@ -1,23 +1,26 @@
 //! The driver of a [`Replica`]: it performs the replica's I/O against object storage and other
 //! brokers. Nothing here blocks, except [`SharedJournal::open`].
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use straum_engine::shared::{
-    AppliedChanges, Effect, GetResponse, ObjectLocation, ObjectStorageSettings, PacingSettings,
-    PutResponse, Replica, ReplicaFailure, ReplicaSettings, RewrittenSegments, Snapshot,
+    AppliedChanges, ChainFault, Effect, GetResponse, ObjectLocation, ObjectStorageSettings,
+    PacingSettings, PutResponse, Replica, ReplicaFailure, ReplicaSettings, RewrittenSegments,
+    Snapshot,
 };
 use straum_engine::{
-    Engine, JournalId, Now, OpenError, Outcome, Position, Rejection, RequestToken, WriteBatch,
+    Engine, JournalId, Now, OpenError, Outcome, Position, ReadError, Rejection, RequestToken,
+    WriteBatch,
 };
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::cluster::handshake;
+use crate::cluster::history::{self, CheckError, JournalError, Lookahead};
 use crate::cluster::peer_connections::PeerConnections;
 use crate::metadata::nodes::PeerAddress;
 use crate::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
@@ -42,6 +45,9 @@ const STALE_AFTER_NS: u64 = 10_000 * NANOS_PER_MS;
 /// How long a broker relies on entries pushed by its peers before it confirms the end itself.
 const CONFIRM_INTERVAL_NS: u64 = 3_000 * NANOS_PER_MS;
 
+/// If the end of the journal has not been checked for this long, a put waits for a check.
+const HISTORY_CHECK_INTERVAL_NS: u64 = 1_000 * NANOS_PER_MS;
+
 /// The journal is unavailable while a proposal is this old. Clients give up after 30 s by default
 /// (`request.timeout.ms`).
 const WRITE_TIMEOUT_NS: u64 = 25_000 * NANOS_PER_MS;
@@ -60,6 +66,8 @@ pub enum StorageEvent {
     Rewritten(Option<RewrittenSegments>),
     /// These objects are old enough to be deleted if they are unreferenced.
     OldObjects(Vec<ObjectLocation>),
+    /// A check that the storage still has the applied history has ended.
+    HistoryChecked(Result<(), CheckError>),
 }
 
 /// The progress since the last [`SharedJournal::poll`].
@@ -90,6 +98,14 @@ pub struct SharedJournal {
     gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
     is_rewriting: bool,
     rewrite_at_ns: u64,
+    /// When the applied history was last found in the storage. `None` until the checks at startup
+    /// have passed.
+    history_checked_at_ns: Option<u64>,
+    /// The number of such checks in flight.
+    history_checks: usize,
+    /// The segments that existed at startup, until the segment list has been compared with them.
+    initial_segments: Option<HashSet<ObjectLocation>>,
+    failure: Option<JournalError>,
 }
 
 impl SharedJournal {
@@ -113,6 +129,7 @@ impl SharedJournal {
             retained_entries: RING_ENTRIES,
             segment_bytes: SEGMENT_BYTES,
         };
+        let initial_segments = Some(segments.iter().map(|(location, _)| *location).collect());
         let snapshot = Snapshot::load_newest(&objects, segments)?;
         let random = || Uuid::new_v4().as_u64_pair().0;
         let settings = ReplicaSettings {
@@ -142,6 +159,10 @@ impl SharedJournal {
             gc_candidates: None,
             is_rewriting: false,
             rewrite_at_ns: REWRITE_PAUSE_NS,
+            history_checked_at_ns: None,
+            history_checks: 0,
+            initial_segments,
+            failure: None,
         })
     }
 
@@ -150,9 +171,9 @@ impl SharedJournal {
         self.replica.engine()
     }
 
-    /// Returns whether all entries that existed at startup have been applied.
+    /// Returns whether all entries that existed at startup have been applied, and none is missing.
     pub fn is_ready(&self) -> bool {
-        self.replica.is_ready()
+        self.history_checked_at_ns.is_some()
     }
 
     /// Returns when this broker becomes stale, unless it confirms the end of the journal again.
@@ -177,6 +198,19 @@ impl SharedJournal {
     pub fn reset_write_timeouts(&mut self) {
         let now_ns = self.now_ns();
         self.proposals.iter_mut().for_each(|(_, at_ns)| *at_ns = now_ns);
+    }
+
+    /// Returns why proposals are rejected, or `None` if they are accepted.
+    pub fn write_failure(&self) -> Option<&'static str> {
+        if self.is_stale() {
+            Some("object storage is unreachable")
+        } else if self.is_unavailable() {
+            Some("a write to object storage has not succeeded for 25 seconds")
+        } else if self.replica.has_sorting_backlog() {
+            Some("too many writes are waiting for a segment upload to object storage")
+        } else {
+            None
+        }
     }
 
     /// Sets the time of future entries. Brokers should agree on it, since retention depends on it.
@@ -228,6 +262,36 @@ impl SharedJournal {
         if now_ns >= self.replica.caught_up_at_ns() + CONFIRM_INTERVAL_NS {
             self.replica.read_barrier(now_ns, REFRESH_TOKEN);
         }
+        self.check_history_if_due();
+    }
+
+    /// Starts a background check that the storage still has the applied history, unless one is in
+    /// flight or has passed recently.
+    fn check_history_if_due(&mut self) {
+        let is_due = self
+            .history_checked_at_ns
+            .is_none_or(|at_ns| self.now_ns() >= at_ns + CONFIRM_INTERVAL_NS);
+        if !is_due || self.history_checks > 0 || !self.replica.is_ready() {
+            return;
+        }
+        self.history_checks += 1;
+        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
+        let end = self.replica.journal_end();
+        let required = (!self.is_ready()).then(|| self.replica.newest_data_objects().collect());
+        let unseen: Vec<_> = match self.initial_segments.take() {
+            Some(seen) => {
+                self.replica.listed_segments().filter(|listed| !seen.contains(listed)).collect()
+            }
+            None => Vec::new(),
+        };
+        self.runtime.spawn(async move {
+            history::report_missing_segments(&*store, unseen).await;
+            let result = match required {
+                Some(required) => history::check_start(&*store, end, required).await,
+                None => history::check_end(&*store, end, Lookahead::NextEntry).await,
+            };
+            events.send(StorageEvent::HistoryChecked(result)).ok();
+        });
     }
 
     /// Returns the channel that becomes ready when [`handle_events`](Self::handle_events) has work.
@@ -263,6 +327,7 @@ impl SharedJournal {
                     EntryLookup::Found(bytes) => GetResponse::Found(bytes),
                     EntryLookup::Absent => GetResponse::NotFound,
                     EntryLookup::Overwritten => GetResponse::Overwritten,
+                    EntryLookup::Corrupt => GetResponse::Corrupt,
                     EntryLookup::Unknown => GetResponse::Unknown,
                 };
                 self.replica.handle_get(
@@ -280,6 +345,14 @@ impl SharedJournal {
                     self.replica.finish_rewrite(now_ns, segments);
                 }
             }
+            StorageEvent::HistoryChecked(result) => {
+                self.history_checks -= 1;
+                match result {
+                    Ok(()) => self.history_checked_at_ns = Some(now_ns),
+                    Err(CheckError::Inconclusive) => {}
+                    Err(CheckError::Failed(error)) => self.failure = Some(error),
+                }
+            }
             // A broker that was paused may not know all references yet.
             StorageEvent::OldObjects(locations) => {
                 self.gc_candidates = Some((self.read_barrier(), locations));
@@ -290,14 +363,27 @@ impl SharedJournal {
     /// Starts the I/O that the replica requests, and returns the progress since the last call.
     ///
     /// # Errors
-    /// Fails if the replica has failed. The broker must then be restarted.
+    /// Fails if the replica has failed or the storage has lost history. The broker must then stop.
     ///
     /// # Panics
     /// Panics if the replica completes proposals out of order.
-    pub fn poll(&mut self) -> Result<JournalProgress, ReplicaFailure> {
+    pub fn poll(&mut self) -> Result<JournalProgress, JournalError> {
         let (ready, now_ns) = (self.replica.poll(), self.now_ns());
-        if let Some(failure) = ready.failure {
-            return Err(failure);
+        if let Some(failure) = self.failure.clone().or(ready.failure.map(JournalError::from)) {
+            return Err(match failure {
+                // A broker that starts has not fallen behind: it lacks a newer snapshot.
+                JournalError::Replica(ReplicaFailure::EntryOverwritten { position })
+                    if !self.is_ready() =>
+                {
+                    let location =
+                        ObjectLocation::Segment { first_position: position, generation: 0 };
+                    JournalError::Damaged { location, fault: ChainFault::Missing }
+                }
+                failure => failure,
+            });
+        }
+        if self.initial_segments.is_some() {
+            self.check_history_if_due();
         }
         self.timeout_at_ns = ready.timeout_at_ns;
         ready.effects.into_iter().for_each(|effect| self.start_effect(effect, now_ns));
@@ -324,6 +410,14 @@ impl SharedJournal {
     fn start_effect(&mut self, effect: Effect, now_ns: u64) {
         let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
         match effect {
+            // The replica repeats a put that gets no response.
+            Effect::Put { location: ObjectLocation::Entry(_), .. } if !self.is_ready() => {}
+            // Another broker's entry was applied since the replica requested this put.
+            Effect::Put { location: ObjectLocation::Entry(position), .. }
+                if position != self.replica.journal_end().position => {}
+            Effect::Put { location: ObjectLocation::Entry(_), bytes } => {
+                self.put_entry(bytes, now_ns);
+            }
             Effect::Put { location, bytes } => {
                 self.runtime.spawn(async move {
                     events.send(StorageEvent::Put(location, store.put(location, bytes).await)).ok();
@@ -341,13 +435,45 @@ impl SharedJournal {
         }
     }
 
+    /// Puts the next entry, and then checks that the entry before it still exists. No later check
+    /// could tell that the storage was emptied or restored between the two.
+    fn put_entry(&mut self, entry: Arc<[u8]>, now_ns: u64) {
+        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
+        let end = self.replica.journal_end();
+        let lookahead = match now_ns.saturating_sub(self.history_checked_at_ns.unwrap_or(0)) {
+            ..HISTORY_CHECK_INTERVAL_NS => None,
+            HISTORY_CHECK_INTERVAL_NS..STALE_AFTER_NS => Some(Lookahead::NextEntry),
+            _ => Some(Lookahead::Search),
+        };
+        self.history_checks += 1;
+        self.runtime.spawn(async move {
+            let location = ObjectLocation::Entry(end.position);
+            let checked = match lookahead {
+                Some(lookahead) => history::check_end(&*store, end, lookahead).await,
+                None => Ok(()),
+            };
+            let response = if checked.is_ok() {
+                store.put(location, entry).await
+            } else {
+                PutResponse::Unknown
+            };
+            events.send(StorageEvent::Put(location, response)).ok();
+            let checked = match response {
+                PutResponse::Unknown => checked,
+                _ => history::check_last_entry(&*store, end).await,
+            };
+            events.send(StorageEvent::HistoryChecked(checked)).ok();
+        });
+    }
+
     /// Returns whether a segment rewrite is running, or its result is not in the journal yet.
     pub fn is_rewriting(&self) -> bool {
         self.is_rewriting || self.replica.is_rewriting()
     }
 
     /// Starts a segment rewrite on another thread if one is due, to bound the number of segments.
-    pub fn rewrite_segments(&mut self) {
+    /// It passes the corruption that it steps over to `report`.
+    pub fn rewrite_segments(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
         if self.is_rewriting() || self.now_ns() < self.rewrite_at_ns {
             return;
         }
@@ -357,7 +483,7 @@ impl SharedJournal {
         };
         self.is_rewriting = true;
         self.runtime.spawn_blocking(move || {
-            let rewritten = rewrite.run().unwrap_or_else(|error| {
+            let rewritten = rewrite.run_and_report(report).unwrap_or_else(|error| {
                 tracing::warn!(%error, "segment rewrite failed");
                 None
             });

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::api::server::ServerState;
 use crate::broker::Broker;
+use crate::broker::health::StorageHealth;
 use crate::cleaner::compaction::dirty_bytes;
 use crate::console::client::ConsoleError;
 use crate::console::csrf::check_host;
@@ -48,7 +49,8 @@ async fn read_local<T: Send + 'static>(
     timeout(READ_TIMEOUT, server.broker.read_local(read)).await.ok()?.ok()
 }
 
-/// Reports ready if the broker thread responds and the broker is not stale.
+/// Reports ready if the broker thread responds and the broker is not stale. A broker that cannot
+/// write is ready: consumers can read from it, and an operator must reach it to free space.
 async fn handle_readyz(server: Arc<ServerState>) -> Response {
     let reason = match read_local(&server, |_| ()).await {
         Some(()) if server.broker.fresh_image().is_some() => {
@@ -74,6 +76,7 @@ async fn handle_metrics(server: Arc<ServerState>) -> Response {
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     let body = server.metrics.to_open_metrics().replace("# EOF\n", "")
         + &broker_gauges
+        + &render_storage_health(server.broker.health())
         + &render_memory_gauge()
         + "# EOF\n";
     ([(header::CONTENT_TYPE, content_type)], body).into_response()
@@ -174,6 +177,17 @@ fn render_transaction_gauges(broker: &Broker) -> String {
          # TYPE straum_open_transactions gauge\nstraum_open_transactions {count}\n\
          # HELP straum_oldest_transaction_seconds Age of the oldest open transaction that this broker coordinates, in seconds, or 0 if none is open.\n\
          # TYPE straum_oldest_transaction_seconds gauge\nstraum_oldest_transaction_seconds {seconds}\n"
+    )
+}
+
+/// Renders whether the broker can write, and how often it has met corruption.
+fn render_storage_health(health: &StorageHealth) -> String {
+    let (blocked, reads) = (u8::from(health.write_failure().is_some()), health.corrupt_reads());
+    format!(
+        "# HELP straum_writes_blocked 1 while the broker cannot append records because its disk is full or object storage does not accept writes, and otherwise 0.\n\
+         # TYPE straum_writes_blocked gauge\nstraum_writes_blocked {blocked}\n\
+         # HELP straum_corrupt_reads Reads by clients and by background maintenance that met a corrupt, truncated or missing file or object.\n\
+         # TYPE straum_corrupt_reads counter\nstraum_corrupt_reads_total {reads}\n"
     )
 }
 

@@ -104,6 +104,18 @@ impl BrokerConfigs {
         look_up(&self.static_configs, def)
     }
 
+    /// Returns the static configs, overridden by a broker's `options`.
+    pub fn static_configs_with(&self, options: &ConfigMap) -> ConfigMap {
+        let is_retention_time =
+            |name: &String| RETENTION_TIME_CONFIGS.iter().any(|(unit, _)| unit == name);
+        let mut configs = self.static_configs.clone();
+        if options.keys().any(is_retention_time) {
+            configs.retain(|name, _| !is_retention_time(name));
+        }
+        configs.extend(options.clone());
+        configs
+    }
+
     /// Returns those of a broker's `options` that differ from the effective values.
     pub fn find_ignored_options(&self, options: &ConfigMap) -> Vec<IgnoredOption> {
         let compare = |def: &ConfigDef| {

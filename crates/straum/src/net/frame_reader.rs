@@ -152,7 +152,10 @@ impl<'a> ResponseFrameReader<'a> {
             Err(error) if error.is_deleted() => Err(CloseConnection(
                 "records were deleted or moved before the client read the response".into(),
             )),
-            Err(error) => Err(CloseConnection(error.to_string())),
+            Err(error) => {
+                self.server.broker.health().report_corruption(&error);
+                Err(CloseConnection(error.to_string()))
+            }
         }
     }
 

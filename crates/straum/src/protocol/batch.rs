@@ -124,6 +124,12 @@ pub fn is_control(batch: &[u8]) -> bool {
     i16::from_be_bytes(field_bytes(batch, ATTRIBUTES)) & CONTROL_BIT != 0
 }
 
+/// Returns whether a control batch that [`control_batch`] built marks a commit, or `None` for any
+/// other batch.
+pub fn is_commit_marker(batch: &[u8]) -> Option<bool> {
+    is_control(batch).then(|| batch.get(HEADER_BYTES + 8) == Some(&1))
+}
+
 /// Parses a batch header without verifying the checksum. Returns `None` if a field is out of range,
 /// as it is in a control batch.
 pub fn read_header(batch: &[u8]) -> Option<BatchHeader> {
@@ -214,6 +220,14 @@ pub fn rebuild_with_records(batch: &[u8], compression: i16, records: &[u8]) -> i
     Ok(batch)
 }
 
+/// Builds a batch without records. Consumers advance to the offset after it.
+pub fn empty_batch() -> Vec<u8> {
+    let mut batch = encode_header(&EMPTY_HEADER, 0).to_vec();
+    batch[LENGTH].copy_from_slice(&49_u32.to_be_bytes()); // The batch is 61 bytes in total.
+    write_checksum(&mut batch);
+    batch
+}
+
 /// Builds the control batch that marks the end of a transaction. The record key is a version and
 /// the marker type: 1 for commit, 0 for abort. The value is a version and the coordinator epoch,
 /// which is always 0 here.
@@ -266,8 +280,8 @@ pub fn split_batches(mut bytes: &[u8]) -> impl Iterator<Item = (Range<u64>, &[u8
     })
 }
 
-/// Returns whether a stored batch is an empty placeholder for a compaction gap that is too large to
-/// attribute to the next batch.
+/// Returns whether a stored batch is an empty placeholder: for offsets that a repair gave up, or
+/// for a compaction gap that is too large to attribute to the next batch.
 pub fn is_gap_placeholder(batch: &[u8]) -> bool {
     field_bytes(batch, RECORD_COUNT) == [0; 4]
 }

@@ -20,6 +20,8 @@ pub enum EntryLookup {
     Absent,
     /// A later entry has overwritten it.
     Overwritten,
+    /// Its slot holds bytes that are no intact entry.
+    Corrupt,
     /// The request failed.
     Unknown,
 }
@@ -34,6 +36,15 @@ pub trait StorageBackend: BlockingObjectStore {
 
     /// Lists all sorted segments, with their sizes in bytes.
     fn list_segments(&self) -> BoxFuture<'_, object_store::Result<Vec<(ObjectLocation, u64)>>>;
+
+    /// Searches for evidence that the journal has continued beyond a position without an entry.
+    fn has_objects_after(&self, position: Position) -> BoxFuture<'_, object_store::Result<bool>>;
+
+    /// Returns those of the objects that do not exist.
+    fn find_missing(
+        &self,
+        locations: Vec<ObjectLocation>,
+    ) -> BoxFuture<'_, object_store::Result<Vec<ObjectLocation>>>;
 
     /// Lists the data objects and segments that are older than `age` by the storage's clock.
     fn list_older_than(

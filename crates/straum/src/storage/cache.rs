@@ -76,6 +76,29 @@ impl BlockCache {
         }
     }
 
+    /// Loads the blocks with these indexes, unless they are cached, with a single request. Readers
+    /// wait for it, and make their own request if it fails.
+    pub(super) async fn load(
+        &self,
+        store: &Arc<dyn ObjectStore>,
+        location: ObjectLocation,
+        path: &Path,
+        indexes: Range<u64>,
+    ) {
+        let mut guards = Vec::new();
+        for index in indexes {
+            let guard = self.blocks.get_value_or_guard_async(&(location, index)).await.err();
+            guards.extend(guard.map(|guard| (index * BLOCK_BYTES, guard)));
+        }
+        let (Some(&(start, _)), Some((last, _))) = (guards.first(), guards.last()) else { return };
+        let Ok(bytes) = store.get_range(path, start..last + BLOCK_BYTES).await else { return };
+        for (pos, guard) in guards {
+            let [from, to] =
+                [pos, pos + BLOCK_BYTES].map(|pos| bytes.len().min(lossless_cast(pos - start)));
+            guard.insert(bytes.slice(from..to)).ok();
+        }
+    }
+
     async fn read_block(
         &self,
         store: &Arc<dyn ObjectStore>,
@@ -119,6 +142,7 @@ impl BlockCache {
         });
         let parts = try_join_all(blocks).await.map_err(|error| match error {
             Error::NotFound { .. } => io::Error::new(io::ErrorKind::NotFound, error),
+            error if is_range_error(&error) => io::Error::new(io::ErrorKind::UnexpectedEof, error),
             error => io::Error::other(error),
         })?;
         let parts: Option<Vec<_>> = parts.into_iter().collect();
@@ -134,4 +158,13 @@ impl BlockCache {
         }
         Ok(whole.freeze())
     }
+}
+
+/// Returns whether a read started beyond the end of the object. `object_store` has no public error
+/// for that.
+fn is_range_error(error: &Error) -> bool {
+    let message = error.to_string();
+    ["416 Range Not Satisfiable", "Wanted range starting at"]
+        .iter()
+        .any(|part| message.contains(part))
 }

@@ -7,7 +7,6 @@ use object_store::ObjectMeta;
 use url::Url;
 
 use super::Store;
-use crate::metrics::StoreRequestKind;
 
 /// The kinds of objects of which every cluster has at least one.
 const JOURNAL_OBJECT_KINDS: [&str; 2] = ["entry", "segment"];
@@ -67,7 +66,6 @@ impl Store {
     /// # Errors
     /// Fails if either is violated, or a request fails.
     pub async fn check_location(&self, must_exist: bool) -> Result<(), LocationError> {
-        self.metrics.record_store_request(StoreRequestKind::List, 0);
         let top_level = match self.inner.list_with_delimiter(Some(&self.base)).await {
             // A foreign object with an unparsable name must not prevent a start.
             Err(object_store::Error::InvalidPath { .. }) => Vec::new(),
@@ -84,7 +82,6 @@ impl Store {
             return Ok(());
         }
         for kind in JOURNAL_OBJECT_KINDS {
-            self.metrics.record_store_request(StoreRequestKind::List, 0);
             if self.inner.list(Some(&self.key_for_name(kind))).try_next().await?.is_some() {
                 return Ok(());
             }

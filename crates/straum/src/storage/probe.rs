@@ -7,10 +7,10 @@ use std::fmt;
 use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutMode, PutPayload, UpdateVersion};
-use straum_engine::shared::{FormatError, ObjectLocation, check_version};
+use straum_engine::shared::{FormatError, entry_checksum};
 
+use super::ring::Slot;
 use super::{Store, object_version};
-use crate::metrics::StoreRequestKind;
 
 /// The number of concurrent puts in a race.
 const CONCURRENT_PUTS: u8 = 32;
@@ -67,16 +67,9 @@ impl Store {
     /// Returns [`ProbeError::Format`] for an unsupported format, or [`ProbeError::Failed`] if the
     /// request fails.
     pub async fn check_format(&self) -> Result<(), ProbeError> {
-        // The first slot of the ring is never deleted. It holds an 8-byte position, followed by the
-        // entry.
-        self.metrics.record_store_request(StoreRequestKind::Get, 0);
-        match self.inner.get_range(&self.object_key(ObjectLocation::Entry(0)), 0..9).await {
-            Ok(bytes) => {
-                check_version(bytes.get(8..).unwrap_or_default()).map_err(ProbeError::Format)
-            }
-            Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        // Every journal has used the first slot of the ring. Corruption is reported elsewhere.
+        let Slot::Holds(position, entry) = self.read_slot(0).await? else { return Ok(()) };
+        entry_checksum(&entry, position).map(drop).map_err(ProbeError::Format)
     }
 
     /// Checks the guarantees with a temporary object.

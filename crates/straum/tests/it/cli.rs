@@ -13,8 +13,11 @@ use crate::process::{BrokerProcess, free_port, isolated_command, serve_command};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_straum");
 
+type StartResult = Result<(BrokerProcess, Vec<Value>), (Option<i32>, String)>;
+
 /// Starts a broker, and returns it with the fields of each line that it logged until it was ready.
-fn start_and_capture_log(mut command: Command) -> (BrokerProcess, Vec<Value>) {
+/// If it exits first, returns its exit code and its last line.
+fn start_and_capture_log(mut command: Command) -> StartResult {
     command.env("STRAUM_SERVER_LOG_FORMAT", "json").env("STRAUM_SERVER_MONITOR", "127.0.0.1:0");
     let mut broker =
         BrokerProcess { child: command.stderr(Stdio::piped()).spawn().unwrap(), port: 0 };
@@ -25,15 +28,19 @@ fn start_and_capture_log(mut command: Command) -> (BrokerProcess, Vec<Value>) {
         if fields["message"] == "broker is ready" {
             let address = log_field(&log, "listening for Kafka clients", "address");
             broker.port = address.rsplit_once(':').unwrap().1.parse().unwrap();
-            return (broker, log);
+            return Ok((broker, log));
         }
         log.push(fields);
     }
-    panic!("the broker exited: {log:#?}")
+    Err((broker.child.wait().unwrap().code(), log.pop().unwrap_or_default().to_string()))
 }
 
 /// Starts `straum serve` on an ephemeral port, with `dir` as its working directory.
 pub(crate) fn serve_in(dir: &Path, arguments: &[&str]) -> (BrokerProcess, Vec<Value>) {
+    try_serve_in(dir, arguments).unwrap()
+}
+
+pub(crate) fn try_serve_in(dir: &Path, arguments: &[&str]) -> StartResult {
     let mut command = serve_command();
     command.current_dir(dir).arg("--listen=localhost:0").args(arguments);
     start_and_capture_log(command)
@@ -106,7 +113,7 @@ async fn memory_store_on_port_zero_serves_clients_and_writes_no_files() {
 #[test]
 fn every_example_in_the_help_runs() {
     let mut examples = Vec::new();
-    for subcommand in [&[][..], &["serve"], &["doctor"], &["completions"]] {
+    for subcommand in [&[][..], &["serve"], &["doctor"], &["storage"], &["completions"]] {
         let help = Command::new(BINARY).args(subcommand).arg("--help").output().unwrap().stdout;
         let help = String::from_utf8(help).unwrap();
         let lines = help.split_once("\nExamples:\n").unwrap().1.lines();
@@ -127,7 +134,7 @@ fn every_example_in_the_help_runs() {
         shell.args(["-c", &format!("exec \"$0\" {}", line.trim_end_matches('&')), BINARY]);
         shell.current_dir(&dir).env("STRAUM_SERVER_LISTEN", format!("localhost:{}", ports[0].1));
         if example.starts_with("serve") {
-            brokers.push(start_and_capture_log(shell));
+            brokers.push(start_and_capture_log(shell).unwrap());
         } else {
             let output = shell.output().unwrap();
             assert!(output.status.success(), "straum {example}: {output:?}");

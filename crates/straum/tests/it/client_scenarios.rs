@@ -334,6 +334,36 @@ async fn corrupt_batch_fails_only_its_own_partition() {
         assert_eq!(errors, [0, expected], "from {from}");
         assert_eq!(batch_ranges(fetched.partitions[0].records.as_ref().unwrap())[0], (from, 1));
     }
+    assert_eq!(broker.server().broker.health().corrupt_reads(), 2);
+}
+
+#[tokio::test]
+async fn retention_deletes_up_to_corrupt_range_and_then_passes_it() {
+    let mut broker = OnDiskBroker::new();
+    broker
+        .client
+        .create_topic("t", 1, &[("retention.ms", "-1"), ("retention.bytes", "60000")])
+        .await;
+    let mut retention = RetentionEnforcer::default();
+    let mut start_offsets = Vec::new();
+    for offsets in [0..100, 100..130] {
+        for n in offsets.clone() {
+            let value = format!("record {n:03}").repeat(100);
+            broker.client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &value)])).await;
+        }
+        if offsets.start == 0 {
+            (40..50).for_each(|n| broker.corrupt_byte_after(format!("record {n:03}").as_bytes()));
+        }
+        let (handle, log) =
+            (&broker.server().broker, crate::common::partition_log_name(broker.server(), "t"));
+        for _ in 0..2 {
+            retention.enforce(handle).await.unwrap(); // The first check deletes nothing new.
+        }
+        let bounds = handle.read(move |broker| broker.engine().bounds(&log)).await.unwrap();
+        start_offsets.push(bounds.unwrap().start_offset);
+    }
+    assert!(matches!(start_offsets[..], [20..=43, 60..130]), "{start_offsets:?}");
+    assert!(broker.server().broker.health().corrupt_reads() > 0);
 }
 
 #[tokio::test]

@@ -86,7 +86,7 @@ impl ClusteredBroker {
         let protocol =
             if tls.is_some() { SecurityProtocol::Ssl } else { SecurityProtocol::Plaintext };
         let (faulty, runtime) = (Arc::clone(&store) as _, Handle::current());
-        let backend = Store::new(faulty, Path::default(), None, runtime.clone(), metrics.clone());
+        let backend = Store::new(faulty, Path::default(), None, runtime.clone());
         let open = || SharedJournal::open(Arc::new(backend), 5, runtime);
         let journal = block_in_place(open).unwrap();
         let address = BrokerAddress {

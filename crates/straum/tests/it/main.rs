@@ -40,6 +40,7 @@ mod peer_connections;
 mod process;
 mod sasl_ssl;
 mod simulated;
+mod storage_command;
 mod storage_requests;
 mod test_broker;
 mod tls;

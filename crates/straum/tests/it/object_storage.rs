@@ -1,6 +1,8 @@
 //! The object storage layer under the shared journal: reuse of entry slots, the conditional write
 //! probe, metrics and the disk cache.
 
+use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +13,10 @@ use straum::storage::Store;
 use straum::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
 use straum::storage::counted::CountedStore;
 use straum::storage::probe::ProbeError;
-use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
+use straum_engine::JournalId;
+use straum_engine::shared::{
+    BlockingObjectStore, JournalEnd, ObjectLocation, PutResponse, encode_empty_entry,
+};
 use tempfile::TempDir;
 use tokio::runtime::{Handle, Runtime};
 
@@ -22,7 +27,7 @@ fn probe_conditional_writes(
     let runtime = Runtime::new().unwrap();
     let inner = FaultyStore { ignores_if_none_match, ignores_if_match, ..FaultyStore::default() };
     let handle = runtime.handle().clone();
-    let store = Store::new(Arc::new(inner), Path::default(), None, handle, Metrics::default());
+    let store = Store::new(Arc::new(inner), Path::default(), None, handle);
     runtime.block_on(store.probe())
 }
 
@@ -33,15 +38,76 @@ fn probe_detects_ignored_write_preconditions() {
     assert!(matches!(probe_conditional_writes(false, true), Err(ProbeError::WrongWinnerCount(32))));
 }
 
-async fn put_entry(store: &Store, position: u64, entry: &str) -> PutResponse {
-    store.put(ObjectLocation::Entry(position), entry.as_bytes().into()).await
+/// Builds an entry that `writer` distinguishes from others at its position.
+fn entry(position: u64, writer: &str) -> Vec<u8> {
+    let instance = crc32c::crc32c(writer.as_bytes()).into();
+    encode_empty_entry(&JournalId::new([1; 16]), JournalEnd { position, checksum: 0 }, instance, 0)
 }
 
-async fn get_entry(store: &Store, position: u64) -> Option<String> {
-    match store.get(position).await {
-        EntryLookup::Found(entry) => Some(String::from_utf8(entry.to_vec()).unwrap()),
-        _ => None,
+async fn put_entry(store: &Store, position: u64, writer: &str) -> PutResponse {
+    store.put(ObjectLocation::Entry(position), entry(position, writer).into()).await
+}
+
+async fn has_entry(store: &Store, position: u64, writer: &str) -> bool {
+    matches!(store.get(position).await, EntryLookup::Found(found) if found == entry(position, writer))
+}
+
+/// A store in a directory, and the path of a slot's file.
+fn open_directory(dir: &TempDir) -> (Store, impl Fn(u64) -> PathBuf) {
+    let url = format!("file://{}", dir.path().display());
+    let store = Store::open(&url, Handle::current(), Metrics::default()).unwrap();
+    (store, |slot| dir.path().join(ObjectLocation::Entry(slot).object_key()))
+}
+
+#[tokio::test]
+async fn ring_steps_over_an_old_slot_that_is_missing_corrupt_or_restored() {
+    let dir = TempDir::new().unwrap();
+    let (store, slot) = open_directory(&dir);
+    for position in 0..4 {
+        assert_eq!(put_entry(&store, position, "old").await, PutResponse::Created);
     }
+    let original = fs::read(slot(3)).unwrap();
+    let flip = |number, pos: usize| {
+        let mut bytes = fs::read(slot(number)).unwrap();
+        bytes[pos] ^= 1;
+        fs::write(slot(number), bytes).unwrap();
+    };
+    fs::remove_file(slot(0)).unwrap();
+    flip(1, 35);
+    flip(2, 2); // Its prefix now names the position of the next lap.
+    fs::remove_file(slot(3)).unwrap();
+    fs::write(slot(3), original).unwrap();
+    assert!(matches!(store.get(1).await, EntryLookup::Corrupt));
+    for position in RING_ENTRIES..RING_ENTRIES + 4 {
+        // The replica repeats a put whose outcome is unknown.
+        if put_entry(&store, position, "new").await == PutResponse::Unknown {
+            assert_eq!(put_entry(&store, position, "new").await, PutResponse::Created);
+        }
+        assert!(has_entry(&store, position, "new").await);
+    }
+}
+
+#[tokio::test]
+async fn paused_broker_cannot_use_a_missing_slot_that_the_ring_has_passed() {
+    let dir = TempDir::new().unwrap();
+    let (store, slot) = open_directory(&dir);
+    assert_eq!(put_entry(&store, 2 * RING_ENTRIES + 4, "current").await, PutResponse::Created);
+    assert_eq!(put_entry(&store, RING_ENTRIES + 5, "paused").await, PutResponse::Unknown);
+    assert!(!slot(5).exists());
+}
+
+#[tokio::test]
+async fn later_entries_are_found_beyond_a_gap_and_around_the_ring() {
+    let dir = TempDir::new().unwrap();
+    let (store, _) = open_directory(&dir);
+    for position in (0..40).chain([RING_ENTRIES - 10]) {
+        put_entry(&store, position, "first lap").await;
+    }
+    assert!(store.has_objects_after(40).await.unwrap());
+    assert!(!store.has_objects_after(RING_ENTRIES - 9).await.unwrap());
+    put_entry(&store, RING_ENTRIES + 16, "second lap").await;
+    assert!(store.has_objects_after(RING_ENTRIES - 9).await.unwrap());
+    assert!(!store.has_objects_after(RING_ENTRIES + 17).await.unwrap());
 }
 
 /// Simulates a broker that pauses before it writes entry 0 and resumes after the ring of entry
@@ -60,7 +126,7 @@ async fn check_wraparound(url: &str) {
     assert_eq!(put_entry(&other, 0, "paused").await, PutResponse::AlreadyExists);
     assert_eq!(put_entry(&other, RING_ENTRIES, "too late").await, PutResponse::AlreadyExists);
     assert!(matches!(other.get(0).await, EntryLookup::Overwritten));
-    assert_eq!(get_entry(&other, RING_ENTRIES).await.unwrap(), "a lap later");
+    assert!(has_entry(&other, RING_ENTRIES, "a lap later").await);
 }
 
 #[test]
@@ -79,7 +145,7 @@ fn object_age_uses_store_clock_not_local_clock() {
     let runtime = Runtime::new().unwrap();
     let inner = FaultyStore { clock_lag: 2 * HOUR, ..FaultyStore::default() };
     let handle = runtime.handle().clone();
-    let store = Store::new(Arc::new(inner), Path::default(), None, handle, Metrics::default());
+    let store = Store::new(Arc::new(inner), Path::default(), None, handle);
     let location = ObjectLocation::Data { instance: 1, number: 1 };
     runtime.block_on(async {
         assert_eq!(store.put(location, [7].into()).await, PutResponse::Created);
@@ -96,7 +162,7 @@ fn failure_metric_counts_failed_puts_but_not_conflicts() {
     let failures = |inner: FaultyStore| {
         let handle = runtime.handle().clone();
         let inner = CountedStore::new(inner, metrics.clone());
-        let store = Store::new(Arc::new(inner), Path::default(), None, handle, metrics.clone());
+        let store = Store::new(Arc::new(inner), Path::default(), None, handle);
         for entry in ["first", "second"] {
             runtime.block_on(put_entry(&store, 0, entry));
         }
@@ -150,5 +216,5 @@ fn disk_cache_serves_repeated_reads_without_requests() {
         metrics.to_open_metrics() == before
     };
     assert!((0..100).any(is_fully_cached)); // The cache is filled in the background.
-    assert!(std::fs::read_dir(dir.path()).unwrap().next().is_none());
+    assert!(fs::read_dir(dir.path()).unwrap().next().is_none());
 }

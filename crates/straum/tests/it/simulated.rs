@@ -2,6 +2,7 @@
 //! Brokers start, stop, pause and lose object storage. They communicate only through the journal.
 
 mod admin;
+mod history;
 mod identity;
 pub(crate) mod member;
 mod random;
@@ -163,7 +164,7 @@ impl Simulation {
         let store = Arc::new(FaultyStore { inner, ..FaultyStore::default() });
         let (faulty, runtime) = (Arc::clone(&store) as _, self.runtime.handle().clone());
         let metrics = Metrics::default();
-        let backend = Store::new(faulty, Path::default(), None, runtime.clone(), metrics.clone());
+        let backend = Store::new(faulty, Path::default(), None, runtime.clone());
         let journal = SharedJournal::open(Arc::new(backend), 5, runtime).unwrap();
         let address = BrokerAddress {
             host: "127.0.0.1".into(),

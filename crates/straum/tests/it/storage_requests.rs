@@ -83,7 +83,7 @@ impl FakeS3 {
     /// Makes the requests of a broker's start.
     async fn start(&self) -> Result<(), ProbeError> {
         let client = Arc::new(self.client());
-        let store = Store::new(client, "p".into(), None, Handle::current(), Metrics::default());
+        let store = Store::new(client, "p".into(), None, Handle::current());
         store.list_segments().await?;
         store.check_format().await?;
         store.read_clock_ms().await?;

@@ -41,7 +41,9 @@ fn apply_step(n: u32, engine: &mut SimulatedEngine) -> Option<()> {
             topics::push_upsert_command(&mut batch, &name, Uuid::from_u128(id), 2, &configs(n)?);
         }
         1 => _ = engine.append(&partition_log(id, 1), &[n.to_le_bytes()[0]; 50]).ok()?,
-        _ if n % 8 == 7 => batch.push(&Command::DeleteTopic { register: &register }),
+        _ if n % 8 == 7 && name != "topic-0" => {
+            batch.push(&Command::DeleteTopic { register: &register });
+        }
         _ => {}
     }
     if !batch.is_empty() {
@@ -134,7 +136,12 @@ fn read_all_files(dir: &SimulatedFileSystem) -> Vec<(String, Vec<u8>)> {
         file.read_at(0, &mut content).unwrap();
         (name, content)
     };
-    dir.list_files().unwrap().into_iter().map(read).collect()
+    dir.list_files()
+        .unwrap()
+        .into_iter()
+        .filter(|name| name != "straum.reserve")
+        .map(read)
+        .collect()
 }
 
 /// Opens a directory with one corrupt file and classifies the result. Any data loss must be
@@ -183,7 +190,8 @@ fn bit_flip_or_truncated_file_never_loses_data_silently() {
     let stride = std::env::var("STRAUM_STRIDE").map_or(7, |stride| stride.parse().unwrap());
     let files = SimulatedFileSystem::new(1);
     let states = expected_states(&files);
-    let [before, last] = [STEPS - 1, STEPS].map(|step| &states[step as usize]);
+    let last = &states[STEPS as usize];
+    let before = states.iter().rfind(|state| *state != last).unwrap();
     let intact_files = read_all_files(&files);
     let mut outcomes = BTreeMap::new();
     for (index, (name, good)) in intact_files.iter().enumerate() {

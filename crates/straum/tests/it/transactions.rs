@@ -578,6 +578,10 @@ async fn end_txn_on_full_disk_is_retriable() {
     client.create_topic("t", 1, &[]).await;
     let mut producer = TxnProducer::new(&mut client, "a", 2).await;
     producer.send(&mut client, "t", "1").await;
+    // A transaction can still end on a disk that only the broker has filled.
+    let mut foreign = std::fs::File::create(disk.0.path().join("foreign")).unwrap();
+    std::io::copy(&mut std::io::repeat(0), &mut foreign).unwrap_err();
+    drop(foreign);
     for size in [1_000_000, 30_000, 1_000, 1] {
         let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
         while client.produce("full", filler.clone()).await.error_code == 0 {}

@@ -215,7 +215,8 @@ fn replica_recovers_from_bogus_announcement() {
     sim.advance_ms(100);
     let entry = sim.store[&ObjectLocation::Entry(0)].clone();
     let (identity, decoded) = decode_entry(&entry, 0).unwrap();
-    let entry = encode_entry(&identity, 1 << 40, 5, [&*decoded.groups[0].to_bytes()]);
+    let entry =
+        encode_entry(&identity, 1 << 40, 5, decoded.predecessor, [&*decoded.groups[0].to_bytes()]);
     let bogus = PeerMessage::Announce { position: 1 << 40, entry: &entry }.to_bytes(&identity);
     let now_ns = sim.now_ns;
     sim.replicas[1].handle_message(now_ns, Peer(0), &bogus).unwrap();

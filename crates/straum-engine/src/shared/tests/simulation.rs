@@ -300,13 +300,16 @@ impl Simulation {
         use crate::shared::format::{CommitGroup, encode_entry, encode_run};
         let identity = JournalId::new([77; 16]);
         let mut run: Vec<Arc<[u8]>> = Vec::new();
+        let mut predecessor = crate::predecessor::Predecessor::default();
         for position in 0..entries {
             let mut body = Vec::new();
             let message = position.to_string();
             let command = Command::Append(Append::new("k", message.as_bytes()));
             crate::command::encoding::put_command(&command, &mut body);
             let group = CommitGroup { instance: 77, number: position + 1, body: &body }.to_bytes();
-            let entry: Arc<[u8]> = encode_entry(&identity, position, 5, [&*group]).into();
+            let entry: Arc<[u8]> =
+                encode_entry(&identity, position, 5, predecessor, [&*group]).into();
+            predecessor.checksum = crate::shared::entry_checksum(&entry, position).unwrap();
             self.store.insert(ObjectLocation::Entry(position), Arc::clone(&entry));
             run.push(entry);
             if run.len() == 64 {

@@ -19,7 +19,7 @@ export async function warningBanner() {
   const { groups } = await callApi('groups')
   const longTransactions = cluster.transactions.filter(({ startTime }) => Date.now() - startTime > LONG_TRANSACTION_MS)
   const warnings = [
-    ...diskWarnings(cluster.disk), ...listeners.flatMap(listenerWarnings), ...limit(lagWarnings(groups), 'lagging consumer group', 'groups'),
+    ...writeWarnings(cluster), ...diskWarnings(cluster.disk), ...listeners.flatMap(listenerWarnings), ...limit(lagWarnings(groups), 'lagging consumer group', 'groups'),
     ...limit(longTransactions.map(transactionWarning), 'long-running transaction', 'cluster'), ...logWarnings(cluster.warnings),
   ]
   return warnings.length ? warningList(warnings) : element('p', { class: 'healthy' }, 'No warnings.')
@@ -35,6 +35,12 @@ function warningList(warnings) {
 const limit = (warnings, noun, page) => warnings.length <= MAX_WARNINGS_PER_KIND ? warnings
   : [...warnings.slice(0, MAX_WARNINGS_PER_KIND), [`${pluralize(warnings.length - MAX_WARNINGS_PER_KIND, `more ${noun}`)}.`, '', page]]
 
+function writeWarnings({ writeFailure, disk }) {
+  if (!writeFailure) return []
+  const advice = disk ? 'Reduce topic retention, delete topics or enlarge the disk.' : "Check the bucket's capacity and the broker's permissions."
+  return [[`This broker cannot write: ${writeFailure}.`, advice, disk ? 'topics' : 'cluster']]
+}
+
 function diskWarnings(disk) {
   if (!disk) return []
   const bytesPerSecond = sampleRate('free', disk.freeBytes)
@@ -42,7 +48,7 @@ function diskWarnings(disk) {
   if (disk.freeBytes > disk.totalBytes / 10 && disk.freeBytes > 2e9) return []
   const forecast = hoursLeft < 72 ? ` At the current rate, the disk will be full in ${formatDuration(hoursLeft * 3600e3)}.` : ''
   return [[`Low disk space: ${formatBytes(disk.freeBytes)} free.${forecast}`,
-    'Writes fail below 140 MB of free space. Reduce topic retention, delete topics or enlarge the disk.', 'topics']]
+    'Writes fail below 70 MB of free space. Reduce topic retention, delete topics or enlarge the disk.', 'topics']]
 }
 
 function listenerWarnings({ addresses, advertised, error, acceptsRemote, advertisedIsLocal }) {

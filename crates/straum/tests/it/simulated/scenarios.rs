@@ -344,9 +344,12 @@ fn join_fails_with_coordinator_not_available_when_writes_fail() {
     simulation.set_store_read_only(1, true);
     let rejected = simulation.call(1, join_request(0, 0), 3).unwrap();
     assert_eq!(rejected.error_code, ResponseError::CoordinatorNotAvailable.code());
+    simulation.advance(seconds(25));
+    assert!(simulation.server(1).broker.health().write_failure().is_some());
     simulation.set_store_read_only(1, false);
     simulation.advance(seconds(5));
     assert_eq!(simulation.call(1, join_request(1, 0), 3).unwrap().error_code, 0);
+    assert_eq!(simulation.server(1).broker.health().write_failure(), None);
 }
 
 /// In every round, all brokers but one lose the race and must retry.

@@ -1,0 +1,224 @@
+//! Reads the entries of a journal, and continues after those that are corrupt or missing.
+
+use std::io;
+use std::ops::Range;
+
+use super::storage::{Bucket, Listing, Storage, StoredEntry};
+use super::{Damage, Result, io_error};
+use crate::command::Command;
+use crate::disk::recovery::{decodable_prefix_len, find_entry_after, is_zero, open_segment};
+use crate::disk::wal_format::{ENTRY_HEADER_BYTES, read_entry};
+use crate::files::header::SEGMENT_HEADER_BYTES;
+use crate::files::names::wal_segment_name;
+use crate::files::real::{RealFileSystem, is_media_error};
+use crate::files::{Directory, File, ReadFile};
+use crate::identity::JournalId;
+use crate::objects::location::ObjectLocation;
+use crate::offset::Position;
+use crate::shared::format::{CommitGroup, Entry, decode_entry};
+
+/// The number of entries read from a bucket at once.
+const WINDOW_ENTRIES: u64 = 32;
+/// How far before an entry that was found beyond a gap the gap is read entry by entry.
+const MAX_LOOKBACK_ENTRIES: u64 = 4_096;
+/// The unit in which a file with unreadable sectors is read.
+const PAGE_BYTES: usize = 4_096;
+
+/// What reading a journal encounters, in order.
+pub(super) enum JournalItem<'a> {
+    /// An intact entry, and the file that holds it.
+    Entry(Position, Entry<'a>, &'a str),
+    Damage(Damage),
+    /// The bucket has an object for this position that is not an entry of this journal.
+    Unusable(Position),
+    /// The journal had reached this position.
+    Reached(Position),
+    /// The journal may have continued, and nothing shows how far.
+    OpenEnd,
+}
+
+type Visitor<'a> = &'a mut dyn FnMut(JournalItem<'_>) -> Result<()>;
+
+/// Returns whether an entry only exists to occupy its position.
+pub(super) fn is_anchor(entry: &Entry<'_>) -> bool {
+    let mut batches = entry.groups.iter().flat_map(CommitGroup::write_batches);
+    batches.all(|batch| batch.commands == [Command::NO_OP])
+}
+
+/// Visits the entries at `positions`, up to the end of the journal.
+pub(super) fn read_entries(
+    storage: &Storage,
+    listing: &Listing,
+    journal_id: JournalId,
+    positions: Range<Position>,
+    visit: Visitor<'_>,
+) -> Result<()> {
+    let files = match storage {
+        Storage::Directory(files) => files,
+        Storage::Bucket(bucket) => return read_bucket(&**bucket, journal_id, positions, visit),
+    };
+    let segments = listing.wal_segments.iter().copied().filter(|first| positions.contains(first));
+    let (mut segments, mut next) = (segments.peekable(), positions.start);
+    let missing = |next| JournalItem::Damage(Damage::new(wal_segment_name(next), "is missing"));
+    if segments.peek().is_none() && !listing.segments.is_empty() {
+        visit(missing(next))?;
+        return visit(JournalItem::OpenEnd);
+    }
+    let mut is_intact = true;
+    while let Some(first) = segments.next() {
+        if first != next && is_intact {
+            visit(missing(next))?;
+        }
+        visit(JournalItem::Reached(first))?;
+        let is_last = segments.peek().is_none() && positions.end == Position::MAX;
+        (next, is_intact) = read_wal_segment(storage, files, journal_id, first, is_last, visit)?;
+    }
+    Ok(())
+}
+
+/// Returns the position after the segment's last entry, and whether the segment is intact.
+fn read_wal_segment(
+    storage: &Storage,
+    files: &RealFileSystem,
+    journal_id: JournalId,
+    first: Position,
+    is_last: bool,
+    visit: Visitor<'_>,
+) -> Result<(Position, bool)> {
+    let name = &wal_segment_name(first);
+    let mut damage = match open_segment(files, name, first, journal_id) {
+        Ok(_) => None,
+        Err(error) => Some(storage.to_damage(error)?),
+    };
+    let bytes = match read_file(files, name) {
+        Ok((bytes, None)) => bytes,
+        Ok((bytes, Some(error))) => {
+            damage.get_or_insert(Damage::new(name, format!("is unreadable: {error}")));
+            bytes
+        }
+        Err(error) => {
+            let error = crate::errors::ReadError::Io { file: name.clone(), error };
+            damage.get_or_insert(storage.to_damage(error)?);
+            Vec::new()
+        }
+    };
+    let corrupt = |pos| Damage::new(name, format!("is corrupt at byte {pos}"));
+    // `end` is the byte position after the last intact entry.
+    let (mut next, mut end) = (first, SEGMENT_HEADER_BYTES.min(bytes.len()));
+    let mut pos = end;
+    loop {
+        if let Some(entry) = read_entry(&bytes[pos..], &journal_id)
+            && (entry.position == next || pos > end && entry.position > next)
+            && let body = &bytes[pos + ENTRY_HEADER_BYTES..pos + entry.size_bytes]
+            && decodable_prefix_len(body) == body.len()
+        {
+            (next, end) = (entry.position + 1, pos + entry.size_bytes);
+            pos = end;
+            let groups = vec![CommitGroup { instance: 0, number: next, body: entry.commands }];
+            let (time_ms, checksum, predecessor) =
+                (entry.time_ms, entry.checksum, entry.predecessor);
+            let decoded = Entry { time_ms, checksum, predecessor, groups };
+            visit(JournalItem::Entry(entry.position, decoded, name))?;
+        } else if !is_zero(&bytes[end..])
+            && let Some(found) = find_entry_after(&bytes[end..], pos - end + 1, &journal_id, next)
+        {
+            damage.get_or_insert_with(|| corrupt(end));
+            pos = end + found;
+        } else {
+            break;
+        }
+    }
+    let has_clean_end = bytes.len() - end >= ENTRY_HEADER_BYTES && is_zero(&bytes[end..]);
+    if !is_last && !is_zero(&bytes[end..]) {
+        damage.get_or_insert_with(|| corrupt(end));
+    }
+    let Some(damage) = damage else { return Ok((next, true)) };
+    visit(JournalItem::Damage(damage))?;
+    if is_last && !has_clean_end {
+        visit(JournalItem::OpenEnd)?;
+    }
+    Ok((next, false))
+}
+
+/// Reads a file and makes what was read durable. Unreadable sectors are returned as garbage,
+/// together with their error.
+fn read_file(files: &RealFileSystem, name: &str) -> io::Result<(Vec<u8>, Option<io::Error>)> {
+    let file = files.open(name)?;
+    let mut bytes = vec![0; usize::try_from(file.size_bytes()?).map_err(io::Error::other)?];
+    let error = match file.read_at(0, &mut bytes) {
+        Ok(()) => None,
+        Err(error) if is_media_error(&error) => Some(error),
+        Err(error) => return Err(error),
+    };
+    if error.is_some() {
+        for (pos, page) in (0..).step_by(PAGE_BYTES).zip(bytes.chunks_mut(PAGE_BYTES)) {
+            file.read_at(pos, page).unwrap_or_else(|_| page.fill(0xFF));
+        }
+    }
+    // A running broker may not have fsynced the last entry yet. A read-only mount rejects this.
+    file.sync().ok();
+    Ok((bytes, error))
+}
+
+pub(super) fn get_entry(bucket: &dyn Bucket, position: Position) -> Result<StoredEntry> {
+    let entries = bucket.get_entries(position..position + 1).map_err(io_error("entry/"));
+    Ok(entries?.pop().unwrap_or(StoredEntry::Absent))
+}
+
+fn read_bucket(
+    bucket: &dyn Bucket,
+    journal_id: JournalId,
+    positions: Range<Position>,
+    visit: Visitor<'_>,
+) -> Result<()> {
+    // `gap_end` is the position of an entry beyond the gap that is being read.
+    let (mut next, mut gap_end, mut is_in_gap) = (positions.start, 0, false);
+    while next < positions.end {
+        let window = next..positions.end.min(next + WINDOW_ENTRIES);
+        next = window.end;
+        let entries = bucket.get_entries(window.clone()).map_err(io_error("entry/"))?;
+        for (position, entry) in window.zip(entries) {
+            let key = bucket.object_key(ObjectLocation::Entry(position));
+            let was_in_gap =
+                std::mem::replace(&mut is_in_gap, matches!(entry, StoredEntry::Absent));
+            let problem = match &entry {
+                StoredEntry::Found(bytes) => match decode_entry(bytes, position) {
+                    Ok((id, entry)) if id == journal_id => {
+                        visit(JournalItem::Entry(position, entry, &key))?;
+                        continue;
+                    }
+                    Ok(_) => "belongs to another cluster",
+                    Err(_) => "is corrupt",
+                },
+                StoredEntry::Corrupt => "is corrupt",
+                StoredEntry::Absent => {
+                    if position >= gap_end {
+                        let later =
+                            bucket.find_entry_after(position).map_err(io_error("entry/"))?;
+                        // A running broker may have continued the journal meanwhile.
+                        match later {
+                            Some(later)
+                                if matches!(get_entry(bucket, position)?, StoredEntry::Absent) =>
+                            {
+                                gap_end = later;
+                            }
+                            _ => return Ok(()),
+                        }
+                    }
+                    if !was_in_gap {
+                        visit(JournalItem::Damage(Damage::new(key, "is missing")))?;
+                    }
+                    if gap_end.saturating_sub(MAX_LOOKBACK_ENTRIES) > next {
+                        next = gap_end - MAX_LOOKBACK_ENTRIES;
+                        break;
+                    }
+                    continue;
+                }
+            };
+            visit(JournalItem::Damage(Damage::new(key, problem)))?;
+            visit(JournalItem::Unusable(position))?;
+            visit(JournalItem::Reached(position + 1))?;
+        }
+    }
+    Ok(())
+}

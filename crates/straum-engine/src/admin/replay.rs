@@ -1,0 +1,488 @@
+//! Applies the surviving entries of a journal to a state.
+//!
+//! Once an entry is lost, later commands may have other outcomes than they had originally. Each
+//! entry is therefore checked against the effects that its successor recorded. If a log did not
+//! grow as recorded, the entry's payloads in it are discarded, and placeholders take the recorded
+//! offsets. A payload thus keeps its offset or is reported as lost, but never moves.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
+
+use super::entries::{JournalItem, is_anchor};
+use super::{Damage, RecordFormat};
+use crate::chunk::PayloadLocation;
+use crate::command::encoding::SEQUENCE_MODULUS;
+use crate::command::partition_log::{owning_partition, partition_log};
+use crate::command::write_batch::{Condition, DecodedWriteBatch};
+use crate::command::{
+    ABORTED_INDEX_SUFFIX, Append, Command, Outcome, PayloadRef, ProducerEpoch, ProducerSequence,
+    RegisterVersion, TOPIC_PREFIX,
+};
+use crate::offset::{Offset, Position};
+use crate::predecessor::{EntryEffects, JournalEnd, log_name_crc};
+use crate::shared::format::Entry;
+use crate::state::State;
+use crate::state::committed_offsets::split_offset_key;
+use crate::state::log::{Log, LogId};
+use crate::state::producers::ProducerState;
+
+/// The maximum number of offsets that one placeholder occupies.
+const MAX_PLACEHOLDER_OFFSETS: u32 = 1 << 31;
+
+/// What is known to be wrong with a journal.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Findings {
+    pub(super) damage: Vec<Damage>,
+    /// The offsets whose payloads are lost. The ranges of a log are sorted and disjoint.
+    pub(super) holes: BTreeMap<LogId, Vec<Range<Offset>>>,
+    /// The logs that may hold payloads of transactions whose outcome is not recorded.
+    pub(super) undecided_logs: BTreeSet<LogId>,
+    pub(super) lost_entries: Vec<Range<Position>>,
+    pub(super) has_unknown_losses: bool,
+    pub(super) recovered_topics: Vec<String>,
+    /// The positions whose objects are corrupt or belong to another history.
+    pub(super) unusable_entries: Vec<Position>,
+}
+
+impl Findings {
+    /// Adds damage, unless its file is already reported.
+    pub(super) fn add_damage(&mut self, damage: Damage) {
+        if !self.damage.iter().rev().any(|known| known.file == damage.file) {
+            self.damage.push(damage);
+        }
+    }
+
+    pub(super) fn add_hole(&mut self, log: LogId, mut hole: Range<Offset>) {
+        if hole.is_empty() {
+            return;
+        }
+        let holes = self.holes.entry(log).or_default();
+        let first = holes.partition_point(|other| other.end < hole.start);
+        let end = holes.partition_point(|other| other.start <= hole.end);
+        if first < end {
+            hole = hole.start.min(holes[first].start)..hole.end.max(holes[end - 1].end);
+        }
+        holes.splice(first..end, [hole]);
+    }
+
+    /// Returns whether any of the offsets is lost.
+    pub(super) fn overlaps_hole(&self, log: LogId, offsets: &Range<Offset>) -> bool {
+        let holes = self.holes.get(&log).map_or(&[][..], Vec::as_slice);
+        let after = holes.get(holes.partition_point(|hole| hole.end <= offsets.start));
+        !offsets.is_empty() && after.is_some_and(|hole| hole.start < offsets.end)
+    }
+
+    pub(super) fn has_losses(&self) -> bool {
+        !self.holes.is_empty() || !self.lost_entries.is_empty() || self.has_unknown_losses
+    }
+}
+
+impl RecordFormat {
+    /// Returns the payload that stands in for lost payloads of a log.
+    pub(super) fn placeholder_for(&self, log: &str) -> &[u8] {
+        if log.ends_with(ABORTED_INDEX_SUFFIX) { &[] } else { &self.placeholder }
+    }
+}
+
+/// Splits a range of offsets into the offset counts of its placeholders.
+pub(super) fn placeholder_counts(offsets: Range<Offset>) -> impl Iterator<Item = u32> {
+    let end = offsets.end;
+    offsets.step_by(MAX_PLACEHOLDER_OFFSETS as usize).map(move |start| {
+        u32::try_from(end - start).unwrap_or(u32::MAX).min(MAX_PLACEHOLDER_OFFSETS)
+    })
+}
+
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(super) struct Replay<'a> {
+    format: &'a RecordFormat,
+    pub(super) state: State,
+    pub(super) findings: Findings,
+    pub(super) end: JournalEnd,
+    /// Whether `end.checksum` is known.
+    pub(super) has_checksum: bool,
+    /// The position that the journal is known to have reached.
+    pub(super) reached: Position,
+    /// The first position whose entry was lost.
+    pub(super) first_gap: Option<Position>,
+    /// Whether an entry other than an anchor was found.
+    pub(super) has_commands: bool,
+    /// Whether the state may differ from the one that the entries were first applied to.
+    pub(super) is_degraded: bool,
+    /// Whether the remaining entries belong to another history.
+    is_forked: bool,
+    /// Whether a command of the last entry was rejected.
+    has_rejection: bool,
+    /// The register versions that lost entries assigned.
+    lost_versions: Vec<Range<RegisterVersion>>,
+    /// The latest register version before the last lost entry.
+    stale_version: RegisterVersion,
+    /// The transactions that were open when an entry was lost, with their producer and number.
+    interrupted: BTreeMap<Box<str>, (ProducerEpoch, u64)>,
+    /// The log names that existed or were possible when this was built, by checksum. `None` stands
+    /// for several names.
+    names: HashMap<u32, Option<String>>,
+    /// The recorded next offsets of logs whose name is unknown, by name checksum.
+    unnamed_ends: HashMap<u32, Offset>,
+}
+
+impl<'a> Replay<'a> {
+    /// Starts from the state after the entries before `end`.
+    pub(super) fn new(format: &'a RecordFormat, state: State, end: JournalEnd) -> Self {
+        Self {
+            format,
+            state,
+            findings: Findings::default(),
+            end,
+            has_checksum: end.position > 0,
+            reached: end.position,
+            first_gap: None,
+            has_commands: false,
+            is_degraded: false,
+            is_forked: false,
+            has_rejection: false,
+            lost_versions: Vec::new(),
+            stale_version: 0,
+            interrupted: BTreeMap::new(),
+            names: HashMap::new(),
+            unnamed_ends: HashMap::new(),
+        }
+    }
+
+    /// Declares that the state lacks the effects of some entries.
+    pub(super) fn degrade(&mut self) {
+        (self.is_degraded, self.stale_version) = (true, self.state.last_version);
+        for id in &self.state.open_transactions {
+            if let Some(open) = self.state.transactions.get(id) {
+                self.interrupted.insert(id.clone(), (open.producer, open.number));
+            }
+        }
+    }
+
+    pub(super) fn handle(&mut self, item: JournalItem<'_>) {
+        match item {
+            JournalItem::Entry(position, entry, file) => self.handle_entry(position, &entry, file),
+            JournalItem::Damage(damage) => self.findings.add_damage(damage),
+            JournalItem::Unusable(position) => self.findings.unusable_entries.push(position),
+            JournalItem::Reached(position) => self.reached = self.reached.max(position),
+            JournalItem::OpenEnd => self.findings.has_unknown_losses = true,
+        }
+    }
+
+    fn handle_entry(&mut self, position: Position, entry: &Entry<'_>, file: &str) {
+        let effects = EntryEffects::decode(entry.predecessor.effects);
+        self.reached = self.reached.max(position + 1);
+        self.has_commands |= !is_anchor(entry);
+        if position == 0 && is_anchor(entry) {
+            self.first_gap = Some(0); // A copy's entries do not hold its state.
+        }
+        let is_chained = !self.has_checksum || entry.predecessor.checksum == self.end.checksum;
+        if self.is_forked {
+            // Only the offsets matter.
+        } else if position > self.end.position {
+            self.lose_entries(position, effects.is_some());
+        } else if position == self.end.position
+            && !is_chained
+            && is_anchor(entry)
+            && effects.is_none()
+        {
+            self.findings.add_damage(Damage::new(file, "was left by an interrupted repair"));
+        } else if position < self.end.position || !is_chained {
+            self.findings.add_damage(Damage::new(file, "belongs to a different history"));
+            self.lose_entries(self.end.position, false);
+            self.is_forked = true;
+        }
+        self.settle(effects.as_ref());
+        if self.is_forked {
+            return self.findings.unusable_entries.push(position);
+        }
+        if !self.is_degraded && self.findings.has_losses() {
+            self.findings.add_damage(Damage::new(file, "contradicts the entries before it"));
+            self.degrade();
+        }
+        self.apply(entry);
+        self.end = JournalEnd { position: position + 1, checksum: entry.checksum };
+        self.has_checksum = true;
+    }
+
+    /// Skips the entries before `end`. `has_effects` is whether those of the last one are known.
+    fn lose_entries(&mut self, end: Position, has_effects: bool) {
+        self.settle(None);
+        self.degrade();
+        let lost = self.end.position..end;
+        self.first_gap.get_or_insert(lost.start);
+        self.findings.has_unknown_losses |= !has_effects || lost.end - lost.start > 1;
+        self.findings.lost_entries.extend((!lost.is_empty()).then_some(lost));
+    }
+
+    fn apply(&mut self, entry: &Entry<'_>) {
+        self.state.set_time(entry.time_ms);
+        for group in &entry.groups {
+            if self.state.instances.is_applied(group.instance, group.number) {
+                continue;
+            }
+            self.state.instances.mark_applied(group.instance, group.number, None);
+            for DecodedWriteBatch { conditions, commands } in group.write_batches() {
+                for command in &commands {
+                    self.vacate_topic_name(command, &conditions);
+                }
+                if conditions.iter().all(|condition| self.may_hold(condition)) {
+                    for command in &commands {
+                        self.apply_command(command);
+                    }
+                } else {
+                    self.has_rejection = true;
+                }
+            }
+        }
+    }
+
+    /// If a command creates a topic whose name is taken since before a lost entry, that entry has
+    /// deleted the old topic. It is only renamed here, in case this guess is wrong.
+    fn vacate_topic_name(&mut self, command: &Command<'_>, conditions: &[Condition]) {
+        let Command::PutTopic { register, id, .. } = *command else { return };
+        let is_creation = conditions
+            .iter()
+            .all(|required| *required.register != *register || required.version == 0);
+        let old = self
+            .state
+            .topic(register)
+            .filter(|old| old.id != id && old.version <= self.stale_version);
+        if let Some(old_id) = old.filter(|_| is_creation).map(|old| old.id)
+            && let Some(value) = self.state.registers.get(register).cloned()
+        {
+            self.state.registers.remove(&register.into());
+            let register = self.recovered_topic_register(old_id);
+            self.state.registers.insert(register.into(), value);
+        }
+    }
+
+    fn recovered_topic_register(&mut self, id: u128) -> String {
+        let name = format!("recovered-{id:032x}");
+        let register = format!("{TOPIC_PREFIX}{name}");
+        self.findings.recovered_topics.push(name);
+        register
+    }
+
+    /// Returns whether a condition holds, or names a version that a lost entry assigned.
+    fn may_hold(&self, Condition { register, version }: &Condition) -> bool {
+        let current = self.state.registers.get(register).map_or(0, |register| register.version);
+        current == *version
+            || current < *version && self.lost_versions.iter().any(|lost| lost.contains(version))
+    }
+
+    fn apply_command(&mut self, command: &Command<'_>) {
+        let append = match command {
+            Command::Append(append) | Command::AppendRef(PayloadRef { append, .. }) => Some(append),
+            _ => None,
+        };
+        if let Some(append) = append.filter(|_| self.is_degraded) {
+            self.prepare_append(append);
+        }
+        match *command {
+            Command::Truncate { log, before } if self.findings.has_unknown_losses => {
+                self.reserve_offsets(log, before);
+            }
+            // The log still has the payloads that an incomplete prefix would replace.
+            Command::Compact { prefix, .. } if self.is_degraded => {
+                let is_unnamed = self.unnamed_ends.remove(&log_name_crc(prefix)).is_some();
+                let log = self.state.logs.get(prefix);
+                if is_unnamed || log.is_some_and(|log| self.findings.holes.contains_key(&log.id)) {
+                    return;
+                }
+            }
+            _ => {}
+        }
+        let outcome = self.state.apply(command, PayloadLocation::Memory);
+        self.has_rejection |= match command {
+            Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
+            _ => append.is_some() && !matches!(outcome, Outcome::Appended(_)),
+        };
+    }
+
+    /// Restores what an append relies on and a lost entry may have provided.
+    fn prepare_append(&mut self, append: &Append<'_>) {
+        self.ensure_partition(append.log);
+        if let Some(end) = self.unnamed_ends.remove(&log_name_crc(append.log)) {
+            self.fill(append.log, end);
+        }
+        if let (Some(producer), Some(log)) = (append.producer, self.state.logs.get(append.log))
+            && producer.first_sequence > 0
+            && self.state.producers.get(&(log.id, producer.id)).is_none()
+        {
+            let first_sequence = (producer.first_sequence - 1) % SEQUENCE_MODULUS;
+            let mut previous = ProducerState::default();
+            let sequence = ProducerSequence { first_sequence, ..producer };
+            previous.track_append(
+                sequence,
+                1,
+                log.next_offset().saturating_sub(1),
+                self.state.time_ms,
+            );
+            self.state.producers.insert((log.id, producer.id), previous);
+        }
+    }
+
+    /// Creates or grows the topic that a log belongs to, if it lacks the log's partition.
+    pub(super) fn ensure_partition(&mut self, log: &str) {
+        let Some((id, partition)) =
+            owning_partition(log).filter(|_| !self.state.has_partition(log))
+        else {
+            return;
+        };
+        let existing = self.state.topics().find(|(_, topic)| topic.id == id);
+        let existing =
+            existing.map(|(register, topic)| (register.to_owned(), topic.metadata.to_vec()));
+        let (register, metadata) = existing.unwrap_or_else(|| {
+            (self.recovered_topic_register(id), self.format.topic_metadata.clone())
+        });
+        let command = Command::PutTopic {
+            register: &register,
+            id,
+            partitions: partition.saturating_add(1),
+            max_total_partitions: u32::MAX,
+            metadata: &metadata,
+        };
+        // Later conditions name the versions that were assigned originally.
+        let last_version = self.state.last_version;
+        self.state.last_version =
+            self.state.registers.get(&*register).map_or(1, |old| old.version) - 1;
+        self.state.apply(&command, PayloadLocation::Memory);
+        self.state.last_version = last_version;
+    }
+
+    /// Compares the logs with the recorded effects of the last entry, and makes them agree.
+    fn settle(&mut self, effects: Option<&EntryEffects>) {
+        let mut recorded: BTreeSet<_> =
+            effects.iter().flat_map(|effects| effects.log_ends.iter().copied()).collect();
+        let is_plausible = !self.findings.has_unknown_losses && !self.has_rejection;
+        let mut discarded = BTreeMap::new();
+        for slot in self.state.logs.last_appended().collect::<BTreeSet<_>>() {
+            let Some((name, log)) = self.state.logs.get_by_slot(slot) else { continue };
+            let is_confirmed = match effects {
+                Some(_) => recorded.remove(&(log_name_crc(name), log.next_offset())),
+                None => {
+                    !self.is_degraded || is_plausible && !self.findings.holes.contains_key(&log.id)
+                }
+            };
+            if !is_confirmed {
+                discarded.insert(name.to_owned(), log.next_offset());
+                // An aborted transaction must not be indexed without its control record.
+                let index = format!("{name}{ABORTED_INDEX_SUFFIX}");
+                discarded.extend(
+                    self.state.logs.get(&index).map(|log| (index.clone(), log.next_offset())),
+                );
+            }
+        }
+        for (name, end) in discarded {
+            if let Some(log) = self.state.logs.get_mut(&name) {
+                log.rewind(log.high_watermark);
+            }
+            if effects.is_none() || name.ends_with(ABORTED_INDEX_SUFFIX) {
+                self.fill(&name, end);
+            }
+        }
+        for (crc, end) in recorded {
+            match self.log_name(crc) {
+                Some(name) => self.fill(&name, end),
+                None => _ = self.unnamed_ends.insert(crc, end),
+            }
+        }
+        if let Some(effects) = effects.filter(|_| self.is_degraded && !self.is_forked) {
+            let lost = self.state.last_version + 1..effects.last_version + 1;
+            self.lost_versions.extend((!lost.is_empty()).then_some(lost));
+            self.state.last_version = effects.last_version;
+        }
+        self.has_rejection = false;
+        self.publish();
+    }
+
+    fn publish(&mut self) {
+        let sync = self.state.logs.begin_sync();
+        self.state.logs.finish_sync(sync);
+        self.state.logs.forget_last_appended();
+    }
+
+    /// Returns the only log name with this checksum, among the logs that exist or could.
+    fn log_name(&mut self, crc: u32) -> Option<String> {
+        if !self.names.contains_key(&crc) && !self.unnamed_ends.contains_key(&crc) {
+            let partitions = self.state.topics().flat_map(|(_, topic)| {
+                (0..topic.partitions).map(move |partition| partition_log(topic.id, partition))
+            });
+            let possible = partitions.flat_map(|log| [format!("{log}{ABORTED_INDEX_SUFFIX}"), log]);
+            for name in possible.chain(self.state.logs.iter().map(|(name, _)| name.to_owned())) {
+                let known =
+                    self.names.entry(log_name_crc(&name)).or_insert_with(|| Some(name.clone()));
+                known.take_if(|known| *known != name);
+            }
+        }
+        self.names.get(&crc).cloned().flatten()
+    }
+
+    /// Appends placeholders to a log until it reaches `end`.
+    fn fill(&mut self, name: &str, end: Offset) {
+        let hole = self.state.logs.get(name).map_or(0, Log::next_offset)..end;
+        if hole.is_empty() || owning_partition(name).is_some() && !self.state.has_partition(name) {
+            return;
+        }
+        for count in placeholder_counts(hole.clone()) {
+            let placeholder = self.format.placeholder_for(name);
+            self.state.logs.append(name, placeholder, count, 0, PayloadLocation::Memory);
+        }
+        let Some(id) = self.state.logs.get(name).map(|log| log.id) else { return };
+        self.findings.add_hole(id, hole);
+        let producers = self.state.producers.range((id, 0)..=(id, u64::MAX));
+        for key in producers.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.state.producers.remove(&key);
+        }
+    }
+
+    /// Ends the replay, and freezes the state.
+    pub(super) fn finish(&mut self) {
+        if self.reached > self.end.position {
+            self.lose_entries(self.reached, false);
+        }
+        self.settle(None);
+        self.findings.has_unknown_losses |= self.is_degraded && !self.unnamed_ends.is_empty();
+        if self.findings.has_unknown_losses {
+            self.reserve_committed_offsets();
+        }
+        self.forget_undecided_transactions();
+        let versions = self.state.registers.iter_from(Box::default());
+        let newest = versions.map(|(_, register)| register.version).max().unwrap_or(0);
+        self.state.last_version = self.state.last_version.max(newest);
+        self.state.freeze();
+    }
+
+    /// Extends a log that a command refers to an offset beyond. An implausibly distant offset is
+    /// ignored, since a client may commit any number.
+    fn reserve_offsets(&mut self, name: &str, end: Offset) {
+        if end < self.state.logs.get(name).map_or(0, Log::next_offset) + u64::from(u32::MAX) {
+            self.fill(name, end);
+        }
+    }
+
+    fn reserve_committed_offsets(&mut self) {
+        let commits = self.state.committed_offsets.iter_from(Box::default());
+        let commits = commits
+            .filter_map(|(key, stored)| Some((split_offset_key(key)?.1.to_owned(), stored.offset)));
+        for (name, end) in commits.collect::<Vec<_>>() {
+            self.reserve_offsets(&name, end);
+        }
+        self.publish();
+    }
+
+    /// Removes the transactions that are still open, although a lost entry may have ended them.
+    /// Their timeout would otherwise silently abort records that were committed.
+    fn forget_undecided_transactions(&mut self) {
+        for (id, identity) in std::mem::take(&mut self.interrupted) {
+            let Some(open) = self.state.transactions.get(&id) else { continue };
+            let logs: Vec<_> = open.logs.values().map(|(log, _)| *log).collect();
+            let may_have_ended = self.findings.has_unknown_losses
+                || logs.iter().any(|log| self.findings.holes.contains_key(log));
+            if (open.producer, open.number) == identity && may_have_ended {
+                self.findings.undecided_logs.extend(logs);
+                self.state.transactions.remove(&id);
+            }
+        }
+    }
+}

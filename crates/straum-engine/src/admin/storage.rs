@@ -1,0 +1,227 @@
+//! The two kinds of storage, behind one set of operations.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::{AdminError, Damage, Result, io_error};
+use crate::errors::ReadError;
+use crate::files::names::{FileKind, TEMP_SUFFIX, sorted_segment_name};
+use crate::files::open_error::OpenError;
+use crate::files::real::{RealFileSystem, is_media_error};
+use crate::files::{Directory, File, FileSystem, ReadFile};
+use crate::objects::location::ObjectLocation;
+use crate::objects::{BlockingObjectStore, SegmentObjectDirectory};
+use crate::offset::Position;
+
+/// The content of an entry's location in a bucket.
+#[derive(Debug)]
+pub enum StoredEntry {
+    /// The entry.
+    Found(Vec<u8>),
+    /// Nothing, or an entry with another position.
+    Absent,
+    /// Bytes that are no intact entry.
+    Corrupt,
+}
+
+/// Blocking access to the bucket of a shared journal. Every method fails with the storage's error.
+#[expect(clippy::missing_errors_doc, reason = "stated once for all methods")]
+pub trait Bucket: BlockingObjectStore {
+    /// Returns the key under which an object is stored, relative to the journal's prefix.
+    fn object_key(&self, location: ObjectLocation) -> String;
+
+    /// Lists the sorted segments, with their sizes in bytes.
+    fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>>;
+
+    /// Reads the entries at these positions.
+    fn get_entries(&self, positions: Range<Position>) -> io::Result<Vec<StoredEntry>>;
+
+    /// Searches for an entry beyond a position that has none, and returns the position of a near
+    /// one.
+    fn find_entry_after(&self, position: Position) -> io::Result<Option<Position>>;
+
+    /// Creates an entry. Returns `false` if another entry has its position.
+    fn put_entry(&self, position: Position, entry: Vec<u8>) -> io::Result<bool>;
+
+    /// Starts reading a byte range that will be needed soon, without waiting for it.
+    fn prefetch(&self, location: ObjectLocation, range: Range<u64>);
+
+    /// Copies an object, if it exists, to the same key below `directory`.
+    fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()>;
+
+    /// Deletes an object, if it exists.
+    fn delete(&self, location: ObjectLocation) -> io::Result<()>;
+}
+
+/// The place where a journal is stored.
+#[derive(Clone, Debug)]
+pub enum Storage {
+    /// The data directory of an [`Engine`](crate::Engine).
+    Directory(Arc<RealFileSystem>),
+    /// The bucket of a shared journal.
+    Bucket(Arc<dyn Bucket>),
+}
+
+/// The first position and the generation of a sorted segment.
+pub(super) type SegmentId = (Position, u32);
+
+/// The files of a storage, in order.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Listing {
+    /// The sorted segments. Their sizes are known only in a bucket.
+    pub(super) segments: Vec<(SegmentId, Option<u64>)>,
+    pub(super) wal_segments: Vec<Position>,
+    /// The files that an interrupted process left under a temporary name.
+    pub(super) unfinished: Vec<String>,
+}
+
+pub(super) fn segment_location((first_position, generation): SegmentId) -> ObjectLocation {
+    ObjectLocation::Segment { first_position, generation }
+}
+
+impl Storage {
+    /// Opens a data directory for reading. A broker may be using it.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist or cannot be opened.
+    pub fn read_directory(dir: &Path) -> io::Result<Self> {
+        Ok(Self::Directory(Arc::new(RealFileSystem::open_read_only(dir)?)))
+    }
+
+    /// Locks a data directory for writing, and creates it if necessary.
+    ///
+    /// # Errors
+    /// Returns [`io::ErrorKind::WouldBlock`] if a broker is using it, or a file system error.
+    pub fn lock_directory(dir: &Path) -> io::Result<Self> {
+        Ok(Self::Directory(Arc::new(RealFileSystem::open(dir)?)))
+    }
+
+    pub(super) fn list(&self) -> Result<Listing> {
+        let mut listing = self.list_once()?;
+        // A directory listing is not atomic, and could miss both a file and its replacement.
+        while matches!(self, Self::Directory(_))
+            && let again = self.list_once()?
+            && again != listing
+        {
+            listing = again;
+        }
+        Ok(listing)
+    }
+
+    fn list_once(&self) -> Result<Listing> {
+        let mut listing = Listing::default();
+        match self {
+            Self::Directory(files) => {
+                for file in files.list_files().map_err(OpenError::from_dir_io_error)? {
+                    match FileKind::from_name(&file) {
+                        FileKind::Wal(position) => listing.wal_segments.push(position),
+                        FileKind::Sorted(first, generation) => {
+                            listing.segments.push(((first, generation), None));
+                        }
+                        FileKind::Unfinished => listing.unfinished.push(file),
+                        FileKind::Legacy => {
+                            return Err(OpenError::UnsupportedVersion { file, version: 1 }.into());
+                        }
+                        FileKind::Foreign => {}
+                    }
+                }
+            }
+            Self::Bucket(bucket) => {
+                for (location, size) in bucket.list_segments().map_err(io_error("segment/"))? {
+                    if let ObjectLocation::Segment { first_position, generation } = location {
+                        listing.segments.push(((first_position, generation), Some(size)));
+                    }
+                }
+            }
+        }
+        listing.segments.sort_unstable();
+        listing.wal_segments.sort_unstable();
+        listing.unfinished.sort_unstable();
+        Ok(listing)
+    }
+
+    /// Returns the name by which an operator finds a sorted segment.
+    pub(super) fn segment_name(&self, id: SegmentId) -> String {
+        match self {
+            Self::Directory(_) => sorted_segment_name(id.0, id.1),
+            Self::Bucket(bucket) => bucket.object_key(segment_location(id)),
+        }
+    }
+
+    /// Returns the damage that an error is evidence of, or the error itself if a retry may succeed.
+    pub(super) fn to_damage(&self, error: impl Into<OpenError>) -> Result<Damage> {
+        let (file, problem) = match error.into() {
+            OpenError::Corrupt { file, byte } => (file, format!("is corrupt at byte {byte}")),
+            OpenError::JournalIdMismatch { file } => (file, "belongs to another cluster".into()),
+            OpenError::Io { file, error } => match error.kind() {
+                io::ErrorKind::NotFound => (file, "is missing".into()),
+                io::ErrorKind::UnexpectedEof => (file, "is truncated".into()),
+                _ if is_media_error(&error) => (file, format!("is unreadable: {error}")),
+                _ => return Err(OpenError::Io { file, error }.into()),
+            },
+            error => return Err(error.into()),
+        };
+        Ok(match FileKind::from_name(&file) {
+            FileKind::Sorted(first, generation) => {
+                Damage::new(self.segment_name((first, generation)), problem)
+            }
+            _ => Damage::new(file, problem),
+        })
+    }
+}
+
+/// Durably writes a file under its temporary name, from the parts that `next_part` yields.
+pub(super) fn write_unfinished(
+    files: &RealFileSystem,
+    name: &str,
+    next_part: &mut dyn FnMut() -> std::result::Result<Option<Vec<u8>>, ReadError>,
+) -> Result<()> {
+    let name = &format!("{name}{TEMP_SUFFIX}");
+    files.remove(name).ok(); // An earlier run may have left it.
+    let file = files.create(name, 0).map_err(io_error(name))?;
+    let mut write = || {
+        let mut pos = 0;
+        while let Some(part) = next_part()? {
+            let written = file.write_at(pos, &part).and_then(|()| file.evict_from_cache());
+            written.map_err(io_error(name))?;
+            pos += part.len() as u64;
+        }
+        file.sync().map_err(io_error(name))
+    };
+    write().inspect_err(|_: &AdminError| _ = files.remove(name))
+}
+
+/// Opening a missing file succeeds, and reading it fails. A sorted segment therefore stays readable
+/// without its retained WAL segment.
+impl Directory for Storage {
+    type File = StorageFile;
+
+    fn open(&self, name: &str) -> io::Result<StorageFile> {
+        match self {
+            Self::Directory(files) => match files.open(name) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StorageFile(None)),
+                opened => Ok(StorageFile(Some(Box::new(opened?)))),
+            },
+            Self::Bucket(bucket) => {
+                let object = SegmentObjectDirectory(Arc::clone(bucket) as _).open(name)?;
+                Ok(StorageFile(Some(Box::new(object))))
+            }
+        }
+    }
+}
+
+/// A file or an object of a [`Storage`].
+#[derive(Debug)]
+pub struct StorageFile(Option<Box<dyn ReadFile>>);
+
+impl ReadFile for StorageFile {
+    fn read_at(&self, pos: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.0.as_ref().ok_or(io::ErrorKind::NotFound)?.read_at(pos, buffer)
+    }
+
+    fn append_at(&self, pos: u64, size_bytes: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+        self.0.as_ref().ok_or(io::ErrorKind::NotFound)?.append_at(pos, size_bytes, buffer)
+    }
+}

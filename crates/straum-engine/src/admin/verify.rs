@@ -1,0 +1,319 @@
+//! Finds the damage in a storage, and the offsets that it costs.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::mem;
+use std::ops::Range;
+
+use super::replay::Findings;
+use super::storage::Storage;
+use super::view::{Source, View};
+use super::walk::{Depth, Item, Selection};
+use super::{Damage, LogName, Progress, RecordFormat, Report, Result, TopicNames, TransactionRole};
+use crate::bytes::ByteReader;
+use crate::chunk::frames::Payload;
+use crate::command::{ABORTED_INDEX_SUFFIX, COMPACTED_PREFIX};
+use crate::objects::location::ObjectLocation;
+use crate::offset::Offset;
+use crate::state::State;
+use crate::state::log::LogId;
+
+/// The maximum number of times that a storage is read because its damage keeps changing.
+pub(super) const MAX_ROUNDS: usize = 8;
+
+/// The result of [`verify`], from which a repair can proceed.
+#[derive(Debug)]
+pub struct Assessment {
+    pub(super) view: View,
+    pub(super) format: RecordFormat,
+    pub(super) findings: Findings,
+    /// The data objects that are corrupt or missing.
+    pub(super) damaged_objects: BTreeSet<ObjectLocation>,
+    /// The indexed aborts of the logs with losses, by slot and the offset of the control record.
+    pub(super) aborts: BTreeMap<(u32, Offset), IndexedAbort>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct IndexedAbort {
+    pub(super) producer: u64,
+    first_offset: Offset,
+}
+
+/// Reads everything that a broker could need from a storage, and verifies its checksums. Writes
+/// nothing, and may run while brokers use the storage.
+///
+/// # Errors
+/// Fails if the storage is inaccessible, has no journal, or has another format version. Damage is
+/// not an error.
+pub fn verify(
+    storage: &Storage,
+    format: &RecordFormat,
+    progress: Progress<'_>,
+) -> Result<Assessment> {
+    let (mut intact, mut previous_damage) = (HashSet::new(), Vec::new());
+    // A running broker deletes files and appends to the journal, which can look like damage once.
+    for round in 1.. {
+        let view = View::open(storage, format, false)?;
+        let (findings, damaged_objects, aborts) = Default::default();
+        let mut assessment =
+            Assessment { view, format: format.clone(), findings, damaged_objects, aborts };
+        assessment.scan(&mut intact, progress)?;
+        let damage = &assessment.findings.damage;
+        if damage.is_empty() || *damage == previous_damage || round == MAX_ROUNDS {
+            assessment.rebuild_from_journal(&mut intact)?;
+            assessment.give_up_undecided_transactions()?;
+            return Ok(assessment);
+        }
+        previous_damage = assessment.findings.damage;
+    }
+    unreachable!("the last round returns")
+}
+
+pub(super) fn retained_bytes(state: &State) -> u64 {
+    state.logs.iter().map(|(_, log)| log.size_bytes()).sum()
+}
+
+impl Assessment {
+    /// Returns the findings, in the terms of topics and partitions.
+    pub fn report(&self) -> Report {
+        let (state, findings) = (&self.view.state, &self.findings);
+        let topics = TopicNames::new(state);
+        let mut losses = Vec::new();
+        for (name, log) in state.logs.iter() {
+            let Some(holes) = findings.holes.get(&log.id) else { continue };
+            let is_internal = name.ends_with(ABORTED_INDEX_SUFFIX)
+                || name.contains(COMPACTED_PREFIX) && !state.is_attached_prefix(name);
+            let retained = holes.iter().map(|hole| hole.start.max(log.start_offset())..hole.end);
+            let name = LogName { hidden: None, ..topics.name_log(name) };
+            losses.extend(
+                retained
+                    .filter(|hole| !is_internal && !hole.is_empty())
+                    .map(|hole| (name.clone(), hole)),
+            );
+        }
+        losses.sort_by(|(a, first), (b, second)| (a, first.start).cmp(&(b, second.start)));
+        Report {
+            damage: findings.damage.clone(),
+            losses,
+            lost_entries: findings.lost_entries.clone(),
+            has_unknown_losses: findings.has_unknown_losses,
+            recovered_topics: findings.recovered_topics.clone(),
+            size_bytes: retained_bytes(state),
+        }
+    }
+
+    /// Returns whether any register name starts with `prefix`.
+    pub fn has_register(&self, prefix: &str) -> bool {
+        let mut registers = self.view.state.registers.iter_from(prefix.into());
+        registers.next().is_some_and(|(name, _)| name.starts_with(prefix))
+    }
+
+    /// Reads all parts, and finds the retained offsets without a payload. Of the segments named in
+    /// `intact`, it reads only the rows.
+    fn scan(&mut self, intact: &mut HashSet<String>, progress: Progress<'_>) -> Result<()> {
+        let Self { view, findings, damaged_objects, .. } = self;
+        *findings = view.findings.clone();
+        let (selection, total_bytes) = (view.select_all(), retained_bytes(&view.state));
+        // The offsets of each log that are not accounted for yet.
+        let (mut remaining, mut read_bytes) = (selection.clone(), 0);
+        let mut damaged = BTreeSet::new();
+        let is_intact = |index: usize| {
+            view.parts[index].segment().is_some_and(|sorted| intact.contains(&sorted.name()))
+        };
+        let groups = view.groups(0).into_iter().flat_map(|group| {
+            let indexes: Vec<_> = group.collect();
+            let runs = indexes.chunk_by(|a, b| is_intact(*a) == is_intact(*b));
+            runs.map(|run| (run[0]..run[0] + run.len(), is_intact(run[0]))).collect::<Vec<_>>()
+        });
+        let (groups, prefetch): (Vec<_>, _) = (groups.collect(), view.prefetcher());
+        for (number, (group, is_intact)) in groups.iter().enumerate() {
+            let upcoming =
+                &groups[if number == 0 { 0 } else { number + 1 }..groups.len().min(number + 2)];
+            upcoming
+                .iter()
+                .filter(|(_, is_intact)| !is_intact)
+                .for_each(|(group, _)| prefetch(group.clone()));
+            let depth = if *is_intact { Depth::Rows } else { Depth::Everything };
+            view.walk(group.clone(), &selection, depth, &mut |index, item| {
+                let (slot, present) = match item {
+                    Item::Chunk(slot, chunk) => {
+                        read_bytes += u64::from(chunk.counts().bytes);
+                        progress(read_bytes, total_bytes);
+                        (slot, chunk.first_offset()..chunk.next_offset())
+                    }
+                    Item::Row(slot, first, summary) if *is_intact => {
+                        (slot, first..summary.next_offset)
+                    }
+                    Item::Row(slot, _, summary) => (slot, summary.next_offset..summary.next_offset),
+                    Item::Damage(damage, object) => {
+                        findings.add_damage(damage);
+                        damaged_objects.extend(object);
+                        damaged.insert(index);
+                        return Ok(());
+                    }
+                };
+                if let (Some(remaining), Some((_, log))) =
+                    (remaining.get_mut(&slot), view.state.logs.get_by_slot(slot))
+                {
+                    findings.add_hole(log.id, remaining.start..present.start.min(remaining.end));
+                    remaining.start = remaining.start.max(present.end);
+                }
+                Ok(())
+            })?;
+        }
+        drop(prefetch);
+        if findings.damage.is_empty() && findings.has_losses() {
+            findings
+                .add_damage(Damage::new("the journal", "lacks payloads that its state refers to"));
+        }
+        for (index, part) in view.parts.iter_mut().enumerate() {
+            part.is_damaged |= damaged.contains(&index);
+            intact.extend(part.segment().filter(|_| !part.is_damaged).map(|sorted| sorted.name()));
+        }
+        Ok(())
+    }
+
+    fn lost_offsets(&self) -> u64 {
+        self.findings.holes.values().flatten().map(|hole| hole.end - hole.start).sum()
+    }
+
+    /// Replaces the damaged segments whose entries the journal still has, if that saves anything.
+    fn rebuild_from_journal(&mut self, intact: &mut HashSet<String>) -> Result<()> {
+        let (lost_offsets, mut replaced) = (self.lost_offsets(), Vec::new());
+        for index in 0..self.view.parts.len() - 1 {
+            let part = &self.view.parts[index];
+            if lost_offsets > 0
+                && part.is_damaged
+                && let Some(state) = self.view.rebuild(&self.format, &part.positions)?
+            {
+                let rebuilt = Source::Rebuilt(Box::new(state));
+                replaced.push((index, mem::replace(&mut self.view.parts[index].source, rebuilt)));
+            }
+        }
+        if replaced.is_empty() {
+            return Ok(());
+        }
+        let before = self.findings.clone();
+        self.scan(intact, &|_, _| ())?;
+        if self.lost_offsets() < lost_offsets {
+            self.findings.damage = before.damage;
+            // The entries also have the transactions that an earlier repair gave up.
+            self.findings.undecided_logs.extend(self.view.state.logs.iter().map(|(_, log)| log.id));
+        } else {
+            // The entries can refer to data objects that were deleted after they were packed.
+            self.findings = before;
+            for (index, source) in replaced {
+                self.view.parts[index].source = source;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives up the transactional payloads whose outcome is no longer recorded. A `read_committed`
+    /// consumer would otherwise take them for committed.
+    fn give_up_undecided_transactions(&mut self) -> Result<()> {
+        let Self { view, findings, aborts, format, .. } = self;
+        let (mut indexes, mut owners, mut undecided) =
+            (Selection::new(), BTreeMap::new(), Selection::new());
+        for (slot, name, log) in view.state.logs.iter_slots() {
+            let index = view.state.logs.find(&format!("{name}{ABORTED_INDEX_SUFFIX}"));
+            let is_hidden = name.ends_with(ABORTED_INDEX_SUFFIX) || name.contains(COMPACTED_PREFIX);
+            if !is_hidden && findings.undecided_logs.contains(&log.id)
+                || index.is_some_and(|(_, index)| findings.holes.contains_key(&index.id))
+            {
+                undecided.insert(slot, log.start_offset()..log.next_offset());
+            }
+            if let Some((index_slot, index)) = index
+                && (undecided.contains_key(&slot) || findings.holes.contains_key(&log.id))
+            {
+                indexes.insert(index_slot, index.start_offset()..index.next_offset());
+                owners.insert(index_slot, slot);
+            }
+        }
+        for_each_payload(view, &indexes, |slot, entry| {
+            let mut reader = ByteReader(entry.bytes);
+            if let (Some(producer), Some(first_offset)) = (reader.varint(), reader.varint()) {
+                // An entry's timestamp field holds the offset of the control record.
+                aborts.insert(
+                    (owners[&slot], entry.time_ms),
+                    IndexedAbort { producer, first_offset },
+                );
+            }
+        })?;
+
+        let mut scans = BTreeMap::new();
+        for_each_payload(view, &undecided, |slot, payload| {
+            let Some((_, log)) = view.state.logs.get_by_slot(slot) else { return };
+            let scan = scans.entry(slot).or_insert_with(|| TransactionScan::new(log.id));
+            let offsets = payload.offset..payload.offset + u64::from(payload.count);
+            if findings.overlaps_hole(log.id, &(scan.next..offsets.end)) {
+                scan.undecided.extend(mem::take(&mut scan.open));
+            }
+            scan.next = offsets.end;
+            match (format.transaction_role)(payload.bytes) {
+                None => {}
+                Some((producer, TransactionRole::Data)) => {
+                    scan.open.entry(producer).or_default().push(offsets);
+                }
+                Some((producer, TransactionRole::Commit)) => _ = scan.open.remove(&producer),
+                Some((producer, TransactionRole::Abort)) => {
+                    let mut data = scan.open.remove(&producer).unwrap_or_default();
+                    let abort = aborts.get(&(slot, payload.offset));
+                    data.retain(|offsets| {
+                        abort.is_none_or(|abort| offsets.start < abort.first_offset)
+                    });
+                    scan.undecided.push((producer, data));
+                }
+            }
+        })?;
+        let transactions = view.state.transactions.iter_from(Box::default());
+        let open: BTreeMap<_, _> =
+            transactions.map(|(_, open)| (open.producer.id, &open.logs)).collect();
+        for (slot, scan) in scans {
+            for (producer, data) in scan.undecided.into_iter().chain(scan.open) {
+                let open_from = open.get(&producer).and_then(|logs| logs.get(&slot));
+                for offsets in data {
+                    if open_from.is_none_or(|(_, first_offset)| offsets.start < *first_offset) {
+                        findings.add_hole(scan.log, offsets);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The transactions of one log, as far as its payloads have been read.
+struct TransactionScan {
+    log: LogId,
+    next: Offset,
+    /// The offsets of each producer's payloads since its last control record.
+    open: BTreeMap<u64, Vec<Range<Offset>>>,
+    /// The payloads whose control record or index entry may be lost, with their producer.
+    undecided: Vec<(u64, Vec<Range<Offset>>)>,
+}
+
+impl TransactionScan {
+    fn new(log: LogId) -> Self {
+        Self { log, next: 0, open: BTreeMap::new(), undecided: Vec::new() }
+    }
+}
+
+/// Visits the readable payloads of the selected logs, each with the slot of its log.
+fn for_each_payload(
+    view: &View,
+    selection: &Selection,
+    mut visit: impl FnMut(u32, Payload<'_>),
+) -> Result<()> {
+    if selection.is_empty() {
+        return Ok(());
+    }
+    view.groups(0).into_iter().try_for_each(|group| {
+        view.walk(group, selection, Depth::Payloads, &mut |_, item| {
+            if let Item::Chunk(slot, chunk) = item {
+                let payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
+                payloads.for_each(|payload| visit(slot, payload));
+            }
+            Ok(())
+        })
+    })
+}

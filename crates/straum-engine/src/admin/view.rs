@@ -1,0 +1,676 @@
+//! The most that can be read from a storage: its segments in order, and the state at the end of
+//! its journal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::entries::{JournalItem, get_entry, is_anchor, read_entries};
+use super::replay::{Findings, Replay};
+use super::storage::{Listing, SegmentId, Storage, StoredEntry, segment_location};
+use super::{AdminError, Damage, RecordFormat, Result, io_error};
+use crate::command::COMPACTED_PREFIX;
+use crate::disk::recovery::{open_segment, read_header};
+use crate::files::names::{sorted_segment_name, wal_segment_name};
+use crate::files::open_error::OpenError;
+use crate::files::{Directory, File, ReadFile};
+use crate::identity::JournalId;
+use crate::objects::location::ObjectLocation;
+use crate::offset::{MAX_OFFSET, Position};
+use crate::predecessor::JournalEnd;
+use crate::shared::format::{FormatError, decode_entry, entry_checksum};
+use crate::shared::segments::{DataObjectRange, SEGMENT_LIST_REGISTER, SegmentList};
+use crate::sorted::file::SortedSegment;
+use crate::state::State;
+use crate::state::compacted_prefix::CompactedPrefix;
+use crate::state::snapshot_map::SnapshotMap;
+
+/// The number of log ids skipped when the next one is not known exactly, so that none is reused.
+const SKIPPED_LOG_IDS: u64 = 1 << 32;
+/// The number of files that vote on the journal's id.
+const ID_VOTES: usize = 5;
+
+/// The payloads that a range of entries appended.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) positions: Range<Position>,
+    pub(super) source: Source,
+    /// The data objects that the segment list records for it, if it is listed.
+    pub(super) data_objects: Option<Vec<DataObjectRange>>,
+    pub(super) is_damaged: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Source {
+    Stored(Arc<SortedSegment>),
+    /// The frozen payloads of a state that was rebuilt from the journal.
+    Rebuilt(Box<State>),
+    /// The frozen payloads of the view's state.
+    Tail,
+    Lost,
+}
+
+impl Part {
+    fn new(positions: Range<Position>, source: Source) -> Self {
+        let is_damaged = matches!(source, Source::Lost);
+        Self { positions, source, data_objects: None, is_damaged }
+    }
+
+    fn from_segment(sorted: SortedSegment) -> Self {
+        let positions = sorted.header.first_position..sorted.trailer.end_position;
+        Self::new(positions, Source::Stored(Arc::new(sorted)))
+    }
+
+    pub(super) fn segment(&self) -> Option<&Arc<SortedSegment>> {
+        if let Source::Stored(sorted) = &self.source { Some(sorted) } else { None }
+    }
+}
+
+pub(super) fn segment_id(sorted: &SortedSegment) -> SegmentId {
+    (sorted.header.first_position, sorted.trailer.generation)
+}
+
+/// Returns whether a segment holds a snapshot of the state. Rewriting drops it.
+pub(super) fn has_snapshot(sorted: &SortedSegment) -> bool {
+    let trailer = &sorted.trailer;
+    trailer.state_pos < trailer.index_pos || trailer.generation == 0 && !trailer.is_incomplete
+}
+
+#[derive(Debug)]
+pub(super) struct View {
+    pub(super) storage: Storage,
+    pub(super) journal_id: JournalId,
+    pub(super) listing: Listing,
+    /// The parts in order, without gaps. The last one is the [tail](Source::Tail).
+    pub(super) parts: Vec<Part>,
+    /// The frozen state after the last entry.
+    pub(super) state: State,
+    pub(super) findings: Findings,
+    /// The end of the entries that were applied.
+    pub(super) end: JournalEnd,
+    /// The first position that nothing in the storage has used.
+    pub(super) unused_position: Position,
+    /// Whether the tail has entries other than anchors.
+    pub(super) has_commands: bool,
+    /// Whether the view omits the segments of an interrupted copy or repair.
+    is_rolled_back: bool,
+    /// Whether the state may lack the effects of some entries.
+    is_degraded: bool,
+}
+
+impl View {
+    /// Opens the last complete state of a storage. With `includes_incomplete`, opens the state
+    /// that an interrupted copy had reached instead.
+    pub(super) fn open(
+        storage: &Storage,
+        format: &RecordFormat,
+        includes_incomplete: bool,
+    ) -> Result<Self> {
+        let listing = storage.list()?;
+        let mut catalog = Catalog::new(storage, &listing)?;
+        let is_rolled_back = !includes_incomplete && catalog.omit_incomplete()?;
+        let (snapshot, mut replay) =
+            catalog.newest_snapshot(format, Position::MAX, includes_incomplete)?;
+        let start = replay.end;
+        let sorted_end = catalog.sorted_end()?.max(start.position);
+        catalog.replay(&mut replay)?;
+        let is_exact = replay.first_gap.unwrap_or(replay.end.position) >= sorted_end
+            && !catalog.has_copied_payloads(start.position)?;
+        let mut parts = catalog.parts(
+            &replay.state,
+            snapshot,
+            if is_exact { start.position } else { sorted_end },
+        )?;
+        if !is_exact {
+            drop(replay);
+            replay = catalog.piece_together(format, snapshot, &mut parts, sorted_end)?;
+            catalog.replay(&mut replay)?;
+        } else if replay.end == start && start.position > 0 {
+            catalog.check_last_entry(&mut replay)?;
+        }
+        replay.reached = replay.reached.max(sorted_end);
+        replay.finish();
+        catalog.check_later_segments(&replay.state, start.position)?;
+
+        let Catalog { journal_id, damage, .. } = catalog;
+        let Replay { state, mut findings, end, reached, has_commands, is_degraded, .. } = replay;
+        let later_damage = std::mem::take(&mut findings.damage);
+        damage.into_iter().chain(later_damage).for_each(|damage| findings.add_damage(damage));
+        if is_rolled_back && state.logs.count() == 0 && state.registers.approx_len() == 0 {
+            return Err(OpenError::Incomplete.into());
+        }
+        let tail_start = parts.last().map_or(0, |last| last.positions.end);
+        parts.push(Part::new(tail_start..end.position.max(tail_start), Source::Tail));
+        let after_files = listing.wal_segments.last().map_or(0, |last| last + 1);
+        let after_segments = listing.segments.last().map_or(0, |((first, _), _)| first + 1);
+        Ok(Self {
+            storage: storage.clone(),
+            journal_id,
+            parts,
+            state,
+            findings,
+            end,
+            unused_position: reached.max(tail_start).max(after_files).max(after_segments),
+            has_commands,
+            is_rolled_back,
+            is_degraded,
+            listing,
+        })
+    }
+
+    /// Fails if the view lacks anything that was acknowledged.
+    pub(super) fn require_complete(&self) -> Result<()> {
+        if self.is_rolled_back {
+            return Err(OpenError::Incomplete.into());
+        }
+        match self.findings.damage.last() {
+            Some(damage) if self.is_degraded || self.findings.has_losses() => {
+                Err(AdminError::DamagedSource(damage.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Replays the entries at `positions`, if the journal still has all of them and all since an
+    /// earlier snapshot. Returns a state whose frozen payloads are those of these entries.
+    pub(super) fn rebuild(
+        &self,
+        format: &RecordFormat,
+        positions: &Range<Position>,
+    ) -> Result<Option<State>> {
+        let mut catalog = Catalog::with_id(&self.storage, &self.listing, self.journal_id);
+        if !catalog.has_entry(positions.start)? {
+            return Ok(None);
+        }
+        let (_, mut replay) = catalog.newest_snapshot(format, positions.start, false)?;
+        for end in [positions.start, positions.end] {
+            replay.state.release_frozen();
+            let entries = replay.end.position..end;
+            if !entries.is_empty() {
+                if !catalog.has_entry(entries.start)? {
+                    return Ok(None);
+                }
+                catalog.replay_range(&mut replay, entries)?;
+            }
+            replay.finish();
+            if replay.end.position != end || replay.findings.has_losses() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(replay.state))
+    }
+}
+
+/// Reads the headers and trailers of segments on demand, and collects their damage.
+struct Catalog<'a> {
+    storage: &'a Storage,
+    listing: &'a Listing,
+    journal_id: JournalId,
+    /// The segments to consider, in order.
+    ids: Vec<SegmentId>,
+    /// The segments that were read. `None` if a segment is unreadable.
+    segments: BTreeMap<SegmentId, Option<SortedSegment>>,
+    /// The segments whose trailer was lost and has been reconstructed.
+    salvaged: BTreeSet<SegmentId>,
+    damage: Vec<Damage>,
+}
+
+impl<'a> Catalog<'a> {
+    /// Determines the journal's id by a vote of the newest files, so that one foreign file does
+    /// not condemn all others.
+    fn new(storage: &'a Storage, listing: &'a Listing) -> Result<Self> {
+        let mut votes = Vec::new();
+        for (id, size_bytes) in listing.segments.iter().rev() {
+            match read_segment(storage, *id, *size_bytes) {
+                Ok(sorted) => votes.push(sorted.header.journal_id),
+                Err(error) => _ = storage.to_damage(error)?,
+            }
+            if votes.len() == ID_VOTES {
+                break;
+            }
+        }
+        match storage {
+            Storage::Directory(files) => {
+                for first in listing.wal_segments.iter().rev().take(ID_VOTES) {
+                    let name = wal_segment_name(*first);
+                    match read_header(&**files, &name) {
+                        Ok((header, _)) => votes.push(header.journal_id),
+                        Err(error) => _ = storage.to_damage(error)?,
+                    }
+                }
+            }
+            Storage::Bucket(bucket) if votes.len() < 2 => {
+                let later = bucket.find_entry_after(0).map_err(io_error("entry/"))?;
+                for position in [0].into_iter().chain(later.into_iter().flat_map(|at| [at, at + 1]))
+                {
+                    let StoredEntry::Found(bytes) = get_entry(&**bucket, position)? else {
+                        continue;
+                    };
+                    match decode_entry(&bytes, position) {
+                        Ok((id, _)) => votes.push(id),
+                        Err(FormatError::Version(version)) if votes.is_empty() => {
+                            let file = bucket.object_key(ObjectLocation::Entry(position));
+                            let version = version.into();
+                            return Err(OpenError::UnsupportedVersion { file, version }.into());
+                        }
+                        Err(_) => {}
+                    }
+                }
+            }
+            Storage::Bucket(_) => {}
+        }
+        let winner =
+            votes.iter().rev().max_by_key(|id| votes.iter().filter(|other| other == id).count());
+        let journal_id = match winner {
+            Some(id) => *id,
+            None => salvage_journal_id(storage, listing).ok_or(OpenError::NoJournal)?,
+        };
+        Ok(Self::with_id(storage, listing, journal_id))
+    }
+
+    fn with_id(storage: &'a Storage, listing: &'a Listing, journal_id: JournalId) -> Self {
+        let ids = listing.segments.iter().map(|(id, _)| *id).collect();
+        let (segments, salvaged, damage) = Default::default();
+        Self { storage, listing, journal_id, ids, segments, salvaged, damage }
+    }
+
+    fn report(&mut self, error: impl Into<OpenError>) -> Result<()> {
+        self.damage.push(self.storage.to_damage(error)?);
+        Ok(())
+    }
+
+    /// Returns a segment, or `None` if it is unreadable.
+    fn get(&mut self, id: SegmentId) -> Result<Option<SortedSegment>> {
+        if let Some(known) = self.segments.get(&id) {
+            return Ok(*known);
+        }
+        let listed = self.listing.segments.binary_search_by_key(&id, |(id, _)| *id).ok();
+        let size_bytes = listed.and_then(|index| self.listing.segments[index].1);
+        let sorted = match read_segment(self.storage, id, size_bytes) {
+            Ok(sorted) if sorted.header.journal_id == self.journal_id => Some(sorted),
+            Ok(sorted) => {
+                self.report(OpenError::JournalIdMismatch { file: sorted.name() })?;
+                None
+            }
+            Err(error) => {
+                self.report(error)?;
+                self.salvage(id).inspect(|_| _ = self.salvaged.insert(id))
+            }
+        };
+        self.segments.insert(id, sorted);
+        Ok(sorted)
+    }
+
+    /// Reconstructs the trailer of a file. A bucket needs no such thing, since its segment list has
+    /// a copy of every trailer.
+    fn salvage(&self, (first, generation): SegmentId) -> Option<SortedSegment> {
+        let Storage::Directory(files) = self.storage else { return None };
+        let starts = self.ids.iter().map(|(first, _)| first).chain(&self.listing.wal_segments);
+        let end = *starts.filter(|start| **start > first).min()?;
+        let file = files.open(&sorted_segment_name(first, generation)).ok()?;
+        let mut sorted = SortedSegment::salvage(&file, file.size_bytes().ok()?, end, generation)?;
+        sorted.trailer.next_log_id = MAX_OFFSET; // Accept any id in the rows.
+        let header = sorted.header;
+        (header.journal_id == self.journal_id && header.first_position == first).then_some(sorted)
+    }
+
+    /// Omits the newest segments if an interrupted copy or repair wrote them, and returns whether
+    /// it did. If a broker has written after them, they were complete, and only the snapshot that
+    /// followed them is lost.
+    fn omit_incomplete(&mut self) -> Result<bool> {
+        let Some(id) = self.ids.last().copied() else { return Ok(false) };
+        let Some(newest) = self.get(id)?.filter(|sorted| sorted.trailer.is_incomplete) else {
+            return Ok(false);
+        };
+        let (later, mut has_commands) = (newest.trailer.end_position..Position::MAX, false);
+        read_entries(self.storage, self.listing, self.journal_id, later, &mut |item| {
+            has_commands |= matches!(item, JournalItem::Entry(_, entry, _) if !is_anchor(&entry));
+            Ok(())
+        })?;
+        while !has_commands
+            && let Some(id) = self.ids.last().copied()
+            && self.get(id)?.is_some_and(|sorted| sorted.trailer.is_incomplete)
+        {
+            self.ids.pop();
+        }
+        let problem = if has_commands {
+            "is not followed by a snapshot"
+        } else {
+            "was left by an interrupted copy or repair"
+        };
+        self.damage.push(Damage::new(self.storage.segment_name(id), problem));
+        Ok(!has_commands)
+    }
+
+    /// Returns whether a copy or a repair wrote a segment from `start` on. No entry has its payloads.
+    fn has_copied_payloads(&mut self, start: Position) -> Result<bool> {
+        for id in self.ids.clone().into_iter().filter(|(first, _)| *first >= start) {
+            if self.get(id)?.is_some_and(|sorted| sorted.trailer.is_incomplete) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns a position that the sorted segments are known to have reached.
+    fn sorted_end(&mut self) -> Result<Position> {
+        let Some(id) = self.ids.last().copied() else { return Ok(0) };
+        Ok(self.get(id)?.map_or(id.0 + 1, |sorted| sorted.trailer.end_position))
+    }
+
+    /// Starts a replay from the newest intact snapshot that ends at or before `limit`, or from the
+    /// beginning of the journal.
+    fn newest_snapshot<'f>(
+        &mut self,
+        format: &'f RecordFormat,
+        limit: Position,
+        includes_incomplete: bool,
+    ) -> Result<(Option<SortedSegment>, Replay<'f>)> {
+        for id in self.ids.clone().into_iter().rev().filter(|(first, _)| *first < limit) {
+            let is_candidate = |sorted: &SortedSegment| {
+                has_snapshot(sorted)
+                    && sorted.trailer.end_position <= limit
+                    && (includes_incomplete || !sorted.trailer.is_incomplete)
+            };
+            let Some(sorted) = self.get(id)?.filter(is_candidate) else { continue };
+            let mut state = State::default();
+            let mut has_producers = true;
+            if let Some(base) = sorted.header.base {
+                let base = self.get((base, 0))?;
+                match base.map(|base| self.restore(&base, State::default())).transpose()?.flatten()
+                {
+                    Some(older) => state.producers = older.producers,
+                    None => has_producers = false,
+                }
+            }
+            let Some(mut state) = self.restore(&sorted, state)? else { continue };
+            let is_salvaged = self.salvaged.contains(&id);
+            if is_salvaged {
+                state.logs.next_id = self.unused_log_id(&state);
+                let registers = state.registers.iter_from(Box::default());
+                state.last_version =
+                    registers.map(|(_, register)| register.version).max().unwrap_or(0);
+            }
+            let mut replay = Replay::new(format, state, sorted.end());
+            replay.has_checksum = !is_salvaged;
+            if !has_producers {
+                replay.degrade();
+            }
+            return Ok((Some(sorted), replay));
+        }
+        Ok((None, Replay::new(format, State::default(), JournalEnd::default())))
+    }
+
+    fn restore(&mut self, sorted: &SortedSegment, mut state: State) -> Result<Option<State>> {
+        match sorted.open_without_wal(self.storage)?.restore(&mut state) {
+            Ok(()) => Ok(Some(state)),
+            Err(error) => self.report(error).map(|()| None),
+        }
+    }
+
+    /// Returns a log id that no segment has used, without relying on the newest trailer.
+    fn unused_log_id(&self, state: &State) -> u64 {
+        let intact = self.segments.iter().filter(|(id, _)| !self.salvaged.contains(id));
+        let recorded = intact.filter_map(|(_, sorted)| Some(sorted.as_ref()?.trailer.next_log_id));
+        let used = state.logs.iter().map(|(_, log)| log.id);
+        recorded.chain(used).max().unwrap_or(0) + SKIPPED_LOG_IDS
+    }
+
+    fn has_entry(&self, position: Position) -> Result<bool> {
+        Ok(match self.storage {
+            Storage::Directory(_) => self.listing.wal_segments.contains(&position),
+            Storage::Bucket(bucket) => {
+                matches!(get_entry(&**bucket, position)?, StoredEntry::Found(_))
+            }
+        })
+    }
+
+    fn replay(&self, replay: &mut Replay<'_>) -> Result<()> {
+        self.replay_range(replay, replay.end.position..Position::MAX)
+    }
+
+    fn replay_range(&self, replay: &mut Replay<'_>, positions: Range<Position>) -> Result<()> {
+        read_entries(self.storage, self.listing, self.journal_id, positions, &mut |item| {
+            replay.handle(item);
+            Ok(())
+        })
+    }
+
+    /// Checks that a bucket's journal ends with its newest snapshot, and was not cut off there.
+    fn check_last_entry(&self, replay: &mut Replay<'_>) -> Result<()> {
+        let Storage::Bucket(bucket) = self.storage else { return Ok(()) };
+        let position = replay.end.position - 1;
+        let problem = match get_entry(&**bucket, position)? {
+            StoredEntry::Found(bytes)
+                if entry_checksum(&bytes, position) == Ok(replay.end.checksum) =>
+            {
+                return Ok(());
+            }
+            StoredEntry::Found(_) => "belongs to a different history",
+            StoredEntry::Corrupt => "is corrupt",
+            StoredEntry::Absent => "is missing",
+        };
+        let key = bucket.object_key(ObjectLocation::Entry(position));
+        replay.handle(JournalItem::Damage(Damage::new(key, problem)));
+        replay.handle(JournalItem::Unusable(position));
+        replay.handle(JournalItem::OpenEnd);
+        Ok(())
+    }
+
+    /// Reports the listed segments from `start` on that do not exist. The view does not need them,
+    /// but a broker would.
+    fn check_later_segments(&mut self, state: &State, start: Position) -> Result<()> {
+        for listed in segment_list(state).segments {
+            if listed.sorted.header.first_position >= start {
+                self.get(segment_id(&listed.sorted))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the parts for the entries before `end`: the listed segments, if this is a shared
+    /// journal, and then those that the file names suggest.
+    fn parts(
+        &mut self,
+        state: &State,
+        snapshot: Option<SortedSegment>,
+        end: Position,
+    ) -> Result<Vec<Part>> {
+        let mut parts = Vec::new();
+        for listed in segment_list(state).segments {
+            let id = segment_id(&listed.sorted);
+            if id.0 >= end || parts.last().is_some_and(|last: &Part| id.0 < last.positions.end) {
+                continue;
+            }
+            let is_listed = self.ids.binary_search(&id).is_ok();
+            // An older snapshot lists segments that have been merged and deleted since.
+            let other =
+                self.ids.iter().rfind(|other| other.0 == id.0).copied().filter(|_| !is_listed);
+            if let Some(merged) = other.map(|other| self.get(other)).transpose()?.flatten()
+                && merged.trailer.end_position >= listed.sorted.trailer.end_position
+                && merged.trailer.end_position <= end
+            {
+                parts.push(Part::from_segment(merged));
+                continue;
+            }
+            let is_damaged = !is_listed && self.get(id)?.is_none();
+            let data_objects = Some(listed.data_objects);
+            parts.push(Part { data_objects, is_damaged, ..Part::from_segment(listed.sorted) });
+        }
+        let mut position = match (parts.last(), self.storage, self.ids.first()) {
+            (Some(last), ..) => last.positions.end,
+            (None, Storage::Bucket(_), Some((first, _))) => *first,
+            _ => 0,
+        };
+        while position < end {
+            let from = self.ids.partition_point(|(first, _)| *first < position);
+            let to = self.ids.partition_point(|(first, _)| *first <= position);
+            let next_start = self.ids.get(to).map_or(end, |(first, _)| end.min(*first));
+            let mut part = Part::new(position..next_start, Source::Lost);
+            let is_bucket = matches!(self.storage, Storage::Bucket(_));
+            if let Some(snapshot) =
+                snapshot.filter(|sorted| is_bucket && sorted.header.first_position == position)
+            {
+                part = Part::from_segment(snapshot);
+            } else if from == to {
+                let name = self.storage.segment_name((position, 0));
+                self.damage.push(Damage::new(name, "is missing"));
+            } else {
+                for index in (from..to).rev() {
+                    let id = self.ids[index];
+                    if let Some(sorted) = self.get(id)? {
+                        let is_damaged = index + 1 < to || self.salvaged.contains(&id);
+                        part = Part {
+                            is_damaged: is_damaged | !self.has_retained_wal(&sorted)?,
+                            ..Part::from_segment(sorted)
+                        };
+                        break;
+                    }
+                }
+            }
+            position = part.positions.end;
+            parts.push(part);
+        }
+        self.drop_forked(&mut parts);
+        Ok(parts)
+    }
+
+    /// Returns whether a segment's retained WAL segment, if any, has the right header and size.
+    fn has_retained_wal(&mut self, sorted: &SortedSegment) -> Result<bool> {
+        let (Storage::Directory(files), Some(name)) = (self.storage, sorted.retained_wal_name())
+        else {
+            return Ok(true);
+        };
+        match open_segment(&**files, &name, sorted.header.first_position, self.journal_id) {
+            Ok((header, _)) if header.size_bytes == sorted.header.retained_wal_bytes => Ok(true),
+            Ok(_) => self.report(OpenError::corrupt(&name, 0)).map(|()| false),
+            Err(error) => self.report(error).map(|()| false),
+        }
+    }
+
+    /// Gives up the segments that their successor does not continue.
+    fn drop_forked(&mut self, parts: &mut [Part]) {
+        for index in 1..parts.len() {
+            if let (Some(earlier), Some(later)) =
+                (parts[index - 1].segment(), parts[index].segment())
+                && earlier.trailer.last_checksum != later.header.previous_checksum
+                && !self.salvaged.contains(&segment_id(earlier))
+            {
+                let name = self.storage.segment_name(segment_id(earlier));
+                self.damage.push(Damage::new(name, "belongs to a different history"));
+                parts[index - 1] = Part::new(parts[index - 1].positions.clone(), Source::Lost);
+            }
+        }
+    }
+
+    /// Starts a replay after the last readable segment, although that has no intact snapshot. The
+    /// logs come from the newest readable rows, and everything else from an older snapshot.
+    fn piece_together<'f>(
+        &mut self,
+        format: &'f RecordFormat,
+        snapshot: Option<SortedSegment>,
+        parts: &mut Vec<Part>,
+        sorted_end: Position,
+    ) -> Result<Replay<'f>> {
+        while parts.pop_if(|part| part.segment().is_none()).is_some() {}
+        let segments: Vec<_> = parts.iter().rev().filter_map(Part::segment).collect();
+        let end = segments.first().map_or_else(JournalEnd::default, |newest| newest.end());
+        let (mut state, mut has_all_rows) = (State::default(), true);
+        for number in
+            0..segments.iter().map(|sorted| sorted.trailer.block_count()).max().unwrap_or(0)
+        {
+            for sorted in &segments {
+                let reader = sorted.open_without_wal(self.storage)?;
+                match reader.read_rows(number) {
+                    Ok(rows) => {
+                        for (name, slot, log) in rows {
+                            state.logs.restore(slot, &name, log.summary);
+                        }
+                        break;
+                    }
+                    Err(error) => self.report(error)?,
+                }
+                has_all_rows = false;
+            }
+        }
+        state.logs.finish_restore(self.unused_log_id(&state));
+        if let Some(snapshot) = snapshot {
+            snapshot.open_without_wal(self.storage)?.restore_state_items(&mut state)?;
+            state.last_version = snapshot.trailer.last_version;
+        }
+        state.set_time(segments.first().map_or(0, |newest| newest.trailer.newest_time_ms));
+        let start = snapshot.map_or(0, |snapshot| snapshot.trailer.end_position);
+        let mut findings = Findings { has_unknown_losses: !has_all_rows, ..Findings::default() };
+        if start < end.position {
+            findings.lost_entries.push(start..end.position);
+            findings.undecided_logs = state.logs.iter().map(|(_, log)| log.id).collect();
+            (state.producers, state.transactions) = Default::default();
+            reattach_compacted_prefixes(&mut state);
+        }
+        state.rebuild_transaction_indexes();
+        state.rebuild_topic_indexes();
+        let names: Vec<_> = state.logs.iter().map(|(name, _)| name.to_owned()).collect();
+        let mut replay = Replay::new(format, state, end);
+        replay.has_checksum &=
+            segments.first().is_some_and(|newest| !self.salvaged.contains(&segment_id(newest)));
+        (replay.findings, replay.reached) = (findings, sorted_end.max(end.position));
+        replay.degrade();
+        for name in &names {
+            replay.ensure_partition(name);
+        }
+        if let Some(newest) =
+            segments.first().filter(|newest| !has_snapshot(newest) && !newest.trailer.is_incomplete)
+        {
+            let name = self.storage.segment_name(segment_id(newest));
+            self.damage
+                .push(Damage::new(name, "is the last readable segment, and has no snapshot"));
+        }
+        Ok(replay)
+    }
+}
+
+fn read_segment(
+    storage: &Storage,
+    id: SegmentId,
+    size_bytes: Option<u64>,
+) -> std::result::Result<SortedSegment, OpenError> {
+    let name = &sorted_segment_name(id.0, id.1);
+    let size_bytes = match (storage, size_bytes) {
+        (Storage::Directory(files), _) => return SortedSegment::read(&**files, name),
+        (Storage::Bucket(_), Some(size_bytes)) => size_bytes,
+        (Storage::Bucket(bucket), None) => {
+            let sizes = bucket.sizes(&[segment_location(id)]);
+            sizes.map_err(OpenError::io_error_mapper(name))?.into_iter().sum()
+        }
+    };
+    let file = storage.open(name).map_err(OpenError::io_error_mapper(name))?;
+    SortedSegment::read_from(&file, size_bytes, name)
+}
+
+/// Takes the journal's id from the corrupt header of the only WAL segment. The checksums of its
+/// entries show whether that part of the header is intact.
+fn salvage_journal_id(storage: &Storage, listing: &Listing) -> Option<JournalId> {
+    let (mut id, name) = ([0; 16], wal_segment_name(*listing.wal_segments.last()?));
+    storage.open(&name).ok()?.read_at(16, &mut id).ok();
+    Some(JournalId::new(id))
+}
+
+fn segment_list(state: &State) -> SegmentList {
+    let register = state.registers.get(SEGMENT_LIST_REGISTER);
+    register.and_then(|register| SegmentList::decode(&register.value)).unwrap_or_default()
+}
+
+/// Attaches each compacted prefix that ends where its log starts.
+fn reattach_compacted_prefixes(state: &mut State) {
+    let prefixes = state.logs.iter().filter_map(|(name, prefix)| {
+        let log = state.logs.get(name.split_once(COMPACTED_PREFIX)?.0)?;
+        let is_attached = log.start_offset() > 0 && prefix.next_offset() == log.start_offset();
+        is_attached
+            .then(|| (log.id, CompactedPrefix { log_name: name.into(), checkpoint: [].into() }))
+    });
+    let prefixes: Vec<_> = prefixes.collect();
+    state.compacted_prefixes = SnapshotMap::default();
+    for (id, prefix) in prefixes {
+        state.compacted_prefixes.insert(id, prefix);
+    }
+}

@@ -1,0 +1,104 @@
+//! The reference from a journal entry to its predecessor, which makes the journal a verified chain.
+//!
+//! ```text
+//! predecessor = checksum (4)  length  effects?
+//! effects     = last-version  (name-crc (4)  next-offset)*
+//! ```
+//!
+//! Numbers without a width are varints. Offsets are assigned when an entry is applied, so losing an
+//! entry would shift the offsets of all later ones. The effects let a repair restore those offsets,
+//! and tell which ones the lost entry had assigned. Nothing else reads them.
+
+use crate::bytes::{ByteReader, put_bytes, put_varint};
+use crate::offset::{Offset, Position};
+
+/// The end of a journal, or of a prefix of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JournalEnd {
+    /// The position after the last entry.
+    pub position: Position,
+    /// The checksum of the last entry, which depends on all earlier ones. 0 if there is none.
+    pub checksum: u32,
+}
+
+/// What an entry records about the entry before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Predecessor<'a> {
+    /// Its checksum, or 0 in the first entry of a journal.
+    pub(crate) checksum: u32,
+    /// Its encoded [`EntryEffects`]. Empty if the writer did not know them.
+    pub(crate) effects: &'a [u8],
+}
+
+impl<'a> Predecessor<'a> {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.checksum.to_le_bytes());
+        put_bytes(self.effects, out);
+    }
+
+    pub(crate) fn decode(reader: &mut ByteReader<'a>) -> Option<Self> {
+        Some(Self { checksum: reader.u32()?, effects: reader.length_prefixed_bytes()? })
+    }
+}
+
+/// The counters that an entry advanced, with their values after it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct EntryEffects {
+    /// The latest register version.
+    pub(crate) last_version: u64,
+    /// The [name checksum](log_name_crc) and next offset of every log that grew, and possibly of
+    /// some others.
+    pub(crate) log_ends: Vec<(u32, Offset)>,
+}
+
+impl EntryEffects {
+    pub(crate) fn encode<'a>(
+        last_version: u64,
+        log_ends: impl Iterator<Item = (&'a str, Offset)>,
+        out: &mut Vec<u8>,
+    ) {
+        put_varint(last_version, out);
+        for (name, next_offset) in log_ends {
+            out.extend_from_slice(&log_name_crc(name).to_le_bytes());
+            put_varint(next_offset, out);
+        }
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = ByteReader(bytes);
+        let mut effects = Self { last_version: reader.varint()?, log_ends: Vec::new() };
+        while !reader.is_empty() {
+            effects.log_ends.push((reader.u32()?, reader.varint()?));
+        }
+        Some(effects)
+    }
+}
+
+/// Returns the checksum that stands for a log name. Unlike a slot or a log id, it does not depend
+/// on earlier entries.
+pub(crate) fn log_name_crc(name: &str) -> u32 {
+    crc32fast::hash(name.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn predecessor_round_trips_and_rejects_truncation() {
+        let (mut effects, mut bytes) = (Vec::new(), Vec::new());
+        EntryEffects::encode(7, [("123456789", 300)].into_iter(), &mut effects);
+        let predecessor = Predecessor { checksum: 0x0403_0201, effects: &effects };
+        predecessor.encode(&mut bytes);
+        assert_eq!(bytes, [1, 2, 3, 4, 7, 7, 0x26, 0x39, 0xf4, 0xcb, 0xac, 2]);
+        assert_eq!(Predecessor::decode(&mut ByteReader(&bytes)), Some(predecessor));
+        for length in 0..bytes.len() {
+            assert_eq!(Predecessor::decode(&mut ByteReader(&bytes[..length])), None, "{length}");
+        }
+
+        let expected = EntryEffects { last_version: 7, log_ends: vec![(0xCBF4_3926, 300)] };
+        assert_eq!(EntryEffects::decode(&effects), Some(expected));
+        assert_eq!(EntryEffects::decode(&effects[..effects.len() - 1]), None);
+        assert_eq!(EntryEffects::decode(&[]), None, "empty effects are unknown");
+    }
+}

@@ -1,0 +1,593 @@
+//! Tests of `admin`: a campaign that damages every file of a journal in every way, and copies
+//! between directories and buckets. `STRAUM_SEEDS` sets the number of journals in the campaign.
+
+#![allow(clippy::print_stdout, reason = "a failing test shows the last case that it printed")]
+
+mod journal;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use journal::{Contents, Files, Journal, Location, Workload, format, topic_log};
+use straum_engine::admin::{self, AdminError, DumpItem, Report};
+use straum_engine::{
+    Append, COMPACTED_PREFIX, Command, OpenError, ProducerSequence, TransactionEnd,
+    TransactionalProducer,
+};
+
+fn verify(location: &Location) -> Report {
+    admin::verify(&location.storage(), &format(), &|_, _| ()).unwrap().report()
+}
+
+fn repair(location: &Location) {
+    let assessment = admin::verify(&location.storage(), &format(), &|_, _| ()).unwrap();
+    assessment.repair(&|_, _| ()).unwrap();
+}
+
+fn copy(from: &Location, to: &Location) -> Result<u64, AdminError> {
+    let report = admin::copy(&from.storage(), &to.storage(), &format(), &["broker/"], &|_, _| ())?;
+    Ok(report.copied_bytes)
+}
+
+/// A journal with its workload, at a location.
+fn populate(is_bucket: bool, seed: u64, entries: usize) -> (Location, Journal, Workload) {
+    let location = Location::new(is_bucket, &Files::new());
+    let (mut journal, mut workload) = (location.start(true).unwrap(), Workload::new(seed));
+    workload.run(&mut journal, entries);
+    (location, journal, workload)
+}
+
+/// Returns the damaged versions of a file. `None` stands for removing it.
+fn harms(
+    bytes: &[u8],
+    older: Option<&Vec<u8>>,
+    rng: &mut fastrand::Rng,
+) -> Vec<(String, Option<Vec<u8>>)> {
+    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
+    let mut harms = vec![("removed".to_owned(), None)];
+    for length in [rng.usize(..used), bytes.len() - 1] {
+        harms.push((format!("truncated to {length}"), Some(bytes[..length].to_vec())));
+    }
+    for pos in [rng.usize(..used), rng.usize(..used), rng.usize(used * 3 / 4..used)] {
+        let mut flipped = bytes.to_vec();
+        flipped[pos] ^= 1 << rng.u8(..8);
+        harms.push((format!("flipped at {pos}"), Some(flipped)));
+    }
+    let (mut zeroed, pos) = (bytes.to_vec(), rng.usize(..used));
+    zeroed[pos..used.min(pos + 300)].fill(0);
+    harms.push((format!("zeroed from {pos}"), Some(zeroed)));
+    harms.extend(older.map(|older| ("rolled back".to_owned(), Some(older.clone()))));
+    harms.retain(|(_, harmed)| harmed.as_deref() != Some(bytes));
+    harms
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Verdict {
+    NoEffect,
+    /// The journal lost its last entries, and nothing shows that.
+    Undetectable,
+    RepairedWithoutLoss,
+    RepairedWithExactLoss,
+    RepairedWithUnknownLoss,
+}
+
+/// Checks everything that is promised about a damaged journal.
+fn check_damaged(location: &Location, expected: &Contents, is_last_file: bool) -> Verdict {
+    let (before, report) = (location.files(), verify(location));
+    assert!(location.files() == before, "verifying has modified the storage");
+    let trial = Location::new(location.is_bucket(), &before);
+    let served = trial.start(false).map(|journal| journal.contents());
+    if let Ok(served) = &served {
+        served.assert_subset_of(expected);
+    }
+    if report.damage.is_empty() {
+        let served = served.expect("a start fails on what verifies as intact");
+        assert!(!served.has_read_errors, "a read fails on what verifies as intact");
+        assert!(served == *expected || is_last_file, "data is lost silently");
+        return if served == *expected { Verdict::NoEffect } else { Verdict::Undetectable };
+    }
+    if let Ok(served) = served.as_ref().map(|served| &served.ends) {
+        assert!(
+            *served == expected.ends || is_last_file,
+            "a start succeeds with other end offsets"
+        );
+    }
+
+    repair(location);
+    let after: BTreeSet<_> = location.files().into_values().collect();
+    assert!(before.values().all(|bytes| after.contains(bytes)), "the repair has deleted a file");
+    assert_eq!(verify(location).damage, [], "after the repair of {report:?}");
+    let mut journal = location.start(false).unwrap();
+    let repaired = journal.contents();
+    assert!(!repaired.has_read_errors);
+    repaired.assert_subset_of(expected);
+    let is_reported = |log: &str, offset: u64| {
+        let mut losses = report.losses.iter().filter(|(_, offsets)| offsets.contains(&offset));
+        losses.any(|(name, _)| journal::is_named(log, name))
+    };
+    for (key @ (log, offset), _) in expected.records() {
+        let is_beyond_end = *offset >= repaired.ends.get(log).copied().unwrap_or(0);
+        if is_beyond_end {
+            assert!(report.has_unknown_losses, "{key:?} will be assigned again: {report:?}");
+        } else {
+            let is_lost = !repaired.payloads.contains_key(key);
+            assert_eq!(is_lost, is_reported(log, *offset), "{key:?} in {report:?}");
+            let is_hidden = expected.committed.contains(key) && !repaired.committed.contains(key);
+            assert!(
+                is_lost || !is_hidden || report.has_unknown_losses,
+                "{key:?} is hidden: {report:?}"
+            );
+        }
+    }
+    if report.lost_entries.is_empty() && !report.has_unknown_losses {
+        assert_eq!(repaired.metadata, expected.metadata, "{report:?}");
+    }
+    // The journal is usable, also for rewriting the repaired segments.
+    journal.append_to_all_logs(12);
+    let continued = journal.contents();
+    drop(journal);
+    assert_eq!(verify(location).damage, []);
+    assert!(location.start(false).unwrap().contents() == continued);
+    match () {
+        () if report.has_unknown_losses => Verdict::RepairedWithUnknownLoss,
+        () if report.losses.is_empty() => Verdict::RepairedWithoutLoss,
+        () => Verdict::RepairedWithExactLoss,
+    }
+}
+
+fn run_campaign(is_bucket: bool) {
+    let seeds = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    let mut verdicts = BTreeMap::new();
+    for seed in 0..seeds {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let (location, mut journal, mut workload) = populate(is_bucket, seed, 40 + rng.usize(..30));
+        let older = location.files();
+        workload.run(&mut journal, 5);
+        journal.shut_down();
+        let (expected, files) = (journal.contents(), location.files());
+        drop(journal);
+        assert_eq!(verify(&location).damage, []);
+        let is_journal = |name: &&String| name.starts_with("entry/") || name.contains(".wal");
+        let last_file = files.keys().rfind(is_journal).unwrap();
+        for (index, (name, bytes)) in files.iter().enumerate() {
+            // Most entries of a bucket are in a segment, and needed by nobody.
+            if name.starts_with("entry/")
+                && index % 8 != 0
+                && files.range(name.clone()..last_file.clone()).count() > 12
+            {
+                continue;
+            }
+            for (harm, harmed) in harms(bytes, older.get(name), &mut rng) {
+                println!("seed {seed}: {name} {harm}");
+                let mut files = files.clone();
+                match harmed {
+                    Some(harmed) => files.insert(name.clone(), harmed),
+                    None => files.remove(name),
+                };
+                let verdict =
+                    check_damaged(&Location::new(is_bucket, &files), &expected, name == last_file);
+                *verdicts.entry(verdict).or_insert(0) += 1;
+            }
+        }
+    }
+    println!("verdicts: {verdicts:?}");
+    for verdict in [Verdict::NoEffect, Verdict::RepairedWithoutLoss, Verdict::RepairedWithExactLoss]
+    {
+        assert!(verdicts.contains_key(&verdict), "no case was {verdict:?}");
+    }
+}
+
+#[test]
+fn campaign_on_directory() {
+    run_campaign(false);
+}
+
+#[test]
+fn campaign_on_bucket() {
+    run_campaign(true);
+}
+
+/// Several files are damaged at once, so that the journal cannot make up for a segment.
+#[test]
+fn campaign_with_several_damaged_files() {
+    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    for (seed, is_bucket) in (0..seeds).flat_map(|seed| [(seed, false), (seed, true)]) {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let (location, mut journal, _) = populate(is_bucket, seed, 40 + rng.usize(..30));
+        journal.shut_down();
+        let (expected, intact) = (journal.contents(), location.files());
+        drop(journal);
+        let last_file = intact
+            .keys()
+            .rfind(|name| name.starts_with("entry/") || name.contains(".wal"))
+            .unwrap();
+        for _ in 0..15 {
+            let mut files = intact.clone();
+            for (name, bytes) in intact.iter().filter(|(name, _)| *name != last_file) {
+                if rng.u8(..5) == 0 {
+                    let (harm, harmed) = rng
+                        .choice(harms(bytes, None, &mut fastrand::Rng::with_seed(seed)))
+                        .unwrap();
+                    println!("seed {seed}: {name} {harm}");
+                    files.remove(name);
+                    files.extend(harmed.map(|harmed| (name.clone(), harmed)));
+                }
+            }
+            println!("checking");
+            check_damaged(&Location::new(is_bucket, &files), &expected, false);
+        }
+    }
+}
+
+#[test]
+fn lost_entry_costs_only_its_own_records() {
+    for is_bucket in [false, true] {
+        let (location, mut journal, _) = populate(is_bucket, 1, 0);
+        for payload in ["p0 before", "p0 THE LOST ONE", "p0 after"] {
+            journal.append(&topic_log(1, 0), payload.as_bytes());
+            journal.append(&topic_log(1, 1), b"p0 other");
+        }
+        journal.shut_down();
+        drop(journal);
+        let mut files = location.files();
+        let marker = |bytes: &Vec<u8>| bytes.windows(4).position(|window| window == b"LOST");
+        for bytes in files.values_mut() {
+            marker(bytes).inspect(|pos| bytes[*pos] ^= 1);
+        }
+        files.retain(|name, _| !name.starts_with("segment/"));
+        let location = Location::new(is_bucket, &files);
+        assert!(location.start(false).is_err());
+        let report = verify(&location);
+        let losses: Vec<_> =
+            report.losses.iter().map(|(log, offsets)| format!("{log} {offsets:?}")).collect();
+        assert_eq!((losses, report.has_unknown_losses), (vec!["t1-0 1..2".to_owned()], false));
+        repair(&location);
+        let mut journal = location.start(false).unwrap();
+        assert_eq!(journal.contents().payloads[&(topic_log(1, 0), 2)], b"p0 after");
+        assert_eq!(journal.append(&topic_log(1, 0), b"p0 next"), 3);
+    }
+}
+
+/// Two copies of one journal diverge, and a restore mixes their files.
+#[test]
+fn files_of_a_diverged_copy_are_rejected() {
+    for is_bucket in [false, true] {
+        let (location, journal, _) = populate(is_bucket, 2, 10);
+        drop(journal);
+        let [ours, theirs] = ["p0 ours  ", "p0 theirs"].map(|payload| {
+            let location = Location::new(is_bucket, &location.files());
+            let mut journal = location.start(false).unwrap();
+            (0..100).for_each(|_| _ = journal.append(&topic_log(1, 0), payload.as_bytes()));
+            drop(journal);
+            location.files()
+        });
+        let newest = |kind: &str| ours.keys().rfind(|name| name.contains(kind)).unwrap();
+        let name = newest(if is_bucket { "entry/" } else { ".wal" });
+        let mut mixed = ours.clone();
+        assert_ne!(mixed.insert(name.clone(), theirs[name].clone()).as_ref(), Some(&theirs[name]));
+        let location = Location::new(is_bucket, &mixed);
+        let error = location.start(false).err().unwrap();
+        assert!(error.contains("different"), "{error}");
+        repair(&location);
+        let contents = location.start(false).unwrap().contents();
+        assert!(contents.payloads.values().all(|payload| payload != b"p0 theirs"));
+    }
+}
+
+#[test]
+fn copies_are_equal_and_incremental_between_all_kinds_of_storage() {
+    for (from_bucket, to_bucket) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (source, mut journal, mut workload) = populate(from_bucket, 3, 0);
+        let backup = Location::new(to_bucket, &Files::new());
+        for entries in [60, 0, 1, 25] {
+            let appended_bytes = workload.run(&mut journal, entries);
+            let copied_bytes = copy(&source, &backup).unwrap();
+            assert!(copied_bytes <= appended_bytes, "{copied_bytes} of {appended_bytes}");
+            assert_eq!(verify(&backup).damage, []);
+            let restored = Location::new(from_bucket, &Files::new());
+            copy(&backup, &restored).unwrap();
+            for location in [Location::new(to_bucket, &backup.files()), restored] {
+                let mut started = location.start(false).unwrap();
+                assert!(started.contents() == journal.contents());
+                // Producers and open transactions continue in the copy.
+                workload.clone().run(&mut started, 15);
+                drop(started);
+                assert_eq!(verify(&location).damage, []);
+                assert!(matches!(copy(&source, &location), Err(AdminError::ForeignDestination)));
+            }
+        }
+    }
+}
+
+#[test]
+fn copy_reclaims_deleted_payloads_and_omits_registers() {
+    for to_bucket in [false, true] {
+        let (source, mut journal, _) = populate(false, 4, 60);
+        journal.write(&[Command::SetRegister { name: "broker/1", value: Some(b"") }]);
+        let backup = Location::new(to_bucket, &Files::new());
+        copy(&source, &backup).unwrap();
+        let segment_bytes = || {
+            let files = backup
+                .files()
+                .into_iter()
+                .filter(|(name, _)| name.contains("segment/") || name.contains(".sorted"));
+            files.map(|(_, bytes)| bytes.len()).sum::<usize>()
+        };
+        let before_bytes = segment_bytes();
+        for register in ["topic/t1", "topic/t2", "topic/t3"] {
+            journal.write(&[Command::DeleteTopic { register }]);
+        }
+        copy(&source, &backup).unwrap();
+        assert!(segment_bytes() < before_bytes / 3, "{} of {before_bytes}", segment_bytes());
+        assert!(backup.start(false).unwrap().engine().register("broker/1").is_none());
+    }
+}
+
+#[test]
+fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
+    let (source, mut journal, mut workload) = populate(false, 5, 30);
+    let first = Location::new(true, &Files::new());
+    copy(&source, &first).unwrap();
+    let old = journal.contents();
+    workload.run(&mut journal, 30);
+    let (new, mut refusals) = (journal.contents(), 0);
+    for (files, previous) in [(Files::new(), None), (first.files(), Some(&old))] {
+        for writes in 2.. {
+            let backup = Location::new(true, &files);
+            backup.fail_after_writes(writes);
+            if copy(&source, &backup).is_ok() {
+                break;
+            }
+            let [started, resumed, repaired] =
+                [(); 3].map(|()| Location::new(true, &backup.files()));
+            match started.start(false) {
+                Ok(started) => assert!(started.contents() == new, "after {writes} writes"),
+                Err(error) => {
+                    assert_eq!(error, OpenError::Incomplete.to_string());
+                    let result = copy(&started, &Location::new(true, &Files::new()));
+                    assert!(matches!(result, Err(AdminError::Storage(OpenError::Incomplete))));
+                    refusals += 1;
+                    if let Some(previous) = previous {
+                        repair(&repaired);
+                        assert!(repaired.start(false).unwrap().contents() == *previous);
+                    }
+                }
+            }
+            // An anchor and a marker come before the anchor and the segment with the payloads.
+            assert_eq!(copy(&source, &resumed).unwrap() > 0, writes < 4);
+            assert!(resumed.start(false).unwrap().contents() == new);
+        }
+    }
+    assert!(refusals >= 4, "{refusals}");
+}
+
+#[test]
+fn interrupted_repair_can_be_run_again() {
+    let (location, mut journal, _) = populate(true, 6, 50);
+    journal.shut_down();
+    let mut files = location.files();
+    files.remove(&files.keys().find(|name| name.starts_with("data/")).unwrap().clone());
+    files.remove(
+        &files.keys().filter(|name| name.starts_with("entry/")).nth_back(2).unwrap().clone(),
+    );
+    let uninterrupted = Location::new(true, &files);
+    repair(&uninterrupted);
+    let expected = uninterrupted.start(false).unwrap().contents();
+    for writes in 0.. {
+        let location = Location::new(true, &files);
+        location.fail_after_writes(writes);
+        if admin::verify(&location.storage(), &format(), &|_, _| ())
+            .unwrap()
+            .repair(&|_, _| ())
+            .is_ok()
+        {
+            break;
+        }
+        let location = Location::new(true, &location.files());
+        repair(&location);
+        assert!(location.start(false).unwrap().contents() == expected, "after {writes} writes");
+    }
+}
+
+#[test]
+fn repair_refuses_a_bucket_that_a_broker_writes_to() {
+    let (location, mut journal, _) = populate(true, 7, 20);
+    let assessment = admin::verify(&location.storage(), &format(), &|_, _| ()).unwrap();
+    journal.append(&topic_log(1, 0), b"p0");
+    let before = location.files();
+    assert!(matches!(assessment.repair(&|_, _| ()), Err(AdminError::InUse)));
+    assert!(location.files() == before);
+}
+
+#[test]
+fn copy_refuses_a_source_that_was_rolled_back_or_has_lost_data() {
+    let (source, journal, _) = populate(false, 8, 40);
+    drop(journal);
+    let backup = Location::new(false, &Files::new());
+    for (payload, appends) in [("p0 first", 3), ("p0 other", 1), ("p0 other", 9)] {
+        let source = Location::new(false, &source.files());
+        let mut journal = source.start(false).unwrap();
+        (0..appends).for_each(|_| _ = journal.append(&topic_log(1, 0), payload.as_bytes()));
+        match copy(&source, &backup) {
+            Ok(_) => assert_eq!(payload, "p0 first"),
+            Err(error) => assert!(matches!(error, AdminError::DivergedSource), "{error}"),
+        }
+    }
+    let mut files = source.files();
+    files
+        .remove(&files.keys().filter(|name| name.contains(".sorted")).nth_back(1).unwrap().clone());
+    let result = copy(&Location::new(false, &files), &Location::new(true, &Files::new()));
+    assert!(matches!(result, Err(AdminError::DamagedSource(_))), "{result:?}");
+}
+
+/// Removes the first file whose name contains `kind` and whose content contains `marker`, or
+/// corrupts it there if it is a WAL segment.
+fn destroy(location: &Location, kind: &str, marker: &[u8]) -> Location {
+    let mut files = location.files();
+    files.retain(|name, _| !name.starts_with("quarantine"));
+    let find = |bytes: &[u8]| bytes.windows(marker.len()).position(|window| window == marker);
+    let found = files.iter().find_map(|(name, bytes)| {
+        Some((name.clone(), find(bytes).filter(|_| name.contains(kind))?))
+    });
+    let (name, pos) = found.unwrap();
+    if kind == ".wal" {
+        files.get_mut(&name).unwrap()[pos] ^= 1;
+    } else {
+        files.remove(&name);
+    }
+    Location::new(location.is_bucket(), &files)
+}
+
+fn without_newest_segments(location: &Location, count: usize) -> Location {
+    let mut files = location.files();
+    files.retain(|name, _| !name.starts_with("quarantine"));
+    let segments =
+        files.keys().filter(|name| name.starts_with("segment/") || name.contains(".sorted"));
+    for name in segments.rev().take(count).cloned().collect::<Vec<_>>() {
+        files.remove(&name);
+    }
+    Location::new(location.is_bucket(), &files)
+}
+
+#[test]
+fn copy_and_repair_survive_the_loss_of_their_snapshots() {
+    for is_bucket in [false, true] {
+        let (source, journal, _) = populate(false, 11, 40);
+        let backup = Location::new(is_bucket, &Files::new());
+        copy(&source, &backup).unwrap();
+        let damaged = without_newest_segments(&backup, 1);
+        repair(&damaged);
+        let mut repaired = damaged.start(false).unwrap();
+        assert!(repaired.contents() == journal.contents());
+        repaired.append(&topic_log(1, 0), b"p0 after the repair");
+        repaired.shut_down();
+        let expected = repaired.contents();
+        drop(repaired);
+        for count in [1, 2] {
+            let damaged = without_newest_segments(&damaged, count);
+            repair(&damaged);
+            let contents = damaged.start(false).unwrap().contents();
+            let is_plain = |(_, payload): &(_, &Vec<u8>)| payload[0] == b'p';
+            assert!(contents.records().filter(is_plain).eq(expected.records().filter(is_plain)));
+        }
+    }
+}
+
+#[test]
+fn second_repair_does_not_restore_aborted_records() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+    let sequence =
+        Some(ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 });
+    let append =
+        Append { producer: sequence, transaction: Some(0), ..Append::new(log, b"d\x01 aborted") };
+    journal.write(&[Command::Append(append)]);
+    (0..12).for_each(|_| _ = journal.append(log, b"p0 plain"));
+    let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
+    let abort = TransactionEnd {
+        issuer,
+        is_commit: false,
+        bumps_epoch: true,
+        new_producer_id: 9,
+        control_record: b"a\x01",
+    };
+    journal.write(&[
+        Command::EndTransaction(abort),
+        Command::SetRegister { name: "THE ABORT", value: None },
+    ]);
+    journal.shut_down();
+    let expected = journal.contents();
+    let location = destroy(&location, "entry/", b"THE ABORT");
+    repair(&location);
+    let location = destroy(&location, "segment/", b"p0 plain");
+    repair(&location);
+    location.start(false).unwrap().contents().assert_subset_of(&expected);
+}
+
+#[test]
+fn entries_after_a_lost_one_are_used_as_evidence() {
+    let lost = Command::SetRegister { name: "LOST", value: None };
+    let (log, prefix) = (&topic_log(1, 0), &format!("{}{COMPACTED_PREFIX}1", topic_log(1, 0)));
+    let append = |log, payload| Command::Append(Append::new(log, payload));
+    let recreate = Command::PutTopic {
+        register: "topic/t1",
+        id: 7,
+        partitions: 1,
+        max_total_partitions: 9,
+        metadata: b"",
+    };
+    let run = |entries: &[&[Command<'_>]]| {
+        let (mut location, mut journal, _) = populate(false, 13, 0);
+        journal.write(&[append(log, b"p0 first"), append(log, b"p0 second")]);
+        for commands in entries {
+            journal.write(commands);
+        }
+        journal.shut_down();
+        drop(journal);
+        for _ in entries.iter().filter(|commands| commands.contains(&lost)) {
+            location = destroy(&location, ".wal", b"LOST");
+        }
+        repair(&location);
+        (location.start(false).unwrap(), location)
+    };
+
+    let (journal, _dir) =
+        run(&[&[lost, Command::DeleteTopic { register: "topic/t1" }], &[recreate]]);
+    assert_eq!(journal.engine().topic("topic/t1").unwrap().id, 7);
+
+    let truncate = Command::Truncate { log, before: 3 };
+    let (mut journal, _dir) = run(&[&[lost, append(log, b"p0 third")], &[lost], &[truncate]]);
+    assert_eq!(journal.append(log, b"p0 fourth"), 3);
+
+    let compact = Command::Compact { log, id: 0, prefix, end: 2, checkpoint: b"" };
+    let (journal, _dir) =
+        run(&[&[lost, append(prefix, b"p0 first")], &[append(prefix, b"p0 second")], &[compact]]);
+    assert_eq!(journal.contents().payloads.len(), 2);
+}
+
+#[test]
+fn dump_lists_segments_and_then_entries() {
+    for is_bucket in [false, true] {
+        let (location, mut journal, _) = populate(is_bucket, 9, 40);
+        journal.write(&[Command::Truncate { log: &topic_log(1, 1), before: 1 }]);
+        let (mut next, mut last_command) = (0, String::new());
+        admin::dump(&location.storage(), &format(), &mut |item| {
+            match item {
+                DumpItem::Segment { positions, .. } => {
+                    assert_eq!(std::mem::replace(&mut next, positions.end), positions.start);
+                }
+                DumpItem::Entry { position, .. } => {
+                    assert_eq!(std::mem::replace(&mut next, position + 1), position);
+                }
+                DumpItem::Command { kind, log: Some(log), .. } => {
+                    last_command = format!("{kind} {log}");
+                }
+                _ => {}
+            }
+            Ok(())
+        })
+        .unwrap();
+        assert_eq!(last_command, "truncate t1-1");
+    }
+}
+
+#[test]
+fn running_engine_notices_that_its_directory_has_changed() {
+    for harm in ["removed", "rolled back", "moved"] {
+        let (location, mut journal, _) = populate(false, 10, 0);
+        let (older, dir) = (location.files(), location.dir());
+        journal.append(&topic_log(1, 0), b"p0");
+        let Journal::Disk(engine) = &mut journal else { unreachable!() };
+        engine.verify_end().unwrap();
+        let (name, bytes) = older.last_key_value().unwrap();
+        match harm {
+            "removed" => std::fs::remove_file(dir.join(name)).unwrap(),
+            "rolled back" => std::fs::write(dir.join(name), bytes).unwrap(),
+            _ => std::fs::rename(&dir, dir.with_extension("old")).unwrap(),
+        }
+        engine.append("log", b"hides the damage").unwrap();
+        engine.sync(straum_engine::system::now()).unwrap();
+        assert!(engine.verify_end().unwrap_err().is_data_loss(), "{harm}");
+        assert!(engine.append("log", b"lost").is_err());
+    }
+}

@@ -1,0 +1,649 @@
+//! A journal in a real directory or in a bucket in memory, a workload for it, and what its readers
+//! observe.
+//!
+//! A payload starts with its role (`p` plain, `d` transactional data, `c` commit, `a` abort) and a
+//! producer id.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use straum_engine::admin::{Bucket, LogName, RecordFormat, Storage, StoredEntry, TransactionRole};
+use straum_engine::shared::{
+    BlockingObjectStore, Effect, GetResponse, ObjectLocation, ObjectStorageSettings,
+    PacingSettings, PutResponse, Replica, ReplicaSettings, Snapshot, entry_checksum,
+};
+use straum_engine::{
+    Append, Command, Engine, JournalId, Now, OffsetCommitMode, Options, Outcome, ProducerEpoch,
+    ProducerSequence, ReadBudget, ReadError, TransactionEnd, TransactionalProducer, WriteBatch,
+    partition_log, split_partition_log, system,
+};
+use tempfile::TempDir;
+
+const PLACEHOLDER: &[u8] = b"-";
+
+pub(super) fn format() -> RecordFormat {
+    RecordFormat {
+        placeholder: PLACEHOLDER.into(),
+        abort_marker: |producer| vec![b'a', u8::try_from(producer).unwrap()],
+        transaction_role: |payload| match *payload {
+            [b'd', producer, ..] => Some((producer.into(), TransactionRole::Data)),
+            [b'c', producer] => Some((producer.into(), TransactionRole::Commit)),
+            [b'a', producer] => Some((producer.into(), TransactionRole::Abort)),
+            _ => None,
+        },
+        topic_metadata: Vec::new(),
+    }
+}
+
+pub(super) fn topic_log(topic: u8, partition: u32) -> String {
+    partition_log(topic.into(), partition)
+}
+
+pub(super) fn is_named(log: &str, name: &LogName) -> bool {
+    let (id, partition) = split_partition_log(log).unwrap();
+    name.partition == Some(partition)
+        && [format!("t{id}"), format!("recovered-{id:032x}")].contains(&name.topic)
+}
+
+/// The contents of files or objects, by name.
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Debug)]
+pub(super) struct MemoryBucket {
+    objects: Mutex<Files>,
+    remaining_writes: AtomicI64,
+}
+
+impl MemoryBucket {
+    fn get(&self, location: ObjectLocation) -> io::Result<Vec<u8>> {
+        let objects = self.objects.lock().unwrap();
+        objects.get(&location.object_key()).cloned().ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    fn set(&self, key: String, bytes: Option<Vec<u8>>) -> io::Result<()> {
+        if self.remaining_writes.fetch_sub(1, Ordering::Relaxed) <= 0 {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        let mut objects = self.objects.lock().unwrap();
+        objects.remove(&key);
+        objects.extend(bytes.map(|bytes| (key, bytes)));
+        Ok(())
+    }
+
+    fn list(&self) -> Vec<(ObjectLocation, u64)> {
+        let objects = self.objects.lock().unwrap();
+        let parse = |(key, bytes): (&String, &Vec<u8>)| {
+            Some((ObjectLocation::from_object_key(key)?, bytes.len() as u64))
+        };
+        objects.iter().filter_map(parse).collect()
+    }
+}
+
+impl BlockingObjectStore for MemoryBucket {
+    fn read(
+        &self,
+        parts: &[(ObjectLocation, Range<u64>)],
+        sink: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<()> {
+        for (location, range) in parts {
+            let [start, end] = [range.start, range.end].map(|pos| usize::try_from(pos).unwrap());
+            sink(self.get(*location)?.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?);
+        }
+        Ok(())
+    }
+
+    fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
+        locations.iter().map(|location| Ok(self.get(*location)?.len() as u64)).collect()
+    }
+
+    fn create(
+        &self,
+        location: ObjectLocation,
+        next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
+    ) -> Result<(), ReadError> {
+        let (mut bytes, file) = (Vec::new(), location.object_key());
+        while let Some(part) = next_part()? {
+            bytes.extend(part);
+        }
+        assert!(self.get(location).is_err(), "{file} is overwritten");
+        self.set(file.clone(), Some(bytes)).map_err(|error| ReadError::Io { file, error })
+    }
+}
+
+impl Bucket for MemoryBucket {
+    fn object_key(&self, location: ObjectLocation) -> String {
+        location.object_key()
+    }
+
+    fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>> {
+        Ok(self
+            .list()
+            .into_iter()
+            .filter(|(location, _)| matches!(location, ObjectLocation::Segment { .. }))
+            .collect())
+    }
+
+    fn get_entries(&self, positions: Range<u64>) -> io::Result<Vec<StoredEntry>> {
+        let get = |position| match self.get(ObjectLocation::Entry(position)) {
+            Ok(bytes) if entry_checksum(&bytes, position).is_ok() => StoredEntry::Found(bytes),
+            Ok(_) => StoredEntry::Corrupt,
+            Err(_) => StoredEntry::Absent,
+        };
+        Ok(positions.map(get).collect())
+    }
+
+    fn find_entry_after(&self, position: u64) -> io::Result<Option<u64>> {
+        Ok(self.list().into_iter().find_map(|(location, _)| match location {
+            ObjectLocation::Entry(later) if later > position => Some(later),
+            _ => None,
+        }))
+    }
+
+    fn put_entry(&self, position: u64, entry: Vec<u8>) -> io::Result<bool> {
+        let location = ObjectLocation::Entry(position);
+        if self.get(location).is_ok() {
+            Ok(false)
+        } else {
+            self.set(location.object_key(), Some(entry)).map(|()| true)
+        }
+    }
+
+    fn prefetch(&self, _: ObjectLocation, _: Range<u64>) {}
+
+    fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()> {
+        self.set(format!("{directory}/{}", location.object_key()), self.get(location).ok())
+    }
+
+    fn delete(&self, location: ObjectLocation) -> io::Result<()> {
+        self.set(location.object_key(), None)
+    }
+}
+
+pub(super) enum Location {
+    Directory(TempDir),
+    Bucket(Arc<MemoryBucket>),
+}
+
+fn read_files(dir: &Path, prefix: &str, files: &mut Files) {
+    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        let name = format!("{prefix}{}", entry.file_name().display());
+        if entry.path().is_dir() {
+            read_files(&entry.path(), &format!("{name}/"), files);
+        } else if !name.contains(".new") && name != "straum.reserve" {
+            files.insert(name, fs::read(entry.path()).unwrap());
+        }
+    }
+}
+
+impl Location {
+    pub(super) fn new(is_bucket: bool, files: &Files) -> Self {
+        if is_bucket {
+            let (objects, remaining_writes) = (Mutex::new(files.clone()), i64::MAX.into());
+            return Self::Bucket(Arc::new(MemoryBucket { objects, remaining_writes }));
+        }
+        // Thousands of fsyncs are much faster in memory.
+        let location =
+            Self::Directory(TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap());
+        fs::create_dir(location.dir()).unwrap();
+        for (name, bytes) in files {
+            fs::write(location.dir().join(name), bytes).unwrap();
+        }
+        location
+    }
+
+    pub(super) fn is_bucket(&self) -> bool {
+        matches!(self, Self::Bucket(_))
+    }
+
+    pub(super) fn dir(&self) -> PathBuf {
+        let Self::Directory(root) = self else { unreachable!() };
+        root.path().join("data")
+    }
+
+    pub(super) fn fail_after_writes(&self, writes: i64) {
+        let Self::Bucket(bucket) = self else { unreachable!() };
+        bucket.remaining_writes.store(writes, Ordering::Relaxed);
+    }
+
+    pub(super) fn files(&self) -> Files {
+        let mut files = Files::new();
+        match self {
+            Self::Directory(_) => read_files(&self.dir(), "", &mut files),
+            Self::Bucket(bucket) => files.clone_from(&bucket.objects.lock().unwrap()),
+        }
+        files
+    }
+
+    /// Opens the storage for writing, or for reading if an engine has locked it.
+    pub(super) fn storage(&self) -> Storage {
+        match self {
+            Self::Directory(_) => Storage::lock_directory(&self.dir())
+                .or_else(|_| Storage::read_directory(&self.dir()))
+                .unwrap(),
+            Self::Bucket(bucket) => Storage::Bucket(Arc::clone(bucket) as _),
+        }
+    }
+
+    /// Starts the journal as a broker would.
+    pub(super) fn start(&self, creates: bool) -> Result<Journal, String> {
+        let Self::Bucket(bucket) = self else {
+            let options = Options::default().segment_bytes(2_048).create(creates);
+            return options
+                .open(self.dir())
+                .map(|(engine, _)| Journal::Disk(Box::new(engine)))
+                .map_err(|error| error.to_string());
+        };
+        let objects = ObjectStorageSettings {
+            object_store: Arc::clone(bucket) as _,
+            linger_ns: 0,
+            retained_entries: 64 * 12,
+            segment_bytes: 1 << 20,
+        };
+        let snapshot = Snapshot::load_newest(&objects, bucket.list_segments().unwrap())
+            .map_err(|error| error.to_string())?;
+        let settings = ReplicaSettings {
+            instance: fastrand::u64(..),
+            identity: JournalId::new(*b"identity of test"),
+            peer_count: 0,
+            seed: 1,
+            pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
+            objects: Some(objects),
+        };
+        let mut replica = match snapshot {
+            Some(snapshot) => Replica::from_snapshot(&settings, snapshot, 0),
+            None => Replica::new(&settings, 0),
+        };
+        replica.set_time(0, system::now().time_ms);
+        let mut shared = SharedJournal { replica, bucket: Arc::clone(bucket), now_ns: 0 };
+        shared.run()?;
+        let end = shared.replica.journal_end();
+        let has_last_entry = end.position.checked_sub(1).is_none_or(|last| {
+            let entry = bucket.get(ObjectLocation::Entry(last));
+            entry.is_ok_and(|entry| entry_checksum(&entry, last) == Ok(end.checksum))
+        });
+        if !has_last_entry || bucket.find_entry_after(end.position).unwrap().is_some() {
+            return Err(format!("the entries around {} are missing or different", end.position));
+        }
+        Ok(Journal::Shared(Box::new(shared)))
+    }
+}
+
+pub(super) struct SharedJournal {
+    replica: Replica,
+    bucket: Arc<MemoryBucket>,
+    now_ns: u64,
+}
+
+impl SharedJournal {
+    /// Performs the replica's I/O until it is idle, and returns the outcomes.
+    fn run(&mut self) -> Result<Vec<Outcome>, String> {
+        let mut outcomes = Vec::new();
+        loop {
+            let output = self.replica.poll();
+            output.failure.map_or(Ok(()), |failure| Err(failure.to_string()))?;
+            outcomes.extend(output.outcomes.iter().map(|(_, outcome)| *outcome));
+            if output.effects.is_empty() {
+                let Some(at_ns) =
+                    output.timeout_at_ns.filter(|at_ns| *at_ns < self.now_ns + 100_000_000)
+                else {
+                    return Ok(outcomes);
+                };
+                self.now_ns = self.now_ns.max(at_ns);
+                self.replica.handle_timeout(self.now_ns);
+            }
+            for effect in output.effects {
+                match effect {
+                    Effect::Put { location, .. } if self.bucket.get(location).is_ok() => {
+                        self.replica.handle_put(self.now_ns, location, PutResponse::AlreadyExists);
+                    }
+                    Effect::Put { location, bytes } => {
+                        self.bucket.set(location.object_key(), Some(bytes.to_vec())).unwrap();
+                        self.replica.handle_put(self.now_ns, location, PutResponse::Created);
+                    }
+                    Effect::Get { location } => {
+                        let bytes = self.bucket.get(location);
+                        let response =
+                            bytes.as_deref().map_or(GetResponse::NotFound, GetResponse::Found);
+                        self.replica.handle_get(self.now_ns, location, self.now_ns, response);
+                    }
+                    Effect::SendMessage { .. } => {}
+                }
+            }
+        }
+    }
+}
+
+pub(super) enum Journal {
+    Disk(Box<Engine>),
+    Shared(Box<SharedJournal>),
+}
+
+/// A log's name and an offset.
+pub(super) type Key = (String, u64);
+
+/// What the readers of a journal observe.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Contents {
+    /// The readable payloads, without placeholders.
+    pub(super) payloads: BTreeMap<Key, Vec<u8>>,
+    /// The records that a `read_committed` consumer receives.
+    pub(super) committed: BTreeSet<Key>,
+    pub(super) ends: BTreeMap<String, u64>,
+    pub(super) metadata: Vec<String>,
+    pub(super) has_read_errors: bool,
+    /// The offsets before these are deleted.
+    starts: BTreeMap<String, u64>,
+}
+
+impl Contents {
+    /// Returns the payloads that are not control records.
+    pub(super) fn records(&self) -> impl Iterator<Item = (&Key, &Vec<u8>)> {
+        self.payloads.iter().filter(|(_, payload)| b"pd".contains(&payload[0]))
+    }
+
+    /// Asserts that no payload is wrong or has moved, and that no aborted one is visible. Payloads
+    /// whose deletion was lost may reappear.
+    #[track_caller]
+    pub(super) fn assert_subset_of(&self, original: &Self) {
+        let is_retained =
+            |(log, offset): &Key| original.starts.get(log).is_some_and(|start| offset >= start);
+        for (key, payload) in self.payloads.iter().filter(|(key, _)| is_retained(key)) {
+            assert_eq!(original.payloads.get(key), Some(payload), "{key:?}");
+        }
+        let mut visible = self.committed.iter().filter(|key| is_retained(key));
+        assert_eq!(
+            visible.find(|key| !original.committed.contains(*key)),
+            None,
+            "is not committed"
+        );
+    }
+}
+
+impl Journal {
+    pub(super) fn engine(&self) -> &Engine {
+        match self {
+            Self::Disk(engine) => engine,
+            Self::Shared(shared) => shared.replica.engine(),
+        }
+    }
+
+    /// Writes commands as one entry.
+    pub(super) fn write(&mut self, commands: &[Command<'_>]) -> Vec<Outcome> {
+        let mut batch = WriteBatch::default();
+        for command in commands {
+            batch.push(command);
+        }
+        match self {
+            Self::Disk(engine) => {
+                let outcomes = engine.write(&batch).unwrap();
+                engine.sync(Now { time_ms: engine.time_ms(), ..system::now() }).unwrap();
+                outcomes
+            }
+            Self::Shared(shared) => {
+                shared.replica.propose(shared.now_ns, 1, &batch).unwrap();
+                shared.run().unwrap()
+            }
+        }
+    }
+
+    pub(super) fn append(&mut self, log: &str, payload: &[u8]) -> u64 {
+        self.write(&[Command::Append(Append::new(log, payload))])[0].offset().unwrap()
+    }
+
+    /// Appends to and truncates every partition, and lets background maintenance run.
+    pub(super) fn append_to_all_logs(&mut self, rounds: u64) {
+        let logs: Vec<_> = self
+            .engine()
+            .log_names()
+            .filter(|log| split_partition_log(log).is_some())
+            .map(str::to_owned)
+            .collect();
+        for round in 0..rounds {
+            let commands = logs.iter().flat_map(|log| {
+                [
+                    Command::Append(Append::new(log, b"p0 after the repair")),
+                    Command::Truncate { log, before: round * 2 },
+                ]
+            });
+            let commands: Vec<_> =
+                commands.chain([Command::SetRegister { name: "round", value: None }]).collect();
+            self.write(&commands);
+            if let Self::Shared(shared) = self
+                && let Some(rewritten) =
+                    shared.replica.next_rewrite().and_then(|job| job.run().unwrap())
+            {
+                shared.replica.finish_rewrite(shared.now_ns, rewritten);
+                shared.run().unwrap();
+            }
+        }
+    }
+
+    /// Writes what a broker writes at a clean shutdown.
+    pub(super) fn shut_down(&mut self) {
+        match self {
+            Self::Disk(engine) => {
+                engine.mark_shutdown();
+                engine.sync(system::now()).unwrap();
+            }
+            Self::Shared(_) => {
+                _ = self.write(&[Command::SetRegister { name: "broker/1", value: None }]);
+            }
+        }
+    }
+
+    pub(super) fn contents(&self) -> Contents {
+        let (engine, mut contents) = (self.engine(), Contents::default());
+        for log in engine.log_names().filter(|log| split_partition_log(log).is_some()) {
+            let bounds = engine.bounds(log).unwrap();
+            contents.starts.insert(log.into(), bounds.start_offset);
+            contents.ends.insert(log.into(), bounds.next_offset);
+            let (mut from, mut is_complete) = (bounds.start_offset, true);
+            while let Some(plan) = engine.read(log, from, 1 << 20, &mut ReadBudget::new(1 << 20, 0))
+            {
+                let Ok(payloads) = plan.fetch() else {
+                    (from, is_complete) = (from + 1, false);
+                    continue;
+                };
+                assert!(payloads.iter().next().unwrap().offset <= from, "a read skips offsets");
+                from = payloads.next_offset().unwrap();
+                for payload in payloads.iter().filter(|payload| payload.bytes != PLACEHOLDER) {
+                    contents.payloads.insert((log.into(), payload.offset), payload.bytes.into());
+                }
+            }
+            let search = engine.aborted_transactions(log, bounds.start_offset);
+            match search.map_or(Ok(Vec::new()), |search| search.execute(u64::MAX)) {
+                Ok(mut aborted) if is_complete => {
+                    // This is how Kafka's consumer filters aborted records.
+                    let mut aborting = BTreeSet::new();
+                    for (key, payload) in contents
+                        .payloads
+                        .range((log.into(), 0)..(log.into(), bounds.last_stable_offset))
+                    {
+                        aborting.extend(
+                            aborted
+                                .extract_if(.., |next| next.first_offset <= key.1)
+                                .map(|next| next.producer),
+                        );
+                        match (payload[0], u64::from(payload[1])) {
+                            (b'a', producer) => _ = aborting.remove(&producer),
+                            (b'd', producer) if aborting.contains(&producer) => {}
+                            (b'p' | b'd', _) => _ = contents.committed.insert(key.clone()),
+                            _ => {}
+                        }
+                    }
+                }
+                _ => contents.has_read_errors = true,
+            }
+        }
+        let registers =
+            ["config", "topic/"].into_iter().flat_map(|prefix| engine.registers(prefix));
+        contents.metadata.extend(registers.map(|(name, _, value)| format!("{name} {value:?}")));
+        contents.metadata.extend(
+            engine
+                .committed_offsets("g")
+                .map(|(log, committed)| format!("{log} {}", committed.offset)),
+        );
+        contents
+            .metadata
+            .extend(engine.transactions().map(|(id, state)| format!("{id} {state:?}")));
+        contents
+    }
+}
+
+/// Plain, idempotent and transactional producers, offset commits, truncations and topic changes.
+#[derive(Clone)]
+pub(super) struct Workload {
+    rng: fastrand::Rng,
+    entries: u32,
+    /// The next sequence number, by producer and log.
+    sequences: BTreeMap<(ProducerKey, String), u32>,
+}
+
+type ProducerKey = (u64, u16);
+
+const TRANSACTIONAL_IDS: [&str; 2] = ["x", "y"];
+
+impl Workload {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { rng: fastrand::Rng::with_seed(seed), entries: 0, sequences: BTreeMap::new() }
+    }
+
+    /// Writes about this many entries, and returns the size of the payloads that they can append.
+    /// It leaves transactions open only after exactly 60 entries.
+    pub(super) fn run(&mut self, journal: &mut Journal, entries: usize) -> u64 {
+        if self.entries == 0 {
+            self.entries = 1;
+            Self::put_topic(journal, 1);
+            Self::put_topic(journal, 2);
+            for (new_producer_id, transactional_id) in (1..).zip(TRANSACTIONAL_IDS) {
+                journal.write(&[Command::InitProducer {
+                    transactional_id,
+                    timeout_ms: 1,
+                    new_producer_id,
+                    expected: None,
+                    observed: None,
+                }]);
+            }
+        }
+        let mut appended_bytes = 0;
+        for _ in 0..entries {
+            self.entries += 1;
+            let log = &self.random_log();
+            let end = journal.engine().bounds(log).map_or(0, |bounds| bounds.last_stable_offset);
+            match self.rng.u8(..20) {
+                _ if self.entries == 25 => Self::put_topic(journal, 3),
+                0 => _ = journal.write(&[Command::Truncate { log, before: end / 3 }]),
+                1 => {
+                    _ = journal.write(&[Command::SetRegister {
+                        name: "config",
+                        value: Some(&self.entries.to_le_bytes()),
+                    }]);
+                }
+                2 => {
+                    let mode = OffsetCommitMode::Overwrite;
+                    journal.write(&[Command::CommitOffset {
+                        group: "g",
+                        log,
+                        offset: end,
+                        metadata: b"",
+                        mode,
+                    }]);
+                }
+                3..7 => {
+                    appended_bytes += Self::end_transaction(
+                        journal,
+                        TRANSACTIONAL_IDS[self.rng.usize(..2)],
+                        self.rng.bool(),
+                    );
+                }
+                _ => appended_bytes += self.produce(journal),
+            }
+        }
+        if entries != 60 {
+            for id in TRANSACTIONAL_IDS.into_iter().filter(|_| entries > 0) {
+                appended_bytes += Self::end_transaction(journal, id, self.rng.bool());
+            }
+        }
+        appended_bytes
+    }
+
+    fn random_log(&mut self) -> String {
+        topic_log(self.rng.u8(1..=if self.entries > 25 { 3 } else { 2 }), self.rng.u32(..2))
+    }
+
+    fn put_topic(journal: &mut Journal, id: u8) {
+        let register = &format!("topic/t{id}");
+        journal.write(&[Command::PutTopic {
+            register,
+            id: id.into(),
+            partitions: 2,
+            max_total_partitions: 9,
+            metadata: b"m",
+        }]);
+    }
+
+    fn end_transaction(journal: &mut Journal, transactional_id: &str, is_commit: bool) -> u64 {
+        let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+        let control_record =
+            &[if is_commit { b'c' } else { b'a' }, u8::try_from(producer.id).unwrap()];
+        let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
+        journal.write(&[Command::EndTransaction(TransactionEnd {
+            issuer,
+            is_commit,
+            bumps_epoch: true,
+            new_producer_id: 9,
+            control_record,
+        })]);
+        6 * 10 // A control record and an index entry in each log.
+    }
+
+    /// Appends a few payloads. Their sizes change in phases, so that some WAL segments are retained
+    /// and some payloads go to data objects.
+    fn produce(&mut self, journal: &mut Journal) -> u64 {
+        let padding = match (self.entries / 12 % 2, &*journal) {
+            (1, Journal::Disk(_)) => 100,
+            (1, Journal::Shared(_)) if self.entries.is_multiple_of(3) => 33_000,
+            _ => 4,
+        };
+        let mut appends = Vec::new();
+        for index in 0..self.rng.u8(2..5) {
+            let (log, count, kind) = (self.random_log(), self.rng.u32(1..4), self.rng.usize(..4));
+            let producer = match TRANSACTIONAL_IDS.get(kind) {
+                Some(id) => Some(journal.engine().transaction(id).unwrap().producer),
+                None => (kind == 2).then_some(ProducerEpoch { id: 3, epoch: 0 }),
+            };
+            let sequence = producer.map(|ProducerEpoch { id, epoch }| {
+                let next = self.sequences.entry(((id, epoch), log.clone())).or_default();
+                *next += count;
+                ProducerSequence { id, epoch, first_sequence: *next - count }
+            });
+            let mut payload = vec![
+                if kind < 2 { b'd' } else { b'p' },
+                producer.map_or(0, |producer| u8::try_from(producer.id).unwrap()),
+                index,
+            ];
+            payload.extend(self.entries.to_le_bytes().iter().cycle().take(padding));
+            appends.push((log, payload, count, sequence, (kind < 2).then_some(0)));
+        }
+        let commands = appends.iter().map(|(log, payload, count, producer, transaction)| {
+            let (count, producer, transaction) = (*count, *producer, *transaction);
+            Command::Append(Append {
+                count,
+                producer,
+                transaction,
+                has_predecessor: true,
+                ..Append::new(log, payload)
+            })
+        });
+        let outcomes = journal.write(&commands.collect::<Vec<_>>());
+        assert!(
+            outcomes.iter().all(|outcome| matches!(outcome, Outcome::Appended(_))),
+            "{outcomes:?}"
+        );
+        appends.iter().map(|(_, payload, ..)| payload.len() as u64).sum()
+    }
+}

@@ -1,0 +1,331 @@
+//! `straum storage`: verifies, dumps, repairs and copies a data directory or a bucket prefix.
+
+mod output;
+
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use straum_engine::admin::{self, AdminError, Progress, RecordFormat, Storage, TransactionRole};
+use straum_engine::{OpenError, ProducerEpoch};
+use tokio::runtime::Runtime;
+
+use super::settings::{UnsafeStoreUrl, check_store_url, is_memory_url};
+use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
+use crate::metrics::Metrics;
+use crate::protocol::batch;
+use crate::storage::bucket::AdminBucket;
+use crate::storage::location::{self, LocationError};
+use crate::storage::{Store, StoreOpenError};
+use output::Printer;
+
+/// The exit code for storage that is damaged, or that cannot be used as it is.
+const EXIT_DAMAGED: u8 = 3;
+/// A running broker writes to its bucket at least once in this time.
+const BROKER_SILENCE: Duration = Duration::from_secs(5);
+/// The registers that describe a cluster's running brokers, which a copy does not have.
+const BROKER_REGISTERS: [&str; 3] = [BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET];
+
+const MANUAL: &str = "\
+A LOCATION is a data directory, as in `serve --data-dir`, or a URL, as in `serve --store`.
+
+Examples:
+  # Back up a broker while it runs. Run it again to copy only what is new
+  straum storage copy ./straum-data ./straum-backup
+
+  # Check the backup
+  straum storage verify ./straum-backup
+
+  # Turn it into a cluster. A shared directory stands in for s3://BUCKET/PREFIX
+  straum storage copy ./straum-backup file://$PWD/straum-restored
+
+Exit codes:
+  0  Success; verify found no damage
+  1  The storage is unreachable or in use, or a system call failed
+  2  Usage error
+  3  The storage is damaged, incomplete or not what the command needs";
+
+/// The arguments of `straum storage`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = MANUAL)]
+pub struct StorageArgs {
+    #[command(subcommand)]
+    action: Action,
+    /// Print JSON: one object, or with `dump` one per line.
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Action {
+    /// Read and check everything, and name the partitions and offsets that are lost.
+    ///
+    /// This writes nothing, and brokers may be running. It exits with code 3 if it finds damage.
+    Verify {
+        /// A data directory or an object storage URL.
+        location: String,
+    },
+    /// List the segments with their offset ranges, and the entries after them with their commands.
+    ///
+    /// This writes nothing, and brokers may be running. It shows no record contents and no
+    /// credentials.
+    Dump {
+        /// A data directory or an object storage URL.
+        location: String,
+    },
+    /// Make damaged storage usable again, giving up what cannot be recovered.
+    ///
+    /// Without --accept-data-loss, this only prints what would be given up. All other records keep
+    /// their offsets, and consumers skip the lost ones. Replaced files are moved to quarantine/
+    /// within the storage; nothing is deleted. Stop all brokers first.
+    Repair {
+        /// A data directory or an object storage URL.
+        location: String,
+        /// Carry out the repair.
+        #[arg(long)]
+        accept_data_loss: bool,
+    },
+    /// Make a consistent copy: back up, restore, or move between a disk and object storage.
+    ///
+    /// Brokers may be running on FROM. The copy has everything that was acknowledged before the
+    /// command started: records and their offsets, topics, groups, transactions, users and ACLs.
+    /// Run it again to copy only what is new, or to resume after an interruption.
+    Copy {
+        /// The data directory or object storage URL to read.
+        from: String,
+        /// An empty location, or an earlier copy of FROM that no broker has written to.
+        to: String,
+    },
+}
+
+#[derive(Debug, thiserror::Error)]
+enum StorageError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    UnsafeUrl(#[from] UnsafeStoreUrl),
+    #[error("memory: exists only within a broker; name a data directory or another URL")]
+    Memory,
+    #[error("cannot open {0}: {1}")]
+    Directory(String, io::Error),
+    #[error("cannot open {0}: {1}")]
+    Url(String, StoreOpenError),
+    #[error("cannot use {0}: {1}")]
+    Location(String, LocationError),
+    #[error("cannot use {0}: no cluster data was found there; check the path or URL")]
+    Empty(String),
+    #[error("cannot {action}: {source}{}", next_step(source))]
+    Admin { action: String, source: AdminError },
+}
+
+fn next_step(error: &AdminError) -> &'static str {
+    match error {
+        AdminError::DamagedSource(_) => {
+            ". Run `straum storage verify` on the source to see what is affected"
+        }
+        AdminError::DamagedDestination(_)
+        | AdminError::ForeignDestination
+        | AdminError::DivergedSource => ". It was not modified; copy to an empty location instead",
+        AdminError::InUse => ". Stop it, and run this command again",
+        AdminError::Storage(OpenError::Incomplete) => {
+            ". Run that command again to finish it. If an earlier copy completed, `straum storage \
+             repair` goes back to that one"
+        }
+        _ => "",
+    }
+}
+
+impl StorageError {
+    fn admin(action: &str, location: &str) -> impl Fn(AdminError) -> Self {
+        move |source| match source {
+            AdminError::Storage(OpenError::NoJournal) => Self::Empty(location.to_owned()),
+            source => Self::Admin { action: action.to_owned(), source },
+        }
+    }
+
+    fn exit_code(&self) -> u8 {
+        match self {
+            Self::Directory(_, error) if error.kind() == io::ErrorKind::NotFound => EXIT_DAMAGED,
+            Self::Io(_)
+            | Self::Directory(..)
+            | Self::Location(_, LocationError::Failed(_))
+            | Self::Admin {
+                source: AdminError::InUse | AdminError::Storage(OpenError::Io { .. }),
+                ..
+            } => 1,
+            Self::UnsafeUrl(_) | Self::Memory | Self::Url(..) => 2,
+            Self::Location(..) | Self::Empty(_) | Self::Admin { .. } => EXIT_DAMAGED,
+        }
+    }
+}
+
+/// Runs the command, and returns the exit code that its help documents.
+pub(super) fn run(args: &StorageArgs) -> ExitCode {
+    tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::WARN)
+        .with_writer(io::stderr)
+        .with_ansi(false)
+        .init();
+    let mut printer = Printer { out: BufWriter::new(io::stdout().lock()), is_json: args.json };
+    let result = Runtime::new().map_err(StorageError::from).and_then(|runtime| {
+        let result = run_action(&args.action, &runtime, &mut printer);
+        runtime.shutdown_background(); // Prefetches may still be in flight.
+        printer.out.flush()?;
+        result
+    });
+    match result {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::from(EXIT_DAMAGED),
+        Err(
+            StorageError::Io(error)
+            | StorageError::Admin {
+                source: AdminError::Storage(OpenError::Io { error, .. }), ..
+            },
+        ) if error.kind() == io::ErrorKind::BrokenPipe
+            && matches!(args.action, Action::Dump { .. }) =>
+        {
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            printer.error(&error).and_then(|()| printer.out.flush()).ok();
+            writeln!(io::stderr(), "error: {error}").ok();
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+/// Returns `false` if the storage is left with damage.
+fn run_action(
+    action: &Action,
+    runtime: &Runtime,
+    printer: &mut Printer<impl Write>,
+) -> Result<bool, StorageError> {
+    let format = &record_format();
+    match action {
+        Action::Verify { location } | Action::Repair { location, accept_data_loss: false } => {
+            let storage = open(location, Access::Read, runtime)?;
+            let assessment =
+                with_progress("Verifying", |progress| admin::verify(&storage, format, progress));
+            let report = assessment
+                .map_err(StorageError::admin(&format!("verify {location}"), location))?
+                .report();
+            printer.report(location, &report, None)?;
+            Ok(report.damage.is_empty())
+        }
+        Action::Repair { location, accept_data_loss: true } => {
+            let action = format!("repair {location}");
+            let failed = StorageError::admin(&action, location);
+            let storage = open(location, Access::Modify, runtime)?;
+            let assessment =
+                with_progress("Verifying", |progress| admin::verify(&storage, format, progress));
+            let (assessment, verified_at) = (assessment.map_err(&failed)?, Instant::now());
+            let (report, mut quarantine) = (assessment.report(), None);
+            if !report.damage.is_empty() {
+                // An interrupted repair cannot tell afterward what it has already given up.
+                Printer { out: io::stderr(), is_json: false }.findings(&report)?;
+                // A bucket has no lock. The repair fails if a heartbeat arrives before it starts.
+                if matches!(storage, Storage::Bucket(_)) && assessment.has_register(BROKER_PREFIX) {
+                    std::thread::sleep(BROKER_SILENCE.saturating_sub(verified_at.elapsed()));
+                }
+                quarantine = Some(
+                    with_progress("Repairing", |progress| assessment.repair(progress))
+                        .map_err(&failed)?,
+                );
+            }
+            printer.report(location, &report, quarantine.as_deref())?;
+            Ok(true)
+        }
+        Action::Dump { location } => {
+            let (storage, mut is_intact) = (open(location, Access::Read, runtime)?, true);
+            let dumped = admin::dump(&storage, format, &mut |item| {
+                is_intact &= !matches!(item, admin::DumpItem::Damage(_));
+                printer.dump_item(&item)
+            });
+            dumped.map_err(StorageError::admin(&format!("dump {location}"), location))?;
+            Ok(is_intact)
+        }
+        Action::Copy { from, to } => {
+            let (source, started_at) = (open(from, Access::Read, runtime)?, Instant::now());
+            let destination = open(to, Access::Create, runtime)?;
+            let copy = |progress: Progress<'_>| {
+                admin::copy(&source, &destination, format, &BROKER_REGISTERS, progress)
+            };
+            let report = with_progress("Copying", copy)
+                .map_err(StorageError::admin(&format!("copy {from} to {to}"), from))?;
+            printer.copy(to, report, started_at.elapsed())?;
+            Ok(true)
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Modify,
+    Create,
+}
+
+fn open(location: &str, access: Access, runtime: &Runtime) -> Result<Storage, StorageError> {
+    let unusable = |error| match error {
+        LocationError::NoCluster => StorageError::Empty(location.to_owned()),
+        error => StorageError::Location(location.to_owned(), error),
+    };
+    if is_memory_url(location) {
+        return Err(StorageError::Memory);
+    }
+    if !location.contains("://") {
+        let dir = Path::new(location);
+        location::check_data_dir(dir).map_err(unusable)?;
+        let storage = match access {
+            Access::Read => Storage::read_directory(dir),
+            Access::Modify => dir.metadata().and_then(|_| Storage::lock_directory(dir)),
+            Access::Create => Storage::lock_directory(dir),
+        };
+        return storage.map_err(|error| StorageError::Directory(location.to_owned(), error));
+    }
+    check_store_url(location)?;
+    if access != Access::Create {
+        location::check_directory_exists(location).map_err(unusable)?;
+    }
+    let store = Store::open(location, runtime.handle().clone(), Metrics::default())
+        .map_err(|error| StorageError::Url(location.to_owned(), error))?;
+    runtime.block_on(store.check_location(false)).map_err(unusable)?;
+    Ok(Storage::Bucket(Arc::new(AdminBucket(Arc::new(store)))))
+}
+
+/// Runs `work` with a progress bar, which is shown only if stderr is a terminal.
+fn with_progress<T>(label: &'static str, work: impl FnOnce(Progress<'_>) -> T) -> T {
+    let template = "{msg} {wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
+    let style =
+        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    let bar = ProgressBar::new(0).with_style(style).with_message(label);
+    let result = work(&|done_bytes, total_bytes| {
+        if bar.length() != Some(total_bytes.max(done_bytes)) {
+            bar.set_length(total_bytes.max(done_bytes));
+        }
+        bar.set_position(done_bytes);
+    });
+    bar.finish_and_clear();
+    result
+}
+
+/// Describes Kafka's record batches to the engine.
+fn record_format() -> RecordFormat {
+    RecordFormat {
+        placeholder: batch::empty_batch(),
+        abort_marker: |id| batch::control_batch(ProducerEpoch { id, epoch: 0 }, false, 0),
+        transaction_role: |payload| {
+            let role = match batch::is_commit_marker(payload) {
+                None => TransactionRole::Data,
+                Some(true) => TransactionRole::Commit,
+                Some(false) => TransactionRole::Abort,
+            };
+            Some((batch::transactional_producer_id(payload)?, role))
+        },
+        // Its real retention is unknown.
+        topic_metadata: br#"{"retention.bytes":"-1","retention.ms":"-1"}"#.to_vec(),
+    }
+}

@@ -1,0 +1,187 @@
+//! Object storage as `straum storage` uses it: with blocking calls, and tuned for reading and
+//! writing everything once.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::{Error, ObjectStoreExt};
+use straum_engine::admin::{Bucket, StoredEntry};
+use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
+use straum_engine::{Position, ReadError};
+
+use super::ring::Slot;
+use super::{Store, cache, stored_name};
+
+/// The maximum number of concurrent reads of data objects.
+const MAX_CONCURRENT_READS: usize = 32;
+/// The maximum size of a read that covers several payloads, and of a gap between them, in bytes.
+const MAX_MERGED_READ_BYTES: u64 = 2 << 20;
+const MAX_MERGED_GAP_BYTES: u64 = 16 << 10;
+/// The number of cache blocks that one request prefetches (4 MiB).
+const BLOCKS_PER_PREFETCH: u64 = 8;
+/// The maximum number of parts of a segment that are uploaded concurrently.
+const MAX_CONCURRENT_PARTS: usize = 3;
+/// The number of attempts to put an entry whose outcome stays unknown.
+const MAX_PUT_ATTEMPTS: usize = 5;
+
+/// A [`Store`] for the engine's [`admin`](straum_engine::admin) operations.
+#[derive(Debug)]
+pub struct AdminBucket(pub Arc<Store>);
+
+impl AdminBucket {
+    /// Reads a byte range. One beyond the end of the object fails with `UnexpectedEof`, whichever
+    /// error the provider has for it.
+    async fn read_range(&self, location: ObjectLocation, range: Range<u64>) -> io::Result<Bytes> {
+        let (store, path) = (&self.0, self.0.object_key(location));
+        let result = match location {
+            ObjectLocation::Segment { .. } => store.read_range(location, range.clone()).await,
+            _ => store.inner.get_range(&path, range.clone()).await.map_err(io::Error::from),
+        };
+        match result {
+            Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound
+                    || store.inner.head(&path).await?.size >= range.end =>
+            {
+                Err(error)
+            }
+            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+        }
+    }
+}
+
+impl BlockingObjectStore for AdminBucket {
+    fn read(
+        &self,
+        parts: &[(ObjectLocation, Range<u64>)],
+        sink: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<()> {
+        let mut order: Vec<_> = (0..parts.len()).collect();
+        order.sort_by_key(|index| (parts[*index].0, parts[*index].1.start));
+        let (mut reads, mut read_of_part) =
+            (Vec::<(ObjectLocation, Range<u64>)>::new(), vec![0; parts.len()]);
+        for index in order {
+            let (location, range) = &parts[index];
+            match reads.last_mut() {
+                Some((last_location, last))
+                    if last_location == location
+                        && range.start <= last.end + MAX_MERGED_GAP_BYTES
+                        && range.end - last.start <= MAX_MERGED_READ_BYTES =>
+                {
+                    last.end = last.end.max(range.end);
+                }
+                _ => reads.push((*location, range.clone())),
+            }
+            read_of_part[index] = reads.len() - 1;
+        }
+        let requests =
+            stream::iter(reads.clone()).map(|(location, range)| self.read_range(location, range));
+        let fetched: Vec<_> =
+            self.0.runtime.block_on(requests.buffered(MAX_CONCURRENT_READS).try_collect())?;
+        for ((_, range), read) in parts.iter().zip(read_of_part) {
+            let [from, to] = [range.start, range.end]
+                .map(|pos| crate::convert::lossless_cast(pos - reads[read].1.start));
+            sink(&fetched[read][from..to]);
+        }
+        Ok(())
+    }
+
+    fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
+        self.0.sizes(locations)
+    }
+
+    fn create(
+        &self,
+        location: ObjectLocation,
+        next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
+    ) -> Result<(), ReadError> {
+        self.0.upload(location, MAX_CONCURRENT_PARTS, next_part)
+    }
+}
+
+impl Bucket for AdminBucket {
+    fn object_key(&self, location: ObjectLocation) -> String {
+        stored_name(location)
+    }
+
+    fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>> {
+        Ok(self.0.runtime.block_on(self.0.list("segment", |_| true))?)
+    }
+
+    fn get_entries(&self, positions: Range<Position>) -> io::Result<Vec<StoredEntry>> {
+        let get = |position| async move {
+            Ok::<_, Error>(match self.0.read_slot(position).await? {
+                Slot::Holds(stored, entry) if stored == position => {
+                    StoredEntry::Found(entry.into())
+                }
+                Slot::Holds(..) | Slot::Missing => StoredEntry::Absent,
+                Slot::Corrupt => StoredEntry::Corrupt,
+            })
+        };
+        Ok(self.0.runtime.block_on(try_join_all(positions.map(get)))?)
+    }
+
+    fn find_entry_after(&self, position: Position) -> io::Result<Option<Position>> {
+        Ok(self.0.runtime.block_on(self.0.search_later_entries(position))?)
+    }
+
+    fn put_entry(&self, position: Position, entry: Vec<u8>) -> io::Result<bool> {
+        let (store, entry) = (&self.0, Bytes::from(entry));
+        store.runtime.block_on(async {
+            for _ in 0..MAX_PUT_ATTEMPTS {
+                match store.put_entry(position, entry.clone()).await? {
+                    PutResponse::Created => return Ok(true),
+                    // A retry may have found its own first attempt.
+                    PutResponse::AlreadyExists => {
+                        return Ok(matches!(store.read_slot(position).await?, Slot::Holds(_, stored) if stored == entry));
+                    }
+                    PutResponse::Unknown => {}
+                }
+            }
+            Ok(false)
+        })
+    }
+
+    fn prefetch(&self, location: ObjectLocation, range: Range<u64>) {
+        let end = range.end.div_ceil(cache::BLOCK_BYTES);
+        let mut first = range.start / cache::BLOCK_BYTES;
+        while first < end && !range.is_empty() {
+            let blocks = first..end.min((first + 1).next_multiple_of(BLOCKS_PER_PREFETCH));
+            first = blocks.end;
+            let (store, path) = (Arc::clone(&self.0), self.0.object_key(location));
+            self.0.runtime.spawn(async move {
+                store.cache.load(&store.inner, location, &path, blocks).await;
+            });
+        }
+    }
+
+    fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()> {
+        let store = &self.0;
+        let target = store.key_for_name(&format!("{directory}/{}", stored_name(location)));
+        // Not every provider can copy on the server. Reading in parts bounds the memory use.
+        store.runtime.block_on(async {
+            let mut parts = match store.inner.get(&store.object_key(location)).await {
+                Err(Error::NotFound { .. }) => return Ok(()),
+                found => found?.into_stream(),
+            };
+            let mut writer =
+                object_store::buffered::BufWriter::new(Arc::clone(&store.inner), target)
+                    .with_max_concurrency(MAX_CONCURRENT_PARTS);
+            while let Some(part) = parts.try_next().await? {
+                writer.put(part).await?;
+            }
+            tokio::io::AsyncWriteExt::shutdown(&mut writer).await
+        })
+    }
+
+    fn delete(&self, location: ObjectLocation) -> io::Result<()> {
+        match self.0.runtime.block_on(self.0.inner.delete(&self.0.object_key(location))) {
+            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Tests of `straum storage`, and of brokers whose storage is damaged, with the real binary. The
+//! engine's `admin` tests cover many more kinds of damage. With `STRAUM_SEEDS` set, the campaign
+//! here runs all its cases rather than a sample.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+
+use crate::cli::{log_field, serve_in, try_serve_in};
+use crate::common::{Client, NON_IDEMPOTENT, batch, decode_fetched, produce_request};
+use crate::process::BrokerProcess;
+
+/// The values of the topic `t`, by offset.
+type Records = BTreeMap<u64, String>;
+
+/// Runs `straum storage --json`, and returns its exit code and its last line.
+fn storage(arguments: &[&str]) -> (i32, Value) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
+    let output = command.args(["storage", "--json"]).args(arguments).output().unwrap();
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    (output.status.code().unwrap(), serde_json::from_str(stdout.lines().last().unwrap()).unwrap())
+}
+
+/// A data directory, or a directory that stands in for a bucket.
+struct Location {
+    dir: TempDir,
+    is_bucket: bool,
+}
+
+impl Location {
+    fn new(is_bucket: bool) -> Self {
+        Self { dir: TempDir::new().unwrap(), is_bucket }
+    }
+
+    fn argument(&self) -> String {
+        format!("{}{}", if self.is_bucket { "file://" } else { "" }, self.dir.path().display())
+    }
+
+    /// Starts a broker, or returns its exit code and its last log line.
+    async fn start(&self) -> Result<Broker, (Option<i32>, String)> {
+        let (argument, mut arguments) = (self.argument(), vec!["--log-retention-ms=-1"]);
+        arguments.extend(if self.is_bucket {
+            &["--linger=0", "--store"][..]
+        } else {
+            &["--data-dir"]
+        });
+        arguments.push(&argument);
+        let (process, _) = try_serve_in(self.dir.path(), &arguments)?;
+        let client =
+            Client::from_stream(TcpStream::connect(("localhost", process.port)).await.unwrap());
+        Ok(Broker { process, client })
+    }
+
+    /// Returns the files whose path contains `kind`, in order.
+    fn files(&self, kind: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+        fn visit(dir: &Path, kind: &str, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
+            for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+                if path.is_dir() {
+                    visit(&path, kind, files);
+                } else if path.to_str().unwrap().contains(kind) {
+                    files.extend(fs::read(&path).ok().map(|bytes| (path, bytes)));
+                }
+            }
+        }
+        let mut files = BTreeMap::new();
+        visit(self.dir.path(), kind, &mut files);
+        files
+    }
+}
+
+struct Broker {
+    process: BrokerProcess,
+    client: Client,
+}
+
+impl Broker {
+    /// Produces records until one fails. Some are large enough for a data object.
+    async fn produce(&mut self, count: usize, acknowledged: &mut Records) {
+        for _ in 0..count {
+            let value = format!("value {:04}", acknowledged.len());
+            let padding = "x".repeat(if acknowledged.len() % 4 == 1 { 7_000 } else { 0 });
+            let mut records = vec![(1, None, &*value)];
+            records.extend([(1, None, &*padding); 10].into_iter().filter(|_| !padding.is_empty()));
+            let request = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &records))]);
+            let Some(response) = self.client.try_call(&request, 9).await else { return };
+            let partition = &response.responses[0].partition_responses[0];
+            if partition.error_code != 0 {
+                return;
+            }
+            assert_eq!(acknowledged.insert(partition.base_offset.cast_unsigned(), value), None);
+        }
+    }
+
+    /// Reads up to the end of the topic, or up to the first error.
+    async fn consume(&mut self) -> Result<Records, Records> {
+        let (mut records, mut offset) = (Records::new(), 0);
+        loop {
+            let (error, _, bytes) = self.client.fetch("t", offset).await;
+            match straum::protocol::batch::split_batches(&bytes).last() {
+                _ if error != 0 => return Err(records),
+                Some((offsets, _)) => offset = offsets.end.cast_signed(),
+                None => return Ok(records),
+            }
+            let values = decode_fetched(&bytes)
+                .into_iter()
+                .map(|(offset, (.., value))| (offset, value.unwrap()));
+            records.extend(values.filter(|(_, value)| value.starts_with("value")));
+        }
+    }
+
+    /// Stops the broker, and returns its exit code and the rest of its log.
+    fn stop(mut self) -> (Option<i32>, String) {
+        drop(self.client);
+        kill_process(Pid::from_child(&self.process.child), Signal::TERM).ok();
+        let mut log = String::new();
+        self.process.child.stderr.take().unwrap().read_to_string(&mut log).unwrap();
+        (self.process.child.wait().unwrap().code(), log)
+    }
+}
+
+/// Returns a running broker with records in a segment and in its journal.
+async fn populate(is_bucket: bool) -> (Location, Broker, Records) {
+    let (original, location, mut records) =
+        (Location::new(false), Location::new(is_bucket), Records::new());
+    let mut broker = original.start().await.unwrap();
+    broker.client.create_topic("t", 1, &[]).await;
+    broker.produce(6, &mut records).await;
+    assert_eq!(storage(&["copy", &original.argument(), &location.argument()]).0, 0);
+    let mut broker = location.start().await.unwrap();
+    broker.produce(6, &mut records).await;
+    (location, broker, records)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Harm {
+    Remove,
+    Truncate,
+    Flip,
+    /// All files of the kind go back to an earlier state.
+    RollBack,
+}
+
+async fn run_case(kind: &str, harm: Harm, is_running: bool) {
+    let case = format!("{harm:?} {kind}, running: {is_running}");
+    let (location, mut broker, mut acknowledged) = populate(!kind.starts_with('.')).await;
+    let older = location.files(kind);
+    broker.produce(4, &mut acknowledged).await;
+    let mut broker = Some(broker);
+    if !is_running {
+        assert_eq!(broker.take().unwrap().stop().0, Some(0), "{case}");
+    }
+    let files = location.files(kind);
+    let find_record = |bytes: &[u8]| bytes.windows(6).position(|window| window == b"value ");
+    let (path, bytes, pos) =
+        files.iter().find_map(|(path, bytes)| Some((path, bytes, find_record(bytes)?))).unwrap();
+    match harm {
+        Harm::Remove => fs::remove_file(path).unwrap(),
+        Harm::Truncate => fs::write(path, &bytes[..pos]).unwrap(),
+        Harm::Flip => {
+            let file = fs::File::options().write(true).open(path).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&file, b"w", pos as u64).unwrap();
+        }
+        Harm::RollBack => files.keys().for_each(|path| match older.get(path) {
+            Some(bytes) => fs::write(path, bytes).unwrap(),
+            None => fs::remove_file(path).unwrap(),
+        }),
+    }
+    let is_end_lost = [".wal", "entry/"].contains(&kind) && harm == Harm::RollBack;
+    if let Some(mut broker) = broker {
+        tokio::time::sleep(Duration::from_millis(1_100)).await;
+        let count = acknowledged.len();
+        broker.produce(1, &mut acknowledged).await;
+        let (code, log) = broker.stop();
+        let has_noticed = code == Some(3) && log.contains("straum storage verify");
+        assert!(has_noticed || code == Some(0) && !is_end_lost, "{case}: {code:?} {log}");
+        assert_eq!(acknowledged.len() == count, has_noticed, "{case}");
+    }
+
+    let (verdict, report) = storage(&["verify", &location.argument()]);
+    match location.start().await {
+        Ok(mut broker) => {
+            let (Ok(served) | Err(served)) = broker.consume().await;
+            assert!(
+                served.iter().all(|(offset, value)| acknowledged.get(offset) == Some(value)),
+                "{case}"
+            );
+            assert!(verdict == 3 || served == acknowledged || is_end_lost, "{case}: {report}");
+            broker.stop();
+        }
+        Err((code, line)) => {
+            assert!(code == Some(3) && line.contains("straum storage repair"), "{case}: {line}");
+            assert_eq!(verdict, 3, "{case}: {line}");
+        }
+    }
+    if verdict == 0 {
+        return;
+    }
+    assert_eq!(storage(&["repair", &location.argument()]).1["is_repaired"], false, "{case}");
+    let (code, repair) = storage(&["repair", &location.argument(), "--accept-data-loss"]);
+    assert_eq!((code, &repair["lost_records"]), (0, &report["lost_records"]), "{case}: {repair}");
+    assert_eq!(storage(&["verify", &location.argument()]).0, 0, "{case}");
+    let is_reported = |offset: &u64| {
+        let bound = |loss: &Value, name: &str| loss[name].as_u64().unwrap();
+        let mut losses = report["lost_records"].as_array().unwrap().iter();
+        losses.any(|loss| {
+            loss["topic"] == "t"
+                && (bound(loss, "first_offset")..=bound(loss, "last_offset")).contains(offset)
+        })
+    };
+    let mut broker = location.start().await.unwrap();
+    let (served, mut next) = (broker.consume().await.unwrap(), Records::new());
+    broker.produce(1, &mut next).await;
+    let end = next.first_key_value().unwrap().0;
+    assert!(
+        report["has_unknown_losses"] == true || acknowledged.keys().all(|offset| offset < end),
+        "{case}"
+    );
+    acknowledged.retain(|offset, _| offset < end && !is_reported(offset));
+    assert_eq!(served, acknowledged, "{case}: {report}");
+}
+
+#[tokio::test]
+async fn campaign_damages_each_kind_of_file_before_a_start_and_under_a_running_broker() {
+    let mut cases = Vec::new();
+    for kind in [".wal", ".sorted", "entry/", "data/", "segment/"] {
+        for harm in [Harm::Remove, Harm::Truncate, Harm::Flip, Harm::RollBack] {
+            cases.extend([(kind, harm, false), (kind, harm, true)]);
+        }
+    }
+    let is_sampled = |case: &(&str, Harm, bool)| {
+        matches!(
+            case,
+            (".wal" | "entry/", Harm::RollBack, true)
+                | (".wal", Harm::Flip, false)
+                | ("entry/" | "data/", Harm::Remove, false)
+                | ("segment/", Harm::Truncate, true)
+        )
+    };
+    cases.retain(|case| std::env::var_os("STRAUM_SEEDS").is_some() || is_sampled(case));
+    for cases in cases.chunks(3) {
+        let run = |&(kind, harm, is_running)| {
+            tokio::task::spawn_blocking(move || {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                runtime.unwrap().block_on(run_case(kind, harm, is_running));
+            })
+        };
+        join_all(cases.iter().map(run)).await.into_iter().for_each(Result::unwrap);
+    }
+}
+
+#[tokio::test]
+async fn running_cluster_is_backed_up_incrementally_and_restored() {
+    let (source, mut broker, mut acknowledged) = populate(true).await;
+    let (backup, restored) = (Location::new(false), Location::new(true));
+    let copy =
+        |from: &Location, to: &Location| storage(&["copy", &from.argument(), &to.argument()]);
+    let (_, first) = copy(&source, &backup);
+    assert_eq!(first["copied_bytes"], first["size_bytes"]);
+    broker.produce(1, &mut acknowledged).await;
+    assert!((1..100).contains(&copy(&source, &backup).1["copied_bytes"].as_u64().unwrap()));
+    assert_eq!(storage(&["dump", &source.argument()]).1["type"], "command");
+    drop(broker);
+
+    assert_eq!(copy(&backup, &restored).0, 0);
+    let mut broker = restored.start().await.unwrap();
+    assert_eq!(broker.consume().await, Ok(acknowledged));
+    let (code, output) = copy(&backup, &restored);
+    assert!(code == 3 && output["error"].as_str().unwrap().contains("empty location"), "{output}");
+    // The standalone broker that the cluster was copied from had `--log-retention-ms=-1`.
+    let (_broker, log) = serve_in(backup.dir.path(), &["--data-dir=."]);
+    assert_eq!(log_field(&log, "default topic retention", "retained"), "indefinitely");
+    assert_eq!(storage(&["verify", &Location::new(true).argument()]).0, 3);
+}
