@@ -298,8 +298,7 @@ impl StorageBackend for Store {
     fn has_objects_after(&self, position: Position) -> BoxFuture<'_, object_store::Result<bool>> {
         Box::pin(async move {
             // The first entry is written before any data object.
-            let has_data = position == 0
-                && self.inner.list(Some(&self.key_for_name("data"))).try_next().await?.is_some();
+            let has_data = position == 0 && !self.list("data", |_| true).await?.is_empty();
             Ok(has_data || self.search_later_entries(position).await?.is_some())
         })
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::output::{Chunks, Output, pipe};
+use super::replay::INTERRUPTED;
 use super::storage::{Listing, Storage, segment_location};
 use super::verify::retained_bytes;
 use super::view::{View, segment_id};
@@ -183,7 +184,9 @@ impl<'a> CopyRun<'a> {
         {
             return Err(AdminError::ForeignDestination);
         }
-        if let Some(damage) = copy.findings.damage.first() {
+        if let Some(damage) =
+            copy.findings.damage.iter().find(|damage| damage.problem != INTERRUPTED)
+        {
             return Err(AdminError::DamagedDestination(damage.clone()));
         }
         if previous.as_ref().is_some_and(|previous| previous.source_end > view.end.position)
@@ -307,11 +310,19 @@ impl<'a> CopyRun<'a> {
             state.apply(&command, PayloadLocation::Memory);
             output.write_state(state)
         };
-        // The first snapshot makes it safe to drop what it no longer needs. The second one lists
-        // the merged segments, and keeps one corrupt snapshot from ruining a backup.
+        // In a directory, a merged segment hides its sources from the previous copy, so a snapshot
+        // must come first. In a bucket, a snapshot must not list segments that are about to be deleted.
+        let is_bucket = matches!(output.storage, Storage::Bucket(_));
+        if is_bucket {
+            merge_segments(&mut output, &state)?;
+        }
         write_state(&mut output, &mut state)?;
         let end = output.end.position;
-        merge_segments(&mut output, &state)?;
+        if !is_bucket {
+            merge_segments(&mut output, &state)?;
+        }
+        // A second snapshot keeps one corrupt file from ruining a backup.
+        output.break_chain();
         write_state(&mut output, &mut state)?;
         delete_replaced_files(&mut output, end, state.time_ms)
     }

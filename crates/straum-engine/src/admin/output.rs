@@ -145,6 +145,14 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
+    /// Makes the next anchor in a bucket a fork. A broker that has just started from the last
+    /// snapshot then stops, rather than continue with another state than the next snapshot has.
+    pub(super) fn break_chain(&mut self) {
+        if let Storage::Bucket(_) = self.storage {
+            self.end.checksum = !self.end.checksum;
+        }
+    }
+
     fn write_wal_segment(
         &mut self,
         first_position: Position,

@@ -51,6 +51,7 @@ impl Assessment {
         }
         // A second snapshot keeps the loss of one file from costing all metadata.
         output.write_state(&mut self.view.state)?;
+        output.break_chain();
         output.write_state(&mut self.view.state)?;
         let directory = format!("quarantine/{}", output.end.position);
         self.quarantine(&output.segments, &directory)?;

@@ -26,6 +26,9 @@ use crate::state::committed_offsets::split_offset_key;
 use crate::state::log::{Log, LogId};
 use crate::state::producers::ProducerState;
 
+/// The problem with an anchor or a segment that no snapshot follows.
+pub(super) const INTERRUPTED: &str = "was left by an interrupted copy or repair";
+
 /// The maximum number of offsets that one placeholder occupies.
 const MAX_PLACEHOLDER_OFFSETS: u32 = 1 << 31;
 
@@ -185,7 +188,7 @@ impl<'a> Replay<'a> {
             && is_anchor(entry)
             && effects.is_none()
         {
-            self.findings.add_damage(Damage::new(file, "was left by an interrupted repair"));
+            self.findings.add_damage(Damage::new(file, INTERRUPTED));
         } else if position < self.end.position || !is_chained {
             self.findings.add_damage(Damage::new(file, "belongs to a different history"));
             self.lose_entries(self.end.position, false);

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::entries::{JournalItem, get_entry, is_anchor, read_entries};
-use super::replay::{Findings, Replay};
+use super::replay::{Findings, INTERRUPTED, Replay};
 use super::storage::{Listing, SegmentId, Storage, StoredEntry, segment_location};
 use super::{AdminError, Damage, RecordFormat, Result, io_error};
 use crate::command::COMPACTED_PREFIX;
@@ -327,25 +327,29 @@ impl<'a> Catalog<'a> {
             has_commands |= matches!(item, JournalItem::Entry(_, entry, _) if !is_anchor(&entry));
             Ok(())
         })?;
+        // In a bucket, a copy may already have merged such a segment into a later generation.
         while !has_commands
-            && let Some(id) = self.ids.last().copied()
-            && self.get(id)?.is_some_and(|sorted| sorted.trailer.is_incomplete)
+            && let Some((first, _)) = self.ids.last().copied()
+            && let index = self.ids.partition_point(|(other, _)| *other < first)
+            && let last = self.ids.len() - 1
+            && (self.is_incomplete(last)?
+                || matches!(self.storage, Storage::Bucket(_)) && self.is_incomplete(index)?)
         {
             self.ids.pop();
         }
-        let problem = if has_commands {
-            "is not followed by a snapshot"
-        } else {
-            "was left by an interrupted copy or repair"
-        };
+        let problem = if has_commands { "is not followed by a snapshot" } else { INTERRUPTED };
         self.damage.push(Damage::new(self.storage.segment_name(id), problem));
         Ok(!has_commands)
     }
 
+    fn is_incomplete(&mut self, index: usize) -> Result<bool> {
+        Ok(self.get(self.ids[index])?.is_some_and(|sorted| sorted.trailer.is_incomplete))
+    }
+
     /// Returns whether a copy or a repair wrote a segment from `start` on. No entry has its payloads.
     fn has_copied_payloads(&mut self, start: Position) -> Result<bool> {
-        for id in self.ids.clone().into_iter().filter(|(first, _)| *first >= start) {
-            if self.get(id)?.is_some_and(|sorted| sorted.trailer.is_incomplete) {
+        for index in self.ids.partition_point(|(first, _)| *first < start)..self.ids.len() {
+            if self.is_incomplete(index)? {
                 return Ok(true);
             }
         }

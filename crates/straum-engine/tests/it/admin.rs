@@ -341,6 +341,11 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
                 [(); 3].map(|()| Location::new(true, &backup.files()));
             match started.start(false) {
                 Ok(started) => assert!(started.contents() == new, "after {writes} writes"),
+                // It was interrupted between its two snapshots.
+                Err(error) if error.contains("different history") => {
+                    repair(&repaired);
+                    assert!(repaired.start(false).unwrap().contents() == new);
+                }
                 Err(error) => {
                     assert_eq!(error, OpenError::Incomplete.to_string());
                     let result = copy(&started, &Location::new(true, &Files::new()));
@@ -543,6 +548,21 @@ fn entries_after_a_lost_one_are_used_as_evidence() {
     let (journal, _dir) =
         run(&[&[lost, append(prefix, b"p0 first")], &[append(prefix, b"p0 second")], &[compact]]);
     assert_eq!(journal.contents().payloads.len(), 2);
+}
+
+/// A broker that lists the segments just before the last one is uploaded finds the same.
+#[test]
+fn broker_does_not_start_from_the_first_snapshot_of_a_finished_copy() {
+    let (source, mut journal, mut workload) = populate(false, 15, 20);
+    let backup = Location::new(true, &Files::new());
+    copy(&source, &backup).unwrap();
+    workload.run(&mut journal, 20);
+    copy(&source, &backup).unwrap();
+    let damaged = without_newest_segments(&backup, 1);
+    assert!(damaged.start(false).is_err());
+    assert!(!verify(&damaged).has_unknown_losses);
+    repair(&damaged);
+    assert!(damaged.start(false).unwrap().contents() == journal.contents());
 }
 
 #[test]

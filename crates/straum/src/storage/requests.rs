@@ -223,7 +223,15 @@ impl RetryingClient {
             return Ok(HttpResponse::from_parts(head, body));
         }
         request.bytes.fetch_max(usize::try_from(size).unwrap_or(usize::MAX), Ordering::Relaxed);
-        Ok(HttpResponse::from_parts(head, body.collect().await?.to_bytes().into()))
+        let bytes = body.collect().await?.to_bytes();
+        if head.status == StatusCode::NOT_FOUND && !bytes.is_empty() {
+            // A proxy without a backend also responds with 404. Believing it would stop the broker.
+            let text = String::from_utf8_lossy(&bytes);
+            if !text.to_lowercase().contains("code>") && !text.contains("\"code\"") {
+                return Err(AttemptError::Status(head.status, text.into()));
+            }
+        }
+        Ok(HttpResponse::from_parts(head, bytes.into()))
     }
 }
 
@@ -318,7 +326,7 @@ fn is_transient(status: StatusCode, text: &str) -> bool {
     match status.as_u16() {
         400 => text.contains("<Code>RequestTimeout</Code>"), // S3's form of 408.
         501 => false,
-        status => matches!(status, 408 | 429 | 500..),
+        status => matches!(status, 404 | 408 | 429 | 500..),
     }
 }
 

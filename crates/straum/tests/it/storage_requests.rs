@@ -39,6 +39,8 @@ enum Fault {
     Reset,
     /// The connection is reset after the request has taken effect.
     LostResponse,
+    /// A proxy responds in the place of the storage.
+    ProxyNotFound,
     ResetBody,
     Delay(Duration),
     /// The response body arrives one byte at a time, at this interval.
@@ -138,6 +140,7 @@ impl HttpService for FakeS3 {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let fault = (self.fault)(self.requests.fetch_add(1, Ordering::Relaxed));
         let (status, bytes) = match fault {
+            Some(Fault::ProxyNotFound) => (404, "404 page not found".into()),
             Some(Fault::Reset) => return Err(connection_reset()),
             Some(Fault::Status(status, code)) => (status, format!("<Code>{code}</Code>").into()),
             _ => self.execute(request).await,
@@ -181,7 +184,7 @@ async fn start_survives_a_fault_at_each_request_and_counts_every_attempt() {
     let healthy = FakeS3::new(|_| None);
     healthy.start().await.unwrap();
     assert_eq!(healthy.metric("failures"), 0);
-    let resets = [Fault::Reset, Fault::LostResponse, Fault::ResetBody];
+    let resets = [Fault::Reset, Fault::LostResponse, Fault::ResetBody, Fault::ProxyNotFound];
     for fault in resets.into_iter().chain([Fault::Delay(HANG), SLOW_DOWN]) {
         for at in 0..healthy.requests() {
             let s3 = FakeS3::failing_once(at, fault);
