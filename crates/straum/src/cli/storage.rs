@@ -131,8 +131,8 @@ fn next_step(error: &AdminError) -> &'static str {
         | AdminError::DivergedSource => ". It was not modified; copy to an empty location instead",
         AdminError::InUse => ". Stop it, and run this command again",
         AdminError::Storage(OpenError::Incomplete) => {
-            ". Run that command again to finish it. If an earlier copy completed, `straum storage \
-             repair` goes back to that one"
+            ". Run that command again to finish it. `straum storage repair` helps only if an earlier \
+             copy to this location completed"
         }
         _ => "",
     }

@@ -135,7 +135,7 @@ impl<W: Write> Printer<W> {
             let entries = if entries.is_empty() {
                 "the newest journal entries".into()
             } else {
-                format!("journal entries {}", entries.join(", "))
+                format!("the lost journal entries ({})", entries.join(", "))
             };
             writeln!(
                 out,
