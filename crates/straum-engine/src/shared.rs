@@ -45,6 +45,7 @@ mod local_requests;
 mod pacing;
 pub(crate) mod packing;
 mod peers;
+mod profile;
 mod proposal;
 mod read_barriers;
 mod request_buffer;
@@ -68,6 +69,7 @@ pub use interface::{
     ReplicaOutput, ReplicaSettings, RequestToken,
 };
 pub use pacing::PacingSettings;
+pub use profile::JournalProfile;
 pub use rewriting::{RewrittenSegments, SegmentRewriteJob};
 pub use snapshot::Snapshot;
 
@@ -110,8 +112,11 @@ pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// A local read triggers a refresh if the end of the journal was last confirmed this long ago.
 const REFRESH_AFTER_NS: u64 = 200 * MILLISECOND_NS;
 
-/// The bounds of the timeout for a forwarded commit group.
-const MIN_FORWARD_TIMEOUT_NS: u64 = 50 * MILLISECOND_NS;
+/// With a database, appends are rejected while this many segments wait behind the one that is being
+/// uploaded. At twice as many, all other commands are too.
+const MAX_QUEUED_SEGMENTS: u64 = 8;
+
+/// The timeout for a forwarded commit group is this many round trips, up to the maximum.
 const MAX_FORWARD_TIMEOUT_NS: u64 = 2 * SECOND_NS;
 const FORWARD_TIMEOUT_ROUND_TRIPS: u64 = 3;
 
@@ -138,6 +143,7 @@ enum NextAction {
 /// One process's view of a shared journal.
 #[derive(Debug)]
 pub struct Replica {
+    profile: JournalProfile,
     /// The identity of the journal, as stored in its first entry.
     identity: Option<JournalId>,
     /// The identity that the journal gets if this replica creates the first entry.
@@ -212,19 +218,21 @@ impl Replica {
         now_ns: u64,
     ) -> Self {
         let objects = settings.objects.as_ref();
+        let profile = objects.map(|object_settings| object_settings.profile).unwrap_or_default();
         let mut replica = Self {
+            profile,
             identity,
             proposed_identity: settings.identity,
             clock_origin_ms: 0,
             applied,
-            local_requests: LocalRequestQueue::new(settings.instance),
+            local_requests: LocalRequestQueue::new(settings.instance, profile),
             pool: CommitGroupPool::default(),
             proposal: None,
             fetcher: EntryFetcher::new(objects.is_none()),
             runs: EntryRunBuilder::default(),
             uploads: UploadTracker::default(),
             request_buffer: objects.map(|object_settings| {
-                RequestBuffer::new(settings.instance, object_settings.linger_ns)
+                RequestBuffer::new(settings.instance, profile, object_settings.linger_ns)
             }),
             segment_upload: SegmentUpload::default(),
             list_update_id: (!settings.instance, 0),
@@ -234,7 +242,7 @@ impl Replica {
             retained_entries: objects
                 .map_or(u64::MAX, |object_settings| object_settings.retained_entries),
             peers: PeerTracker::new(now_ns, settings.peer_count),
-            pacer: Pacer::new(settings.pacing),
+            pacer: Pacer::new(settings.pacing, profile),
             latency: StoreLatency::new(settings.seed),
             refreshed_at_ns: now_ns,
             effects: Vec::new(),
@@ -249,7 +257,8 @@ impl Replica {
     }
 
     /// Proposes a write batch. Once it is durable and applied, [`ReplicaOutput::outcomes`] has one
-    /// outcome per command, tagged with `token`. A replica's proposals take effect in call order.
+    /// outcome per command, tagged with `token`. A replica's proposals take effect in call order,
+    /// except that [diskless](WriteBatch::set_diskless) and very large ones may be overtaken.
     ///
     /// # Errors
     /// [`Rejection`]. The write batch is never journaled, and no outcome follows.
@@ -270,13 +279,15 @@ impl Replica {
             self.outcomes.extend(std::iter::repeat_n((token, Outcome::Done), write_batch.len()));
             return Ok(());
         }
-        if self.has_sorting_backlog() {
+        if self.has_sorting_backlog()
+            || self.rejects_appends() && write_batch.appended_logs().next().is_some()
+        {
             return Err(Rejection::NoCapacity(
                 "too many journal entries are waiting to be written to a segment".into(),
             ));
         }
         if let Some(request_buffer) = &mut self.request_buffer {
-            request_buffer.push(now_ns, token, write_batch)?;
+            request_buffer.push(now_ns, token, write_batch, &mut self.local_requests)?;
         } else {
             let mut body = Vec::new();
             write_batch.encode(&mut body);
@@ -292,6 +303,18 @@ impl Replica {
     /// that sorting takes priority.
     pub fn has_sorting_backlog(&self) -> bool {
         self.applied.unsorted_entry_count() >= self.retained_entries / 2
+            || self.queued_segment_count() >= 2 * MAX_QUEUED_SEGMENTS
+    }
+
+    /// Returns whether that backlog is too large for more payloads. Other commands may still be
+    /// accepted, so that a cluster stays intact while its object storage is down.
+    pub fn rejects_appends(&self) -> bool {
+        self.has_sorting_backlog() || self.queued_segment_count() >= MAX_QUEUED_SEGMENTS
+    }
+
+    fn queued_segment_count(&self) -> u64 {
+        let segments = self.applied.segment_tracker().filter(|_| self.profile.has_database());
+        segments.map_or(0, segments::SegmentTracker::queued_segment_count)
     }
 
     /// Returns whether a command is a no-op regardless of any entries that are not yet applied.
@@ -421,9 +444,14 @@ impl Replica {
         self.peers.add(peer, now_ns);
     }
 
-    /// Removes a peer.
-    pub fn remove_peer(&mut self, peer: Peer) {
+    /// Removes a peer, and stops waiting for work that it may have been doing.
+    pub fn remove_peer(&mut self, now_ns: u64, peer: Peer) {
         self.peers.remove(peer);
+        if self.local_requests.pending_forward().is_some_and(|pending| pending.to == peer) {
+            self.local_requests.set_pending_forward(None);
+        }
+        self.expedite_segment_takeover(now_ns);
+        self.advance(now_ns);
     }
 
     /// Handles the expiry of [`ReplicaOutput::timeout_at_ns`]. Calling it earlier is harmless.
@@ -462,6 +490,13 @@ impl Replica {
         let listed = self.applied.segment_tracker().into_iter();
         let listed = listed.flat_map(|segments| &segments.list.segments);
         listed.map(|listed| rewriting::segment_location(&listed.sorted))
+    }
+
+    /// Returns the newest listed snapshot, and the end of the entries that it replaces.
+    pub fn newest_snapshot(&self) -> Option<(ObjectLocation, JournalEnd)> {
+        let sorted = self.applied.segment_tracker()?.list.segments.last()?.sorted;
+        let is_usable = sorted.has_snapshot() && !sorted.trailer.is_incomplete;
+        is_usable.then(|| (rewriting::segment_location(&sorted), sorted.end()))
     }
 
     /// Returns each instance's newest data object among those with live payloads that are not yet
@@ -601,7 +636,7 @@ impl Replica {
             self.fetcher.insert_entry(position, next, entry, now_ns);
             if self.fetcher.barriers.is_empty() {
                 // The entry was never announced, so more may have been missed.
-                self.peers.missed_announcements = true;
+                self.peers.record_missed_announcement();
                 self.fetcher.barriers.start(BarrierReason::CatchUp, now_ns);
             }
         }
@@ -818,7 +853,8 @@ impl Replica {
     fn forward_timeout_ns(&self) -> u64 {
         let round_trips_ns = FORWARD_TIMEOUT_ROUND_TRIPS * self.latency.round_trip.typical_ns();
         let waits_ns = 2 * self.pacer.max_wait_ns(self.latency.round_trip.mean_ns);
-        (round_trips_ns + waits_ns).clamp(MIN_FORWARD_TIMEOUT_NS, MAX_FORWARD_TIMEOUT_NS)
+        (round_trips_ns + waits_ns)
+            .clamp(self.profile.min_forward_timeout_ns(), MAX_FORWARD_TIMEOUT_NS)
     }
 
     fn propose_or_forward(&mut self, now_ns: u64) {
@@ -840,7 +876,7 @@ impl Replica {
         if self.failure.is_some() || self.proposal.is_some() || !self.is_ready() || idle {
             return NextAction::Idle;
         }
-        let linger_ns = self.request_buffer.as_ref().map_or(0, RequestBuffer::linger_ns);
+        let linger_ns = self.request_buffer.as_ref().map_or(0, RequestBuffer::entry_interval_ns);
         // A replica without peers has no forwarded commit groups to wait for.
         let round_trip_ns =
             if self.peers.any_active() { self.latency.round_trip.mean_ns } else { 0 };
@@ -865,7 +901,7 @@ impl Replica {
     /// Returns whether the local commit group lost its position to entries that were never
     /// announced. If so, it is retried without waiting for more commands.
     fn has_lost_position_race(&self) -> bool {
-        self.peers.missed_announcements && self.local_requests.in_flight().is_some()
+        self.peers.missed_announcements && self.local_requests.has_sealed_group()
     }
 
     /// Returns whether the next position may be free.
@@ -892,7 +928,8 @@ impl Replica {
         let groups = if self.is_capacity_reserved() {
             self.pool.segment_list_updates()
         } else {
-            self.pool.select_for_entry(position, self.local_requests.seal())
+            let max_bytes = self.profile.max_entry_bytes();
+            self.pool.select_for_entry(position, self.local_requests.seal(), max_bytes)
         };
         let time_ms = self.clock_origin_ms.saturating_add(now_ns / MILLISECOND_NS);
         let groups = groups.iter().map(|group| &**group);

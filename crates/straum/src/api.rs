@@ -45,6 +45,7 @@ mod offset_fetch;
 mod offset_for_leader_epoch;
 mod peer_message;
 mod produce;
+mod redirect;
 pub mod remote_prefetch;
 mod sasl_authenticate;
 mod sasl_handshake;

@@ -116,7 +116,7 @@ impl FatalError {
     pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Journal(failure) => failure.is_data_loss(),
-            Self::Replica(error) => matches!(error, JournalError::Damaged { .. }),
+            Self::Replica(error) => !matches!(error, JournalError::Replica(_)),
             _ => false,
         }
     }

@@ -9,7 +9,6 @@ mod logging;
 mod serve;
 mod settings;
 mod storage;
-mod truststore;
 mod users;
 
 use std::ffi::OsString;
@@ -42,13 +41,13 @@ Examples:
 #[derive(Debug, Parser)]
 #[command(name = "straum", version, after_help = EXAMPLES, max_term_width = 100)]
 pub enum Command {
-    /// Run a broker, either standalone on a local disk or clustered on object storage.
+    /// Run a broker, either standalone on a local disk or clustered on PostgreSQL or object storage.
     Serve(Box<Settings>),
 
-    /// Diagnose a client's connection to a broker, or check an object storage location.
+    /// Diagnose a client's connection to a broker, or check a cluster's storage.
     Doctor(DoctorArgs),
 
-    /// Back up, restore, move, verify or repair a data directory or a cluster's object storage.
+    /// Back up, restore, move, verify or repair a data directory or a cluster's storage.
     Storage(StorageArgs),
     /// Print a shell completion script to stdout.
     #[command(after_help = COMPLETIONS_EXAMPLES)]

@@ -1,6 +1,7 @@
 //! The cluster layer: the driver of the shared journal, broker liveness and shard
 //! assignment, and inter-broker connections.
 
+mod failure_detector;
 pub mod handshake;
 pub mod history;
 pub mod journal;

@@ -82,7 +82,7 @@ struct Instruments {
     received_bytes: Counter,
     sent_bytes: Counter,
     connections: Gauge,
-    certificate_expiry: Family<[(&'static str, &'static str); 0], Gauge>,
+    certificate_expiry: OptionalGauge,
     authentications: Family<AuthenticationLabels, Counter>,
     fsync_seconds: Histogram,
     responses_per_fsync: Histogram,
@@ -97,8 +97,17 @@ struct Instruments {
     store_hedges: Family<StoreRequestLabels, Counter>,
     store_bytes: Family<StoreRequestLabels, Counter>,
     store_dollars: Counter<f64, AtomicU64>,
+    postgres_seconds: Family<[(&'static str, &'static str); 1], Histogram>,
+    postgres_failures: Family<[(&'static str, &'static str); 1], Counter>,
+    postgres_fsync: OptionalGauge,
+    postgres_is_synchronous: OptionalGauge,
+    postgres_standbys: OptionalGauge,
+    postgres_timeline: OptionalGauge,
     registry: Registry,
 }
+
+/// A gauge that is exported only once it has been set.
+type OptionalGauge = Family<[(&'static str, &'static str); 0], Gauge>;
 
 fn latency_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.000_1, 2.0, 17)) // 0.1 ms to 6.5 s.
@@ -123,6 +132,7 @@ impl Default for Metrics {
         let mut registry = Registry::with_prefix("straum");
         let metrics = &mut registry;
         let by_request = Family::new_with_constructor(latency_histogram as fn() -> Histogram);
+        let by_statement = Family::new_with_constructor(latency_histogram as fn() -> Histogram);
         let per_fsync = Histogram::new(exponential_buckets(1.0, 2.0, 13));
         #[rustfmt::skip] // One metric per line.
         let instruments = Instruments {
@@ -145,6 +155,12 @@ impl Default for Metrics {
             store_hedges: register(metrics, ("store_hedges", None), "Object storage requests that duplicated a slow request, by `kind`", Family::default()),
             store_bytes: register(metrics, ("store", Some(Unit::Bytes)), "Bytes transferred to and from object storage, by `kind`", Family::default()),
             store_dollars: register(metrics, ("store_dollars", None), "Estimated cost of object storage requests in US dollars, at the prices of S3 Standard in us-east-1", Counter::default()),
+            postgres_seconds: register(metrics, ("postgres_statement", Some(Unit::Seconds)), "Duration of PostgreSQL statements, including the wait for the standby, by `kind`", by_statement),
+            postgres_failures: register(metrics, ("postgres_failures", None), "PostgreSQL statements that failed or timed out, even if a retry succeeded, by `kind`", Family::default()),
+            postgres_fsync: register(metrics, ("postgres_fsync", None), "1 if PostgreSQL's `fsync` is on, and otherwise 0", Family::default()),
+            postgres_is_synchronous: register(metrics, ("postgres_synchronous_replication", None), "1 if PostgreSQL's `synchronous_standby_names` is set, and otherwise 0", Family::default()),
+            postgres_standbys: register(metrics, ("postgres_synchronous_standbys", None), "Connected synchronous standbys, or -1 if the role lacks `pg_monitor`", Family::default()),
+            postgres_timeline: register(metrics, ("postgres_timeline", None), "Timeline of the PostgreSQL primary, which changes with every failover", Family::default()),
             registry,
         };
         Self(Arc::new(instruments))
@@ -255,6 +271,27 @@ impl Metrics {
     /// Counts an object storage request that failed or timed out.
     pub fn record_store_failure(&self, kind: StoreRequestKind) {
         self.0.store_failures.get_or_create(&StoreRequestLabels { kind }).inc();
+    }
+
+    /// Records a PostgreSQL statement of a kind, its duration and its outcome.
+    pub fn record_postgres_statement(&self, kind: &'static str, elapsed: Duration, is_ok: bool) {
+        let labels = [("kind", kind)];
+        self.0.postgres_seconds.get_or_create(&labels).observe(elapsed.as_secs_f64());
+        self.0.postgres_failures.get_or_create(&labels).inc_by((!is_ok).into());
+    }
+
+    /// Sets the gauges that describe the PostgreSQL primary. `standbys` is `None` if unknown.
+    pub fn set_postgres_durability(
+        &self,
+        has_fsync: bool,
+        is_synchronous: bool,
+        standbys: Option<i64>,
+        timeline: i32,
+    ) {
+        self.0.postgres_fsync.get_or_create(&[]).set(has_fsync.into());
+        self.0.postgres_is_synchronous.get_or_create(&[]).set(is_synchronous.into());
+        self.0.postgres_standbys.get_or_create(&[]).set(standbys.unwrap_or(-1));
+        self.0.postgres_timeline.get_or_create(&[]).set(timeline.into());
     }
 
     /// Encodes all metrics in the `OpenMetrics` text format.

@@ -1,28 +1,30 @@
-//! The object storage that a cluster shares: immutable objects, and a ring of the latest journal
-//! entries. Apart from verifying entries, this module never interprets an object's contents.
+//! The storage that a cluster shares: immutable objects, and the latest journal entries. Each is
+//! in a bucket or in PostgreSQL. Apart from verifying entries, this module never interprets their
+//! contents.
 
-pub mod backend;
 pub mod bucket;
 mod cache;
 mod cloud;
+pub mod cluster_storage;
 pub mod counted;
 mod disk_cache;
+pub mod journal_store;
 mod local_lock;
 pub mod location;
+pub mod postgres;
 pub mod probe;
 pub mod requests;
-mod ring;
+pub mod ring;
 pub mod transactional_read;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
@@ -31,13 +33,12 @@ use object_store::{
     Error, ObjectMeta, ObjectStore, ObjectStoreExt, ObjectStoreScheme, PutMode, PutPayload,
     UpdateVersion, WriteMultipart,
 };
+use straum_engine::ReadError;
 use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
-use straum_engine::{Position, ReadError};
 use tokio::runtime::Handle;
 use url::Url;
 
 use crate::metrics::Metrics;
-use crate::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
 use cache::BlockCache;
 use counted::CountedStore;
 use disk_cache::DiskCache;
@@ -57,8 +58,8 @@ pub enum StoreOpenError {
     InvalidUrl(#[from] url::ParseError),
     /// The URL does not name a supported kind of storage.
     #[error(
-        "unsupported URL; expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, \
-         file:///DIRECTORY (three slashes) or memory:"
+        "unsupported URL; expected postgres://HOST/DATABASE, s3://BUCKET/PREFIX, \
+         gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY (three slashes) or memory:"
     )]
     UnsupportedUrl,
     /// The directory of a `file://` URL cannot be created.
@@ -72,7 +73,7 @@ pub enum StoreOpenError {
     Client(#[from] Error),
 }
 
-/// A client for a bucket, or for a prefix within one.
+/// A client for the objects in a bucket, in a prefix within one, or in a database.
 pub struct Store {
     inner: Arc<dyn ObjectStore>,
     /// The prefix of all object keys.
@@ -80,24 +81,14 @@ pub struct Store {
     /// The lock that emulates conditional puts in a local directory.
     lock: Option<ConditionalPutLock>,
     cache: BlockCache,
-    /// The known object versions of entries, by ring slot.
-    versions: Mutex<BTreeMap<u64, (Position, UpdateVersion)>>,
+    /// If false, no two writers use the same key, and a repeated put overwrites the same bytes.
+    uses_conditional_puts: bool,
     runtime: Handle,
 }
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.inner, self.base)
-    }
-}
-
-/// Returns the key of an object, relative to the prefix. An entry's is that of its ring slot.
-pub fn stored_name(location: ObjectLocation) -> String {
-    match location {
-        ObjectLocation::Entry(position) => {
-            ObjectLocation::Entry(position % RING_ENTRIES).object_key()
-        }
-        location => location.object_key(),
     }
 }
 
@@ -147,8 +138,7 @@ impl Store {
         lock: Option<ConditionalPutLock>,
         runtime: Handle,
     ) -> Self {
-        let (cache, versions) = (BlockCache::new(), Mutex::default());
-        Self { inner, base, lock, cache, versions, runtime }
+        Self { inner, base, lock, cache: BlockCache::new(), uses_conditional_puts: true, runtime }
     }
 
     /// Enables a disk cache of up to `bytes` bytes in a local directory. It lasts until the process
@@ -162,22 +152,18 @@ impl Store {
     }
 
     fn object_key(&self, location: ObjectLocation) -> Path {
-        self.key_for_name(&stored_name(location))
+        self.key_for_name(&location.object_key())
     }
 
     fn key_for_name(&self, name: &str) -> Path {
         name.split('/').fold(self.base.clone(), Path::join)
     }
 
-    /// Creates an object unless it exists.
+    /// Creates a data object or a segment, unless it exists.
     pub async fn put(&self, location: ObjectLocation, bytes: Arc<[u8]>) -> PutResponse {
-        let bytes = Bytes::from_owner(bytes);
-        let result = match location {
-            ObjectLocation::Entry(position) => self.put_entry(position, bytes).await,
-            _ => self.put_immutable(location, bytes).await,
-        };
+        let result = self.put_immutable(location, Bytes::from_owner(bytes)).await;
         result.unwrap_or_else(|error| {
-            tracing::warn!(store = ?self, path = %stored_name(location), %error, "object storage write failed; produce requests are delayed");
+            tracing::warn!(store = ?self, path = %location.object_key(), %error, "object storage write failed; produce requests are delayed");
             PutResponse::Unknown
         })
     }
@@ -188,9 +174,13 @@ impl Store {
         bytes: Bytes,
     ) -> object_store::Result<PutResponse> {
         let path = self.object_key(location);
-        match self.put_object(&path, bytes.clone().into(), PutMode::Create).await {
+        let mode = if self.uses_conditional_puts { PutMode::Create } else { PutMode::Overwrite };
+        match self.put_object(&path, bytes.clone().into(), mode).await {
             Ok(_) => {
-                self.cache.insert(location, &bytes);
+                // With a database, consumers have usually read a segment's records from memory.
+                if self.uses_conditional_puts || matches!(location, ObjectLocation::Data { .. }) {
+                    self.cache.insert(location, &bytes);
+                }
                 Ok(PutResponse::Created)
             }
             // S3 also reports this during a concurrent put, which may yet fail.
@@ -217,6 +207,30 @@ impl Store {
             (_, mode) => self.inner.put_opts(path, payload, mode.into()).await,
         };
         put.map(Into::into)
+    }
+
+    /// Reads a whole object, or returns `None` if it does not exist.
+    async fn read_object(&self, path: &Path) -> object_store::Result<Option<Bytes>> {
+        match self.inner.get(path).await {
+            Err(Error::NotFound { .. }) => Ok(None),
+            found => found?.bytes().await.map(Some),
+        }
+    }
+
+    /// Deletes an object, if it exists.
+    async fn delete_object(&self, path: &Path) -> object_store::Result<()> {
+        match self.inner.delete(path).await {
+            Err(Error::NotFound { .. }) => Ok(()),
+            deleted => deleted,
+        }
+    }
+
+    /// Returns the size of an object in bytes, or `None` if it does not exist.
+    async fn size(&self, location: ObjectLocation) -> object_store::Result<Option<u64>> {
+        match self.inner.head(&self.object_key(location)).await {
+            Err(Error::NotFound { .. }) => Ok(None),
+            found => found.map(|meta| Some(meta.size)),
+        }
     }
 
     /// Lists the objects of a kind that satisfy `filter`, with their sizes in bytes.
@@ -280,72 +294,48 @@ impl Store {
         let path = self.object_key(location);
         self.cache.read(&self.inner, location, &path, range).await
     }
-}
 
-impl StorageBackend for Store {
-    fn put(&self, location: ObjectLocation, bytes: Arc<[u8]>) -> BoxFuture<'_, PutResponse> {
-        Box::pin(self.put(location, bytes))
-    }
-
-    fn get(&self, position: Position) -> BoxFuture<'_, EntryLookup> {
-        Box::pin(self.get(position))
-    }
-
-    fn list_segments(&self) -> BoxFuture<'_, object_store::Result<Vec<(ObjectLocation, u64)>>> {
-        Box::pin(self.list("segment", |_| true))
-    }
-
-    fn has_objects_after(&self, position: Position) -> BoxFuture<'_, object_store::Result<bool>> {
-        Box::pin(async move {
-            // The first entry is written before any data object.
-            let has_data = position == 0 && !self.list("data", |_| true).await?.is_empty();
-            Ok(has_data || self.search_later_entries(position).await?.is_some())
-        })
-    }
-
-    fn find_missing(
+    /// Returns those of the objects that do not exist.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn find_missing(
         &self,
         locations: Vec<ObjectLocation>,
-    ) -> BoxFuture<'_, object_store::Result<Vec<ObjectLocation>>> {
-        let check = move |location| async move {
-            match self.inner.head(&self.object_key(location)).await {
-                Err(Error::NotFound { .. }) => Ok(Some(location)),
-                found => found.map(|_| None),
-            }
-        };
+    ) -> object_store::Result<Vec<ObjectLocation>> {
+        let check =
+            |location| async move { Ok(self.size(location).await?.is_none().then_some(location)) };
         let checks = stream::iter(locations).map(check).buffered(MAX_CONCURRENT_HEADS);
-        Box::pin(checks.try_filter_map(|missing| std::future::ready(Ok(missing))).try_collect())
+        checks.try_filter_map(|missing| std::future::ready(Ok(missing))).try_collect().await
     }
 
-    fn list_older_than(
+    /// Lists the data objects and segments that are older than `age` by the storage's clock.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn list_older_than(
         &self,
         age: Duration,
-    ) -> BoxFuture<'_, object_store::Result<Vec<ObjectLocation>>> {
+    ) -> object_store::Result<Vec<ObjectLocation>> {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        Box::pin(async move {
-            let now_ms = self.read_clock_ms().await?;
-            let is_old =
-                |meta: &ObjectMeta| now_ms.saturating_sub(last_modified_ms(meta)) >= age_ms;
-            let mut old = Vec::new();
-            for kind in ["data", "segment"] {
-                let found = self.list(kind, is_old).await?;
-                old.extend(found.into_iter().map(|(location, _)| location));
-            }
-            Ok(old)
-        })
+        let now_ms = self.read_clock_ms().await?;
+        let is_old = |meta: &ObjectMeta| now_ms.saturating_sub(last_modified_ms(meta)) >= age_ms;
+        let mut old = Vec::new();
+        for kind in ["data", "segment"] {
+            let found = self.list(kind, is_old).await?;
+            old.extend(found.into_iter().map(|(location, _)| location));
+        }
+        Ok(old)
     }
 
-    fn delete(&self, locations: Vec<ObjectLocation>) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            for location in locations {
-                match self.inner.delete(&self.object_key(location)).await {
-                    Ok(()) | Err(Error::NotFound { .. }) => {}
-                    Err(error) => {
-                        tracing::warn!(store = ?self, path = %location.object_key(), %error, "failed to delete an object");
-                    }
-                }
+    /// Deletes objects. Errors are only logged, because [`list_older_than`](Self::list_older_than)
+    /// finds the objects again.
+    pub async fn delete(&self, locations: Vec<ObjectLocation>) {
+        for location in locations {
+            if let Err(error) = self.delete_object(&self.object_key(location)).await {
+                tracing::warn!(store = ?self, path = %location.object_key(), %error, "failed to delete an object");
             }
-        })
+        }
     }
 }
 

@@ -70,12 +70,6 @@ pub(super) fn segment_id(sorted: &SortedSegment) -> SegmentId {
     (sorted.header.first_position, sorted.trailer.generation)
 }
 
-/// Returns whether a segment holds a snapshot of the state. Rewriting drops it.
-pub(super) fn has_snapshot(sorted: &SortedSegment) -> bool {
-    let trailer = &sorted.trailer;
-    trailer.state_pos < trailer.index_pos || trailer.generation == 0 && !trailer.is_incomplete
-}
-
 #[derive(Debug)]
 pub(super) struct View {
     pub(super) storage: Storage,
@@ -127,6 +121,13 @@ impl View {
             catalog.replay(&mut replay)?;
         } else if replay.end == start && start.position > 0 {
             catalog.check_last_entry(&mut replay)?;
+        }
+        if let Storage::Bucket(bucket) = storage
+            && let Some(reason) = bucket.halt_reason().map_err(io_error("entry/"))?
+        {
+            let problem = format!("was halted because {reason}");
+            replay.handle(JournalItem::Damage(Damage::new("the journal", problem)));
+            replay.handle(JournalItem::OpenEnd);
         }
         replay.reached = replay.reached.max(sorted_end);
         replay.finish();
@@ -372,7 +373,7 @@ impl<'a> Catalog<'a> {
     ) -> Result<(Option<SortedSegment>, Replay<'f>)> {
         for id in self.ids.clone().into_iter().rev().filter(|(first, _)| *first < limit) {
             let is_candidate = |sorted: &SortedSegment| {
-                has_snapshot(sorted)
+                sorted.has_snapshot()
                     && sorted.trailer.end_position <= limit
                     && (includes_incomplete || !sorted.trailer.is_incomplete)
             };
@@ -622,8 +623,9 @@ impl<'a> Catalog<'a> {
         for name in &names {
             replay.ensure_partition(name);
         }
-        if let Some(newest) =
-            segments.first().filter(|newest| !has_snapshot(newest) && !newest.trailer.is_incomplete)
+        if let Some(newest) = segments
+            .first()
+            .filter(|newest| !newest.has_snapshot() && !newest.trailer.is_incomplete)
         {
             let name = self.storage.segment_name(segment_id(newest));
             self.damage

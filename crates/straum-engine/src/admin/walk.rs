@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::{io, mem, thread};
 
 use super::storage::{Storage, StorageFile, segment_location};
-use super::view::{Part, Source, View, has_snapshot, segment_id};
+use super::view::{Part, Source, View, segment_id};
 use super::{Damage, Result};
 use crate::chunk::Chunk;
 use crate::errors::ReadError;
@@ -206,7 +206,7 @@ fn verify_metadata(
             return Err(OpenError::corrupt(name, 0));
         }
     }
-    if has_snapshot(sorted) {
+    if sorted.has_snapshot() {
         reader.restore_state_items(&mut State::default())?;
     }
     Ok(())

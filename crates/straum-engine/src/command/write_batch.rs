@@ -44,6 +44,7 @@ pub struct WriteBatch {
     max_bytes: Option<usize>,
     has_register_commands: bool,
     pub(crate) may_use_reserve: bool,
+    pub(crate) is_diskless: bool,
     /// The first limit violation. Commands that violate a limit are not encoded.
     rejection: Option<Rejection>,
 }
@@ -69,6 +70,13 @@ impl WriteBatch {
     /// writes that an operator needs in order to empty a full disk, such as a shorter retention.
     pub fn allow_reserve(&mut self) {
         self.may_use_reserve = true;
+    }
+
+    /// Sets whether the payloads bypass a journal that is in a database, and go straight to object
+    /// storage. Such a write batch takes effect after all earlier ones, but later ones that append
+    /// to other logs may overtake it. Other journals ignore this.
+    pub fn set_diskless(&mut self, is_diskless: bool) {
+        self.is_diskless = is_diskless;
     }
 
     /// Adds a command, copying all data that it borrows.
@@ -147,6 +155,14 @@ impl WriteBatch {
                 append.payload = payload;
             }
             Some(command)
+        })
+    }
+
+    /// Returns the log of each append.
+    pub(crate) fn appended_logs(&self) -> impl Iterator<Item = &str> {
+        self.commands().filter_map(|command| match command {
+            Command::Append(append) => Some(append.log),
+            _ => None,
         })
     }
 

@@ -10,9 +10,6 @@ use crate::command::Command;
 use crate::offset::Position;
 use crate::state::instances::FINAL_COMMIT_GROUP;
 
-/// The maximum size of an entry, in bytes, unless its first commit group alone is larger.
-const MAX_ENTRY_BYTES: usize = 256 * 1024;
-
 /// The maximum total size of the pool, in bytes (16 MiB), unless it holds a single commit group.
 /// The oldest group is evicted first, and its sender puts it after a timeout.
 const MAX_POOL_BYTES: usize = 16 << 20;
@@ -99,12 +96,13 @@ impl CommitGroupPool {
     }
 
     /// Selects the commit groups for the entry at `position`: the forwarded groups, oldest first,
-    /// and the `local` group, as many as fit. The local group comes first at even positions, so
-    /// that no group starves.
+    /// and the `local` group, as many as fit in `max_bytes`. The local group comes first at even
+    /// positions, so that no group starves.
     pub(super) fn select_for_entry(
         &self,
         position: Position,
         local: Option<Arc<[u8]>>,
+        max_bytes: usize,
     ) -> Vec<Arc<[u8]>> {
         let (first, last) = if position.is_multiple_of(2) { (local, None) } else { (None, local) };
         let pooled_groups = self.groups.iter().map(|pooled| Arc::clone(&pooled.bytes));
@@ -112,7 +110,7 @@ impl CommitGroupPool {
         let candidates = first.into_iter().chain(pooled_groups).chain(last);
         candidates
             .filter(|group| {
-                let fits = size_bytes == 0 || size_bytes + group.len() <= MAX_ENTRY_BYTES;
+                let fits = size_bytes == 0 || size_bytes + group.len() <= max_bytes;
                 size_bytes += if fits { group.len() } else { 0 };
                 fits
             })
@@ -125,6 +123,8 @@ mod tests {
     use super::*;
     use crate::command::Append;
     use crate::command::encoding::put_command;
+
+    const MAX_ENTRY_BYTES: usize = 1_000;
 
     fn encoded_append(bytes: usize) -> Vec<u8> {
         let mut body = Vec::new();
@@ -141,7 +141,7 @@ mod tests {
         pool.add(&group, &AppliedState::default());
         let large: Arc<[u8]> = vec![0; MAX_ENTRY_BYTES + 1].into();
         let sizes = |position| -> Vec<usize> {
-            let groups = pool.select_for_entry(position, Some(Arc::clone(&large)));
+            let groups = pool.select_for_entry(position, Some(Arc::clone(&large)), MAX_ENTRY_BYTES);
             groups.iter().map(|group| group.len()).collect()
         };
         assert_eq!(sizes(0), [MAX_ENTRY_BYTES + 1]);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::applied::AppliedChanges;
 use super::pacing::PacingSettings;
+use super::profile::JournalProfile;
 use crate::command::Outcome;
 use crate::identity::JournalId;
 use crate::objects::BlockingObjectStore;
@@ -25,11 +26,13 @@ pub struct Peer(pub u32);
 pub struct ObjectStorageSettings {
     /// The object store.
     pub object_store: Arc<dyn BlockingObjectStore>,
+    /// Where entries and objects are stored.
+    pub profile: JournalProfile,
     /// How long commands are buffered under load, in nanoseconds. After an idle period they are
     /// flushed immediately.
     pub linger_ns: u64,
-    /// The number of entries that the store retains, at least 64. Each entry overwrites the entry
-    /// this many positions before it.
+    /// The maximum number of entries that are not in a segment yet, at least 64. An entry may
+    /// overwrite the one this many positions before it.
     pub retained_entries: u64,
     /// The approximate size of the commands held in memory, in bytes. Memory use doubles while they
     /// are being sorted.
@@ -121,7 +124,7 @@ pub enum GetResponse<'a> {
     Found(&'a [u8]),
     /// The object does not exist and never did.
     NotFound,
-    /// The entry existed but was overwritten by a later one.
+    /// The entry existed, but was overwritten or trimmed.
     Overwritten,
     /// The entry's location holds bytes that are no intact entry.
     Corrupt,
@@ -180,7 +183,7 @@ impl fmt::Display for ReplicaFailure {
             Self::EntryOverwritten { position } => {
                 write!(
                     f,
-                    "this replica fell too far behind: journal entry {position} was already overwritten"
+                    "this replica fell too far behind: journal entry {position} is no longer retained"
                 )
             }
             Self::DeclaredDead => f.write_str(

@@ -4,13 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::format::CommitGroup;
-use super::{Peer, RequestToken};
+use super::{JournalProfile, Peer, RequestToken};
 use crate::command::Outcome;
 use crate::errors::Rejection;
 use crate::state::instances::FINAL_COMMIT_GROUP;
-
-/// The maximum size of a commit group, in bytes, unless its first request alone is larger.
-const MAX_GROUP_BYTES: usize = 128 * 1024;
 
 /// The maximum total size of the queue, in bytes (64 MiB), unless it holds a single request.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
@@ -18,6 +15,7 @@ const MAX_QUEUED_BYTES: usize = 64 << 20;
 #[derive(Debug)]
 pub(super) struct LocalRequestQueue {
     instance: u64,
+    profile: JournalProfile,
     last_number: u64,
     /// The queued requests, keyed by arrival sequence number.
     queue: BTreeMap<u64, QueuedRequest>,
@@ -43,7 +41,6 @@ struct QueuedRequest {
 struct SealedCommitGroup {
     number: u64,
     bytes: Arc<[u8]>,
-    body: Vec<u8>,
     /// The token and command count of each request, in order.
     tokens: Vec<(RequestToken, usize)>,
     pending_forward: Option<PendingForward>,
@@ -57,9 +54,10 @@ pub(super) struct PendingForward {
 }
 
 impl LocalRequestQueue {
-    pub(super) fn new(instance: u64) -> Self {
+    pub(super) fn new(instance: u64, profile: JournalProfile) -> Self {
         Self {
             instance,
+            profile,
             last_number: 0,
             queue: BTreeMap::new(),
             sequence_by_token: HashMap::new(),
@@ -99,7 +97,7 @@ impl LocalRequestQueue {
 
     /// Returns whether the queue should be given more requests.
     pub(super) fn has_capacity(&self) -> bool {
-        self.queued_bytes < 8 * MAX_GROUP_BYTES
+        self.queued_bytes < 8 * self.profile.max_group_bytes()
     }
 
     /// Cancels a request, unless it is already in a commit group.
@@ -135,16 +133,16 @@ impl LocalRequestQueue {
         Some(Arc::clone(&self.sealed.as_ref()?.bytes))
     }
 
-    pub(super) fn in_flight(&self) -> Option<CommitGroup<'_>> {
-        let SealedCommitGroup { number, body, .. } = self.sealed.as_ref()?;
-        Some(CommitGroup { instance: self.instance, number: *number, body })
+    pub(super) fn has_sealed_group(&self) -> bool {
+        self.sealed.is_some()
     }
 
     fn seal_queued_requests(&mut self) -> SealedCommitGroup {
         let mut body = Vec::new();
         let mut tokens = Vec::new();
         while let Some(request) = self.queue.first_entry()
-            && (body.is_empty() || body.len() + request.get().body.len() <= MAX_GROUP_BYTES)
+            && (body.is_empty()
+                || body.len() + request.get().body.len() <= self.profile.max_group_bytes())
         {
             let request = request.remove();
             for (token, _) in &request.tokens {
@@ -162,7 +160,7 @@ impl LocalRequestQueue {
         let number = self.last_number;
         let group = CommitGroup { instance: self.instance, number, body: &body };
         let bytes = group.to_bytes().into();
-        SealedCommitGroup { number, bytes, body, tokens, pending_forward: None }
+        SealedCommitGroup { number, bytes, tokens, pending_forward: None }
     }
 
     pub(super) fn is_local_instance(&self, instance: u64) -> bool {
@@ -213,7 +211,7 @@ mod tests {
 
     #[test]
     fn queue_is_bounded_but_always_accepts_one_request() {
-        let mut local = LocalRequestQueue::new(1);
+        let mut local = LocalRequestQueue::new(1, JournalProfile::Bucket);
         push_append(&mut local, 1, MAX_QUEUED_BYTES + 1).unwrap();
         assert!(matches!(push_append(&mut local, 2, 1), Err(Rejection::NoCapacity(_))));
         local.cancel(1);
@@ -222,15 +220,14 @@ mod tests {
 
     #[test]
     fn canceled_requests_are_not_sealed() {
-        let mut local = LocalRequestQueue::new(1);
+        let mut local = LocalRequestQueue::new(1, JournalProfile::Bucket);
         for token in 0..10 {
             push_append(&mut local, token, 1).unwrap();
         }
         (0..10).filter(|token| token % 2 == 0).for_each(|token| local.cancel(token));
         local.cancel(77);
         local.seal();
-        let body = local.in_flight().unwrap().body.to_vec();
-        let group = CommitGroup { instance: 1, number: 1, body: &body };
+        let group = CommitGroup { instance: 1, number: 1, body: &[] };
         let mut outcomes = Vec::new();
         local.handle_applied(&group, &[Outcome::Done; 5], &mut outcomes);
         assert_eq!(outcomes.iter().map(|(token, _)| *token).collect::<Vec<_>>(), [1, 3, 5, 7, 9]);

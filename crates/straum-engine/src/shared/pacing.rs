@@ -13,7 +13,7 @@
 //! | 6 ms | 0.33 | 9.5 ms |
 //! | 24 ms | 0.13 | 25.5 ms |
 
-use super::{MICROSECOND_NS, MILLISECOND_NS};
+use super::{JournalProfile, MICROSECOND_NS, MILLISECOND_NS};
 
 /// The expected time between a response and the client's next command.
 const CLIENT_TURNAROUND_NS: u64 = MILLISECOND_NS;
@@ -66,6 +66,9 @@ pub(super) enum ProposerRole {
 #[derive(Debug)]
 pub(super) struct Pacer {
     settings: PacingSettings,
+    /// Whether a combiner waits for forwarded commit groups. With a database, those that miss an
+    /// entry are better served by the next one.
+    has_lead: bool,
     /// The time at which the last entry was applied.
     applied_at_ns: Option<u64>,
     /// The arrival time of the last command from a local client.
@@ -80,9 +83,10 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub(super) fn new(settings: PacingSettings) -> Self {
+    pub(super) fn new(settings: PacingSettings, profile: JournalProfile) -> Self {
         Self {
             settings,
+            has_lead: !profile.has_database(),
             applied_at_ns: None,
             last_command_at_ns: 0,
             pause_ns: 0,
@@ -123,6 +127,7 @@ impl Pacer {
     pub(super) fn next_action_at_ns(&self, role: ProposerRole, round_trip_ns: u64) -> u64 {
         let Some(applied_at_ns) = self.applied_at_ns else { return 0 };
         let lead_ns = match role {
+            ProposerRole::Combiner if !self.has_lead => self.pause_ns,
             ProposerRole::Combiner => {
                 round_trip_ns.min(max_lead_ns(round_trip_ns)) + LEAD_MARGIN_NS + self.pause_ns
             }

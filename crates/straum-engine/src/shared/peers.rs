@@ -14,6 +14,9 @@ const SILENT_ENTRIES: u32 = 6;
 const HEARTBEAT_INTERVAL_NS: u64 = SECOND_NS / 2;
 const HEARTBEAT_ANNOUNCEMENTS: u32 = 4;
 
+/// A missed announcement is forgotten after this many local entries in a row.
+const UNCONTESTED_ENTRIES: u32 = 64;
+
 #[derive(Debug)]
 pub(super) struct PeerTracker {
     states: Vec<PeerState>,
@@ -22,6 +25,8 @@ pub(super) struct PeerTracker {
     /// Whether the newest entries from peers had to be read from the store because no announcement
     /// arrived.
     pub(super) missed_announcements: bool,
+    /// The number of entries created locally since one had to be read from the store.
+    uncontested_entries: u32,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -41,7 +46,7 @@ struct PeerState {
 impl PeerTracker {
     pub(super) fn new(now_ns: u64, count: u32) -> Self {
         let states = vec![PeerState::new(now_ns); count as usize];
-        Self { states, combiner: None, missed_announcements: false }
+        Self { states, combiner: None, missed_announcements: false, uncontested_entries: 0 }
     }
 
     pub(super) fn add(&mut self, peer: Peer, now_ns: u64) {
@@ -89,9 +94,16 @@ impl PeerTracker {
         }
     }
 
+    /// Records that an entry had to be read from the store.
+    pub(super) fn record_missed_announcement(&mut self) {
+        (self.missed_announcements, self.uncontested_entries) = (true, 0);
+    }
+
     /// Records that this replica created an entry and announced it to all peers.
     pub(super) fn record_local_entry(&mut self, now_ns: u64) {
         self.combiner = None;
+        self.uncontested_entries = self.uncontested_entries.saturating_add(1);
+        self.missed_announcements &= self.uncontested_entries < UNCONTESTED_ENTRIES;
         for state in &mut self.states {
             state.entries_since_received += 1;
             state.record_sent(now_ns);

@@ -1,26 +1,22 @@
 //! Buffers requests before they join a commit group. Requests linger for a while. If they are large
 //! in total, their payloads are first uploaded as one data object for all logs. Several uploads may
 //! be in flight, but requests are released in arrival order.
+//!
+//! If the journal is in a database, only diskless and very large requests are buffered. The others
+//! overtake them, unless both append to the same log.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::RequestToken;
 use super::local_requests::LocalRequestQueue;
+use super::profile::{JournalProfile, MAX_DATABASE_REQUEST_BYTES};
 use crate::command::encoding::put_command;
 use crate::command::write_batch::{DecodedWriteBatch, WriteBatch, put_conditions};
 use crate::command::{Append, Command, PayloadRef};
 use crate::errors::Rejection;
 use crate::objects::PayloadPointer;
 use crate::objects::location::ObjectLocation;
-
-/// The maximum size of buffered requests that are stored inline in the journal, in bytes. This
-/// saves a round trip and an object.
-const MAX_INLINE_BYTES: usize = 64 * 1024;
-
-/// The minimum size of a payload that is moved to a data object, in bytes. For smaller payloads, a
-/// reference saves too little.
-const MIN_EXTERNAL_PAYLOAD_BYTES: usize = 256;
 
 /// The buffered size that triggers a flush, in bytes.
 const TARGET_OBJECT_BYTES: usize = 4 << 20;
@@ -39,11 +35,14 @@ const MAX_BUFFERED_BYTES: usize = 64 << 20;
 #[derive(Debug)]
 pub(super) struct RequestBuffer {
     instance: u64,
+    profile: JournalProfile,
     /// How long requests are buffered under load, in nanoseconds. After an idle period they are
     /// flushed immediately.
     linger_ns: u64,
     /// The requests that have arrived since the last flush.
     open: BufferedRequests,
+    /// A request that arrived after `open`, and waits only for earlier appends to its logs.
+    follower: Option<BufferedRequests>,
     flushed_at_ns: Option<u64>,
     /// The time of the last entry with requests from another replica. All replicas see it at about
     /// the same time.
@@ -68,12 +67,18 @@ struct BufferedRequests {
     original_bytes: usize,
     /// The number of the data object with its payloads, while the upload is in flight.
     pending_object: Option<u64>,
+    /// The logs that the requests append to. Empty unless the journal is in a database.
+    logs: BTreeSet<Box<str>>,
+    /// Whether it may overtake requests that append to other logs.
+    may_overtake: bool,
 }
 
 impl RequestBuffer {
-    pub(super) fn new(instance: u64, linger_ns: u64) -> Self {
+    pub(super) fn new(instance: u64, profile: JournalProfile, linger_ns: u64) -> Self {
         Self {
             instance,
+            profile,
+            follower: None,
             linger_ns,
             open: BufferedRequests::default(),
             flushed_at_ns: None,
@@ -84,26 +89,54 @@ impl RequestBuffer {
         }
     }
 
+    /// Buffers a request, or passes it straight to `local`. [`flush_if_due`](Self::flush_if_due)
+    /// must be called before the next request.
+    ///
     /// # Errors
-    /// [`Rejection::NoCapacity`] if the buffer is full.
+    /// [`Rejection::NoCapacity`] if the buffer or `local` is full.
     pub(super) fn push(
         &mut self,
         now_ns: u64,
         token: RequestToken,
         write_batch: &WriteBatch,
+        local: &mut LocalRequestQueue,
     ) -> Result<(), Rejection> {
+        let mut body = Vec::new();
+        write_batch.encode(&mut body);
+        let is_empty = self.buffered_bytes == 0;
+        let may_overtake = body.len() <= MAX_DATABASE_REQUEST_BYTES
+            && match self.profile {
+                JournalProfile::Bucket => false,
+                JournalProfile::DatabaseAndBucket => !write_batch.is_diskless,
+                JournalProfile::Database => !write_batch.is_diskless || is_empty,
+            };
+        let is_buffered = |log: &str| {
+            self.flushed.iter().chain([&self.open]).any(|requests| requests.logs.contains(log))
+        };
+        if may_overtake && (is_empty || !write_batch.appended_logs().any(is_buffered)) {
+            return local.push(token, body, write_batch.len());
+        }
         if self.buffered_bytes >= MAX_BUFFERED_BYTES {
             return Err(Rejection::NoCapacity(
                 "too many requests are waiting to be written to storage".into(),
             ));
         }
-        if self.open.tokens.is_empty() {
-            self.open.first_arrival_ns = now_ns;
+        let requests = if may_overtake {
+            assert!(self.follower.is_none(), "a flush follows every request");
+            self.follower.insert(BufferedRequests { may_overtake, ..Default::default() })
+        } else {
+            &mut self.open
+        };
+        if requests.tokens.is_empty() {
+            requests.first_arrival_ns = now_ns;
         }
-        let before_bytes = self.open.body.len();
-        write_batch.encode(&mut self.open.body);
-        self.buffered_bytes += self.open.body.len() - before_bytes;
-        self.open.tokens.push((token, write_batch.len()));
+        if self.profile.has_database() {
+            requests.logs.extend(write_batch.appended_logs().map(Box::from));
+        }
+        self.buffered_bytes += body.len();
+        requests.original_bytes += body.len();
+        requests.body.append(&mut body);
+        requests.tokens.push((token, write_batch.len()));
         Ok(())
     }
 
@@ -118,7 +151,7 @@ impl RequestBuffer {
         let is_waiting = !self.open.tokens.is_empty() && self.can_upload();
         is_waiting.then(|| {
             let linger_end_ns = self.flushed_at_ns.map_or(0, |at_ns| at_ns + self.linger_ns);
-            if self.open.body.len() > MAX_INLINE_BYTES {
+            if self.open.body.len() > self.profile.max_inline_bytes() {
                 return linger_end_ns;
             }
             // Align with the other replicas so that all small requests share one entry, but bound
@@ -138,13 +171,13 @@ impl RequestBuffer {
     }
 
     /// Returns the interval between entries under load.
-    pub(super) fn linger_ns(&self) -> u64 {
-        self.linger_ns
+    pub(super) fn entry_interval_ns(&self) -> u64 {
+        if self.profile.has_database() { 0 } else { self.linger_ns }
     }
 
     /// Records an entry with requests from another replica.
     pub(super) fn record_multi_replica_entry(&mut self, now_ns: u64) {
-        self.shared_entry_at_ns = Some(now_ns);
+        self.shared_entry_at_ns = Some(now_ns).filter(|_| !self.profile.has_database());
     }
 
     /// Returns the earliest time at which the next entry can include the buffered requests of all
@@ -174,18 +207,20 @@ impl RequestBuffer {
         mut put: impl FnMut(ObjectLocation, Arc<[u8]>),
     ) {
         let is_full = self.open.body.len() >= TARGET_OBJECT_BYTES && self.can_upload();
-        if is_full || self.next_timeout_ns().is_some_and(|at_ns| at_ns <= now_ns) {
+        let follower = self.follower.take();
+        let is_awaited = follower.as_ref().is_some_and(|it| !it.logs.is_disjoint(&self.open.logs));
+        if is_full || is_awaited || self.next_timeout_ns().is_some_and(|at_ns| at_ns <= now_ns) {
             self.flushed_at_ns = Some(now_ns);
             let mut requests = std::mem::take(&mut self.open);
-            requests.original_bytes = requests.body.len();
-            if requests.original_bytes > MAX_INLINE_BYTES {
+            if requests.original_bytes > self.profile.max_inline_bytes() {
                 self.upload_payloads(&mut requests, slot_of, &mut put);
             }
             self.flushed.push_back(requests);
         }
-        while local.has_capacity()
-            && let Some(requests) =
-                self.flushed.pop_front_if(|requests| requests.pending_object.is_none())
+        self.flushed.extend(follower);
+        // References to uploaded payloads must not starve behind the requests that overtake them.
+        while (local.has_capacity() || self.profile.has_database())
+            && let Some(requests) = self.take_releasable()
         {
             self.buffered_bytes -= requests.original_bytes;
             local.push_all(requests.tokens, requests.body);
@@ -193,6 +228,19 @@ impl RequestBuffer {
         let flushed_bytes =
             || self.flushed.iter().map(|requests| requests.original_bytes).sum::<usize>();
         debug_assert_eq!(self.buffered_bytes, self.open.body.len() + flushed_bytes());
+    }
+
+    /// Removes the first flushed requests that wait for neither an upload nor earlier requests.
+    fn take_releasable(&mut self) -> Option<BufferedRequests> {
+        if self.flushed.front()?.pending_object.is_none() {
+            return self.flushed.pop_front();
+        }
+        let is_free = |(index, requests): (usize, &BufferedRequests)| {
+            let mut earlier = self.flushed.range(..index);
+            requests.may_overtake && earlier.all(|other| other.logs.is_disjoint(&requests.logs))
+        };
+        let index = self.flushed.iter().enumerate().position(is_free)?;
+        self.flushed.remove(index)
     }
 
     /// Uploads the payloads as one data object, grouped by log in slot order, and replaces them
@@ -207,9 +255,10 @@ impl RequestBuffer {
         let write_batches: Vec<_> = DecodedWriteBatch::decode_all(&body).collect();
         let commands: Vec<_> =
             write_batches.iter().flat_map(|write_batch| &write_batch.commands).collect();
+        let min_bytes = self.profile.min_external_payload_bytes();
         let mut external: Vec<_> = (0..commands.len())
             .filter_map(|index| match commands[index] {
-                Command::Append(append) if append.payload.len() >= MIN_EXTERNAL_PAYLOAD_BYTES => {
+                Command::Append(append) if append.payload.len() >= min_bytes => {
                     Some((slot_of(append.log), append.log, index, append))
                 }
                 _ => None,

@@ -48,6 +48,8 @@ const RETRY_UNREADABLE_ONE_IN: u64 = 32;
 pub struct SegmentRewriteJob {
     object_store: Arc<dyn BlockingObjectStore>,
     list: SegmentList,
+    /// Whether there are enough segments to merge some.
+    may_merge: bool,
     /// An instance dedicated to this job. It protects the job's objects from garbage collection as
     /// it would a replica's: once the instance is terminated, they can no longer be listed.
     instance: u64,
@@ -186,7 +188,7 @@ impl SegmentRewriteJob {
             let sizes = window.iter().map(size);
             2 * sizes.clone().max().unwrap_or(0) <= sizes.sum()
         };
-        let mergeable = segments.windows(MERGE_FAN_IN).enumerate();
+        let mergeable = segments.windows(MERGE_FAN_IN).enumerate().filter(|_| self.may_merge);
         let mergeable =
             mergeable.filter(|(_, window)| window.iter().all(is_small) && is_balanced(window));
         let mergeable: Vec<_> = mergeable.map(|(index, _)| index..index + MERGE_FAN_IN).collect();
@@ -408,6 +410,7 @@ impl Replica {
         Some(SegmentRewriteJob {
             segments: list.segments.iter().map(|listed| Arc::new(listed.sorted)).collect(),
             object_store,
+            may_merge: list.segments.len() > self.profile.unmerged_segments(),
             list,
             instance,
             starts,

@@ -2,21 +2,18 @@
 //! created the segment's last entry starts immediately. The others take over only if the segment is
 //! not listed after a timeout.
 
-use std::sync::Arc;
-
 use super::format::CommitGroup;
 use super::rewriting::segment_location;
 use super::segments::{SEGMENT_LIST_REGISTER, SegmentList, SegmentTracker};
-use super::store_latency::StoreLatency;
-use super::{PutResponse, Replica, SECOND_NS};
+use super::{MILLISECOND_NS, PutResponse, Replica};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 use crate::sorted::file::SortedSegment;
 
-/// Approximately how long a replica waits for another replica to upload and list a segment.
-const TAKEOVER_TIMEOUT_NS: u64 = 20 * SECOND_NS;
+/// Approximately how long a replica waits to take over an upload after a peer has failed.
+const FAILOVER_TAKEOVER_NS: u64 = 200 * MILLISECOND_NS;
 
 /// The progress of uploading and listing the frozen segment.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,12 +33,6 @@ enum SegmentUploadStage {
     Uploading(SortedSegment),
     /// The segment is uploaded, and a list update conditional on this version is in flight.
     Listing(SortedSegment, RegisterVersion),
-}
-
-impl SegmentUploadStage {
-    fn waiting(now_ns: u64, generation: u32, latency: &mut StoreLatency) -> Self {
-        Self::Waiting { deadline_ns: now_ns + latency.rng.jitter(TAKEOVER_TIMEOUT_NS), generation }
-    }
 }
 
 impl SegmentUpload {
@@ -68,10 +59,7 @@ impl Replica {
             SegmentUploadStage::NotStarted if self.created_last_entry => {
                 self.upload_segment(now_ns, 0);
             }
-            SegmentUploadStage::NotStarted => {
-                self.segment_upload.stage =
-                    SegmentUploadStage::waiting(now_ns, 0, &mut self.latency);
-            }
+            SegmentUploadStage::NotStarted => self.wait_for_peer_upload(now_ns, 0),
             SegmentUploadStage::Waiting { deadline_ns, generation } if deadline_ns <= now_ns => {
                 self.upload_segment(now_ns, generation);
             }
@@ -84,17 +72,35 @@ impl Replica {
         }
     }
 
+    fn wait_for_peer_upload(&mut self, now_ns: u64, generation: u32) {
+        let deadline_ns = now_ns + self.latency.rng.jitter(self.profile.segment_takeover_ns());
+        self.segment_upload.stage = SegmentUploadStage::Waiting { deadline_ns, generation };
+    }
+
+    /// Shortens the wait for a peer's upload, because that peer may have failed.
+    pub(super) fn expedite_segment_takeover(&mut self, now_ns: u64) {
+        if let SegmentUploadStage::Waiting { deadline_ns, .. } = &mut self.segment_upload.stage {
+            let soon_ns = now_ns + self.latency.rng.jitter(FAILOVER_TAKEOVER_NS);
+            *deadline_ns = soon_ns.min(*deadline_ns);
+        }
+    }
+
     pub(super) fn segment_list_version(&self) -> RegisterVersion {
         self.applied.engine().register(SEGMENT_LIST_REGISTER).map_or(0, |(version, _)| version)
     }
 
-    fn upload_segment(&mut self, now_ns: u64, generation: u32) {
+    fn upload_segment(&mut self, now_ns: u64, mut generation: u32) {
+        if self.profile.has_database() {
+            // Puts are unconditional, so no two replicas may use the same key. The upper half of
+            // the range is left to repairs.
+            generation = (self.latency.rng.next() >> 33) as u32;
+        }
         let frozen =
             self.applied.segment_tracker().and_then(|segments| segments.frozen_segment(generation));
         match frozen {
             Some((sorted, Some(bytes))) => {
                 self.segment_upload.stage = SegmentUploadStage::Uploading(sorted);
-                self.put_object(now_ns, segment_location(&sorted), Arc::from(bytes));
+                self.put_object(now_ns, segment_location(&sorted), bytes);
             }
             Some((sorted, None)) => self.add_segment_to_list(sorted),
             None => {}
@@ -115,9 +121,7 @@ impl Replica {
                 // Either another replica uploaded it and will list it, or this replica did and the
                 // first response was lost.
                 PutResponse::AlreadyExists => {
-                    let generation = sorted.trailer.generation + 1;
-                    self.segment_upload.stage =
-                        SegmentUploadStage::waiting(now_ns, generation, &mut self.latency);
+                    self.wait_for_peer_upload(now_ns, sorted.trailer.generation + 1);
                 }
                 PutResponse::Unknown => {}
             }

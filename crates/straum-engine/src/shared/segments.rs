@@ -302,19 +302,23 @@ impl SegmentTracker {
         next - self.list.end_position()
     }
 
+    /// Returns how many segments the commands after the frozen state would fill.
+    pub(crate) fn queued_segment_count(&self) -> u64 {
+        self.open_bytes / self.limits.bytes.max(1)
+    }
+
     /// Returns the frozen segment and its bytes, stamped with `generation`. If the segment is
     /// already in the store, returns it unchanged and without bytes.
     pub(crate) fn frozen_segment(
         &self,
         generation: u32,
-    ) -> Option<(SortedSegment, Option<Vec<u8>>)> {
+    ) -> Option<(SortedSegment, Option<Arc<[u8]>>)> {
         let FrozenSegment { segment, bytes } = self.frozen.as_ref()?;
         let Some(bytes) = bytes else { return Some((segment.sorted, None)) };
         let SortedSegment { header, trailer } = segment.sorted;
         let trailer = SortedTrailer { generation, ..trailer };
-        let mut bytes = bytes.clone();
-        bytes.truncate(bytes.len() - TRAILER_BYTES);
-        bytes.extend_from_slice(&trailer.encode(&header));
+        let (trailer_pos, mut bytes) = (bytes.len() - TRAILER_BYTES, Arc::<[u8]>::from(&**bytes));
+        Arc::make_mut(&mut bytes)[trailer_pos..].copy_from_slice(&trailer.encode(&header));
         Some((SortedSegment { header, trailer }, Some(bytes)))
     }
 

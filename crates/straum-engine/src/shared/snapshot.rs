@@ -24,8 +24,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Loads the newest of `segments`, each given with its size in bytes. Returns `None` if there
-    /// are none. Blocks on object storage.
+    /// Loads the newest snapshot among `segments`, each given with its size in bytes. Returns
+    /// `None` if there is none. Blocks on object storage.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -33,18 +33,26 @@ impl Snapshot {
         settings: &ObjectStorageSettings,
         segments: impl IntoIterator<Item = (ObjectLocation, u64)>,
     ) -> Result<Option<Self>, OpenError> {
-        let newest = segments.into_iter().max_by_key(|(location, _)| *location);
-        let Some((ObjectLocation::Segment { first_position, generation }, size_bytes)) = newest
-        else {
-            return Ok(None);
-        };
+        let mut segments: Vec<_> = segments.into_iter().collect();
+        segments.sort_unstable();
         let dir = SegmentObjectDirectory(Arc::clone(&settings.object_store));
-        let name = sorted_segment_name(first_position, generation);
-        let file = dir.open(&name).map_err(OpenError::io_error_mapper(&name))?;
-        let sorted = SortedSegment::read_from(&file, size_bytes, &name)?;
-        if sorted.trailer.is_incomplete {
-            return Err(OpenError::Incomplete);
-        }
+        let (sorted, name) = loop {
+            let Some((ObjectLocation::Segment { first_position, generation }, size_bytes)) =
+                segments.pop()
+            else {
+                return Ok(None);
+            };
+            let name = sorted_segment_name(first_position, generation);
+            let file = dir.open(&name).map_err(OpenError::io_error_mapper(&name))?;
+            let sorted = SortedSegment::read_from(&file, size_bytes, &name)?;
+            if sorted.trailer.is_incomplete {
+                return Err(OpenError::Incomplete);
+            }
+            // A stale listing may have a rewritten segment, and lack the ones after it.
+            if sorted.has_snapshot() {
+                break (sorted, name);
+            }
+        };
         let mut state = State::default();
         sorted.open_without_wal(&dir)?.restore(&mut state)?;
         let mut segments = SegmentTracker::new(

@@ -44,6 +44,12 @@ pub(crate) struct SortedSegment {
 }
 
 impl SortedSegment {
+    /// Returns whether the segment holds a snapshot of the state. Rewriting drops it.
+    pub(crate) fn has_snapshot(&self) -> bool {
+        let trailer = &self.trailer;
+        trailer.state_pos < trailer.index_pos || trailer.generation == 0 && !trailer.is_incomplete
+    }
+
     pub(crate) fn name(&self) -> String {
         sorted_segment_name(self.header.first_position, self.trailer.generation)
     }

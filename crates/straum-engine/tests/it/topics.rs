@@ -107,6 +107,7 @@ impl SharedJournal {
         let store = SimulatedStore::default();
         let objects = ObjectStorageSettings {
             object_store: Arc::new(store.clone()),
+            profile: straum_engine::shared::JournalProfile::Bucket,
             linger_ns: 0,
             retained_entries: 1 << 16,
             segment_bytes: if recovery_mode == RecoveryMode::Replay { u64::MAX } else { 50_000 },

@@ -123,7 +123,7 @@ fn validate_new_topic(
 }
 
 fn describe_configs(configs: &TopicConfigs) -> Vec<CreatableTopicConfigs> {
-    let described = CONFIG_DEFS.iter().filter_map(|def| {
+    let described = CONFIG_DEFS.iter().filter(|def| configs.is_reported(def)).filter_map(|def| {
         let (value, source) = configs.value(def);
         let described = CreatableTopicConfigs::default().with_name(to_wire_string(def.topic?));
         Some(

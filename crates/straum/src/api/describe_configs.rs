@@ -126,6 +126,7 @@ fn describe_config(
     request: &DescribeConfigsRequest,
 ) -> Option<DescribeConfigsResourceResult> {
     let (name, (value, source)) = match resource {
+        ConfigResource::Topic(configs) if !configs.is_reported(def) => return None,
         ConfigResource::Topic(configs) => (def.topic?, configs.value(def)),
         ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
             (def.broker?, configs.value(def))

@@ -22,6 +22,7 @@ use crate::api::call::{
     ApiCall, CloseConnection, PendingResponse, RequestContext, Response, ResponseFramer,
     ResponseResult, ready_response,
 };
+use crate::api::redirect::MovedPartitions;
 use crate::api::remote_prefetch;
 use crate::api::server::ServerState;
 use crate::auth::authorizer::Authorizer;
@@ -70,6 +71,13 @@ struct TopicFetchResult<R> {
     partitions: Vec<PartitionFetchResult<R>>,
 }
 
+/// A request, and the partitions for which it is redirected.
+struct Fetch {
+    request: FetchRequest,
+    context: RequestContext,
+    moved: Option<MovedPartitions>,
+}
+
 /// The reads that a response needs, or a delayed fetch that waits for more records.
 struct FetchPlan {
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
@@ -91,15 +99,14 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     }
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let deadline = Instant::now() + wait.min(MAX_WAIT);
-    let fetch = Arc::new((request, call.context.clone()));
-    let plan_locally =
-        |call: &ApiCall, fetch: &Arc<(_, _)>, image: Arc<MetadataImage>, may_wait| {
-            let fetch = Arc::clone(fetch);
-            call.server
-                .broker
-                .read_local(move |broker| plan_fetch(broker, &image, &fetch.0, &fetch.1, may_wait))
-        };
-    let mut pending_plan = plan_locally(call, &fetch, call.fresh_image().await?, true);
+    let image = call.fresh_image().await?;
+    let moved = find_moved_partitions(call, &image, &request);
+    let fetch = Arc::new(Fetch { request, context: call.context.clone(), moved });
+    let plan_locally = |call: &ApiCall, fetch: &Arc<Fetch>, image: Arc<MetadataImage>, may_wait| {
+        let fetch = Arc::clone(fetch);
+        call.server.broker.read_local(move |broker| plan_fetch(broker, &image, &fetch, may_wait))
+    };
+    let mut pending_plan = plan_locally(call, &fetch, image, true);
     let call = call.clone();
     Ok(Box::pin(async move {
         let mut may_wait = true;
@@ -107,9 +114,8 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             let mut fetch_plan = pending_plan.await?;
             if fetch_plan.needs_linearizable_read() {
                 let fetch = Arc::clone(&fetch);
-                let replan = move |broker: &Broker| {
-                    plan_fetch(broker, broker.image(), &fetch.0, &fetch.1, may_wait)
-                };
+                let replan =
+                    move |broker: &Broker| plan_fetch(broker, broker.image(), &fetch, may_wait);
                 fetch_plan = call.server.broker.read(replan).await?;
             }
             let Some(delayed) = fetch_plan.delayed.take() else {
@@ -123,6 +129,22 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             pending_plan = plan_locally(&call, &fetch, call.fresh_image().await?, may_wait);
         }
     }))
+}
+
+/// Returns the partitions that should be read from a new broker. A consumer with a rack chooses by
+/// rack instead.
+fn find_moved_partitions(
+    call: &ApiCall,
+    image: &MetadataImage,
+    request: &FetchRequest,
+) -> Option<MovedPartitions> {
+    let leaders = call.server.broker.leaders().filter(|_| request.rack_id.is_empty())?;
+    let authorizer = call.context.authorizer(image);
+    let topics = request.topics.iter().filter_map(|requested| {
+        let id = find_topic(&authorizer, requested, call.context.version).ok()?.id;
+        Some(requested.partitions.iter().map(move |partition| (id, partition.partition)))
+    });
+    call.context.producer_history.redirector.take_moved(Some(leaders), topics.flatten())
 }
 
 impl FetchPlan {
@@ -150,8 +172,7 @@ impl FetchPlan {
 fn plan_fetch(
     broker: &Broker,
     image: &MetadataImage,
-    request: &FetchRequest,
-    context: &RequestContext,
+    Fetch { request, context, moved }: &Fetch,
     may_wait: bool,
 ) -> FetchPlan {
     let max_bytes = u64::try_from(request.max_bytes).unwrap_or(0).min(MAX_FETCH_BYTES);
@@ -167,6 +188,9 @@ fn plan_fetch(
         max_batch_bytes = max_batch_bytes.max(batch_bytes);
         let partitions = requested.partitions.iter().map(|partition| {
             let log = topic.and_then(|topic| {
+                if moved.as_ref().is_some_and(|it| it.contains(&(topic.id, partition.partition))) {
+                    return Err(ResponseError::NotLeaderOrFollower);
+                }
                 topic.log_name(partition.partition).ok_or(ResponseError::UnknownTopicOrPartition)
             });
             let id = topic.map_or(Uuid::nil(), |topic| topic.id);

@@ -3,7 +3,8 @@
 //! response, and a rejected batch closes the connection, as in Kafka.
 //!
 //! Authorization and validation run on the connection's task, against the metadata image. The
-//! request is then passed to the broker's thread as one write batch.
+//! request is then passed to the broker's thread as one write batch, and a second one for its
+//! diskless topics.
 
 pub(crate) mod legacy;
 pub(super) mod sequences;
@@ -20,6 +21,7 @@ use kafka_protocol::messages::produce_response::{
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName};
 use straum_engine::{Append, Outcome, WriteBatch, system};
+use uuid::Uuid;
 
 use super::call::{
     ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseFramer, ResponseResult,
@@ -28,11 +30,12 @@ use super::transactional::IDENTIFIED_BY_EPOCH;
 use super::{saturating_i64, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::handle::run_blocking;
-use crate::broker::{Broker, WriteError};
+use crate::broker::{Broker, WriteError, WriteResult};
 use crate::groups::copy_str;
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
+use crate::metrics::Metrics;
 use crate::protocol::batch::{self, BatchHeader, StaticApiError};
 use crate::protocol::compression::Codec;
 use crate::protocol::records::{RecordsSummary, decompress, validate_records};
@@ -129,6 +132,8 @@ struct AdmittedBatch {
     bytes: Bytes,
     /// The log names of the topic's partitions.
     logs: Arc<[Box<str>]>,
+    topic_id: Uuid,
+    is_diskless: bool,
     /// Whether the topic uses `LogAppendTime`.
     has_append_time: bool,
     /// The log append time, in Unix milliseconds.
@@ -162,43 +167,89 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         let context = call.context.clone();
         (run_blocking(move || admit_batches(&image, &context, request)).await?, permits.ok())
     };
-    let backlog_guard = call.server.limits.backlog.track_request(call.body.len());
-    let proposed = call.server.broker.propose_with(move |broker| {
-        let transaction = transactional_id.map(|id| match version {
-            FIRST_VERSION_WITH_EPOCH_BUMP.. => IDENTIFIED_BY_EPOCH,
-            _ => transactions::current_transaction_number(broker.engine(), &id),
-        });
-        let mut batch = WriteBatch::default();
-        for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
-            partition.add_to_write_batch(&mut batch, broker, transaction);
-        }
-        drop((permits, backlog_guard));
-        (batch, topics)
-    });
+    redirect_idempotent_batches(call, &mut topics);
+    let guards = (permits, call.server.limits.backlog.track_request(call.body.len()));
+    let propose = |mut topics: Vec<TopicAppends>, is_diskless, guards: Option<_>| {
+        let transactional_id = transactional_id.clone();
+        call.server.broker.propose_with(move |broker| {
+            let transaction = transactional_id.map(|id| match version {
+                FIRST_VERSION_WITH_EPOCH_BUMP.. => IDENTIFIED_BY_EPOCH,
+                _ => transactions::current_transaction_number(broker.engine(), &id),
+            });
+            let mut batch = WriteBatch::default();
+            batch.set_diskless(is_diskless);
+            for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
+                partition.add_to_write_batch(&mut batch, broker, transaction);
+            }
+            drop(guards);
+            (batch, topics)
+        })
+    };
+    // Consumers of the other topics must not wait for the upload.
+    let diskless: Vec<_> =
+        topics.extract_if(.., |(_, partitions)| is_diskless(partitions)).collect();
+    let proposed = propose(topics, false, Some(guards));
+    let uploaded = (!diskless.is_empty()).then(|| propose(diskless, true, None));
     let (framer, metrics) = (call.response_framer(), call.server.metrics.clone());
     Ok(Box::pin(async move {
-        let (topics, written) = proposed.await?;
-        let mut outcomes = written.as_deref().map(<[_]>::iter);
-        let mut partition_response = |partition: PartitionAppend| {
-            let offset = partition.admitted.as_ref().map_err(Clone::clone).and_then(|admitted| {
-                let outcome =
-                    outcomes.as_mut().map_err(|error| PartitionError::from(*error))?.next();
-                let offset = outcome_to_base_offset(outcome.copied(), version)?;
-                metrics.record_append(admitted.header.count);
-                Ok(offset)
-            });
-            partition.into_response(offset, &history.batches)
+        let to_responses = |(topics, written)| {
+            topic_responses(topics, &written, version, &history.batches, &metrics)
         };
-        let topics = topics.into_iter().map(|(name, partitions)| {
-            let partitions = partitions.into_iter().map(&mut partition_response).collect();
-            TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
-        });
-        let response = ProduceResponse::default().with_responses(topics.collect());
-        if let Err(WriteError::Rejected(error)) = &written {
-            tracing::warn!(%error, "produce request rejected");
+        let mut responses = to_responses(proposed.await?);
+        if let Some(uploaded) = uploaded {
+            responses.extend(to_responses(uploaded.await?));
         }
-        respond(framer, &response, acks)
+        respond(framer, &ProduceResponse::default().with_responses(responses), acks)
     }))
+}
+
+fn is_diskless(partitions: &[PartitionAppend]) -> bool {
+    partitions.iter().any(|partition| partition.admitted.as_ref().is_ok_and(|it| it.is_diskless))
+}
+
+/// Rejects the batches that should go to a new broker. Without sequence numbers, the retry of such
+/// a batch could be overtaken by the next one.
+fn redirect_idempotent_batches(call: &ApiCall, topics: &mut [TopicAppends]) {
+    let key = |append: &PartitionAppend| {
+        Some((append.admitted.as_ref().ok()?.topic_id, append.partition))
+            .filter(|_| append.tracked.is_some())
+    };
+    let keys = topics.iter().flat_map(|(_, partitions)| partitions).filter_map(key);
+    let redirector = &call.context.producer_history.redirector;
+    let Some(moved) = redirector.take_moved(call.server.broker.leaders(), keys) else { return };
+    for append in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
+        if key(append).is_some_and(|key| moved.contains(&key)) {
+            append.admitted = Err(ResponseError::NotLeaderOrFollower.into());
+        }
+    }
+}
+
+/// Builds the responses for the topics of one write batch.
+fn topic_responses(
+    topics: Vec<TopicAppends>,
+    written: &WriteResult,
+    version: i16,
+    unresolved: &UnresolvedBatches,
+    metrics: &Metrics,
+) -> Vec<TopicProduceResponse> {
+    if let Err(WriteError::Rejected(error)) = written {
+        tracing::warn!(%error, "produce request rejected");
+    }
+    let mut outcomes = written.as_deref().map(<[_]>::iter);
+    let mut partition_response = |partition: PartitionAppend| {
+        let offset = partition.admitted.as_ref().map_err(Clone::clone).and_then(|admitted| {
+            let outcome = outcomes.as_mut().map_err(|error| PartitionError::from(*error))?.next();
+            let offset = outcome_to_base_offset(outcome.copied(), version)?;
+            metrics.record_append(admitted.header.count);
+            Ok(offset)
+        });
+        partition.into_response(offset, unresolved)
+    };
+    let topics = topics.into_iter().map(|(name, partitions)| {
+        let partitions = partitions.into_iter().map(&mut partition_response).collect();
+        TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
+    });
+    topics.collect()
 }
 
 fn topic_partitions(topic: &TopicProduceData) -> impl Iterator<Item = (&str, i32)> {
@@ -268,6 +319,8 @@ fn admit_batches(
             header: batch.header,
             bytes: batch.bytes,
             logs: Arc::clone(&topic.logs),
+            topic_id: topic.id,
+            is_diskless: topic.configs.is_diskless(),
             has_append_time: topic.configs.uses_log_append_time(),
             append_time_ms: None,
             log_start_offset: 0,

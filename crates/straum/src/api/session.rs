@@ -8,6 +8,7 @@ use kafka_protocol::protocol::StrBytes;
 use tokio::time::Instant;
 
 use crate::api::produce::sequences::UnresolvedBatches;
+use crate::api::redirect::Redirector;
 use crate::api::server::ServerState;
 use crate::auth::sasl::{AuthenticatedUser, SaslOutcome, SaslSession};
 use crate::auth::unauthenticated::UnauthenticatedSlot;
@@ -22,6 +23,7 @@ use crate::transactions::ConnectionTransactions;
 pub struct ProducerHistory {
     pub(super) transactions: ConnectionTransactions,
     pub(super) batches: UnresolvedBatches,
+    pub(super) redirector: Redirector,
 }
 
 /// The state of a connection.

@@ -1,4 +1,4 @@
-//! The event loop of a clustered broker. It alternates between jobs and responses from object
+//! The event loop of a clustered broker. It alternates between jobs and responses from
 //! storage. An applied entry is durable, so after each step the loop updates and publishes the
 //! image, then runs the completions.
 
@@ -16,8 +16,10 @@ use crate::broker::{
     Broker, CompletionCallback, FatalError, JournalBackend, ProposalRecipient, WriteError,
     check_conflict, run_completions,
 };
+use crate::cluster::history::JournalError;
 use crate::cluster::journal::{JournalProgress, SharedJournal};
 use crate::cluster::membership::Membership;
+use crate::cluster::peer_connections::ControlMessage;
 use crate::metadata::registers::{BROKER_PREFIX, CLUSTER_ID, COORDINATOR_PREFIX, PEER_SECRET};
 use crate::metadata::shards::ShardOwner;
 
@@ -39,9 +41,6 @@ const MAX_PAUSE_MS: u64 = 3_000;
 /// a briefly paused broker to catch up without clients seeing an error, and longer than the
 /// journal's backoff during an outage (up to 1.5 s).
 const STALE_READ_TIMEOUT_MS: u64 = 1_750;
-
-/// The interval between garbage collections of unreferenced objects, in milliseconds.
-const GC_INTERVAL_MS: u64 = 10 * 60_000;
 
 /// A read that waits for its barrier. It is called with an error if the barrier times out.
 pub(super) type PendingRead =
@@ -108,6 +107,21 @@ impl ClusterState {
         self.update_peer_connections(now);
     }
 
+    /// Handles a message from a peer. Returns false if that broker has to introduce itself again,
+    /// as after an eviction.
+    pub(super) fn handle_peer_message(&mut self, peer: i32, message: &[u8], now: Now) -> bool {
+        let is_peer = self.journal.is_peer(peer);
+        match ControlMessage::decode(message) {
+            Some(ControlMessage::Halt(reason)) => self.journal.handle_halt(reason),
+            _ if !is_peer => {}
+            Some(ControlMessage::Ping(contacts)) => {
+                self.membership.record_ping(peer, contacts, now)
+            }
+            None => self.journal.handle_peer_message(peer, message),
+        }
+        is_peer
+    }
+
     /// Opens connections to new brokers, and closes those to brokers that are gone.
     fn update_peer_connections(&mut self, now: Now) {
         let Self { journal, membership, .. } = self;
@@ -127,13 +141,12 @@ pub struct ClusterLoop {
     broker: Broker,
     mailbox: Mailbox,
     last_poll_ms: u64,
-    last_gc_ms: u64,
 }
 
 impl ClusterLoop {
     pub(super) fn new(broker: Broker, mailbox: Mailbox) -> Self {
         let now = broker.now;
-        let mut event_loop = Self { broker, mailbox, last_poll_ms: 0, last_gc_ms: 0 };
+        let mut event_loop = Self { broker, mailbox, last_poll_ms: 0 };
         event_loop.cluster().update_peer_connections(now); // Peers then push new entries during catch-up.
         event_loop
     }
@@ -146,6 +159,15 @@ impl ClusterLoop {
     }
 
     pub(super) fn run(mut self) -> Result<(), FatalError> {
+        let result = self.run_until_stopped();
+        if let Err(FatalError::Replica(JournalError::Halted(reason))) = &result {
+            let journal = &self.cluster().journal;
+            journal.runtime().block_on(journal.halt_cluster(reason.clone()));
+        }
+        result
+    }
+
+    fn run_until_stopped(&mut self) -> Result<(), FatalError> {
         let events = self.cluster().journal.event_receiver();
         while self.run_once(system::now())? {
             let (is_ready, timeout) = (self.cluster().is_ready, self.next_timeout());
@@ -166,7 +188,9 @@ impl ClusterLoop {
     /// Fails on a fatal error, after which the broker must be restarted.
     pub fn run_once(&mut self, now: Now) -> Result<bool, FatalError> {
         self.handle_events()?;
-        if now.elapsed_ms >= self.broker.now.elapsed_ms + MAX_PAUSE_MS {
+        let pause_ms = now.elapsed_ms.saturating_sub(self.broker.now.elapsed_ms);
+        self.cluster().membership.record_pause(pause_ms);
+        if pause_ms >= MAX_PAUSE_MS {
             self.cluster().membership.reset_timeouts(now);
         }
         // After a pause, a stale broker must stop coordinating before any session expires.
@@ -192,10 +216,10 @@ impl ClusterLoop {
         let now_ms = system::now().elapsed_ms;
         let deadline_ms = self.broker.coordinator.groups().next_deadline_ms();
         let poll_ms = self.last_poll_ms + self.poll_interval_ms();
-        let timer_ms =
-            deadline_ms.map_or(poll_ms, |at_ms| at_ms.min(poll_ms)).saturating_sub(now_ms);
-        let journal_ms = self.cluster().journal.next_timeout_ms();
-        Duration::from_millis(journal_ms.map_or(timer_ms, |timeout_ms| timeout_ms.min(timer_ms)))
+        let timer_ms = poll_ms.min(self.cluster().membership.next_ping_ms());
+        let timer_ms = deadline_ms.map_or(timer_ms, |at_ms| at_ms.min(timer_ms));
+        let timer = Duration::from_millis(timer_ms.saturating_sub(now_ms));
+        self.cluster().journal.next_timeout().map_or(timer, |timeout| timeout.min(timer))
     }
 
     fn poll_interval_ms(&mut self) -> u64 {
@@ -212,7 +236,7 @@ impl ClusterLoop {
     /// Runs before every job.
     fn apply_progress(&mut self) -> Result<(), FatalError> {
         let progress = self.cluster().journal.poll()?;
-        let JournalProgress { applied, completed, barriers } = progress;
+        let JournalProgress { applied, completed, barriers, refusing_peers } = progress;
         let now = self.broker.now;
         self.broker.update_image(applied.registers.iter().map(|register| &**register));
         let changed =
@@ -226,8 +250,16 @@ impl ClusterLoop {
             cluster.membership.apply_register_change(register, cluster.journal.engine(), now);
         }
         cluster.membership.check_address()?;
+        for id in refusing_peers {
+            if cluster.membership.record_refusal(id) {
+                cluster.journal.abandon_peer(id);
+            }
+        }
         if changed(BROKER_PREFIX) || changed(PEER_SECRET) {
             cluster.update_peer_connections(now);
+            let (own_id, peer_ids) =
+                (cluster.membership.node_id(), cluster.membership.peer_node_ids(now));
+            self.mailbox.publish_leaders(own_id, peer_ids);
         }
         let mut affects_shards = changed(COORDINATOR_PREFIX);
         for (token, outcomes) in completed {
@@ -281,6 +313,14 @@ impl ClusterLoop {
         if cluster.is_ready {
             self.mailbox.health.set_write_failure(cluster.journal.write_failure());
         }
+        // A diskless write can stall while others complete.
+        while let Some(token) = cluster.journal.take_timed_out_proposal() {
+            if let Some(ProposalRecipient::Task(_)) = cluster.proposals.get(&token)
+                && let Some(ProposalRecipient::Task(callback)) = cluster.proposals.remove(&token)
+            {
+                completions.push(Box::new(|| callback(Err(WriteError::Unavailable))));
+            }
+        }
         if cluster.journal.is_unavailable() {
             for proposer in cluster.proposals.values_mut() {
                 match mem::replace(proposer, ProposalRecipient::Detached) {
@@ -314,7 +354,7 @@ impl ClusterLoop {
         self.cluster().is_stale = is_stale;
         self.broker.reconcile_shards();
         if is_stale {
-            tracing::warn!("lost contact with object storage; rejecting client requests");
+            tracing::warn!("lost contact with the storage; rejecting client requests");
             self.broker.delayed_fetches.get_mut().wake_all();
         } else {
             tracing::info!("caught up with the cluster; serving client requests");
@@ -323,7 +363,7 @@ impl ClusterLoop {
         }
     }
 
-    /// Polls for new entries, writes heartbeats, moves shards, and maintains the bucket.
+    /// Polls for new entries, writes heartbeats, moves shards, and maintains the storage.
     fn run_maintenance(&mut self) {
         let now = self.broker.now;
         if now.elapsed_ms >= self.last_poll_ms + self.poll_interval_ms() {
@@ -339,8 +379,12 @@ impl ClusterLoop {
             unreachable!("the broker is clustered")
         };
         let ClusterState { journal, membership, maintenance, .. } = &mut **cluster;
+        if let Some(contacts) = membership.ping_if_due(now) {
+            journal.broadcast(&ControlMessage::Ping(contacts));
+        }
         if journal.is_ready() && !journal.is_unavailable() && maintenance.is_none() {
-            let mut batches = Vec::from_iter(membership.heartbeat_if_due(now));
+            let mut batches = membership.plan_evictions(journal.engine(), now);
+            batches.extend(membership.heartbeat_if_due(now));
             batches.extend(membership.plan_shard_moves(image, coordinator.groups(), now));
             if image.cluster_id().is_none() {
                 // A broker with another cluster name may create the cluster first.
@@ -357,18 +401,11 @@ impl ClusterLoop {
                 self.cluster().membership.retry_heartbeat();
             }
         }
-        if !self.broker.runs_maintenance() {
-            return;
-        }
-        if now.elapsed_ms < self.last_gc_ms + GC_INTERVAL_MS {
+        if self.broker.runs_maintenance() {
             let health = Arc::clone(&self.mailbox.health);
             self.cluster()
                 .journal
-                .rewrite_segments(move |error| _ = health.report_corruption(error));
-        } else if !self.cluster().journal.is_rewriting() {
-            // The segment that a rewrite is uploading is not referenced yet.
-            self.last_gc_ms = now.elapsed_ms;
-            self.cluster().journal.collect_garbage();
+                .maintain_storage(move |error| _ = health.report_corruption(error));
         }
     }
 }

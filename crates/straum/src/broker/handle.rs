@@ -3,6 +3,7 @@
 //! Each method queues its job when it is called, not when its future is awaited, so the requests of
 //! one connection stay ordered while they are pipelined.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::{fmt, io, thread};
 
@@ -23,6 +24,7 @@ use crate::broker::{
 };
 use crate::cluster::handshake::{self, ClusterSecret};
 use crate::metadata::image::MetadataImage;
+use crate::metadata::nodes::LeaderHints;
 use crate::metrics::Metrics;
 
 /// Work for the broker's thread.
@@ -58,6 +60,8 @@ pub(super) struct PublishedImage {
     image: Arc<MetadataImage>,
     /// When the image becomes too stale to serve from; `None` for a standalone broker.
     fresh_until: Option<Instant>,
+    /// The live brokers; `None` for a standalone broker.
+    leaders: Option<Arc<LeaderHints>>,
 }
 
 /// The event loop's end of a [`BrokerHandle`].
@@ -77,6 +81,17 @@ impl Mailbox {
                 published.image = Arc::clone(image);
             }
             is_new
+        });
+    }
+
+    /// Publishes the node ids of the live brokers, if they have changed.
+    pub(super) fn publish_leaders(&self, own_id: i32, peer_ids: BTreeSet<i32>) {
+        self.published.send_if_modified(|published| {
+            if published.leaders.as_ref().is_none_or(|leaders| leaders.peer_ids != peer_ids) {
+                let since = Instant::now();
+                published.leaders = Some(Arc::new(LeaderHints { own_id, peer_ids, since }));
+            }
+            false
         });
     }
 }
@@ -129,7 +144,8 @@ impl BrokerHandle {
     fn new(broker: &Broker, fresh_until: Option<Instant>) -> (Self, Mailbox) {
         let (jobs, queued) = unbounded();
         let image = Arc::clone(&broker.image);
-        let (sender, published) = watch::channel(PublishedImage { image, fresh_until });
+        let (sender, published) =
+            watch::channel(PublishedImage { image, fresh_until, leaders: None });
         let health = Arc::default();
         let mailbox = Mailbox { jobs: queued, published: sender, health: Arc::clone(&health) };
         (Self { jobs, published, health }, mailbox)
@@ -165,6 +181,11 @@ impl BrokerHandle {
         let published = self.published.borrow();
         let is_fresh = published.fresh_until.is_none_or(|until| Instant::now() < until);
         is_fresh.then(|| Arc::clone(&published.image))
+    }
+
+    /// Returns the brokers among which partitions are spread, or `None` if there can be no others.
+    pub fn leaders(&self) -> Option<Arc<LeaderHints>> {
+        self.published.borrow().leaders.clone()
     }
 
     /// Waits until a published image satisfies a predicate.
@@ -314,8 +335,8 @@ impl BrokerHandle {
 /// Cluster membership. A standalone broker has no peers and nothing to leave.
 impl BrokerHandle {
     /// Delivers a message from the broker with instance id `peer`: its address if
-    /// `is_introduction`, otherwise a journal protocol message. Returns false if `secret` has been
-    /// rotated.
+    /// `is_introduction`, otherwise a journal protocol message. Returns false if the peer must
+    /// reconnect, because `secret` has been rotated or its address has been forgotten.
     pub async fn receive_from_peer(
         &self,
         (peer, secret): (i32, ClusterSecret),
@@ -323,14 +344,14 @@ impl BrokerHandle {
         message: bytes::Bytes,
     ) -> bool {
         let received = self.enqueue(move |broker, sender| {
-            let is_current = handshake::read_secret(broker.engine()) == Some(secret);
+            let mut is_current = handshake::read_secret(broker.engine()) == Some(secret);
             if let JournalBackend::Cluster(cluster) = &mut broker.journal
                 && is_current
             {
                 if is_introduction {
                     cluster.add_unregistered_peer(peer, &message, broker.now);
                 } else {
-                    cluster.journal.handle_peer_message(peer, &message);
+                    is_current = cluster.handle_peer_message(peer, &message, broker.now);
                 }
             }
             sender.send(is_current).ok();
@@ -345,7 +366,7 @@ impl BrokerHandle {
     /// heartbeats.
     pub async fn leave_cluster(&self) -> Result<(), WriteError> {
         let result = self.enqueue(|broker, sender| {
-            let (moves, deregistration) = match &mut broker.journal {
+            let (moves, mut deregistration) = match &mut broker.journal {
                 JournalBackend::Local(_) => Default::default(),
                 JournalBackend::Cluster(cluster) => {
                     cluster.membership.leave(&broker.image, broker.now)
@@ -354,6 +375,7 @@ impl BrokerHandle {
             for batch in moves {
                 broker.propose(&batch, ProposalRecipient::Detached);
             }
+            deregistration.set_diskless(true); // It then waits for the records that are uploading.
             let callback = Box::new(move |result| _ = sender.send(result));
             broker.propose(&deregistration, ProposalRecipient::Task(callback));
         });

@@ -68,13 +68,14 @@ struct RetentionCheckResult {
 
 impl RetentionEnforcer {
     /// Deletes the records that exceed the retention time or size and already existed at the
-    /// previous check. In a cluster, one broker does this for all partitions.
+    /// previous check. In a cluster, one broker does this for all partitions. The others only
+    /// note the high watermarks, so that they can take over at any time.
     ///
     /// # Errors
     /// Returns [`BrokerError::ShuttingDown`] if the broker has stopped.
     pub async fn enforce(&mut self, broker: &BrokerHandle) -> Result<(), BrokerError> {
         let previous = mem::take(&mut self.previous_checks);
-        for chunk in broker.read_local(partitions_to_check).await?.chunks(MAX_CONCURRENT_SEARCHES) {
+        for chunk in broker.read_local(all_partitions).await?.chunks(MAX_CONCURRENT_SEARCHES) {
             let chunk = chunk.iter().map(|partition| {
                 (*partition, previous.get(partition).copied().unwrap_or_default())
             });
@@ -106,11 +107,7 @@ impl RetentionEnforcer {
     }
 }
 
-/// Returns the partitions for which this broker enforces retention.
-fn partitions_to_check(broker: &Broker) -> Vec<TopicIdPartition> {
-    if !broker.runs_maintenance() {
-        return Vec::new();
-    }
+fn all_partitions(broker: &Broker) -> Vec<TopicIdPartition> {
     broker.image().topics_from("").flat_map(TopicIdPartition::all_in_topic).collect()
 }
 
@@ -147,7 +144,8 @@ impl RetentionCheck {
         });
         let by_size = topic.configs.retention_bytes().filter(|max| bounds.size_bytes > *max);
         let targets = [by_time.map(SearchTarget::Time), by_size.map(SearchTarget::BytesFromEnd)];
-        let has_candidates = previous.high_watermark > bounds.start_offset;
+        let has_candidates =
+            broker.runs_maintenance() && previous.high_watermark > bounds.start_offset;
         Some(Self {
             partition,
             log: log.into(),
@@ -227,7 +225,7 @@ mod tests {
         last_check: &mut RetentionCheckResult,
     ) -> (usize, WriteBatch) {
         let check =
-            RetentionCheck::plan(broker, partitions_to_check(broker)[0], *last_check).unwrap();
+            RetentionCheck::plan(broker, all_partitions(broker)[0], *last_check).unwrap();
         let searches = check.searches.iter().flatten().count();
         let (_, next, truncation) = check.run(&StorageHealth::default());
         *last_check = next;

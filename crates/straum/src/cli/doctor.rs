@@ -1,5 +1,5 @@
 //! `straum doctor`: repeats the steps of a client's connection and reports the first that fails, or
-//! checks that object storage has the guarantees that a cluster needs.
+//! checks that storage has the guarantees that a cluster needs.
 
 mod properties;
 mod sasl;
@@ -12,15 +12,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use futures_util::TryFutureExt;
 use kafka_protocol::messages::{
     ApiKey, ApiVersionsRequest, MetadataRequest, RequestHeader, ResponseHeader,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 
-use super::settings::{ListenAddress, UnsafeStoreUrl, check_store_url, is_memory_url};
-use crate::metrics::Metrics;
-use crate::storage::Store;
+use super::settings::ListenAddress;
+use crate::storage::cluster_storage::{ClusterStorage, StorageUrls, UrlError, is_memory_url};
 use properties::ClientProperties;
 use sasl::SaslClientError;
 use tls::{TlsClient, TlsClientError};
@@ -56,9 +54,13 @@ Exit codes:
 #[derive(Debug, clap::Args)]
 #[command(after_help = MANUAL)]
 pub struct DoctorArgs {
-    /// A broker's bootstrap address, or an object storage URL in the format of `serve --store`.
+    /// A broker's bootstrap address, or a storage URL in the format of `serve --store`.
     #[arg(value_name = "HOST:PORT|URL")]
     target: String,
+
+    /// The PostgreSQL URL that goes with an object storage URL, as in `serve --journal`.
+    #[arg(long, value_name = "URL")]
+    journal: Option<String>,
 
     /// A Java client properties file, as used by Kafka's tools. Key stores and trust stores must be
     /// PEM.
@@ -87,7 +89,7 @@ enum DoctorError {
     #[error(transparent)]
     Sasl(#[from] SaslClientError),
     #[error(transparent)]
-    UnsafeUrl(#[from] UnsafeStoreUrl),
+    Urls(#[from] UrlError),
     #[error("cannot use {url}: {source}")]
     Storage { url: String, source: Box<dyn Error> },
 }
@@ -122,9 +124,10 @@ impl<T: Read + Write> Transport for T {}
 pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     let (target, config) = (&args.target, args.command_config.as_deref());
     let result = match target.parse::<ListenAddress>() {
+        _ if args.journal.is_some() => check_storage(args, out).map(|()| true),
         Ok(address) => check_broker(&address.host_and_port(), config, out),
-        Err(_) if target.contains("://") || is_memory_url(target) => {
-            check_storage(target, out).map(|()| true)
+        Err(_) if target.contains("://") || is_memory_url(target) || target.contains('=') => {
+            check_storage(args, out).map(|()| true)
         }
         Err(_) => check_broker(target, config, out),
     };
@@ -134,17 +137,37 @@ pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     })
 }
 
-fn check_storage(url: &str, out: &mut impl Write) -> Result<(), DoctorError> {
-    check_store_url(url)?;
+fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<(), DoctorError> {
+    let urls = StorageUrls::parse(&args.target, args.journal.as_deref())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let unusable = |source| DoctorError::Storage { url: url.to_owned(), source };
-    let store = Store::open(url, runtime.handle().clone(), Metrics::default())
-        .map_err(|error| unusable(error.into()))?;
-    runtime.block_on(store.check_location(false)).map_err(|error| unusable(error.into()))?;
-    runtime
-        .block_on(store.check_format().and_then(|()| store.probe()))
-        .map_err(|error| unusable(error.into()))?;
-    Ok(writeln!(out, "✓ {url} supports conditional writes and read-after-write consistency")?)
+    let unusable = |source| DoctorError::Storage { url: urls.to_string(), source };
+    let database =
+        runtime.block_on(ClusterStorage::check(&urls)).map_err(|error| unusable(error.into()))?;
+    match &urls {
+        StorageUrls::Bucket(url) => {
+            writeln!(out, "✓ {url} supports conditional writes and read-after-write consistency")?;
+        }
+        StorageUrls::DatabaseAndBucket(_, url) => {
+            writeln!(out, "✓ {url} supports read-after-write consistency")?;
+        }
+        StorageUrls::Database(_) => {}
+    }
+    let Some(database) = database else { return Ok(()) };
+    let durability =
+        runtime.block_on(database.read_durability()).map_err(|error| unusable(error.into()))?;
+    let version = &durability.version;
+    writeln!(out, "✓ {database:?} is a PostgreSQL {version} primary with fsync on")?;
+    writeln!(out, "✓ the role has the privileges that a broker needs")?;
+    let names = &durability.standby_names;
+    Ok(match (durability.warning(), durability.standbys) {
+        (Some(warning), _) => writeln!(out, "! {warning}"),
+        (None, Some(count)) => {
+            writeln!(out, "✓ commits wait for {names} (connected standbys: {count})")
+        }
+        (None, None) => {
+            writeln!(out, "✓ commits wait for {names} (grant pg_monitor to see the standbys)")
+        }
+    }?)
 }
 
 /// Returns whether every advertised address is usable.

@@ -14,6 +14,7 @@ use crate::cluster::membership::DuplicateAddress;
 use crate::metadata::security_protocol::SecurityProtocol;
 use crate::net::tls::TlsError;
 use crate::storage::StoreOpenError;
+use crate::storage::cluster_storage::UrlError;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -33,6 +34,8 @@ pub(super) enum ServeError {
 
     #[error("cannot use --store {url}: {source}")]
     StoreUrl { url: String, source: StoreOpenError },
+    #[error(transparent)]
+    Urls(#[from] UrlError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(
@@ -116,6 +119,7 @@ impl ServeError {
             | Self::OutOfSpace { .. }
             | Self::UnreachableStorage { .. } => 1,
             Self::StoreUrl { .. }
+            | Self::Urls(_)
             | Self::Tls(_)
             | Self::MissingCertificate { .. }
             | Self::UnusedCertificate

@@ -10,11 +10,11 @@ use tracing::{info, warn};
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use super::truststore::{self, TruststoreError};
 use crate::api::server::ServerState;
 use crate::auth::oauth::{KeySetError, OauthValidator};
 use crate::broker::handle::run_blocking;
 use crate::crypto::provider;
+use crate::crypto::truststore::{self, TruststoreError};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 

@@ -1,10 +1,12 @@
 //! `straum serve`: assembles a broker from its settings, and runs it until a signal arrives.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::{env, path, process};
+use std::time::Duration;
+use std::{env, io, path, process, thread};
 
 use straum_engine::{Now, OpenError, system};
 use tokio::net::TcpListener;
@@ -30,9 +32,10 @@ use crate::metadata::nodes::BrokerAddress;
 use crate::metadata::registers::to_json;
 use crate::metrics::Metrics;
 use crate::net::listener::accept_connections;
-use crate::storage::location::{self, LocationError};
+use crate::storage::StoreOpenError;
+use crate::storage::cluster_storage::{ClusterStorage, IfEmpty, StorageOpenError, StorageUrls};
+use crate::storage::location;
 use crate::storage::probe::ProbeError;
-use crate::storage::{Store, StoreOpenError};
 use crate::transactions;
 
 /// File descriptors that client connections must leave for storage and monitoring.
@@ -48,20 +51,41 @@ const STANDALONE_BLOCKING_THREADS: usize = 16;
 /// because the object storage client needs threads of its own.
 const CLUSTERED_BLOCKING_THREADS: usize = 1_024;
 
+/// The pause between attempts to reach PostgreSQL at startup.
+const DATABASE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Runs a broker until it receives SIGTERM or SIGINT, or fails.
 pub(super) fn run(settings: &Settings) -> ExitCode {
-    let _flush_on_drop = logging::init(settings);
+    let log_guard = logging::init(settings);
     info!(version = %env!("CARGO_PKG_VERSION"), "starting Straum");
     match start_and_serve(settings) {
         Ok(()) => {
             info!("shutdown complete");
             ExitCode::SUCCESS
         }
+        Err(ServeError::Fatal(FatalError::Replica(reason))) if reason.is_cured_by_restart() => {
+            warn!(%reason, "restarting from the newest snapshot");
+            drop(log_guard);
+            let error = ServeError::System(restart());
+            io::Write::write_all(&mut io::stderr(), format!("{error}\n").as_bytes()).ok();
+            ExitCode::from(error.exit_code())
+        }
         Err(error) => {
             error!(%error, "broker failed");
             ExitCode::from(error.exit_code())
         }
     }
+}
+
+/// Replaces this process with a new broker, which keeps its process id. That closes all client
+/// connections, whose outcomes are unknown, and leaves no state of the old instance behind.
+fn restart() -> io::Error {
+    let mut arguments = env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    // An upgrade may have replaced the binary.
+    let binary = env::current_exe().ok().filter(|path| path.exists());
+    let mut command = process::Command::new(binary.unwrap_or_else(|| name.clone().into()));
+    command.arg0(name).args(arguments).env("STRAUM_SERVER_EXISTING", "true").exec()
 }
 
 fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
@@ -76,8 +100,11 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
         .build()?;
     let metrics = Metrics::default();
     let listeners = runtime.block_on(listeners::bind_all(settings, &metrics))?;
-    let broker = match &settings.store {
-        Some(url) => open_clustered(settings, &listeners, url, runtime.handle(), &metrics)?,
+    let urls = settings.storage_urls()?;
+    let location =
+        urls.as_ref().map_or(settings.data_dir.display().to_string(), ToString::to_string);
+    let broker = match &urls {
+        Some(urls) => open_clustered(settings, &listeners, urls, runtime.handle(), &metrics)?,
         None => open_standalone(settings, &listeners)?,
     };
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
@@ -92,9 +119,10 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     std::mem::forget(runtime);
     result.map_err(|error| match error {
         ServeError::Fatal(error) if error.is_data_loss() => {
-            let data_dir = || settings.data_dir.display().to_string();
-            let location = settings.store.clone().unwrap_or_else(data_dir);
             ServeError::DamagedStorage { location, source: error.into() }
+        }
+        ServeError::Fatal(FatalError::WrongCluster(error)) => {
+            ServeError::unusable(&location, error)
         }
         error => error,
     })
@@ -144,58 +172,84 @@ fn open_standalone(settings: &Settings, listeners: &[BoundListener]) -> Result<B
 fn open_clustered(
     settings: &Settings,
     listeners: &[BoundListener],
-    url: &str,
+    urls: &StorageUrls,
     runtime: &Handle,
     metrics: &Metrics,
 ) -> Result<Broker, ServeError> {
-    if settings.uses_memory_store() {
-        info!(store = %url, "storing data in memory; it is lost when the broker exits");
-    } else {
-        info!(store = %url, "storing data in object storage");
+    let url = &urls.to_string();
+    match urls {
+        _ if settings.uses_memory_store() => {
+            info!(store = %url, "storing data in memory; it is lost when the broker exits");
+        }
+        StorageUrls::Bucket(_) => info!(store = %url, "storing data in object storage"),
+        StorageUrls::DatabaseAndBucket(journal, store) => {
+            info!(%store, %journal, "storing data in PostgreSQL and object storage");
+        }
+        StorageUrls::Database(_) => info!(store = %url, "storing data in PostgreSQL"),
     }
     let address = advertised_address(settings, listeners)?;
-    if settings.existing {
-        location::check_directory_exists(url).map_err(|error| ServeError::unusable(&url, error))?;
-    }
-    let mut store =
-        Store::open(url, runtime.clone(), metrics.clone()).map_err(|source| match source {
-            StoreOpenError::InvalidUrl(_)
-            | StoreOpenError::UnsupportedUrl
-            | StoreOpenError::AwsProfile(_) => ServeError::StoreUrl { url: url.to_owned(), source },
-            _ => ServeError::unusable(&url, source),
-        })?;
-    runtime.block_on(store.check_location(settings.existing)).map_err(|error| match error {
-        LocationError::Failed(_) => ServeError::unreachable(url, error),
-        _ => ServeError::unusable(&url, error),
-    })?;
-    if let Some(path) = &settings.cache_dir {
-        store
-            .enable_disk_cache(path, settings.cache_gib << 30)
-            .map_err(|source| ServeError::CacheDirectory { path: path.clone(), source })?;
-    }
-    let store = Arc::new(store);
-    // Probe conditional writes while the journal is being read.
+    let store = loop {
+        match runtime.block_on(open_storage(settings, urls, metrics)) {
+            Ok(store) => break store,
+            Err(StorageOpenError::Postgres(error)) if error.is_transient() => {
+                warn!(%error, "waiting for PostgreSQL");
+                thread::sleep(DATABASE_RETRY_INTERVAL);
+            }
+            Err(error) => return Err(to_serve_error(settings, url, error)),
+        }
+    };
+    // Probe the bucket while the journal is being read.
     let probe = runtime.spawn({
-        let store = Arc::clone(&store);
+        let (objects, has_bucket) =
+            (Arc::clone(&store.objects), !matches!(urls, StorageUrls::Database(_)));
         async move {
-            store.check_format().await?;
-            let (probed, time_ms) = tokio::join!(store.probe(), store.read_clock_ms());
+            let probe = async { if has_bucket { objects.probe().await } else { Ok(()) } };
+            let (probed, time_ms) = tokio::join!(probe, objects.read_clock_ms());
             probed?;
             Ok::<_, ProbeError>(Now { time_ms: time_ms?, ..system::now() })
         }
     });
+    if let Some((database, _)) = &store.database {
+        runtime.spawn(Arc::clone(database).monitor_durability());
+    }
     let journal = SharedJournal::open(store, settings.linger_ms(), runtime.clone());
     let probed = runtime.block_on(probe).map_err(|error| ServeError::unusable(&url, error))?;
-    let now = probed.map_err(|error| match error {
-        ProbeError::Failed(_) => ServeError::unreachable(url, error),
-        _ => ServeError::unusable(&url, error),
-    })?;
+    let now = probed.map_err(|error| to_serve_error(settings, url, error.into()))?;
     let journal = journal.map_err(|error| match error {
         OpenError::Io { .. } => ServeError::unreachable(url, error),
         _ => ServeError::open(&url, error),
     })?;
     Broker::clustered(journal, address, broker_options(settings, listeners), now)
         .map_err(|error| ServeError::unusable(&url, error))
+}
+
+async fn open_storage(
+    settings: &Settings,
+    urls: &StorageUrls,
+    metrics: &Metrics,
+) -> Result<ClusterStorage, StorageOpenError> {
+    let if_empty = if settings.existing { IfEmpty::Fail } else { IfEmpty::Create };
+    let cache = settings.cache_dir.as_deref().map(|dir| (dir, settings.cache_gib << 30));
+    let store = ClusterStorage::open(urls, if_empty, cache, metrics).await?;
+    if let Some((database, _)) = &store.database {
+        database.check_privileges(false).await?;
+    }
+    Ok(store)
+}
+
+fn to_serve_error(settings: &Settings, url: &str, error: StorageOpenError) -> ServeError {
+    use StoreOpenError::{AwsProfile, InvalidUrl, UnsupportedUrl};
+    match error {
+        StorageOpenError::Bucket(source @ (InvalidUrl(_) | UnsupportedUrl | AwsProfile(_))) => {
+            ServeError::StoreUrl { url: url.to_owned(), source }
+        }
+        StorageOpenError::Cache(source) => ServeError::CacheDirectory {
+            path: settings.cache_dir.clone().unwrap_or_default(),
+            source,
+        },
+        error if error.is_unreachable() => ServeError::unreachable(url, error),
+        error => ServeError::unusable(&url, error),
+    }
 }
 
 /// Returns the endpoints that a clustered broker registers, one for each listener.
@@ -260,12 +314,7 @@ async fn serve(
         move |broker| log_cluster_summary(broker, &settings)
     });
     if summary.await.is_err() {
-        return Err(match (to_fatal_error(stopped.await), &settings.store) {
-            (ServeError::Fatal(FatalError::WrongCluster(error)), Some(url)) => {
-                ServeError::unusable(url, error)
-            }
-            (error, _) => error,
-        });
+        return Err(to_fatal_error(stopped.await));
     }
     if let Some(path) = &settings.users {
         let imported = users::import(path, &server).await;

@@ -10,24 +10,25 @@ use std::str::FromStr;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
-use url::Url;
 
 use super::config_options::ConfigOptions;
 use crate::metadata::cluster_name;
 use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
 use crate::net::tls::TlsFilePaths;
+use crate::storage::cluster_storage::{StorageUrls, UrlError, is_memory_url};
 
 const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 
 const DEFAULT_LINGER_MS: u64 = 100;
 
 /// Pairs of settings of which the first has no effect without the second.
-const DEPENDENCIES: [(&str, &str); 9] = [
+const DEPENDENCIES: [(&str, &str); 10] = [
     ("oauth_issuer", "oauth_keys"),
     ("oauth_audience", "oauth_keys"),
     ("tls_certificate", "tls_key"),
     ("tls_key", "tls_certificate"),
     ("tls_client_ca", "tls_certificate"),
+    ("journal", "store"),
     ("linger", "store"),
     ("rack", "store"),
     ("cache_dir", "store"),
@@ -53,13 +54,12 @@ Examples:
 Exit codes:
   0  Shut down cleanly after SIGTERM or SIGINT
   1  An address cannot be bound, object storage is unreachable, the disk is full, or a system
-     call failed
+     call failed. PostgreSQL is waited for
   2  A setting is unknown or invalid, or an older broker advertises the same address
-  3  The storage is locked or corrupt, does not hold the expected cluster, has an unsupported
-     format version, or does not support conditional writes. To inspect and repair damaged
-     storage, see `straum storage --help`
-  4  A write or an fsync failed, or the broker fell too far behind its cluster. Acknowledged
-     writes are safe; restart the broker to recover";
+  3  The storage is locked, corrupt or halted, does not hold the expected cluster, has an
+     unsupported format version, rejects the broker, or is not safe to use. To inspect and repair
+     damaged storage, see `straum storage --help`
+  4  A write or an fsync failed. Acknowledged writes are safe; restart the broker to recover";
 
 /// The options of `straum serve`.
 #[derive(Clone, Debug, Args)]
@@ -86,9 +86,13 @@ pub struct Settings {
     #[arg(long, value_name = "NAME", value_parser = cluster_name::parse, help_heading = "Storage")]
     pub(super) cluster_name: Option<String>,
 
-    /// Object storage location. All brokers with the same URL form one cluster.
+    /// PostgreSQL or object storage URL. All brokers with the same URL form one cluster.
     ///
-    /// Use `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`. For tests, use
+    /// For PostgreSQL, use `postgres://USER@HOST:PORT,HOST:PORT/DATABASE`, naming the primary and
+    /// its standbys. Parameters such as `sslmode`, the PG* variables and `~/.pgpass` work as in
+    /// libpq. The tables are created in the schema `straum`, or in the one given as `?schema=NAME`.
+    ///
+    /// For object storage, use `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`. For tests, use
     /// `file:///DIRECTORY`, or `memory:` for a single broker that persists nothing.
     ///
     /// The endpoint and credentials come from the provider's environment variables, such as
@@ -97,10 +101,18 @@ pub struct Settings {
     #[arg(long, value_name = "URL", conflicts_with = "data_dir", help_heading = "Storage")]
     pub(super) store: Option<String>,
 
+    /// PostgreSQL URL for the latest writes of a cluster whose --store is object storage.
+    ///
+    /// Writes are then acknowledged in milliseconds, and move to the bucket in the background. The
+    /// bucket need not support conditional writes. Records of topics with `diskless.enable=true` go
+    /// straight to the bucket.
+    #[arg(long, value_name = "URL", help_heading = "Storage")]
+    journal: Option<String>,
+
     /// Time to buffer writes before uploading them to object storage, in milliseconds.
     ///
-    /// Higher values reduce request cost and increase produce latency. Defaults to 100, or to 0
-    /// with `--store memory:`.
+    /// Higher values reduce request cost and increase produce latency. With --journal, this applies
+    /// only to diskless topics. Defaults to 100, or to 0 with `--store memory:`.
     #[arg(
         long,
         value_name = "MS",
@@ -109,7 +121,7 @@ pub struct Settings {
     )]
     linger: Option<u64>,
 
-    /// Directory for a read cache of object storage. It is discarded when the broker exits.
+    /// Directory for a read cache of --store. It is discarded when the broker exits.
     ///
     /// This is in addition to the in-memory cache of 64 MiB.
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
@@ -247,38 +259,29 @@ pub struct Settings {
     pub(super) broker_configs: ConfigOptions,
 }
 
-/// The error for a storage URL that may contain a secret. It does not quote the URL.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "a storage URL must not contain a password, '?' or '#'. Pass credentials in the environment, \
-     and percent-encode those characters in a path"
-)]
-pub(super) struct UnsafeStoreUrl;
-
-/// Rejects the parts of a URL that the storage clients would silently ignore, and that must not be
-/// logged. It works on the text, because a password with a slash makes a URL unparsable.
-pub(super) fn check_store_url(url: &str) -> Result<(), UnsafeStoreUrl> {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let has_password = !rest.starts_with('/')
-        && rest.rsplit_once('@').is_some_and(|(userinfo, _)| userinfo.contains(':'));
-    if has_password || url.contains(['?', '#']) { Err(UnsafeStoreUrl) } else { Ok(()) }
-}
-
-/// Returns whether a `--store` URL names storage that lasts only as long as the process.
-pub(super) fn is_memory_url(url: &str) -> bool {
-    Url::parse(url).is_ok_and(|url| url.scheme() == "memory")
-}
-
 impl Settings {
+    /// Returns where the cluster is stored, or `None` for a standalone broker.
+    pub(super) fn storage_urls(&self) -> Result<Option<StorageUrls>, UrlError> {
+        self.store
+            .as_ref()
+            .map(|store| StorageUrls::parse(store, self.journal.as_deref()))
+            .transpose()
+    }
+
     pub(super) fn uses_memory_store(&self) -> bool {
         self.store.as_deref().is_some_and(is_memory_url)
     }
 
-    pub(super) fn linger_ms(&self) -> u64 {
-        self.linger.unwrap_or(if self.uses_memory_store() { 0 } else { DEFAULT_LINGER_MS })
+    fn uses_only_postgres(&self) -> bool {
+        matches!(self.storage_urls(), Ok(Some(StorageUrls::Database(_))))
     }
 
-    /// Returns the data directory, or `None` if the broker uses object storage.
+    pub(super) fn linger_ms(&self) -> u64 {
+        let is_billed = !self.uses_memory_store() && !self.uses_only_postgres();
+        self.linger.unwrap_or(if is_billed { DEFAULT_LINGER_MS } else { 0 })
+    }
+
+    /// Returns the data directory, or `None` if the broker is clustered.
     pub(super) fn local_data_dir(&self) -> Option<&PathBuf> {
         self.store.is_none().then_some(&self.data_dir)
     }
@@ -464,7 +467,10 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
     if settings.advertise.len() > settings.listen.len() {
         return Err(usage_error("there are more --advertise than --listen addresses"));
     }
-    settings.store.as_deref().map(check_store_url).transpose().map_err(usage_error)?;
+    settings.storage_urls().map_err(usage_error)?;
+    if settings.linger.is_some() && settings.uses_only_postgres() {
+        return Err(usage_error("--linger has no effect without object storage"));
+    }
     if settings.acls && settings.super_user.is_empty() {
         return Err(usage_error("--acls requires a --super-user, who can manage the ACLs"));
     }
@@ -503,7 +509,9 @@ fn is_kubernetes_service_variable(name: &str) -> bool {
 fn read_environment(environment: impl IntoIterator<Item = (String, String)>) -> SettingValues {
     let setting = |(name, value): (String, String)| {
         let name = name.strip_prefix(ENVIRONMENT_PREFIX)?.to_lowercase().replace('_', "-");
-        let values = value.split(',').map(|value| value.trim().to_owned()).collect();
+        let is_list = !["store", "journal"].contains(&&*name); // A URL may have several hosts.
+        let values = value.split(|character| is_list && character == ',');
+        let values = values.map(|value| value.trim().to_owned()).collect();
         (!is_kubernetes_service_variable(&name)).then_some((name, values))
     };
     environment.into_iter().filter_map(setting).collect()
@@ -511,10 +519,14 @@ fn read_environment(environment: impl IntoIterator<Item = (String, String)>) -> 
 
 fn read_config_file(file: &Path) -> Result<SettingValues, clap::Error> {
     let path = file.display();
-    let table: toml::Table = std::fs::read_to_string(file)
-        .map_err(|error| usage_error(format!("cannot read {path}: {error}")))?
-        .parse()
-        .map_err(|error| usage_error(format!("{path} is not valid TOML: {error}")))?;
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| usage_error(format!("cannot read {path}: {error}")))?;
+    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
+        // The error's own text quotes the line, which may hold a password.
+        let before = &text[..text.floor_char_boundary(error.span().unwrap_or_default().start)];
+        let (line, reason) = (before.matches('\n').count() + 1, error.message());
+        usage_error(format!("{path} is not valid TOML: line {line}: {reason}"))
+    })?;
     let to_text = |value: &toml::Value| match value {
         toml::Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -605,6 +617,17 @@ mod tests {
         for store in ["--store=abfss://container@account.example/p", "--store=file:///a:b@c"] {
             assert!(parse(&[store], &[]).is_ok(), "{store}");
         }
+    }
+
+    #[test]
+    fn postgres_url_may_have_several_hosts_and_needs_no_linger() {
+        let url = "postgres://a,b/d";
+        assert_eq!(parse(&[], &[("STRAUM_SERVER_STORE", url)]).unwrap().linger_ms(), 0);
+        let settings = parse(&["--store=s3://b"], &[("STRAUM_SERVER_JOURNAL", url)]).unwrap();
+        assert_eq!((settings.journal.as_deref(), settings.linger_ms()), (Some(url), 100));
+        assert_rejected(&["--store", url, "--linger=1"], &[], "no effect");
+        assert_rejected(&["--store", url, "--journal", url], &[], "give only its URL");
+        assert_rejected(&["--journal", url], &[], "no effect without --store");
     }
 
     #[test]

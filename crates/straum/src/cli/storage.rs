@@ -1,4 +1,4 @@
-//! `straum storage`: verifies, dumps, repairs and copies a data directory or a bucket prefix.
+//! `straum storage`: verifies, dumps, repairs and copies a data directory or a cluster's storage.
 
 mod output;
 
@@ -13,13 +13,14 @@ use straum_engine::admin::{self, AdminError, Progress, RecordFormat, Storage, Tr
 use straum_engine::{OpenError, ProducerEpoch};
 use tokio::runtime::Runtime;
 
-use super::settings::{UnsafeStoreUrl, check_store_url, is_memory_url};
 use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
 use crate::metrics::Metrics;
 use crate::protocol::batch;
 use crate::storage::bucket::AdminBucket;
+use crate::storage::cluster_storage::{
+    ClusterStorage, IfEmpty, StorageOpenError, StorageUrls, UrlError, is_memory_url,
+};
 use crate::storage::location::{self, LocationError};
-use crate::storage::{Store, StoreOpenError};
 use output::Printer;
 
 /// The exit code for storage that is damaged, or that cannot be used as it is.
@@ -30,7 +31,8 @@ const BROKER_SILENCE: Duration = Duration::from_secs(5);
 const BROKER_REGISTERS: [&str; 3] = [BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET];
 
 const MANUAL: &str = "\
-A LOCATION is a data directory, as in `serve --data-dir`, or a URL, as in `serve --store`.
+A LOCATION is a data directory, as in `serve --data-dir`, or a URL, as in `serve --store`. For a
+cluster that uses `serve --journal`, name that database too.
 
 Examples:
   # Back up a broker while it runs. Run it again to copy only what is new
@@ -65,16 +67,16 @@ enum Action {
     ///
     /// This writes nothing, and brokers may be running. It exits with code 3 if it finds damage.
     Verify {
-        /// A data directory or an object storage URL.
-        location: String,
+        #[command(flatten)]
+        location: Location,
     },
     /// List the segments with their offset ranges, and the entries after them with their commands.
     ///
     /// This writes nothing, and brokers may be running. It shows no record contents and no
     /// credentials.
     Dump {
-        /// A data directory or an object storage URL.
-        location: String,
+        #[command(flatten)]
+        location: Location,
     },
     /// Make damaged storage usable again, giving up what cannot be recovered.
     ///
@@ -82,23 +84,44 @@ enum Action {
     /// their offsets, and consumers skip the lost ones. Replaced files are moved to quarantine/
     /// within the storage; nothing is deleted. Stop all brokers first.
     Repair {
-        /// A data directory or an object storage URL.
-        location: String,
+        #[command(flatten)]
+        location: Location,
         /// Carry out the repair.
         #[arg(long)]
         accept_data_loss: bool,
     },
-    /// Make a consistent copy: back up, restore, or move between a disk and object storage.
+    /// Make a consistent copy: back up, restore, or move to another kind of storage.
     ///
     /// Brokers may be running on FROM. The copy has everything that was acknowledged before the
     /// command started: records and their offsets, topics, groups, transactions, users and ACLs.
     /// Run it again to copy only what is new, or to resume after an interruption.
     Copy {
-        /// The data directory or object storage URL to read.
+        /// The data directory or URL to read.
         from: String,
         /// An empty location, or an earlier copy of FROM that no broker has written to.
         to: String,
+        /// The PostgreSQL URL of FROM's journal, as in `serve --journal`.
+        #[arg(long, value_name = "URL")]
+        from_journal: Option<String>,
+        /// The PostgreSQL URL of TO's journal, as in `serve --journal`.
+        #[arg(long, value_name = "URL")]
+        to_journal: Option<String>,
     },
+}
+
+#[derive(Debug, clap::Args)]
+struct Location {
+    /// A data directory, or a PostgreSQL or object storage URL.
+    location: String,
+    /// The PostgreSQL URL of the bucket's journal, as in `serve --journal`.
+    #[arg(long, value_name = "URL")]
+    journal: Option<String>,
+}
+
+impl Location {
+    fn open(&self, access: Access, runtime: &Runtime) -> Result<(Storage, String), StorageError> {
+        open(&self.location, self.journal.as_deref(), access, runtime)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -106,15 +129,13 @@ enum StorageError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    UnsafeUrl(#[from] UnsafeStoreUrl),
+    Urls(#[from] UrlError),
     #[error("memory: exists only within a broker; name a data directory or another URL")]
     Memory,
     #[error("cannot open {0}: {1}")]
     Directory(String, io::Error),
-    #[error("cannot open {0}: {1}")]
-    Url(String, StoreOpenError),
     #[error("cannot use {0}: {1}")]
-    Location(String, LocationError),
+    Location(String, StorageOpenError),
     #[error("cannot use {0}: no cluster data was found there; check the path or URL")]
     Empty(String),
     #[error("cannot {action}: {source}{}", next_step(source))]
@@ -149,14 +170,14 @@ impl StorageError {
     fn exit_code(&self) -> u8 {
         match self {
             Self::Directory(_, error) if error.kind() == io::ErrorKind::NotFound => EXIT_DAMAGED,
+            Self::Location(_, error) if error.is_unreachable() => 1,
             Self::Io(_)
             | Self::Directory(..)
-            | Self::Location(_, LocationError::Failed(_))
             | Self::Admin {
                 source: AdminError::InUse | AdminError::Storage(OpenError::Io { .. }),
                 ..
             } => 1,
-            Self::UnsafeUrl(_) | Self::Memory | Self::Url(..) => 2,
+            Self::Urls(_) | Self::Memory | Self::Location(_, StorageOpenError::Bucket(_)) => 2,
             Self::Location(..) | Self::Empty(_) | Self::Admin { .. } => EXIT_DAMAGED,
         }
     }
@@ -206,9 +227,9 @@ fn run_action(
     let format = &record_format();
     match action {
         Action::Verify { location } | Action::Repair { location, accept_data_loss: false } => {
-            let storage = open(location, Access::Read, runtime)?;
+            let (storage, location) = &location.open(Access::Read, runtime)?;
             let assessment =
-                with_progress("Verifying", |progress| admin::verify(&storage, format, progress));
+                with_progress("Verifying", |progress| admin::verify(storage, format, progress));
             let report = assessment
                 .map_err(StorageError::admin(&format!("verify {location}"), location))?
                 .report();
@@ -216,11 +237,11 @@ fn run_action(
             Ok(report.damage.is_empty())
         }
         Action::Repair { location, accept_data_loss: true } => {
+            let (storage, location) = &location.open(Access::Modify, runtime)?;
             let action = format!("repair {location}");
             let failed = StorageError::admin(&action, location);
-            let storage = open(location, Access::Modify, runtime)?;
             let assessment =
-                with_progress("Verifying", |progress| admin::verify(&storage, format, progress));
+                with_progress("Verifying", |progress| admin::verify(storage, format, progress));
             let (assessment, verified_at) = (assessment.map_err(&failed)?, Instant::now());
             let (report, mut quarantine) = (assessment.report(), None);
             if !report.damage.is_empty() {
@@ -239,19 +260,21 @@ fn run_action(
             Ok(true)
         }
         Action::Dump { location } => {
-            let (storage, mut is_intact) = (open(location, Access::Read, runtime)?, true);
-            let dumped = admin::dump(&storage, format, &mut |item| {
+            let ((storage, location), mut is_intact) =
+                (&location.open(Access::Read, runtime)?, true);
+            let dumped = admin::dump(storage, format, &mut |item| {
                 is_intact &= !matches!(item, admin::DumpItem::Damage(_));
                 printer.dump_item(&item)
             });
             dumped.map_err(StorageError::admin(&format!("dump {location}"), location))?;
             Ok(is_intact)
         }
-        Action::Copy { from, to } => {
-            let (source, started_at) = (open(from, Access::Read, runtime)?, Instant::now());
-            let destination = open(to, Access::Create, runtime)?;
+        Action::Copy { from, to, from_journal, to_journal } => {
+            let started_at = Instant::now();
+            let (source, from) = &open(from, from_journal.as_deref(), Access::Read, runtime)?;
+            let (destination, to) = &open(to, to_journal.as_deref(), Access::Create, runtime)?;
             let copy = |progress: Progress<'_>| {
-                admin::copy(&source, &destination, format, &BROKER_REGISTERS, progress)
+                admin::copy(source, destination, format, &BROKER_REGISTERS, progress)
             };
             let report = with_progress("Copying", copy)
                 .map_err(StorageError::admin(&format!("copy {from} to {to}"), from))?;
@@ -268,32 +291,39 @@ enum Access {
     Create,
 }
 
-fn open(location: &str, access: Access, runtime: &Runtime) -> Result<Storage, StorageError> {
-    let unusable = |error| match error {
-        LocationError::NoCluster => StorageError::Empty(location.to_owned()),
-        error => StorageError::Location(location.to_owned(), error),
-    };
+/// Opens a location, and returns it with a name that has no password.
+fn open(
+    location: &str,
+    journal: Option<&str>,
+    access: Access,
+    runtime: &Runtime,
+) -> Result<(Storage, String), StorageError> {
     if is_memory_url(location) {
         return Err(StorageError::Memory);
     }
-    if !location.contains("://") {
-        let dir = Path::new(location);
-        location::check_data_dir(dir).map_err(unusable)?;
+    if !location.contains("://") && !location.contains("password=") {
+        if journal.is_some() {
+            return Err(UrlError::Combination.into());
+        }
+        let (dir, name) = (Path::new(location), location.to_owned());
+        location::check_data_dir(dir)
+            .map_err(|error| StorageError::Location(name.clone(), error.into()))?;
         let storage = match access {
             Access::Read => Storage::read_directory(dir),
             Access::Modify => dir.metadata().and_then(|_| Storage::lock_directory(dir)),
             Access::Create => Storage::lock_directory(dir),
         };
-        return storage.map_err(|error| StorageError::Directory(location.to_owned(), error));
+        return Ok((storage.map_err(|error| StorageError::Directory(name.clone(), error))?, name));
     }
-    check_store_url(location)?;
-    if access != Access::Create {
-        location::check_directory_exists(location).map_err(unusable)?;
+    let urls = StorageUrls::parse(location, journal)?;
+    let if_empty = if access == Access::Create { IfEmpty::Create } else { IfEmpty::Fail };
+    match runtime.block_on(ClusterStorage::open(&urls, if_empty, None, &Metrics::default())) {
+        Ok(store) => Ok((Storage::Bucket(Arc::new(AdminBucket(store))), urls.to_string())),
+        Err(StorageOpenError::Location(LocationError::NoCluster)) => {
+            Err(StorageError::Empty(urls.to_string()))
+        }
+        Err(error) => Err(StorageError::Location(urls.to_string(), error)),
     }
-    let store = Store::open(location, runtime.handle().clone(), Metrics::default())
-        .map_err(|error| StorageError::Url(location.to_owned(), error))?;
-    runtime.block_on(store.check_location(false)).map_err(unusable)?;
-    Ok(Storage::Bucket(Arc::new(AdminBucket(Arc::new(store)))))
 }
 
 /// Runs `work` with a progress bar, which is shown only if stderr is a terminal.

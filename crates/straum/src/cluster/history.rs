@@ -1,4 +1,4 @@
-//! Checks that object storage still holds the journal that a broker has applied.
+//! Checks that the storage still holds the journal that a broker has applied.
 //!
 //! A replica takes an absent entry for the end of the journal. That is right only if the entry
 //! before it is the one that the replica applied, and no later entry exists.
@@ -7,33 +7,48 @@ use straum_engine::shared::{
     ChainFault, JournalEnd, ObjectLocation, ReplicaFailure, entry_checksum,
 };
 
-use crate::storage::backend::{EntryLookup, StorageBackend};
-use crate::storage::stored_name;
+use crate::storage::cluster_storage::ClusterStorage;
+use crate::storage::journal_store::EntryLookup;
 
 /// The reason why a broker cannot follow the shared journal any further.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JournalError {
-    /// Object storage has lost or changed something that the journal needs.
-    #[error("the object {} {fault}", stored_name(*.location))]
+    /// The storage has lost or changed something that the journal needs.
+    #[error("the object {name} {fault}")]
     Damaged {
-        /// The object.
-        location: ObjectLocation,
+        /// The object's name.
+        name: String,
         /// What is wrong with it.
         fault: ChainFault,
     },
+    /// A journal in a database has gone backwards or forked. All brokers must stop.
+    #[error("the journal is halted because {0}")]
+    Halted(String),
     /// The replica has stopped for another reason.
     #[error(transparent)]
     Replica(ReplicaFailure),
 }
 
-impl From<ReplicaFailure> for JournalError {
-    fn from(failure: ReplicaFailure) -> Self {
-        match failure {
-            ReplicaFailure::BrokenChain { position, fault } => {
-                Self::Damaged { location: ObjectLocation::Entry(position), fault }
+impl JournalError {
+    pub(super) fn damaged(
+        store: &ClusterStorage,
+        location: ObjectLocation,
+        fault: ChainFault,
+    ) -> Self {
+        match location {
+            ObjectLocation::Entry(position)
+                if store.profile.has_database() && fault != ChainFault::Corrupt =>
+            {
+                Self::Halted(format!("entry {position} {fault}"))
             }
-            failure => Self::Replica(failure),
+            _ => Self::Damaged { name: store.object_name(location), fault },
         }
+    }
+
+    /// Returns whether the storage is intact, and a new replica could take this one's place.
+    pub fn is_cured_by_restart(&self) -> bool {
+        use ReplicaFailure::{DeclaredDead, EntryOverwritten};
+        matches!(self, Self::Replica(EntryOverwritten { .. } | DeclaredDead))
     }
 }
 
@@ -53,17 +68,17 @@ impl From<object_store::Error> for CheckError {
     }
 }
 
-fn damaged(location: ObjectLocation, fault: ChainFault) -> CheckError {
-    CheckError::Failed(JournalError::Damaged { location, fault })
+fn damaged(store: &ClusterStorage, location: ObjectLocation, fault: ChainFault) -> CheckError {
+    CheckError::Failed(JournalError::damaged(store, location, fault))
 }
 
 /// Checks that the storage has the last entry before `end`.
 pub(super) async fn check_last_entry(
-    store: &dyn StorageBackend,
+    store: &ClusterStorage,
     end: JournalEnd,
 ) -> Result<(), CheckError> {
     let Some(position) = end.position.checked_sub(1) else { return Ok(()) };
-    let fault = match store.get(position).await {
+    let fault = match store.journal.read(position, end).await {
         EntryLookup::Found(entry) if entry_checksum(&entry, position) == Ok(end.checksum) => {
             return Ok(());
         }
@@ -71,11 +86,15 @@ pub(super) async fn check_last_entry(
         EntryLookup::Absent => ChainFault::Missing,
         EntryLookup::Corrupt => ChainFault::Corrupt,
         EntryLookup::Overwritten => {
-            return Err(CheckError::Failed(ReplicaFailure::EntryOverwritten { position }.into()));
+            let failure = ReplicaFailure::EntryOverwritten { position };
+            return Err(CheckError::Failed(JournalError::Replica(failure)));
+        }
+        EntryLookup::Diverged(reason) => {
+            return Err(CheckError::Failed(JournalError::Halted(reason)));
         }
         EntryLookup::Unknown => return Err(CheckError::Inconclusive),
     };
-    Err(damaged(ObjectLocation::Entry(position), fault))
+    Err(damaged(store, ObjectLocation::Entry(position), fault))
 }
 
 /// How far beyond the end of the journal a check looks.
@@ -88,14 +107,14 @@ pub(super) enum Lookahead {
 
 /// Checks that the storage has the last entry before `end`, and that no gap follows it.
 pub(super) async fn check_end(
-    store: &dyn StorageBackend,
+    store: &ClusterStorage,
     end: JournalEnd,
     lookahead: Lookahead,
 ) -> Result<(), CheckError> {
     let has_later_objects = async {
         Ok::<_, CheckError>(match lookahead {
             Lookahead::NextEntry => {
-                matches!(store.get(end.position + 1).await, EntryLookup::Found(_))
+                matches!(store.journal.read(end.position + 1, end).await, EntryLookup::Found(_))
             }
             Lookahead::Search => store.has_objects_after(end.position).await?,
         })
@@ -107,9 +126,9 @@ pub(super) async fn check_end(
         return Ok(());
     }
     // Usually, other brokers have just continued the journal.
-    match store.get(end.position).await {
+    match store.journal.read(end.position, end).await {
         EntryLookup::Absent => {
-            Err(damaged(ObjectLocation::Entry(end.position), ChainFault::Missing))
+            Err(damaged(store, ObjectLocation::Entry(end.position), ChainFault::Missing))
         }
         EntryLookup::Unknown => Err(CheckError::Inconclusive),
         _ => Ok(()),
@@ -119,24 +138,23 @@ pub(super) async fn check_end(
 /// Checks that the journal that a starting broker has read up to `end` is all there is, and that
 /// the `required` objects exist.
 pub(super) async fn check_start(
-    store: &dyn StorageBackend,
+    store: &ClusterStorage,
     end: JournalEnd,
     required: Vec<ObjectLocation>,
 ) -> Result<(), CheckError> {
-    let (checked, missing) =
-        tokio::join!(check_end(store, end, Lookahead::Search), store.find_missing(required));
+    let (checked, missing) = tokio::join!(
+        check_end(store, end, Lookahead::Search),
+        store.objects.find_missing(required)
+    );
     checked?;
-    missing?.first().map_or(Ok(()), |location| Err(damaged(*location, ChainFault::Missing)))
+    missing?.first().map_or(Ok(()), |location| Err(damaged(store, *location, ChainFault::Missing)))
 }
 
 /// Logs which of these listed segments do not exist. Only the reads that need them fail.
-pub(super) async fn report_missing_segments(
-    store: &dyn StorageBackend,
-    segments: Vec<ObjectLocation>,
-) {
-    for location in store.find_missing(segments).await.unwrap_or_default() {
+pub(super) async fn report_missing_segments(store: &ClusterStorage, segments: Vec<ObjectLocation>) {
+    for location in store.objects.find_missing(segments).await.unwrap_or_default() {
         tracing::error!(
-            object = stored_name(location),
+            object = location.object_key(),
             "a segment is missing, so its records cannot be read; run `straum storage verify`"
         );
     }

@@ -1,42 +1,75 @@
-//! The driver of a [`Replica`]: it performs the replica's I/O against object storage and other
+//! The driver of a [`Replica`]: it performs the replica's I/O against the storage and other
 //! brokers. Nothing here blocks, except [`SharedJournal::open`].
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use straum_engine::shared::{
-    AppliedChanges, ChainFault, Effect, GetResponse, ObjectLocation, ObjectStorageSettings,
-    PacingSettings, PutResponse, Replica, ReplicaFailure, ReplicaSettings, RewrittenSegments,
-    Snapshot,
+    AppliedChanges, ChainFault, Effect, GetResponse, JournalEnd, JournalProfile, ObjectLocation,
+    ObjectStorageSettings, PacingSettings, PutResponse, Replica, ReplicaFailure, ReplicaSettings,
+    RewrittenSegments, Snapshot,
 };
 use straum_engine::{
     Engine, JournalId, Now, OpenError, Outcome, Position, ReadError, Rejection, RequestToken,
     WriteBatch,
 };
 use tokio::runtime::Handle;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::cluster::handshake;
 use crate::cluster::history::{self, CheckError, JournalError, Lookahead};
-use crate::cluster::peer_connections::PeerConnections;
+use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
 use crate::metadata::nodes::PeerAddress;
-use crate::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
-
-/// The approximate size of the commands in memory at which they are sorted into a segment, in
-/// bytes.
-const SEGMENT_BYTES: u64 = 16 << 20;
-
-/// The minimum age of an unreferenced object before it is deleted. Any upload is referenced well
-/// within this time.
-const MIN_GARBAGE_AGE: Duration = Duration::from_hours(1);
+use crate::storage::cluster_storage::ClusterStorage;
+use crate::storage::journal_store::EntryLookup;
+use crate::storage::ring::RING_ENTRIES;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 
-/// The pause after a rewrite that found nothing to do.
-const REWRITE_PAUSE_NS: u64 = 60_000 * NANOS_PER_MS;
+/// The interval between trims of a journal in a database.
+const TRIM_INTERVAL_NS: u64 = 5_000 * NANOS_PER_MS;
+
+/// How long a broker tries to record a halt, and how long it at least leaves for telling its peers.
+const HALT_TIMEOUT: Duration = Duration::from_secs(5);
+const HALT_LINGER: Duration = Duration::from_millis(300);
+
+/// The limits that depend on the kind of storage.
+struct StorageLimits {
+    /// See [`ObjectStorageSettings::retained_entries`]. This and `segment_bytes` determine where
+    /// the state is frozen, so they are part of the stored format.
+    retained_entries: u64,
+    /// The approximate size of the commands at which they are sorted into a segment.
+    segment_bytes: u64,
+    /// The minimum age of an unreferenced object before it is deleted. Any upload is referenced
+    /// well within this time.
+    min_garbage_age: Duration,
+    /// The interval between garbage collections. Rewrites pause for a tenth of it.
+    gc_interval_ns: u64,
+}
+
+impl StorageLimits {
+    fn new(profile: JournalProfile) -> Self {
+        // Space in a database is expensive, and requests to it are free.
+        let (age_minutes, interval_minutes) =
+            if profile == JournalProfile::Database { (2, 1) } else { (60, 10) };
+        let (retained_entries, segment_bytes) =
+            if profile.has_database() { (1 << 20, 8 << 20) } else { (RING_ENTRIES, 16 << 20) };
+        Self {
+            retained_entries,
+            segment_bytes,
+            min_garbage_age: Duration::from_mins(age_minutes),
+            gc_interval_ns: interval_minutes * 60_000 * NANOS_PER_MS,
+        }
+    }
+
+    fn rewrite_pause_ns(&self) -> u64 {
+        self.gc_interval_ns / 10
+    }
+}
 
 /// A broker is stale this long after it last confirmed the end of the journal. This bounds how long
 /// a revoked permission or a deleted user stays effective.
@@ -48,14 +81,14 @@ const CONFIRM_INTERVAL_NS: u64 = 3_000 * NANOS_PER_MS;
 /// If the end of the journal has not been checked for this long, a put waits for a check.
 const HISTORY_CHECK_INTERVAL_NS: u64 = 1_000 * NANOS_PER_MS;
 
-/// The journal is unavailable while a proposal is this old. Clients give up after 30 s by default
-/// (`request.timeout.ms`).
+/// A proposal times out at this age, and the journal is unavailable if none completes in this time.
+/// Clients give up after 30 s by default (`request.timeout.ms`).
 const WRITE_TIMEOUT_NS: u64 = 25_000 * NANOS_PER_MS;
 
 /// The token of the barriers that [`SharedJournal::poll_for_new_entries`] sets.
 const REFRESH_TOKEN: RequestToken = 0;
 
-/// The completion of an object storage request.
+/// The completion of a storage request, or news of an inter-broker connection.
 #[derive(Debug)]
 pub enum StorageEvent {
     /// A put has completed.
@@ -68,6 +101,10 @@ pub enum StorageEvent {
     OldObjects(Vec<ObjectLocation>),
     /// A check that the storage still has the applied history has ended.
     HistoryChecked(Result<(), CheckError>),
+    /// A trim of the journal has ended.
+    Trimmed,
+    /// The broker with this instance id used to accept connections, and has refused one.
+    PeerRefused(i32),
 }
 
 /// The progress since the last [`SharedJournal::poll`].
@@ -75,29 +112,38 @@ pub enum StorageEvent {
 pub struct JournalProgress {
     /// The changes made by the applied entries.
     pub applied: AppliedChanges,
-    /// This broker's applied proposals, in order, with the outcome of each command.
+    /// This broker's applied proposals, with the outcome of each command.
     pub completed: Vec<(RequestToken, Vec<Outcome>)>,
     /// The completed read barriers.
     pub barriers: Vec<RequestToken>,
+    /// The instance ids of the peers that have refused a connection.
+    pub refusing_peers: Vec<i32>,
 }
 
 /// One broker's replica of the shared journal. Times are in nanoseconds since it was opened.
 pub struct SharedJournal {
     replica: Replica,
-    store: Arc<dyn StorageBackend>,
+    store: ClusterStorage,
+    limits: StorageLimits,
     runtime: Handle,
     event_sender: Sender<StorageEvent>,
     event_receiver: Receiver<StorageEvent>,
     opened_at: Instant,
     timeout_at_ns: Option<u64>,
     last_token: RequestToken,
-    /// The proposals in flight and their start times, oldest first.
-    proposals: VecDeque<(RequestToken, u64)>,
+    /// The start times of the proposals in flight that have not timed out.
+    proposals: BTreeMap<RequestToken, u64>,
+    /// The number of proposals in flight, and since when they have waited without any completing.
+    in_flight: (usize, u64),
     peers: PeerConnections,
+    refusing_peers: Vec<i32>,
     /// Garbage collection candidates, and the barrier after which their references are known.
     gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
     is_rewriting: bool,
     rewrite_at_ns: u64,
+    gc_at_ns: u64,
+    /// The time of the next trim; `u64::MAX` while one runs.
+    trim_at_ns: u64,
     /// When the applied history was last found in the storage. `None` until the checks at startup
     /// have passed.
     history_checked_at_ns: Option<u64>,
@@ -105,31 +151,31 @@ pub struct SharedJournal {
     history_checks: usize,
     /// The segments that existed at startup, until the segment list has been compared with them.
     initial_segments: Option<HashSet<ObjectLocation>>,
+    /// The end of the entries that the snapshot at startup covered.
+    snapshot_end: JournalEnd,
     failure: Option<JournalError>,
 }
 
 impl SharedJournal {
-    /// Opens the journal in a bucket. It blocks until the newest snapshot is read; the entries
-    /// after it are applied as the journal is polled.
+    /// Opens the journal. It blocks until the newest snapshot is read; the entries after it are
+    /// applied as the journal is polled.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be loaded. A storage failure is [`OpenError::Io`].
-    pub fn open(
-        store: Arc<dyn StorageBackend>,
-        linger_ms: u64,
-        runtime: Handle,
-    ) -> Result<Self, OpenError> {
+    pub fn open(store: ClusterStorage, linger_ms: u64, runtime: Handle) -> Result<Self, OpenError> {
         let segments = runtime.block_on(store.list_segments()).map_err(|reason| OpenError::Io {
             file: "the list of segments".into(),
             error: std::io::Error::other(reason),
         })?;
+        let limits = StorageLimits::new(store.profile);
         let objects = ObjectStorageSettings {
-            object_store: Arc::clone(&store) as _,
+            object_store: Arc::clone(&store.objects) as _,
+            profile: store.profile,
             linger_ns: linger_ms * NANOS_PER_MS,
-            retained_entries: RING_ENTRIES,
-            segment_bytes: SEGMENT_BYTES,
+            retained_entries: limits.retained_entries,
+            segment_bytes: limits.segment_bytes,
         };
-        let initial_segments = Some(segments.iter().map(|(location, _)| *location).collect());
+        let initial_segments = segments.iter().map(|(location, _)| *location).collect();
         let snapshot = Snapshot::load_newest(&objects, segments)?;
         let random = || Uuid::new_v4().as_u64_pair().0;
         let settings = ReplicaSettings {
@@ -146,6 +192,7 @@ impl SharedJournal {
         };
         let (event_sender, event_receiver) = unbounded();
         Ok(Self {
+            snapshot_end: replica.journal_end(),
             replica,
             store,
             runtime,
@@ -154,14 +201,19 @@ impl SharedJournal {
             opened_at: Instant::now(),
             timeout_at_ns: None,
             last_token: REFRESH_TOKEN,
-            proposals: VecDeque::new(),
+            proposals: BTreeMap::new(),
+            in_flight: (0, 0),
             peers: PeerConnections::default(),
+            refusing_peers: Vec::new(),
             gc_candidates: None,
             is_rewriting: false,
-            rewrite_at_ns: REWRITE_PAUSE_NS,
+            rewrite_at_ns: limits.rewrite_pause_ns(),
+            gc_at_ns: limits.gc_interval_ns,
+            trim_at_ns: TRIM_INTERVAL_NS,
+            limits,
             history_checked_at_ns: None,
             history_checks: 0,
-            initial_segments,
+            initial_segments: Some(initial_segments),
             failure: None,
         })
     }
@@ -186,31 +238,41 @@ impl SharedJournal {
         Instant::now() >= self.fresh_until()
     }
 
-    /// Returns whether writes are stalled: the broker is stale, or a proposal is 25 seconds old.
+    /// Returns whether writes are stalled: the broker is stale, or no proposal has completed for 25
+    /// seconds.
     pub fn is_unavailable(&self) -> bool {
-        let oldest = self.proposals.front();
-        self.is_stale()
-            || oldest.is_some_and(|(_, at_ns)| self.now_ns() >= at_ns + WRITE_TIMEOUT_NS)
+        let (count, since_ns) = self.in_flight;
+        self.is_stale() || count > 0 && self.now_ns() >= since_ns + WRITE_TIMEOUT_NS
+    }
+
+    /// Returns the next proposal that has become 25 seconds old. It may still complete.
+    pub fn take_timed_out_proposal(&mut self) -> Option<RequestToken> {
+        let now_ns = self.now_ns();
+        let oldest = self.proposals.first_entry()?;
+        (now_ns >= oldest.get() + WRITE_TIMEOUT_NS).then(|| oldest.remove_entry().0)
     }
 
     /// Restarts the timeouts of the proposals in flight. After an outage they are about to
     /// complete, so their age is no reason to reject new ones.
     pub fn reset_write_timeouts(&mut self) {
         let now_ns = self.now_ns();
-        self.proposals.iter_mut().for_each(|(_, at_ns)| *at_ns = now_ns);
+        self.in_flight.1 = now_ns;
+        self.proposals.values_mut().for_each(|at_ns| *at_ns = now_ns);
     }
 
-    /// Returns why proposals are rejected, or `None` if they are accepted.
+    /// Returns why records are rejected, or `None` if they are accepted.
     pub fn write_failure(&self) -> Option<&'static str> {
-        if self.is_stale() {
-            Some("object storage is unreachable")
-        } else if self.is_unavailable() {
-            Some("a write to object storage has not succeeded for 25 seconds")
-        } else if self.replica.has_sorting_backlog() {
-            Some("too many writes are waiting for a segment upload to object storage")
-        } else {
-            None
-        }
+        let has_database = self.store.profile.has_database();
+        Some(match (self.is_stale(), self.is_unavailable()) {
+            (true, _) if has_database => "PostgreSQL is unreachable, or confirms no commits",
+            (true, _) => "object storage is unreachable",
+            (_, true) if has_database => "a write to PostgreSQL has not succeeded for 25 seconds",
+            (_, true) => "a write to object storage has not succeeded for 25 seconds",
+            _ if self.replica.rejects_appends() => {
+                "too many writes are waiting for a segment upload"
+            }
+            _ => return None,
+        })
     }
 
     /// Sets the time of future entries. Brokers should agree on it, since retention depends on it.
@@ -228,22 +290,25 @@ impl SharedJournal {
         self.last_token
     }
 
-    /// Proposes a non-empty write batch. Proposals complete in order.
+    /// Proposes a non-empty write batch. Proposals complete in the order that
+    /// [`Replica::propose`] describes.
     ///
     /// # Errors
     /// Fails if the write batch is invalid or the journal is unavailable. It will never be applied.
     pub fn propose(&mut self, batch: &WriteBatch) -> Result<RequestToken, Rejection> {
         if self.is_unavailable() {
-            return Err(Rejection::NoCapacity("object storage is unavailable".into()));
+            return Err(Rejection::NoCapacity("storage is unavailable".into()));
         }
         let (now_ns, token) = (self.now_ns(), self.next_token());
         self.replica.propose(now_ns, token, batch)?;
-        self.proposals.push_back((token, now_ns));
+        self.proposals.insert(token, now_ns);
+        let (count, since_ns) = self.in_flight;
+        self.in_flight = (count + 1, if count == 0 { now_ns } else { since_ns });
         Ok(token)
     }
 
     /// Sets a barrier that completes when every entry that exists now is applied. Concurrent
-    /// barriers share their requests to object storage.
+    /// barriers share their storage requests.
     pub fn read_barrier(&mut self) -> RequestToken {
         let token = self.next_token();
         self.replica.read_barrier(self.now_ns(), token);
@@ -266,16 +331,16 @@ impl SharedJournal {
     }
 
     /// Starts a background check that the storage still has the applied history, unless one is in
-    /// flight or has passed recently.
+    /// flight or has passed recently. After the start, a database checks that in every statement.
     fn check_history_if_due(&mut self) {
-        let is_due = self
-            .history_checked_at_ns
-            .is_none_or(|at_ns| self.now_ns() >= at_ns + CONFIRM_INTERVAL_NS);
+        let is_due = self.history_checked_at_ns.is_none_or(|at_ns| {
+            !self.store.profile.has_database() && self.now_ns() >= at_ns + CONFIRM_INTERVAL_NS
+        });
         if !is_due || self.history_checks > 0 || !self.replica.is_ready() {
             return;
         }
         self.history_checks += 1;
-        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
+        let (store, events) = (self.store.clone(), self.event_sender.clone());
         let end = self.replica.journal_end();
         let required = (!self.is_ready()).then(|| self.replica.newest_data_objects().collect());
         let unseen: Vec<_> = match self.initial_segments.take() {
@@ -285,10 +350,10 @@ impl SharedJournal {
             None => Vec::new(),
         };
         self.runtime.spawn(async move {
-            history::report_missing_segments(&*store, unseen).await;
+            history::report_missing_segments(&store, unseen).await;
             let result = match required {
-                Some(required) => history::check_start(&*store, end, required).await,
-                None => history::check_end(&*store, end, Lookahead::NextEntry).await,
+                Some(required) => history::check_start(&store, end, required).await,
+                None => history::check_end(&store, end, Lookahead::NextEntry).await,
             };
             events.send(StorageEvent::HistoryChecked(result)).ok();
         });
@@ -300,9 +365,9 @@ impl SharedJournal {
     }
 
     /// Returns the time until [`handle_events`](Self::handle_events) must run even without an
-    /// event, in milliseconds.
-    pub fn next_timeout_ms(&self) -> Option<u64> {
-        Some(self.timeout_at_ns?.saturating_sub(self.now_ns()).div_ceil(NANOS_PER_MS))
+    /// event.
+    pub fn next_timeout(&self) -> Option<Duration> {
+        Some(Duration::from_nanos(self.timeout_at_ns?.saturating_sub(self.now_ns())))
     }
 
     /// Feeds the completed requests and an expired timer to the replica.
@@ -328,6 +393,9 @@ impl SharedJournal {
                     EntryLookup::Absent => GetResponse::NotFound,
                     EntryLookup::Overwritten => GetResponse::Overwritten,
                     EntryLookup::Corrupt => GetResponse::Corrupt,
+                    EntryLookup::Diverged(reason) => {
+                        return self.failure = Some(JournalError::Halted(reason.clone()));
+                    }
                     EntryLookup::Unknown => GetResponse::Unknown,
                 };
                 self.replica.handle_get(
@@ -340,7 +408,7 @@ impl SharedJournal {
             StorageEvent::Rewritten(rewritten) => {
                 self.is_rewriting = false;
                 self.rewrite_at_ns =
-                    now_ns + if rewritten.is_some() { 0 } else { REWRITE_PAUSE_NS };
+                    now_ns + if rewritten.is_some() { 0 } else { self.limits.rewrite_pause_ns() };
                 if let Some(segments) = rewritten {
                     self.replica.finish_rewrite(now_ns, segments);
                 }
@@ -353,6 +421,8 @@ impl SharedJournal {
                     Err(CheckError::Failed(error)) => self.failure = Some(error),
                 }
             }
+            StorageEvent::Trimmed => self.trim_at_ns = now_ns + TRIM_INTERVAL_NS,
+            StorageEvent::PeerRefused(id) => self.refusing_peers.push(id),
             // A broker that was paused may not know all references yet.
             StorageEvent::OldObjects(locations) => {
                 self.gc_candidates = Some((self.read_barrier(), locations));
@@ -364,23 +434,10 @@ impl SharedJournal {
     ///
     /// # Errors
     /// Fails if the replica has failed or the storage has lost history. The broker must then stop.
-    ///
-    /// # Panics
-    /// Panics if the replica completes proposals out of order.
     pub fn poll(&mut self) -> Result<JournalProgress, JournalError> {
         let (ready, now_ns) = (self.replica.poll(), self.now_ns());
-        if let Some(failure) = self.failure.clone().or(ready.failure.map(JournalError::from)) {
-            return Err(match failure {
-                // A broker that starts has not fallen behind: it lacks a newer snapshot.
-                JournalError::Replica(ReplicaFailure::EntryOverwritten { position })
-                    if !self.is_ready() =>
-                {
-                    let location =
-                        ObjectLocation::Segment { first_position: position, generation: 0 };
-                    JournalError::Damaged { location, fault: ChainFault::Missing }
-                }
-                failure => failure,
-            });
+        if let Some(failure) = self.failure.clone().or(ready.failure.map(JournalError::Replica)) {
+            return Err(self.diagnose(failure));
         }
         if self.initial_segments.is_some() {
             self.check_history_if_due();
@@ -391,24 +448,70 @@ impl SharedJournal {
             self.gc_candidates.take_if(|(token, _)| ready.read_barriers.contains(token))
         {
             let (store, garbage) =
-                (Arc::clone(&self.store), self.replica.find_garbage(now_ns, &candidates));
-            self.runtime.spawn(async move { store.delete(garbage).await });
+                (self.store.clone(), self.replica.find_garbage(now_ns, &candidates));
+            self.runtime.spawn(async move {
+                if let Err(error) = store.delete_garbage(garbage).await {
+                    tracing::warn!(%error, "garbage collection failed");
+                }
+            });
         }
         let completed = ready.outcomes.chunk_by(|a, b| a.0 == b.0).map(|outcomes| {
             let token = outcomes[0].0;
-            assert_eq!(self.proposals.pop_front().map(|(oldest, _)| oldest), Some(token));
+            self.proposals.remove(&token);
+            self.in_flight = (self.in_flight.0 - 1, now_ns);
             (token, outcomes.iter().map(|(_, outcome)| *outcome).collect())
         });
         Ok(JournalProgress {
             applied: ready.applied,
             completed: completed.collect(),
             barriers: ready.read_barriers,
+            refusing_peers: std::mem::take(&mut self.refusing_peers),
         })
+    }
+
+    /// Names the object that a replica's failure concerns.
+    fn diagnose(&self, failure: JournalError) -> JournalError {
+        let (location, fault) = match failure {
+            JournalError::Replica(ReplicaFailure::BrokenChain { position, fault }) => {
+                (ObjectLocation::Entry(position), fault)
+            }
+            // A broker that has applied nothing has not fallen behind: it lacks a newer snapshot.
+            JournalError::Replica(ReplicaFailure::EntryOverwritten { position })
+                if !self.is_ready() && self.replica.journal_end() == self.snapshot_end =>
+            {
+                let segment = ObjectLocation::Segment { first_position: position, generation: 0 };
+                (segment, ChainFault::Missing)
+            }
+            failure => return failure,
+        };
+        JournalError::damaged(&self.store, location, fault)
+    }
+
+    /// Stops all other brokers, including those that use another database server. The future must
+    /// run before this journal is dropped.
+    pub fn halt_cluster(&self, reason: String) -> impl Future<Output = ()> + use<> {
+        // A broker that never joined may have been given a copy of a healthy cluster's database.
+        if self.is_ready() {
+            self.peers.broadcast(&ControlMessage::Halt(reason.clone()));
+        }
+        let journal = Arc::clone(&self.store.journal);
+        async move {
+            let (halted, ()) =
+                tokio::join!(timeout(HALT_TIMEOUT, journal.halt(&reason)), sleep(HALT_LINGER));
+            if !matches!(halted, Ok(Ok(()))) {
+                tracing::warn!("cannot record the halt in PostgreSQL; keep all brokers stopped");
+            }
+        }
+    }
+
+    /// Returns the runtime that performs the journal's I/O.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
     }
 
     /// Starts the I/O for one effect. Its event is dropped if the broker has stopped by then.
     fn start_effect(&mut self, effect: Effect, now_ns: u64) {
-        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
+        let (store, events) = (self.store.clone(), self.event_sender.clone());
         match effect {
             // The replica repeats a put that gets no response.
             Effect::Put { location: ObjectLocation::Entry(_), .. } if !self.is_ready() => {}
@@ -420,14 +523,15 @@ impl SharedJournal {
             }
             Effect::Put { location, bytes } => {
                 self.runtime.spawn(async move {
-                    events.send(StorageEvent::Put(location, store.put(location, bytes).await)).ok();
+                    let response = store.objects.put(location, bytes).await;
+                    events.send(StorageEvent::Put(location, response)).ok();
                 });
             }
             Effect::Get { location: ObjectLocation::Entry(position) } => {
+                let applied = self.replica.journal_end();
                 self.runtime.spawn(async move {
-                    events
-                        .send(StorageEvent::Get(position, now_ns, store.get(position).await))
-                        .ok();
+                    let lookup = store.journal.read(position, applied).await;
+                    events.send(StorageEvent::Get(position, now_ns, lookup)).ok();
                 });
             }
             Effect::Get { .. } => {} // Only Maelstrom's journal gets `Run` objects.
@@ -435,11 +539,20 @@ impl SharedJournal {
         }
     }
 
-    /// Puts the next entry, and then checks that the entry before it still exists. No later check
-    /// could tell that the storage was emptied or restored between the two.
+    /// Puts the next entry, and in a bucket then checks that the entry before it still exists. No
+    /// later check could tell that the storage was emptied or restored between the two.
     fn put_entry(&mut self, entry: Arc<[u8]>, now_ns: u64) {
-        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
-        let end = self.replica.journal_end();
+        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let (end, entry) = (self.replica.journal_end(), Bytes::from_owner(entry));
+        let location = ObjectLocation::Entry(end.position);
+        if store.profile.has_database() {
+            self.runtime.spawn(async move {
+                events
+                    .send(StorageEvent::Put(location, store.journal.append(end, entry).await))
+                    .ok();
+            });
+            return;
+        }
         let lookahead = match now_ns.saturating_sub(self.history_checked_at_ns.unwrap_or(0)) {
             ..HISTORY_CHECK_INTERVAL_NS => None,
             HISTORY_CHECK_INTERVAL_NS..STALE_AFTER_NS => Some(Lookahead::NextEntry),
@@ -447,36 +560,57 @@ impl SharedJournal {
         };
         self.history_checks += 1;
         self.runtime.spawn(async move {
-            let location = ObjectLocation::Entry(end.position);
             let checked = match lookahead {
-                Some(lookahead) => history::check_end(&*store, end, lookahead).await,
+                Some(lookahead) => history::check_end(&store, end, lookahead).await,
                 None => Ok(()),
             };
             let response = if checked.is_ok() {
-                store.put(location, entry).await
+                store.journal.append(end, entry).await
             } else {
                 PutResponse::Unknown
             };
             events.send(StorageEvent::Put(location, response)).ok();
             let checked = match response {
                 PutResponse::Unknown => checked,
-                _ => history::check_last_entry(&*store, end).await,
+                _ => history::check_last_entry(&store, end).await,
             };
             events.send(StorageEvent::HistoryChecked(checked)).ok();
         });
     }
 
-    /// Returns whether a segment rewrite is running, or its result is not in the journal yet.
-    pub fn is_rewriting(&self) -> bool {
-        self.is_rewriting || self.replica.is_rewriting()
-    }
-
-    /// Starts a segment rewrite on another thread if one is due, to bound the number of segments.
-    /// It passes the corruption that it steps over to `report`.
-    pub fn rewrite_segments(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
-        if self.is_rewriting() || self.now_ns() < self.rewrite_at_ns {
+    /// Starts the maintenance that is due: trimming, and either a segment rewrite or a garbage
+    /// collection. A rewrite passes the corruption that it steps over to `report`.
+    pub fn maintain_storage(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
+        let now_ns = self.now_ns();
+        if now_ns >= self.trim_at_ns {
+            self.trim();
+        }
+        // The segment that a rewrite is uploading is not referenced yet.
+        if self.is_rewriting || self.replica.is_rewriting() {
             return;
         }
+        if now_ns >= self.gc_at_ns {
+            self.collect_garbage();
+        } else if now_ns >= self.rewrite_at_ns {
+            self.rewrite_segments(report);
+        }
+    }
+
+    /// Deletes the old entries that a snapshot has replaced.
+    fn trim(&mut self) {
+        let Some((snapshot, end)) = self.replica.newest_snapshot() else { return };
+        let (journal, events) = (Arc::clone(&self.store.journal), self.event_sender.clone());
+        self.trim_at_ns = u64::MAX;
+        self.runtime.spawn(async move {
+            if let Err(error) = journal.trim(snapshot, end).await {
+                tracing::warn!(%error, "trimming the journal failed");
+            }
+            events.send(StorageEvent::Trimmed).ok();
+        });
+    }
+
+    /// Starts a segment rewrite on another thread, to bound the number of segments.
+    fn rewrite_segments(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
         let (Some(rewrite), events) = (self.replica.next_rewrite(), self.event_sender.clone())
         else {
             return;
@@ -492,11 +626,13 @@ impl SharedJournal {
     }
 
     /// Deletes old objects that the journal no longer references.
-    pub fn collect_garbage(&mut self) {
-        self.rewrite_at_ns = self.now_ns() + REWRITE_PAUSE_NS;
-        let (store, events) = (Arc::clone(&self.store), self.event_sender.clone());
+    fn collect_garbage(&mut self) {
+        self.gc_at_ns = self.now_ns() + self.limits.gc_interval_ns;
+        self.rewrite_at_ns = self.now_ns() + self.limits.rewrite_pause_ns();
+        let (store, events) = (Arc::clone(&self.store.objects), self.event_sender.clone());
+        let age = self.limits.min_garbage_age;
         self.runtime.spawn(async move {
-            match store.list_older_than(MIN_GARBAGE_AGE).await {
+            match store.list_older_than(age).await {
                 Ok(locations) => _ = events.send(StorageEvent::OldObjects(locations)),
                 Err(error) => tracing::warn!(?store, %error, "garbage collection failed"),
             }
@@ -512,12 +648,39 @@ impl SharedJournal {
         peers: &[PeerAddress],
     ) {
         let (now_ns, secret) = (self.now_ns(), handshake::read_secret(self.engine()));
-        let changes = self.peers.update((own_id, own_address), secret, peers, &self.runtime);
-        changes.removed.into_iter().for_each(|peer| self.replica.remove_peer(peer));
+        let events = self.event_sender.clone();
+        let on_refusal = move |id| _ = events.send(StorageEvent::PeerRefused(id));
+        let changes =
+            self.peers.update((own_id, own_address), secret, peers, &self.runtime, on_refusal);
+        changes.removed.into_iter().for_each(|peer| self.replica.remove_peer(now_ns, peer));
         changes.added.into_iter().for_each(|peer| self.replica.add_peer(now_ns, peer));
     }
 
-    /// Handles a message from the broker with this instance id.
+    /// Returns whether there is an inter-broker connection to this instance id.
+    pub fn is_peer(&self, id: i32) -> bool {
+        self.peers.peer(id).is_some()
+    }
+
+    /// Stops waiting for a peer that has probably failed.
+    pub fn abandon_peer(&mut self, id: i32) {
+        let now_ns = self.now_ns();
+        if let Some(peer) = self.peers.peer(id) {
+            self.replica.remove_peer(now_ns, peer);
+            self.replica.add_peer(now_ns, peer);
+        }
+    }
+
+    /// Sends a message to all peers.
+    pub fn broadcast(&self, message: &ControlMessage) {
+        self.peers.broadcast(message);
+    }
+
+    /// Makes the next [`poll`](Self::poll) fail, because a peer has halted the cluster.
+    pub fn handle_halt(&mut self, reason: String) {
+        self.failure = Some(JournalError::Halted(reason));
+    }
+
+    /// Handles a replica's message from the broker with this instance id.
     pub fn handle_peer_message(&mut self, id: i32, message: &[u8]) {
         let now_ns = self.now_ns();
         let Some(peer) = self.peers.peer(id) else { return };

@@ -3,6 +3,10 @@
 //! Liveness is a guess, and safety never depends on it: any broker serves any partition, and a
 //! shard moves only by a compare-and-swap on its register, which fences the previous owner.
 //!
+//! A broker evicts another that the [`FailureDetector`] reports, by deleting its register. A broker
+//! that is only cut off from its peers prevents that: its heartbeat names those that it has lost
+//! contact with.
+//!
 //! A broker that finds its own address registered assumes that it has been restarted, and takes
 //! over at once. If the other broker is in fact alive, that one's next heartbeat names the newer
 //! broker as a duplicate, which then exits. A dead broker's delayed heartbeat cannot do that.
@@ -14,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use straum_engine::{Engine, Now, RegisterVersion, WriteBatch};
 use uuid::Uuid;
 
+use crate::cluster::failure_detector::FailureDetector;
 use crate::cluster::handshake;
 use crate::groups::Groups;
 use crate::metadata::image::MetadataImage;
@@ -37,8 +42,8 @@ const HEARTBEAT_INTERVAL_MS: u64 = 3_000;
 /// missed two.
 const SESSION_TIMEOUT_MS: u64 = 7_000;
 
-/// How long a joining broker may take to register in the journal, in milliseconds.
-const JOIN_TIMEOUT_MS: u64 = 60_000;
+/// How long a broker that is not registered remains a peer after its last ping, in milliseconds.
+const JOIN_TIMEOUT_MS: u64 = 3_000;
 
 /// The maximum number of joining brokers that are not registered yet.
 const MAX_JOINING_BROKERS: usize = 64;
@@ -57,6 +62,9 @@ struct Registration {
     /// The instance ids of newer brokers whose addresses conflict with this one's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     duplicates: Vec<i32>,
+    /// The instance ids of the brokers with which it has lost contact.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    lost_contacts: Vec<i32>,
 }
 
 /// The error for a broker that clients could not tell from an older, live one.
@@ -94,12 +102,17 @@ pub struct Membership {
     /// The ids of the brokers that currently use this bucket. A copy of a bucket also lists the
     /// original's brokers, which are not in this set.
     active_ids: BTreeSet<i32>,
-    /// Brokers that have connected but may not be registered yet, with the time they connected.
+    /// Brokers that have connected but may not be registered yet, with the time of their last pings.
     /// They are not advertised.
     joining: BTreeMap<i32, (BrokerAddress, u64)>,
     /// The live brokers at the last check of the shard assignment, and when that set last changed.
     last_live_set: (Vec<i32>, u64),
     next_rebalance_ms: u64,
+    detector: FailureDetector,
+    /// The lost contacts in this broker's last heartbeat.
+    lost_contacts: Vec<i32>,
+    /// The brokers whose last heartbeat names this one as a lost contact.
+    partitioned: BTreeSet<i32>,
 }
 
 fn parse_broker_id(register: &str) -> Option<i32> {
@@ -143,6 +156,9 @@ impl Membership {
             joining: BTreeMap::new(),
             last_live_set: (Vec::new(), 0),
             next_rebalance_ms: 0,
+            detector: FailureDetector::default(),
+            lost_contacts: Vec::new(),
+            partitioned: BTreeSet::new(),
         };
         for (register, _, _) in engine.registers(BROKER_PREFIX) {
             membership.apply_register_change(register, engine, now);
@@ -161,18 +177,26 @@ impl Membership {
     pub fn apply_register_change(&mut self, register: &str, engine: &Engine, now: Now) {
         let Some(id) = parse_broker_id(register) else { return };
         self.joining.remove(&id);
+        self.partitioned.remove(&id);
         let decode =
             |(version, value)| Some((version, serde_json::from_slice::<Registration>(value).ok()?));
         match engine.register(register).and_then(decode) {
             Some((version, other)) if id != self.instance_id => {
                 self.detect_duplicate(id, &other, other.epoch.unwrap_or(version), now);
-                self.other_brokers.insert(id, (other.address, now.elapsed_ms));
+                if other.lost_contacts.contains(&self.instance_id) {
+                    self.partitioned.insert(id);
+                }
+                let previous = self.other_brokers.insert(id, (other.address, now.elapsed_ms));
+                if previous.is_none() && other.epoch.is_some() {
+                    self.detector.record_return(id, now.elapsed_ms);
+                }
                 let is_recent = now.time_ms < engine.time_ms() + SESSION_TIMEOUT_MS;
                 if is_recent || self.first_heartbeat_ms.is_some() {
                     self.active_ids.insert(id);
                 }
             }
             Some((version, _)) => self.epoch = self.epoch.or(Some(version)),
+            None if id == self.instance_id => self.retry_heartbeat(),
             None => {
                 self.other_brokers.remove(&id);
                 self.active_ids.remove(&id);
@@ -221,6 +245,52 @@ impl Membership {
         }
     }
 
+    /// Records a ping from a broker that is in contact with these others.
+    pub fn record_ping(&mut self, id: i32, contacts: Vec<i32>, now: Now) {
+        self.detector.record_ping(id, contacts, self.instance_id, now.elapsed_ms);
+        if let Some((_, pinged_at_ms)) = self.joining.get_mut(&id) {
+            *pinged_at_ms = now.elapsed_ms;
+        }
+    }
+
+    /// Records that a broker has refused a connection. Returns whether that is news.
+    pub fn record_refusal(&mut self, id: i32) -> bool {
+        self.detector.record_refusal(id)
+    }
+
+    /// Records the time between two iterations of the event loop, in milliseconds.
+    pub fn record_pause(&mut self, pause_ms: u64) {
+        self.detector.record_pause(pause_ms);
+    }
+
+    /// Returns the contents of a ping to all peers, if one is due.
+    pub fn ping_if_due(&mut self, now: Now) -> Option<Vec<i32>> {
+        self.detector.ping_if_due(now.elapsed_ms).filter(|_| !self.is_leaving())
+    }
+
+    /// Returns the time of the next ping, in milliseconds of the monotonic clock.
+    pub fn next_ping_ms(&self) -> u64 {
+        self.detector.next_ping_ms()
+    }
+
+    fn has_failed(&self, id: i32, now: Now) -> bool {
+        self.detector.has_failed(id, now.elapsed_ms) && !self.partitioned.contains(&id)
+    }
+
+    /// Returns the writes that deregister the failed brokers, unless they heartbeat first.
+    pub fn plan_evictions(&self, engine: &Engine, now: Now) -> Vec<WriteBatch> {
+        let evict = |(id, (address, _)): (&i32, &(BrokerAddress, u64))| {
+            let register = broker_register(*id);
+            let mut batch = WriteBatch::from(delete_register(&register));
+            batch.require_version(&register, engine.register(&register)?.0);
+            let (host, port) = (&address.host, address.port);
+            tracing::warn!(host, port, "a broker has failed; moving its partitions and groups");
+            Some(batch)
+        };
+        let failed = self.other_brokers.iter().filter(|(id, _)| self.has_failed(**id, now));
+        failed.filter(|_| !self.is_leaving()).filter_map(evict).collect()
+    }
+
     /// Returns the brokers to exchange entries with: the live ones that use this bucket, and the
     /// joining ones.
     pub fn peers(&self, now: Now) -> Vec<PeerAddress> {
@@ -244,9 +314,12 @@ impl Membership {
     /// Returns the heartbeat write, if one is due. It also deregisters long-dead brokers and
     /// duplicates.
     pub fn heartbeat_if_due(&mut self, now: Now) -> Option<WriteBatch> {
-        if now.elapsed_ms < self.next_heartbeat_ms {
+        let lost_contacts = || self.detector.lost_contacts(self.instance_id, now.elapsed_ms);
+        let has_news = !lost_contacts().eq(self.lost_contacts.iter().copied());
+        if self.is_leaving() || !has_news && now.elapsed_ms < self.next_heartbeat_ms {
             return None;
         }
+        self.lost_contacts = lost_contacts().collect();
         self.next_heartbeat_ms = now.elapsed_ms + HEARTBEAT_INTERVAL_MS;
         self.first_heartbeat_ms.get_or_insert(now.elapsed_ms);
         self.duplicates.retain(|_, seen_ms| now.elapsed_ms < *seen_ms + 2 * SESSION_TIMEOUT_MS);
@@ -255,6 +328,7 @@ impl Membership {
             process: self.process.clone(),
             epoch: self.epoch,
             duplicates: self.duplicates.keys().copied().collect(),
+            lost_contacts: self.lost_contacts.clone(),
         };
         let mut batch = WriteBatch::from(set_register(
             &broker_register(self.instance_id),
@@ -415,6 +489,11 @@ impl Membership {
         others.map(|(id, (address, _))| (*id, address))
     }
 
+    /// Returns the ids by which clients know the other live brokers.
+    pub fn peer_node_ids(&self, now: Now) -> BTreeSet<i32> {
+        self.other_live_brokers(now).map(|(_, address)| address.node_id()).collect()
+    }
+
     /// Returns a live broker as advertised on a listener, or `None` if it has no such listener.
     pub fn node(&self, id: i32, now: Now, listener: usize) -> Option<Node> {
         if id == self.instance_id {
@@ -429,7 +508,10 @@ impl Membership {
     /// listener are omitted.
     pub fn live_nodes(&self, now: Now, listener: usize) -> Vec<Node> {
         let listener_key = self.own_address.listener_key(listener);
-        let others = self.other_live_brokers(now).map(|(_, address)| address);
+        // Clients of a killed broker ask for metadata at once, before its eviction is applied.
+        let is_killed = |id| self.detector.is_refusing(id) && self.has_failed(id, now);
+        let others = self.other_live_brokers(now).filter(|(id, _)| !is_killed(*id));
+        let others = others.map(|(_, address)| address);
         let all = iter::once(&self.own_address).chain(others);
         let mut nodes: Vec<_> =
             all.filter_map(|address| Node::new(address, listener_key)).collect();
@@ -559,6 +641,23 @@ mod tests {
         let assignments = brokers.each_ref().map(|broker| broker.target_assignment(time_at_ms(20)));
         assert!(assignments.windows(2).all(|pair| pair[0] == pair[1]));
         assert_eq!(assignments[0].values().collect::<BTreeSet<_>>().len(), 3);
+    }
+
+    #[test]
+    fn broker_that_is_cut_off_from_its_peers_is_not_evicted() {
+        let mut engine = Engine::in_memory();
+        let [mut a, mut b] = [1, 2].map(|port| join(port, &engine, time_at_ms(0)));
+        a.record_ping(b.instance_id, vec![a.instance_id], time_at_ms(0));
+        b.record_ping(a.instance_id, vec![b.instance_id], time_at_ms(0));
+        let mut heartbeat = |engine: &mut Engine, a: &mut Membership, now| {
+            engine.write(&b.heartbeat_if_due(now).unwrap()).unwrap();
+            a.apply_register_change(&broker_register(b.instance_id), engine, now);
+        };
+        heartbeat(&mut engine, &mut a, time_at_ms(0));
+        let delayed = a.plan_evictions(&engine, time_at_ms(1_000)).remove(0);
+        heartbeat(&mut engine, &mut a, time_at_ms(1_000));
+        assert!(a.plan_evictions(&engine, time_at_ms(2_000)).is_empty());
+        assert_eq!(engine.write(&delayed).unwrap(), [straum_engine::Outcome::Conflict]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::handshake::{
     self, ChannelBinding, ClusterSecret, HandshakeResponse, PeerSession,
@@ -37,11 +37,43 @@ const MAX_PEERS: u32 = 1_000;
 /// The timeout for the response to a hello.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The backoff before reconnecting. The peer may not have the newest secret yet.
+/// The minimum interval between connection attempts. The peer may not have the newest secret yet.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A message, shared by all connections that send it.
 type PeerMessage = Arc<[u8]>;
+
+/// A message between brokers that is not for the replica. It starts with a zero byte, where the
+/// replica's messages have their format version.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ControlMessage {
+    /// The sender is running, and is in contact with the brokers that have these instance ids.
+    Ping(Vec<i32>),
+    /// The sender has found the journal's history lost or forked, as this text describes.
+    Halt(String),
+}
+
+impl ControlMessage {
+    fn encode(&self) -> PeerMessage {
+        match self {
+            Self::Ping(ids) => {
+                [0, 0].into_iter().chain(ids.iter().flat_map(|id| id.to_be_bytes())).collect()
+            }
+            Self::Halt(reason) => [0, 1].into_iter().chain(reason.bytes()).collect(),
+        }
+    }
+
+    /// Returns `None` for any other kind of message.
+    pub fn decode(message: &[u8]) -> Option<Self> {
+        match message {
+            [0, 0, ids @ ..] => Some(Self::Ping(
+                ids.as_chunks().0.iter().copied().map(i32::from_be_bytes).collect(),
+            )),
+            [0, 1, reason @ ..] => Some(Self::Halt(String::from_utf8_lossy(reason).into())),
+            _ => None,
+        }
+    }
+}
 
 /// The connections to the other brokers, by instance id.
 #[derive(Default)]
@@ -59,13 +91,15 @@ pub(super) struct PeerChanges {
 
 impl PeerConnections {
     /// Connects to exactly the brokers in `peers`, and closes connections that use an old secret.
-    /// Without a secret, no connection is opened.
+    /// Without a secret, no connection is opened. `on_refusal` is called with a peer's instance id
+    /// whenever it refuses a connection after having accepted one.
     pub(super) fn update(
         &mut self,
         (own_id, own_address): (i32, &[u8]),
         secret: Option<ClusterSecret>,
         peers: &[PeerAddress],
         runtime: &Handle,
+        on_refusal: impl Fn(i32) + Clone + Send + 'static,
     ) -> PeerChanges {
         let is_retained =
             |id: i32| secret == self.secret && peers.iter().any(|address| address.id == id);
@@ -87,7 +121,7 @@ impl PeerConnections {
                 peer_address: address.clone(),
                 secret,
             };
-            runtime.spawn(connection.run(receiver));
+            runtime.spawn(connection.run(receiver, on_refusal.clone()));
             self.by_id.insert(address.id, (peer, sender));
             added.push(peer);
         }
@@ -96,6 +130,13 @@ impl PeerConnections {
 
     pub(super) fn peer(&self, id: i32) -> Option<Peer> {
         self.by_id.get(&id).map(|(peer, _)| *peer)
+    }
+
+    pub(super) fn broadcast(&self, message: &ControlMessage) {
+        let message = message.encode();
+        for (_, sender) in self.by_id.values() {
+            sender.try_send(Arc::clone(&message)).ok();
+        }
     }
 
     pub(super) fn send(&self, peer: Peer, message: PeerMessage) {
@@ -123,17 +164,26 @@ struct PeerConnection {
 
 impl PeerConnection {
     /// Sends messages until the channel is closed. Reconnects after an error.
-    async fn run(self, mut messages: Receiver<PeerMessage>) {
+    async fn run(self, mut messages: Receiver<PeerMessage>, on_refusal: impl Fn(i32)) {
+        let mut was_connected = false;
         while !messages.is_closed() {
-            if let Ok(Ok((mut stream, mut session))) =
-                timeout(HANDSHAKE_TIMEOUT, self.connect()).await
-            {
-                while let Some(message) = messages.recv().await
-                    && send_frame(&mut stream, &session.sign(&message), &message).await.is_ok()
-                {
+            let started_at = Instant::now();
+            match timeout(HANDSHAKE_TIMEOUT, self.connect()).await {
+                Ok(Ok((mut stream, mut session))) => {
+                    was_connected = true;
+                    while let Some(message) = next_message(&mut messages, &mut stream).await
+                        && send_frame(&mut stream, &session.sign(&message), &message).await.is_ok()
+                    {
+                    }
                 }
+                Ok(Err(error))
+                    if was_connected && error.kind() == io::ErrorKind::ConnectionRefused =>
+                {
+                    on_refusal(self.peer_address.id);
+                }
+                _ => {}
             }
-            sleep(RECONNECT_BACKOFF).await;
+            sleep_until(started_at + RECONNECT_BACKOFF).await;
         }
     }
 
@@ -159,6 +209,18 @@ impl PeerConnection {
         let mut session = session.ok_or(io::ErrorKind::PermissionDenied)?;
         send_frame(&mut stream, &session.sign(&self.own_address), &self.own_address).await?;
         Ok((stream, session))
+    }
+}
+
+/// Waits for the next message to send. Returns `None` if the channel or the connection is closed.
+async fn next_message(
+    messages: &mut Receiver<PeerMessage>,
+    stream: &mut impl PeerStream,
+) -> Option<PeerMessage> {
+    tokio::select! {
+        biased;
+        message = messages.recv() => message,
+        _ = stream.read_u8() => None, // The peer sends nothing after the handshake.
     }
 }
 
@@ -209,8 +271,14 @@ mod tests {
         let peers = [PeerAddress { id: 3, host: "127.0.0.1".into(), port, has_tls: false }];
         let mut connections = PeerConnections::default();
         let this_broker = (2, &b"here"[..]);
-        assert!(connections.update(this_broker, None, &peers, &Handle::current()).added.is_empty());
-        let changes = connections.update(this_broker, Some(SECRET), &peers, &Handle::current());
+        assert!(
+            connections
+                .update(this_broker, None, &peers, &Handle::current(), drop)
+                .added
+                .is_empty()
+        );
+        let changes =
+            connections.update(this_broker, Some(SECRET), &peers, &Handle::current(), drop);
         connections.send(changes.added[0], b"entry"[..].into());
 
         let (mut impostor, _) = listener.accept().await.unwrap();
@@ -222,7 +290,8 @@ mod tests {
         assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "here");
         assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "entry");
 
-        let changes = connections.update(this_broker, Some([9; 32]), &peers, &Handle::current());
+        let changes =
+            connections.update(this_broker, Some([9; 32]), &peers, &Handle::current(), drop);
         assert_eq!((changes.removed.len(), changes.added.len()), (1, 1));
         assert_eq!(broker.read(&mut [0]).await.unwrap(), 0);
     }

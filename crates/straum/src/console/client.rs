@@ -91,7 +91,7 @@ impl ConsoleSession {
             None => None,
         };
         let unavailable = || {
-            CloseConnection("the broker is shutting down or catching up with object storage".into())
+            CloseConnection("the broker is shutting down or catching up with its cluster".into())
         };
         let mut bytes = collect_response(response.ok_or_else(unavailable)?, &self.server).await?;
         bytes.advance(4); // Skip the length prefix.

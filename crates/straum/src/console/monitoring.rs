@@ -56,7 +56,7 @@ async fn handle_readyz(server: Arc<ServerState>) -> Response {
         Some(()) if server.broker.fresh_image().is_some() => {
             return "ready\n".into_response();
         }
-        Some(()) => "not ready: object storage is unreachable\n",
+        Some(()) => "not ready: storage is unreachable\n",
         None => "not ready: the broker is catching up or shutting down\n",
     };
     (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
@@ -184,7 +184,7 @@ fn render_transaction_gauges(broker: &Broker) -> String {
 fn render_storage_health(health: &StorageHealth) -> String {
     let (blocked, reads) = (u8::from(health.write_failure().is_some()), health.corrupt_reads());
     format!(
-        "# HELP straum_writes_blocked 1 while the broker cannot append records because its disk is full or object storage does not accept writes, and otherwise 0.\n\
+        "# HELP straum_writes_blocked 1 while the broker cannot append records because its disk is full or its storage does not accept writes, and otherwise 0.\n\
          # TYPE straum_writes_blocked gauge\nstraum_writes_blocked {blocked}\n\
          # HELP straum_corrupt_reads Reads by clients and by background maintenance that met a corrupt, truncated or missing file or object.\n\
          # TYPE straum_corrupt_reads counter\nstraum_corrupt_reads_total {reads}\n"

@@ -108,6 +108,9 @@ const NO_TIERED_STORAGE: ConfigEffect = ConfigEffect::Ignored(
 const SINGLE_LEVEL: ConfigEffect =
     ConfigEffect::Ignored("the broker supports only one compression level for this codec");
 
+/// The topic config of KIP-1150.
+pub(super) const DISKLESS_ENABLE: &str = "diskless.enable";
+
 const LONG_MAX: &str = "9223372036854775807";
 const CODECS: &[&str] = &["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"];
 const TIMESTAMP_TYPES: &[&str] = &["CreateTime", "LogAppendTime"];
@@ -124,6 +127,8 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     topic_and_broker_def("compression.zstd.level", "compression.zstd.level", "3", Int(-131_072..=22), SINGLE_LEVEL),
     topic_and_broker_def("delete.retention.ms", "log.cleaner.delete.retention.ms", "86400000", Long(0),
         Supported("How long tombstones are retained in a compacted topic, in milliseconds, measured from the first compaction that processes them.")),
+    topic_only_def(DISKLESS_ENABLE, "false", Bool,
+        Supported("Whether records go straight to object storage, and only references to them through PostgreSQL (KIP-1150). This relieves the database, at the latency of object storage. It has no effect without `--journal`.")),
     topic_only_def("errors.deadletterqueue.group.enable", "false", Bool, ConfigEffect::Ignored("share groups are not supported")),
     topic_and_broker_def("file.delete.delay.ms", "log.segment.delete.delay.ms", "60000", Long(0), NO_SEGMENT_FILES),
     topic_and_broker_def("flush.messages", "log.flush.interval.messages", LONG_MAX, Long(1), ALWAYS_DURABLE),

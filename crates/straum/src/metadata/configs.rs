@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::cluster_name::InvalidClusterName;
-use super::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect, ValidValues, split_list};
+use super::config_defs::{
+    CONFIG_DEFS, ConfigDef, ConfigEffect, DISKLESS_ENABLE, ValidValues, split_list,
+};
 use crate::protocol::compression::Codec;
 
 /// Explicitly set configs, by name.
@@ -340,6 +342,7 @@ pub struct CompactionConfigs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ParsedTopicConfigs {
     is_compacted: bool,
+    is_diskless: bool,
     has_delete_policy: bool,
     codec: Option<Codec>,
     max_message_bytes: usize,
@@ -366,6 +369,7 @@ impl ParsedTopicConfigs {
         let retention = |name| number(name).ok().filter(|_| has_delete_policy);
         Self {
             is_compacted: split_list(&policy).any(|item| item == "compact"),
+            is_diskless: value(DISKLESS_ENABLE).trim().eq_ignore_ascii_case("true"),
             has_delete_policy,
             codec: Codec::from_config(
                 value("compression.type").trim(),
@@ -484,6 +488,17 @@ impl TopicConfigs {
     /// Returns whether `cleanup.policy` includes `compact`. If so, every record needs a key.
     pub fn is_compacted(&self) -> bool {
         self.parsed.is_compacted
+    }
+
+    /// Returns whether records bypass a journal in PostgreSQL (`diskless.enable`).
+    pub fn is_diskless(&self) -> bool {
+        self.parsed.is_diskless
+    }
+
+    /// Returns whether a config is reported to clients. One that Apache Kafka lacks is reported
+    /// only if it is set, because tools copy configs to other clusters.
+    pub fn is_reported(&self, def: &ConfigDef) -> bool {
+        def.topic != Some(DISKLESS_ENABLE) || self.overrides.contains_key(DISKLESS_ENABLE)
     }
 
     /// Returns the compaction configs, or `None` if the topic is not compacted.

@@ -1,12 +1,13 @@
 //! Brokers as clients see them, and the selection of brokers for each partition.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::iter;
 
 use kafka_protocol::protocol::StrBytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::metadata::security_protocol::SecurityProtocol;
@@ -163,6 +164,25 @@ pub(crate) fn leader_weight(id: i32, topic: Uuid, partition: i32) -> u64 {
     key[16..20].copy_from_slice(&partition.to_be_bytes());
     key[20..].copy_from_slice(&id.to_be_bytes());
     SipHasher13::new().hash(&key)
+}
+
+/// The live brokers of a cluster, which determine each partition's leader.
+#[derive(Debug)]
+pub struct LeaderHints {
+    /// This broker's node id.
+    pub own_id: i32,
+    /// The node ids of the others.
+    pub peer_ids: BTreeSet<i32>,
+    /// When they last changed.
+    pub since: Instant,
+}
+
+impl LeaderHints {
+    /// Returns whether this broker is a partition's leader.
+    pub fn is_local(&self, topic: Uuid, partition: i32) -> bool {
+        let own_weight = leader_weight(self.own_id, topic, partition);
+        self.peer_ids.iter().all(|id| leader_weight(*id, topic, partition) <= own_weight)
+    }
 }
 
 /// Returns the brokers advertised for a partition: its leader, then one in each other rack for the

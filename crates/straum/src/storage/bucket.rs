@@ -1,4 +1,4 @@
-//! Object storage as `straum storage` uses it: with blocking calls, and tuned for reading and
+//! A cluster's storage as `straum storage` uses it: with blocking calls, and tuned for reading and
 //! writing everything once.
 
 use std::io;
@@ -6,15 +6,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStoreExt};
 use straum_engine::admin::{Bucket, StoredEntry};
-use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
+use straum_engine::shared::{BlockingObjectStore, ObjectLocation};
 use straum_engine::{Position, ReadError};
 
-use super::ring::Slot;
-use super::{Store, cache, stored_name};
+use super::cache;
+use super::cluster_storage::ClusterStorage;
 
 /// The maximum number of concurrent reads of data objects.
 const MAX_CONCURRENT_READS: usize = 32;
@@ -25,18 +24,20 @@ const MAX_MERGED_GAP_BYTES: u64 = 16 << 10;
 const BLOCKS_PER_PREFETCH: u64 = 8;
 /// The maximum number of parts of a segment that are uploaded concurrently.
 const MAX_CONCURRENT_PARTS: usize = 3;
-/// The number of attempts to put an entry whose outcome stays unknown.
-const MAX_PUT_ATTEMPTS: usize = 5;
 
-/// A [`Store`] for the engine's [`admin`](straum_engine::admin) operations.
+/// A [`ClusterStorage`] for the engine's [`admin`](straum_engine::admin) operations.
 #[derive(Debug)]
-pub struct AdminBucket(pub Arc<Store>);
+pub struct AdminBucket(pub ClusterStorage);
 
 impl AdminBucket {
+    fn block_on<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        Ok(self.0.objects.runtime.block_on(request)?)
+    }
+
     /// Reads a byte range. One beyond the end of the object fails with `UnexpectedEof`, whichever
     /// error the provider has for it.
     async fn read_range(&self, location: ObjectLocation, range: Range<u64>) -> io::Result<Bytes> {
-        let (store, path) = (&self.0, self.0.object_key(location));
+        let (store, path) = (&self.0.objects, self.0.objects.object_key(location));
         let result = match location {
             ObjectLocation::Segment { .. } => store.read_range(location, range.clone()).await,
             _ => store.inner.get_range(&path, range.clone()).await.map_err(io::Error::from),
@@ -80,8 +81,11 @@ impl BlockingObjectStore for AdminBucket {
         }
         let requests =
             stream::iter(reads.clone()).map(|(location, range)| self.read_range(location, range));
-        let fetched: Vec<_> =
-            self.0.runtime.block_on(requests.buffered(MAX_CONCURRENT_READS).try_collect())?;
+        let fetched: Vec<_> = self
+            .0
+            .objects
+            .runtime
+            .block_on(requests.buffered(MAX_CONCURRENT_READS).try_collect())?;
         for ((_, range), read) in parts.iter().zip(read_of_part) {
             let [from, to] = [range.start, range.end]
                 .map(|pos| crate::convert::lossless_cast(pos - reads[read].1.start));
@@ -91,7 +95,7 @@ impl BlockingObjectStore for AdminBucket {
     }
 
     fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
-        self.0.sizes(locations)
+        self.0.objects.sizes(locations)
     }
 
     fn create(
@@ -99,51 +103,33 @@ impl BlockingObjectStore for AdminBucket {
         location: ObjectLocation,
         next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
-        self.0.upload(location, MAX_CONCURRENT_PARTS, next_part)
+        self.0.objects.upload(location, MAX_CONCURRENT_PARTS, next_part)
     }
 }
 
 impl Bucket for AdminBucket {
     fn object_key(&self, location: ObjectLocation) -> String {
-        stored_name(location)
+        self.0.object_name(location)
     }
 
     fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>> {
-        Ok(self.0.runtime.block_on(self.0.list("segment", |_| true))?)
+        self.block_on(self.0.list_segments())
     }
 
     fn get_entries(&self, positions: Range<Position>) -> io::Result<Vec<StoredEntry>> {
-        let get = |position| async move {
-            Ok::<_, Error>(match self.0.read_slot(position).await? {
-                Slot::Holds(stored, entry) if stored == position => {
-                    StoredEntry::Found(entry.into())
-                }
-                Slot::Holds(..) | Slot::Missing => StoredEntry::Absent,
-                Slot::Corrupt => StoredEntry::Corrupt,
-            })
-        };
-        Ok(self.0.runtime.block_on(try_join_all(positions.map(get)))?)
+        self.block_on(self.0.journal.read_stored(positions))
     }
 
     fn find_entry_after(&self, position: Position) -> io::Result<Option<Position>> {
-        Ok(self.0.runtime.block_on(self.0.search_later_entries(position))?)
+        self.block_on(self.0.journal.find_entry_after(position))
     }
 
     fn put_entry(&self, position: Position, entry: Vec<u8>) -> io::Result<bool> {
-        let (store, entry) = (&self.0, Bytes::from(entry));
-        store.runtime.block_on(async {
-            for _ in 0..MAX_PUT_ATTEMPTS {
-                match store.put_entry(position, entry.clone()).await? {
-                    PutResponse::Created => return Ok(true),
-                    // A retry may have found its own first attempt.
-                    PutResponse::AlreadyExists => {
-                        return Ok(matches!(store.read_slot(position).await?, Slot::Holds(_, stored) if stored == entry));
-                    }
-                    PutResponse::Unknown => {}
-                }
-            }
-            Ok(false)
-        })
+        self.block_on(self.0.journal.append_anchor(position, entry.into()))
+    }
+
+    fn halt_reason(&self) -> io::Result<Option<String>> {
+        self.block_on(self.0.journal.halt_reason())
     }
 
     fn prefetch(&self, location: ObjectLocation, range: Range<u64>) {
@@ -152,16 +138,22 @@ impl Bucket for AdminBucket {
         while first < end && !range.is_empty() {
             let blocks = first..end.min((first + 1).next_multiple_of(BLOCKS_PER_PREFETCH));
             first = blocks.end;
-            let (store, path) = (Arc::clone(&self.0), self.0.object_key(location));
-            self.0.runtime.spawn(async move {
+            let (store, path) = (Arc::clone(&self.0.objects), self.0.objects.object_key(location));
+            self.0.objects.runtime.spawn(async move {
                 store.cache.load(&store.inner, location, &path, blocks).await;
             });
         }
     }
 
     fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()> {
-        let store = &self.0;
-        let target = store.key_for_name(&format!("{directory}/{}", stored_name(location)));
+        let store = &self.0.objects;
+        let target = store.key_for_name(&format!("{directory}/{}", self.object_key(location)));
+        if let ObjectLocation::Entry(position) = location {
+            let Some(entry) = self.block_on(self.0.journal.read_raw(position))? else {
+                return Ok(());
+            };
+            return self.block_on(store.inner.put(&target, entry.into())).map(drop);
+        }
         // Not every provider can copy on the server. Reading in parts bounds the memory use.
         store.runtime.block_on(async {
             let mut parts = match store.inner.get(&store.object_key(location)).await {
@@ -179,9 +171,10 @@ impl Bucket for AdminBucket {
     }
 
     fn delete(&self, location: ObjectLocation) -> io::Result<()> {
-        match self.0.runtime.block_on(self.0.inner.delete(&self.0.object_key(location))) {
-            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
+        let store = &self.0.objects;
+        match location {
+            ObjectLocation::Entry(position) => self.block_on(self.0.journal.delete(position)),
+            _ => self.block_on(store.delete_object(&store.object_key(location))),
         }
     }
 }

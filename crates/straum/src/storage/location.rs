@@ -11,6 +11,9 @@ use super::Store;
 /// The kinds of objects of which every cluster has at least one.
 const JOURNAL_OBJECT_KINDS: [&str; 2] = ["entry", "segment"];
 
+/// The object that holds the id of a bucket's journal, if that is in PostgreSQL.
+pub(super) const JOURNAL_MARKER: &str = "journal-id";
+
 /// The reason why a location is not the one that the operator meant.
 #[derive(Debug, thiserror::Error)]
 pub enum LocationError {
@@ -33,6 +36,34 @@ pub enum LocationError {
          file:///DIRECTORY, or copy it to an empty directory with `straum storage copy FROM TO`"
     )]
     ClusterObjects,
+    /// The bucket's journal is in a database, and none was given.
+    #[error("this cluster's journal is in PostgreSQL; name that database with --journal")]
+    JournalRequired,
+    /// The bucket has its own journal, and a database was given.
+    #[error(
+        "this cluster's journal is in the bucket; omit --journal, or move the cluster with \
+         `straum storage copy`"
+    )]
+    JournalInBucket,
+    /// The database holds no journal, or that of another bucket.
+    #[error(
+        "the bucket belongs to the journal with id {0}, which is not in this database and schema; \
+         check --journal"
+    )]
+    ForeignJournal(String),
+    /// The database holds the journal of a bucket, which is not the one that was given.
+    #[error("the database holds the journal of {0}; use that as --store, and this as --journal")]
+    OtherBucket(String),
+    /// The database holds a whole cluster, and a bucket was given.
+    #[error("the database holds a whole cluster; use it as --store, without --journal")]
+    NoBucket,
+    /// The bucket that the journal with this id has used lacks its marker.
+    #[error(
+        "the bucket lacks the object {JOURNAL_MARKER}, so it was emptied or is another one; check \
+         the endpoint. If it is the right bucket, create that object with the content {0}, and \
+         run `straum storage verify`"
+    )]
+    MissingMarker(String),
     /// A request failed.
     #[error(transparent)]
     Failed(#[from] object_store::Error),
@@ -55,17 +86,14 @@ pub fn check_directory_exists(url: &str) -> Result<(), LocationError> {
 /// # Errors
 /// Returns [`LocationError::ClusterObjects`] if it is.
 pub fn check_data_dir(dir: &Path) -> Result<(), LocationError> {
-    let has_objects = JOURNAL_OBJECT_KINDS.iter().any(|kind| dir.join(kind).is_dir());
+    let has_objects = JOURNAL_OBJECT_KINDS.iter().any(|kind| dir.join(kind).is_dir())
+        || dir.join(JOURNAL_MARKER).exists();
     if has_objects { Err(LocationError::ClusterObjects) } else { Ok(()) }
 }
 
 impl Store {
-    /// Checks that the location is not a data directory, and that it holds a cluster if
-    /// `must_exist`.
-    ///
-    /// # Errors
-    /// Fails if either is violated, or a request fails.
-    pub async fn check_location(&self, must_exist: bool) -> Result<(), LocationError> {
+    /// Checks that the location is not a data directory.
+    pub(super) async fn check_not_data_dir(&self) -> Result<(), LocationError> {
         let top_level = match self.inner.list_with_delimiter(Some(&self.base)).await {
             // A foreign object with an unparsable name must not prevent a start.
             Err(object_store::Error::InvalidPath { .. }) => Vec::new(),
@@ -78,14 +106,17 @@ impl Store {
         {
             return Err(LocationError::DataDirectory(name.to_owned()));
         }
-        if !must_exist {
-            return Ok(());
-        }
-        for kind in JOURNAL_OBJECT_KINDS {
-            if self.inner.list(Some(&self.key_for_name(kind))).try_next().await?.is_some() {
-                return Ok(());
-            }
-        }
-        Err(LocationError::NoCluster)
+        Ok(())
+    }
+
+    /// Returns whether there is an object of this kind.
+    pub(super) async fn has_any(&self, kind: &str) -> object_store::Result<bool> {
+        Ok(self.inner.list(Some(&self.key_for_name(kind))).try_next().await?.is_some())
+    }
+
+    /// Returns the id in the [`JOURNAL_MARKER`], if there is one.
+    pub(super) async fn read_journal_marker(&self) -> object_store::Result<Option<String>> {
+        let marker = self.read_object(&self.key_for_name(JOURNAL_MARKER)).await?;
+        Ok(marker.map(|id| String::from_utf8_lossy(&id).trim().to_owned()))
     }
 }

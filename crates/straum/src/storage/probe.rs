@@ -1,15 +1,14 @@
 //! Checks that object storage provides the guarantees that a shared journal needs: exactly one of
 //! many concurrent creates wins, conditional puts are enforced, and reads see the latest write.
-//! Without them, records would be lost.
+//! Without them, records would be lost. With a journal in PostgreSQL, only the last is needed.
 
 use std::fmt;
 
 use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutMode, PutPayload, UpdateVersion};
-use straum_engine::shared::{FormatError, entry_checksum};
+use straum_engine::shared::FormatError;
 
-use super::ring::Slot;
 use super::{Store, object_version};
 
 /// The number of concurrent puts in a race.
@@ -60,29 +59,25 @@ impl From<Error> for ProbeError {
 }
 
 impl Store {
-    /// Checks that the bucket is empty or holds a journal of this build's format version. It only
-    /// reads, so call it before anything that writes.
-    ///
-    /// # Errors
-    /// Returns [`ProbeError::Format`] for an unsupported format, or [`ProbeError::Failed`] if the
-    /// request fails.
-    pub async fn check_format(&self) -> Result<(), ProbeError> {
-        // Every journal has used the first slot of the ring. Corruption is reported elsewhere.
-        let Slot::Holds(position, entry) = self.read_slot(0).await? else { return Ok(()) };
-        entry_checksum(&entry, position).map(drop).map_err(ProbeError::Format)
-    }
-
     /// Checks the guarantees with a temporary object.
     ///
     /// # Errors
     /// Fails if a guarantee is violated or a request fails.
     pub async fn probe(&self) -> Result<(), ProbeError> {
         let path = self.key_for_name(&format!("probe/{}", uuid::Uuid::new_v4().simple()));
-        let checked = self.check_puts(&path).await;
-        match self.inner.delete(&path).await {
-            Ok(()) | Err(Error::NotFound { .. }) => checked,
-            Err(error) => checked.and(Err(error.into())),
-        }
+        let checked = if self.uses_conditional_puts {
+            self.check_puts(&path).await
+        } else {
+            self.check_read_after_write(&path).await
+        };
+        let deleted = self.delete_object(&path).await;
+        checked.and(deleted.map_err(ProbeError::from))
+    }
+
+    async fn check_read_after_write(&self, path: &Path) -> Result<(), ProbeError> {
+        self.put_object(path, PutPayload::from_static(b"probe"), PutMode::Overwrite).await?;
+        let is_current = self.read_object(path).await?.is_some_and(|bytes| bytes == "probe");
+        if is_current { Ok(()) } else { Err(ProbeError::StaleRead) }
     }
 
     async fn check_puts(&self, path: &Path) -> Result<(), ProbeError> {

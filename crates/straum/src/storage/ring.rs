@@ -1,21 +1,32 @@
-//! The ring of the latest journal entries.
+//! The journal store on object storage: a ring of the latest entries.
 //!
 //! Entry *n* is stored in slot *n* modulo [`RING_ENTRIES`], prefixed with its 8-byte position. It
 //! can only replace an earlier entry, so a broker that was paused for a lap or more finds its
 //! position taken.
 
+use std::collections::BTreeMap;
 use std::future::ready;
-use std::sync::PoisonError;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{StreamExt, TryStreamExt};
+use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutMode, PutPayload, Result, UpdateVersion};
 use straum_engine::Position;
-use straum_engine::shared::{FormatError, ObjectLocation, PutResponse, entry_checksum};
+use straum_engine::admin::StoredEntry;
+use straum_engine::shared::{FormatError, JournalEnd, ObjectLocation, PutResponse, entry_checksum};
 
-use super::backend::{EntryLookup, RING_ENTRIES};
+use super::journal_store::{EntryLookup, JournalStore};
+use super::probe::ProbeError;
 use super::{Store, object_version};
+
+/// The number of entries in the ring. A new entry overwrites the oldest.
+pub const RING_ENTRIES: u64 = 1 << 16;
+
+/// The number of attempts to put an anchor whose outcome stays unknown.
+const MAX_ANCHOR_ATTEMPTS: usize = 5;
 
 /// The number of slots that a search for later entries lists: twice the entries that normally
 /// follow the newest segment.
@@ -25,7 +36,7 @@ const SAMPLED_SLOTS: usize = 3;
 
 /// The content of a slot.
 #[derive(Debug)]
-pub(super) enum Slot {
+enum Slot {
     Missing,
     /// The entry at this position. The bytes are unverified if another position was asked for.
     Holds(Position, Bytes),
@@ -53,10 +64,39 @@ impl Slot {
     }
 }
 
-impl Store {
+/// A journal in object storage that supports conditional writes.
+#[derive(Debug)]
+pub struct Ring {
+    store: Arc<Store>,
+    /// The known object versions of entries, by slot.
+    versions: Mutex<BTreeMap<u64, (Position, UpdateVersion)>>,
+}
+
+impl Ring {
+    /// Creates a client for the ring in `store`.
+    pub fn new(store: Arc<Store>) -> Self {
+        Self { store, versions: Mutex::default() }
+    }
+
+    /// Checks that the ring is empty or has this build's format version. It only reads, so call it
+    /// before anything that writes.
+    ///
+    /// # Errors
+    /// Returns [`ProbeError::Format`] for an unsupported format, or [`ProbeError::Failed`] if the
+    /// request fails.
+    pub async fn check_format(&self) -> std::result::Result<(), ProbeError> {
+        // Every journal has used the first slot. Corruption is reported elsewhere.
+        let Slot::Holds(position, entry) = self.read_slot(0).await? else { return Ok(()) };
+        entry_checksum(&entry, position).map(drop).map_err(ProbeError::Format)
+    }
+
+    fn slot_key(&self, position: Position) -> Path {
+        self.store.key_for_name(&self.entry_name(position))
+    }
+
     /// Reads the slot of a position, and remembers its version for a conditional put.
-    pub(super) async fn read_slot(&self, position: Position) -> Result<Slot> {
-        let found = match self.inner.get(&self.object_key(ObjectLocation::Entry(position))).await {
+    async fn read_slot(&self, position: Position) -> Result<Slot> {
+        let found = match self.store.inner.get(&self.slot_key(position)).await {
             Err(Error::NotFound { .. }) => {
                 self.record_version(position, None);
                 return Ok(Slot::Missing);
@@ -72,22 +112,8 @@ impl Store {
         Ok(slot)
     }
 
-    /// Reads the entry at a position.
-    pub async fn get(&self, position: Position) -> EntryLookup {
-        match self.read_slot(position).await {
-            Ok(Slot::Holds(stored, entry)) if stored == position => EntryLookup::Found(entry),
-            Ok(Slot::Holds(stored, _)) if stored > position => EntryLookup::Overwritten,
-            Ok(Slot::Holds(..) | Slot::Missing) => EntryLookup::Absent,
-            Ok(Slot::Corrupt) => EntryLookup::Corrupt,
-            Err(error) => {
-                tracing::warn!(store = ?self, position, %error, "object storage read failed");
-                EntryLookup::Unknown
-            }
-        }
-    }
-
     /// Creates the entry at a position, unless it exists or existed.
-    pub(super) async fn put_entry(&self, position: Position, entry: Bytes) -> Result<PutResponse> {
+    async fn put_entry(&self, position: Position, entry: Bytes) -> Result<PutResponse> {
         let mode = match self.put_mode(position).await? {
             Ok(mode) => mode,
             Err(response) => return Ok(response),
@@ -109,7 +135,7 @@ impl Store {
     }
 
     /// Returns the precondition for writing an entry, or the response if it must not be written.
-    pub(super) async fn put_mode(
+    async fn put_mode(
         &self,
         position: Position,
     ) -> Result<std::result::Result<PutMode, PutResponse>> {
@@ -129,7 +155,7 @@ impl Store {
         })
     }
 
-    pub(super) async fn write_slot(
+    async fn write_slot(
         &self,
         position: Position,
         entry: Bytes,
@@ -137,10 +163,7 @@ impl Store {
     ) -> Result<PutResponse> {
         let payload =
             PutPayload::from_iter([Bytes::copy_from_slice(&position.to_le_bytes()), entry]);
-        match self
-            .put_object(&self.object_key(ObjectLocation::Entry(position)), payload, mode)
-            .await
-        {
+        match self.store.put_object(&self.slot_key(position), payload, mode).await {
             Ok(version) => {
                 self.record_version(position, Some(version));
                 Ok(PutResponse::Created)
@@ -179,10 +202,7 @@ impl Store {
     /// A listing does not tell which lap a slot holds, and reading all slots would take too long.
     /// So this reads the nearest ones that exist, those at doubling distances, and the most
     /// recently modified ones.
-    pub(super) async fn search_later_entries(
-        &self,
-        position: Position,
-    ) -> Result<Option<Position>> {
+    async fn search_later_entries(&self, position: Position) -> Result<Option<Position>> {
         let slot = position % RING_ENTRIES;
         let mut listed = self.list_slots(Some(slot)).await?;
         if listed.len() < SEARCHED_SLOTS && position + SEARCHED_SLOTS as u64 >= RING_ENTRIES {
@@ -211,12 +231,10 @@ impl Store {
 
     /// Lists the first slots after `after` that exist, in order, with their modification times.
     async fn list_slots(&self, after: Option<u64>) -> Result<Vec<(u64, u64)>> {
-        let prefix = self.key_for_name("entry");
+        let prefix = self.store.key_for_name("entry");
         let listing = match after {
-            Some(slot) => self
-                .inner
-                .list_with_offset(Some(&prefix), &self.object_key(ObjectLocation::Entry(slot))),
-            None => self.inner.list(Some(&prefix)),
+            Some(slot) => self.store.inner.list_with_offset(Some(&prefix), &self.slot_key(slot)),
+            None => self.store.inner.list(Some(&prefix)),
         };
         let slots = listing.try_filter_map(|meta| {
             let slot = meta.location.filename().and_then(|name| name.parse().ok());
@@ -224,10 +242,82 @@ impl Store {
             ready(Ok(slot.map(|slot| (slot, super::last_modified_ms(&meta)))))
         });
         // Only a local directory is listed in arbitrary order.
-        let limit = if self.lock.is_some() { usize::MAX } else { SEARCHED_SLOTS };
+        let limit = if self.store.lock.is_some() { usize::MAX } else { SEARCHED_SLOTS };
         let mut slots: Vec<_> = slots.take(limit).try_collect().await?;
         slots.sort_unstable();
         slots.truncate(SEARCHED_SLOTS);
         Ok(slots)
+    }
+}
+
+impl JournalStore for Ring {
+    fn append(&self, end: JournalEnd, entry: Bytes) -> BoxFuture<'_, PutResponse> {
+        Box::pin(async move {
+            self.put_entry(end.position, entry).await.unwrap_or_else(|error| {
+                let path = self.entry_name(end.position);
+                tracing::warn!(store = ?self.store, %path, %error, "object storage write failed; produce requests are delayed");
+                PutResponse::Unknown
+            })
+        })
+    }
+
+    fn read(&self, position: Position, _: JournalEnd) -> BoxFuture<'_, EntryLookup> {
+        Box::pin(async move {
+            match self.read_slot(position).await {
+                Ok(Slot::Holds(stored, entry)) if stored == position => EntryLookup::Found(entry),
+                Ok(Slot::Holds(stored, _)) if stored > position => EntryLookup::Overwritten,
+                Ok(Slot::Holds(..) | Slot::Missing) => EntryLookup::Absent,
+                Ok(Slot::Corrupt) => EntryLookup::Corrupt,
+                Err(error) => {
+                    tracing::warn!(store = ?self.store, position, %error, "object storage read failed");
+                    EntryLookup::Unknown
+                }
+            }
+        })
+    }
+
+    fn find_entry_after(&self, position: Position) -> BoxFuture<'_, Result<Option<Position>>> {
+        Box::pin(self.search_later_entries(position))
+    }
+
+    fn entry_name(&self, position: Position) -> String {
+        ObjectLocation::Entry(position % RING_ENTRIES).object_key()
+    }
+
+    fn read_stored(&self, positions: Range<Position>) -> BoxFuture<'_, Result<Vec<StoredEntry>>> {
+        Box::pin(try_join_all(positions.map(|position| async move {
+            Ok(match self.read_slot(position).await? {
+                Slot::Holds(stored, entry) if stored == position => {
+                    StoredEntry::Found(entry.into())
+                }
+                Slot::Holds(..) | Slot::Missing => StoredEntry::Absent,
+                Slot::Corrupt => StoredEntry::Corrupt,
+            })
+        })))
+    }
+
+    fn append_anchor(&self, position: Position, entry: Bytes) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            for _ in 0..MAX_ANCHOR_ATTEMPTS {
+                match self.put_entry(position, entry.clone()).await? {
+                    PutResponse::Created => return Ok(true),
+                    // A retry may have found its own first attempt.
+                    PutResponse::AlreadyExists => {
+                        let slot = self.read_slot(position).await?;
+                        return Ok(matches!(slot, Slot::Holds(_, stored) if stored == entry));
+                    }
+                    PutResponse::Unknown => {}
+                }
+            }
+            Ok(false)
+        })
+    }
+
+    fn read_raw(&self, position: Position) -> BoxFuture<'_, Result<Option<Bytes>>> {
+        Box::pin(async move { self.store.read_object(&self.slot_key(position)).await })
+    }
+
+    fn delete(&self, position: Position) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.store.delete_object(&self.slot_key(position)).await })
     }
 }

@@ -34,6 +34,7 @@ use straum::metrics::Metrics;
 use straum::net::listener::{ListenerConfig, accept_connections};
 use straum::net::tls::TlsAcceptor;
 use straum::storage::Store;
+use straum::storage::cluster_storage::ClusterStorage;
 use straum_engine::system;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -87,7 +88,7 @@ impl ClusteredBroker {
             if tls.is_some() { SecurityProtocol::Ssl } else { SecurityProtocol::Plaintext };
         let (faulty, runtime) = (Arc::clone(&store) as _, Handle::current());
         let backend = Store::new(faulty, Path::default(), None, runtime.clone());
-        let open = || SharedJournal::open(Arc::new(backend), 5, runtime);
+        let open = || SharedJournal::open(ClusterStorage::in_bucket(backend), 5, runtime);
         let journal = block_in_place(open).unwrap();
         let address = BrokerAddress {
             host: host.clone(),

@@ -136,6 +136,8 @@ fn metrics_reference_is_up_to_date() {
     metrics.record_store_failure(StoreRequestKind::Get);
     metrics.record_store_throttling(StoreRequestKind::Get);
     metrics.record_store_hedge(StoreRequestKind::Get);
+    metrics.record_postgres_statement("Append", Duration::ZERO, true);
+    metrics.set_postgres_durability(true, true, None, 1);
     let sampled = metrics.to_open_metrics();
     let registered = include_str!("../../src/metrics.rs").matches("register(metrics,").count();
     assert_eq!(sampled.matches("# HELP").count(), registered, "record a sample above");

@@ -10,9 +10,11 @@ use crate::faulty_store::FaultyStore;
 use object_store::path::Path;
 use straum::metrics::Metrics;
 use straum::storage::Store;
-use straum::storage::backend::{EntryLookup, RING_ENTRIES, StorageBackend};
+use straum::storage::cluster_storage::ClusterStorage;
 use straum::storage::counted::CountedStore;
+use straum::storage::journal_store::EntryLookup;
 use straum::storage::probe::ProbeError;
+use straum::storage::ring::RING_ENTRIES;
 use straum_engine::JournalId;
 use straum_engine::shared::{
     BlockingObjectStore, JournalEnd, ObjectLocation, PutResponse, encode_empty_entry,
@@ -44,19 +46,21 @@ fn entry(position: u64, writer: &str) -> Vec<u8> {
     encode_empty_entry(&JournalId::new([1; 16]), JournalEnd { position, checksum: 0 }, instance, 0)
 }
 
-async fn put_entry(store: &Store, position: u64, writer: &str) -> PutResponse {
-    store.put(ObjectLocation::Entry(position), entry(position, writer).into()).await
+async fn put_entry(store: &ClusterStorage, position: u64, writer: &str) -> PutResponse {
+    store.journal.append(JournalEnd { position, checksum: 0 }, entry(position, writer).into()).await
 }
 
-async fn has_entry(store: &Store, position: u64, writer: &str) -> bool {
-    matches!(store.get(position).await, EntryLookup::Found(found) if found == entry(position, writer))
+async fn has_entry(store: &ClusterStorage, position: u64, writer: &str) -> bool {
+    matches!(store.journal.read(position, JournalEnd::default()).await, EntryLookup::Found(found) if found == entry(position, writer))
 }
 
 /// A store in a directory, and the path of a slot's file.
-fn open_directory(dir: &TempDir) -> (Store, impl Fn(u64) -> PathBuf) {
+fn open_directory(dir: &TempDir) -> (ClusterStorage, impl Fn(u64) -> PathBuf) {
     let url = format!("file://{}", dir.path().display());
     let store = Store::open(&url, Handle::current(), Metrics::default()).unwrap();
-    (store, |slot| dir.path().join(ObjectLocation::Entry(slot).object_key()))
+    (ClusterStorage::in_bucket(store), |slot| {
+        dir.path().join(ObjectLocation::Entry(slot).object_key())
+    })
 }
 
 #[tokio::test]
@@ -77,7 +81,7 @@ async fn ring_steps_over_an_old_slot_that_is_missing_corrupt_or_restored() {
     flip(2, 2); // Its prefix now names the position of the next lap.
     fs::remove_file(slot(3)).unwrap();
     fs::write(slot(3), original).unwrap();
-    assert!(matches!(store.get(1).await, EntryLookup::Corrupt));
+    assert!(matches!(store.journal.read(1, JournalEnd::default()).await, EntryLookup::Corrupt));
     for position in RING_ENTRIES..RING_ENTRIES + 4 {
         // The replica repeats a put whose outcome is unknown.
         if put_entry(&store, position, "new").await == PutResponse::Unknown {
@@ -113,19 +117,24 @@ async fn later_entries_are_found_beyond_a_gap_and_around_the_ring() {
 /// Simulates a broker that pauses before it writes entry 0 and resumes after the ring of entry
 /// slots has wrapped around.
 async fn check_wraparound(url: &str) {
-    let open = || Store::open(url, Handle::current(), Metrics::default()).unwrap();
+    let open = || {
+        ClusterStorage::in_bucket(Store::open(url, Handle::current(), Metrics::default()).unwrap())
+    };
     let store = open();
-    store.probe().await.unwrap();
-    assert!(matches!(store.get(0).await, EntryLookup::Absent));
+    store.objects.probe().await.unwrap();
+    assert!(matches!(store.journal.read(0, JournalEnd::default()).await, EntryLookup::Absent));
     assert_eq!(put_entry(&store, 0, "first").await, PutResponse::Created);
     assert_eq!(put_entry(&store, 0, "paused").await, PutResponse::AlreadyExists);
     // The second broker has never read the entry whose slot it reuses.
     let other = if url.starts_with("memory") { store } else { open() };
-    assert!(matches!(other.get(RING_ENTRIES).await, EntryLookup::Absent));
+    assert!(matches!(
+        other.journal.read(RING_ENTRIES, JournalEnd::default()).await,
+        EntryLookup::Absent
+    ));
     assert_eq!(put_entry(&other, RING_ENTRIES, "a lap later").await, PutResponse::Created);
     assert_eq!(put_entry(&other, 0, "paused").await, PutResponse::AlreadyExists);
     assert_eq!(put_entry(&other, RING_ENTRIES, "too late").await, PutResponse::AlreadyExists);
-    assert!(matches!(other.get(0).await, EntryLookup::Overwritten));
+    assert!(matches!(other.journal.read(0, JournalEnd::default()).await, EntryLookup::Overwritten));
     assert!(has_entry(&other, RING_ENTRIES, "a lap later").await);
 }
 
@@ -163,6 +172,7 @@ fn failure_metric_counts_failed_puts_but_not_conflicts() {
         let handle = runtime.handle().clone();
         let inner = CountedStore::new(inner, metrics.clone());
         let store = Store::new(Arc::new(inner), Path::default(), None, handle);
+        let store = ClusterStorage::in_bucket(store);
         for entry in ["first", "second"] {
             runtime.block_on(put_entry(&store, 0, entry));
         }

@@ -2,6 +2,7 @@
 //! Brokers start, stop, pause and lose object storage. They communicate only through the journal.
 
 mod admin;
+pub(crate) mod database;
 mod history;
 mod identity;
 pub(crate) mod member;
@@ -30,6 +31,7 @@ use straum::metadata::security_protocol::SecurityProtocol;
 use straum::metadata::shards::Shard;
 use straum::metrics::Metrics;
 use straum::storage::Store;
+use straum::storage::cluster_storage::ClusterStorage;
 use straum_engine::{Now, WriteBatch};
 use tokio::runtime::{self, Runtime};
 use tokio::task::AbortHandle;
@@ -37,6 +39,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::common::{Client, str_bytes};
 use crate::faulty_store::FaultyStore;
+use database::SimulatedDatabase;
 use member::{GroupHistory, RebalanceProtocol};
 
 /// The interval between iterations of a broker's loop. It also bounds the latency of requests that
@@ -87,6 +90,8 @@ pub(crate) struct Simulation {
     pub(crate) runtime: Runtime,
     started_at: Instant,
     bucket: Arc<InMemory>,
+    /// Holds the journal, unless the bucket does.
+    database: Option<SimulatedDatabase>,
     brokers: BTreeMap<u16, SimulatedBroker>,
     pub(crate) network: BrokersByPort,
     history: GroupHistories,
@@ -98,6 +103,10 @@ pub(crate) struct Simulation {
 impl Simulation {
     /// Starts `broker_count` brokers simultaneously.
     fn new(broker_count: usize) -> Self {
+        Self::with_database(broker_count, None)
+    }
+
+    fn with_database(broker_count: usize, database: Option<SimulatedDatabase>) -> Self {
         let runtime =
             runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         let started_at = runtime.block_on(async { Instant::now() });
@@ -105,6 +114,7 @@ impl Simulation {
             runtime,
             started_at,
             bucket: Arc::default(),
+            database,
             brokers: BTreeMap::new(),
             network: BrokersByPort::default(),
             history: GroupHistories::default(),
@@ -120,7 +130,14 @@ impl Simulation {
     /// Starts brokers and assigns each the shards that it would own after a minute of rebalancing,
     /// so that no shard moves during the test.
     pub(crate) fn start_balanced(broker_count: usize) -> Self {
-        let mut simulation = Self::new(broker_count);
+        Self::start_balanced_on(broker_count, None)
+    }
+
+    pub(crate) fn start_balanced_on(
+        broker_count: usize,
+        database: Option<SimulatedDatabase>,
+    ) -> Self {
+        let mut simulation = Self::with_database(broker_count, database);
         simulation.advance_until(Self::agrees_on_coordinators);
         let ports: Vec<_> = simulation.brokers.keys().copied().collect();
         let ids = ports.iter().map(|port| {
@@ -165,7 +182,11 @@ impl Simulation {
         let (faulty, runtime) = (Arc::clone(&store) as _, self.runtime.handle().clone());
         let metrics = Metrics::default();
         let backend = Store::new(faulty, Path::default(), None, runtime.clone());
-        let journal = SharedJournal::open(Arc::new(backend), 5, runtime).unwrap();
+        let mut storage = ClusterStorage::in_bucket(backend);
+        if let Some(database) = &self.database {
+            (storage.profile, storage.journal) = (database.profile, database.connect(&store));
+        }
+        let journal = SharedJournal::open(storage, 5, runtime).unwrap();
         let address = BrokerAddress {
             host: "127.0.0.1".into(),
             port: advertised[0],

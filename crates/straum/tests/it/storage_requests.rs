@@ -23,9 +23,10 @@ use object_store::path::Path;
 use object_store::{ClientOptions, ObjectStoreExt};
 use straum::metrics::Metrics;
 use straum::storage::Store;
-use straum::storage::backend::StorageBackend;
+use straum::storage::cluster_storage::ClusterStorage;
 use straum::storage::probe::ProbeError;
 use straum::storage::requests::RetryingClient;
+use straum::storage::ring::Ring;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -86,10 +87,11 @@ impl FakeS3 {
     async fn start(&self) -> Result<(), ProbeError> {
         let client = Arc::new(self.client());
         let store = Store::new(client, "p".into(), None, Handle::current());
+        let store = ClusterStorage::in_bucket(store);
         store.list_segments().await?;
-        store.check_format().await?;
-        store.read_clock_ms().await?;
-        store.probe().await
+        Ring::new(Arc::clone(&store.objects)).check_format().await?;
+        store.objects.read_clock_ms().await?;
+        store.objects.probe().await
     }
 
     fn requests(&self) -> usize {

@@ -39,6 +39,7 @@ use straum::metadata::configs::TopicConfigs;
 use straum::metadata::credentials::{self, ScramCredential, ScramMechanism};
 use straum::metadata::{registers, topics};
 use straum::metrics::Metrics;
+use straum_engine::shared::JournalProfile;
 use straum_engine::{Append, Engine, WriteBatch, partition_log, system};
 use tokio::runtime;
 use tokio::task::JoinHandle;
@@ -49,6 +50,7 @@ use crate::common::{
     Client, NON_IDEMPOTENT, batch, batch_from_body, decode_fetched, encode_frame, encode_records,
     fetch_request, group_id, offset_commit_request, produce_request, str_bytes, topic_name,
 };
+use crate::simulated::database::SimulatedDatabase;
 use crate::simulated::member::RebalanceProtocol;
 use crate::simulated::requests::{
     BROKER, TOPIC, commit_transaction, create_partitions, create_topic, delete_topic,
@@ -148,6 +150,11 @@ fn run_in_every_mode<F: Future<Output = ()> + Send + 'static>(scenario: fn(TestD
     for brokers in [1, 3] {
         println!("on object storage with {brokers} brokers");
         run_clustered(&mut Simulation::start_balanced(brokers), scenario);
+    }
+    for profile in [JournalProfile::Database, JournalProfile::DatabaseAndBucket] {
+        println!("on {profile:?}");
+        let database = Some(SimulatedDatabase::new(profile));
+        run_clustered(&mut Simulation::start_balanced_on(3, database), scenario);
     }
 }
 

@@ -143,6 +143,7 @@ impl Simulation {
         };
         let objects = self.linger_ns.map(|linger_ns| ObjectStorageSettings {
             object_store: Arc::new(InMemoryObjectStore::default()),
+            profile: crate::shared::JournalProfile::Bucket,
             linger_ns,
             retained_entries: 1 << 16,
             segment_bytes: 16 << 20,

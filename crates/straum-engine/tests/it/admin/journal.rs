@@ -115,6 +115,10 @@ impl BlockingObjectStore for MemoryBucket {
 }
 
 impl Bucket for MemoryBucket {
+    fn halt_reason(&self) -> io::Result<Option<String>> {
+        Ok(None)
+    }
+
     fn object_key(&self, location: ObjectLocation) -> String {
         location.object_key()
     }
@@ -239,6 +243,7 @@ impl Location {
         };
         let objects = ObjectStorageSettings {
             object_store: Arc::clone(bucket) as _,
+            profile: straum_engine::shared::JournalProfile::Bucket,
             linger_ns: 0,
             retained_entries: 64 * 12,
             segment_bytes: 1 << 20,

@@ -236,6 +236,7 @@ impl Simulation {
         self.last_instance += 1;
         let objects = ObjectStorageSettings {
             object_store: Arc::new(self.store.clone()),
+            profile: straum_engine::shared::JournalProfile::Bucket,
             linger_ns: 20 * MS,
             retained_entries: RETAINED_ENTRIES,
             segment_bytes: 200_000,

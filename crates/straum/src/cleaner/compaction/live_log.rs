@@ -176,6 +176,7 @@ impl LiveLog {
     fn append_batches(&mut self, batches: Vec<CompactedBatch>) -> io::Result<()> {
         self.disk_space.check()?;
         let (mut batch, mut expected) = (WriteBatch::default(), Vec::new());
+        batch.set_diskless(true); // No producer waits for a compacted prefix.
         for CompactedBatch { bytes, count, time_ms } in batches {
             let append =
                 Append { count, time_ms: Some(time_ms), ..Append::new(&self.new_prefix, &[]) };

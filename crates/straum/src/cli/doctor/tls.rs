@@ -12,8 +12,8 @@ use rustls::{
 };
 
 use super::properties::ClientProperties;
-use crate::cli::truststore::{TruststoreError, read_certificates, system_bundle};
 use crate::crypto::provider;
+use crate::crypto::truststore::{TruststoreError, read_certificates, system_bundle};
 
 /// The reason why a TLS connection could not be established.
 #[derive(Debug, thiserror::Error)]

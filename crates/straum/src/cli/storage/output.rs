@@ -93,11 +93,9 @@ impl<W: Write> Printer<W> {
         }
         let out = &mut self.out;
         match quarantine {
-            Some(quarantine) => writeln!(
-                out,
-                "Repaired. The replaced files are in {}/{quarantine}",
-                location.trim_end_matches('/')
-            ),
+            Some(quarantine) => {
+                writeln!(out, "Repaired. The replaced files are under {quarantine} in {location}")
+            }
             None => writeln!(
                 out,
                 "Nothing was changed. Restore a backup, or stop all brokers and run:\n  straum storage repair {location} --accept-data-loss"

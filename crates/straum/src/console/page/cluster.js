@@ -1,7 +1,7 @@
 // The cluster page: brokers, listeners, open transactions, users, ACLs and logged warnings.
 import { callApi, element, formatBytes, formatDuration, formatNumber, formatTimestamp, table, toSentence, updateContent } from './common.js'
 
-export const STALE_MESSAGE = 'This broker cannot reach object storage and is not serving clients.'
+export const STALE_MESSAGE = 'This broker cannot reach its storage and is not serving clients.'
 
 export async function showCluster(container) {
   const sections = element('div')

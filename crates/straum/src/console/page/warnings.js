@@ -15,7 +15,7 @@ let listeners = null
 export async function warningBanner() {
   listeners ??= await callApi('listeners')
   const cluster = await callApi('cluster')
-  if (cluster.isStale) return warningList([[STALE_MESSAGE, 'Check the bucket, its credentials and the network.', 'cluster'], ...logWarnings(cluster.warnings)])
+  if (cluster.isStale) return warningList([[STALE_MESSAGE, 'Check the database or the bucket, the credentials and the network.', 'cluster'], ...logWarnings(cluster.warnings)])
   const { groups } = await callApi('groups')
   const longTransactions = cluster.transactions.filter(({ startTime }) => Date.now() - startTime > LONG_TRANSACTION_MS)
   const warnings = [
@@ -37,7 +37,7 @@ const limit = (warnings, noun, page) => warnings.length <= MAX_WARNINGS_PER_KIND
 
 function writeWarnings({ writeFailure, disk }) {
   if (!writeFailure) return []
-  const advice = disk ? 'Reduce topic retention, delete topics or enlarge the disk.' : "Check the bucket's capacity and the broker's permissions."
+  const advice = disk ? 'Reduce topic retention, delete topics or enlarge the disk.' : "Check the storage's capacity and the broker's permissions."
   return [[`This broker cannot write: ${writeFailure}.`, advice, disk ? 'topics' : 'cluster']]
 }
 

@@ -1,16 +1,18 @@
 //! Randomized fault injection. To run more seeds: `STRAUM_SEEDS=200 cargo test --release -p straum
 //! --test it simulated::random`.
 //!
-//! A seed reproduces the faults, but not thread scheduling or hash map iteration order.
+//! Odd seeds keep the journal in a database. A seed reproduces the faults, but not thread scheduling or hash map iteration order.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use straum_engine::shared::JournalProfile;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout};
 
 use super::admin::AdminClients;
+use super::database::SimulatedDatabase;
 use super::member::{PARTITIONS, RebalanceProtocol};
 use super::zombie::{ZombieMember, wait_for_stable_offset};
 use super::{GROUPS, Simulation, numbered_topic_request};
@@ -50,7 +52,9 @@ struct ChaosRun {
 
 impl ChaosRun {
     fn start(seed: u64) -> Self {
-        let mut simulation = Simulation::new(3 - usize::try_from(seed % 3).unwrap());
+        let database = (seed % 2 == 1).then(|| SimulatedDatabase::new(JournalProfile::Database));
+        let broker_count = 3 - usize::try_from(seed % 3).unwrap();
+        let mut simulation = Simulation::with_database(broker_count, database);
         simulation.advance_until(Simulation::agrees_on_coordinators);
         let mut client = simulation.client(1);
         simulation.wait_for(async move { client.create_topic("t", PARTITIONS, &[]).await });
@@ -214,7 +218,7 @@ impl ChaosRun {
 #[test]
 fn groups_stay_consistent_zombies_are_fenced_and_topics_are_linearizable_under_random_faults() {
     let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    for seed in 0..seeds.unwrap_or(1) {
+    for seed in 0..seeds.unwrap_or(2) {
         println!("seed {seed}");
         let mut run = ChaosRun::start(seed);
         while run.simulation.now().elapsed_ms < FAULT_PHASE_MS {

@@ -12,7 +12,7 @@ const SYSTEM_BUNDLES: [&str; 3] =
 
 /// The reason why a file of certificates could not be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum TruststoreError {
+pub(crate) enum TruststoreError {
     #[error("cannot read {path}: {source}")]
     Io { path: String, source: io::Error },
     #[error(
@@ -23,7 +23,7 @@ pub(super) enum TruststoreError {
 }
 
 /// Returns the path of the system's CA bundle. `SSL_CERT_FILE` overrides it, as in OpenSSL.
-pub(super) fn system_bundle() -> String {
+pub(crate) fn system_bundle() -> String {
     env::var("SSL_CERT_FILE").unwrap_or_else(|_| {
         let existing = SYSTEM_BUNDLES.into_iter().find(|path| Path::new(path).exists());
         existing.unwrap_or(SYSTEM_BUNDLES[0]).to_owned()
@@ -31,7 +31,7 @@ pub(super) fn system_bundle() -> String {
 }
 
 /// Reads the certificates in a PEM file, which must contain at least one.
-pub(super) fn read_certificates(
+pub(crate) fn read_certificates(
     path: &str,
 ) -> Result<Vec<CertificateDer<'static>>, TruststoreError> {
     match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {

@@ -1,0 +1,72 @@
+//! The limits and timeouts that follow from where a journal is stored.
+
+use super::{MILLISECOND_NS, SECOND_NS};
+
+/// The size of a request above which even a database leaves its payloads to a data object, in
+/// bytes. A larger entry would stall the journal.
+pub(super) const MAX_DATABASE_REQUEST_BYTES: usize = 4 << 20;
+
+/// Where a journal keeps its entries and its objects. All replicas of a journal must agree.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum JournalProfile {
+    /// Both are in object storage, where every entry is slow and billed. All requests linger.
+    #[default]
+    Bucket,
+    /// Entries are in a database, and objects in object storage that need not support conditional
+    /// writes. Only [diskless](crate::WriteBatch::set_diskless) write batches linger.
+    DatabaseAndBucket,
+    /// Both are in a database.
+    Database,
+}
+
+impl JournalProfile {
+    /// Returns whether entries are in a database.
+    pub fn has_database(self) -> bool {
+        self != Self::Bucket
+    }
+
+    /// Returns the maximum size of a commit group, in bytes, unless its first request alone is
+    /// larger.
+    pub(super) fn max_group_bytes(self) -> usize {
+        if self.has_database() { 512 << 10 } else { 128 << 10 }
+    }
+
+    /// Returns the maximum size of an entry, in bytes, unless its first commit group alone is
+    /// larger.
+    pub(super) fn max_entry_bytes(self) -> usize {
+        if self.has_database() { 2 << 20 } else { 256 << 10 }
+    }
+
+    /// Returns the size up to which buffered requests keep their payloads in the journal, in bytes.
+    /// This saves a round trip and an object.
+    pub(super) fn max_inline_bytes(self) -> usize {
+        match self {
+            Self::Bucket => 64 << 10,
+            Self::DatabaseAndBucket => 0,
+            Self::Database => MAX_DATABASE_REQUEST_BYTES,
+        }
+    }
+
+    /// Returns the minimum size of a payload that is moved to a data object, in bytes. For smaller
+    /// ones a reference saves little, but diskless payloads must not reach the database.
+    pub(super) fn min_external_payload_bytes(self) -> usize {
+        if self == Self::DatabaseAndBucket { 1 } else { 256 }
+    }
+
+    /// Returns the minimum timeout of a forwarded commit group. With a database, a busy peer's
+    /// delay far exceeds a round trip, and competing with that peer would only slow it further.
+    pub(super) fn min_forward_timeout_ns(self) -> u64 {
+        MILLISECOND_NS * if self.has_database() { 500 } else { 50 }
+    }
+
+    /// Returns approximately how long a replica waits for another to upload and list a segment.
+    pub(super) fn segment_takeover_ns(self) -> u64 {
+        SECOND_NS * if self.has_database() { 5 } else { 20 }
+    }
+
+    /// Returns the number of segments up to which none are merged. In a database, a merge would
+    /// write the payloads to the WAL again, and keep expired ones for longer.
+    pub(super) fn unmerged_segments(self) -> usize {
+        if self == Self::Database { 256 } else { 0 }
+    }
+}

@@ -1,0 +1,161 @@
+//! Notices a failed broker long before its heartbeats in the journal run out.
+//!
+//! Brokers ping each other over their inter-broker connections. A broker has failed if it refuses
+//! connections or is silent, and no other broker is still in contact with it. That is only a
+//! guess, and a wrong one costs no more than a handover.
+
+use std::collections::BTreeMap;
+
+/// The interval between pings, in milliseconds.
+const PING_INTERVAL_MS: u64 = 200;
+
+/// The silence after which contact with a broker is lost, in milliseconds.
+const CONTACT_TIMEOUT_MS: u64 = 500;
+
+/// The silence after which a broker has failed, in milliseconds. It doubles each time that the
+/// broker returns from an eviction, which damps flapping.
+const FAILURE_TIMEOUT_MS: u64 = 1_000;
+
+/// How long a silent broker, or an eviction, is remembered, in milliseconds.
+const MEMORY_MS: u64 = 120_000;
+
+/// What this broker has heard from another. Times are in milliseconds of the monotonic clock.
+#[derive(Debug, Default)]
+struct Contact {
+    heard_at_ms: u64,
+    /// The brokers that it is in contact with.
+    contacts: Vec<i32>,
+    /// Whether these have ever included this broker.
+    has_heard_us: bool,
+    is_refusing: bool,
+    /// The number of its recent returns, and the time of the last.
+    returns: (u32, u64),
+}
+
+impl Contact {
+    fn is_intact(&self, now_ms: u64) -> bool {
+        !self.is_refusing && now_ms < self.heard_at_ms + CONTACT_TIMEOUT_MS
+    }
+}
+
+/// One broker's evidence about the others, by instance id. It knows only those that have pinged it.
+#[derive(Debug, Default)]
+pub(super) struct FailureDetector {
+    peers: BTreeMap<i32, Contact>,
+    /// The contents and the time of the last ping that was sent.
+    last_ping: (Vec<i32>, u64),
+}
+
+impl FailureDetector {
+    pub(super) fn record_ping(&mut self, id: i32, contacts: Vec<i32>, own_id: i32, now_ms: u64) {
+        let peer = self.peers.entry(id).or_default();
+        peer.has_heard_us |= contacts.contains(&own_id);
+        (peer.heard_at_ms, peer.contacts, peer.is_refusing) = (now_ms, contacts, false);
+    }
+
+    /// Records a refused connection. Returns whether it is the first since the last ping.
+    pub(super) fn record_refusal(&mut self, id: i32) -> bool {
+        self.peers.get_mut(&id).is_some_and(|peer| !std::mem::replace(&mut peer.is_refusing, true))
+    }
+
+    /// Records that an evicted broker has registered again, and gives it time to reconnect.
+    pub(super) fn record_return(&mut self, id: i32, now_ms: u64) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.heard_at_ms = now_ms;
+            peer.returns = (peer.returns.0 + 1, now_ms);
+        }
+    }
+
+    /// Discounts a period in which this broker was not running.
+    pub(super) fn record_pause(&mut self, pause_ms: u64) {
+        if pause_ms >= CONTACT_TIMEOUT_MS {
+            self.peers.values_mut().for_each(|peer| peer.heard_at_ms += pause_ms);
+        }
+    }
+
+    /// Returns the contents of a ping, if one is due or they have changed.
+    pub(super) fn ping_if_due(&mut self, now_ms: u64) -> Option<Vec<i32>> {
+        let intact = self.peers.iter().filter(|(_, peer)| peer.is_intact(now_ms));
+        let contacts = intact.map(|(id, _)| *id);
+        if now_ms < self.next_ping_ms() && contacts.clone().eq(self.last_ping.0.iter().copied()) {
+            return None;
+        }
+        self.last_ping = (contacts.collect(), now_ms);
+        self.peers.retain(|_, peer| {
+            if now_ms >= peer.returns.1 + MEMORY_MS {
+                peer.returns.0 = 0;
+            }
+            now_ms < peer.heard_at_ms + MEMORY_MS
+        });
+        Some(self.last_ping.0.clone())
+    }
+
+    pub(super) fn next_ping_ms(&self) -> u64 {
+        self.last_ping.1 + PING_INTERVAL_MS
+    }
+
+    /// Returns the brokers with which contact is lost, in either direction.
+    pub(super) fn lost_contacts(&self, own_id: i32, now_ms: u64) -> impl Iterator<Item = i32> {
+        let is_lost = move |peer: &Contact| {
+            !peer.is_intact(now_ms) || peer.has_heard_us && !peer.contacts.contains(&own_id)
+        };
+        self.peers.iter().filter(move |(_, peer)| is_lost(peer)).map(|(id, _)| *id)
+    }
+
+    pub(super) fn is_refusing(&self, id: i32) -> bool {
+        self.peers.get(&id).is_some_and(|peer| peer.is_refusing)
+    }
+
+    pub(super) fn has_failed(&self, id: i32, now_ms: u64) -> bool {
+        let is_gone = |peer: &Contact| {
+            let timeout_ms = FAILURE_TIMEOUT_MS << peer.returns.0.min(3);
+            peer.is_refusing || now_ms >= peer.heard_at_ms + timeout_ms
+        };
+        let is_witness = |peer: &Contact| peer.is_intact(now_ms) && peer.contacts.contains(&id);
+        self.peers.get(&id).is_some_and(is_gone) && !self.peers.values().any(is_witness)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the view of broker 1, to which brokers 2 and 3 have just sent pings.
+    fn healthy() -> FailureDetector {
+        let mut detector = FailureDetector::default();
+        detector.record_ping(2, vec![1, 3], 1, 0);
+        detector.record_ping(3, vec![1, 2], 1, 0);
+        detector
+    }
+
+    #[test]
+    fn refusing_broker_has_failed_once_no_other_is_in_contact_with_it() {
+        let mut detector = healthy();
+        assert_eq!(detector.ping_if_due(0), Some(vec![2, 3]));
+        assert!(detector.record_refusal(3) && !detector.record_refusal(3));
+        assert_eq!(detector.ping_if_due(1), Some(vec![2]), "peers learn of it at once");
+        detector.record_ping(2, vec![1, 3], 1, 5_000);
+        assert!(!detector.has_failed(3, 5_000));
+        detector.record_ping(2, vec![1], 1, 5_000);
+        assert!(detector.has_failed(3, 5_000));
+        assert!(!detector.has_failed(4, 5_000), "nothing is known about it");
+    }
+
+    #[test]
+    fn silence_counts_only_while_running_and_for_longer_after_each_return() {
+        let mut detector = healthy();
+        assert_eq!([999, 1_000].map(|now_ms| detector.has_failed(3, now_ms)), [false, true]);
+        detector.record_pause(1_000);
+        assert_eq!([1_999, 2_000].map(|now_ms| detector.has_failed(3, now_ms)), [false, true]);
+        detector.record_return(3, 3_000);
+        assert_eq!([4_999, 5_000].map(|now_ms| detector.has_failed(3, now_ms)), [false, true]);
+    }
+
+    #[test]
+    fn contact_is_lost_if_a_peer_stops_hearing_this_broker() {
+        let mut detector = healthy();
+        detector.record_ping(4, Vec::new(), 1, 0); // It has only just started.
+        detector.record_ping(2, vec![3], 1, 100);
+        assert!(detector.lost_contacts(1, 100).eq([2]));
+    }
+}

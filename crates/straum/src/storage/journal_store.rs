@@ -1,0 +1,80 @@
+//! The interface to the store of journal entries: a ring of objects, or a table in PostgreSQL.
+
+use std::fmt::Debug;
+use std::future::ready;
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use object_store::Result;
+use straum_engine::Position;
+use straum_engine::admin::StoredEntry;
+use straum_engine::shared::{JournalEnd, ObjectLocation, PutResponse};
+
+/// The result of looking up an entry.
+#[derive(Clone, Debug)]
+pub enum EntryLookup {
+    /// The entry exists, with these bytes.
+    Found(Bytes),
+    /// There is no such entry yet.
+    Absent,
+    /// It has been overwritten or trimmed.
+    Overwritten,
+    /// Its location holds bytes that are no intact entry.
+    Corrupt,
+    /// The store no longer has the reader's history, or the cluster is halted, for this reason.
+    Diverged(String),
+    /// The request failed.
+    Unknown,
+}
+
+/// The journal entries that a cluster shares. A result is final: no failover that loses nothing
+/// acknowledged can contradict it. A method that returns a [`Result`] fails if a request does.
+pub trait JournalStore: Debug + Send + Sync {
+    /// Appends an entry to the journal that ends at `end`, unless it has continued.
+    fn append(&self, end: JournalEnd, entry: Bytes) -> BoxFuture<'_, PutResponse>;
+
+    /// Reads the entry at a position, for a reader that has applied everything before `applied`.
+    fn read(&self, position: Position, applied: JournalEnd) -> BoxFuture<'_, EntryLookup>;
+
+    /// Searches beyond a position without an entry, and returns the position of a near entry.
+    fn find_entry_after(&self, position: Position) -> BoxFuture<'_, Result<Option<Position>>>;
+
+    /// Records that a snapshot replaces the entries before `end`, and deletes the old ones. A store
+    /// that overwrites entries has nothing to do.
+    fn trim(&self, _snapshot: ObjectLocation, _end: JournalEnd) -> BoxFuture<'_, Result<()>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    /// Returns the snapshot that [`trim`](Self::trim) has recorded. It must not be deleted.
+    fn snapshot(&self) -> BoxFuture<'_, Result<Option<ObjectLocation>>> {
+        Box::pin(ready(Ok(None)))
+    }
+
+    /// Makes all brokers stop until the next [anchor](Self::append_anchor). Only a database needs
+    /// this, since a failover can leave it without any other trace of what was lost.
+    fn halt<'a>(&'a self, _reason: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    /// Returns the reason that was given to [`halt`](Self::halt).
+    fn halt_reason(&self) -> BoxFuture<'_, Result<Option<String>>> {
+        Box::pin(ready(Ok(None)))
+    }
+
+    /// Returns the name under which an operator finds an entry.
+    fn entry_name(&self, position: Position) -> String;
+
+    /// Reads the entries at these positions, whichever history they belong to.
+    fn read_stored(&self, positions: Range<Position>) -> BoxFuture<'_, Result<Vec<StoredEntry>>>;
+
+    /// Creates an entry for a copy or a repair, whatever precedes it. Returns whether the journal
+    /// has that entry now.
+    fn append_anchor(&self, position: Position, entry: Bytes) -> BoxFuture<'_, Result<bool>>;
+
+    /// Returns whatever bytes are stored for a position.
+    fn read_raw(&self, position: Position) -> BoxFuture<'_, Result<Option<Bytes>>>;
+
+    /// Deletes an unusable entry, if it exists.
+    fn delete(&self, position: Position) -> BoxFuture<'_, Result<()>>;
+}

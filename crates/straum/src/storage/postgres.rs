@@ -1,0 +1,16 @@
+//! PostgreSQL as the store of journal entries, and optionally of objects.
+//!
+//! PostgreSQL is linearizable across a failover only if it is used with care.
+//! `docs/internals/postgresql.md` numbers the safety rules, and the code refers to them.
+
+pub mod config;
+pub mod connection;
+pub mod durability;
+pub(super) mod journal;
+pub(super) mod objects;
+pub(super) mod schema;
+
+/// Converts a position or a size to a `bigint`. No journal gets near the limit.
+fn to_bigint(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,427 @@
+//! A model of a PostgreSQL primary and its synchronous standby that misbehaves as the real ones do,
+//! and a journal store on it whose safety rules (`docs/internals/postgresql.md`) can be switched
+//! off. `tests/it/postgres` checks the real store against the real server.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use fastrand::Rng;
+use futures_util::future::BoxFuture;
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::ProduceRequest;
+use object_store::Result;
+use straum::broker::FatalError;
+use straum::cluster::history::JournalError;
+use straum::storage::journal_store::{EntryLookup, JournalStore};
+use straum_engine::Position;
+use straum_engine::admin::StoredEntry;
+use straum_engine::shared::{
+    JournalEnd, JournalProfile, ObjectLocation, PutResponse, entry_checksum,
+};
+use tokio::time::sleep;
+
+use super::Simulation;
+use super::requests::{TOPIC, set_config};
+use crate::common::{NON_IDEMPOTENT, batch, decode_fetched, fetch_request, produce_request};
+use crate::faulty_store::FaultyStore;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rule {
+    /// Rule 1: an append is conditional on its predecessor.
+    Predecessor,
+    /// Rule 2: a read checks the first position and the reader's history.
+    ReaderHistory,
+    /// Rule 3: only a clean commit counts.
+    CleanCommit,
+    /// Rule 4: a read waits for the standby too.
+    ReadBarrier,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Server {
+    entries: BTreeMap<Position, Bytes>,
+    first_position: Position,
+}
+
+impl Server {
+    fn has_history(&self, end: JournalEnd) -> bool {
+        let Some(position) = end.position.checked_sub(1) else { return self.first_position == 0 };
+        self.entries
+            .get(&position)
+            .is_some_and(|entry| entry_checksum(entry, position) == Ok(end.checksum))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Model {
+    /// The primary comes last. The deposed ones before it stay up, without a standby.
+    servers: Vec<Server>,
+    /// What the standby has, while it is disconnected.
+    lagging_standby: Option<Server>,
+    /// The number of the next commits whose responses are lost.
+    lost_responses: usize,
+    broken_rule: Option<Rule>,
+}
+
+/// The database of a [`Simulation`].
+#[derive(Clone, Debug)]
+pub(crate) struct SimulatedDatabase {
+    pub(super) profile: JournalProfile,
+    model: Arc<Mutex<Model>>,
+}
+
+impl SimulatedDatabase {
+    pub(crate) fn new(profile: JournalProfile) -> Self {
+        let model = Model { servers: vec![Server::default()], ..Model::default() };
+        Self { profile, model: Arc::new(Mutex::new(model)) }
+    }
+
+    /// Returns a broker's journal store. With only a database, the faults of `objects` apply to it.
+    pub(super) fn connect(&self, objects: &Arc<FaultyStore>) -> Arc<dyn JournalStore> {
+        let faults = Some(Arc::clone(objects)).filter(|_| self.profile == JournalProfile::Database);
+        let server = (self.model().servers.len() - 1).into();
+        Arc::new(Connection { database: self.clone(), server, faults: faults.unwrap_or_default() })
+    }
+
+    fn model(&self) -> MutexGuard<'_, Model> {
+        self.model.lock().unwrap()
+    }
+
+    fn disconnect_standby(&self) {
+        let mut model = self.model();
+        model.lagging_standby =
+            model.lagging_standby.take().or_else(|| model.servers.last().cloned());
+    }
+
+    /// Promotes the standby, and gives it a standby of its own.
+    fn fail_over(&self) {
+        self.disconnect_standby();
+        let mut model = self.model();
+        let promoted = model.lagging_standby.take();
+        model.servers.extend(promoted);
+    }
+}
+
+#[derive(Debug)]
+struct Connection {
+    database: SimulatedDatabase,
+    server: AtomicUsize,
+    faults: Arc<FaultyStore>,
+}
+
+impl Connection {
+    /// Runs a statement, whose effect is visible at once. Returns its result if `rule`, which makes
+    /// it wait for the standby, lets the result be believed.
+    async fn commit<T>(
+        &self,
+        rule: Rule,
+        statement: impl FnOnce(&mut Server, Option<Rule>) -> T,
+    ) -> Option<T> {
+        let is_write = rule == Rule::CleanCommit;
+        if self.faults.is_unreachable.load(Ordering::Relaxed)
+            || is_write && self.faults.is_read_only.load(Ordering::Relaxed)
+        {
+            return None;
+        }
+        let (result, is_replicated, broken_rule) = {
+            let (mut model, server) = (self.database.model(), self.server.load(Ordering::Relaxed));
+            let broken_rule = model.broken_rule;
+            let result = statement(&mut model.servers[server], broken_rule);
+            if is_write && model.lost_responses > 0 {
+                model.lost_responses -= 1;
+                return None;
+            }
+            let has_standby = server + 1 == model.servers.len() && model.lagging_standby.is_none();
+            (result, has_standby, broken_rule)
+        };
+        if is_replicated {
+            return Some(result);
+        }
+        sleep(Duration::from_millis(100)).await; // Then something cancels the wait.
+        self.server.store(self.database.model().servers.len() - 1, Ordering::Relaxed);
+        Some(result).filter(|_| broken_rule == Some(rule))
+    }
+}
+
+impl JournalStore for Connection {
+    fn append(&self, end: JournalEnd, entry: Bytes) -> BoxFuture<'_, PutResponse> {
+        let append = move |server: &mut Server, broken_rule| {
+            if server.entries.contains_key(&end.position)
+                || !server.has_history(end) && broken_rule != Some(Rule::Predecessor)
+            {
+                return PutResponse::AlreadyExists;
+            }
+            server.entries.insert(end.position, entry);
+            PutResponse::Created
+        };
+        Box::pin(async {
+            self.commit(Rule::CleanCommit, append).await.unwrap_or(PutResponse::Unknown)
+        })
+    }
+
+    fn read(&self, position: Position, applied: JournalEnd) -> BoxFuture<'_, EntryLookup> {
+        let read = move |server: &mut Server, broken_rule| {
+            if server.has_history(applied) || broken_rule == Some(Rule::ReaderHistory) {
+                server
+                    .entries
+                    .get(&position)
+                    .cloned()
+                    .map_or(EntryLookup::Absent, EntryLookup::Found)
+            } else if applied.position <= server.first_position {
+                EntryLookup::Overwritten
+            } else {
+                EntryLookup::Diverged(format!("entry {} is lost", applied.position - 1))
+            }
+        };
+        Box::pin(async move {
+            self.commit(Rule::ReadBarrier, read).await.unwrap_or(EntryLookup::Unknown)
+        })
+    }
+
+    fn find_entry_after(&self, _: Position) -> BoxFuture<'_, Result<Option<Position>>> {
+        Box::pin(async { Ok(None) }) // The model has no gaps.
+    }
+
+    fn trim(&self, _: ObjectLocation, end: JournalEnd) -> BoxFuture<'_, Result<()>> {
+        let trim = move |server: &mut Server, _| {
+            server.first_position = server.first_position.max(end.position - 1);
+            server.entries = server.entries.split_off(&server.first_position);
+        };
+        Box::pin(async move {
+            self.commit(Rule::CleanCommit, trim).await;
+            Ok(())
+        })
+    }
+
+    fn entry_name(&self, position: Position) -> String {
+        position.to_string()
+    }
+
+    fn read_stored(&self, _: Range<Position>) -> BoxFuture<'_, Result<Vec<StoredEntry>>> {
+        unimplemented!("only `straum storage` needs this")
+    }
+
+    fn append_anchor(&self, _: Position, _: Bytes) -> BoxFuture<'_, Result<bool>> {
+        unimplemented!("only `straum storage` needs this")
+    }
+
+    fn read_raw(&self, _: Position) -> BoxFuture<'_, Result<Option<Bytes>>> {
+        unimplemented!("only `straum storage` needs this")
+    }
+
+    fn delete(&self, _: Position) -> BoxFuture<'_, Result<()>> {
+        unimplemented!("only `straum storage` needs this")
+    }
+}
+
+/// Three brokers, and everything that clients have seen of the topic `t`.
+struct Scenario {
+    simulation: Simulation,
+    database: SimulatedDatabase,
+    /// The offsets and values that were acknowledged or fetched.
+    seen: Arc<Mutex<Vec<(u64, String)>>>,
+    produced: usize,
+}
+
+fn request(topic: &str, value: &str) -> ProduceRequest {
+    produce_request(topic, vec![(0, batch(NON_IDEMPOTENT, &[(1, None, value)]))])
+}
+
+impl Scenario {
+    fn new(profile: JournalProfile, broken_rule: Option<Rule>) -> Self {
+        let database = SimulatedDatabase::new(profile);
+        database.model().broken_rule = broken_rule;
+        let mut simulation = Simulation::start_balanced_on(3, Some(database.clone()));
+        simulation.exits = Some(BTreeMap::new());
+        let mut client = simulation.client(1);
+        simulation.wait_for(async move {
+            client.create_topic("t", 1, &[]).await;
+            client.create_topic("other", 1, &[]).await;
+        });
+        simulation.advance(Duration::from_secs(3));
+        Self { simulation, database, seen: Arc::default(), produced: 0 }
+    }
+
+    /// Starts a produce and a fetch at a broker, unless it has exited.
+    fn use_broker(&mut self, port: u16) {
+        if !self.simulation.brokers.contains_key(&port) {
+            return;
+        }
+        self.produced += 1;
+        let (mut client, seen) = (self.simulation.client(port), Arc::clone(&self.seen));
+        let value = self.produced.to_string();
+        self.simulation.runtime.spawn(async move {
+            let response = client.try_call(&request("t", &value), 9).await?;
+            let offset = response.responses[0].partition_responses[0].base_offset;
+            seen.lock().unwrap().extend(u64::try_from(offset).map(|offset| (offset, value)));
+            Some(())
+        });
+        let (mut client, seen) = (self.simulation.client(port), Arc::clone(&self.seen));
+        self.simulation.runtime.spawn(async move {
+            let response = client.try_call(&fetch_request("t", &[0], 0), 11).await?;
+            let records = decode_fetched(response.responses[0].partitions[0].records.as_ref()?);
+            seen.lock()
+                .unwrap()
+                .extend(records.into_iter().map(|(offset, (.., value))| (offset, value.unwrap())));
+            Some(())
+        });
+    }
+
+    fn run_load(&mut self, ports: &[u16], rounds: usize) {
+        for port in ports.iter().cycle().take(rounds) {
+            self.use_broker(*port);
+            self.simulation.advance(Duration::from_millis(200));
+        }
+    }
+
+    /// Produces to the other topic through broker 1. Returns the error code.
+    fn produce_mebibyte(&mut self) -> i16 {
+        let response =
+            self.simulation.call(1, request("other", &"x".repeat(1_000_000)), 9).unwrap();
+        response.responses[0].partition_responses[0].error_code
+    }
+
+    /// Returns whether a new broker has all that clients have seen, each value once.
+    fn is_consistent(&mut self) -> bool {
+        self.simulation.advance(Duration::from_secs(5));
+        let port = self.simulation.start_broker();
+        let mut client = self.simulation.client(port);
+        let stored = self.simulation.wait_for(async move {
+            let (mut stored, mut offset) = (BTreeMap::new(), 0);
+            loop {
+                let records = decode_fetched(&client.fetch("t", offset).await.2);
+                let Some((last, _)) = records.last() else { return stored };
+                offset = last.cast_signed() + 1;
+                stored.extend(
+                    records.into_iter().map(|(offset, (.., value))| (offset, value.unwrap())),
+                );
+            }
+        });
+        let values: std::collections::BTreeSet<_> = stored.values().collect();
+        values.len() == stored.len()
+            && self
+                .seen
+                .lock()
+                .unwrap()
+                .iter()
+                .all(|(offset, value)| stored.get(offset) == Some(value))
+    }
+
+    fn exits(&self) -> &BTreeMap<u16, FatalError> {
+        self.simulation.exits.as_ref().unwrap()
+    }
+}
+
+/// Asserts that a scenario passes, and that it fails with each of the rules switched off.
+fn assert_depends_on(rules: &[Rule], passes: fn(Scenario) -> bool) {
+    assert!(passes(Scenario::new(JournalProfile::Database, None)));
+    for rule in rules {
+        assert!(!passes(Scenario::new(JournalProfile::Database, Some(*rule))), "{rule:?}");
+    }
+}
+
+#[test]
+fn unreplicated_entry_is_neither_acknowledged_nor_fetched() {
+    assert_depends_on(&[Rule::CleanCommit, Rule::ReadBarrier], |mut scenario| {
+        scenario.database.disconnect_standby();
+        scenario.run_load(&[1, 2, 3], 15);
+        scenario.database.fail_over();
+        scenario.run_load(&[1, 2, 3], 15);
+        scenario.is_consistent() && scenario.exits().is_empty()
+    });
+}
+
+#[test]
+fn broker_behind_the_trimmed_prefix_cannot_append_and_restarts() {
+    assert_depends_on(&[Rule::Predecessor, Rule::ReaderHistory], |mut scenario| {
+        // The first shard's owner trims, and must stay up.
+        let port = if scenario.simulation.coordinators(1)[0] == 2 { 3 } else { 2 };
+        scenario.simulation.read_broker_state(port, |_| ());
+        scenario.simulation.pause(port, Duration::from_secs(8));
+        scenario.use_broker(port);
+        (0..10).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
+        scenario.simulation.advance(Duration::from_secs(8));
+        let restarts = |error: &FatalError| matches!(error, FatalError::Replica(error) if error.is_cured_by_restart());
+        scenario.is_consistent() && scenario.exits().get(&port).is_some_and(restarts)
+    });
+}
+
+#[test]
+fn journal_that_went_backwards_halts_a_broker_at_its_next_read() {
+    assert_depends_on(&[Rule::ReaderHistory], |mut scenario| {
+        let backup = scenario.database.model().servers[0].clone();
+        scenario.run_load(&[1], 3);
+        scenario.database.model().servers[0] = backup;
+        let read = scenario.simulation.server(1).broker.read(|_| ());
+        drop(scenario.simulation.runtime.spawn(read));
+        scenario.simulation.advance(Duration::from_millis(120));
+        matches!(scenario.exits().get(&1), Some(FatalError::Replica(JournalError::Halted(_))))
+    });
+}
+
+#[test]
+fn nothing_is_lost_or_duplicated_under_random_database_faults() {
+    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
+    for seed in 0..seeds.unwrap_or(2) {
+        let (mut scenario, mut rng) =
+            (Scenario::new(JournalProfile::Database, None), Rng::with_seed(seed));
+        for _ in 0..30 {
+            match rng.u8(0..6) {
+                0 => scenario.database.disconnect_standby(),
+                1 => scenario.database.model().lagging_standby = None,
+                2 | 3 => scenario.database.fail_over(),
+                4 => scenario.database.model().lost_responses = rng.usize(1..4),
+                _ => scenario.simulation.pause(rng.u16(1..=3), Duration::from_secs(rng.u64(1..12))),
+            }
+            scenario.run_load(&[rng.u16(1..=3), rng.u16(1..=3)], rng.usize(1..8));
+        }
+        scenario.database.fail_over();
+        assert!(scenario.is_consistent() && scenario.exits().is_empty(), "seed {seed}");
+        assert!(scenario.seen.lock().unwrap().len() > 100, "seed {seed}");
+    }
+}
+
+#[test]
+fn upload_delays_only_diskless_topics_and_partitions_stay_in_order() {
+    let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
+    let set_diskless = |scenario: &mut Scenario, value| {
+        let response =
+            scenario.simulation.call(1, set_config((TOPIC, "t"), "diskless.enable", value), 1);
+        assert_eq!(response.unwrap().responses[0].error_code, 0);
+    };
+    set_diskless(&mut scenario, "true");
+    scenario.simulation.set_store_read_only(1, true);
+    scenario.run_load(&[1], 2);
+    set_diskless(&mut scenario, "false");
+    scenario.run_load(&[1], 2);
+    assert_eq!(scenario.produce_mebibyte(), 0);
+    assert_eq!(*scenario.seen.lock().unwrap(), []);
+    scenario.simulation.set_store_read_only(1, false);
+    assert!(scenario.is_consistent());
+    let mut seen = scenario.seen.lock().unwrap().clone();
+    seen.sort_unstable();
+    assert_eq!(
+        seen,
+        [(0, "1"), (1, "2"), (2, "3"), (3, "4")].map(|(offset, value)| (offset, value.to_owned()))
+    );
+}
+
+#[test]
+fn journal_is_bounded_while_the_bucket_is_down_and_other_writes_continue() {
+    let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
+    (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, true));
+    let accepted = (0..100).take_while(|_| scenario.produce_mebibyte() == 0).count();
+    assert_eq!(accepted, 9 + 68, "the frozen segment and 64 MiB");
+    assert_eq!(scenario.produce_mebibyte(), ResponseError::KafkaStorageError.code());
+    scenario.simulation.advance(Duration::from_secs(30));
+    assert!(scenario.simulation.agrees_on_coordinators());
+    (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, false));
+    scenario.simulation.advance_until(|simulation| {
+        let response = simulation.call(1, request("t", "resumed"), 9).unwrap();
+        response.responses[0].partition_responses[0].error_code == 0
+    });
+}
