@@ -109,10 +109,18 @@ debian() {
   export LD_LIBRARY_PATH
 }
 
+# Installs Debian packages if a command is missing: need_debian COMMAND PACKAGE ...
+need_debian() {
+  ! command -v "$1" > /dev/null || return 0
+  [ "$EUID" = 0 ] || { echo "$1 was not found; run: sudo apt-get install ${*:2}" && exit 2; }
+  apt-get update && apt-get install --yes "${@:2}"
+}
+
 # Starts $BROKERS brokers (default 1), which are stopped when the script exits.
 start_own_broker() {
   brokers=()
   prepare_broker
+  [ -z "${POSTGRES:-}" ] || use_postgres
   trap stop_broker EXIT
   start_broker
   brokers=("$port $broker_pid")
@@ -123,11 +131,24 @@ start_own_broker() {
   done
 }
 
+# Starts a primary and a synchronous standby, and makes $broker use them in the mode $POSTGRES.
+use_postgres() {
+  [[ $POSTGRES =~ ^(store|journal)$ ]] || { echo "POSTGRES must be store or journal" && exit 2; }
+  [[ $broker == *"--data-dir DIR"* ]] || { echo "POSTGRES cannot be used with BROKER" && exit 2; }
+  . "$root/clients/postgres.sh"
+  install_postgres
+  trap stop_postgres EXIT
+  start_postgres
+  broker=${broker/--data-dir DIR/$(storage_options "$POSTGRES" DIR)}
+}
+
 # Kills a broker with SIGKILL and restarts it. Successive calls rotate through the brokers.
+# Usage: kill_broker [SECONDS_DOWN]
 kill_broker() {
   read -r port broker_pid <<< "${brokers[0]}"
   kill -KILL "$broker_pid"
   wait "$broker_pid" 2> /dev/null || true
+  sleep "${1:-0}"
   start_broker
   brokers=("${brokers[@]:1}" "$port $broker_pid")
 }
@@ -158,6 +179,7 @@ stop_broker() {
   wait "$broker_pid" || code=$?
   for entry in "${brokers[@]}"; do wait "${entry#* }" 2> /dev/null || true; done
   { kill -KILL $(jobs -p) && wait; } 2> /dev/null || true # Some clients hang without a broker.
+  [ -z "${POSTGRES:-}" ] || stop_postgres
   [ "$code" = 0 ] || [ -n "${BROKER:-}" ] || { echo "the broker exited with code $code" && status=1; }
   [ "$status" = 0 ] && rm -rf "$data"* || echo "the broker's data and logs are in $data*"
   exit "$status"
