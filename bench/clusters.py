@@ -56,10 +56,7 @@ class Cluster:
         self.data.chmod(0o755)
         try:
             self.start_dependencies()
-            for index in BROKERS:
-                self.start_broker(index)
-            for index in BROKERS:
-                self.wait_for_port(index, self.ports[index])
+            self.start_brokers(BROKERS)
         except BaseException:
             self.__exit__()
             raise
@@ -101,12 +98,16 @@ class Cluster:
     def wait_for_port(self, role, port):
         self.wait_until(lambda: is_listening(port), role)
 
-    def restart_exited_brokers(self):
-        exited = [index for index in BROKERS if self.processes[index].poll() is not None]
-        for index in exited:
+    def start_brokers(self, indexes):
+        for index in indexes:
             self.start_broker(index)
-        for index in exited:
+        for index in indexes:
             self.wait_for_port(index, self.ports[index])
+        time.sleep(2)  # Straum redirects connections that predate a broker, and straum-load cannot follow.
+
+    def restart_exited_brokers(self):
+        if exited := [index for index in BROKERS if self.processes[index].poll() is not None]:
+            self.start_brokers(exited)
 
     def sum_over_processes(self, read):
         """Sums `read(pid)` over all servers and their children, such as PostgreSQL's backends."""

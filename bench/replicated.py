@@ -49,7 +49,7 @@ def parse_arguments():
     add("--replicated", action="store_true", help=argparse.SUPPRESS)
     add("--rounds", type=int, default=5, metavar="N", help="number of rounds (default: 5)")
     add("--seconds", type=int, default=2, metavar="N", help="duration of a measurement (default: 2)")
-    add("--warm-up", type=int, default=180, metavar="SECONDS", help="duration of Kafka's warm-up (default: 180)")
+    add("--warm-up", type=int, default=150, metavar="SECONDS", help="duration of Kafka's warm-up (default: 150)")
     add("--servers", type=lambda names: names.split(","), default=SERVERS, metavar="NAME,...", help="(default: all)")
     add("--loopback-only", action="store_true", help="skip the 1 ms network, which needs a network namespace")
     add("--profile", metavar="NAME", help="Cargo profile of Straum (default: dist)")
