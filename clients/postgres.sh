@@ -112,7 +112,8 @@ create_primary() {
 create_standby() {
   local data=$pg_dir/$1/data upstream=${3:-$2}
   rm -rf "$data"
-  on_server "$1" "$pg_bin/pg_basebackup" -R -D "$data" --checkpoint fast --no-manifest \
+  # The server fsyncs the backup when it starts.
+  on_server "$1" "$pg_bin/pg_basebackup" -R -D "$data" --checkpoint fast --no-manifest --no-sync \
     -h "${pg_hosts[$2]}" -p "${pg_ports[$2]}" -U postgres
   [ "$upstream" = "$2" ] || echo "primary_conninfo = 'user=postgres password=$PGPASSWORD" \
     "host=${pg_hosts[upstream]} port=${pg_ports[upstream]}'" >> "$data/postgresql.auto.conf"
