@@ -37,6 +37,7 @@ mod malformed_requests;
 mod oauth;
 mod object_storage;
 mod peer_connections;
+mod postgres;
 mod process;
 mod sasl_ssl;
 mod simulated;

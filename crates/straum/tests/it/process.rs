@@ -254,7 +254,7 @@ async fn startup_errors_have_distinct_exit_codes() {
 }
 
 /// Lists every path under a directory, with its modification time and, for a file, its content.
-fn snapshot_directory(path: &Path) -> Vec<(PathBuf, SystemTime, Option<Vec<u8>>)> {
+pub(crate) fn snapshot_directory(path: &Path) -> Vec<(PathBuf, SystemTime, Option<Vec<u8>>)> {
     let modified = path.metadata().unwrap().modified().unwrap();
     let mut entries = vec![(path.to_owned(), modified, std::fs::read(path).ok())];
     entries.extend(

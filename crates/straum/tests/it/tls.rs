@@ -35,7 +35,7 @@ use crate::common::{Client, batch, in_memory_server, server_with_super_user};
 use crate::process::{BrokerProcess, free_port, serve_command};
 
 /// A certificate authority that both brokers and clients trust.
-pub(crate) struct CertificateAuthority(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct CertificateAuthority(pub(crate) CertifiedIssuer<'static, KeyPair>);
 
 fn generate_key() -> KeyPair {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap()

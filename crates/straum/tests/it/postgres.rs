@@ -1,0 +1,83 @@
+//! Tests of the real binary against real PostgreSQL servers. They run only if `STRAUM_POSTGRES_BIN`
+//! names PostgreSQL's `bin` directory. With `STRAUM_LONG_FAULTS=1`, an outage lasts a minute and
+//! `pg_dump` runs for ten.
+
+mod broker;
+mod deployment;
+mod outages;
+mod proxy;
+mod rules;
+mod server;
+mod smoke;
+mod startup;
+mod workload;
+
+use std::io::Write;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Once;
+use std::time::Duration;
+use std::{env, io};
+
+use tokio::runtime::Runtime;
+use tokio::time::{sleep, timeout};
+
+/// How long to wait for something that must happen, on a heavily loaded machine.
+const DEADLINE: Duration = Duration::from_secs(90);
+
+/// Writes to the real stderr, because the test harness hides the output of a passing test.
+fn report_skipped(what: &str) {
+    io::stderr().write_all(format!("\nskipped {what}\n").as_bytes()).unwrap();
+}
+
+fn has_postgres() -> bool {
+    static REPORT: Once = Once::new();
+    let is_set = env::var_os("STRAUM_POSTGRES_BIN").is_some_and(|dir| !dir.is_empty());
+    if !is_set {
+        let reason = "the PostgreSQL tests: set STRAUM_POSTGRES_BIN to PostgreSQL's bin directory";
+        REPORT.call_once(|| report_skipped(reason));
+    }
+    is_set
+}
+
+/// Runs a scenario. It may block, since proxies run on other threads.
+fn run(scenario: impl Future<Output = ()>) {
+    if has_postgres() {
+        Runtime::new().unwrap().block_on(Box::pin(scenario));
+    }
+}
+
+/// Runs a scenario that must fail, and with this message.
+fn run_to_failure(expected: &str, scenario: impl Future<Output = ()>) {
+    if has_postgres() {
+        let result = catch_unwind(AssertUnwindSafe(|| run(scenario)));
+        let panic = result.expect_err("the scenario passed; do the edits still match the SQL?");
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let message = text.or(panic.downcast_ref::<&str>().copied()).unwrap();
+        assert!(message.contains(expected), "the scenario failed for another reason: {message}");
+    }
+}
+
+/// Returns the duration of a fault whose full length is `long_seconds`.
+fn fault_length(long_seconds: u64) -> Duration {
+    let is_long = env::var("STRAUM_LONG_FAULTS").is_ok_and(|value| value == "1");
+    Duration::from_secs(if is_long { long_seconds } else { 4 })
+}
+
+/// Repeats an attempt until it succeeds.
+async fn poll<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    loop {
+        if let Some(result) = attempt().await {
+            return result;
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
+    let result = timeout(limit, Box::pin(future)).await;
+    result.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
+
+async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    within(DEADLINE, what, poll(async || condition().await.then_some(()))).await;
+}

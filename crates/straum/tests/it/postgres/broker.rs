@@ -1,0 +1,330 @@
+//! Broker processes, and a client that retries as Kafka's do.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+use std::{env, fs};
+
+use bytes::Bytes;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{
+    FindCoordinatorRequest, HeartbeatRequest, MetadataRequest, MetadataResponse, ProduceRequest,
+    SyncGroupRequest,
+};
+use kafka_protocol::protocol::Request;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::NamedTempFile;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::server::{PASSWORD, print_log_on_failure};
+use super::{DEADLINE, poll, wait_for, within};
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, decode_fetched, fetch_request, group_id, offset_commit_request,
+    offset_fetch_request, produce_request, str_bytes,
+};
+use crate::process::{BrokerProcess, free_port, isolated_command};
+use crate::simulated::requests::{join_group, metadata};
+
+/// The key type and the key by which the coordinator of the group `g` is found.
+pub(super) const GROUP: (i8, &str) = (0, "g");
+
+/// Returns the binary, without the developer's PostgreSQL settings.
+fn straum() -> Command {
+    let mut command = isolated_command(env!("CARGO_BIN_EXE_straum"));
+    for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PG")) {
+        command.env_remove(name);
+    }
+    command.env("HOME", "/nonexistent");
+    command
+}
+
+/// Runs a command other than `serve`, and returns its exit code and its output.
+pub(super) fn run_command(arguments: &[&str]) -> (i32, String) {
+    let output = straum().args(arguments).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(!text.contains(PASSWORD), "{text}");
+    (output.status.code().unwrap(), text)
+}
+
+#[track_caller]
+pub(super) fn assert_succeeds(arguments: &[&str]) {
+    let (code, output) = run_command(arguments);
+    assert_eq!(code, 0, "{arguments:?}: {output}");
+}
+
+pub(super) fn bucket_url(dir: &Path) -> String {
+    format!("file://{}", dir.display())
+}
+
+/// Builds a request for one record, with its own producer id so that it can be retried.
+pub(super) fn record(topic: &str, value: &str) -> ProduceRequest {
+    let producer = (fastrand::i64(1 << 40..1 << 41), 0, 0);
+    produce_request(topic, vec![(0, batch(producer, &[(1, None, value)]))])
+}
+
+/// Returns a record batch of a little less than 1 MiB.
+pub(super) fn large_batch() -> Bytes {
+    batch(NON_IDEMPOTENT, &[(1, None, &*"x".repeat(8_000)); 130])
+}
+
+async fn connect(port: u16) -> Option<Client> {
+    Some(Client::from_stream(TcpStream::connect(("127.0.0.1", port)).await.ok()?))
+}
+
+pub(super) struct Broker {
+    process: BrokerProcess,
+    pub(super) port: u16,
+    monitor_port: u16,
+    log: NamedTempFile,
+}
+
+impl Drop for Broker {
+    fn drop(&mut self) {
+        print_log_on_failure(self.log.path());
+    }
+}
+
+impl Broker {
+    /// Starts a broker. `location` is a directory or a URL, and then any options.
+    pub(super) fn spawn(location: &[&str], environment: &[(&str, &str)]) -> Self {
+        let (port, monitor_port, log) = (free_port(), free_port(), NamedTempFile::new().unwrap());
+        let kind = if location[0].contains("://") { "--store" } else { "--data-dir" };
+        let mut command = straum();
+        command.args(["serve", "--log-retention-ms=-1", kind]).args(location);
+        command.arg(format!("--listen=127.0.0.1:{port}"));
+        command.arg(format!("--monitor=127.0.0.1:{monitor_port}"));
+        command.envs(environment.iter().copied()).stderr(log.reopen().unwrap());
+        let process = BrokerProcess { child: command.spawn().unwrap(), port };
+        Self { process, port, monitor_port, log }
+    }
+
+    pub(super) async fn start(location: &[&str]) -> Self {
+        let broker = Self::spawn(location, &[]);
+        broker.wait_for_log("broker is ready").await;
+        broker
+    }
+
+    /// Asserts that a broker does not start, and gives the reason in one line that has this text.
+    pub(super) async fn assert_rejected(location: &[&str], reason: &str) {
+        let mut broker = Self::spawn(location, &[]);
+        let code = poll(async || {
+            assert!(!broker.log().contains("broker is ready"), "the broker has started");
+            broker.process.child.try_wait().unwrap()
+        });
+        let (code, log) = (within(DEADLINE, "a rejection", code).await.code(), broker.log());
+        let errors: Vec<_> = log.lines().skip_while(|line| !line.contains("ERROR")).collect();
+        assert!(code == Some(3) && errors.len() == 1 && errors[0].contains(reason), "{log}");
+    }
+
+    /// Waits until the broker exits because the journal is halted, and checks that it names an
+    /// entry.
+    pub(super) async fn assert_halts(&mut self) {
+        let status = poll(async || self.process.child.try_wait().unwrap());
+        let (status, log) = (within(DEADLINE, "a halt", status).await, self.log());
+        let entry = log.split_once("the journal is halted because entry ").map(|(_, rest)| rest);
+        assert!(entry.is_some_and(|rest| rest.starts_with(char::is_numeric)), "{log}");
+        assert!(status.code() == Some(3) && log.contains("straum storage repair"), "{log}");
+    }
+
+    pub(super) fn log(&self) -> String {
+        let log = String::from_utf8_lossy(&fs::read(self.log.path()).unwrap()).into_owned();
+        assert!(std::thread::panicking() || !log.contains(PASSWORD), "{log}");
+        log
+    }
+
+    pub(super) async fn wait_for_log(&self, text: &str) {
+        self.retry(text, async || self.log().contains(text).then_some(())).await;
+    }
+
+    pub(super) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process.child), signal).unwrap();
+    }
+
+    pub(super) fn resident_mib(&self) -> u64 {
+        let pid = self.process.child.id().to_string();
+        let output = Command::new("ps").args(["-o", "rss=", "-p", &pid]).output().unwrap();
+        String::from_utf8(output.stdout).unwrap().trim().parse::<u64>().unwrap() >> 10
+    }
+
+    /// Sends a request to the HTTP listener, with a console token.
+    pub(super) async fn http(&self, request: &str, token: &str) -> String {
+        let host = format!("127.0.0.1:{}", self.monitor_port);
+        let mut stream = TcpStream::connect(&host).await.unwrap();
+        let request = format!(
+            "{request} HTTP/1.0\r\nHost: {host}\r\nOrigin: http://{host}\r\n\
+             Sec-Fetch-Site: same-origin\r\nX-Straum-Token: {token}\r\nContent-Length: 2\r\n\r\n{{}}"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
+    pub(super) async fn wait_for_metric(&self, name: &str, value: &str) {
+        wait_for(&format!("{name} to be {value}"), async || {
+            let metrics = self.http("GET /metrics", "").await;
+            let mut samples = metrics.lines().filter_map(|line| line.split_once(' '));
+            samples.any(|sample| (sample.0.trim_end_matches("{}"), sample.1) == (name, value))
+        })
+        .await;
+    }
+
+    /// Repeats an attempt until it succeeds. The broker must keep running.
+    pub(super) async fn retry<T>(
+        &self,
+        what: &str,
+        mut attempt: impl AsyncFnMut() -> Option<T>,
+    ) -> T {
+        let attempts = poll(async || {
+            assert!(!self.log().contains("broker failed"), "the broker has exited");
+            attempt().await
+        });
+        within(DEADLINE, what, attempts).await
+    }
+
+    pub(super) async fn client(&self) -> Client {
+        self.retry("a connection", async || connect(self.port).await).await
+    }
+
+    pub(super) async fn call<Q: Request>(&self, request: &Q, version: i16) -> Option<Q::Response> {
+        connect(self.port).await?.try_call(request, version).await
+    }
+
+    pub(super) async fn metadata(&self) -> MetadataResponse {
+        let request = MetadataRequest::default().with_topics(None);
+        self.retry("metadata", async || self.call(&request, 12).await).await
+    }
+
+    pub(super) async fn wait_for_brokers(&self, count: usize) {
+        wait_for("the brokers in Metadata", async || self.metadata().await.brokers.len() == count)
+            .await;
+    }
+
+    /// Returns the error code and the offset, or `None` if the connection was closed.
+    pub(super) async fn try_send(&self, request: &ProduceRequest) -> Option<(i16, i64)> {
+        let response = self.call(request, 12).await?;
+        let partition = &response.responses[0].partition_responses[0];
+        Some((partition.error_code, partition.base_offset))
+    }
+
+    /// Retries a request until it is acknowledged, and creates its topic. Returns the offset.
+    pub(super) async fn send(&self, request: &ProduceRequest) -> i64 {
+        self.retry("an acknowledgement", async || match self.try_send(request).await? {
+            (0, offset) => Some(offset),
+            _ => self.call(&metadata(&request.topic_data[0].name, true), 12).await.and(None),
+        })
+        .await
+    }
+
+    /// Produces a record to the topic `t`.
+    pub(super) async fn produce(&self, value: &str) -> i64 {
+        self.send(&record("t", value)).await
+    }
+
+    /// Produces about this many MiB to the topic `bulk`. Nine are enough for a segment.
+    pub(super) async fn fill(&self, size_mib: usize) {
+        let request = produce_request("bulk", vec![(0, large_batch())]);
+        for _ in 0..size_mib {
+            self.send(&request).await;
+        }
+    }
+
+    /// Returns the values of a topic by offset, or `None` if a fetch fails.
+    pub(super) async fn try_consume(&self, topic: &str) -> Option<BTreeMap<u64, String>> {
+        let (mut values, mut offset) = (BTreeMap::new(), 0);
+        loop {
+            let response = self.call(&fetch_request(topic, &[0], offset), 11).await?;
+            let partition = response.responses.first()?.partitions.first()?;
+            let bytes = partition.records.as_deref().unwrap_or_default();
+            let Some((offsets, _)) = straum::protocol::batch::split_batches(bytes).last() else {
+                return (partition.error_code == 0).then_some(values);
+            };
+            offset = offsets.end.cast_signed();
+            let records = decode_fetched(bytes).into_iter();
+            let data = records.filter(|(_, (_, key, _))| key.is_none()); // Markers have keys.
+            values.extend(data.map(|(offset, (.., value))| (offset, value.unwrap())));
+        }
+    }
+
+    /// Returns the values of the topic `t`, once they include `last`.
+    pub(super) async fn consume_through(&self, last: &str) -> Vec<String> {
+        self.retry(last, async || {
+            let values: Vec<_> = self.try_consume("t").await?.into_values().collect();
+            values.iter().any(|value| value == last).then_some(values)
+        })
+        .await
+    }
+
+    pub(super) async fn find_coordinator(&self, (key_type, key): (i8, &str)) -> Option<u16> {
+        let request = FindCoordinatorRequest::default().with_key(str_bytes(key));
+        let found = self.call(&request.with_key_type(key_type), 2).await?;
+        (found.error_code == 0).then(|| found.port.try_into().unwrap())
+    }
+
+    /// Sends a request to the coordinator until `accept` returns something for the response.
+    pub(super) async fn coordinate<Q: Request, T>(
+        &self,
+        key: (i8, &str),
+        (request, version): (&Q, i16),
+        accept: impl Fn(Q::Response) -> Option<T>,
+    ) -> T {
+        self.retry(std::any::type_name::<Q>(), async || {
+            let mut client = connect(self.find_coordinator(key).await?).await?;
+            // It may be paused.
+            accept(timeout(Duration::from_secs(8), client.try_call(request, version)).await.ok()??)
+        })
+        .await
+    }
+
+    pub(super) async fn commit_offset(&self, offset: i64) {
+        let request = offset_commit_request("g", offset);
+        self.coordinate(GROUP, (&request, 8), |it| {
+            (it.topics[0].partitions[0].error_code == 0).then_some(())
+        })
+        .await;
+    }
+
+    pub(super) async fn committed_offset(&self) -> i64 {
+        self.coordinate(GROUP, (&offset_fetch_request(), 7), |it| {
+            let partition = it.topics.first()?.partitions.first()?;
+            (it.error_code == 0 && partition.error_code == 0).then_some(partition.committed_offset)
+        })
+        .await
+    }
+
+    /// Becomes the only member of the group `g`, and returns that member's heartbeat.
+    pub(super) async fn join_group(&self) -> HeartbeatRequest {
+        let join = join_group("g").with_session_timeout_ms(30_000);
+        self.retry("a stable group", async || {
+            let joined =
+                self.coordinate(GROUP, (&join, 3), |it| (it.error_code == 0).then_some(it)).await;
+            let (member, generation) = (joined.member_id, joined.generation_id);
+            let assignment = SyncGroupRequestAssignment::default().with_member_id(member.clone());
+            let sync = SyncGroupRequest::default().with_group_id(group_id("g"));
+            let sync = sync.with_member_id(member.clone()).with_generation_id(generation);
+            let sync = sync.with_assignments(vec![assignment]);
+            let code = self.coordinate(GROUP, (&sync, 2), |it| Some(it.error_code)).await;
+            let heartbeat = HeartbeatRequest::default().with_group_id(group_id("g"));
+            (code == 0).then(|| heartbeat.with_member_id(member).with_generation_id(generation))
+        })
+        .await
+    }
+
+    /// Waits until a heartbeat succeeds. The group must not have rebalanced.
+    pub(super) async fn heartbeat(&self, request: &HeartbeatRequest) {
+        self.coordinate(GROUP, (request, 2), |it| {
+            assert_retriable(it.error_code);
+            (it.error_code == 0).then_some(())
+        })
+        .await;
+    }
+}
+
+#[track_caller]
+pub(super) fn assert_retriable(code: i16) {
+    let error = kafka_protocol::ResponseError::try_from_code(code);
+    assert!(error.is_none_or(|error| error.is_retriable()), "{error:?} is not retriable");
+}

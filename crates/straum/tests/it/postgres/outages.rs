@@ -1,0 +1,196 @@
+//! Faults that delay clients but lose nothing.
+
+use std::fs;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use kafka_protocol::ResponseError::KafkaStorageError;
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+use super::broker::{Broker, assert_retriable, assert_succeeds, bucket_url, large_batch, record};
+use super::proxy::{Edits, Proxy};
+use super::rules::{ALL_RULES, safety_window};
+use super::server::{Server, program};
+use super::{DEADLINE, fault_length, poll, run, within};
+use crate::common::produce_request;
+use crate::process::BrokerProcess;
+
+const CONNECTIONS_PER_BROKER: i64 = 8;
+
+/// Fails inserts as a full tablespace does. A real one would need the privilege to mount.
+const FILL_DISK: &str = "
+    CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN RAISE disk_full USING MESSAGE = 'No space left on device'; END $$;
+    CREATE TRIGGER fail BEFORE INSERT ON straum.journal FOR EACH ROW EXECUTE FUNCTION fail()";
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Outage {
+    Down,
+    ReadOnly,
+    Full,
+    NoStandby,
+}
+
+/// Produces during an outage, which lasts until every producer has received an error.
+pub(super) async fn ride_out(outage: Outage, edits: Edits) {
+    let (mut primary, mut standby) = Server::pair().await;
+    let proxy = Proxy::start(&primary, edits).await;
+    let brokers = [Broker::start(&[&proxy.url()]).await, Broker::start(&[&proxy.url()]).await];
+    brokers[0].produce("before").await;
+    brokers[0].fill(1).await;
+    let member = brokers[0].join_group().await;
+    match outage {
+        Outage::Down => primary.crash(),
+        Outage::ReadOnly => primary.set("default_transaction_read_only", "on").await,
+        Outage::Full => _ = primary.sql(FILL_DISK).await,
+        Outage::NoStandby => standby.crash(),
+    }
+
+    let end = Instant::now() + fault_length(60).max(safety_window(edits));
+    let request = produce_request("bulk", vec![(0, large_batch())]);
+    let produce = async |broker: &Broker| {
+        let (code, _) = broker.try_send(&request).await?;
+        assert_ne!(code, 0, "a record was acknowledged during the outage");
+        assert_retriable(code);
+        (Instant::now() >= end).then_some(())
+    };
+    let producers = brokers.iter().cycle().take(4).map(|it| poll(async || produce(it).await));
+    let heartbeats = poll(async || {
+        for broker in &brokers {
+            assert_retriable(broker.call(&member, 2).await.map_or(0, |it| it.error_code));
+        }
+        None::<()>
+    });
+    let limits = poll(async || {
+        assert!(brokers.iter().all(|broker| broker.resident_mib() < 300), "too much memory");
+        if outage != Outage::Down {
+            let query = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'straum'";
+            let count = primary.number(query).await;
+            assert!(count <= 2 * CONNECTIONS_PER_BROKER, "too many connections: {count}");
+        }
+        sleep(Duration::from_millis(400)).await;
+        None::<()>
+    });
+    tokio::select! {
+        _ = within(2 * DEADLINE, "retriable errors", join_all(producers)) => {}
+        _ = async { tokio::join!(heartbeats, limits) } => {}
+    }
+
+    match outage {
+        Outage::Down => primary.start().await,
+        Outage::ReadOnly => primary.set("default_transaction_read_only", "off").await,
+        Outage::Full => _ = primary.sql("DROP FUNCTION fail CASCADE").await,
+        Outage::NoStandby => standby.start().await,
+    }
+    brokers[0].heartbeat(&member).await;
+    brokers[1].produce("after").await;
+    assert_eq!(brokers[0].consume_through("after").await, ["before", "after"]);
+    brokers[1].heartbeat(&member).await;
+}
+
+#[test]
+fn cluster_rides_out_a_stopped_database() {
+    run(ride_out(Outage::Down, ALL_RULES));
+}
+
+#[test]
+fn cluster_rides_out_a_read_only_database() {
+    run(ride_out(Outage::ReadOnly, ALL_RULES));
+}
+
+#[test]
+fn cluster_rides_out_a_full_database() {
+    run(ride_out(Outage::Full, ALL_RULES));
+}
+
+#[test]
+fn cluster_rides_out_a_missing_standby() {
+    run(ride_out(Outage::NoStandby, ALL_RULES));
+}
+
+#[test]
+fn silent_connections_are_replaced() {
+    run(async {
+        let server = Server::primary().await;
+        let proxy = Proxy::start(&server, ALL_RULES).await;
+        let broker = Broker::start(&[&proxy.url()]).await;
+        broker.produce("before").await;
+        proxy.silence();
+        assert_eq!(broker.produce("after").await, 1);
+        broker.wait_for_log("no response within 3s").await;
+    });
+}
+
+#[test]
+fn journal_is_bounded_while_the_bucket_is_down() {
+    run(async {
+        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let location = [&*bucket_url(bucket.path()), "--journal", &server.url()];
+        let broker = Broker::start(&location).await;
+        let obstacle = bucket.path().join("segment");
+        fs::write(&obstacle, "").unwrap();
+        broker.fill(60).await;
+        let (request, mut size_mib) = (produce_request("bulk", vec![(0, large_batch())]), 60);
+        while broker.try_send(&request).await.unwrap().0 != KafkaStorageError.code() {
+            size_mib += 1;
+            assert!(size_mib < 80, "the journal is still growing");
+        }
+        let size = server.number("SELECT sum(length(entry)) FROM straum.journal").await;
+        assert!((64 << 20..80 << 20).contains(&size), "{size}");
+        broker.join_group().await; // Only records are rejected.
+
+        fs::remove_file(obstacle).unwrap();
+        let position = server.last_position().await;
+        broker.fill(9).await;
+        server.trim_beyond(position / 2).await;
+        assert_succeeds(&[&["storage", "verify"], &location[..]].concat());
+    });
+}
+
+#[test]
+fn pg_dump_blocks_neither_appends_nor_trims_and_space_is_reused_after_it() {
+    run(async {
+        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        server.set("autovacuum_naptime", "1s").await;
+        let broker = Broker::start(&[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
+        broker.fill(1).await;
+        // Nothing reads its output, so it keeps its snapshot and its locks.
+        let mut dump = Command::new(program("pg_dump"));
+        let child = dump.arg(server.url()).stdout(Stdio::piped()).spawn().unwrap();
+        let dump = BrokerProcess { child, port: 0 };
+        let is_dumping = "EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE 'COPY straum.j%')";
+        server.wait_until(is_dumping).await;
+
+        let (started_at, length, mut medians) = (Instant::now(), fault_length(600), Vec::new());
+        while medians.len() < 2 || started_at.elapsed() < length {
+            let mut latencies = Vec::new();
+            for _ in 0..101 {
+                let (request, sent_at) = (record("t", "v"), Instant::now());
+                broker.send(&request).await;
+                latencies.push(sent_at.elapsed());
+            }
+            latencies.sort_unstable();
+            medians.push(latencies[50]);
+            broker.fill(9).await;
+            let position = server.last_position().await;
+            broker.fill(9).await;
+            server.trim_beyond(position - 1).await;
+            sleep(length / 50).await;
+        }
+        println!("median produce latency in each round: {medians:?}");
+        assert_eq!(server.sql(&format!("SELECT {is_dumping}")).await, "t");
+
+        let size = "SELECT pg_total_relation_size('straum.journal')";
+        let (bloated, now) = (server.number(size).await, server.sql("SELECT now()").await);
+        drop(dump);
+        let is_vacuumed = format!(
+            "n_dead_tup < 1000 AND last_autovacuum > '{now}' FROM pg_stat_all_tables
+            WHERE relid = (SELECT reltoastrelid FROM pg_class WHERE oid = 'straum.journal'::regclass)"
+        );
+        server.wait_until(&is_vacuumed).await;
+        broker.fill(16).await;
+        assert!(server.number(size).await < bloated + (8 << 20), "the space was not reused");
+    });
+}

@@ -1,0 +1,48 @@
+//! A fast sample, which CI runs.
+
+use tempfile::TempDir;
+
+use super::broker::{Broker, bucket_url};
+use super::proxy::{Fault, Proxy};
+use super::rules::{ALL_RULES, cancel_commit};
+use super::run;
+use super::server::Server;
+use super::workload::exercise;
+use crate::common::{NON_IDEMPOTENT, batch, produce_request};
+
+#[test]
+fn cluster_works_with_only_a_database() {
+    run(async {
+        let server = Server::primary().await;
+        exercise(&[&server.url()]).await;
+    });
+}
+
+#[test]
+fn cluster_works_with_a_database_and_a_bucket() {
+    run(async {
+        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        exercise(&[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
+    });
+}
+
+#[test]
+fn canceled_commit_is_not_believed() {
+    run(cancel_commit(ALL_RULES));
+}
+
+#[test]
+fn entry_takes_effect_once_if_the_response_to_its_commit_is_lost() {
+    run(async {
+        let server = Server::primary().await;
+        let proxy = Proxy::start(&server, ALL_RULES).await;
+        let broker = Broker::start(&[&proxy.url()]).await;
+        broker.produce("before").await;
+        proxy.inject("only once", Fault::LoseResponse);
+        let batch = batch(NON_IDEMPOTENT, &[(1, None, "only once")]);
+        assert_eq!(broker.try_send(&produce_request("t", vec![(0, batch)])).await, Some((0, 1)));
+        proxy.wait_for_fault().await;
+        broker.produce("after").await;
+        assert_eq!(broker.consume_through("after").await, ["before", "only once", "after"]);
+    });
+}

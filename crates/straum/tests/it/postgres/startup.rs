@@ -1,0 +1,124 @@
+//! Starting a broker: on an empty database, on a stopped one, and on the wrong one.
+
+use futures_util::future::join_all;
+use tempfile::TempDir;
+
+use super::broker::{Broker, bucket_url, run_command};
+use super::run;
+use super::server::{PASSWORD, Server};
+use crate::process::snapshot_directory;
+
+/// Describes the schemas, the tables, and the cluster in the schema `straum`.
+const FINGERPRINT: &str = "
+    SELECT (SELECT count(*) FROM pg_namespace) || ' ' || (SELECT count(*) FROM pg_class) || ' '
+        || (SELECT count(*) FROM straum.journal) || cluster::text FROM straum.cluster";
+
+async fn start_ten_at_once(server: &Server, location: &[&str]) {
+    let brokers = join_all([(); 10].map(|()| Broker::start(location))).await;
+    let creators = brokers.iter().filter(|it| it.log().contains("created a new cluster"));
+    assert_eq!(creators.count(), 1);
+    let id = brokers[0].metadata().await.cluster_id.unwrap();
+    for (offset, broker) in (0..).zip(&brokers) {
+        assert_eq!(broker.metadata().await.cluster_id.unwrap(), id);
+        assert_eq!(broker.produce("v").await, offset);
+    }
+    assert_eq!(
+        server.number("SELECT count(*) FROM pg_tables WHERE tablename = 'journal'").await,
+        1
+    );
+}
+
+#[test]
+fn ten_brokers_create_one_cluster_in_a_database() {
+    run(async {
+        let server = Server::primary().await;
+        start_ten_at_once(&server, &[&server.url()]).await;
+    });
+}
+
+#[test]
+fn ten_brokers_create_one_cluster_in_a_database_and_a_bucket() {
+    run(async {
+        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        start_ten_at_once(&server, &[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
+    });
+}
+
+#[test]
+fn broker_waits_for_a_database_that_is_not_up() {
+    run(async {
+        let mut server = Server::primary().await;
+        server.crash();
+        let broker = Broker::spawn(&[&server.url()], &[]);
+        broker.wait_for_log("waiting for PostgreSQL").await;
+        server.start().await;
+        assert_eq!(broker.produce("v").await, 0);
+    });
+}
+
+#[test]
+fn unusable_database_is_rejected_in_one_line_and_left_unchanged() {
+    run(async {
+        let server = Server::primary().await;
+        let (url, app) = (server.url(), server.app_url(PASSWORD));
+        Broker::start(&[&url]).await.produce("v").await;
+        server.wait_until("count(*) = 0 FROM pg_stat_activity WHERE usename = 'straum'").await;
+        let before = server.sql(FINGERPRINT).await;
+        for (url, advice) in [
+            (server.app_url(&PASSWORD.repeat(2)), "check the user and the password"),
+            (server.app_url(""), "check the user and the password"),
+            (app.replace("/postgres", "/absent"), "create the database"),
+            (format!("{app}?schema=new"), "give the role the CREATE privilege"),
+            (app.clone(), "a schema that it owns"),
+        ] {
+            Broker::assert_rejected(&[&url], advice).await;
+        }
+        Broker::assert_rejected(&[&format!("{url}?schema=new"), "--existing"], "omit --existing")
+            .await;
+        for url in [format!("{app}?speed=9"), app.replace("app:", "app:/")] {
+            let (code, output) = run_command(&["serve", "--store", &url]);
+            assert!(code == 2 && output.contains("invalid PostgreSQL URL"), "{output}");
+        }
+        server.sql("REVOKE DELETE ON straum.journal FROM straum").await;
+        Broker::assert_rejected(&[&url], "needs DELETE on the table straum.journal").await;
+        server.sql("UPDATE straum.cluster SET schema_version = schema_version + 1").await;
+        Broker::assert_rejected(&[&url], "use a newer Straum").await;
+        server.sql("UPDATE straum.cluster SET schema_version = schema_version - 1").await;
+        server.set("default_transaction_read_only", "on").await;
+        Broker::assert_rejected(&[&url], "standby or read-only").await;
+        assert_eq!(server.sql(FINGERPRINT).await, before);
+    });
+}
+
+#[test]
+fn bucket_and_database_that_do_not_belong_together_are_rejected() {
+    run(async {
+        let (server, dir) = (Server::primary().await, TempDir::new().unwrap());
+        let buckets = ["paired", "second", "alone", "unused"].map(|name| dir.path().join(name));
+        std::fs::create_dir(&buckets[3]).unwrap();
+        let [paired, second, alone, unused] = buckets.map(|path| bucket_url(&path));
+        let [journal, other, whole, empty] = ["straum", "other", "whole", "empty"]
+            .map(|schema| format!("{}?schema={schema}", server.url()));
+        let option = "--journal";
+        for location in
+            [&[&*paired, option, &journal][..], &[&second, option, &other], &[&alone], &[&whole]]
+        {
+            Broker::start(location).await.produce("v").await;
+        }
+        server.wait_until("count(*) = 0 FROM pg_stat_activity WHERE usename = 'straum'").await;
+        let before = (server.sql(FINGERPRINT).await, snapshot_directory(dir.path()));
+        for (location, advice) in [
+            (&[&*paired][..], "name that database with --journal"),
+            (&[&paired, option, &other], "check --journal"),
+            (&[&paired, option, &empty], "check --journal"),
+            (&[&alone, option, &empty], "omit --journal"),
+            (&[&alone, option, &journal], "omit --journal"),
+            (&[&journal], "use that as --store"),
+            (&[&unused, option, &journal], "use that as --store"),
+            (&[&unused, option, &whole], "without --journal"),
+        ] {
+            Broker::assert_rejected(location, advice).await;
+        }
+        assert!((server.sql(FINGERPRINT).await, snapshot_directory(dir.path())) == before);
+    });
+}

@@ -1,0 +1,148 @@
+//! Kafka's features on PostgreSQL, and the failover of a broker.
+
+use std::fs;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kafka_protocol::messages::{ProduceResponse, ResponseHeader, TransactionalId};
+use kafka_protocol::protocol::{Decodable, HeaderVersion};
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+use super::broker::{Broker, GROUP, assert_succeeds, bucket_url, record};
+use super::server::Server;
+use super::{DEADLINE, run, wait_for, within};
+use crate::common::{
+    NON_IDEMPOTENT, batch, batch_from_body, encode_frame, encode_records, produce_request,
+    str_bytes,
+};
+use crate::simulated::requests::{TOPIC, commit_transaction, init_producer, set_config};
+use crate::transactions::read_committed;
+
+const DISKLESS: &[(&str, &str)] = &[("diskless.enable", "true")];
+
+/// Produces a value to each of the topics in one transaction, and commits or aborts it.
+pub(super) async fn transact(broker: &Broker, topics: &[&str], value: &str, is_commit: bool) {
+    let (key, init) = ((1, "x"), init_producer("x"));
+    let producer =
+        broker.coordinate(key, (&init, 5), |it| (it.error_code == 0).then_some(it)).await;
+    let (times, body) = encode_records(&[(1, None, value)]);
+    let fields = (*producer.producer_id, producer.producer_epoch, 0);
+    for topic in topics {
+        let request =
+            produce_request(topic, vec![(0, batch_from_body(fields, 1, times, 0x10, &body))]);
+        broker.send(&request.with_transactional_id(Some(TransactionalId(str_bytes("x"))))).await;
+    }
+    let end = commit_transaction(("x", &producer)).with_committed(is_commit);
+    broker.coordinate(key, (&end, 5), |it| (it.error_code == 0).then_some(())).await;
+}
+
+/// Uses records, transactions, a diskless topic `d` and a group on a new cluster of two brokers.
+pub(super) async fn exercise(location: &[&str]) {
+    let (first, second) = tokio::join!(Broker::start(location), Broker::start(location));
+    first.client().await.create_topic("d", 1, DISKLESS).await;
+    assert_eq!(first.produce("plain").await, 0);
+    assert_eq!(second.send(&record("d", "plain")).await, 0);
+    transact(&first, &["t", "d"], "aborted", false).await;
+    transact(&second, &["t", "d"], "committed", true).await;
+    for topic in ["t", "d"] {
+        first.send(&record(topic, "last")).await;
+        let values = read_committed(&mut first.client().await, topic).await;
+        assert_eq!(values, ["plain", "committed", "last"]);
+    }
+    first.commit_offset(3).await;
+    let member = second.join_group().await;
+    first.heartbeat(&member).await;
+    assert_eq!(second.committed_offset().await, 3);
+    assert_succeeds(&[&["storage", "verify"], location].concat());
+}
+
+#[test]
+fn diskless_records_bypass_the_database_and_their_uploads_delay_no_other_topic() {
+    run(async {
+        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let broker = Broker::start(&[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
+        broker.client().await.create_topic("d", 1, DISKLESS).await;
+        let obstacle = bucket.path().join("data");
+        fs::write(&obstacle, "").unwrap();
+        let request = record("d", "bypassing");
+        let others = async {
+            for _ in 0..20 {
+                broker.produce("journaled").await;
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::select! {
+            _ = broker.send(&request) => panic!("a record was acknowledged without its upload"),
+            () = others => fs::remove_file(obstacle).unwrap(),
+        }
+        assert_eq!(broker.send(&request).await, 0);
+        assert_eq!(broker.try_consume("d").await.unwrap(), [(0, "bypassing".into())].into());
+        assert!(server.has_entry("journaled").await && !server.has_entry("bypassing").await);
+    });
+}
+
+#[test]
+fn pipelined_records_keep_their_order_while_diskless_is_toggled() {
+    run(async {
+        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let location = [&*bucket_url(bucket.path()), "--journal", &server.url(), "--linger=500"];
+        let broker = Broker::start(&location).await;
+        broker.client().await.create_topic("t", 1, &[]).await;
+        let (mut producer, mut admin) = (broker.client().await, broker.client().await);
+        let values: Vec<_> = (0..40).map(|index| format!("value {index:02}")).collect();
+        for (round, values) in values.chunks(4).enumerate() {
+            let toggle = set_config((TOPIC, "t"), "diskless.enable", ["true", "false"][round % 2]);
+            assert_eq!(admin.call(&toggle, 1).await.responses[0].error_code, 0);
+            for value in values {
+                let batch = batch(NON_IDEMPOTENT, &[(1, None, value)]);
+                producer.send(&encode_frame(&produce_request("t", vec![(0, batch)]), 9, 0)).await;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+        for offset in 0..40 {
+            let mut body = within(DEADLINE, "a response", producer.receive()).await.unwrap();
+            ResponseHeader::decode(&mut body, ProduceResponse::header_version(9)).unwrap();
+            let response = ProduceResponse::decode(&mut body, 9).unwrap();
+            assert_eq!(response.responses[0].partition_responses[0].base_offset, offset);
+        }
+        assert_eq!(broker.consume_through("value 39").await, values);
+        let journaled = join_all(values.iter().map(|value| server.has_entry(value))).await;
+        assert!(journaled.contains(&true) && journaled.contains(&false), "only one path was used");
+    });
+}
+
+#[test]
+fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
+    run(async {
+        let server = Server::primary().await;
+        let location = [&*server.url()];
+        let mut brokers = join_all([(); 3].map(|()| Broker::start(&location))).await;
+        brokers[0].produce("v").await;
+        brokers[0].commit_offset(1).await;
+        let member = brokers[0].join_group().await;
+        for signal in [Signal::KILL, Signal::STOP] {
+            brokers[0].wait_for_brokers(brokers.len()).await;
+            let find = async || brokers[0].find_coordinator(GROUP).await;
+            let port = brokers[0].retry("the coordinator", find).await;
+            let failed = brokers.remove(brokers.iter().position(|it| it.port == port).unwrap());
+            failed.signal(signal);
+
+            let survivor = &brokers[0];
+            survivor.wait_for_brokers(brokers.len()).await;
+            let metadata = survivor.metadata().await;
+            assert!(metadata.brokers.iter().all(|broker| broker.port != i32::from(port)));
+            let leader = metadata.topics[0].partitions[0].leader_id;
+            assert!(metadata.brokers.iter().any(|broker| broker.node_id == leader));
+            // The failure detector's doing, and not that of the session timeout.
+            let line = format!("moving its partitions and groups host=\"127.0.0.1\" port={port}");
+            wait_for(&line, async || brokers.iter().any(|it| it.log().contains(&line))).await;
+            let has_moved =
+                async || survivor.find_coordinator(GROUP).await.filter(|it| *it != port);
+            survivor.retry("a new coordinator", has_moved).await;
+            survivor.heartbeat(&member).await;
+            assert_eq!(survivor.committed_offset().await, 1);
+        }
+    });
+}
