@@ -21,6 +21,6 @@ jobs:
         run: |
           rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
           rustup default 1.95
-      - name: Install kcat
-        run: sudo apt-get update && sudo apt-get install --yes kcat
+      - name: Install kcat and PostgreSQL
+        run: sudo apt-get update && sudo apt-get install --yes kcat postgresql
       - run: .ci/run

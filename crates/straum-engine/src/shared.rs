@@ -98,6 +98,7 @@ use request_buffer::RequestBuffer;
 use rewriting::PendingRewrite;
 use runs::{EntryRunBuilder, RUN_ENTRIES};
 use segment_upload::SegmentUpload;
+use segments::{CommandVolume, SegmentTracker};
 use store_latency::StoreLatency;
 use uploads::UploadTracker;
 
@@ -113,7 +114,7 @@ pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 const REFRESH_AFTER_NS: u64 = 200 * MILLISECOND_NS;
 
 /// With a database, appends are rejected while this many segments wait behind the one that is being
-/// uploaded. At twice as many, all other commands are too.
+/// uploaded. Other commands have a budget of the same size.
 const MAX_QUEUED_SEGMENTS: u64 = 8;
 
 /// The timeout for a forwarded commit group is this many round trips, up to the maximum.
@@ -167,6 +168,8 @@ pub struct Replica {
     list_update_id: (u64, u64),
     /// Rewritten segments that are not yet in the segment list.
     pending_rewrite: Option<PendingRewrite>,
+    /// The position after the last segment that this replica rewrote on its own.
+    last_rewritten_end: Option<Position>,
     obsolete_segments: ObsoleteSegments,
     /// Whether this replica created the most recently applied entry.
     created_last_entry: bool,
@@ -237,6 +240,7 @@ impl Replica {
             segment_upload: SegmentUpload::default(),
             list_update_id: (!settings.instance, 0),
             pending_rewrite: None,
+            last_rewritten_end: None,
             obsolete_segments: ObsoleteSegments::default(),
             created_last_entry: false,
             retained_entries: objects
@@ -258,7 +262,7 @@ impl Replica {
 
     /// Proposes a write batch. Once it is durable and applied, [`ReplicaOutput::outcomes`] has one
     /// outcome per command, tagged with `token`. A replica's proposals take effect in call order,
-    /// except that [diskless](WriteBatch::set_diskless) and very large ones may be overtaken.
+    /// except that [diskless](WriteBatch::set_diskless) and very large appends may be overtaken.
     ///
     /// # Errors
     /// [`Rejection`]. The write batch is never journaled, and no outcome follows.
@@ -303,18 +307,18 @@ impl Replica {
     /// that sorting takes priority.
     pub fn has_sorting_backlog(&self) -> bool {
         self.applied.unsorted_entry_count() >= self.retained_entries / 2
-            || self.queued_segment_count() >= 2 * MAX_QUEUED_SEGMENTS
+            || self.queued_segments().without_payloads >= MAX_QUEUED_SEGMENTS
     }
 
     /// Returns whether that backlog is too large for more payloads. Other commands may still be
     /// accepted, so that a cluster stays intact while its object storage is down.
     pub fn rejects_appends(&self) -> bool {
-        self.has_sorting_backlog() || self.queued_segment_count() >= MAX_QUEUED_SEGMENTS
+        self.has_sorting_backlog() || self.queued_segments().all >= MAX_QUEUED_SEGMENTS
     }
 
-    fn queued_segment_count(&self) -> u64 {
+    fn queued_segments(&self) -> CommandVolume {
         let segments = self.applied.segment_tracker().filter(|_| self.profile.has_database());
-        segments.map_or(0, segments::SegmentTracker::queued_segment_count)
+        segments.map(SegmentTracker::queued_segments).unwrap_or_default()
     }
 
     /// Returns whether a command is a no-op regardless of any entries that are not yet applied.

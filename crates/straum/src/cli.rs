@@ -67,7 +67,26 @@ impl Command {
         arguments: impl IntoIterator<Item = OsString>,
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, clap::Error> {
-        let mut arguments: Vec<_> = arguments.into_iter().collect();
+        let arguments: Vec<_> = arguments.into_iter().collect();
+        Self::parse_unredacted(arguments.clone(), environment).map_err(|error| {
+            let text = error.to_string();
+            let values = arguments.iter().filter_map(|argument| argument.to_str());
+            let mut secrets =
+                values.filter(|value| value.contains('@') || value.contains("password="));
+            match secrets.find(|secret| secret.contains(':') && text.contains(secret)) {
+                Some(secret) if error.use_stderr() => {
+                    let redacted = text.replace(secret, "<URL>");
+                    clap::Error::raw(error.kind(), redacted.trim_start_matches("error: "))
+                }
+                _ => error,
+            }
+        })
+    }
+
+    fn parse_unredacted(
+        mut arguments: Vec<OsString>,
+        environment: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Self, clap::Error> {
         // The command line alone may be incomplete, so only the second pass reports errors.
         let explicit = Self::command().ignore_errors(true).try_get_matches_from(&arguments)?;
         if let Some(("serve", explicit)) = explicit.subcommand() {

@@ -138,7 +138,14 @@ impl Store {
         lock: Option<ConditionalPutLock>,
         runtime: Handle,
     ) -> Self {
-        Self { inner, base, lock, cache: BlockCache::new(), uses_conditional_puts: true, runtime }
+        Self {
+            inner,
+            base,
+            lock,
+            cache: BlockCache::new(cache::BUCKET_CACHE_BYTES),
+            uses_conditional_puts: true,
+            runtime,
+        }
     }
 
     /// Enables a disk cache of up to `bytes` bytes in a local directory. It lasts until the process

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::format::{CommitGroup, Entry};
-use super::segments::{FreezeThresholds, SegmentTracker};
+use super::segments::{CommandVolume, FreezeThresholds, SegmentTracker};
 use crate::command::write_batch::DecodedWriteBatch;
 use crate::command::{Command, Outcome, PayloadRef};
 use crate::engine::Engine;
@@ -122,13 +122,16 @@ impl AppliedState {
         let now = Now { time_ms: entry.time_ms, elapsed_ms: 0 };
         self.engine.state_mut().logs.forget_last_appended();
         self.engine.set_time(now);
-        let mut bytes = 0;
+        let mut bytes = CommandVolume::default();
         for group in &entry.groups {
             if self.is_commit_group_settled(group.instance, group.number) {
                 continue;
             }
-            bytes += group.body.len();
             let results = self.apply_commit_group(group)?;
+            bytes.all += group.body.len() as u64;
+            if !results.iter().any(|outcome| matches!(outcome, Outcome::Appended(_))) {
+                bytes.without_payloads += group.body.len() as u64;
+            }
             on_applied(group, &results);
         }
         let grown = self.engine.sync(now)?;

@@ -48,9 +48,9 @@ impl JournalProfile {
     }
 
     /// Returns the minimum size of a payload that is moved to a data object, in bytes. For smaller
-    /// ones a reference saves little, but diskless payloads must not reach the database.
+    /// ones a reference saves little, but none of them must reach a database.
     pub(super) fn min_external_payload_bytes(self) -> usize {
-        if self == Self::DatabaseAndBucket { 1 } else { 256 }
+        if self.has_database() { 1 } else { 256 }
     }
 
     /// Returns the minimum timeout of a forwarded commit group. With a database, a busy peer's

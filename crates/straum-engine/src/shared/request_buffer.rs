@@ -2,15 +2,15 @@
 //! in total, their payloads are first uploaded as one data object for all logs. Several uploads may
 //! be in flight, but requests are released in arrival order.
 //!
-//! If the journal is in a database, only diskless and very large requests are buffered. The others
+//! If the journal is in a database, only diskless and very large appends are buffered. The others
 //! overtake them, unless both append to the same log.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::RequestToken;
 use super::local_requests::LocalRequestQueue;
 use super::profile::{JournalProfile, MAX_DATABASE_REQUEST_BYTES};
+use super::{RequestToken, SECOND_NS};
 use crate::command::encoding::put_command;
 use crate::command::write_batch::{DecodedWriteBatch, WriteBatch, put_conditions};
 use crate::command::{Append, Command, PayloadRef};
@@ -25,6 +25,9 @@ const TARGET_OBJECT_BYTES: usize = 4 << 20;
 /// They flush early by the linger time divided by this number, so that forwarded requests arrive in
 /// time for the next entry.
 const FORWARD_MARGIN_DIVISOR: u64 = 8;
+
+/// The age at which an upload counts as stalled, in nanoseconds.
+const STALL_NS: u64 = 2 * SECOND_NS;
 
 /// The maximum number of uploads in flight.
 const MAX_UPLOADS: usize = 16;
@@ -104,7 +107,9 @@ impl RequestBuffer {
         let mut body = Vec::new();
         write_batch.encode(&mut body);
         let is_empty = self.buffered_bytes == 0;
-        let may_overtake = body.len() <= MAX_DATABASE_REQUEST_BYTES
+        let is_large =
+            body.len() > MAX_DATABASE_REQUEST_BYTES && write_batch.appended_logs().next().is_some();
+        let may_overtake = !is_large
             && match self.profile {
                 JournalProfile::Bucket => false,
                 JournalProfile::DatabaseAndBucket => !write_batch.is_diskless,
@@ -116,7 +121,11 @@ impl RequestBuffer {
         if may_overtake && (is_empty || !write_batch.appended_logs().any(is_buffered)) {
             return local.push(token, body, write_batch.len());
         }
-        if self.buffered_bytes >= MAX_BUFFERED_BYTES {
+        // Behind a stalled upload, this request would in turn hold up all of its other logs.
+        let is_stalled = |oldest: &BufferedRequests| now_ns >= oldest.first_arrival_ns + STALL_NS;
+        if self.buffered_bytes >= MAX_BUFFERED_BYTES
+            || may_overtake && self.flushed.front().is_some_and(is_stalled)
+        {
             return Err(Rejection::NoCapacity(
                 "too many requests are waiting to be written to storage".into(),
             ));

@@ -19,7 +19,7 @@ use crate::errors::ReadError;
 use crate::lock::lock;
 use crate::objects::location::ObjectLocation;
 use crate::objects::{BlockingObjectStore, InMemorySegment, SegmentObjectDirectory};
-use crate::offset::Offset;
+use crate::offset::{Offset, Position};
 use crate::sorted::file::{Rows, SortedSegment};
 use crate::sorted::inference::infer_dead_rows;
 use crate::sorted::merging::{LogStartLookup, SegmentMerge};
@@ -50,6 +50,8 @@ pub struct SegmentRewriteJob {
     list: SegmentList,
     /// Whether there are enough segments to merge some.
     may_merge: bool,
+    /// The position after the last segment that this replica rewrote on its own.
+    resume_at: Option<Position>,
     /// An instance dedicated to this job. It protects the job's objects from garbage collection as
     /// it would a replica's: once the instance is terminated, they can no longer be listed.
     instance: u64,
@@ -128,14 +130,20 @@ impl SegmentRewriteJob {
         {
             return Ok(Some(rewritten));
         }
-        // Check whether a random segment is mostly dead.
-        let index = self.random_index(self.segments.len() - 1);
-        match self.step_over(self.estimate_live_bytes(index))? {
-            Some(segment) if segment.live < segment.total / 2.0 || segment.has_corrupt_rows => {
-                self.step_over(self.rewrite_range(index..index + 1, true))
+        // Check whether a segment is mostly dead. Payloads tend to expire in order, so the one after
+        // the last rewritten segment is the best guess.
+        let older = &self.segments[..self.segments.len() - 1];
+        let next = older.iter().position(|it| Some(it.header.first_position) == self.resume_at);
+        for index in next.into_iter().chain([self.random_index(older.len())]) {
+            if let Some(segment) = self.step_over(self.estimate_live_bytes(index))?
+                && (segment.live < segment.total / 2.0 || segment.has_corrupt_rows)
+                && let Some(rewritten) =
+                    self.step_over(self.rewrite_range(index..index + 1, true))?
+            {
+                return Ok(Some(rewritten));
             }
-            _ => Ok(None),
         }
+        Ok(None)
     }
 
     /// Turns corruption into `None`, and keeps the corrupt segment out of later merges.
@@ -411,6 +419,7 @@ impl Replica {
             segments: list.segments.iter().map(|listed| Arc::new(listed.sorted)).collect(),
             object_store,
             may_merge: list.segments.len() > self.profile.unmerged_segments(),
+            resume_at: self.last_rewritten_end,
             list,
             instance,
             starts,
@@ -426,6 +435,9 @@ impl Replica {
 
     /// Submits the result of a rewrite. It takes effect once it is in the journal.
     pub fn finish_rewrite(&mut self, now_ns: u64, rewritten: RewrittenSegments) {
+        if let ([_], Some(listed)) = (&rewritten.sources[..], &rewritten.replacement) {
+            self.last_rewritten_end = Some(listed.sorted.trailer.end_position);
+        }
         self.pending_rewrite =
             Some(PendingRewrite { rewritten, version: RegisterVersion::MAX, number: 0 });
         self.advance(now_ns);

@@ -47,13 +47,15 @@ impl SegmentUpload {
 impl Replica {
     pub(super) fn advance_segment_upload(&mut self, now_ns: u64) {
         let frozen = self.applied.segment_tracker().and_then(SegmentTracker::first_frozen_position);
-        let Some(first_position) = frozen else {
-            self.segment_upload = SegmentUpload::default();
+        if frozen != Some(self.segment_upload.first_position) {
+            if let SegmentUploadStage::Uploading(sorted) = self.segment_upload.stage {
+                self.uploads.cancel(segment_location(&sorted)); // A peer has listed its own.
+            }
+            let (first_position, stage) = (frozen.unwrap_or(0), SegmentUploadStage::NotStarted);
+            self.segment_upload = SegmentUpload { first_position, stage };
+        }
+        if frozen.is_none() {
             return;
-        };
-        if self.segment_upload.first_position != first_position {
-            self.segment_upload =
-                SegmentUpload { first_position, stage: SegmentUploadStage::NotStarted };
         }
         match self.segment_upload.stage {
             SegmentUploadStage::NotStarted if self.created_last_entry => {

@@ -33,6 +33,14 @@ pub(crate) struct FreezeThresholds {
     pub(crate) bytes: u64,
 }
 
+/// An amount of commands, in bytes or in segments.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CommandVolume {
+    pub(crate) all: u64,
+    /// The part in commit groups that append nothing.
+    pub(crate) without_payloads: u64,
+}
+
 /// An inclusive range of data objects of one instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DataObjectRange {
@@ -166,7 +174,7 @@ pub(crate) struct SegmentTracker {
     /// The time of the entry at `first_position`, in milliseconds since the Unix epoch.
     first_time_ms: u64,
     /// The size of the commands since `first_position`, in bytes.
-    open_bytes: u64,
+    open_bytes: CommandVolume,
 }
 
 impl SegmentTracker {
@@ -184,7 +192,7 @@ impl SegmentTracker {
             first_position: 0,
             previous_checksum: 0,
             first_time_ms: 0,
-            open_bytes: 0,
+            open_bytes: CommandVolume::default(),
         }
     }
 
@@ -210,12 +218,13 @@ impl SegmentTracker {
         state: &mut State,
         identity: &JournalId,
         end: JournalEnd,
-        bytes: usize,
+        bytes: CommandVolume,
     ) -> Result<Option<ObjectColdStorage>, ()> {
-        if self.open_bytes == 0 {
+        if self.open_bytes.all == 0 {
             self.first_time_ms = state.time_ms;
         }
-        self.open_bytes += bytes as u64 + std::mem::take(&mut state.marker_bytes);
+        self.open_bytes.without_payloads += bytes.without_payloads;
+        self.open_bytes.all += bytes.all + std::mem::take(&mut state.marker_bytes);
         let list_changed =
             state.registers.get(SEGMENT_LIST_REGISTER).map_or(0, |list| list.version)
                 != self.version;
@@ -223,7 +232,7 @@ impl SegmentTracker {
             self.reload_list(state).ok_or(())?;
         }
         let FreezeThresholds { entries, bytes } = self.limits;
-        let is_full = end.position - self.first_position >= entries || self.open_bytes >= bytes;
+        let is_full = end.position - self.first_position >= entries || self.open_bytes.all >= bytes;
         if is_full && self.frozen.is_none() {
             let header = SortedHeader {
                 journal_id: *identity,
@@ -273,7 +282,7 @@ impl SegmentTracker {
         self.frozen = Some(FrozenSegment { segment, bytes });
         self.first_position = sorted.trailer.end_position;
         self.previous_checksum = sorted.trailer.last_checksum;
-        self.open_bytes = 0;
+        self.open_bytes = CommandVolume::default();
     }
 
     /// Returns the cold storage that serves older payloads.
@@ -303,8 +312,10 @@ impl SegmentTracker {
     }
 
     /// Returns how many segments the commands after the frozen state would fill.
-    pub(crate) fn queued_segment_count(&self) -> u64 {
-        self.open_bytes / self.limits.bytes.max(1)
+    pub(crate) fn queued_segments(&self) -> CommandVolume {
+        let (CommandVolume { all, without_payloads }, size) =
+            (self.open_bytes, self.limits.bytes.max(1));
+        CommandVolume { all: all / size, without_payloads: without_payloads / size }
     }
 
     /// Returns the frozen segment and its bytes, stamped with `generation`. If the segment is

@@ -47,6 +47,11 @@ impl UploadTracker {
         self.in_flight.insert(location, PendingUpload { bytes, retry_at_ns, attempts: 1 });
     }
 
+    /// Stops retrying an upload that is no longer needed.
+    pub(super) fn cancel(&mut self, location: ObjectLocation) {
+        self.in_flight.remove(&location);
+    }
+
     /// Handles the response to a put. Returns whether it completed the upload.
     pub(super) fn handle_response(
         &mut self,

@@ -37,8 +37,10 @@ impl Redirector {
         if Arc::ptr_eq(known, &current) {
             return None;
         }
-        let (age, has_new_broker) =
-            (current.since.elapsed(), !current.peer_ids.is_subset(&known.peer_ids));
+        let (age, has_new_broker) = (
+            current.since.map_or(Duration::MAX, |since| since.elapsed()),
+            !current.peer_ids.is_subset(&known.peer_ids),
+        );
         let has_moved = |&(topic, partition): &(Uuid, i32)| {
             known.is_local(topic, partition) && !current.is_local(topic, partition)
         };
@@ -61,7 +63,7 @@ mod tests {
     async fn connection_is_redirected_once_and_only_to_a_new_broker() {
         let hints = |peer_ids: &[i32]| {
             let peer_ids = peer_ids.iter().copied().collect();
-            Arc::new(LeaderHints { own_id: 1, peer_ids, since: Instant::now() })
+            Arc::new(LeaderHints { own_id: 1, peer_ids, since: Some(Instant::now()) })
         };
         let moved = |redirector: &Redirector, hints: &Arc<LeaderHints>| {
             let partitions = (0..300).map(|partition| (Uuid::nil(), partition));

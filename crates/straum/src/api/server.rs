@@ -1,8 +1,10 @@
 //! The broker state that all client connections share.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::maybe_done;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -14,6 +16,9 @@ use crate::metrics::Metrics;
 
 /// How long shutdown waits for clients to read their responses and for the broker to deregister.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long a broker tries to deregister before it stops accepting requests.
+const DEREGISTRATION_HEAD_START: Duration = Duration::from_secs(1);
 
 /// The state that all connections share.
 #[derive(Debug)]
@@ -66,18 +71,21 @@ impl ServerState {
     }
 
     /// Stops accepting requests. Resolves when all responses are written and the broker has left
-    /// its cluster, or after eight seconds.
+    /// its cluster, or after nine seconds.
     pub async fn shut_down(&self) {
+        // Peers take a registered broker that refuses connections for a failed one.
+        let mut leaving = pin!(maybe_done(self.broker.leave_cluster()));
+        timeout(DEREGISTRATION_HEAD_START, &mut leaving).await.ok();
         self.is_stopping.send_replace(true);
         let clients = self.limits.connection_permits.acquire_many(self.limits.max_connections);
-        let (drained, deregistered) = tokio::join!(
+        let (drained, _) = tokio::join!(
             timeout(SHUTDOWN_TIMEOUT, clients),
-            timeout(SHUTDOWN_TIMEOUT, self.broker.leave_cluster())
+            timeout(SHUTDOWN_TIMEOUT, &mut leaving)
         );
         if drained.is_err() {
             tracing::warn!("shutting down before all clients have read their responses");
         }
-        if !matches!(deregistered, Ok(Ok(()))) {
+        if leaving.take_output() != Some(Ok(())) {
             tracing::warn!("shutting down without deregistering: storage is unavailable");
         }
     }

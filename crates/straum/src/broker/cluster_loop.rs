@@ -115,7 +115,7 @@ impl ClusterState {
             Some(ControlMessage::Halt(reason)) => self.journal.handle_halt(reason),
             _ if !is_peer => {}
             Some(ControlMessage::Ping(contacts)) => {
-                self.membership.record_ping(peer, contacts, now)
+                self.membership.record_ping(peer, contacts, now);
             }
             None => self.journal.handle_peer_message(peer, message),
         }

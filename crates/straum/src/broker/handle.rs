@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io, thread};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -69,6 +70,8 @@ pub(super) struct Mailbox {
     pub(super) jobs: Receiver<Job>,
     published: watch::Sender<PublishedImage>,
     pub(super) health: Arc<StorageHealth>,
+    /// The time by which brokers that started together have found each other.
+    settled_at: Instant,
 }
 
 impl Mailbox {
@@ -88,7 +91,7 @@ impl Mailbox {
     pub(super) fn publish_leaders(&self, own_id: i32, peer_ids: BTreeSet<i32>) {
         self.published.send_if_modified(|published| {
             if published.leaders.as_ref().is_none_or(|leaders| leaders.peer_ids != peer_ids) {
-                let since = Instant::now();
+                let since = Some(Instant::now()).filter(|now| *now >= self.settled_at);
                 published.leaders = Some(Arc::new(LeaderHints { own_id, peer_ids, since }));
             }
             false
@@ -147,7 +150,9 @@ impl BrokerHandle {
         let (sender, published) =
             watch::channel(PublishedImage { image, fresh_until, leaders: None });
         let health = Arc::default();
-        let mailbox = Mailbox { jobs: queued, published: sender, health: Arc::clone(&health) };
+        let settled_at = Instant::now() + Duration::from_secs(5);
+        let mailbox =
+            Mailbox { jobs: queued, published: sender, health: Arc::clone(&health), settled_at };
         (Self { jobs, published, health }, mailbox)
     }
 

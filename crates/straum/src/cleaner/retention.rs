@@ -224,8 +224,7 @@ mod tests {
         broker: &Broker,
         last_check: &mut RetentionCheckResult,
     ) -> (usize, WriteBatch) {
-        let check =
-            RetentionCheck::plan(broker, all_partitions(broker)[0], *last_check).unwrap();
+        let check = RetentionCheck::plan(broker, all_partitions(broker)[0], *last_check).unwrap();
         let searches = check.searches.iter().flatten().count();
         let (_, next, truncation) = check.run(&StorageHealth::default());
         *last_check = next;

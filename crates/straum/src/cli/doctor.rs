@@ -126,7 +126,9 @@ pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     let result = match target.parse::<ListenAddress>() {
         _ if args.journal.is_some() => check_storage(args, out).map(|()| true),
         Ok(address) => check_broker(&address.host_and_port(), config, out),
-        Err(_) if target.contains("://") || is_memory_url(target) || target.contains('=') => {
+        Err(_)
+            if target.contains("://") || is_memory_url(target) || target.contains(['=', '@']) =>
+        {
             check_storage(args, out).map(|()| true)
         }
         Err(_) => check_broker(target, config, out),

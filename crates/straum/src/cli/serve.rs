@@ -331,19 +331,23 @@ async fn serve(
     info!("broker is ready");
 
     tokio::select! {
+        biased;
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
         result = &mut stopped => return Err(to_fatal_error(result)),
     }
     info!("shutting down after in-flight requests complete");
-    tokio::select! {
-        () = server.shut_down() => {}
-        result = &mut stopped => return Err(to_fatal_error(result)),
-    }
-    // Acknowledged writes are already durable. This waits for the rest (`acks=0`).
-    match server.broker.mark_shutdown().await {
-        Ok(()) => Ok(()),
-        Err(_) => Err(to_fatal_error(stopped.await)),
+    let exit = tokio::select! {
+        // Acknowledged writes are already durable. This waits for the rest (`acks=0`).
+        () = server.shut_down() => match server.broker.mark_shutdown().await {
+            Ok(()) => return Ok(()),
+            Err(_) => stopped.await,
+        },
+        result = &mut stopped => result,
+    };
+    match to_fatal_error(exit) {
+        ServeError::Fatal(FatalError::Replica(error)) if error.is_cured_by_restart() => Ok(()),
+        error => Err(error),
     }
 }
 

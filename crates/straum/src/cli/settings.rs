@@ -123,7 +123,7 @@ pub struct Settings {
 
     /// Directory for a read cache of --store. It is discarded when the broker exits.
     ///
-    /// This is in addition to the in-memory cache of 64 MiB.
+    /// This is in addition to the in-memory cache of 64 MiB, or 32 MiB without a bucket.
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
     pub(super) cache_dir: Option<PathBuf>,
 
@@ -468,6 +468,9 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
         return Err(usage_error("there are more --advertise than --listen addresses"));
     }
     settings.storage_urls().map_err(usage_error)?;
+    if settings.data_dir.to_string_lossy().contains("://") {
+        return Err(usage_error("--data-dir takes a directory; pass a URL as --store"));
+    }
     if settings.linger.is_some() && settings.uses_only_postgres() {
         return Err(usage_error("--linger has no effect without object storage"));
     }
@@ -613,6 +616,9 @@ mod tests {
         ] {
             let error = parse(&[store], &[]).unwrap_err().to_string();
             assert!(error.contains("must not contain") && !error.contains("hunter2"), "{error}");
+        }
+        for misplaced in ["postgres://u:hunter2@a/d", "--data-dir=postgres://u:hunter2@a/d"] {
+            assert!(!parse(&[misplaced], &[]).unwrap_err().to_string().contains("hunter2"));
         }
         for store in ["--store=abfss://container@account.example/p", "--store=file:///a:b@c"] {
             assert!(parse(&[store], &[]).is_ok(), "{store}");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use straum_engine::shared::{
-    AppliedChanges, ChainFault, Effect, GetResponse, JournalEnd, JournalProfile, ObjectLocation,
+    AppliedChanges, ChainFault, Effect, GetResponse, JournalProfile, ObjectLocation,
     ObjectStorageSettings, PacingSettings, PutResponse, Replica, ReplicaFailure, ReplicaSettings,
     RewrittenSegments, Snapshot,
 };
@@ -151,8 +151,9 @@ pub struct SharedJournal {
     history_checks: usize,
     /// The segments that existed at startup, until the segment list has been compared with them.
     initial_segments: Option<HashSet<ObjectLocation>>,
-    /// The end of the entries that the snapshot at startup covered.
-    snapshot_end: JournalEnd,
+    /// Whether missing entries at startup would mean that a newer snapshot is lost, rather than
+    /// that they were trimmed just now.
+    may_lack_snapshot: bool,
     failure: Option<JournalError>,
 }
 
@@ -163,10 +164,12 @@ impl SharedJournal {
     /// # Errors
     /// Fails if the snapshot cannot be loaded. A storage failure is [`OpenError::Io`].
     pub fn open(store: ClusterStorage, linger_ms: u64, runtime: Handle) -> Result<Self, OpenError> {
-        let segments = runtime.block_on(store.list_segments()).map_err(|reason| OpenError::Io {
-            file: "the list of segments".into(),
-            error: std::io::Error::other(reason),
-        })?;
+        let listed = async { Ok((store.journal.snapshot().await?, store.list_segments().await?)) };
+        let (recorded, segments) =
+            runtime.block_on(listed).map_err(|reason: object_store::Error| OpenError::Io {
+                file: "the list of segments".into(),
+                error: reason.into(),
+            })?;
         let limits = StorageLimits::new(store.profile);
         let objects = ObjectStorageSettings {
             object_store: Arc::clone(&store.objects) as _,
@@ -175,7 +178,9 @@ impl SharedJournal {
             retained_entries: limits.retained_entries,
             segment_bytes: limits.segment_bytes,
         };
-        let initial_segments = segments.iter().map(|(location, _)| *location).collect();
+        let initial_segments: HashSet<_> = segments.iter().map(|(location, _)| *location).collect();
+        let may_lack_snapshot = !store.profile.has_database()
+            || recorded.is_some_and(|recorded| !initial_segments.contains(&recorded));
         let snapshot = Snapshot::load_newest(&objects, segments)?;
         let random = || Uuid::new_v4().as_u64_pair().0;
         let settings = ReplicaSettings {
@@ -192,7 +197,7 @@ impl SharedJournal {
         };
         let (event_sender, event_receiver) = unbounded();
         Ok(Self {
-            snapshot_end: replica.journal_end(),
+            may_lack_snapshot,
             replica,
             store,
             runtime,
@@ -475,9 +480,8 @@ impl SharedJournal {
             JournalError::Replica(ReplicaFailure::BrokenChain { position, fault }) => {
                 (ObjectLocation::Entry(position), fault)
             }
-            // A broker that has applied nothing has not fallen behind: it lacks a newer snapshot.
             JournalError::Replica(ReplicaFailure::EntryOverwritten { position })
-                if !self.is_ready() && self.replica.journal_end() == self.snapshot_end =>
+                if !self.is_ready() && self.may_lack_snapshot =>
             {
                 let segment = ObjectLocation::Segment { first_position: position, generation: 0 };
                 (segment, ChainFault::Missing)

@@ -340,6 +340,7 @@ pub struct CompactionConfigs {
 
 /// The topic configs used on the hot path, parsed once per change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent configs")]
 struct ParsedTopicConfigs {
     is_compacted: bool,
     is_diskless: bool,

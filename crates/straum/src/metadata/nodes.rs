@@ -173,8 +173,9 @@ pub struct LeaderHints {
     pub own_id: i32,
     /// The node ids of the others.
     pub peer_ids: BTreeSet<i32>,
-    /// When they last changed.
-    pub since: Instant,
+    /// When they last changed; `None` if that was while this broker was starting, and so perhaps
+    /// the whole cluster.
+    pub since: Option<Instant>,
 }
 
 impl LeaderHints {

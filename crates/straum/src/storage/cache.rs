@@ -18,8 +18,9 @@ use crate::convert::lossless_cast;
 /// The block size, in bytes. A smaller read would take about as long.
 pub(super) const BLOCK_BYTES: u64 = 512 * 1024;
 
-/// The capacity, in bytes.
-const CACHE_BYTES: u64 = 64 * 1024 * 1024;
+/// The capacity in front of a bucket and of a database, where a miss is cheap, in bytes.
+pub(super) const BUCKET_CACHE_BYTES: u64 = 64 << 20;
+pub(super) const DATABASE_CACHE_BYTES: u64 = 32 << 20;
 
 /// The fraction of the cache for blocks read more than once. The rest must fit prefetched blocks.
 const HOT_FRACTION: f64 = 0.5;
@@ -52,11 +53,11 @@ pub(super) struct BlockCache {
 
 impl BlockCache {
     #[expect(clippy::expect_used, reason = "building the options fails only without a capacity")]
-    pub(super) fn new() -> Self {
-        let blocks = lossless_cast(2 * CACHE_BYTES / BLOCK_BYTES);
+    pub(super) fn new(capacity_bytes: u64) -> Self {
+        let blocks = lossless_cast(2 * capacity_bytes / BLOCK_BYTES);
         let options = OptionsBuilder::new()
             .estimated_items_capacity(blocks)
-            .weight_capacity(CACHE_BYTES)
+            .weight_capacity(capacity_bytes)
             .shards(1)
             .hot_allocation(HOT_FRACTION)
             .build();

@@ -9,6 +9,7 @@ use straum_engine::Position;
 use straum_engine::shared::{JournalProfile, ObjectLocation};
 use tokio::runtime::Handle;
 
+use super::cache::{BlockCache, DATABASE_CACHE_BYTES};
 use super::journal_store::JournalStore;
 use super::location::{self, JOURNAL_MARKER, LocationError};
 use super::postgres::config::{ConfigError, PostgresConfig};
@@ -192,7 +193,8 @@ impl ClusterStorage {
                 let database = Database::new(config, metrics)?;
                 let inner = Arc::new(PostgresObjects::new(&database));
                 let store = Store::new(inner, "".into(), None, Handle::current());
-                let objects = share(Store { uses_conditional_puts: false, ..store })?;
+                let cache = BlockCache::new(DATABASE_CACHE_BYTES);
+                let objects = share(Store { uses_conditional_puts: false, cache, ..store })?;
                 let row = match database.read_cluster().await? {
                     Some(row) => row,
                     None if if_empty == IfEmpty::Create => database.create_cluster(None).await?,

@@ -123,7 +123,8 @@ async fn topic_configs_mirrored_from_kafka_are_accepted_and_described() {
         );
         let described = describe_configs(&mut client, TOPIC, &topic).await;
         assert_eq!(described[config.0], (config.1.to_owned(), 1));
-        assert_eq!(described.len(), 37, "Kafka 4.4 describes 37 configs");
+        let count = described.len() - usize::from(config.0 == "diskless.enable");
+        assert_eq!(count, 37, "Kafka 4.4 describes 37 configs");
     }
 }
 

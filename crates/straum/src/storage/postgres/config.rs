@@ -47,6 +47,9 @@ const CLIENT_PARAMETERS: [(&str, &str); 8] = [
     ("tcp_user_timeout", ""),
 ];
 
+/// The values of parameters, by name.
+type Parameters = BTreeMap<&'static str, String>;
+
 const DEFAULT_SCHEMA: &str = "straum";
 const DEFAULT_PORT: u16 = 5432;
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,7 +84,7 @@ fn supported_parameters() -> String {
 /// The settings for connecting to a database. It is displayed without the password.
 #[derive(Clone)]
 pub struct PostgresConfig {
-    parameters: BTreeMap<&'static str, String>,
+    parameters: Parameters,
     /// The host names or socket directories, with their ports. Never empty.
     pub(super) hosts: Vec<(String, u16)>,
     pub(super) connect_timeout: Duration,
@@ -110,14 +113,14 @@ fn decode(text: &str) -> Result<String, ConfigError> {
 }
 
 /// Splits the part of a URL after `://` into its parameters.
-fn split_url(url: &str) -> Result<BTreeMap<&'static str, String>, ConfigError> {
+fn split_url(url: &str) -> Result<Parameters, ConfigError> {
     let (authority, rest) = url.split_at(url.find(['/', '?']).unwrap_or(url.len()));
-    if rest.contains('@') {
+    let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+    if rest.contains('@') || path.contains('=') {
         return Err(ConfigError::Malformed); // The password may have been taken for something else.
     }
     let (userinfo, endpoints) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
-    let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (hosts, ports): (Vec<_>, Vec<_>) = endpoints
         .split(',')
         .map(|endpoint| match endpoint.rsplit_once(':') {
@@ -170,7 +173,7 @@ impl PostgresConfig {
     }
 
     fn new(
-        mut parameters: BTreeMap<&'static str, String>,
+        mut parameters: Parameters,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigError> {
         use ConfigError::InvalidValue;
@@ -344,7 +347,7 @@ mod tests {
     use super::*;
 
     fn parse(url: &str, environment: &[(&str, &str)]) -> Result<PostgresConfig, ConfigError> {
-        let environment = BTreeMap::from_iter(environment.iter().copied());
+        let environment: BTreeMap<_, _> = environment.iter().copied().collect();
         PostgresConfig::new(split_url(url)?, |name| {
             environment.get(name).map(|&value| value.into())
         })
@@ -381,6 +384,7 @@ mod tests {
             "u:1/hunter2@a/d",
             "u:1?hunter2=@a/d",
             "u:hunter2/d",
+            "a/d&password=hunter2",
             "a/d?password=a&hunter2=b",
         ] {
             let parsed = parse(url, &[]).map_err(|error| error.to_string());

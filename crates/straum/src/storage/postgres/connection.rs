@@ -161,11 +161,10 @@ impl PostgresError {
     /// Returns whether the error may go away by itself, as during a restart or a failover.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::NoHost(errors) => {
-                let mut others =
-                    errors.iter().filter(|(_, error)| !matches!(error, Self::ReadOnly));
-                others.clone().count() > 0 && others.all(|(_, error)| error.is_transient())
-            }
+            // During a failover, all servers may be standbys for a moment.
+            Self::NoHost(errors) => errors.iter().all(|(_, error)| {
+                error.is_transient() || errors.len() > 1 && matches!(error, Self::ReadOnly)
+            }),
             Self::Timeout(_) | Self::Warning(_) => true,
             Self::Client(error) => hint(error).is_empty(),
             _ => false,
@@ -395,7 +394,9 @@ impl Database {
             let connected = timeout(limit, self.connect_to(host, comment)).await;
             match connected.unwrap_or(Err(PostgresError::Timeout(limit))) {
                 Ok(session) => {
-                    self.preferred_host.store(host, Ordering::Relaxed);
+                    // A statement that has timed out meanwhile knows better.
+                    let order = Ordering::Relaxed;
+                    self.preferred_host.compare_exchange(first, host, order, order).ok();
                     return Ok(session);
                 }
                 Err(error) => errors.push((self.config.host_name(host), error)),

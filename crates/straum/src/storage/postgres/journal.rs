@@ -34,23 +34,29 @@ const READ: &str = "
         FROM straum.journal WHERE position = ANY ($2)
     ) found ON true";
 
-/// Moves the snapshot pointer forward to `$1` and `$2`, and deletes up to 1,024 entries that are a
-/// minute old and precede `$3`, the snapshot's last entry. They are always a whole prefix (rule 1).
-/// The minute lets a paused broker catch up without restarting.
+/// Moves the snapshot pointer forward to `$1` and `$2`, and deletes up to 1,024 entries or 64 MiB
+/// that are a minute old and precede `$3`, the snapshot's last entry. They are always a whole prefix
+/// (rule 1). The minute lets a paused broker catch up. Returns whether there may be more.
 const TRIM: &str = "
     WITH oldest AS (
-        SELECT position, appended_at FROM straum.journal
-        WHERE position >= (SELECT first_position FROM straum.cluster) AND position <= $3
-        ORDER BY position LIMIT 1025
+        SELECT position, appended_at FROM (
+            SELECT position, appended_at, sum(length(entry)) OVER (
+                ORDER BY position ROWS BETWEEN UNBOUNDED PRECEDING AND 2 PRECEDING
+            ) AS earlier_bytes
+            FROM straum.journal
+            WHERE position >= (SELECT first_position FROM straum.cluster) AND position <= $3
+            ORDER BY position LIMIT 1025
+        ) candidates WHERE coalesce(earlier_bytes, 0) < 67108864
+    ), kept AS (
+        SELECT coalesce(
+            min(position) FILTER (WHERE appended_at > now() - interval '1 minute'), max(position)
+        ) AS first FROM oldest
     ), pointer AS (
-        UPDATE straum.cluster
-        SET snapshot_position = $1, snapshot_generation = $2, first_position = greatest(
-            first_position,
-            (SELECT coalesce(
-                min(position) FILTER (WHERE appended_at > now() - interval '1 minute'), max(position)
-             ) FROM oldest)
-        )
+        UPDATE straum.cluster SET snapshot_position = $1, snapshot_generation = $2,
+            first_position = greatest(first_position, first)
+        FROM kept
         WHERE epoch = $5 AND halt_reason IS NULL AND coalesce(snapshot_position, 0) <= $1
+            AND (first_position < first OR snapshot_position IS DISTINCT FROM $1)
             AND EXISTS (SELECT FROM straum.journal WHERE position = $3 AND checksum = $4)
         RETURNING first_position
     ), deleted AS (
@@ -58,10 +64,9 @@ const TRIM: &str = "
         WHERE position >= (SELECT min(position) FROM oldest)
             AND position < (SELECT first_position FROM pointer)
         RETURNING position
-    ), abandoned AS (
-        DELETE FROM straum.objects WHERE key IS NULL AND modified_at < now() - interval '10 minutes'
     )
-    SELECT (SELECT count(*) FROM deleted) >= 1024 FROM straum.barrier()";
+    SELECT EXISTS (SELECT FROM pointer WHERE first_position = (SELECT max(position) FROM oldest))
+    FROM straum.barrier()";
 
 /// Inserts an anchor at `$1` unless the journal has reached that position, and starts a new epoch.
 const APPEND_ANCHOR: &str = "
@@ -71,8 +76,7 @@ const APPEND_ANCHOR: &str = "
         ON CONFLICT DO NOTHING RETURNING position
     ), resumed AS (
         UPDATE straum.cluster SET epoch = epoch + 1, halt_reason = NULL,
-            first_position = least(first_position, $1),
-            snapshot_position = NULL, snapshot_generation = NULL
+            first_position = least(first_position, $1)
         WHERE EXISTS (SELECT FROM inserted)
     )
     SELECT EXISTS (SELECT FROM inserted)

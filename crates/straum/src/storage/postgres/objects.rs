@@ -46,8 +46,27 @@ const PUBLISH: &str = "
         DELETE FROM straum.objects USING complete WHERE key = $2 AND id <> $1 RETURNING id
     )
     UPDATE straum.objects SET key = $2, size = $3, modified_at = now()
-    FROM straum.barrier(), complete WHERE id = $1 AND (SELECT count(*) FROM replaced) >= 0
+    FROM straum.barrier(), complete
+    WHERE id = $1 AND NOT is_deleted AND (SELECT count(*) FROM replaced) >= 0
     RETURNING id";
+
+/// Removes 16 rows of deleted objects, so that appends do not wait for the WAL of a whole object,
+/// and deletes abandoned uploads. Returns a row if there may be more.
+const SWEEP: &str = "
+    WITH deleted AS (SELECT id FROM straum.objects WHERE key IS NULL AND is_deleted), parts AS (
+        DELETE FROM straum.object_parts WHERE ctid = ANY (ARRAY(
+            SELECT part.ctid FROM deleted JOIN straum.object_parts part ON object = id LIMIT 16
+        ))
+    ), emptied AS (
+        DELETE FROM straum.objects WHERE id IN (
+            SELECT id FROM deleted
+            WHERE NOT EXISTS (SELECT FROM straum.object_parts WHERE object = id)
+        )
+    ), abandoned AS (
+        UPDATE straum.objects SET is_deleted = true
+        WHERE key IS NULL AND NOT is_deleted AND modified_at < now() - interval '10 minutes'
+    )
+    SELECT FROM straum.barrier() WHERE EXISTS (SELECT FROM deleted)";
 
 /// Reads the bytes from `$2` to `$3` of the object `$1`. It needs no barrier, because the journal
 /// has a checksum of whatever it refers to.
@@ -198,10 +217,13 @@ impl ObjectStore for PostgresObjects {
         let delete = move |path: Path| {
             let objects = objects.clone();
             async move {
-                let statement = "DELETE FROM straum.objects USING straum.barrier() WHERE key = $1";
+                let statement = "
+                    UPDATE straum.objects SET key = NULL, is_deleted = true
+                    FROM straum.barrier() WHERE key = $1";
                 objects
                     .query(Lane::WriteObject, statement, &[(&path.as_ref(), Type::TEXT)])
                     .await?;
+                while !objects.query(Lane::WriteObject, SWEEP, &[]).await?.is_empty() {}
                 Ok(path)
             }
         };
@@ -224,7 +246,7 @@ impl ObjectStore for PostgresObjects {
     }
 }
 
-/// An object that is being written. If it is abandoned, the next trim after ten minutes deletes it.
+/// An object that is being written. If it is abandoned, a later [`SWEEP`] deletes it.
 #[derive(Debug)]
 struct Upload {
     objects: PostgresObjects,
@@ -277,7 +299,7 @@ impl MultipartUpload for Upload {
     }
 
     async fn abort(&mut self) -> Result<()> {
-        let statement = "DELETE FROM straum.objects WHERE id = $1 AND key IS NULL";
+        let statement = "UPDATE straum.objects SET is_deleted = true WHERE id = $1 AND key IS NULL";
         self.objects.query(Lane::WriteObject, statement, &[(&self.id, Type::INT8)]).await.map(drop)
     }
 }

@@ -32,11 +32,12 @@ ALTER TABLE straum.journal ALTER entry SET STORAGE EXTERNAL;
 -- The predecessor of entry 0.
 INSERT INTO straum.journal (position, checksum, entry) VALUES (-1, 0, '');
 
--- An object has no key until its upload is complete.
+-- An object has no key until its upload is complete, and after it has been deleted.
 CREATE TABLE straum.objects (
     id bigint PRIMARY KEY,
     key text COLLATE "C" UNIQUE,
     size bigint,
+    is_deleted boolean NOT NULL DEFAULT false,
     modified_at timestamptz NOT NULL DEFAULT now()
 );
 

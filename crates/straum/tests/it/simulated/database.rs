@@ -10,23 +10,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ProduceRequest;
-use object_store::Result;
+use object_store::{ObjectStore, Result};
 use straum::broker::FatalError;
 use straum::cluster::history::JournalError;
+use straum::metadata::registers::set_register;
 use straum::storage::journal_store::{EntryLookup, JournalStore};
-use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
 use straum_engine::shared::{
     JournalEnd, JournalProfile, ObjectLocation, PutResponse, entry_checksum,
 };
+use straum_engine::{Append, Command, Position, WriteBatch};
 use tokio::time::sleep;
 
 use super::Simulation;
 use super::requests::{TOPIC, set_config};
-use crate::common::{NON_IDEMPOTENT, batch, decode_fetched, fetch_request, produce_request};
+use crate::common::{
+    NON_IDEMPOTENT, batch, decode_fetched, fetch_request, partition_log_name, produce_request,
+};
 use crate::faulty_store::FaultyStore;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -399,6 +403,16 @@ fn upload_delays_only_diskless_topics_and_partitions_stay_in_order() {
     set_diskless(&mut scenario, "false");
     scenario.run_load(&[1], 2);
     assert_eq!(scenario.produce_mebibyte(), 0);
+    // The group coordinator relies on its writes completing in order, however large they are.
+    let (names, value) = ((0..80).map(|index| format!("test/{index}")), vec![0; 60_000]);
+    let names: Vec<_> = names.collect();
+    let large = names.iter().map(|name| set_register(name, &value)).collect();
+    let large = scenario.simulation.server(1).broker.propose(large);
+    scenario.simulation.wait_for(large).unwrap();
+    scenario.simulation.advance(Duration::from_secs(2));
+    let behind_stall = scenario.simulation.call(1, request("t", "rejected"), 9).unwrap();
+    let error = behind_stall.responses[0].partition_responses[0].error_code;
+    assert_eq!(error, ResponseError::KafkaStorageError.code());
     assert_eq!(*scenario.seen.lock().unwrap(), []);
     scenario.simulation.set_store_read_only(1, false);
     assert!(scenario.is_consistent());
@@ -424,4 +438,36 @@ fn journal_is_bounded_while_the_bucket_is_down_and_other_writes_continue() {
         let response = simulation.call(1, request("t", "resumed"), 9).unwrap();
         response.responses[0].partition_responses[0].error_code == 0
     });
+}
+
+#[test]
+fn broker_without_the_bucket_abandons_a_segment_that_a_peer_has_uploaded() {
+    let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
+    let segment_count = |simulation: &Simulation| {
+        simulation.runtime.block_on(simulation.bucket.list(Some(&"segment".into())).count())
+    };
+    scenario.simulation.set_store_read_only(1, true);
+    (0..10).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
+    scenario.simulation.advance(Duration::from_secs(15));
+    let uploaded_by_peers = segment_count(&scenario.simulation);
+    scenario.simulation.set_store_read_only(1, false);
+    scenario.simulation.advance(Duration::from_secs(5));
+    assert!(uploaded_by_peers > 0 && segment_count(&scenario.simulation) == uploaded_by_peers);
+}
+
+#[test]
+fn queued_records_do_not_use_up_the_room_for_other_writes_while_the_bucket_is_down() {
+    let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
+    let (log, payload) =
+        (partition_log_name(&scenario.simulation.server(1), "other"), vec![0; 3 << 20]);
+    let append = || WriteBatch::from(Command::Append(Append::new(&log, &payload)));
+    let mut writes = Vec::new();
+    for port in 1..=3 {
+        scenario.simulation.set_store_read_only(port, true);
+        writes.extend((0..20).map(|_| scenario.simulation.server(port).broker.propose(append())));
+    }
+    let results = scenario.simulation.wait_for(futures_util::future::join_all(writes));
+    assert!(results.iter().all(Result::is_ok));
+    let write = scenario.simulation.server(1).broker.propose(set_register("test", b"").into());
+    scenario.simulation.wait_for(write).unwrap();
 }
