@@ -153,9 +153,9 @@ pub enum AdminError {
     /// A storage is inaccessible, empty, incomplete or of another format version.
     Storage(OpenError),
     /// The source of a copy has lost data.
-    DamagedSource(Damage),
-    /// The destination of a copy is damaged.
-    DamagedDestination(Damage),
+    CorruptSource(Damage),
+    /// The destination of a copy is corrupt.
+    CorruptDestination(Damage),
     /// The destination holds something other than an unmodified copy of the source.
     ForeignDestination,
     /// The source has lost or replaced payloads that an earlier run copied.
@@ -170,8 +170,8 @@ impl fmt::Display for AdminError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Storage(error) => error.fmt(f),
-            Self::DamagedSource(damage) => write!(f, "the source has lost data: {damage}"),
-            Self::DamagedDestination(damage) => write!(f, "the destination is damaged: {damage}"),
+            Self::CorruptSource(damage) => write!(f, "the source has lost data: {damage}"),
+            Self::CorruptDestination(damage) => write!(f, "the destination is corrupt: {damage}"),
             Self::ForeignDestination => f.write_str(
                 "the destination holds another cluster, or a copy that a broker has written to",
             ),

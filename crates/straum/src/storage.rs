@@ -54,7 +54,9 @@ const MAX_CONCURRENT_HEADS: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum StoreOpenError {
     /// The URL is malformed.
-    #[error("invalid URL: {0}")]
+    #[error(
+        "invalid URL: {0}; expected postgres://HOST/DATABASE, s3://BUCKET/PREFIX or file:///DIRECTORY"
+    )]
     InvalidUrl(#[from] url::ParseError),
     /// The URL does not name a supported kind of storage.
     #[error(

@@ -35,7 +35,7 @@ use crate::system;
 
 /// The register in which a copy records its source. It exists in any journal that began as a copy.
 pub const ORIGIN_REGISTER: &str = "copy/origin";
-/// The number of attempts in a row that may find the source damaged without copying anything. A
+/// The number of attempts in a row that may find the source corrupt without copying anything. A
 /// file that a running broker has just replaced looks like damage.
 const MAX_FRUITLESS_ATTEMPTS: u32 = 5;
 /// The number of logs whose last payload is compared with the source on the next run.
@@ -125,7 +125,7 @@ pub fn copy(
         let result = attempt();
         let has_progressed = copied_bytes.load(Ordering::Relaxed) > before_bytes;
         fruitless_attempts = if has_progressed { 0 } else { fruitless_attempts + 1 };
-        if !matches!(result, Err(AdminError::DamagedSource(_)))
+        if !matches!(result, Err(AdminError::CorruptSource(_)))
             || fruitless_attempts == MAX_FRUITLESS_ATTEMPTS
         {
             return result;
@@ -187,7 +187,7 @@ impl<'a> CopyRun<'a> {
         if let Some(damage) =
             copy.findings.damage.iter().find(|damage| damage.problem != INTERRUPTED)
         {
-            return Err(AdminError::DamagedDestination(damage.clone()));
+            return Err(AdminError::CorruptDestination(damage.clone()));
         }
         if previous.as_ref().is_some_and(|previous| previous.source_end > view.end.position)
             || has_diverged(&view, &copy, format)?
@@ -329,7 +329,7 @@ impl<'a> CopyRun<'a> {
 }
 
 fn lost(view: &View, slot: u32, damage: Option<Damage>) -> AdminError {
-    AdminError::DamagedSource(damage.unwrap_or_else(|| {
+    AdminError::CorruptSource(damage.unwrap_or_else(|| {
         let name = view.state.logs.get_by_slot(slot).map_or("", |(name, _)| name);
         Damage::new(TopicNames::new(&view.state).name_log(name).to_string(), "lacks records")
     }))

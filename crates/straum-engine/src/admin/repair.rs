@@ -1,4 +1,4 @@
-//! Makes a damaged journal usable again. Lost offsets get placeholders, so that every other payload
+//! Makes a corrupt journal usable again. Lost offsets get placeholders, so that every other payload
 //! keeps its offset, and no offset is assigned twice.
 
 use std::collections::BTreeSet;
@@ -68,7 +68,7 @@ impl Assessment {
         let part = &self.view.parts[index];
         let is_listed =
             part.data_objects.is_some() || matches!(output.storage, Storage::Directory(_));
-        let Some(sorted) = part.segment().filter(|_| !part.is_damaged && is_listed) else {
+        let Some(sorted) = part.segment().filter(|_| !part.is_corrupt && is_listed) else {
             return Ok(false);
         };
         let (mut rows, mut has_holes) = (Vec::new(), false);
@@ -241,7 +241,7 @@ impl Assessment {
                     moved.map_err(io_error(&bucket.object_key(location)))?;
                 }
                 // These stay in place too, since they may hold intact payloads.
-                for location in &self.damaged_objects {
+                for location in &self.corrupt_objects {
                     bucket
                         .copy_into(*location, directory)
                         .map_err(io_error(&bucket.object_key(*location)))?;

@@ -27,7 +27,7 @@ pub struct Assessment {
     pub(super) format: RecordFormat,
     pub(super) findings: Findings,
     /// The data objects that are corrupt or missing.
-    pub(super) damaged_objects: BTreeSet<ObjectLocation>,
+    pub(super) corrupt_objects: BTreeSet<ObjectLocation>,
     /// The indexed aborts of the logs with losses, by slot and the offset of the control record.
     pub(super) aborts: BTreeMap<(u32, Offset), IndexedAbort>,
 }
@@ -53,9 +53,9 @@ pub fn verify(
     // A running broker deletes files and appends to the journal, which can look like damage once.
     for round in 1.. {
         let view = View::open(storage, format, false)?;
-        let (findings, damaged_objects, aborts) = Default::default();
+        let (findings, corrupt_objects, aborts) = Default::default();
         let mut assessment =
-            Assessment { view, format: format.clone(), findings, damaged_objects, aborts };
+            Assessment { view, format: format.clone(), findings, corrupt_objects, aborts };
         assessment.scan(&mut intact, progress)?;
         let damage = &assessment.findings.damage;
         if damage.is_empty() || *damage == previous_damage || round == MAX_ROUNDS {
@@ -110,12 +110,12 @@ impl Assessment {
     /// Reads all parts, and finds the retained offsets without a payload. Of the segments named in
     /// `intact`, it reads only the rows.
     fn scan(&mut self, intact: &mut HashSet<String>, progress: Progress<'_>) -> Result<()> {
-        let Self { view, findings, damaged_objects, .. } = self;
+        let Self { view, findings, corrupt_objects, .. } = self;
         *findings = view.findings.clone();
         let (selection, total_bytes) = (view.select_all(), retained_bytes(&view.state));
         // The offsets of each log that are not accounted for yet.
         let (mut remaining, mut read_bytes) = (selection.clone(), 0);
-        let mut damaged = BTreeSet::new();
+        let mut corrupt = BTreeSet::new();
         let is_intact = |index: usize| {
             view.parts[index].segment().is_some_and(|sorted| intact.contains(&sorted.name()))
         };
@@ -146,8 +146,8 @@ impl Assessment {
                     Item::Row(slot, _, summary) => (slot, summary.next_offset..summary.next_offset),
                     Item::Damage(damage, object) => {
                         findings.add_damage(damage);
-                        damaged_objects.extend(object);
-                        damaged.insert(index);
+                        corrupt_objects.extend(object);
+                        corrupt.insert(index);
                         return Ok(());
                     }
                 };
@@ -166,8 +166,8 @@ impl Assessment {
                 .add_damage(Damage::new("the journal", "lacks payloads that its state refers to"));
         }
         for (index, part) in view.parts.iter_mut().enumerate() {
-            part.is_damaged |= damaged.contains(&index);
-            intact.extend(part.segment().filter(|_| !part.is_damaged).map(|sorted| sorted.name()));
+            part.is_corrupt |= corrupt.contains(&index);
+            intact.extend(part.segment().filter(|_| !part.is_corrupt).map(|sorted| sorted.name()));
         }
         Ok(())
     }
@@ -176,13 +176,13 @@ impl Assessment {
         self.findings.holes.values().flatten().map(|hole| hole.end - hole.start).sum()
     }
 
-    /// Replaces the damaged segments whose entries the journal still has, if that saves anything.
+    /// Replaces the corrupt segments whose entries the journal still has, if that saves anything.
     fn rebuild_from_journal(&mut self, intact: &mut HashSet<String>) -> Result<()> {
         let (lost_offsets, mut replaced) = (self.lost_offsets(), Vec::new());
         for index in 0..self.view.parts.len() - 1 {
             let part = &self.view.parts[index];
             if lost_offsets > 0
-                && part.is_damaged
+                && part.is_corrupt
                 && let Some(state) = self.view.rebuild(&self.format, &part.positions)?
             {
                 let rebuilt = Source::Rebuilt(Box::new(state));

@@ -37,7 +37,7 @@ pub(super) struct Part {
     pub(super) source: Source,
     /// The data objects that the segment list records for it, if it is listed.
     pub(super) data_objects: Option<Vec<DataObjectRange>>,
-    pub(super) is_damaged: bool,
+    pub(super) is_corrupt: bool,
 }
 
 #[derive(Debug)]
@@ -52,8 +52,8 @@ pub(super) enum Source {
 
 impl Part {
     fn new(positions: Range<Position>, source: Source) -> Self {
-        let is_damaged = matches!(source, Source::Lost);
-        Self { positions, source, data_objects: None, is_damaged }
+        let is_corrupt = matches!(source, Source::Lost);
+        Self { positions, source, data_objects: None, is_corrupt }
     }
 
     fn from_segment(sorted: SortedSegment) -> Self {
@@ -125,7 +125,7 @@ impl View {
         if let Storage::Bucket(bucket) = storage
             && let Some(reason) = bucket.halt_reason().map_err(io_error("entry/"))?
         {
-            let problem = format!("was halted because {reason}");
+            let problem = format!("needs a repair because {reason}");
             replay.handle(JournalItem::Damage(Damage::new("the journal", problem)));
             replay.handle(JournalItem::OpenEnd);
         }
@@ -166,7 +166,7 @@ impl View {
         }
         match self.findings.damage.last() {
             Some(damage) if self.is_degraded || self.findings.has_losses() => {
-                Err(AdminError::DamagedSource(damage.clone()))
+                Err(AdminError::CorruptSource(damage.clone()))
             }
             _ => Ok(()),
         }
@@ -498,9 +498,9 @@ impl<'a> Catalog<'a> {
                 parts.push(Part::from_segment(merged));
                 continue;
             }
-            let is_damaged = !is_listed && self.get(id)?.is_none();
+            let is_corrupt = !is_listed && self.get(id)?.is_none();
             let data_objects = Some(listed.data_objects);
-            parts.push(Part { data_objects, is_damaged, ..Part::from_segment(listed.sorted) });
+            parts.push(Part { data_objects, is_corrupt, ..Part::from_segment(listed.sorted) });
         }
         let mut position = match (parts.last(), self.storage, self.ids.first()) {
             (Some(last), ..) => last.positions.end,
@@ -524,9 +524,9 @@ impl<'a> Catalog<'a> {
                 for index in (from..to).rev() {
                     let id = self.ids[index];
                     if let Some(sorted) = self.get(id)? {
-                        let is_damaged = index + 1 < to || self.salvaged.contains(&id);
+                        let is_corrupt = index + 1 < to || self.salvaged.contains(&id);
                         part = Part {
-                            is_damaged: is_damaged | !self.has_retained_wal(&sorted)?,
+                            is_corrupt: is_corrupt | !self.has_retained_wal(&sorted)?,
                             ..Part::from_segment(sorted)
                         };
                         break;

@@ -54,7 +54,7 @@ pub(super) enum Item {
     Chunk(u32, Chunk),
     /// The end of the payloads of the log in this slot, with the offset at which they began.
     Row(u32, Offset, LogSummary),
-    /// A damaged file, and its location if it is a data object.
+    /// A corrupt file, and its location if it is a data object.
     Damage(Damage, Option<ObjectLocation>),
 }
 

@@ -36,7 +36,7 @@ fn populate(is_bucket: bool, seed: u64, entries: usize) -> (Location, Journal, W
     (location, journal, workload)
 }
 
-/// Returns the damaged versions of a file. `None` stands for removing it.
+/// Returns the corrupt versions of a file. `None` stands for removing it.
 fn harms(
     bytes: &[u8],
     older: Option<&Vec<u8>>,
@@ -70,8 +70,8 @@ enum Verdict {
     RepairedWithUnknownLoss,
 }
 
-/// Checks everything that is promised about a damaged journal.
-fn check_damaged(location: &Location, expected: &Contents, is_last_file: bool) -> Verdict {
+/// Checks everything that is promised about a corrupt journal.
+fn check_corrupt(location: &Location, expected: &Contents, is_last_file: bool) -> Verdict {
     let (before, report) = (location.files(), verify(location));
     assert!(location.files() == before, "verifying has modified the storage");
     let trial = Location::new(location.is_bucket(), &before);
@@ -164,7 +164,7 @@ fn run_campaign(is_bucket: bool) {
                     None => files.remove(name),
                 };
                 let verdict =
-                    check_damaged(&Location::new(is_bucket, &files), &expected, name == last_file);
+                    check_corrupt(&Location::new(is_bucket, &files), &expected, name == last_file);
                 *verdicts.entry(verdict).or_insert(0) += 1;
             }
         }
@@ -186,9 +186,9 @@ fn campaign_on_bucket() {
     run_campaign(true);
 }
 
-/// Several files are damaged at once, so that the journal cannot make up for a segment.
+/// Several files are corrupt at once, so that the journal cannot make up for a segment.
 #[test]
-fn campaign_with_several_damaged_files() {
+fn campaign_with_several_corrupt_files() {
     let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for (seed, is_bucket) in (0..seeds).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -213,7 +213,7 @@ fn campaign_with_several_damaged_files() {
                 }
             }
             println!("checking");
-            check_damaged(&Location::new(is_bucket, &files), &expected, false);
+            check_corrupt(&Location::new(is_bucket, &files), &expected, false);
         }
     }
 }
@@ -421,7 +421,7 @@ fn copy_refuses_a_source_that_was_rolled_back_or_has_lost_data() {
     files
         .remove(&files.keys().filter(|name| name.contains(".sorted")).nth_back(1).unwrap().clone());
     let result = copy(&Location::new(false, &files), &Location::new(true, &Files::new()));
-    assert!(matches!(result, Err(AdminError::DamagedSource(_))), "{result:?}");
+    assert!(matches!(result, Err(AdminError::CorruptSource(_))), "{result:?}");
 }
 
 /// Removes the first file whose name contains `kind` and whose content contains `marker`, or
@@ -459,18 +459,18 @@ fn copy_and_repair_survive_the_loss_of_their_snapshots() {
         let (source, journal, _) = populate(false, 11, 40);
         let backup = Location::new(is_bucket, &Files::new());
         copy(&source, &backup).unwrap();
-        let damaged = without_newest_segments(&backup, 1);
-        repair(&damaged);
-        let mut repaired = damaged.start(false).unwrap();
+        let corrupt = without_newest_segments(&backup, 1);
+        repair(&corrupt);
+        let mut repaired = corrupt.start(false).unwrap();
         assert!(repaired.contents() == journal.contents());
         repaired.append(&topic_log(1, 0), b"p0 after the repair");
         repaired.shut_down();
         let expected = repaired.contents();
         drop(repaired);
         for count in [1, 2] {
-            let damaged = without_newest_segments(&damaged, count);
-            repair(&damaged);
-            let contents = damaged.start(false).unwrap().contents();
+            let corrupt = without_newest_segments(&corrupt, count);
+            repair(&corrupt);
+            let contents = corrupt.start(false).unwrap().contents();
             let is_plain = |(_, payload): &(_, &Vec<u8>)| payload[0] == b'p';
             assert!(contents.records().filter(is_plain).eq(expected.records().filter(is_plain)));
         }
@@ -558,11 +558,11 @@ fn broker_does_not_start_from_the_first_snapshot_of_a_finished_copy() {
     copy(&source, &backup).unwrap();
     workload.run(&mut journal, 20);
     copy(&source, &backup).unwrap();
-    let damaged = without_newest_segments(&backup, 1);
-    assert!(damaged.start(false).is_err());
-    assert!(!verify(&damaged).has_unknown_losses);
-    repair(&damaged);
-    assert!(damaged.start(false).unwrap().contents() == journal.contents());
+    let corrupt = without_newest_segments(&backup, 1);
+    assert!(corrupt.start(false).is_err());
+    assert!(!verify(&corrupt).has_unknown_losses);
+    repair(&corrupt);
+    assert!(corrupt.start(false).unwrap().contents() == journal.contents());
 }
 
 #[test]

@@ -283,9 +283,9 @@ fn objects_of_deleted_topic_are_garbage_collected() {
     assert_eq!(sim.message_numbers(1, "a").len(), 20);
 }
 
-/// The oldest segment stays live, so the damaged one cannot simply be dropped from the front.
+/// The oldest segment stays live, so the corrupt one cannot simply be dropped from the front.
 #[test]
-fn rewriting_steps_over_damaged_object_and_drops_it_once_dead() {
+fn rewriting_steps_over_corrupt_object_and_drops_it_once_dead() {
     type Damage = fn(&[u8]) -> Option<Vec<u8>>;
     let damages: [Damage; 3] =
         [|_| None, |bytes| Some(bytes[..70].to_vec()), |bytes| Some(vec![0; bytes.len()])];

@@ -34,7 +34,7 @@ fn run_maintenance(engine: &mut SimulatedEngine) {
 
 /// Creates a journal in which "kept" and "filler" share every segment, and "sparse" has payloads
 /// only in the first and the last. A payload's timestamp is its offset. Then damages one file.
-fn damaged_journal(damage: Damage, index: usize) -> (SimulatedFileSystem, SimulatedEngine, String) {
+fn corrupt_journal(damage: Damage, index: usize) -> (SimulatedFileSystem, SimulatedEngine, String) {
     let files = SimulatedFileSystem::new(1);
     let mut engine = open(&files, options(SEGMENT_BYTES));
     let (payload_bytes, fillers) =
@@ -95,7 +95,7 @@ fn damage_fails_only_its_own_range_and_is_dropped_once_dead() {
         [Rows, Payload, Truncated, Missing, MissingWal].map(|damage| [(damage, 1), (damage, 5)]);
     for (damage, index) in cases.into_iter().flatten() {
         println!("{damage:?} in file {index}");
-        let (files, mut engine, name) = damaged_journal(damage, index);
+        let (files, mut engine, name) = corrupt_journal(damage, index);
         let lost = unreadable_offsets(&engine, &name);
         let (first, end) = (lost[0], lost[lost.len() - 1] + 1);
         assert!(lost.len() < 12 && lost.iter().copied().eq(first..end), "{lost:?}");

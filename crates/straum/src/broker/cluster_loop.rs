@@ -160,7 +160,7 @@ impl ClusterLoop {
 
     pub(super) fn run(mut self) -> Result<(), FatalError> {
         let result = self.run_until_stopped();
-        if let Err(FatalError::Replica(JournalError::Halted(reason))) = &result {
+        if let Err(FatalError::Replica(JournalError::Diverged(reason))) = &result {
             let journal = &self.cluster().journal;
             journal.runtime().block_on(journal.halt_cluster(reason.clone()));
         }

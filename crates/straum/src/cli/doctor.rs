@@ -29,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 const WRONG_PROTOCOL_HINT: &str = "Check that this port belongs to a Kafka broker. If the listener \
-    uses TLS, set security.protocol to SSL or SASL_SSL in --command-config.";
+    uses TLS, set security.protocol to SSL or SASL_SSL in --command-config. A broker that has lost \
+    its storage also closes connections: check its log.";
 
 const AUTHENTICATION_HINT: &str = "The listener may require SASL authentication. Pass the client's \
     properties with --command-config FILE.";
@@ -124,12 +125,12 @@ impl<T: Read + Write> Transport for T {}
 pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     let (target, config) = (&args.target, args.command_config.as_deref());
     let result = match target.parse::<ListenAddress>() {
-        _ if args.journal.is_some() => check_storage(args, out).map(|()| true),
+        _ if args.journal.is_some() => check_storage(args, out),
         Ok(address) => check_broker(&address.host_and_port(), config, out),
         Err(_)
             if target.contains("://") || is_memory_url(target) || target.contains(['=', '@']) =>
         {
-            check_storage(args, out).map(|()| true)
+            check_storage(args, out)
         }
         Err(_) => check_broker(target, config, out),
     };
@@ -139,7 +140,8 @@ pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     })
 }
 
-fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<(), DoctorError> {
+/// Returns whether the storage is usable, and would stay so after a database failover.
+fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<bool, DoctorError> {
     let urls = StorageUrls::parse(&args.target, args.journal.as_deref())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let unusable = |source| DoctorError::Storage { url: urls.to_string(), source };
@@ -154,22 +156,39 @@ fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<(), DoctorEr
         }
         StorageUrls::Database(_) => {}
     }
-    let Some(database) = database else { return Ok(()) };
+    let Some(database) = database else { return Ok(true) };
     let durability =
         runtime.block_on(database.read_durability()).map_err(|error| unusable(error.into()))?;
     let version = &durability.version;
     writeln!(out, "✓ {database:?} is a PostgreSQL {version} primary with fsync on")?;
     writeln!(out, "✓ the role has the privileges that a broker needs")?;
     let names = &durability.standby_names;
-    Ok(match (durability.warning(), durability.standbys) {
-        (Some(warning), _) => writeln!(out, "! {warning}"),
+    let mut is_usable = names.is_empty() || durability.standbys != Some(0);
+    match (durability.warning(), durability.standbys) {
+        (Some(warning), _) => writeln!(out, "{} {warning}", if is_usable { '!' } else { '✗' }),
         (None, Some(count)) => {
             writeln!(out, "✓ commits wait for {names} (connected standbys: {count})")
         }
         (None, None) => {
             writeln!(out, "✓ commits wait for {names} (grant pg_monitor to see the standbys)")
         }
-    }?)
+    }?;
+    for (host, role) in runtime.block_on(database.probe_hosts()) {
+        match role {
+            Ok(role) if role.is_primary => writeln!(out, "✓ {host} accepts writes"),
+            Ok(role) if role.standby_names.is_empty() => writeln!(
+                out,
+                "! {host} is a standby without synchronous_standby_names, so its commits would \
+                 not be replicated after a promotion"
+            ),
+            Ok(_) => writeln!(out, "✓ {host} is a standby"),
+            Err(error) => {
+                is_usable = false;
+                writeln!(out, "✗ {host}: {error}")
+            }
+        }?;
+    }
+    Ok(is_usable)
 }
 
 /// Returns whether every advertised address is usable.

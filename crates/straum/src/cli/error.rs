@@ -68,7 +68,7 @@ pub(super) enum ServeError {
         "cannot use {location}: {source}. Run `straum storage verify {location}` to see what is \
          affected, then restore a backup or run `straum storage repair`"
     )]
-    DamagedStorage { location: String, source: BoxError },
+    CorruptStorage { location: String, source: BoxError },
     #[error(
         "cannot use {location}: {}. Run that `straum storage` command again to finish it",
         OpenError::Incomplete
@@ -100,7 +100,7 @@ impl ServeError {
             | OpenError::Missing { .. }
             | OpenError::Forked { .. }
             | OpenError::JournalIdMismatch { .. } => {
-                Self::DamagedStorage { location, source: source.into() }
+                Self::CorruptStorage { location, source: source.into() }
             }
             _ => Self::unusable(&location, source),
         }
@@ -128,7 +128,7 @@ impl ServeError {
             | Self::UsersFile { .. }
             | Self::Jwks { .. } => 2,
             Self::UnusableStorage { .. }
-            | Self::DamagedStorage { .. }
+            | Self::CorruptStorage { .. }
             | Self::IncompleteStorage { .. } => 3,
             Self::Fatal(_) => 4,
         }

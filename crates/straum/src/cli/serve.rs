@@ -119,7 +119,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     std::mem::forget(runtime);
     result.map_err(|error| match error {
         ServeError::Fatal(error) if error.is_data_loss() => {
-            ServeError::DamagedStorage { location, source: error.into() }
+            ServeError::CorruptStorage { location, source: error.into() }
         }
         ServeError::Fatal(FatalError::WrongCluster(error)) => {
             ServeError::unusable(&location, error)
@@ -216,6 +216,9 @@ fn open_clustered(
     let probed = runtime.block_on(probe).map_err(|error| ServeError::unusable(&url, error))?;
     let now = probed.map_err(|error| to_serve_error(settings, url, error.into()))?;
     let journal = journal.map_err(|error| match error {
+        OpenError::Io { error: ref cause, .. } if cause.kind() == io::ErrorKind::UnexpectedEof => {
+            ServeError::CorruptStorage { location: url.clone(), source: error.into() }
+        }
         OpenError::Io { .. } => ServeError::unreachable(url, error),
         _ => ServeError::open(&url, error),
     })?;

@@ -56,9 +56,9 @@ Exit codes:
   1  An address cannot be bound, object storage is unreachable, the disk is full, or a system
      call failed. PostgreSQL is waited for
   2  A setting is unknown or invalid, or an older broker advertises the same address
-  3  The storage is locked, corrupt or halted, does not hold the expected cluster, has an
+  3  The storage is locked, corrupt or forked, does not hold the expected cluster, has an
      unsupported format version, rejects the broker, or is not safe to use. To inspect and repair
-     damaged storage, see `straum storage --help`
+     corrupt storage, see `straum storage --help`
   4  A write or an fsync failed. Acknowledged writes are safe; restart the broker to recover";
 
 /// The options of `straum serve`.

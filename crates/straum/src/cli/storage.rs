@@ -23,8 +23,8 @@ use crate::storage::cluster_storage::{
 use crate::storage::location::{self, LocationError};
 use output::Printer;
 
-/// The exit code for storage that is damaged, or that cannot be used as it is.
-const EXIT_DAMAGED: u8 = 3;
+/// The exit code for storage that is corrupt, or that cannot be used as it is.
+const EXIT_CORRUPT: u8 = 3;
 /// A running broker writes to its bucket at least once in this time.
 const BROKER_SILENCE: Duration = Duration::from_secs(5);
 /// The registers that describe a cluster's running brokers, which a copy does not have.
@@ -32,7 +32,8 @@ const BROKER_REGISTERS: [&str; 3] = [BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SEC
 
 const MANUAL: &str = "\
 A LOCATION is a data directory, as in `serve --data-dir`, or a URL, as in `serve --store`. For a
-cluster that uses `serve --journal`, name that database too.
+cluster that uses `serve --journal`, name that database with --journal, or in `copy` with
+--from-journal or --to-journal.
 
 Examples:
   # Back up a broker while it runs. Run it again to copy only what is new
@@ -48,7 +49,7 @@ Exit codes:
   0  Success; verify found no damage
   1  The storage is unreachable or in use, or a system call failed
   2  Usage error
-  3  The storage is damaged, incomplete or not what the command needs";
+  3  The storage is corrupt, incomplete or not what the command needs";
 
 /// The arguments of `straum storage`.
 #[derive(Debug, clap::Args)]
@@ -78,7 +79,7 @@ enum Action {
         #[command(flatten)]
         location: Location,
     },
-    /// Make damaged storage usable again, giving up what cannot be recovered.
+    /// Make corrupt storage usable again, giving up what cannot be recovered.
     ///
     /// Without --accept-data-loss, this only prints what would be given up. All other records keep
     /// their offsets, and consumers skip the lost ones. Replaced files are moved to quarantine/
@@ -120,7 +121,7 @@ struct Location {
 
 impl Location {
     fn open(&self, access: Access, runtime: &Runtime) -> Result<(Storage, String), StorageError> {
-        open(&self.location, self.journal.as_deref(), access, runtime)
+        open(&self.location, ("--journal", self.journal.as_deref()), access, runtime)
     }
 }
 
@@ -134,8 +135,9 @@ enum StorageError {
     Memory,
     #[error("cannot open {0}: {1}")]
     Directory(String, io::Error),
-    #[error("cannot use {0}: {1}")]
-    Location(String, StorageOpenError),
+    /// The last field is the option that names this location's journal.
+    #[error("cannot use {}: {}", .0, .1.to_string().replace("--journal", .2))]
+    Location(String, StorageOpenError, &'static str),
     #[error("cannot use {0}: no cluster data was found there; check the path or URL")]
     Empty(String),
     #[error("cannot {action}: {source}{}", next_step(source))]
@@ -144,12 +146,15 @@ enum StorageError {
 
 fn next_step(error: &AdminError) -> &'static str {
     match error {
-        AdminError::DamagedSource(_) => {
+        AdminError::CorruptSource(_) => {
             ". Run `straum storage verify` on the source to see what is affected"
         }
-        AdminError::DamagedDestination(_)
+        AdminError::CorruptDestination(_)
         | AdminError::ForeignDestination
-        | AdminError::DivergedSource => ". It was not modified; copy to an empty location instead",
+        | AdminError::DivergedSource => {
+            ". It was not modified; copy to an empty location instead, such as a new \
+             directory, prefix or ?schema=NAME"
+        }
         AdminError::InUse => ". Stop it, and run this command again",
         AdminError::Storage(OpenError::Incomplete) => {
             ". Run that command again to finish it. `straum storage repair` helps only if an earlier \
@@ -169,16 +174,16 @@ impl StorageError {
 
     fn exit_code(&self) -> u8 {
         match self {
-            Self::Directory(_, error) if error.kind() == io::ErrorKind::NotFound => EXIT_DAMAGED,
-            Self::Location(_, error) if error.is_unreachable() => 1,
+            Self::Directory(_, error) if error.kind() == io::ErrorKind::NotFound => EXIT_CORRUPT,
+            Self::Location(_, error, _) if error.is_unreachable() => 1,
             Self::Io(_)
             | Self::Directory(..)
             | Self::Admin {
                 source: AdminError::InUse | AdminError::Storage(OpenError::Io { .. }),
                 ..
             } => 1,
-            Self::Urls(_) | Self::Memory | Self::Location(_, StorageOpenError::Bucket(_)) => 2,
-            Self::Location(..) | Self::Empty(_) | Self::Admin { .. } => EXIT_DAMAGED,
+            Self::Urls(_) | Self::Memory | Self::Location(_, StorageOpenError::Bucket(_), _) => 2,
+            Self::Location(..) | Self::Empty(_) | Self::Admin { .. } => EXIT_CORRUPT,
         }
     }
 }
@@ -199,7 +204,7 @@ pub(super) fn run(args: &StorageArgs) -> ExitCode {
     });
     match result {
         Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(EXIT_DAMAGED),
+        Ok(false) => ExitCode::from(EXIT_CORRUPT),
         Err(
             StorageError::Io(error)
             | StorageError::Admin {
@@ -271,8 +276,10 @@ fn run_action(
         }
         Action::Copy { from, to, from_journal, to_journal } => {
             let started_at = Instant::now();
-            let (source, from) = &open(from, from_journal.as_deref(), Access::Read, runtime)?;
-            let (destination, to) = &open(to, to_journal.as_deref(), Access::Create, runtime)?;
+            let (source, from) =
+                &open(from, ("--from-journal", from_journal.as_deref()), Access::Read, runtime)?;
+            let (destination, to) =
+                &open(to, ("--to-journal", to_journal.as_deref()), Access::Create, runtime)?;
             let copy = |progress: Progress<'_>| {
                 admin::copy(source, destination, format, &BROKER_REGISTERS, progress)
             };
@@ -294,7 +301,7 @@ enum Access {
 /// Opens a location, and returns it with a name that has no password.
 fn open(
     location: &str,
-    journal: Option<&str>,
+    (journal_option, journal): (&'static str, Option<&str>),
     access: Access,
     runtime: &Runtime,
 ) -> Result<(Storage, String), StorageError> {
@@ -307,7 +314,7 @@ fn open(
         }
         let (dir, name) = (Path::new(location), location.to_owned());
         location::check_data_dir(dir)
-            .map_err(|error| StorageError::Location(name.clone(), error.into()))?;
+            .map_err(|error| StorageError::Location(name.clone(), error.into(), journal_option))?;
         let storage = match access {
             Access::Read => Storage::read_directory(dir),
             Access::Modify => dir.metadata().and_then(|_| Storage::lock_directory(dir)),
@@ -322,7 +329,7 @@ fn open(
         Err(StorageOpenError::Location(LocationError::NoCluster)) => {
             Err(StorageError::Empty(urls.to_string()))
         }
-        Err(error) => Err(StorageError::Location(urls.to_string(), error)),
+        Err(error) => Err(StorageError::Location(urls.to_string(), error, journal_option)),
     }
 }
 

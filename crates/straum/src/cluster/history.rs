@@ -15,22 +15,22 @@ use crate::storage::journal_store::EntryLookup;
 pub enum JournalError {
     /// The storage has lost or changed something that the journal needs.
     #[error("the object {name} {fault}")]
-    Damaged {
+    BrokenChain {
         /// The object's name.
         name: String,
         /// What is wrong with it.
         fault: ChainFault,
     },
     /// A journal in a database has gone backwards or forked. All brokers must stop.
-    #[error("the journal is halted because {0}")]
-    Halted(String),
+    #[error("the cluster is stopped for repair because {0}")]
+    Diverged(String),
     /// The replica has stopped for another reason.
     #[error(transparent)]
     Replica(ReplicaFailure),
 }
 
 impl JournalError {
-    pub(super) fn damaged(
+    pub(super) fn from_fault(
         store: &ClusterStorage,
         location: ObjectLocation,
         fault: ChainFault,
@@ -39,9 +39,9 @@ impl JournalError {
             ObjectLocation::Entry(position)
                 if store.profile.has_database() && fault != ChainFault::Corrupt =>
             {
-                Self::Halted(format!("entry {position} {fault}"))
+                Self::Diverged(format!("entry {position} {fault}"))
             }
-            _ => Self::Damaged { name: store.object_name(location), fault },
+            _ => Self::BrokenChain { name: store.object_name(location), fault },
         }
     }
 
@@ -68,8 +68,8 @@ impl From<object_store::Error> for CheckError {
     }
 }
 
-fn damaged(store: &ClusterStorage, location: ObjectLocation, fault: ChainFault) -> CheckError {
-    CheckError::Failed(JournalError::damaged(store, location, fault))
+fn chain_error(store: &ClusterStorage, location: ObjectLocation, fault: ChainFault) -> CheckError {
+    CheckError::Failed(JournalError::from_fault(store, location, fault))
 }
 
 /// Checks that the storage has the last entry before `end`.
@@ -90,11 +90,11 @@ pub(super) async fn check_last_entry(
             return Err(CheckError::Failed(JournalError::Replica(failure)));
         }
         EntryLookup::Diverged(reason) => {
-            return Err(CheckError::Failed(JournalError::Halted(reason)));
+            return Err(CheckError::Failed(JournalError::Diverged(reason)));
         }
         EntryLookup::Unknown => return Err(CheckError::Inconclusive),
     };
-    Err(damaged(store, ObjectLocation::Entry(position), fault))
+    Err(chain_error(store, ObjectLocation::Entry(position), fault))
 }
 
 /// How far beyond the end of the journal a check looks.
@@ -128,7 +128,7 @@ pub(super) async fn check_end(
     // Usually, other brokers have just continued the journal.
     match store.journal.read(end.position, end).await {
         EntryLookup::Absent => {
-            Err(damaged(store, ObjectLocation::Entry(end.position), ChainFault::Missing))
+            Err(chain_error(store, ObjectLocation::Entry(end.position), ChainFault::Missing))
         }
         EntryLookup::Unknown => Err(CheckError::Inconclusive),
         _ => Ok(()),
@@ -147,7 +147,9 @@ pub(super) async fn check_start(
         store.objects.find_missing(required)
     );
     checked?;
-    missing?.first().map_or(Ok(()), |location| Err(damaged(store, *location, ChainFault::Missing)))
+    missing?
+        .first()
+        .map_or(Ok(()), |location| Err(chain_error(store, *location, ChainFault::Missing)))
 }
 
 /// Logs which of these listed segments do not exist. Only the reads that need them fail.

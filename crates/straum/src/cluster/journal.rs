@@ -399,7 +399,7 @@ impl SharedJournal {
                     EntryLookup::Overwritten => GetResponse::Overwritten,
                     EntryLookup::Corrupt => GetResponse::Corrupt,
                     EntryLookup::Diverged(reason) => {
-                        return self.failure = Some(JournalError::Halted(reason.clone()));
+                        return self.failure = Some(JournalError::Diverged(reason.clone()));
                     }
                     EntryLookup::Unknown => GetResponse::Unknown,
                 };
@@ -488,7 +488,7 @@ impl SharedJournal {
             }
             failure => return failure,
         };
-        JournalError::damaged(&self.store, location, fault)
+        JournalError::from_fault(&self.store, location, fault)
     }
 
     /// Stops all other brokers, including those that use another database server. The future must
@@ -500,9 +500,9 @@ impl SharedJournal {
         }
         let journal = Arc::clone(&self.store.journal);
         async move {
-            let (halted, ()) =
+            let (recorded, ()) =
                 tokio::join!(timeout(HALT_TIMEOUT, journal.halt(&reason)), sleep(HALT_LINGER));
-            if !matches!(halted, Ok(Ok(()))) {
+            if !matches!(recorded, Ok(Ok(()))) {
                 tracing::warn!("cannot record the halt in PostgreSQL; keep all brokers stopped");
             }
         }
@@ -679,9 +679,9 @@ impl SharedJournal {
         self.peers.broadcast(message);
     }
 
-    /// Makes the next [`poll`](Self::poll) fail, because a peer has halted the cluster.
+    /// Makes the next [`poll`](Self::poll) fail, because a peer has stopped the cluster.
     pub fn handle_halt(&mut self, reason: String) {
-        self.failure = Some(JournalError::Halted(reason));
+        self.failure = Some(JournalError::Diverged(reason));
     }
 
     /// Handles a replica's message from the broker with this instance id.

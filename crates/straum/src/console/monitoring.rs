@@ -56,7 +56,7 @@ async fn handle_readyz(server: Arc<ServerState>) -> Response {
         Some(()) if server.broker.fresh_image().is_some() => {
             return "ready\n".into_response();
         }
-        Some(()) => "not ready: storage is unreachable\n",
+        Some(()) => "not ready: storage is unreachable or confirms no writes\n",
         None => "not ready: the broker is catching up or shutting down\n",
     };
     (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()

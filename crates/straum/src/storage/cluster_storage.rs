@@ -48,8 +48,8 @@ pub enum UrlError {
     Postgres(#[from] ConfigError),
     /// The journal is not in PostgreSQL, or the objects are.
     #[error(
-        "a journal URL must start with postgres://, and goes with an object storage URL. To keep \
-         everything in PostgreSQL, give only its URL"
+        "a separate journal needs a postgres:// URL, and an object storage URL for everything \
+         else. To keep everything in PostgreSQL, give only its URL"
     )]
     Combination,
 }
@@ -237,21 +237,28 @@ impl ClusterStorage {
     /// The same as [`open`](Self::open).
     pub async fn check(urls: &StorageUrls) -> Result<Option<Arc<Database>>, StorageOpenError> {
         let metrics = &Metrics::default();
-        let is_empty = match Self::open(urls, IfEmpty::Fail, None, metrics).await {
-            Err(StorageOpenError::Location(LocationError::NoCluster)) => true,
-            opened => opened.map(|_| false)?,
-        };
         let (config, url) = match urls {
             StorageUrls::Bucket(url) => (None, Some(url)),
             StorageUrls::DatabaseAndBucket(config, url) => (Some(config), Some(url)),
             StorageUrls::Database(config) => (Some(config), None),
         };
+        let mut store = None;
+        if let Some(url) = url {
+            store = Some(open_bucket(url, IfEmpty::Create, metrics).await?);
+        }
+        let is_empty = match Self::open(urls, IfEmpty::Fail, None, metrics).await {
+            Err(StorageOpenError::Location(LocationError::NoCluster)) => true,
+            opened => match opened?.journal.halt_reason().await? {
+                Some(reason) => return Err(LocationError::NeedsRepair(reason).into()),
+                None => false,
+            },
+        };
         let database = config.map(|config| Database::new(config, metrics)).transpose()?;
         if let Some(database) = &database {
+            database.read_cluster().await?; // Passes over a deposed primary.
             database.check_privileges(is_empty).await?;
         }
-        if let Some(url) = url {
-            let store = open_bucket(url, IfEmpty::Create, metrics).await?;
+        if let Some(store) = store {
             Store { uses_conditional_puts: database.is_none(), ..store }.probe().await?;
         }
         Ok(database)

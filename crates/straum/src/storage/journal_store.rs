@@ -22,7 +22,7 @@ pub enum EntryLookup {
     Overwritten,
     /// Its location holds bytes that are no intact entry.
     Corrupt,
-    /// The store no longer has the reader's history, or the cluster is halted, for this reason.
+    /// The store no longer has the reader's history, or the cluster is stopped, for this reason.
     Diverged(String),
     /// The request failed.
     Unknown,

@@ -52,10 +52,16 @@ pub enum LocationError {
     )]
     ForeignJournal(String),
     /// The database holds the journal of a bucket, which is not the one that was given.
-    #[error("the database holds the journal of {0}; use that as --store, and this as --journal")]
+    #[error(
+        "this schema holds the journal of the bucket {0}; name that bucket and pass the database as \
+         --journal, or choose an empty schema with ?schema=NAME"
+    )]
     OtherBucket(String),
     /// The database holds a whole cluster, and a bucket was given.
-    #[error("the database holds a whole cluster; use it as --store, without --journal")]
+    #[error(
+        "this schema holds a whole cluster; use its URL without a bucket, or choose an empty schema \
+         with ?schema=NAME"
+    )]
     NoBucket,
     /// The bucket that the journal with this id has used lacks its marker.
     #[error(
@@ -64,6 +70,9 @@ pub enum LocationError {
          run `straum storage verify`"
     )]
     MissingMarker(String),
+    /// A broker has stopped the cluster, for this reason.
+    #[error("the cluster is stopped for repair because {0}; run `straum storage verify`")]
+    NeedsRepair(String),
     /// A request failed.
     #[error(transparent)]
     Failed(#[from] object_store::Error),

@@ -1,4 +1,4 @@
-//! Tests of `straum storage`, and of brokers whose storage is damaged, with the real binary. The
+//! Tests of `straum storage`, and of brokers whose storage is corrupt, with the real binary. The
 //! engine's `admin` tests cover many more kinds of damage. With `STRAUM_SEEDS` set, the campaign
 //! here runs all its cases rather than a sample.
 

@@ -108,7 +108,7 @@ impl<W: Write> Printer<W> {
         let Report { damage, losses, lost_entries, has_unknown_losses, recovered_topics, .. } =
             report;
         let out = &mut self.out;
-        writeln!(out, "Damaged files:")?;
+        writeln!(out, "Missing or corrupt:")?;
         damage.iter().try_for_each(|damage| writeln!(out, "  {damage}"))?;
         writeln!(out, "Lost records:")?;
         for (log, offsets) in losses {

@@ -37,7 +37,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// one that the connection replaces (`$2`), those that hold locks while they wait for a paused
 /// client, and those that have outlasted every timeout.
 const ADMIT_CONNECTION: &str = "
-    SELECT current_setting('transaction_read_only')::boolean, current_setting('fsync')::boolean, (
+    SELECT current_setting('transaction_read_only')::boolean, current_setting('fsync')::boolean,
+        current_setting('synchronous_standby_names'), (
         SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
         WHERE usename = session_user AND datname = current_database() AND starts_with(query, $1)
             AND (starts_with(query, $2) OR state <> 'idle' AND (
@@ -102,10 +103,13 @@ pub enum PostgresError {
     /// The role lacks this privilege.
     #[error("the role needs {0}; grant that, or connect as the schema's owner")]
     Privilege(String),
-    /// The server did not respond in time.
+    /// The server did not accept a connection in time.
+    #[error("no connection within {0:?}")]
+    ConnectTimeout(Duration),
+    /// A statement did not complete in time.
     #[error(
-        "no response within {0:?}; the server may be unreachable, or waiting for a synchronous \
-         standby"
+        "no response within {0:?}; the primary may be waiting for a synchronous standby, or have \
+         become unreachable"
     )]
     Timeout(Duration),
     /// The server sent this warning, so the commit may not be replicated.
@@ -139,6 +143,9 @@ fn hint(error: &tokio_postgres::Error) -> &'static str {
     const DATABASE: &str = "; create the database, or correct its name in the URL";
     let (code, text) = (error.code().map_or("", SqlState::code), describe(error));
     match code {
+        "42501" if !text.contains("for database") => {
+            "; connect as the role that owns the schema, or make this role its owner"
+        }
         "42501" => "; give the role the CREATE privilege on the database, or a schema that it owns",
         "3D000" => DATABASE,
         _ if code.starts_with("28") => CREDENTIALS,
@@ -165,7 +172,7 @@ impl PostgresError {
             Self::NoHost(errors) => errors.iter().all(|(_, error)| {
                 error.is_transient() || errors.len() > 1 && matches!(error, Self::ReadOnly)
             }),
-            Self::Timeout(_) | Self::Warning(_) => true,
+            Self::ConnectTimeout(_) | Self::Timeout(_) | Self::Warning(_) => true,
             Self::Client(error) => hint(error).is_empty(),
             _ => false,
         }
@@ -238,6 +245,15 @@ async fn complete<T>(
     .await
 }
 
+/// What a server is.
+#[derive(Debug)]
+pub struct HostRole {
+    /// Whether it accepts writes.
+    pub is_primary: bool,
+    /// Its setting `synchronous_standby_names`.
+    pub standby_names: String,
+}
+
 /// A client for one schema, on whichever host is the primary.
 pub struct Database {
     config: PostgresConfig,
@@ -300,7 +316,24 @@ impl Database {
         self.run(lane, statement, Some(values)).await
     }
 
-    /// Runs an idempotent statement like [`query`](Self::query), and rides out a short failover.
+    /// Runs an idempotent statement like [`query`](Self::query). After a timeout, which a deposed
+    /// primary causes, it tries the other hosts.
+    pub(super) async fn query_any_host(
+        &self,
+        lane: Lane,
+        statement: &str,
+        values: &Values<'_>,
+    ) -> Result<Vec<Row>, PostgresError> {
+        for _ in 1..self.config.hosts.len() {
+            match self.query(lane, statement, values).await {
+                Err(PostgresError::Timeout(_)) => {}
+                result => return result,
+            }
+        }
+        self.query(lane, statement, values).await
+    }
+
+    /// Like [`query_any_host`](Self::query_any_host), but also rides out a short failover.
     pub(super) async fn query_with_retries(
         &self,
         lane: Lane,
@@ -309,7 +342,7 @@ impl Database {
     ) -> Result<Vec<Row>, PostgresError> {
         let deadline = Instant::now() + RETRY_WINDOW;
         loop {
-            match self.query(lane, statement, values).await {
+            match self.query_any_host(lane, statement, values).await {
                 Err(error) if error.is_transient() && Instant::now() < deadline => {}
                 result => return result,
             }
@@ -388,12 +421,14 @@ impl Database {
 
     /// Connects to the first host that is a primary. `comment` starts the connection's statements.
     async fn connect(&self, comment: &str) -> Result<Session, PostgresError> {
-        let (count, limit) = (self.config.hosts.len(), self.config.connect_timeout);
+        let count = self.config.hosts.len();
         let (first, mut errors) = (self.preferred_host.load(Ordering::Relaxed), Vec::new());
         for host in (first..first + count).map(|host| host % count) {
-            let connected = timeout(limit, self.connect_to(host, comment)).await;
-            match connected.unwrap_or(Err(PostgresError::Timeout(limit))) {
-                Ok(session) => {
+            match self.connect_to(host, comment).await {
+                Ok((_, HostRole { is_primary: false, .. })) => {
+                    errors.push((self.config.host_name(host), PostgresError::ReadOnly));
+                }
+                Ok((session, _)) => {
                     // A statement that has timed out meanwhile knows better.
                     let order = Ordering::Relaxed;
                     self.preferred_host.compare_exchange(first, host, order, order).ok();
@@ -405,7 +440,31 @@ impl Database {
         Err(PostgresError::NoHost(errors))
     }
 
-    async fn connect_to(&self, host: usize, comment: &str) -> Result<Session, PostgresError> {
+    /// Connects to every host once, and returns its name and its role.
+    pub async fn probe_hosts(&self) -> Vec<(String, Result<HostRole, PostgresError>)> {
+        let mut hosts = Vec::new();
+        for host in 0..self.config.hosts.len() {
+            let connected = self.connect_to(host, "/* no backend */").await;
+            hosts.push((self.config.host_name(host), connected.map(|(_, role)| role)));
+        }
+        hosts
+    }
+
+    async fn connect_to(
+        &self,
+        host: usize,
+        comment: &str,
+    ) -> Result<(Session, HostRole), PostgresError> {
+        let limit = self.config.connect_timeout;
+        let connected = timeout(limit, self.open_session(host, comment)).await;
+        connected.unwrap_or(Err(PostgresError::ConnectTimeout(limit)))
+    }
+
+    async fn open_session(
+        &self,
+        host: usize,
+        comment: &str,
+    ) -> Result<(Session, HostRole), PostgresError> {
         let timeouts = self.timeouts.load(Ordering::Relaxed);
         let (client, mut connection) = self.config.for_host(host).connect(self.tls.clone()).await?;
         let mut messages = stream::poll_fn(move |context| connection.poll_message(context)).boxed();
@@ -422,10 +481,11 @@ impl Database {
                 }
             }
         };
-        match (row.try_get(0)?, row.try_get(1)?) {
-            (true, _) => Err(PostgresError::ReadOnly),
-            (_, false) => Err(PostgresError::FsyncOff),
-            _ => Ok(Session { client, messages, host, timeouts }),
+        if !row.try_get::<_, bool>(1)? {
+            return Err(PostgresError::FsyncOff);
         }
+        let role =
+            HostRole { is_primary: !row.try_get::<_, bool>(0)?, standby_names: row.try_get(2)? };
+        Ok((Session { client, messages, host, timeouts }, role))
     }
 }

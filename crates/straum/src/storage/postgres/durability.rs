@@ -36,7 +36,7 @@ impl Durability {
             )
         } else {
             (self.standbys == Some(0))
-                .then_some("no synchronous standby is connected, so writes wait")
+                .then_some("no synchronous standby is connected, so brokers cannot serve clients")
         }
     }
 }

@@ -298,7 +298,7 @@ impl JournalStore for PostgresJournal {
             let numbers = [first, generation.into(), last, end.checksum.into(), self.epoch];
             let values: Vec<_> = numbers.iter().map(|number| (number as _, Type::INT8)).collect();
             while self.query_value(TRIM, &values).await? {}
-            Ok(())
+            super::objects::sweep(&self.database).await
         })
     }
 

@@ -41,7 +41,8 @@ const WRITE: &str = "
 /// run first.
 const PUBLISH: &str = "
     WITH complete AS (
-        SELECT FROM straum.object_parts WHERE object = $1 HAVING sum(length(bytes)) = $3
+        SELECT FROM straum.object_parts JOIN straum.objects ON id = object
+        WHERE object = $1 AND NOT is_deleted HAVING sum(length(bytes)) = $3
     ), replaced AS (
         DELETE FROM straum.objects USING complete WHERE key = $2 AND id <> $1 RETURNING id
     )
@@ -112,6 +113,12 @@ fn to_meta(row: &Row) -> Result<Option<ObjectMeta>, PostgresError> {
         e_tag: None,
         version: None,
     }))
+}
+
+/// Frees the space of deleted objects and abandoned uploads.
+pub(super) async fn sweep(database: &Database) -> Result<()> {
+    while !database.query_with_retries(Lane::WriteObject, SWEEP, &[]).await?.is_empty() {}
+    Ok(())
 }
 
 impl PostgresObjects {
@@ -223,7 +230,7 @@ impl ObjectStore for PostgresObjects {
                 objects
                     .query(Lane::WriteObject, statement, &[(&path.as_ref(), Type::TEXT)])
                     .await?;
-                while !objects.query(Lane::WriteObject, SWEEP, &[]).await?.is_empty() {}
+                sweep(&objects.0).await?;
                 Ok(path)
             }
         };

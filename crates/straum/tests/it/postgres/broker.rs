@@ -119,12 +119,14 @@ impl Broker {
         assert!(code == Some(3) && errors.len() == 1 && errors[0].contains(reason), "{log}");
     }
 
-    /// Waits until the broker exits because the journal is halted, and checks that it names an
+    /// Waits until the broker exits because the cluster is stopped for repair, and checks that it names an
     /// entry.
     pub(super) async fn assert_halts(&mut self) {
         let status = poll(async || self.process.child.try_wait().unwrap());
         let (status, log) = (within(DEADLINE, "a halt", status).await, self.log());
-        let entry = log.split_once("the journal is halted because entry ").map(|(_, rest)| rest);
+        let entry = log
+            .split_once("the cluster is stopped for repair because entry ")
+            .map(|(_, rest)| rest);
         assert!(entry.is_some_and(|rest| rest.starts_with(char::is_numeric)), "{log}");
         assert!(status.code() == Some(3) && log.contains("straum storage repair"), "{log}");
     }

@@ -235,10 +235,10 @@ async fn promote_lagging_standby(edits: Edits) {
     for broker in &mut brokers {
         broker.assert_halts().await;
     }
-    Broker::assert_rejected(&[&url], "the journal is halted").await;
+    Broker::assert_rejected(&[&url], "the cluster is stopped for repair").await;
     for command in ["verify", "repair"] {
         let (code, output) = run_command(&["storage", command, &url]);
-        assert!(code == 3 && output.contains("was halted because entry"), "{output}");
+        assert!(code == 3 && output.contains("needs a repair because entry"), "{output}");
     }
     assert_succeeds(&["storage", "repair", &url, "--accept-data-loss"]);
     assert_succeeds(&["storage", "verify", &url]);
@@ -264,7 +264,7 @@ async fn split_brain() {
     moves.assert_halts().await;
     stays.assert_halts().await;
     for server in [&primary, &promoted] {
-        Broker::assert_rejected(&[&server.url()], "the journal is halted").await;
+        Broker::assert_rejected(&[&server.url()], "the cluster is stopped for repair").await;
     }
 }
 

@@ -363,7 +363,7 @@ fn journal_that_went_backwards_halts_a_broker_at_its_next_read() {
         let read = scenario.simulation.server(1).broker.read(|_| ());
         drop(scenario.simulation.runtime.spawn(read));
         scenario.simulation.advance(Duration::from_millis(120));
-        matches!(scenario.exits().get(&1), Some(FatalError::Replica(JournalError::Halted(_))))
+        matches!(scenario.exits().get(&1), Some(FatalError::Replica(JournalError::Diverged(_))))
     });
 }
 
