@@ -5,7 +5,7 @@ use tempfile::TempDir;
 
 use super::broker::{Broker, bucket_url, run_command};
 use super::run;
-use super::server::{PASSWORD, Server};
+use super::server::{PASSWORD, Server, url};
 use crate::process::snapshot_directory;
 
 /// Describes the schemas, the tables, and the cluster in the schema `straum`.
@@ -52,6 +52,19 @@ fn broker_waits_for_a_database_that_is_not_up() {
         let broker = Broker::spawn(&[&server.url()], &[]);
         broker.wait_for_log("waiting for PostgreSQL").await;
         server.start().await;
+        assert_eq!(broker.produce("v").await, 0);
+    });
+}
+
+#[test]
+fn broker_waits_for_a_promotion_if_all_of_several_hosts_are_standbys() {
+    run(async {
+        let primary = Server::primary().await;
+        let standbys = [primary.standby().await, primary.standby().await];
+        drop(primary);
+        let broker = Broker::spawn(&[&url(&[standbys[0].port, standbys[1].port])], &[]);
+        broker.wait_for_log("waiting for PostgreSQL").await;
+        standbys[1].promote().await;
         assert_eq!(broker.produce("v").await, 0);
     });
 }

@@ -12,12 +12,14 @@ use tokio::time::sleep;
 
 use super::broker::{Broker, GROUP, assert_succeeds, bucket_url, record};
 use super::server::Server;
-use super::{DEADLINE, run, wait_for, within};
+use super::{DEADLINE, poll, run, wait_for, within};
 use crate::common::{
     NON_IDEMPOTENT, batch, batch_from_body, encode_frame, encode_records, produce_request,
     str_bytes,
 };
-use crate::simulated::requests::{TOPIC, commit_transaction, init_producer, set_config};
+use crate::simulated::requests::{
+    TOPIC, commit_transaction, delete_topic, init_producer, set_config,
+};
 use crate::transactions::read_committed;
 
 const DISKLESS: &[(&str, &str)] = &[("diskless.enable", "true")];
@@ -144,5 +146,29 @@ fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
             survivor.heartbeat(&member).await;
             assert_eq!(survivor.committed_offset().await, 1);
         }
+    });
+}
+
+#[test]
+fn deleted_records_and_abandoned_uploads_leave_the_database() {
+    run(async {
+        let server = Server::primary().await;
+        let broker = Broker::start(&[&server.url()]).await;
+        broker.fill(28).await;
+        let size = "SELECT coalesce(sum(length(bytes)), 0) FROM straum.object_parts";
+        server.wait_until(&format!("({size}) > 20e6")).await;
+        broker.client().await.call(&delete_topic("bulk"), 5).await;
+        broker.produce("retained").await;
+        let abandon = "INSERT INTO straum.objects (id) VALUES (1);
+            INSERT INTO straum.object_parts VALUES (1, 0, 'part');
+            UPDATE straum.objects SET modified_at = now() - interval '1 hour'";
+        server.sql(abandon).await;
+        let is_collected = format!(
+            "SELECT ({size}) < 10e6 AND NOT EXISTS (SELECT FROM straum.objects WHERE id = 1)"
+        );
+        let collected = poll(async || (server.sql(&is_collected).await == "t").then_some(()));
+        within(3 * DEADLINE, "a garbage collection, which runs once a minute", collected).await;
+        assert_succeeds(&["storage", "verify", &server.url()]);
+        Broker::start(&[&server.url()]).await.consume_through("retained").await;
     });
 }
