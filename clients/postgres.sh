@@ -61,7 +61,7 @@ on_server() {
 
 # Runs statements as the superuser, and prints their rows: sql N DATABASE STATEMENT ...
 sql() {
-  printf '%s;\n' "${@:3}" | PGCONNECT_TIMEOUT=2 timeout_if_available 20 "$pg_bin/psql" -XAtq \
+  printf '%s;\n' "${@:3}" | PGCONNECT_TIMEOUT=15 timeout_if_available 30 "$pg_bin/psql" -XAtq \
     -v ON_ERROR_STOP=1 -h "${pg_hosts[$1]}" -p "${pg_ports[$1]}" -U postgres -d "$2"
 }
 
