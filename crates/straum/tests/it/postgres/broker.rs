@@ -119,8 +119,8 @@ impl Broker {
         assert!(code == Some(3) && errors.len() == 1 && errors[0].contains(reason), "{log}");
     }
 
-    /// Waits until the broker exits because the cluster is stopped for repair, and checks that it names an
-    /// entry.
+    /// Waits until the broker exits because the cluster is stopped for repair, and checks that it
+    /// names an entry.
     pub(super) async fn assert_halts(&mut self) {
         let status = poll(async || self.process.child.try_wait().unwrap());
         let (status, log) = (within(DEADLINE, "a halt", status).await, self.log());

@@ -33,7 +33,7 @@ pub(super) enum Outage {
     NoStandby,
 }
 
-/// Produces during an outage, which lasts until every producer has received an error.
+/// Produces during an outage, which lasts until every producer has seen a failure.
 pub(super) async fn ride_out(outage: Outage, edits: Edits) {
     let (mut primary, mut standby) = Server::pair().await;
     let proxy = Proxy::start(&primary, edits).await;
@@ -51,9 +51,11 @@ pub(super) async fn ride_out(outage: Outage, edits: Edits) {
     let end = Instant::now() + fault_length(60).max(safety_window(edits));
     let request = produce_request("bulk", vec![(0, large_batch())]);
     let produce = async |broker: &Broker| {
-        let (code, _) = broker.try_send(&request).await?;
-        assert_ne!(code, 0, "a record was acknowledged during the outage");
-        assert_retriable(code);
+        // After ten seconds without the database, a broker closes the connection instead.
+        if let Some((code, _)) = broker.try_send(&request).await {
+            assert_ne!(code, 0, "a record was acknowledged during the outage");
+            assert_retriable(code);
+        }
         (Instant::now() >= end).then_some(())
     };
     let producers = brokers.iter().cycle().take(4).map(|it| poll(async || produce(it).await));

@@ -77,7 +77,7 @@ scenarios! {
     rule_6_needs_to_terminate_blocking_backends:
         pause_before_sync(&[("wait_event = 'ClientRead'", "false")]) => "the other broker to go on";
     rule_7_needs_to_check_fsync:
-        start_without_fsync(&[("current_setting('fsync')::boolean, (", "true, (")])
+        start_without_fsync(&[("current_setting('fsync')", "true")])
         => "the broker has started";
     rule_7_needs_to_check_for_read_only:
         start_on_standby(&[("current_setting('transaction_read_only')", "false")])

@@ -82,7 +82,7 @@ fn unusable_database_is_rejected_in_one_line_and_left_unchanged() {
             (server.app_url(""), "check the user and the password"),
             (app.replace("/postgres", "/absent"), "create the database"),
             (format!("{app}?schema=new"), "give the role the CREATE privilege"),
-            (app.clone(), "a schema that it owns"),
+            (app.clone(), "connect as the role that owns the schema"),
         ] {
             Broker::assert_rejected(&[&url], advice).await;
         }
@@ -126,9 +126,9 @@ fn bucket_and_database_that_do_not_belong_together_are_rejected() {
             (&[&paired, option, &empty], "check --journal"),
             (&[&alone, option, &empty], "omit --journal"),
             (&[&alone, option, &journal], "omit --journal"),
-            (&[&journal], "use that as --store"),
-            (&[&unused, option, &journal], "use that as --store"),
-            (&[&unused, option, &whole], "without --journal"),
+            (&[&journal], "name that bucket"),
+            (&[&unused, option, &journal], "name that bucket"),
+            (&[&unused, option, &whole], "without a bucket"),
         ] {
             Broker::assert_rejected(location, advice).await;
         }
