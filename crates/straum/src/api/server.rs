@@ -1,10 +1,8 @@
 //! The broker state that all client connections share.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::maybe_done;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -16,9 +14,6 @@ use crate::metrics::Metrics;
 
 /// How long shutdown waits for clients to read their responses and for the broker to deregister.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// How long a broker tries to deregister before it stops accepting requests.
-const DEREGISTRATION_HEAD_START: Duration = Duration::from_secs(1);
 
 /// The state that all connections share.
 #[derive(Debug)]
@@ -34,6 +29,7 @@ pub struct ServerState {
     /// The prefetcher for consumers that are catching up from object storage.
     pub remote_prefetcher: RemotePrefetcher,
     is_stopping: watch::Sender<bool>,
+    has_left: watch::Sender<bool>,
 }
 
 impl ServerState {
@@ -46,6 +42,7 @@ impl ServerState {
             limits: Limits::new(max_connections),
             remote_prefetcher: RemotePrefetcher::default(),
             is_stopping: watch::Sender::new(false),
+            has_left: watch::Sender::new(false),
         }
     }
 
@@ -70,22 +67,26 @@ impl ServerState {
         self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
     }
 
+    /// Resolves when the broker has left its cluster, or has given up on that.
+    pub async fn wait_until_left(&self) {
+        self.has_left.subscribe().wait_for(|has_left| *has_left).await.ok();
+    }
+
     /// Stops accepting requests. Resolves when all responses are written and the broker has left
-    /// its cluster, or after nine seconds.
+    /// its cluster, or after eight seconds.
     pub async fn shut_down(&self) {
-        // Peers take a registered broker that refuses connections for a failed one.
-        let mut leaving = pin!(maybe_done(self.broker.leave_cluster()));
-        timeout(DEREGISTRATION_HEAD_START, &mut leaving).await.ok();
         self.is_stopping.send_replace(true);
         let clients = self.limits.connection_permits.acquire_many(self.limits.max_connections);
-        let (drained, _) = tokio::join!(
-            timeout(SHUTDOWN_TIMEOUT, clients),
-            timeout(SHUTDOWN_TIMEOUT, &mut leaving)
-        );
+        let leave = async {
+            let deregistered = timeout(SHUTDOWN_TIMEOUT, self.broker.leave_cluster()).await;
+            self.has_left.send_replace(true);
+            deregistered
+        };
+        let (drained, deregistered) = tokio::join!(timeout(SHUTDOWN_TIMEOUT, clients), leave);
         if drained.is_err() {
             tracing::warn!("shutting down before all clients have read their responses");
         }
-        if leaving.take_output() != Some(Ok(())) {
+        if !matches!(deregistered, Ok(Ok(()))) {
             tracing::warn!("shutting down without deregistering: storage is unavailable");
         }
     }

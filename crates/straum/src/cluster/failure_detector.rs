@@ -73,19 +73,24 @@ impl FailureDetector {
         }
     }
 
-    /// Returns the contents of a ping, if one is due or they have changed.
-    pub(super) fn ping_if_due(&mut self, now_ms: u64) -> Option<Vec<i32>> {
+    /// Returns the contents of a ping, if one is due or they have changed. Forgets the brokers that
+    /// have long been silent, unless they are registered and must know that contact is lost.
+    pub(super) fn ping_if_due(
+        &mut self,
+        now_ms: u64,
+        is_registered: impl Fn(i32) -> bool,
+    ) -> Option<Vec<i32>> {
         let intact = self.peers.iter().filter(|(_, peer)| peer.is_intact(now_ms));
         let contacts = intact.map(|(id, _)| *id);
         if now_ms < self.next_ping_ms() && contacts.clone().eq(self.last_ping.0.iter().copied()) {
             return None;
         }
         self.last_ping = (contacts.collect(), now_ms);
-        self.peers.retain(|_, peer| {
+        self.peers.retain(|id, peer| {
             if now_ms >= peer.returns.1 + MEMORY_MS {
                 peer.returns.0 = 0;
             }
-            now_ms < peer.heard_at_ms + MEMORY_MS
+            now_ms < peer.heard_at_ms + MEMORY_MS || is_registered(*id)
         });
         Some(self.last_ping.0.clone())
     }
@@ -131,9 +136,9 @@ mod tests {
     #[test]
     fn refusing_broker_has_failed_once_no_other_is_in_contact_with_it() {
         let mut detector = healthy();
-        assert_eq!(detector.ping_if_due(0), Some(vec![2, 3]));
+        assert_eq!(detector.ping_if_due(0, |_| true), Some(vec![2, 3]));
         assert!(detector.record_refusal(3) && !detector.record_refusal(3));
-        assert_eq!(detector.ping_if_due(1), Some(vec![2]), "peers learn of it at once");
+        assert_eq!(detector.ping_if_due(1, |_| true), Some(vec![2]), "peers learn of it at once");
         detector.record_ping(2, vec![1, 3], 1, 5_000);
         assert!(!detector.has_failed(3, 5_000));
         detector.record_ping(2, vec![1], 1, 5_000);
@@ -149,6 +154,13 @@ mod tests {
         assert_eq!([1_999, 2_000].map(|now_ms| detector.has_failed(3, now_ms)), [false, true]);
         detector.record_return(3, 3_000);
         assert_eq!([4_999, 5_000].map(|now_ms| detector.has_failed(3, now_ms)), [false, true]);
+    }
+
+    #[test]
+    fn lost_contact_is_reported_for_as_long_as_the_broker_is_registered() {
+        let mut detector = healthy();
+        detector.ping_if_due(MEMORY_MS, |id| id == 3);
+        assert!(detector.lost_contacts(1, MEMORY_MS).eq([3]));
     }
 
     #[test]

@@ -265,7 +265,8 @@ impl Membership {
 
     /// Returns the contents of a ping to all peers, if one is due.
     pub fn ping_if_due(&mut self, now: Now) -> Option<Vec<i32>> {
-        self.detector.ping_if_due(now.elapsed_ms).filter(|_| !self.is_leaving())
+        let is_registered = |id| self.other_brokers.contains_key(&id);
+        self.detector.ping_if_due(now.elapsed_ms, is_registered)
     }
 
     /// Returns the time of the next ping, in milliseconds of the monotonic clock.
@@ -284,7 +285,7 @@ impl Membership {
             let mut batch = WriteBatch::from(delete_register(&register));
             batch.require_version(&register, engine.register(&register)?.0);
             let (host, port) = (&address.host, address.port);
-            tracing::warn!(host, port, "a broker has failed; moving its partitions and groups");
+            tracing::warn!(host, port, "a broker appears to have failed; evicting it");
             Some(batch)
         };
         let failed = self.other_brokers.iter().filter(|(id, _)| self.has_failed(**id, now));

@@ -90,6 +90,8 @@ struct InFlightQueue {
     sender: mpsc::Sender<PendingRequest>,
     /// The number of queued requests that hold reserved memory.
     large_requests: Arc<AtomicUsize>,
+    /// Whether the client is another broker.
+    is_peer: AtomicBool,
 }
 
 impl InFlightQueue {
@@ -111,16 +113,23 @@ pub async fn serve(
     mut session: Session,
 ) -> Result<(), ConnectionError> {
     let (sender, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
-    let queue = InFlightQueue { sender, large_requests: Arc::default() };
+    let queue = InFlightQueue { sender, large_requests: Arc::default(), is_peer: false.into() };
     let large_requests = Arc::clone(&queue.large_requests);
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
     // Each half stops the other: the writer stops when no requests remain, and the reader stops
     // when responses can no longer be written.
     let reading = async {
         let mut reader = RequestReader { input, buffer: BytesMut::new() };
+        // The last writes need the peers, which would also take a closed connection for a failure.
+        let shutdown = async {
+            server.wait_for_shutdown().await;
+            if queue.is_peer.load(Ordering::Relaxed) {
+                server.wait_until_left().await;
+            }
+        };
         let (read, is_disconnected) = tokio::select! {
             read = reader.read_requests(server, &mut session, &queue) => (read, true),
-            () = server.wait_for_shutdown() => (Ok(()), false),
+            () = shutdown => (Ok(()), false),
             () = queue.sender.closed() => (Ok(()), false),
         };
         drop(queue);
@@ -286,6 +295,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         let received_at = Instant::now();
         let is_unauthenticated = session.authentication_deadline().is_some();
         let dispatched = api::dispatch(&frame, server, session).await?;
+        queue.is_peer.store(session.peer.is_some(), Ordering::Relaxed);
         if is_unauthenticated {
             session.release_slot_after_auth();
             zeroize_frame(frame);
