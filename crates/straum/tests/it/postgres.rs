@@ -50,7 +50,7 @@ fn run(scenario: impl Future<Output = ()>) {
 fn run_to_failure(expected: &str, scenario: impl Future<Output = ()>) {
     if has_postgres() {
         let result = catch_unwind(AssertUnwindSafe(|| run(scenario)));
-        let panic = result.expect_err("the scenario passed; do the edits still match the SQL?");
+        let Err(panic) = result else { panic!("the scenario passed; do the edits match the SQL?") };
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let message = text.or(panic.downcast_ref::<&str>().copied()).unwrap();
         assert!(message.contains(expected), "the scenario failed for another reason: {message}");
