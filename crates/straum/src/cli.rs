@@ -41,7 +41,8 @@ Examples:
 #[derive(Debug, Parser)]
 #[command(name = "straum", version, after_help = EXAMPLES, max_term_width = 100)]
 pub enum Command {
-    /// Run a broker, either standalone on a local disk or clustered on PostgreSQL or object storage.
+    /// Run a broker, either standalone on a local disk or clustered on PostgreSQL or object
+    /// storage.
     Serve(Box<Settings>),
 
     /// Diagnose a client's connection to a broker, or check a cluster's storage.

@@ -311,7 +311,8 @@ impl<'a> CopyRun<'a> {
             output.write_state(state)
         };
         // In a directory, a merged segment hides its sources from the previous copy, so a snapshot
-        // must come first. In a bucket, a snapshot must not list segments that are about to be deleted.
+        // must come first. In a bucket, a snapshot must not list segments that are about to be
+        // deleted.
         let is_bucket = matches!(output.storage, Storage::Bucket(_));
         if is_bucket {
             merge_segments(&mut output, &state)?;

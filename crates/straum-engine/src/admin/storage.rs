@@ -45,8 +45,8 @@ pub trait Bucket: BlockingObjectStore {
     /// Creates an entry. Returns `false` if another entry has its position.
     fn put_entry(&self, position: Position, entry: Vec<u8>) -> io::Result<bool>;
 
-    /// Returns why a broker has stopped the cluster, if one has. [`put_entry`](Self::put_entry) ends
-    /// the halt.
+    /// Returns why a broker has stopped the cluster, if one has. [`put_entry`](Self::put_entry)
+    /// ends the halt.
     fn halt_reason(&self) -> io::Result<Option<String>>;
 
     /// Starts reading a byte range that will be needed soon, without waiting for it.

@@ -347,7 +347,8 @@ impl<'a> Catalog<'a> {
         Ok(self.get(self.ids[index])?.is_some_and(|sorted| sorted.trailer.is_incomplete))
     }
 
-    /// Returns whether a copy or a repair wrote a segment from `start` on. No entry has its payloads.
+    /// Returns whether a copy or a repair wrote a segment from `start` on. No entry has its
+    /// payloads.
     fn has_copied_payloads(&mut self, start: Position) -> Result<bool> {
         for index in self.ids.partition_point(|(first, _)| *first < start)..self.ids.len() {
             if self.is_incomplete(index)? {

@@ -54,10 +54,10 @@ impl LiveObjects {
 
 impl Replica {
     /// Returns the `candidates` that can be deleted. Each candidate must be older than the longest
-    /// time that a request can be in flight or that a live replica takes to reference an object. An
-    /// hour is ample. Complete a [read barrier](Self::read_barrier) after listing the candidates,
-    /// because a stale replica would declare live peers dead. Call this periodically: some objects
-    /// become deletable only after another entry.
+    /// time that a request can be in flight or that a live replica takes to reference an object. A
+    /// replica that takes longer has to restart. Complete a [read barrier](Self::read_barrier)
+    /// after listing the candidates, because a stale replica would declare live peers dead. Call
+    /// this periodically: some objects become deletable only after another entry.
     pub fn find_garbage(
         &mut self,
         now_ns: u64,

@@ -59,9 +59,10 @@ impl JournalProfile {
         MILLISECOND_NS * if self.has_database() { 500 } else { 50 }
     }
 
-    /// Returns approximately how long a replica waits for another to upload and list a segment.
-    pub(super) fn segment_takeover_ns(self) -> u64 {
-        SECOND_NS * if self.has_database() { 5 } else { 20 }
+    /// Returns approximately how long a replica waits for another to upload and list a segment of
+    /// this size.
+    pub(super) fn segment_takeover_ns(self, size_bytes: u64) -> u64 {
+        SECOND_NS * if self.has_database() { 3 + (size_bytes >> 22) } else { 20 }
     }
 
     /// Returns the number of segments up to which none are merged. In a database, a merge would

@@ -130,8 +130,8 @@ impl SegmentRewriteJob {
         {
             return Ok(Some(rewritten));
         }
-        // Check whether a segment is mostly dead. Payloads tend to expire in order, so the one after
-        // the last rewritten segment is the best guess.
+        // Check whether a segment is mostly dead. Payloads tend to expire in order, so the one
+        // after the last rewritten segment is the best guess.
         let older = &self.segments[..self.segments.len() - 1];
         let next = older.iter().position(|it| Some(it.header.first_position) == self.resume_at);
         for index in next.into_iter().chain([self.random_index(older.len())]) {

@@ -75,7 +75,10 @@ impl Replica {
     }
 
     fn wait_for_peer_upload(&mut self, now_ns: u64, generation: u32) {
-        let deadline_ns = now_ns + self.latency.rng.jitter(self.profile.segment_takeover_ns());
+        // Duplicates of a slow upload would slow it further.
+        let size_bytes = self.applied.segment_tracker().map_or(0, SegmentTracker::frozen_bytes);
+        let timeout_ns = self.profile.segment_takeover_ns(size_bytes);
+        let deadline_ns = now_ns + self.latency.rng.jitter(timeout_ns);
         self.segment_upload.stage = SegmentUploadStage::Waiting { deadline_ns, generation };
     }
 
@@ -93,8 +96,8 @@ impl Replica {
 
     fn upload_segment(&mut self, now_ns: u64, mut generation: u32) {
         if self.profile.has_database() {
-            // Puts are unconditional, so no two replicas may use the same key. The upper half of
-            // the range is left to repairs.
+            // Puts are unconditional, so no two replicas may use the same key. A repair must still
+            // find a higher generation.
             generation = (self.latency.rng.next() >> 33) as u32;
         }
         let frozen =

@@ -306,6 +306,11 @@ impl SegmentTracker {
         self.frozen.as_ref().map(|frozen| frozen.segment.sorted.header.first_position)
     }
 
+    /// Returns the size of the frozen segment, or 0 if there is none.
+    pub(crate) fn frozen_bytes(&self) -> u64 {
+        self.frozen.as_ref().map_or(0, |frozen| frozen.segment.sorted.size_bytes())
+    }
+
     /// Returns the number of entries that are not in a listed segment.
     pub(crate) fn unsorted_entry_count(&self, next: Position) -> u64 {
         next - self.list.end_position()

@@ -18,7 +18,7 @@ use crate::metadata::clients::Client;
 use crate::transactions::ConnectionTransactions;
 
 /// The producer activity seen on a connection, tracked so that a delayed or rejected request cannot
-/// reorder a producer's writes.
+/// reorder a producer's writes, and the leaders that its client knows.
 #[derive(Debug, Default)]
 pub struct ProducerHistory {
     pub(super) transactions: ConnectionTransactions,

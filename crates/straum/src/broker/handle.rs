@@ -28,6 +28,9 @@ use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::LeaderHints;
 use crate::metrics::Metrics;
 
+/// The time that brokers which start together take to find each other.
+const CLUSTER_FORMATION_TIME: Duration = Duration::from_secs(5);
+
 /// Work for the broker's thread.
 pub(super) type Job = Box<dyn FnOnce(&mut Broker) + Send>;
 
@@ -70,7 +73,7 @@ pub(super) struct Mailbox {
     pub(super) jobs: Receiver<Job>,
     published: watch::Sender<PublishedImage>,
     pub(super) health: Arc<StorageHealth>,
-    /// The time by which brokers that started together have found each other.
+    /// Clients are redirected only to brokers that join after this time.
     settled_at: Instant,
 }
 
@@ -150,7 +153,7 @@ impl BrokerHandle {
         let (sender, published) =
             watch::channel(PublishedImage { image, fresh_until, leaders: None });
         let health = Arc::default();
-        let settled_at = Instant::now() + Duration::from_secs(5);
+        let settled_at = Instant::now() + CLUSTER_FORMATION_TIME;
         let mailbox =
             Mailbox { jobs: queued, published: sender, health: Arc::clone(&health), settled_at };
         (Self { jobs, published, health }, mailbox)

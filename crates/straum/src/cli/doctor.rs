@@ -173,8 +173,13 @@ fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<bool, Doctor
             writeln!(out, "✓ commits wait for {names} (grant pg_monitor to see the standbys)")
         }
     }?;
+    let mut has_primary = false;
     for (host, role) in runtime.block_on(database.probe_hosts()) {
         match role {
+            Ok(role) if role.is_primary && std::mem::replace(&mut has_primary, true) => writeln!(
+                out,
+                "! {host} also accepts writes; unless it is the same server, stop the old primary"
+            ),
             Ok(role) if role.is_primary => writeln!(out, "✓ {host} accepts writes"),
             Ok(role) if role.standby_names.is_empty() => writeln!(
                 out,

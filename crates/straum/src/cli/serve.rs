@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io, path, process, thread};
 
+use straum_engine::shared::JournalProfile;
 use straum_engine::{Now, OpenError, system};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -53,6 +54,9 @@ const CLUSTERED_BLOCKING_THREADS: usize = 1_024;
 
 /// The pause between attempts to reach PostgreSQL at startup.
 const DATABASE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of starts that a failure of the storage may interrupt, as a database failover does.
+const MAX_START_ATTEMPTS: u32 = 5;
 
 /// Runs a broker until it receives SIGTERM or SIGINT, or fails.
 pub(super) fn run(settings: &Settings) -> ExitCode {
@@ -188,20 +192,60 @@ fn open_clustered(
         StorageUrls::Database(_) => info!(store = %url, "storing data in PostgreSQL"),
     }
     let address = advertised_address(settings, listeners)?;
-    let store = loop {
+    let mut attempts = 1;
+    let (journal, now) = loop {
+        let store = wait_for_storage(settings, urls, runtime, metrics)?;
+        let database = store.database.clone();
+        match open_journal(settings, url, store, runtime) {
+            Err(error @ ServeError::UnreachableStorage { .. })
+                if database.is_some() && attempts < MAX_START_ATTEMPTS =>
+            {
+                warn!(%error, "the storage failed during the start; starting over");
+                attempts += 1;
+            }
+            opened => {
+                if let Some((database, _)) = database {
+                    runtime.spawn(database.monitor_durability());
+                }
+                break opened?;
+            }
+        }
+    };
+    Broker::clustered(journal, address, broker_options(settings, listeners), now)
+        .map_err(|error| ServeError::unusable(&url, error))
+}
+
+/// Opens the storage, and waits for a database that is down.
+fn wait_for_storage(
+    settings: &Settings,
+    urls: &StorageUrls,
+    runtime: &Handle,
+    metrics: &Metrics,
+) -> Result<ClusterStorage, ServeError> {
+    loop {
         match runtime.block_on(open_storage(settings, urls, metrics)) {
-            Ok(store) => break store,
             Err(StorageOpenError::Postgres(error)) if error.is_transient() => {
                 warn!(%error, "waiting for PostgreSQL");
                 thread::sleep(DATABASE_RETRY_INTERVAL);
             }
-            Err(error) => return Err(to_serve_error(settings, url, error)),
+            opened => {
+                return opened.map_err(|error| to_serve_error(settings, &urls.to_string(), error));
+            }
         }
-    };
+    }
+}
+
+/// Loads the newest snapshot, and returns the journal with the time by the storage's clock.
+fn open_journal(
+    settings: &Settings,
+    url: &str,
+    store: ClusterStorage,
+    runtime: &Handle,
+) -> Result<(SharedJournal, Now), ServeError> {
     // Probe the bucket while the journal is being read.
     let probe = runtime.spawn({
         let (objects, has_bucket) =
-            (Arc::clone(&store.objects), !matches!(urls, StorageUrls::Database(_)));
+            (Arc::clone(&store.objects), store.profile != JournalProfile::Database);
         async move {
             let probe = async { if has_bucket { objects.probe().await } else { Ok(()) } };
             let (probed, time_ms) = tokio::join!(probe, objects.read_clock_ms());
@@ -209,21 +253,17 @@ fn open_clustered(
             Ok::<_, ProbeError>(Now { time_ms: time_ms?, ..system::now() })
         }
     });
-    if let Some((database, _)) = &store.database {
-        runtime.spawn(Arc::clone(database).monitor_durability());
-    }
     let journal = SharedJournal::open(store, settings.linger_ms(), runtime.clone());
     let probed = runtime.block_on(probe).map_err(|error| ServeError::unusable(&url, error))?;
     let now = probed.map_err(|error| to_serve_error(settings, url, error.into()))?;
     let journal = journal.map_err(|error| match error {
         OpenError::Io { error: ref cause, .. } if cause.kind() == io::ErrorKind::UnexpectedEof => {
-            ServeError::CorruptStorage { location: url.clone(), source: error.into() }
+            ServeError::CorruptStorage { location: url.to_owned(), source: error.into() }
         }
         OpenError::Io { .. } => ServeError::unreachable(url, error),
         _ => ServeError::open(&url, error),
     })?;
-    Broker::clustered(journal, address, broker_options(settings, listeners), now)
-        .map_err(|error| ServeError::unusable(&url, error))
+    Ok((journal, now))
 }
 
 async fn open_storage(

@@ -92,8 +92,9 @@ pub struct Settings {
     /// its standbys. Parameters such as `sslmode`, the PG* variables and `~/.pgpass` work as in
     /// libpq. The tables are created in the schema `straum`, or in the one given as `?schema=NAME`.
     ///
-    /// For object storage, use `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`. For tests, use
-    /// `file:///DIRECTORY`, or `memory:` for a single broker that persists nothing.
+    /// For object storage, use `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or
+    /// `az://CONTAINER/PREFIX`. For tests, use `file:///DIRECTORY`, or `memory:` for a single
+    /// broker that persists nothing.
     ///
     /// The endpoint and credentials come from the provider's environment variables, such as
     /// AWS_REGION, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT. An `http://` endpoint

@@ -73,6 +73,12 @@ impl FailureDetector {
         }
     }
 
+    /// Forgets all silence, after an outage during which brokers may have dropped their
+    /// connections.
+    pub(super) fn reset(&mut self, now_ms: u64) {
+        self.peers.values_mut().for_each(|peer| peer.heard_at_ms = now_ms);
+    }
+
     /// Returns the contents of a ping, if one is due or they have changed. Forgets the brokers that
     /// have long been silent, unless they are registered and must know that contact is lost.
     pub(super) fn ping_if_due(
@@ -154,6 +160,8 @@ mod tests {
         assert_eq!([1_999, 2_000].map(|now_ms| detector.has_failed(3, now_ms)), [false, true]);
         detector.record_return(3, 3_000);
         assert_eq!([4_999, 5_000].map(|now_ms| detector.has_failed(3, now_ms)), [false, true]);
+        detector.reset(5_000);
+        assert!(!detector.has_failed(3, 6_000));
     }
 
     #[test]

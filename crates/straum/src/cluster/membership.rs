@@ -102,8 +102,8 @@ pub struct Membership {
     /// The ids of the brokers that currently use this bucket. A copy of a bucket also lists the
     /// original's brokers, which are not in this set.
     active_ids: BTreeSet<i32>,
-    /// Brokers that have connected but may not be registered yet, with the time of their last pings.
-    /// They are not advertised.
+    /// Brokers that have connected but may not be registered yet, with the time of their last
+    /// pings. They are not advertised.
     joining: BTreeMap<i32, (BrokerAddress, u64)>,
     /// The live brokers at the last check of the shard assignment, and when that set last changed.
     last_live_set: (Vec<i32>, u64),
@@ -424,6 +424,7 @@ impl Membership {
     /// Restarts the session timeouts of all brokers, after a period in which no heartbeat could
     /// arrive.
     pub fn reset_timeouts(&mut self, now: Now) {
+        self.detector.reset(now.elapsed_ms);
         for (_, last_heartbeat_ms) in self.other_brokers.values_mut() {
             *last_heartbeat_ms = now.elapsed_ms;
         }

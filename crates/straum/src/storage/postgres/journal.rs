@@ -35,8 +35,8 @@ const READ: &str = "
     ) found ON true";
 
 /// Moves the snapshot pointer forward to `$1` and `$2`, and deletes up to 1,024 entries or 64 MiB
-/// that are a minute old and precede `$3`, the snapshot's last entry. They are always a whole prefix
-/// (rule 1). The minute lets a paused broker catch up. Returns whether there may be more.
+/// that are a minute old and precede `$3`, the snapshot's last entry. They are always a whole
+/// prefix (rule 1). The minute lets a paused broker catch up. Returns whether there may be more.
 const TRIM: &str = "
     WITH oldest AS (
         SELECT position, appended_at FROM (

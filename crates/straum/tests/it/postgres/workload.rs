@@ -138,7 +138,7 @@ fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
             let leader = metadata.topics[0].partitions[0].leader_id;
             assert!(metadata.brokers.iter().any(|broker| broker.node_id == leader));
             // The failure detector's doing, and not that of the session timeout.
-            let line = format!("moving its partitions and groups host=\"127.0.0.1\" port={port}");
+            let line = format!("evicting it host=\"127.0.0.1\" port={port}");
             wait_for(&line, async || brokers.iter().any(|it| it.log().contains(&line))).await;
             let has_moved =
                 async || survivor.find_coordinator(GROUP).await.filter(|it| *it != port);

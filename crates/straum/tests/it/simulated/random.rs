@@ -1,7 +1,8 @@
 //! Randomized fault injection. To run more seeds: `STRAUM_SEEDS=200 cargo test --release -p straum
 //! --test it simulated::random`.
 //!
-//! Odd seeds keep the journal in a database. A seed reproduces the faults, but not thread scheduling or hash map iteration order.
+//! Odd seeds keep the journal in a database. A seed reproduces the faults, but not thread
+//! scheduling or hash map iteration order.
 
 use std::sync::Arc;
 use std::time::Duration;
