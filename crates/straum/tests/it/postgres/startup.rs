@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 
 use super::broker::{Broker, bucket_url, run_command};
+use super::proxy::{Fault, Proxy};
 use super::run;
 use super::server::{PASSWORD, Server, url};
 use crate::process::snapshot_directory;
@@ -52,6 +53,19 @@ fn broker_waits_for_a_database_that_is_not_up() {
         let broker = Broker::spawn(&[&server.url()], &[]);
         broker.wait_for_log("waiting for PostgreSQL").await;
         server.start().await;
+        assert_eq!(broker.produce("v").await, 0);
+    });
+}
+
+#[test]
+fn broker_starts_over_if_the_database_stalls_during_the_start() {
+    run(async {
+        let server = Server::primary().await;
+        let proxy = Proxy::start(&server, &[]).await;
+        proxy.inject("ARRAY[snapshot_position, snapshot_generation]", Fault::HoldRequest);
+        let broker = Broker::spawn(&[&proxy.url()], &[]);
+        broker.wait_for_log("starting over").await;
+        proxy.release();
         assert_eq!(broker.produce("v").await, 0);
     });
 }
