@@ -3,7 +3,7 @@
 //! Liveness is a guess, and safety never depends on it: any broker serves any partition, and a
 //! shard moves only by a compare-and-swap on its register, which fences the previous owner.
 //!
-//! A broker evicts another that the [`FailureDetector`] reports, by deleting its register. A broker
+//! A broker evicts another that the failure detector reports, by deleting its register. A broker
 //! that is only cut off from its peers prevents that: its heartbeat names those that it has lost
 //! contact with.
 //!

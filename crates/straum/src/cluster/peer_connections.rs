@@ -37,8 +37,12 @@ const MAX_PEERS: u32 = 1_000;
 /// The timeout for the response to a hello.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The minimum interval between connection attempts. The peer may not have the newest secret yet.
+/// The interval between connection attempts. The peer may not have the newest secret yet.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The first interval after a lasting connection has ended. A dying process resets connections
+/// before it refuses them, and its clients ask for new leaders at once.
+const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(1);
 
 /// A message, shared by all connections that send it.
 type PeerMessage = Arc<[u8]>;
@@ -165,7 +169,7 @@ struct PeerConnection {
 impl PeerConnection {
     /// Sends messages until the channel is closed. Reconnects after an error.
     async fn run(self, mut messages: Receiver<PeerMessage>, on_refusal: impl Fn(i32)) {
-        let mut was_connected = false;
+        let (mut was_connected, mut backoff) = (false, RECONNECT_BACKOFF);
         while !messages.is_closed() {
             let started_at = Instant::now();
             match timeout(HANDSHAKE_TIMEOUT, self.connect()).await {
@@ -175,6 +179,10 @@ impl PeerConnection {
                         && send_frame(&mut stream, &session.sign(&message), &message).await.is_ok()
                     {
                     }
+                    if started_at.elapsed() >= RECONNECT_BACKOFF {
+                        backoff = INITIAL_RECONNECT_BACKOFF;
+                        continue;
+                    }
                 }
                 Ok(Err(error))
                     if was_connected && error.kind() == io::ErrorKind::ConnectionRefused =>
@@ -183,7 +191,8 @@ impl PeerConnection {
                 }
                 _ => {}
             }
-            sleep_until(started_at + RECONNECT_BACKOFF).await;
+            sleep_until(started_at + backoff).await;
+            backoff = RECONNECT_BACKOFF.min(2 * backoff);
         }
     }
 
