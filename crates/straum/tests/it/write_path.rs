@@ -289,6 +289,8 @@ fn fetch_by_deleted_topic_id_never_reads_recreated_topic() {
             }
             brokers.delete_topic(0, "t").await;
             brokers.create_topic(1, "t", 1).await;
+            // A broker that knows only the deleted topic would reject the write as retriable.
+            brokers.handle(2).read_barrier().await.unwrap();
             assert_eq!(
                 produce_error(&brokers.request(2, produce_value_request("t", "new"), 9).await),
                 0
