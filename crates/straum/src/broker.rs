@@ -31,6 +31,7 @@ use crate::cluster::history::JournalError;
 use crate::cluster::journal::SharedJournal;
 use crate::cluster::membership::{DuplicateAddress, Membership};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
+use crate::limits::shares::MemoryShares;
 use crate::metadata::clients::Client;
 use crate::metadata::cluster_name::{self, ClusterNameMismatch};
 use crate::metadata::configs::ConfigMap;
@@ -168,6 +169,8 @@ pub struct BrokerOptions {
     pub super_users: HashSet<String>,
     /// Whether to enforce ACLs cluster-wide and permanently, before serving any request.
     pub enforce_acls: bool,
+    /// The memory budget.
+    pub memory: MemoryShares,
 }
 
 /// The state of a broker. Its public methods only read.

@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod memory;
+pub mod shares;
 
 use std::sync::Arc;
 

@@ -342,6 +342,7 @@ fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOpt
         configs: settings.broker_configs.0.clone(),
         super_users: settings.super_users(),
         enforce_acls: settings.acls,
+        memory: settings.memory(),
     }
 }
 

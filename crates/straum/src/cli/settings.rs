@@ -12,6 +12,7 @@ use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
 
 use super::config_options::ConfigOptions;
+use crate::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
 use crate::metadata::cluster_name;
 use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
 use crate::net::tls::TlsFilePaths;
@@ -69,6 +70,14 @@ pub struct Settings {
     /// Read settings from a TOML file. Keys are option names: `listen = ["localhost:9092"]`.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+
+    /// Memory budget of the process, such as 256MB or 4GiB. At least 128MB.
+    ///
+    /// Defaults to three quarters of the cgroup's memory limit, or to 1GiB without one. The limits
+    /// on request size, connections, groups and partitions follow from it. Give all brokers of a
+    /// cluster the same budget.
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
+    memory: Option<usize>,
 
     /// Data directory of a standalone broker. It is initialized if it is missing or empty.
     #[arg(long, value_name = "DIR", default_value = "./straum-data", help_heading = "Storage")]
@@ -269,6 +278,10 @@ impl Settings {
             .transpose()
     }
 
+    pub(super) fn memory(&self) -> MemoryShares {
+        self.memory.map_or_else(MemoryShares::from_cgroup, MemoryShares::new)
+    }
+
     pub(super) fn uses_memory_store(&self) -> bool {
         self.store.as_deref().is_some_and(is_memory_url)
     }
@@ -402,6 +415,15 @@ fn parse_jwks_location(text: &str) -> Result<String, AddressError> {
     match text.split_once("://") {
         Some((scheme, _)) if scheme != "https" => Err(AddressError::InsecureUrl),
         _ => Ok(text.to_owned()),
+    }
+}
+
+fn parse_memory(text: &str) -> Result<usize, &'static str> {
+    let bytes = parse_size::parse_size(text).ok().and_then(|bytes| usize::try_from(bytes).ok());
+    match bytes {
+        Some(bytes @ MIN_MEMORY_BYTES..) => Ok(bytes),
+        Some(_) => Err("a broker needs at least 128MB; a number without a unit is in bytes"),
+        None => Err("expected a size, such as 256MB or 4GiB"),
     }
 }
 
