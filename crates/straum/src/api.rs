@@ -4,6 +4,7 @@
 mod add_offsets_to_txn;
 mod add_partitions_to_txn;
 mod admin;
+mod alter_client_quotas;
 mod alter_configs;
 mod alter_user_scram_credentials;
 mod api_versions;
@@ -39,6 +40,7 @@ mod list_groups;
 mod list_offsets;
 mod list_transactions;
 mod metadata;
+mod mutation_quota;
 mod offset_commit;
 mod offset_delete;
 mod offset_fetch;
@@ -52,6 +54,7 @@ mod sasl_handshake;
 pub mod server;
 pub mod session;
 mod sync_group;
+mod throttle;
 mod transactional;
 mod txn_offset_commit;
 mod unsupported;
@@ -160,7 +163,8 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::DeleteGroups, 0..=2, 2, schemas::DELETE_GROUPS, RequiredPermissions::NONE.group(Delete), |call| call.run_coordinator_write(delete_groups::handle)),
     api_spec(ApiKey::IncrementalAlterConfigs, 0..=1, 1, schemas::INCREMENTAL_ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(incremental_alter_configs::handle)),
     api_spec(ApiKey::OffsetDelete, 0..=0, i16::MAX, schemas::OFFSET_DELETE, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_coordinator_write(offset_delete::handle)),
-    api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_linearizable_read(describe_client_quotas::handle)),
+    api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_on_connection_task(describe_client_quotas::handle)),
+    api_spec(ApiKey::AlterClientQuotas, 0..=1, 1, schemas::ALTER_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(AlterConfigs), |call| call.run_on_connection_task(alter_client_quotas::handle)),
     api_spec(ApiKey::DescribeUserScramCredentials, 0..=0, 0, schemas::DESCRIBE_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_user_scram_credentials::handle)),
     api_spec(ApiKey::AlterUserScramCredentials, 0..=0, 0, schemas::ALTER_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(alter_user_scram_credentials::handle)),
     api_spec(ApiKey::DescribeCluster, 0..=1, 0, schemas::DESCRIBE_CLUSTER, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_cluster::handle)),

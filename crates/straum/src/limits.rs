@@ -2,6 +2,7 @@
 
 pub mod backlog;
 pub mod memory;
+pub mod rate_meters;
 pub mod shares;
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use tokio::sync::Semaphore;
 
 use crate::limits::backlog::ProduceBacklog;
 use crate::limits::memory::MemoryPool;
+use crate::limits::rate_meters::RateMeters;
 
 /// The size of the memory pool for large requests, in KiB.
 const REQUEST_MEMORY_KIB: usize = 64 * 1024;
@@ -56,6 +58,8 @@ pub struct Limits {
     pub read_ahead_permits: Arc<Semaphore>,
     /// Permits to read from object storage.
     pub remote_read_permits: Arc<Semaphore>,
+    /// The usage of client quotas.
+    pub rate_meters: RateMeters,
     /// Permits for connections.
     pub connection_permits: Arc<Semaphore>,
     /// The total number of connection permits.
@@ -75,6 +79,7 @@ impl Limits {
             prefetch_permits: permits(MAX_PREFETCHES),
             read_ahead_permits: permits(MAX_READ_AHEAD_RESPONSES),
             remote_read_permits: permits(MAX_REMOTE_READS),
+            rate_meters: RateMeters::default(),
             connection_permits: permits(max_connections as usize),
             max_connections,
         }

@@ -1,8 +1,9 @@
-//! Cluster metadata: topics, configs, ACLs, users and shard owners. It is stored in the journal's
-//! registers, and read through the immutable [`MetadataImage`](image::MetadataImage).
+//! Cluster metadata: topics, configs, ACLs, users, quotas and shard owners. It is stored in the
+//! journal's registers, and read through the immutable [`MetadataImage`](image::MetadataImage).
 
 pub mod acl_binding;
 pub mod acls;
+pub mod client_quotas;
 pub mod clients;
 pub mod cluster_name;
 pub mod config_defs;

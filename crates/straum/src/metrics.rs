@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kafka_protocol::messages::ApiKey;
@@ -72,6 +72,23 @@ struct AuthenticationLabels {
     outcome: AuthenticationOutcome,
 }
 
+/// The maximum number of label sets for throttled clients, which choose their own ids. At the limit
+/// all are reset, so that past clients cannot hide current ones.
+const MAX_THROTTLED_CLIENTS: usize = 1_000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ThrottleLabels {
+    quota: &'static str,
+    user: String,
+    client_id: String,
+}
+
+/// Truncates a name that a client chose, and replaces the characters that would need escaping.
+fn to_label_value(name: &str) -> String {
+    let name = &name[..name.floor_char_boundary(128)];
+    name.replace(|character: char| character.is_control() || "\"\\".contains(character), "_")
+}
+
 /// A shared handle to a broker's metrics.
 #[derive(Clone, Debug)]
 pub struct Metrics(Arc<Instruments>);
@@ -82,6 +99,10 @@ struct Instruments {
     received_bytes: Counter,
     sent_bytes: Counter,
     connections: Gauge,
+    throttled_requests: Family<ThrottleLabels, Counter>,
+    throttle_seconds: Family<ThrottleLabels, Counter<f64, AtomicU64>>,
+    /// The number of label sets that the two throttle metrics have ever had.
+    throttled_clients: AtomicUsize,
     certificate_expiry: OptionalGauge,
     authentications: Family<AuthenticationLabels, Counter>,
     fsync_seconds: Histogram,
@@ -140,6 +161,9 @@ impl Default for Metrics {
             received_bytes: register(metrics, ("received", Some(Unit::Bytes)), "Bytes received from clients", Counter::default()),
             sent_bytes: register(metrics, ("sent", Some(Unit::Bytes)), "Bytes sent to clients", Counter::default()),
             connections: register(metrics, ("connections", None), "Open client connections", Gauge::default()),
+            throttled_requests: register(metrics, ("throttled_requests", None), "Requests that exceeded a client quota, by `quota`, `user` and `client_id`. A label is empty if all its values share the quota", Family::default()),
+            throttle_seconds: register(metrics, ("throttle", Some(Unit::Seconds)), "Throttle time imposed on clients, by `quota`, `user` and `client_id`", Family::default()),
+            throttled_clients: AtomicUsize::new(0),
             certificate_expiry: register(metrics, ("tls_certificate_expires", Some(Unit::Seconds)), "Expiry time of the TLS certificate, in seconds since the Unix epoch", Family::default()),
             authentications: register(metrics, ("authentications", None), "SASL authentication attempts, by `outcome`", Family::default()),
             fsync_seconds: register(metrics, ("fsync", Some(Unit::Seconds)), "Time to write and fsync one commit group on a standalone broker", latency_histogram()),
@@ -198,6 +222,29 @@ impl Metrics {
     pub fn track_connection(&self) -> ConnectionGuard {
         self.0.connections.inc();
         ConnectionGuard(self.clone())
+    }
+
+    /// Records that a request exceeded a quota, and its throttle time.
+    pub fn record_throttle(
+        &self,
+        quota: &'static str,
+        user: &str,
+        client_id: &str,
+        time: Duration,
+    ) {
+        let Instruments { throttled_requests, throttle_seconds, throttled_clients, .. } = &*self.0;
+        let (user, client_id) = (to_label_value(user), to_label_value(client_id));
+        let labels = ThrottleLabels { quota, user, client_id };
+        if throttled_requests.get(&labels).is_none()
+            && throttled_clients
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(MAX_THROTTLED_CLIENTS)
+        {
+            throttled_requests.clear();
+            throttle_seconds.clear();
+        }
+        throttled_requests.get_or_create(&labels).inc();
+        throttle_seconds.get_or_create(&labels).inc_by(time.as_secs_f64());
     }
 
     /// Sets the TLS certificate's expiry time, in seconds since the Unix epoch.

@@ -15,9 +15,13 @@ use straum_engine::WriteBatch;
 
 use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
+use super::mutation_quota::MutationQuota;
 use super::{error_code_and_message, find_duplicates, to_api_error};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::{self, MAX_PARTITIONS};
+
+/// The first version that can fail with `THROTTLING_QUOTA_EXCEEDED`.
+const FIRST_VERSION_WITH_QUOTA_ERROR: i16 = 3;
 
 pub(crate) async fn handle(
     call: ApiCall,
@@ -29,14 +33,17 @@ pub(crate) async fn handle(
     let broker_ids = &nodes.iter().map(|node| BrokerId(node.id)).collect::<Vec<_>>();
     let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let (call, validate_only) = (&call, request.validate_only);
+    let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
+    let quota = &MutationQuota::new(call, admin.image(), is_strict);
     let mut changes = Vec::new();
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         changes.push(move || async move {
+            let charge = quota.for_topic();
             topic_result(
                 &topic.name,
                 admin
                     .propose(|image| {
-                        plan_new_partitions(call, image, topic, broker_ids, validate_only)
+                        plan_new_partitions(call, image, topic, broker_ids, validate_only, &charge)
                     })
                     .await,
             )
@@ -47,7 +54,9 @@ pub(crate) async fn handle(
         let reason = "duplicate topic name in request".into();
         topic_result(name, Err((ResponseError::InvalidRequest, reason)))
     }));
-    Ok(CreatePartitionsResponse::default().with_results(results))
+    Ok(CreatePartitionsResponse::default()
+        .with_results(results)
+        .with_throttle_time_ms(quota.throttle()))
 }
 
 fn topic_result(name: &TopicName, created: Result<(), ApiError>) -> CreatePartitionsTopicResult {
@@ -62,6 +71,7 @@ fn plan_new_partitions(
     requested: &CreatePartitionsTopic,
     broker_ids: &[BrokerId],
     validate_only: bool,
+    charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> Result<(WriteBatch, ()), ApiError> {
     let topic = call.context.authorizer(image).topic(&requested.name).map_err(to_api_error)?;
     let current_count = topic.partition_count();
@@ -91,6 +101,7 @@ fn plan_new_partitions(
     }
     let mut batch = image.require_topic_unchanged(&topic.name);
     if !validate_only {
+        charge(count - current_count)?;
         topics::push_upsert_command(&mut batch, &topic.name, topic.id, count, &topic.configs);
     }
     Ok((batch, ()))

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_configs::config_source_code;
+use super::mutation_quota::MutationQuota;
 use super::{find_duplicates, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acl_binding::Operation;
@@ -23,6 +24,9 @@ use crate::metadata::configs::{ConfigMap, TopicConfigs};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::{self, MAX_PARTITIONS, is_valid_name};
 
+/// The first version that can fail with `THROTTLING_QUOTA_EXCEEDED`.
+const FIRST_VERSION_WITH_QUOTA_ERROR: i16 = 6;
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: CreateTopicsRequest,
@@ -30,11 +34,15 @@ pub(crate) async fn handle(
     let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
     let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let (call, validate_only) = (&call, request.validate_only);
+    let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
+    let quota = &MutationQuota::new(call, admin.image(), is_strict);
     let mut creations = Vec::new();
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         creations.push(move || async move {
-            let created =
-                admin.propose(|image| plan_creation(call, image, topic, validate_only)).await;
+            let charge = quota.for_topic();
+            let created = admin
+                .propose(|image| plan_creation(call, image, topic, validate_only, &charge))
+                .await;
             created.unwrap_or_else(|(error, reason)| error_result(&topic.name, error, &reason))
         });
     }
@@ -43,7 +51,7 @@ pub(crate) async fn handle(
     results.extend(
         duplicates.iter().map(|name| error_result(name, ResponseError::InvalidRequest, reason)),
     );
-    Ok(CreateTopicsResponse::default().with_topics(results))
+    Ok(CreateTopicsResponse::default().with_topics(results).with_throttle_time_ms(quota.throttle()))
 }
 
 fn error_result(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTopicResult {
@@ -57,6 +65,7 @@ fn plan_creation(
     image: &MetadataImage,
     requested: &CreatableTopic,
     validate_only: bool,
+    charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> Result<(WriteBatch, CreatableTopicResult), ApiError> {
     let authorizer = call.context.authorizer(image);
     authorizer
@@ -67,6 +76,7 @@ fn plan_creation(
     let mut result =
         CreatableTopicResult::default().with_name(requested.name.clone()).with_error_message(None);
     if !validate_only {
+        charge(partitions)?;
         result.topic_id = Uuid::new_v4();
         topics::push_upsert_command(
             &mut batch,

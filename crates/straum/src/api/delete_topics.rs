@@ -6,13 +6,17 @@ use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName};
 use straum_engine::{Command, WriteBatch};
 
-use super::admin::{AdminOperation, run_concurrently};
+use super::admin::{AdminOperation, ApiError, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
+use super::mutation_quota::MutationQuota;
 use super::{find_duplicates, to_wire_string};
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics;
+
+/// The first version that can fail with `THROTTLING_QUOTA_EXCEEDED`.
+const FIRST_VERSION_WITH_QUOTA_ERROR: i16 = 5;
 
 pub(crate) async fn handle(
     call: ApiCall,
@@ -23,11 +27,15 @@ pub(crate) async fn handle(
     let by_name = by_name.map(|name| DeleteTopicState::default().with_name(Some(name)));
     let requested: Vec<_> = request.topics.into_iter().chain(by_name).collect();
     let duplicates = find_duplicates(requested.iter().filter_map(|topic| topic.name.as_ref()));
+    let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
+    let quota = &MutationQuota::new(call, admin.image(), is_strict);
     let mut deletions = Vec::new();
     let is_duplicate = |name: &TopicName| duplicates.contains(name);
     for topic in requested.iter().filter(|topic| !topic.name.as_ref().is_some_and(is_duplicate)) {
         deletions.push(move || async move {
-            let deleted = admin.propose(|image| Ok(plan_deletion(call, image, topic))).await;
+            let charge = quota.for_topic();
+            let deleted =
+                admin.propose(|image| Ok(plan_deletion(call, image, topic, &charge))).await;
             deleted.unwrap_or_else(|(error, _)| error_result(topic, error))
         });
     }
@@ -36,7 +44,9 @@ pub(crate) async fn handle(
         let topic = DeleteTopicState::default().with_name(Some(name.clone()));
         error_result(&topic, ResponseError::InvalidRequest)
     }));
-    Ok(DeleteTopicsResponse::default().with_responses(results))
+    Ok(DeleteTopicsResponse::default()
+        .with_responses(results)
+        .with_throttle_time_ms(quota.throttle()))
 }
 
 fn error_result(topic: &DeleteTopicState, error: ResponseError) -> DeletableTopicResult {
@@ -50,6 +60,7 @@ fn plan_deletion(
     call: &ApiCall,
     image: &MetadataImage,
     requested: &DeleteTopicState,
+    charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> (WriteBatch, DeletableTopicResult) {
     let authorizer = call.context.authorizer(image);
     let Some(name) = requested
@@ -69,7 +80,8 @@ fn plan_deletion(
         Err(_) if may_describe && !authorizer.topic_exists(name) => {
             Err(ResponseError::UnknownTopicOrPartition)
         }
-        topic => topic,
+        Ok(topic) => charge(topic.partition_count()).map(|()| topic).map_err(|(error, _)| error),
+        Err(error) => Err(error),
     };
     let with_name =
         |result: DeletableTopicResult| result.with_name(Some(TopicName(to_wire_string(name))));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::{FetchRequest, TopicName};
+use kafka_protocol::messages::{FetchRequest, FetchResponse, TopicName};
 use straum_engine::{AbortedTransaction, Engine, LocatedPayloads, ReadBudget};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -25,11 +25,13 @@ use crate::api::call::{
 use crate::api::redirect::MovedPartitions;
 use crate::api::remote_prefetch;
 use crate::api::server::ServerState;
+use crate::api::throttle::{self, Quota};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 use crate::broker::delayed_fetches::DelayedFetch;
 use crate::broker::handle::run_blocking;
 use crate::broker::health::StorageHealth;
+use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
 use crate::metadata::topics;
@@ -88,7 +90,7 @@ struct FetchPlan {
 }
 
 pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
-    let request: FetchRequest = call.decode()?;
+    let mut request: FetchRequest = call.decode()?;
     if request.session_id != 0 {
         let error = ResponseError::FetchSessionIdNotFound; // The client retries without a session.
         return Ok(ready_response(response::encode(
@@ -100,6 +102,8 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let deadline = Instant::now() + wait.min(MAX_WAIT);
     let image = call.fresh_image().await?;
+    request.max_bytes = throttle::limit_fetch_bytes(call, &image, request.max_bytes);
+    let has_quotas = !image.client_quotas().is_empty();
     let moved = find_moved_partitions(call, &image, &request);
     let fetch = Arc::new(Fetch { request, context: call.context.clone(), moved });
     let plan_locally = |call: &ApiCall, fetch: &Arc<Fetch>, image: Arc<MetadataImage>, may_wait| {
@@ -119,6 +123,9 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
                 fetch_plan = call.server.broker.read(replan).await?;
             }
             let Some(delayed) = fetch_plan.delayed.take() else {
+                if has_quotas {
+                    return Box::pin(respond_within_quota(&call, fetch_plan)).await;
+                }
                 return read_and_encode_response(&call.server, call.response_framer(), fetch_plan)
                     .await;
             };
@@ -310,6 +317,22 @@ fn plan_partition(
     let records = records.map(|records| TransactionalReadPlan { records, aborted });
     let is_remote = records.as_ref().is_some_and(TransactionalReadPlan::is_remote);
     PartitionFetchResult { remote_log: is_remote.then(|| log.into()), records, ..partition }
+}
+
+/// Responds with the planned records, or with none if the client's quota is exhausted.
+async fn respond_within_quota(call: &ApiCall, plan: FetchPlan) -> ResponseResult {
+    let framer = call.response_framer();
+    let quota = Quota::find(call, &call.server.broker.image(), QuotaKind::ConsumerByteRate);
+    let partitions = plan.topics.iter().flat_map(|topic| &topic.partitions);
+    let bytes = partitions.filter_map(|it| Some(it.records.as_ref()?.records.size_bytes())).sum();
+    if let Some(Err(throttle_time_ms)) = quota.as_ref().map(|quota| quota.admit_fetch(bytes)) {
+        return framer.encode(&FetchResponse::default().with_throttle_time_ms(throttle_time_ms));
+    }
+    let response = read_and_encode_response(&call.server, framer, plan).await;
+    if let Some(quota) = quota {
+        quota.settle_fetch(bytes, &response);
+    }
+    response
 }
 
 /// Reads the records, on a blocking thread if they are not in memory, and encodes the response.

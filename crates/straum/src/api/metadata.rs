@@ -18,6 +18,7 @@ use super::admin::{
     AdminOperation, ApiError, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
 };
 use super::call::{ApiCall, CloseConnection, RequestContext, ResponseResult};
+use super::mutation_quota::MutationQuota;
 use super::{to_api_error, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::handle::run_blocking;
@@ -119,19 +120,25 @@ async fn auto_create_topics(
 ) -> Result<HashMap<TopicName, ResponseError>, CloseConnection> {
     let admin = &AdminOperation::start(call, MAX_TIMEOUT_MS).await?;
     let authorizer = call.context.authorizer(admin.image());
+    let quota = MutationQuota::new(call, admin.image(), true);
     let mut creations = Vec::new();
     for name in request.topics.iter().flatten().filter_map(|topic| topic.name.as_ref()) {
         if authorizer.topic(name).err() == Some(ResponseError::UnknownTopicOrPartition) {
             let allows_creation = request.allow_auto_topic_creation;
-            let plan =
-                move |image: &_| plan_topic_auto_creation(call, image, name, allows_creation);
+            let charge = quota.for_topic();
+            let plan = move |image: &_| {
+                plan_topic_auto_creation(call, image, name, allows_creation, &charge)
+            };
             creations.push(move || admin.propose(plan).map(move |result| (name.clone(), result)));
         }
     }
     let results = run_concurrently(creations).await.into_iter();
+    quota.record_throttle();
     let errors = results.filter_map(|(name, result)| match result.err()?.0 {
         // Clients treat this error as transient, and the others as fatal.
         ResponseError::RequestTimedOut => Some((name, ResponseError::LeaderNotAvailable)),
+        // As in Kafka, the topic stays unknown, and the client asks again.
+        ResponseError::ThrottlingQuotaExceeded => None,
         error => Some((name, error)),
     });
     Ok(errors.collect())
@@ -142,6 +149,7 @@ fn plan_topic_auto_creation(
     image: &MetadataImage,
     name: &str,
     allows_creation: bool,
+    charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> Result<(WriteBatch, ()), ApiError> {
     let authorizer = call.context.authorizer(image);
     if authorizer.topic(name).is_ok() {
@@ -166,6 +174,7 @@ fn plan_topic_auto_creation(
     if !image.has_capacity_for(partitions) {
         return Err(partition_limit_error());
     }
+    charge(partitions)?;
     let mut batch = image.require_topic_unchanged(name);
     topics::push_upsert_command(
         &mut batch,

@@ -27,7 +27,7 @@ use super::call::{
     ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseFramer, ResponseResult,
 };
 use super::transactional::IDENTIFIED_BY_EPOCH;
-use super::{saturating_i64, to_wire_string};
+use super::{saturating_i64, throttle, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::handle::run_blocking;
 use crate::broker::{Broker, WriteError, WriteResult};
@@ -152,6 +152,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     // If this needs a read barrier, later requests on the connection wait behind it.
     let image =
         call.image_for_partitions(request.topic_data.iter().flat_map(topic_partitions)).await?;
+    let throttle_time_ms = throttle::charge_produce(call, &image);
     let authorizer = call.context.authorizer(&image);
     let buffers = request
         .topic_data
@@ -199,7 +200,8 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         if let Some(uploaded) = uploaded {
             responses.extend(to_responses(uploaded.await?));
         }
-        respond(framer, &ProduceResponse::default().with_responses(responses), acks)
+        let response = ProduceResponse::default().with_responses(responses);
+        respond(framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
     }))
 }
 

@@ -14,16 +14,18 @@ use crate::auth::sasl::{AuthenticatedUser, SaslOutcome, SaslSession};
 use crate::auth::unauthenticated::UnauthenticatedSlot;
 use crate::cluster::handshake::{ChannelBinding, PeerSession};
 use crate::cluster::peer_connections::PEER_API_KEY;
+use crate::limits::rate_meters::Mute;
 use crate::metadata::clients::Client;
 use crate::transactions::ConnectionTransactions;
 
 /// The producer activity seen on a connection, tracked so that a delayed or rejected request cannot
-/// reorder a producer's writes, and the leaders that its client knows.
+/// reorder a producer's writes, the leaders that its client knows, and whether it is throttled.
 #[derive(Debug, Default)]
 pub struct ProducerHistory {
     pub(super) transactions: ConnectionTransactions,
     pub(super) batches: UnresolvedBatches,
     pub(super) redirector: Redirector,
+    pub(crate) mute: Mute,
 }
 
 /// The state of a connection.

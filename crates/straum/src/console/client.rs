@@ -83,6 +83,8 @@ impl ConsoleSession {
             .with_client_id(Some(StrBytes::from_static_str("console")));
         let encoded = header.encode(&mut frame, Q::header_version(version));
         encoded.and_then(|()| request.encode(&mut frame, version)).map_err(codec_error)?;
+        let history = Arc::clone(&self.kafka_session.lock().await.producer_history);
+        history.mute.wait().await;
         let in_flight =
             api::dispatch(&frame.freeze(), &self.server, &mut *self.kafka_session.lock().await)
                 .await?;

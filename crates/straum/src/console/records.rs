@@ -123,6 +123,9 @@ impl TopicReader {
             .with_isolation_level(READ_COMMITTED)
             .with_topics(vec![topic.with_partitions(vec![fetch_partition])]);
         let mut response = self.session.send(12, &request).await?;
+        while response.throttle_time_ms > 0 {
+            response = self.session.send(12, &request).await?; // A throttled response is empty.
+        }
         check_error_code(response.error_code)?;
         let topic = response.responses.pop();
         let Some(data) = topic.and_then(|mut topic| topic.partitions.pop()) else {

@@ -12,11 +12,13 @@ use straum_engine::{Engine, RegisterVersion, WriteBatch, split_partition_log};
 use uuid::Uuid;
 
 use crate::metadata::acls::Acls;
+use crate::metadata::client_quotas::ClientQuotas;
 use crate::metadata::configs::BrokerConfigs;
 use crate::metadata::credentials::ScramUsers;
 use crate::metadata::registers::{
     ACL_PREFIX, ACLS_ENFORCED, BROKER_CONFIGS, CLUSTER_ID, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
-    STATIC_BROKER_CONFIGS, TOPIC_PREFIX, USER_PREFIX, UnreadableRegister,
+    QUOTA_PREFIX, QUOTAS_VERSION, STATIC_BROKER_CONFIGS, TOPIC_PREFIX, USER_PREFIX,
+    UnreadableRegister,
 };
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic};
@@ -38,6 +40,7 @@ pub struct MetadataImage {
     static_configs_version: RegisterVersion,
     acls: Acls,
     users: ScramUsers,
+    client_quotas: ClientQuotas,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
 
@@ -62,6 +65,7 @@ impl MetadataImage {
             static_configs_version: 0,
             acls: Acls::new(super_users),
             users: ScramUsers::default(),
+            client_quotas: ClientQuotas::default(),
             shards: Arc::new([ShardOwner::default(); SHARD_COUNT]),
         });
         Self::update(&mut image, engine, CLUSTER_VERSION)?; // First, since a version mismatch would explain any other error.
@@ -98,6 +102,9 @@ impl MetadataImage {
             image.topics_version += 1;
         } else if register == FAKE_CREDENTIAL_SECRET || register.starts_with(USER_PREFIX) {
             Arc::make_mut(image).users.apply_register_change(register, stored)?;
+        } else if register == QUOTAS_VERSION || register.starts_with(QUOTA_PREFIX) {
+            let quotas = &mut Arc::make_mut(image).client_quotas;
+            quotas.apply_register_change(register, stored).map_err(unreadable)?;
         } else if let Some(shard) = Shard::from_owner_register(register) {
             let broker = value.map(serde_json::from_slice).transpose().map_err(unreadable)?;
             let owner = ShardOwner { broker, epoch: stored.map_or(0, |(version, _)| version) };
@@ -208,6 +215,11 @@ impl MetadataImage {
     /// Returns the users that have SCRAM credentials.
     pub fn users(&self) -> &ScramUsers {
         &self.users
+    }
+
+    /// Returns the client quotas.
+    pub fn client_quotas(&self) -> &ClientQuotas {
+        &self.client_quotas
     }
 
     /// Returns the recorded owner of a shard, which may be dead.

@@ -42,6 +42,13 @@ pub const FAKE_CREDENTIAL_SECRET: &str = "users/secret";
 /// The prefix of SCRAM credentials: `user/MECHANISM/NAME`.
 pub const USER_PREFIX: &str = "user/";
 
+/// The prefix of client quotas. The entity is the rest of the name, and the value holds its rates,
+/// both in JSON.
+pub const QUOTA_PREFIX: &str = "quota/";
+
+/// An empty register that every change of client quotas rewrites.
+pub const QUOTAS_VERSION: &str = "quotas";
+
 /// The prefix of broker registrations. Each rewrite is a heartbeat.
 pub const BROKER_PREFIX: &str = "broker/";
 

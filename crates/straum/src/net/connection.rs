@@ -25,6 +25,7 @@ use crate::api::call::{CloseConnection, PendingResponse, Response};
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::limits::memory::{MemoryPool, MemoryReservation, SMALL_FRAME_BYTES, STALL_TIMEOUT};
+use crate::limits::rate_meters::Mute;
 
 /// The maximum request size, in bytes, as in Kafka (`socket.request.max.bytes`).
 const MAX_FRAME_BYTES: usize = 100 * 1024 * 1024;
@@ -323,7 +324,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
             session.record_message_received();
             return Ok(frame.map(|frame| (frame, MemoryReservation::default())));
         }
-        self.read_authenticated_frame(server).await
+        self.read_authenticated_frame(server, &session.producer_history.mute).await
     }
 
     /// Reads the next frame on an unauthenticated connection. Returns `None` at end of stream.
@@ -365,6 +366,7 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
     async fn read_authenticated_frame(
         &mut self,
         server: &ServerState,
+        mute: &Mute,
     ) -> Result<Option<(Bytes, MemoryReservation)>, ConnectionError> {
         let memory = &server.limits.request_memory;
         if self.buffer.is_empty() {
@@ -373,6 +375,11 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
             if read.map_err(io::Error::from)?? == 0 {
                 return Ok(None);
             }
+        }
+        // Checked after the first bytes arrive: a response can mute a connection that is idle.
+        if mute.until().is_some() {
+            self.buffer = BytesMut::from(&self.buffer[..]); // Frees the previous request's buffer.
+            mute.wait().await;
         }
         let mut deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut reservation = MemoryReservation::default();

@@ -293,6 +293,11 @@ pub const DELETE_ACLS: &[Field] = &[struct_array(DESCRIBE_ACLS)];
 /// Filter components (entity type, match type, name), and whether the match is strict.
 pub const DESCRIBE_CLIENT_QUOTAS: &[Field] = &[struct_array(&[STRING, I8, STRING]), I8];
 
+/// Entries, each with an entity (type, name) and operations (key, value, whether to remove), and
+/// whether to only validate.
+pub const ALTER_CLIENT_QUOTAS: &[Field] =
+    &[struct_array(&[struct_array(&[STRING, STRING]), struct_array(&[STRING, I64, I8])]), I8];
+
 /// Resources with configs, and whether to only validate.
 pub const ALTER_CONFIGS: &[Field] =
     &[struct_array(&[I8, STRING, struct_array(&[STRING, STRING])]), I8];

@@ -376,6 +376,10 @@ async fn send_security_apis(client: &mut Client, results: &mut Vec<ApiResponses>
         DescribeClientQuotasRequest::default().with_components(vec![user.with_match(None)])
     })
     .await;
+    send_all_versions(client, results, |_| {
+        crate::quotas::alter_request(&[("user", Some("eve"))], &[("producer_byte_rate", Some(1e9))])
+    })
+    .await;
 }
 
 async fn send_other_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {

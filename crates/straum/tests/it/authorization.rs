@@ -110,7 +110,7 @@ fn expected_denial_codes(key: i16) -> &'static [i16] {
         1 => &[TOPIC, UNKNOWN_ID],
         8 | 9 | 11..=15 | 42 | 47 | 68 | 69 => &[GROUP],
         10 => &[GROUP, TRANSACTIONAL_ID],
-        22 | 29 | 30 | 31 | 35 | 48 | 50 | 51 => &[CLUSTER],
+        22 | 29 | 30 | 31 | 35 | 48..=51 => &[CLUSTER],
         24 | 25 | 26 | 28 | 65 => &[TRANSACTIONAL_ID],
         32 | 33 | 44 => &[TOPIC, CLUSTER],
         17 | 36 => &[ILLEGAL_SASL_STATE],

@@ -39,6 +39,7 @@ mod object_storage;
 mod peer_connections;
 mod postgres;
 mod process;
+mod quotas;
 mod sasl_ssl;
 mod simulated;
 mod storage_command;

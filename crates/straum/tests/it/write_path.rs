@@ -67,7 +67,7 @@ const fn seconds(count: u64) -> Duration {
 /// The brokers of one storage mode. Indexes wrap around, so a scenario works with any number of
 /// brokers.
 #[derive(Clone)]
-struct TestDeployment(Vec<Arc<ServerState>>);
+pub(crate) struct TestDeployment(Vec<Arc<ServerState>>);
 
 impl TestDeployment {
     fn from_simulation(simulation: &Simulation) -> Self {
@@ -82,11 +82,15 @@ impl TestDeployment {
     }
 
     fn handle(&self, index: usize) -> &BrokerHandle {
-        &self.0[index % self.0.len()].broker
+        &self.server(index).broker
     }
 
-    fn client(&self, index: usize) -> Client {
-        Client::authenticated_as(&self.0[index % self.0.len()], ADMIN)
+    pub(crate) fn server(&self, index: usize) -> &Arc<ServerState> {
+        &self.0[index % self.0.len()]
+    }
+
+    pub(crate) fn client(&self, index: usize) -> Client {
+        Client::authenticated_as(self.server(index), ADMIN)
     }
 
     async fn request<Q: Request>(&self, index: usize, request: Q, version: i16) -> Q::Response {
@@ -141,7 +145,9 @@ fn run_clustered<F: Future<Output: Send> + Send + 'static>(
     simulation.wait_for(scenario)
 }
 
-fn run_in_every_mode<F: Future<Output = ()> + Send + 'static>(scenario: fn(TestDeployment) -> F) {
+pub(crate) fn run_in_every_mode<F: Future<Output = ()> + Send + 'static>(
+    scenario: fn(TestDeployment) -> F,
+) {
     println!("in memory");
     run_standalone(Engine::in_memory(), scenario);
     println!("on disk");

@@ -1,0 +1,113 @@
+//! Enforces client quotas. A throttled request gets its response at once, with a throttle time, and
+//! its connection is muted for that time (KIP-219).
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::api::call::{ApiCall, ResponseResult};
+use crate::limits::rate_meters::RateLimit;
+use crate::metadata::client_quotas::{QuotaKind, ResolvedQuota};
+use crate::metadata::image::MetadataImage;
+
+/// The burst of byte rates. Kafka allows ten seconds, so a client that runs for a minute exceeds
+/// its quota by a sixth.
+const BYTE_BURST: Duration = Duration::from_secs(1);
+
+/// The burst of the mutation rate, as in Kafka (`controller.quota.window.num`).
+const MUTATION_BURST: Duration = Duration::from_secs(11);
+
+/// The quota that applies to a request.
+pub(super) struct Quota<'a> {
+    call: &'a ApiCall,
+    kind: QuotaKind,
+    resolved: ResolvedQuota<'a>,
+    limit: RateLimit,
+}
+
+impl<'a> Quota<'a> {
+    /// Returns the client's quota of this kind, if it has one.
+    #[inline]
+    pub(super) fn find(call: &'a ApiCall, image: &MetadataImage, kind: QuotaKind) -> Option<Self> {
+        if image.client_quotas().is_empty() { None } else { Self::resolve(call, image, kind) }
+    }
+
+    fn resolve(call: &'a ApiCall, image: &MetadataImage, kind: QuotaKind) -> Option<Self> {
+        let principal = &*call.context.client.principal;
+        let user = principal.strip_prefix("User:").unwrap_or(principal);
+        let resolved = image.client_quotas().resolve(kind, user, &call.context.client_id)?;
+        let key = call.server.limits.rate_meters.key((kind, resolved.user, resolved.client_id));
+        let burst =
+            if kind == QuotaKind::ControllerMutationRate { MUTATION_BURST } else { BYTE_BURST };
+        Some(Self { call, kind, resolved, limit: RateLimit { key, rate: resolved.rate, burst } })
+    }
+
+    /// Charges the quota, and returns the throttle time.
+    pub(super) fn charge(&self, units: u64) -> Duration {
+        self.call.server.limits.rate_meters.charge(self.limit, units)
+    }
+
+    /// Charges the quota unless it is exhausted. The error is the throttle time.
+    pub(super) fn try_charge(&self, units: u64) -> Result<(), Duration> {
+        self.call.server.limits.rate_meters.try_charge(self.limit, units)
+    }
+
+    /// Mutes the connection, and returns the response's `throttle_time_ms`.
+    pub(super) fn throttle(&self, time: Duration) -> i32 {
+        if time.is_zero() {
+            return 0;
+        }
+        self.call.context.producer_history.mute.extend(time);
+        self.record_throttle(time);
+        to_millis(time)
+    }
+
+    /// Counts a throttled request in the metrics.
+    pub(super) fn record_throttle(&self, time: Duration) {
+        let ResolvedQuota { user, client_id, .. } = self.resolved;
+        let (user, client_id) = (user.unwrap_or_default(), client_id.unwrap_or_default());
+        self.call.server.metrics.record_throttle(self.kind.key(), user, client_id, time);
+    }
+
+    /// Charges the estimated size of a `Fetch` response. If the quota is exhausted, throttles the
+    /// client instead, and fails with the `throttle_time_ms` of its empty response.
+    pub(super) fn admit_fetch(&self, estimated_bytes: u64) -> Result<(), i32> {
+        // A pipelined request that was read before the connection was muted gets no second turn.
+        if let Some(until) = self.call.context.producer_history.mute.until() {
+            return Err(to_millis(until - Instant::now()));
+        }
+        let meters = &self.call.server.limits.rate_meters;
+        meters.try_charge_in_turn(self.limit, estimated_bytes).map_err(|time| self.throttle(time))
+    }
+
+    /// Replaces the estimate of an admitted `Fetch` by the size of its response.
+    pub(super) fn settle_fetch(&self, estimated_bytes: u64, response: &ResponseResult) {
+        let response = response.as_ref().ok().and_then(Option::as_ref);
+        let bytes = response.map_or(0, |response| response.size_bytes as u64);
+        self.call.server.limits.rate_meters.correct(self.limit, estimated_bytes, bytes);
+    }
+}
+
+/// Rounds up, so that a client that waits for this time is not throttled again.
+fn to_millis(time: Duration) -> i32 {
+    i32::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
+}
+
+/// Charges a `Produce` request to its client's quota, and returns its `throttle_time_ms`. As in
+/// Kafka, the request is processed regardless.
+#[inline]
+pub(super) fn charge_produce(call: &ApiCall, image: &MetadataImage) -> i32 {
+    Quota::find(call, image, QuotaKind::ProducerByteRate).map_or(0, |quota| {
+        let bytes = call.body.len() + call.context.client_id.len();
+        quota.throttle(quota.charge(bytes as u64))
+    })
+}
+
+/// Limits the `max_bytes` of a `Fetch` request to one burst of its client's quota.
+#[inline]
+pub(super) fn limit_fetch_bytes(call: &ApiCall, image: &MetadataImage, max_bytes: i32) -> i32 {
+    #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+    let burst_bytes = |quota: Quota<'_>| (quota.limit.rate * BYTE_BURST.as_secs_f64()) as i32;
+    let quota = Quota::find(call, image, QuotaKind::ConsumerByteRate);
+    quota.map_or(max_bytes, |quota| max_bytes.min(burst_bytes(quota)))
+}
