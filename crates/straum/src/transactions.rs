@@ -88,6 +88,33 @@ pub fn current_transaction_number(engine: &Engine, transactional_id: &str) -> u6
     engine.transaction(transactional_id).map_or(NO_TRANSACTION, |state| state.number)
 }
 
+/// The transaction that a `Produce` request names. An append carries only the producer id, so this
+/// ties it to the transactional id that was authorized.
+#[derive(Clone, Copy, Debug)]
+pub struct NamedTransaction {
+    producer_id: Option<u64>,
+    number: u64,
+}
+
+impl NamedTransaction {
+    /// Looks up a transactional id. `number` overrides its [`current_transaction_number`].
+    pub fn new(engine: &Engine, transactional_id: &str, number: Option<u64>) -> Self {
+        let state = engine.transaction(transactional_id);
+        let number = number.or(state.map(|state| state.number)).unwrap_or(NO_TRANSACTION);
+        Self { producer_id: state.map(|state| state.producer.id), number }
+    }
+
+    /// Returns the transaction number for a producer's append, or `None` if the producer belongs to
+    /// another transactional id. A producer that this broker does not know yet gets
+    /// [`NO_TRANSACTION`]: the engine then finds it unknown too, or has the client retry.
+    pub fn number_for(self, engine: &Engine, producer_id: u64) -> Option<u64> {
+        if self.producer_id == Some(producer_id) {
+            return Some(self.number);
+        }
+        engine.transactional_id(producer_id).is_none().then_some(NO_TRANSACTION)
+    }
+}
+
 /// Returns a random producer id below 2⁶².
 pub fn new_producer_id() -> u64 {
     let (_, random) = Uuid::new_v4().as_u64_pair();

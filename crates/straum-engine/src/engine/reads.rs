@@ -314,6 +314,12 @@ impl<F: FileSystem> Engine<F> {
         self.state.transaction(transactional_id).map(TransactionState::from_transaction)
     }
 
+    /// Returns the transactional id that a producer id is assigned to. A producer id is never
+    /// assigned to another one.
+    pub fn transactional_id(&self, producer_id: u64) -> Option<&str> {
+        self.state.transactional_id(producer_id)
+    }
+
     /// Returns all transactional ids in sorted order, each with its latest transaction.
     pub fn transactions(&self) -> impl Iterator<Item = (&str, TransactionState)> {
         let entries = self.state.transactions.iter_from(Box::default());

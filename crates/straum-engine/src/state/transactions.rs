@@ -178,7 +178,7 @@ impl State {
     }
 
     /// Returns the transactional id of a producer.
-    pub(super) fn transactional_id(&self, producer_id: u64) -> Option<&str> {
+    pub(crate) fn transactional_id(&self, producer_id: u64) -> Option<&str> {
         let id = self.transactional_ids.get(&producer_id)?;
         self.transaction(id).map(|_| &**id)
     }

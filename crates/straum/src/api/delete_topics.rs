@@ -62,6 +62,10 @@ fn plan_deletion(
     requested: &DeleteTopicState,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> (WriteBatch, DeletableTopicResult) {
+    if requested.name.is_some() && !requested.topic_id.is_nil() {
+        // They may be different topics. Kafka rejects this too.
+        return (WriteBatch::default(), error_result(requested, ResponseError::InvalidRequest));
+    }
     let authorizer = call.context.authorizer(image);
     let Some(name) = requested
         .name

@@ -39,7 +39,7 @@ use crate::metrics::Metrics;
 use crate::protocol::batch::{self, BatchHeader, StaticApiError};
 use crate::protocol::compression::Codec;
 use crate::protocol::records::{RecordsSummary, decompress, validate_records};
-use crate::transactions;
+use crate::transactions::NamedTransaction;
 use sequences::{TrackedBatch, UnresolvedBatches};
 
 /// The first version that supports zstd.
@@ -69,6 +69,11 @@ const RECOMPRESSED_TOO_LARGE: StaticApiError = (
 const NO_TRANSACTIONAL_ID: StaticApiError = (
     ResponseError::TransactionalIdAuthorizationFailed,
     "a transactional record batch requires a transactional id",
+);
+
+const FOREIGN_PRODUCER: StaticApiError = (
+    ResponseError::InvalidProducerIdMapping,
+    "the producer id is not assigned to this transactional id",
 );
 
 const PREDECESSOR_REJECTED: StaticApiError =
@@ -173,10 +178,9 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, guards: Option<_>| {
         let transactional_id = transactional_id.clone();
         call.server.broker.propose_with(move |broker| {
-            let transaction = transactional_id.map(|id| match version {
-                FIRST_VERSION_WITH_EPOCH_BUMP.. => IDENTIFIED_BY_EPOCH,
-                _ => transactions::current_transaction_number(broker.engine(), &id),
-            });
+            let number = (version >= FIRST_VERSION_WITH_EPOCH_BUMP).then_some(IDENTIFIED_BY_EPOCH);
+            let transaction =
+                transactional_id.map(|id| NamedTransaction::new(broker.engine(), &id, number));
             let mut batch = WriteBatch::default();
             batch.set_diskless(is_diskless);
             for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
@@ -398,9 +402,18 @@ impl PartitionAppend {
         &mut self,
         batch: &mut WriteBatch,
         broker: &Broker,
-        transaction: Option<u64>,
+        named: Option<NamedTransaction>,
     ) {
         let Ok(admitted) = &mut self.admitted else { return };
+        let mut transaction = None;
+        if let Some(named) = named.filter(|_| admitted.header.is_transactional) {
+            let producer = admitted.header.producer;
+            transaction = producer.and_then(|it| named.number_for(broker.engine(), it.id));
+            if transaction.is_none() {
+                self.admitted = Err(FOREIGN_PRODUCER.into());
+                return;
+            }
+        }
         let (header, mut bytes) = (&admitted.header, std::mem::take(&mut admitted.bytes));
         let log = &admitted.logs[self.partition.unsigned_abs() as usize];
         admitted.log_start_offset =
@@ -418,7 +431,7 @@ impl PartitionAppend {
             time_ms: admitted.append_time_ms.or(header.max_time_ms.try_into().ok()),
             producer: header.producer,
             has_predecessor: self.tracked.is_some_and(|tracked| tracked.follows_unresolved),
-            transaction: transaction.filter(|_| header.is_transactional),
+            transaction,
         };
         batch.push_append(&append, bytes);
     }
@@ -483,10 +496,7 @@ fn outcome_to_base_offset(outcome: Option<Outcome>, version: i16) -> Result<u64,
             ResponseError::InvalidProducerEpoch,
             "the producer epoch is older than the current epoch",
         ),
-        Some(Outcome::UnknownProducer) => (
-            ResponseError::InvalidProducerIdMapping,
-            "the producer id is not assigned to a transactional id",
-        ),
+        Some(Outcome::UnknownProducer) => FOREIGN_PRODUCER,
         Some(Outcome::NotInTransaction) => {
             let error = match version {
                 FIRST_VERSION_WITH_ABORTABLE.. => ResponseError::TransactionAbortable,

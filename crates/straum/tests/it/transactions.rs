@@ -343,6 +343,38 @@ async fn produce_after_end_txn_is_rejected() {
     assert_eq!(end_offsets(&mut client, "t").await, (4, 4));
 }
 
+/// Only the transactional id is authorized, and anyone who reads a record learns its producer id.
+#[tokio::test]
+async fn producer_id_is_rejected_under_another_transactional_id() {
+    for version in [1, 2] {
+        let server = in_memory_server();
+        let client = &mut Client::new(&server);
+        client.create_topic("t", 1, &[]).await;
+        TxnProducer::new(client, "mallory", version).await;
+        let mut alice = TxnProducer::new(client, "alice", version).await;
+        alice.send(client, "t", "1").await;
+        for id in ["mallory", "unknown"] {
+            let mut thief = TxnProducer { id, ..alice };
+            let codes = [
+                thief.produce_record(client, "t", "forged").await,
+                thief.add_partition(client, "t").await,
+                thief.stage_offset(client, 1, -1).await,
+            ];
+            assert_eq!(codes, [InvalidProducerIdMapping.code(); 3], "{id}, version {version}");
+        }
+        let mut thief = TxnProducer { id: "mallory", ..alice };
+        assert!(is_error(thief.end_txn(client, false).await, InvalidProducerIdMapping));
+        assert!(is_error(thief.init_producer_id(client).await, ProducerFenced));
+        let (id, epoch) = alice.id_and_epoch;
+        let idempotent = batch((id, epoch + 1, 0), &[(1, None, "forged")]);
+        assert_ne!(client.produce("t", idempotent).await.error_code, 0);
+
+        alice.send(client, "t", "2").await;
+        assert_eq!(alice.end_txn(client, true).await, 0);
+        assert_eq!(read_committed(client, "t").await, ["1", "2"]);
+    }
+}
+
 /// Immediately proposes to abort the transactions that will have timed out after `elapsed_ms`.
 pub(crate) fn abort_timed_out_after(
     server: &ServerState,
