@@ -1,6 +1,7 @@
 //! Broker-wide limits on the memory, threads and connections that clients can use.
 
 pub mod backlog;
+pub mod connections;
 pub mod memory;
 pub mod rate_meters;
 pub mod shares;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 use crate::limits::backlog::ProduceBacklog;
+use crate::limits::connections::Connections;
 use crate::limits::memory::MemoryPool;
 use crate::limits::rate_meters::RateMeters;
 
@@ -60,10 +62,8 @@ pub struct Limits {
     pub remote_read_permits: Arc<Semaphore>,
     /// The usage of client quotas.
     pub rate_meters: RateMeters,
-    /// Permits for connections.
-    pub connection_permits: Arc<Semaphore>,
-    /// The total number of connection permits.
-    pub max_connections: u32,
+    /// The open connections.
+    pub connections: Connections,
 }
 
 impl Limits {
@@ -80,8 +80,7 @@ impl Limits {
             read_ahead_permits: permits(MAX_READ_AHEAD_RESPONSES),
             remote_read_permits: permits(MAX_REMOTE_READS),
             rate_meters: RateMeters::default(),
-            connection_permits: permits(max_connections as usize),
-            max_connections,
+            connections: Connections::new(max_connections),
         }
     }
 }

@@ -99,6 +99,7 @@ struct Instruments {
     received_bytes: Counter,
     sent_bytes: Counter,
     connections: Gauge,
+    rejected_connections: Family<[(&'static str, &'static str); 1], Counter>,
     throttled_requests: Family<ThrottleLabels, Counter>,
     throttle_seconds: Family<ThrottleLabels, Counter<f64, AtomicU64>>,
     /// The number of label sets that the two throttle metrics have ever had.
@@ -161,6 +162,7 @@ impl Default for Metrics {
             received_bytes: register(metrics, ("received", Some(Unit::Bytes)), "Bytes received from clients", Counter::default()),
             sent_bytes: register(metrics, ("sent", Some(Unit::Bytes)), "Bytes sent to clients", Counter::default()),
             connections: register(metrics, ("connections", None), "Open client connections", Gauge::default()),
+            rejected_connections: register(metrics, ("rejected_connections", None), "Connections closed because of a limit, by `reason`: `max.connections`, `max.connections.per.ip`, or `displaced` by another host's connection", Family::default()),
             throttled_requests: register(metrics, ("throttled_requests", None), "Requests that exceeded a client quota, by `quota`, `user` and `client_id`. A label is empty if all its values share the quota", Family::default()),
             throttle_seconds: register(metrics, ("throttle", Some(Unit::Seconds)), "Throttle time imposed on clients, by `quota`, `user` and `client_id`", Family::default()),
             throttled_clients: AtomicUsize::new(0),
@@ -222,6 +224,11 @@ impl Metrics {
     pub fn track_connection(&self) -> ConnectionGuard {
         self.0.connections.inc();
         ConnectionGuard(self.clone())
+    }
+
+    /// Counts a connection that was closed because of a limit.
+    pub fn record_rejected_connection(&self, reason: &'static str) {
+        self.0.rejected_connections.get_or_create(&[("reason", reason)]).inc();
     }
 
     /// Records that a request exceeded a quota, and its throttle time.

@@ -27,6 +27,9 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
     };
     let is_introduction = connection.is_first_message();
     let message = connection.verify(&call.body)?;
+    if let Some(lease) = session.lease.take() {
+        lease.release();
+    }
     let received = broker.receive_from_peer(
         (connection.initiator, connection.secret),
         is_introduction,

@@ -76,7 +76,7 @@ impl ServerState {
     /// its cluster, or after eight seconds.
     pub async fn shut_down(&self) {
         self.is_stopping.send_replace(true);
-        let clients = self.limits.connection_permits.acquire_many(self.limits.max_connections);
+        let clients = self.limits.connections.wait_until_closed();
         let leave = async {
             let deregistered = timeout(SHUTDOWN_TIMEOUT, self.broker.leave_cluster()).await;
             self.has_left.send_replace(true);

@@ -14,6 +14,7 @@ use crate::auth::sasl::{AuthenticatedUser, SaslOutcome, SaslSession};
 use crate::auth::unauthenticated::UnauthenticatedSlot;
 use crate::cluster::handshake::{ChannelBinding, PeerSession};
 use crate::cluster::peer_connections::PEER_API_KEY;
+use crate::limits::connections::ConnectionLease;
 use crate::limits::rate_meters::Mute;
 use crate::metadata::clients::Client;
 use crate::transactions::ConnectionTransactions;
@@ -38,12 +39,15 @@ pub struct Session {
     pub peer: Option<PeerSession>,
     /// The SASL state; `None` if the listener does not use SASL.
     pub sasl: Option<Box<SaslSession>>,
-    /// Whether the client omitted a required certificate, and so must authenticate as a broker.
+    /// Whether the client must authenticate as a broker, because it omitted a required certificate
+    /// or exceeds a connection limit.
     pub must_be_broker: bool,
     /// The TLS channel binding.
     pub channel_binding: ChannelBinding,
     /// The unauthenticated-connection slot, held until authentication completes.
     pub slot: Option<UnauthenticatedSlot>,
+    /// The connection's permit, held until the client authenticates as a broker.
+    pub lease: Option<Arc<ConnectionLease>>,
 }
 
 impl Session {
@@ -57,6 +61,7 @@ impl Session {
             must_be_broker: false,
             channel_binding: ChannelBinding::default(),
             slot: None,
+            lease: None,
         }
     }
 

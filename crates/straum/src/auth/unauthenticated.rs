@@ -1,11 +1,11 @@
 //! The limit on unauthenticated connections. They share a small pool of slots, so that clients that
 //! never authenticate cannot exhaust the connection limit.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
+
+use crate::limits::connections::{Connection, ConnectionLease, ConnectionPool};
 
 /// The timeout for a client's first message while all slots are taken. It can be short, because
 /// even on a busy broker that message usually arrives before the first read. Silent clients are
@@ -20,7 +20,7 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The slots for unauthenticated connections.
 #[derive(Debug)]
 pub struct UnauthenticatedConnections {
-    slots: Arc<Semaphore>,
+    slots: ConnectionPool,
 }
 
 /// The slot of one unauthenticated connection. Dropping it releases the slot.
@@ -28,20 +28,26 @@ pub struct UnauthenticatedConnections {
 pub struct UnauthenticatedSlot {
     /// Whether the client has sent a complete message.
     pub has_sent_message: bool,
-    _permit: Option<OwnedSemaphorePermit>,
+    _lease: Option<ConnectionLease>,
 }
 
 impl UnauthenticatedConnections {
     /// Creates one slot for every ten allowed connections.
     pub fn new(max_connections: u32) -> Self {
-        Self { slots: Arc::new(Semaphore::new(max_connections.div_ceil(10) as usize)) }
+        Self { slots: ConnectionPool::new(max_connections.div_ceil(10) as usize) }
     }
 
-    /// Waits for a slot. The listener accepts no further clients in the meantime.
-    pub async fn acquire(&self) -> UnauthenticatedSlot {
+    /// Takes a free slot, or one of a host that has far more of them.
+    pub fn try_acquire(&self, connection: &Connection) -> Option<UnauthenticatedSlot> {
+        let lease = self.slots.try_acquire(connection)?;
+        Some(UnauthenticatedSlot { has_sent_message: false, _lease: Some(lease) })
+    }
+
+    /// Waits for a free slot.
+    pub async fn acquire(&self, connection: &Connection) -> UnauthenticatedSlot {
         UnauthenticatedSlot {
             has_sent_message: false,
-            _permit: Arc::clone(&self.slots).acquire_owned().await.ok(),
+            _lease: self.slots.acquire(connection).await,
         }
     }
 
@@ -52,7 +58,7 @@ impl UnauthenticatedConnections {
         let mut next = Instant::now() + timeout;
         while next < deadline {
             sleep_until(next).await;
-            if self.slots.available_permits() == 0 {
+            if self.slots.is_full() {
                 return;
             }
             next = Instant::now() + FIRST_MESSAGE_TIMEOUT;

@@ -178,7 +178,10 @@ pub struct Settings {
     #[arg(long, value_name = "NAME", help_heading = "Network")]
     pub(super) rack: Option<String>,
 
-    /// Maximum number of client connections. Additional connections are closed.
+    /// Maximum number of client connections.
+    ///
+    /// At the limit, a new connection is closed, unless another IP address has at least twice as
+    /// many connections as its own would have. That address then loses its newest connection.
     #[arg(
         long,
         value_name = "COUNT",

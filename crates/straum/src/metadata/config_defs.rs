@@ -3,6 +3,7 @@
 //! `CONFIG_DEFS`. Configs without an effect are still stored and reported, because tools copy them
 //! between clusters.
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use crate::metadata::topics::MAX_PARTITIONS;
@@ -48,6 +49,8 @@ pub enum ValidValues {
     List(&'static [&'static str]),
     /// `*`, or a list of partition and broker pairs, such as `0:1,1:1`.
     Replicas,
+    /// A list of IP address and count pairs, such as `10.0.0.7:200,[::1]:0`.
+    HostCounts,
 }
 
 /// The effect of a config, with its documentation.
@@ -63,7 +66,7 @@ pub enum ConfigEffect {
 
 use ConfigEffect::{ReadOnly, Supported};
 use ValidValues::{
-    Bool, False, Int, List, Long, MinusOneOr, OneOf, Rate, Ratio, Replicas, Retention,
+    Bool, False, HostCounts, Int, List, Long, MinusOneOr, OneOf, Rate, Ratio, Replicas, Retention,
 };
 
 const fn topic_and_broker_def(
@@ -177,6 +180,10 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     broker_only_def("log.cleaner.io.max.bytes.per.second", "67108864", Rate, Supported("The maximum combined read and write throughput of compaction, in bytes per second. Kafka has no limit by default.")),
     broker_only_def("log.retention.hours", "168", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in hours. Used only if neither `log.retention.ms` nor `log.retention.minutes` is set. If set to -1, no time limit is applied.")),
     broker_only_def("log.retention.minutes", "10080", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in minutes. Used only if `log.retention.ms` is not set. If set to -1, no time limit is applied.")),
+    broker_only_def("max.connections.per.ip", "2147483647", Int(1..=i32::MAX),
+        Supported("The maximum number of connections from one IP address to each broker. Further connections are closed; existing ones are kept when the limit is lowered.")),
+    broker_only_def("max.connections.per.ip.overrides", "", HostCounts,
+        Supported("Exceptions to `max.connections.per.ip`, such as `10.0.0.7:200,10.0.0.8:0`. Unlike in Kafka, hostnames are not accepted.")),
     broker_only_def("num.partitions", "1", Int(1..=MAX_PARTITIONS.cast_signed()), Supported("The default number of partitions for a new topic.")),
     broker_only_def("offsets.retention.minutes", "10080", Int(1..=i32::MAX),
         Supported("How long a group's committed offsets are retained after its last member leaves, in minutes.")),
@@ -212,7 +219,7 @@ impl ValidValues {
     pub fn config_type(&self) -> i8 {
         match self {
             Bool | False => 1,
-            OneOf(_) => 2,
+            OneOf(_) | HostCounts => 2,
             Int(_) | MinusOneOr(_) => 3,
             Long(_) | Retention => 5,
             Ratio | Rate => 6,
@@ -238,6 +245,9 @@ impl ValidValues {
             List(options) => {
                 value.is_empty() || split_list(value).all(|item| options.contains(&item))
             }
+            HostCounts => {
+                value.is_empty() || split_list(value).all(|item| parse_host_count(item).is_some())
+            }
             Replicas => {
                 ["", "*"].contains(&value) || split_list(value).all(is_partition_broker_pair)
             }
@@ -262,6 +272,7 @@ impl ValidValues {
             Rate => "a number greater than 0".into(),
             OneOf(options) => format!("one of {}", options.join(", ")),
             List(options) => format!("a comma-separated list of {}", options.join(", ")),
+            HostCounts => "a list of IP:count pairs, such as 10.0.0.7:200,[::1]:0".into(),
             Replicas => "* or a list of partition:broker pairs, such as 0:1,1:1".into(),
         }
     }
@@ -271,6 +282,13 @@ fn is_partition_broker_pair(item: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     item.split_once(':')
         .is_some_and(|(partition, broker)| is_number(partition) && is_number(broker))
+}
+
+/// Parses an item of [`ValidValues::HostCounts`].
+pub(super) fn parse_host_count(item: &str) -> Option<(IpAddr, u32)> {
+    let (host, count) = item.rsplit_once(':')?;
+    let host: IpAddr = host.trim().trim_start_matches('[').trim_end_matches(']').parse().ok()?;
+    Some((host.to_canonical(), count.trim().parse().ok()?))
 }
 
 /// Splits a comma-separated list into trimmed items.

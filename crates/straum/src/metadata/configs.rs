@@ -3,11 +3,13 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::cluster_name::InvalidClusterName;
 use super::config_defs::{
-    CONFIG_DEFS, ConfigDef, ConfigEffect, DISKLESS_ENABLE, ValidValues, split_list,
+    CONFIG_DEFS, ConfigDef, ConfigEffect, DISKLESS_ENABLE, ValidValues, parse_host_count,
+    split_list,
 };
 use crate::protocol::compression::Codec;
 
@@ -176,6 +178,15 @@ impl BrokerConfigs {
         is_enabled.then(|| {
             self.value_by_name("log.cleaner.io.max.bytes.per.second").trim().parse().ok()
         })?
+    }
+
+    /// Returns the maximum number of connections from an IP address in canonical form.
+    pub fn max_connections_from(&self, host: IpAddr) -> usize {
+        let overrides = self.value_by_name("max.connections.per.ip.overrides");
+        let found = split_list(&overrides).filter_map(parse_host_count).find(|it| it.0 == host);
+        let count =
+            found.map_or_else(|| self.parse_u64("max.connections.per.ip"), |it| it.1.into());
+        usize::try_from(count).unwrap_or(usize::MAX)
     }
 
     /// Returns the default partition count of a new topic, at least 1.

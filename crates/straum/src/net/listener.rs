@@ -1,10 +1,12 @@
-//! Accepts client connections up to the connection limit, and performs the TLS handshake.
+//! Accepts client connections up to the connection limits, and performs the TLS handshake.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Abortable, Aborted};
 use kafka_protocol::protocol::StrBytes;
 use tokio::io::split;
 use tokio::net::{TcpListener, TcpStream};
@@ -16,11 +18,15 @@ use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::auth::unauthenticated::UnauthenticatedSlot;
 use crate::cluster::tls::channel_binding;
+use crate::limits::connections::{Connection, ConnectionLease, ConnectionLimit};
 use crate::metadata::clients::{ANONYMOUS, Client};
 use crate::metadata::nodes::Node;
 use crate::metadata::security_protocol::SecurityProtocol;
 use crate::net::connection::{self, ConnectionError};
 use crate::net::tls::{TlsAcceptor, certificate_principal};
+
+/// How long a connection beyond the limits has to authenticate as a broker.
+const BROKER_AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a listener. The default is the first listener, with neither TLS nor SASL.
 #[derive(Clone, Debug, Default)]
@@ -35,27 +41,21 @@ pub struct ListenerConfig {
     pub advertised: Option<(String, u16)>,
 }
 
-/// Accepts connections until the broker shuts down. With TLS or SASL, each connection first waits
-/// for an unauthenticated-connection slot.
+/// Accepts connections until the broker shuts down. Never waits for a limit: the next connection
+/// may come from a host that is entitled to one.
 pub async fn accept_connections(
     server: Arc<ServerState>,
     socket: TcpListener,
     listener: ListenerConfig,
 ) {
     let listener = Arc::new(listener);
-    let needs_slot = listener.tls.is_some() || listener.protocol.has_sasl();
     loop {
-        let next = async {
-            let accepted = socket.accept().await; // Accept first, or idle listeners would hold slots.
-            let slots = &server.auth.unauthenticated;
-            (accepted, if needs_slot { Some(slots.acquire().await) } else { None })
-        };
-        let (accepted, slot) = tokio::select! {
-            next = next => next,
+        let accepted = tokio::select! {
+            accepted = socket.accept() => accepted,
             () = server.wait_for_shutdown() => return,
         };
         match accepted {
-            Ok((stream, peer)) => spawn_connection(&server, (stream, peer), &listener, slot),
+            Ok((stream, peer)) => spawn_connection(&server, (stream, peer), &listener),
             Err(error) => {
                 // For example, too many open files, which resolves when clients disconnect.
                 tracing::warn!(%error, "failed to accept connection");
@@ -65,33 +65,105 @@ pub async fn accept_connections(
     }
 }
 
+/// The permission to serve a connection.
+struct Admission {
+    lease: Arc<ConnectionLease>,
+    slot: Option<UnauthenticatedSlot>,
+    /// The limit that the connection exceeds. It is then served only if it comes from a broker.
+    exceeded: Option<ConnectionLimit>,
+}
+
+/// Admits a connection, or returns `None` if it must be closed.
+fn admit(
+    server: &ServerState,
+    connection: &Connection,
+    slot: Option<UnauthenticatedSlot>,
+) -> Option<Admission> {
+    let max_per_host = server.broker.image().broker_configs().max_connections_from(connection.host);
+    match server.limits.connections.admit(connection, max_per_host) {
+        Ok(lease) => Some(Admission { lease: lease.into(), slot, exceeded: None }),
+        Err(limit) => admit_only_broker(server, connection, limit),
+    }
+}
+
+/// Rejects a connection that exceeds a limit, unless there may be other brokers.
+fn admit_only_broker(
+    server: &ServerState,
+    connection: &Connection,
+    limit: ConnectionLimit,
+) -> Option<Admission> {
+    let lease = server.broker.leaders().and_then(|_| server.limits.connections.reserve(connection));
+    if lease.is_none() {
+        report_rejection(server, connection.host, limit);
+    }
+    Some(Admission { lease: lease?.into(), slot: None, exceeded: Some(limit) })
+}
+
+fn report_rejection(server: &ServerState, peer: IpAddr, limit: ConnectionLimit) {
+    let limit = limit.config_name();
+    server.metrics.record_rejected_connection(limit);
+    tracing::warn!(%peer, limit, "connection rejected: limit reached");
+}
+
 fn spawn_connection(
     server: &Arc<ServerState>,
     (stream, peer): (TcpStream, SocketAddr),
     listener: &Arc<ListenerConfig>,
-    slot: Option<UnauthenticatedSlot>,
 ) {
-    let Ok(permit) = Arc::clone(&server.limits.connection_permits).try_acquire_owned() else {
-        let max_connections = server.limits.max_connections;
-        tracing::warn!(%peer, max_connections, "connection rejected: limit reached");
+    let (connection, registration) = Connection::new(peer.ip());
+    let (mut admission, mut queued) = (None, None);
+    if listener.tls.is_none() && !listener.protocol.has_sasl() {
+        admission = admit(server, &connection, None);
+    } else if let Some(slot) = server.auth.unauthenticated.try_acquire(&connection) {
+        admission = admit(server, &connection, Some(slot));
+    } else if let Some(lease) = server.limits.connections.enqueue(&connection) {
+        queued = Some(lease);
+    } else {
+        admission = admit_only_broker(server, &connection, ConnectionLimit::Broker);
+    }
+    if admission.is_none() && queued.is_none() {
         return;
-    };
+    }
+    let guards = (server.limits.connections.track(), server.metrics.track_connection());
     let (server, listener) = (Arc::clone(server), Arc::clone(listener));
     tokio::spawn(async move {
-        let _connection_guard = server.metrics.track_connection();
-        match serve_connection(&server, (stream, peer), &listener, slot).await {
-            Ok(()) => tracing::debug!(%peer, "client disconnected"),
-            Err(ConnectionError::Io(error)) => {
+        let _guards = guards;
+        let mut exceeded = None;
+        let serving = async {
+            if let Some(queued) = queued {
+                let slot = tokio::select! {
+                    slot = server.auth.unauthenticated.acquire(&connection) => slot,
+                    () = server.wait_for_shutdown() => return Ok(()),
+                };
+                drop(queued);
+                admission = admit(&server, &connection, Some(slot));
+            }
+            let Some(admission) = admission else { return Ok(()) };
+            exceeded = admission.exceeded.map(|limit| (limit, Arc::clone(&admission.lease)));
+            serve_connection(&server, (stream, peer), &listener, admission).await
+        };
+        // Pinned in place, or the task would hold two copies of the future.
+        let served = Abortable::new(pin!(serving), registration).await;
+        // A broker has released its lease.
+        if let Some((limit, _)) = exceeded.filter(|(_, lease)| served.is_err() || lease.release()) {
+            return report_rejection(&server, connection.host, limit);
+        }
+        match served {
+            Ok(Ok(())) => tracing::debug!(%peer, "client disconnected"),
+            Ok(Err(ConnectionError::Io(error))) => {
                 tracing::debug!(%peer, %error, "client disconnected");
             }
-            Err(ConnectionError::Revoked) => {
+            Ok(Err(ConnectionError::Revoked)) => {
                 tracing::info!(%peer, "closing connection: user deleted or session expired");
             }
-            Err(ConnectionError::CloseConnection(CloseConnection(error))) => {
+            Ok(Err(ConnectionError::CloseConnection(CloseConnection(error)))) => {
                 tracing::warn!(%peer, %error, "closing connection");
             }
+            Err(Aborted) => {
+                server.metrics.record_rejected_connection("displaced");
+                tracing::warn!(%peer, "closing connection: limit reached, and its host has the most");
+            }
         }
-        drop(permit);
     });
 }
 
@@ -99,14 +171,20 @@ async fn serve_connection(
     server: &Arc<ServerState>,
     (stream, peer): (TcpStream, SocketAddr),
     listener: &ListenerConfig,
-    slot: Option<UnauthenticatedSlot>,
+    Admission { lease, slot, exceeded }: Admission,
 ) -> Result<(), ConnectionError> {
     let local_address: io::Result<_> = stream.set_nodelay(true).and_then(|()| stream.local_addr());
     let client = anonymous_client(listener, local_address?, peer);
-    let Some(slot) = slot else {
-        return connection::serve(server, stream.into_split(), Session::new(client)).await;
+    let must_be_broker = exceeded.is_some();
+    let mut session = if slot.is_some() || must_be_broker {
+        Session { slot, must_be_broker, ..Session::unauthenticated(client) }
+    } else {
+        Session::new(client)
     };
-    let session = Session { slot: Some(slot), ..Session::unauthenticated(client) };
+    session.lease = Some(lease);
+    if must_be_broker && let Some(sasl) = &mut session.sasl {
+        sasl.deadline = Instant::now() + BROKER_AUTHENTICATION_TIMEOUT;
+    }
     let Some(tls) = &listener.tls else {
         return connection::serve(server, stream.into_split(), session).await;
     };
@@ -166,11 +244,12 @@ fn tls_session(
 ) -> Session {
     let (principal, channel_binding) =
         (certificate_principal(stream), channel_binding(stream.get_ref().1));
-    let is_accepted = principal.is_some() || !requires_certificate;
+    let is_accepted =
+        !unauthenticated.must_be_broker && (principal.is_some() || !requires_certificate);
     let principal = principal.map_or(ANONYMOUS, StrBytes::from_string);
     let client = Client { principal, ..(*unauthenticated.client).clone() };
     if is_accepted && !protocol.has_sasl() {
-        return Session { channel_binding, ..Session::new(client) };
+        return Session { channel_binding, lease: unauthenticated.lease, ..Session::new(client) };
     }
     Session {
         client: client.into(),

@@ -49,7 +49,7 @@ pub(crate) struct ClusteredBroker {
     pub(crate) store: Arc<FaultyStore>,
     pub(crate) server: Arc<ServerState>,
     pub(crate) client: Client,
-    port: u16,
+    pub(crate) port: u16,
 }
 
 impl ClusteredBroker {

@@ -35,6 +35,7 @@ use straum::api::server::ServerState;
 use straum::api::session::Session;
 use straum::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use straum::broker::{Broker, BrokerOptions};
+use straum::limits::connections::Connection;
 use straum::metadata::clients;
 use straum::metadata::registers::{ACLS_ENFORCED, set_register};
 use straum::metrics::Metrics;
@@ -197,7 +198,8 @@ impl Client {
     /// Waits for a free slot for unauthenticated connections, then connects a client that must
     /// authenticate first.
     pub(crate) async fn unauthenticated_with_slot(server: &Arc<ServerState>) -> Self {
-        let slot = server.auth.unauthenticated.acquire().await;
+        let (connection, _) = Connection::new([127, 0, 0, 1].into());
+        let slot = server.auth.unauthenticated.acquire(&connection).await;
         Self::with_session(server, |client| Session {
             slot: Some(slot),
             ..Session::unauthenticated(client)

@@ -132,6 +132,7 @@ fn metrics_reference_is_up_to_date() {
     metrics.record_response(0, Duration::ZERO);
     metrics.set_certificate_expiry(0);
     metrics.record_authentication(true);
+    metrics.record_rejected_connection("");
     metrics.record_throttle("", "", "", Duration::ZERO);
     metrics.record_store_request(StoreRequestKind::Get, 0);
     metrics.record_store_failure(StoreRequestKind::Get);

@@ -22,6 +22,7 @@ mod compaction_crashes;
 mod compaction_lifecycle;
 mod compaction_model;
 mod configs;
+mod connection_limits;
 mod console;
 mod container_image;
 mod docs;

@@ -100,6 +100,25 @@ async fn entries_propagate_over_mutual_tls_listener() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_limits_lock_out_clients_but_not_brokers() {
+    run_scenario(async {
+        let bucket = Arc::new(InMemory::new());
+        let start = || {
+            let store = FaultyStore { inner: Arc::clone(&bucket), ..FaultyStore::default() };
+            let configs = [("max.connections.per.ip.overrides".into(), "127.0.0.1:0".into())];
+            let options = BrokerOptions { configs: configs.into(), ..BrokerOptions::default() };
+            ClusteredBroker::start_with_options(store, None, true, None, options)
+        };
+        let (mut a, mut b) = (start().await, start().await);
+        wait_for_propagation(&mut a, &mut b).await;
+        let stream = tokio::net::TcpStream::connect(("127.0.0.1", a.port)).await.unwrap();
+        let request = MetadataRequest::default();
+        assert!(Client::from_stream(stream).try_call(&request, 9).await.is_none());
+    })
+    .await;
+}
+
 /// With slow object storage, a joining broker rarely wins a journal write against active writers
 /// unless they push new entries to it. They then also write the proposals that it forwards.
 #[tokio::test(flavor = "multi_thread")]
