@@ -33,7 +33,7 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
         CloseConnection(format!("malformed Produce v{version} request: {error}"))
     })?;
     let mut reader = FieldReader(&call.body);
-    let acks = reader.read_int(2);
+    let has_response = reader.read_bytes(2) != [0, 0]; // acks
     reader.read_bytes(4); // The timeout.
     let mut out = call.response_framer().write_header(false, 256);
     let topics = reader.read_int(4);
@@ -58,5 +58,9 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
     if version >= 1 {
         out.put_i32(0); // The throttle time.
     }
-    Ok(ready_response(if acks == 0 { Ok(None) } else { ResponseFramer::finish(out, Vec::new()) }))
+    Ok(ready_response(if has_response {
+        ResponseFramer::finish(out, Vec::new())
+    } else {
+        Ok(None)
+    }))
 }
