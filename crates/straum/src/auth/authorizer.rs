@@ -14,9 +14,12 @@ use crate::metadata::topics::Topic;
 /// type cannot use resources of that type.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredPermissions {
-    topic: Option<Operation>,
-    group: Option<Operation>,
-    transactional_id: Option<Operation>,
+    /// The operation on the topics that the request names.
+    pub topic: Option<Operation>,
+    /// The operation on the groups that the request names.
+    pub group: Option<Operation>,
+    /// The operation on the transactional ids that the request names.
+    pub transactional_id: Option<Operation>,
     cluster: Option<Operation>,
     /// A cluster operation that is accepted in place of the topic or group operation.
     cluster_alternative: Option<Operation>,

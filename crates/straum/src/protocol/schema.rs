@@ -19,12 +19,15 @@ const MAX_HEADER_FIELDS: u32 = 100;
 /// A field and the versions of the request that have it.
 #[derive(Debug)]
 pub struct Field {
-    kind: FieldKind,
-    versions: RangeInclusive<i16>,
+    /// How the field is encoded.
+    pub kind: FieldKind,
+    /// The versions that have the field.
+    pub versions: RangeInclusive<i16>,
 }
 
+/// The encoding of a field.
 #[derive(Debug)]
-pub(super) enum FieldKind {
+pub enum FieldKind {
     /// A fixed-width value of this many bytes.
     Fixed(usize),
     /// A nullable, length-prefixed string.

@@ -50,4 +50,5 @@ mod tls;
 mod topic_durability;
 mod transactions;
 mod transcripts;
+mod worst_case;
 mod write_path;
