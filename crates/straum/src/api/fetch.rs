@@ -102,7 +102,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let deadline = Instant::now() + wait.min(MAX_WAIT);
     let image = call.fresh_image().await?;
-    request.max_bytes = throttle::limit_fetch_bytes(call, &image, request.max_bytes);
+    throttle::limit_fetch(call, &image, &mut request);
     let has_quotas = !image.client_quotas().is_empty();
     let moved = find_moved_partitions(call, &image, &request);
     let fetch = Arc::new(Fetch { request, context: call.context.clone(), moved });

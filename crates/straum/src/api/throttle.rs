@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kafka_protocol::messages::FetchRequest;
 use tokio::time::Instant;
 
 use crate::api::call::{ApiCall, ResponseResult};
@@ -103,11 +104,13 @@ pub(super) fn charge_produce(call: &ApiCall, image: &MetadataImage) -> i32 {
     })
 }
 
-/// Limits the `max_bytes` of a `Fetch` request to one burst of its client's quota.
+/// Limits the size of a `Fetch` request to one burst of its client's quota.
 #[inline]
-pub(super) fn limit_fetch_bytes(call: &ApiCall, image: &MetadataImage, max_bytes: i32) -> i32 {
+pub(super) fn limit_fetch(call: &ApiCall, image: &MetadataImage, request: &mut FetchRequest) {
+    let Some(quota) = Quota::find(call, image, QuotaKind::ConsumerByteRate) else { return };
     #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
-    let burst_bytes = |quota: Quota<'_>| (quota.limit.rate * BYTE_BURST.as_secs_f64()) as i32;
-    let quota = Quota::find(call, image, QuotaKind::ConsumerByteRate);
-    quota.map_or(max_bytes, |quota| max_bytes.min(burst_bytes(quota)))
+    let burst_bytes = (quota.limit.rate * BYTE_BURST.as_secs_f64()).ceil() as i32;
+    request.max_bytes = request.max_bytes.min(burst_bytes);
+    // Whole batches rarely fill the limit, and the request would always wait for its timeout.
+    request.min_bytes = request.min_bytes.min((burst_bytes / 2).max(1));
 }

@@ -181,15 +181,25 @@ async fn serve_connection(
     } else {
         Session::new(client)
     };
-    session.lease = Some(lease);
+    session.lease = Some(Arc::clone(&lease));
     if must_be_broker && let Some(sasl) = &mut session.sasl {
         sasl.deadline = Instant::now() + BROKER_AUTHENTICATION_TIMEOUT;
     }
-    let Some(tls) = &listener.tls else {
-        return connection::serve(server, stream.into_split(), session).await;
+    let history = Arc::clone(&session.producer_history);
+    let served = match &listener.tls {
+        None => connection::serve(server, stream.into_split(), session).await,
+        // Boxed, so that plaintext connections do not pay for the size of the TLS future.
+        Some(tls) => {
+            Box::pin(serve_tls_connection(server, stream, session, (listener.protocol, tls))).await
+        }
     };
-    // Boxed, so that plaintext connections do not pay for the size of the TLS future.
-    Box::pin(serve_tls_connection(server, stream, session, (listener.protocol, tls))).await
+    // As in Kafka, a muted connection counts toward the limits even if its client has closed it.
+    // Otherwise reconnecting would evade any quota.
+    tokio::select! {
+        () = history.mute.wait() => {}
+        () = server.wait_for_shutdown() => {}
+    }
+    served
 }
 
 async fn serve_tls_connection(
@@ -249,7 +259,8 @@ fn tls_session(
     let principal = principal.map_or(ANONYMOUS, StrBytes::from_string);
     let client = Client { principal, ..(*unauthenticated.client).clone() };
     if is_accepted && !protocol.has_sasl() {
-        return Session { channel_binding, lease: unauthenticated.lease, ..Session::new(client) };
+        let Session { lease, producer_history, .. } = unauthenticated;
+        return Session { channel_binding, lease, producer_history, ..Session::new(client) };
     }
     Session {
         client: client.into(),

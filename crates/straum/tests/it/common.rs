@@ -259,6 +259,12 @@ impl Client {
         Some(response.into())
     }
 
+    /// Closes the connection, and waits until the broker has closed it too.
+    pub(crate) async fn close(mut self) {
+        self.stream.shutdown().await.unwrap();
+        assert_eq!(self.receive().await, None);
+    }
+
     /// Reads and discards `bytes` bytes. Returns `false` if the connection closes first.
     pub(crate) async fn discard_bytes(&mut self, bytes: usize) -> bool {
         self.stream.read_exact(&mut vec![0; bytes]).await.is_ok()

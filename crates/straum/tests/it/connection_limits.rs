@@ -12,6 +12,7 @@ use straum::net::listener::{ListenerConfig, accept_connections};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::common::{Client, in_memory_server};
+use crate::quotas::{alter_request, produce};
 use crate::simulated::requests::{BROKER, set_config};
 
 /// Connects from 127.0.0.`host`.
@@ -76,6 +77,18 @@ async fn per_ip_limit_and_overrides_can_be_set_at_runtime() {
     let served = [fill(address, 2).await, fill(address, 3).await, fill(address, 4).await];
     assert_eq!(served.each_ref().map(Vec::len), [3, 5, 0]);
     assert!(has_rejected(&server, "max.connections.per.ip", 3));
+}
+
+#[tokio::test]
+async fn muted_connection_counts_toward_its_limit_after_it_is_closed() {
+    let (server, address) = listen().await;
+    let mut admin = Client::new(&server);
+    admin.call(&set_config((BROKER, ""), "max.connections.per.ip", "1"), 1).await;
+    admin.call(&alter_request(&[("user", None)], &[("producer_byte_rate", Some(1.0))]), 1).await;
+    let mut producer = connect(address, 2).await;
+    assert!(producer.call(&produce(1_000), 9).await.throttle_time_ms > 0);
+    producer.close().await;
+    assert!(fill(address, 2).await.is_empty());
 }
 
 /// The listener starts last and accepts all connections in one go, so none has timed out by then.

@@ -75,7 +75,7 @@ async fn describe(
     Ok(Vec::from_iter(rates.collect::<BTreeSet<_>>()).join(" "))
 }
 
-fn produce(bytes: usize) -> ProduceRequest {
+pub(crate) fn produce(bytes: usize) -> ProduceRequest {
     produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(bytes))]))])
 }
 
@@ -276,11 +276,13 @@ fn consumers_share_their_quota_fairly_and_are_muted_if_they_ignore_the_throttle_
         }
         let consume = async |latency_ms| {
             let (mut client, mut bytes) = (Client::new(&server), 0);
+            let request =
+                fetch_request("t", &[0], 0).with_min_bytes(1 << 20).with_max_wait_ms(9_000);
             let consuming = async {
                 let mut muted_until = Instant::now();
                 loop {
                     let sent_at = Instant::now().max(muted_until);
-                    let fetched = client.call(&fetch_request("t", &[0], 0), 12).await;
+                    let fetched = client.call(&request, 12).await;
                     assert!(Instant::now() >= muted_until);
                     let throttle_ms = u64::try_from(fetched.throttle_time_ms).unwrap();
                     muted_until = sent_at + Duration::from_millis(throttle_ms.saturating_sub(1));
