@@ -12,6 +12,7 @@ pub mod delayed_fetches;
 pub mod handle;
 pub mod health;
 mod local_loop;
+pub mod offset_expiry;
 
 use std::cell::{RefCell, RefMut};
 use std::collections::HashSet;
@@ -237,9 +238,13 @@ impl Broker {
                 ),
             }
         }
-        broker.reconcile_shards();
-        broker.check_failure()?;
-        Ok(broker)
+        loop {
+            broker.reconcile_shards();
+            broker.check_failure()?;
+            if !broker.coordinator.is_loading() {
+                return Ok(broker);
+            }
+        }
     }
 
     /// Creates a broker that joins the cluster of a shared journal and advertises `address`.
@@ -268,7 +273,7 @@ impl Broker {
         Ok(Self {
             image: MetadataImage::load(journal.engine(), options.super_users.clone())?,
             journal,
-            coordinator: GroupCoordinator::default(),
+            coordinator: GroupCoordinator::new(options.memory.groups_bytes),
             delayed_fetches: RefCell::default(),
             completions: Vec::new(),
             failure: None,
@@ -533,7 +538,10 @@ impl Broker {
             JournalBackend::Cluster(cluster) => cluster.journal.set_time(self.now),
         }
         self.write_pending_configs().ok(); // The failure was logged at startup.
-        self.coordinator.groups_mut().tick(&self.image, self.now);
+        if self.coordinator.is_loading() {
+            self.reconcile_shards();
+        }
+        self.coordinator.tick(&self.image, self.now);
         for (shard, batch) in self.coordinator.take_writes(self.journal.engine()) {
             self.propose(&batch, ProposalRecipient::Coordinator(shard));
         }
@@ -584,6 +592,16 @@ impl Broker {
 
     pub(crate) fn advance_to(&mut self, now: Now) {
         self.set_time(now);
+    }
+
+    /// Runs a whole sweep, and returns the number of its jobs.
+    pub(crate) fn expire_offsets(&mut self) -> usize {
+        let (mut sweep, mut jobs) = (Some(offset_expiry::ExpirySweep::default()), 0);
+        while let Some(rest) = sweep.take() {
+            self.run_in_coordinator(|context| sweep = rest.step(context).0);
+            jobs += 1;
+        }
+        jobs
     }
 
     pub(crate) fn run_in_coordinator(

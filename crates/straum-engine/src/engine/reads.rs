@@ -304,6 +304,20 @@ impl<F: FileSystem> Engine<F> {
         })
     }
 
+    /// Returns the committed offsets of all groups, each with its group and log, starting where
+    /// that of `group` and `log` would be. The order is fixed, and starts at the empty names.
+    pub fn committed_offsets_from(
+        &self,
+        group: &str,
+        log: &str,
+    ) -> impl Iterator<Item = (&str, &str, CommittedOffset<'_>)> + use<'_, F> {
+        let entries = self.state.committed_offsets.iter_from(offset_key(group, log).into());
+        entries.filter_map(|(key, stored_offset)| {
+            let (group, log) = split_offset_key(key)?;
+            Some((group, log, stored_offset.as_committed_offset()))
+        })
+    }
+
     /// Returns whether an open transaction has staged an offset for this group and log.
     pub fn has_staged_offset(&self, group: &str, log: &str) -> bool {
         self.state.has_staged_offset(group, log)
@@ -361,10 +375,16 @@ impl<F: FileSystem> Engine<F> {
 
     /// Returns all registers whose names start with `prefix`, ordered by name.
     pub fn registers(&self, prefix: &str) -> impl Iterator<Item = (&str, RegisterVersion, &[u8])> {
-        let entries = self.state.registers.iter_from(prefix.into());
-        entries
-            .take_while(move |(name, _)| name.starts_with(prefix))
-            .map(|(name, register)| (&**name, register.version, &*register.value))
+        self.registers_from(prefix).take_while(move |(name, ..)| name.starts_with(prefix))
+    }
+
+    /// Returns all registers whose names are not less than `first`, ordered by name.
+    pub fn registers_from(
+        &self,
+        first: &str,
+    ) -> impl Iterator<Item = (&str, RegisterVersion, &[u8])> + use<'_, F> {
+        let entries = self.state.registers.iter_from(first.into());
+        entries.map(|(name, register)| (&**name, register.version, &*register.value))
     }
 }
 

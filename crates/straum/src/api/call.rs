@@ -469,7 +469,7 @@ fn is_large_response(response: &impl Encodable, version: i16) -> bool {
 }
 
 /// Fails a step of a group request with a retriable error after [`COORDINATOR_TIMEOUT`].
-async fn with_coordinator_timeout<T>(
+pub(super) async fn with_coordinator_timeout<T>(
     step: impl Future<Output = Result<T, ResponseError>>,
 ) -> Result<T, ResponseError> {
     timeout(COORDINATOR_TIMEOUT, step).await.unwrap_or(Err(ResponseError::CoordinatorNotAvailable))

@@ -11,6 +11,7 @@ use kafka_protocol::messages::{
 use super::to_wire_string;
 use crate::api::call::{CoordinatorRequest, RequestContext};
 use crate::broker::coordination::CoordinatorContext;
+use crate::groups::MAX_TOPIC_NAMES;
 use crate::groups::assignor::Assignor;
 use crate::protocol::batch::StaticApiError;
 
@@ -25,15 +26,12 @@ pub(crate) fn handle(
     let group = coordinator.group(&request.group_id)?;
     let checked = validate_request(request, context.version).and_then(|()| {
         let authorizer = context.authorizer(group.image);
-        let mut names = request.subscribed_topic_names.iter().flatten();
+        // The group rejects a longer list.
+        let mut names = request.subscribed_topic_names.iter().flatten().take(MAX_TOPIC_NAMES);
         names.try_for_each(|name| authorizer.authorize_topic(name)).map_err(|error| (error, ""))
     });
     let response = checked.and_then(|()| {
-        let mut request = ConsumerGroupHeartbeatRequest::clone(request);
-        if request.member_id.is_empty() {
-            request.member_id = group.groups.new_member_id(&context.client_id);
-        }
-        group.groups.consumer_heartbeat(&request, context.client_info(), group.image, group.now)
+        group.groups.consumer_heartbeat(request, context.client_info(), group.image, group.now)
     });
     Ok(response.unwrap_or_else(|(error, reason)| {
         request.error_response(error).with_error_message(Some(to_wire_string(reason)))

@@ -1,67 +1,105 @@
-//! `DeleteGroups`: deletes empty groups and their committed offsets.
+//! `DeleteGroups`: deletes empty groups and their committed offsets, in as many jobs as that takes.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupId};
 use straum_engine::Command;
 
-use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
+use super::call::{ApiCall, CloseConnection, with_coordinator_timeout};
 use super::to_error_code;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 
-#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
-pub(crate) fn handle(
-    coordinator: &mut CoordinatorContext<'_>,
-    request: &Arc<DeleteGroupsRequest>,
-    context: &RequestContext,
-) -> Result<ResponseAfterWrite<DeleteGroupsResponse>, ResponseError> {
-    let mut delete = |id: &GroupId| {
-        context.authorizer(coordinator.broker().image()).authorize_group(id)?;
-        let mut group = coordinator.group(id)?;
-        if !group.exists(id) {
-            return Err(ResponseError::GroupIdNotFound);
-        }
-        if group.groups.get(id).is_some_and(AnyGroup::has_members) {
-            return Err(ResponseError::NonEmptyGroup);
-        }
-        group.groups.remove_if_empty(id);
-        let offsets = group.engine.committed_offsets(id);
-        Ok(group
-            .propose(offsets.map(|(log, _)| Command::DeleteOffset { group: id, log }).collect()))
-    };
-    // Skip duplicate ids, so that a group's offset deletions are proposed only once.
+/// The number of groups and offsets that one job deletes.
+const STEP_ITEMS: usize = 1_000;
+
+/// An item counts once more for each this many bytes of its group id, which its command repeats.
+const GROUP_ID_BYTES_PER_ITEM: usize = 256;
+
+/// The write that deletes offsets of a group. It resolves to whether they were its last.
+type Deletion = BoxFuture<'static, Result<bool, ResponseError>>;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: DeleteGroupsRequest,
+) -> Result<DeleteGroupsResponse, CloseConnection> {
+    let barrier =
+        async { call.read_barrier().await.map_err(|_| ResponseError::CoordinatorNotAvailable) };
+    let image = with_coordinator_timeout(barrier).await;
     let mut seen = HashSet::new();
-    let ids = request.groups_names.iter().filter(|id| seen.insert(*id));
-    let deletions: Vec<_> = ids.map(|id| (id.clone(), delete(id))).collect();
-    Ok(Box::pin(async move {
-        let mut results = Vec::new();
-        for (id, deletion) in deletions {
-            let error_code = to_error_code(&async { deletion?.await }.await);
-            results.push(
-                DeletableGroupResult::default().with_group_id(id).with_error_code(error_code),
-            );
+    let ids: Arc<[_]> =
+        request.groups_names.iter().filter(|id| seen.insert(*id)).cloned().collect();
+    let authorize = |id: &GroupId| {
+        call.context.authorizer(image.as_ref().map_err(|error| *error)?).authorize_group(id)
+    };
+    let mut results: Vec<_> = ids.iter().map(authorize).collect();
+    let mut pending: VecDeque<_> = (0..ids.len()).filter(|index| results[*index].is_ok()).collect();
+    while !pending.is_empty() {
+        let indexes: Vec<_> = pending.iter().copied().take(STEP_ITEMS).collect();
+        let ids = Arc::clone(&ids);
+        let step = call.server.broker.run_in_coordinator(move |coordinator| {
+            let mut items = 0;
+            let deletions = indexes.into_iter().map_while(|index| {
+                (items < STEP_ITEMS).then(|| delete(coordinator, &ids[index], &mut items))
+            });
+            deletions.collect::<Vec<_>>()
+        });
+        let finished = with_coordinator_timeout(async {
+            let mut finished = Vec::new();
+            for deletion in step.await? {
+                finished.push(async { deletion?.await }.await);
+            }
+            Ok(finished)
+        });
+        match finished.await {
+            // Only the last group of a step can have offsets left.
+            Ok(finished) => {
+                for result in finished.into_iter().filter(|result| *result != Ok(false)) {
+                    let Some(index) = pending.pop_front() else { break };
+                    results[index] = result.map(drop);
+                }
+            }
+            Err(error) => pending.drain(..).for_each(|index| results[index] = Err(error)),
         }
-        Ok(DeleteGroupsResponse::default().with_results(results))
-    }))
+    }
+    let results = ids.iter().zip(results).map(|(id, result)| {
+        DeletableGroupResult::default()
+            .with_group_id(id.clone())
+            .with_error_code(to_error_code(&result))
+    });
+    Ok(DeleteGroupsResponse::default().with_results(results.collect()))
 }
 
-impl CoordinatorRequest for DeleteGroupsRequest {
-    const IS_LINEARIZABLE: bool = true;
-
-    fn group(&self) -> Option<&GroupId> {
-        None
+/// Deletes a group's offsets until `items` reaches the limit of a step, and with the last of them
+/// the group.
+fn delete(
+    coordinator: &mut CoordinatorContext<'_>,
+    id: &GroupId,
+    items: &mut usize,
+) -> Result<Deletion, ResponseError> {
+    let weight = 1 + id.len() / GROUP_ID_BYTES_PER_ITEM;
+    *items += weight;
+    let mut group = coordinator.group(id)?;
+    if !group.exists(id) {
+        return Err(ResponseError::GroupIdNotFound);
     }
-
-    fn error_response(&self, error: ResponseError) -> DeleteGroupsResponse {
-        let result = |group: &GroupId| {
-            DeletableGroupResult::default()
-                .with_group_id(group.clone())
-                .with_error_code(error.code())
-        };
-        DeleteGroupsResponse::default().with_results(self.groups_names.iter().map(result).collect())
+    if group.groups.get(id).is_some_and(AnyGroup::has_members) {
+        return Err(ResponseError::NonEmptyGroup);
     }
+    let mut offsets = group.engine.committed_offsets(id);
+    let deleted = offsets.by_ref().take(STEP_ITEMS.saturating_sub(*items) / weight + 1);
+    let deleted: Vec<_> =
+        deleted.map(|(log, _)| Command::DeleteOffset { group: id, log }).collect();
+    *items += weight * deleted.len();
+    let is_complete = offsets.next().is_none();
+    if is_complete {
+        group.groups.remove_if_empty(id);
+    }
+    let written = group.propose(deleted.into_iter().collect());
+    Ok(written.map(move |outcomes| outcomes.map(|_| is_complete)).boxed())
 }

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{GroupId, LeaveGroupRequest, LeaveGroupResponse};
 
 use super::to_error_code;
 use crate::api::call::{CoordinatorRequest, RequestContext};
 use crate::broker::coordination::CoordinatorContext;
+use crate::groups::MAX_MEMBERS;
 
 /// The first version in which several members can leave.
 const FIRST_BATCHED_VERSION: i16 = 3;
@@ -22,12 +24,15 @@ pub(crate) fn handle(
     let id = &request.group_id;
     let group = coordinator.group(id)?;
     if context.version < FIRST_BATCHED_VERSION {
-        group.groups.leave(id, &request.member_id, None, group.image, group.now)?;
+        let member = MemberIdentity::default().with_member_id(request.member_id.clone());
+        group.groups.leave(id, &[member], group.now).into_iter().collect::<Result<(), _>>()?;
         return Ok(LeaveGroupResponse::default());
     }
-    let members = request.members.iter().map(|member| {
-        let instance = member.group_instance_id.as_ref();
-        let result = group.groups.leave(id, &member.member_id, instance, group.image, group.now);
+    if request.members.len() > MAX_MEMBERS {
+        return Err(ResponseError::InvalidRequest);
+    }
+    let results = group.groups.leave(id, &request.members, group.now);
+    let members = request.members.iter().zip(results).map(|(member, result)| {
         MemberResponse::default()
             .with_member_id(member.member_id.clone())
             .with_group_instance_id(member.group_instance_id.clone())

@@ -32,11 +32,12 @@ pub(crate) fn handle(
     let mut group = coordinator.group(id)?;
     let authorizer = context.authorizer(group.image);
     let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
+    let validate = group.groups.offset_commit_validator(id, &committer, group.now);
     for topic in &request.topics {
         admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;
             let (topic, log) = authorizer.topic_id_and_log_name(&topic.name, index)?;
-            group.groups.validate_offset_commit(id, &committer, (topic, index), group.now)?;
+            validate((topic, index))?;
             let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
             let commit =
                 OffsetCommit::new(log, offset, epoch, partition.committed_metadata.as_ref())?;
@@ -44,6 +45,7 @@ pub(crate) fn handle(
             Ok(())
         }));
     }
+    drop(validate);
     let (written, request) = (group.propose(batch), Arc::clone(request));
     Ok(Box::pin(async move {
         Ok(build_response(&request, partition_results(admitted, written.await, |_| Ok(()))))

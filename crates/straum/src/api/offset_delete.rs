@@ -26,15 +26,16 @@ pub(crate) fn handle(
         return Err(ResponseError::GroupIdNotFound);
     }
     let subscribed = group.groups.subscribed_topics(id, group.image);
-    let is_consumed = |topic| subscribed.as_ref().is_none_or(|names| names.contains(topic));
+    let is_consumed =
+        |topic| subscribed.as_ref().is_none_or(|ids| ids.binary_search(&topic).is_ok());
     let authorizer = context.authorizer(group.image);
     let mut batch = size_limited_write_batch();
     let admitted = request.partitions().map(|(topic, index)| {
-        authorizer.authorize_topic(topic)?;
+        let (topic, log) = authorizer.topic_id_and_log_name(topic, index)?;
         if is_consumed(topic) {
             return Err(ResponseError::GroupSubscribedToTopic);
         }
-        batch.push(&Command::DeleteOffset { group: id, log: authorizer.log_name(topic, index)? });
+        batch.push(&Command::DeleteOffset { group: id, log });
         Ok(())
     });
     let admitted = admitted.collect();

@@ -56,14 +56,14 @@ pub(crate) fn handle(
         || committer.instance_id.is_some();
     let authorizer = context.authorizer(group.image);
     let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
+    let validate = group.groups.offset_commit_validator(id, &committer, group.now);
     for topic in &request.topics {
         admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;
             let (topic, log) = authorizer.topic_id_and_log_name(&topic.name, index)?;
             validate_group_id(id)?;
             if has_member {
-                match group.groups.validate_offset_commit(id, &committer, (topic, index), group.now)
-                {
+                match validate((topic, index)) {
                     Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration)?,
                     Ok(()) | Err(ResponseError::RebalanceInProgress) => {}
                     Err(error) => Err(error)?,
@@ -76,6 +76,7 @@ pub(crate) fn handle(
             Ok(())
         }));
     }
+    drop(validate);
     let (written, request) = (group.propose(batch), Arc::clone(request));
     Ok(Box::pin(async move {
         let results = partition_results(admitted, written.await, move |outcome| {

@@ -214,7 +214,7 @@ impl ClusterLoop {
     /// Returns how long the loop may sleep if no job or event arrives.
     fn next_timeout(&mut self) -> Duration {
         let now_ms = system::now().elapsed_ms;
-        let deadline_ms = self.broker.coordinator.groups().next_deadline_ms();
+        let deadline_ms = self.broker.coordinator.next_deadline_ms();
         let poll_ms = self.last_poll_ms + self.poll_interval_ms();
         let timer_ms = poll_ms.min(self.cluster().membership.next_ping_ms());
         let timer_ms = deadline_ms.map_or(timer_ms, |at_ms| at_ms.min(timer_ms));

@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 use futures_util::FutureExt;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
-use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Engine, Now, Outcome, WriteBatch};
 use tokio::sync::oneshot;
 
 use crate::broker::{Broker, ProposalRecipient, WriteError, WriteResult};
+use crate::groups::Groups;
 use crate::groups::coordinator::LoadedShard;
-use crate::groups::{Groups, offsets};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::shards::Shard;
 
@@ -90,25 +89,6 @@ impl CoordinatorContext<'_> {
     }
 }
 
-/// Deletes expired offsets, and empty groups that have no offsets left. Failures are ignored,
-/// because the next call finds the same offsets again.
-pub fn expire_offsets(context: &mut CoordinatorContext<'_>) {
-    let with_offsets = context.broker.engine().groups();
-    let with_offsets = with_offsets.map(|id| GroupId(StrBytes::from_string(id.into())));
-    let in_memory = context.broker.coordinator.groups().iter().map(|(id, _)| id.clone());
-    for id in with_offsets.chain(in_memory).collect::<BTreeSet<_>>() {
-        let Ok(mut group) = context.group(&id) else { continue };
-        let GroupContext { engine, image, now, .. } = group;
-        let expired = offsets::expiration_commands(&id, group.groups, engine, image, now.time_ms);
-        if expired.len() == engine.committed_offsets(&id).count() {
-            group.groups.remove_if_empty(&id);
-        }
-        if !expired.is_empty() {
-            drop(group.propose(expired.into_iter().collect()));
-        }
-    }
-}
-
 impl GroupContext<'_> {
     /// Returns whether the group exists: it has or had members, or it has committed offsets.
     pub fn exists(&self, id: &GroupId) -> bool {
@@ -141,6 +121,7 @@ mod tests {
     use kafka_protocol::messages::{
         ConsumerGroupHeartbeatRequest, JoinGroupRequest, SyncGroupRequest, TopicName,
     };
+    use kafka_protocol::protocol::StrBytes;
 
     use super::*;
     use crate::groups::ClientInfo;
@@ -161,7 +142,7 @@ mod tests {
     /// Expires offsets as of `day`, without timing out any session.
     fn expire_offsets_on_day(broker: &mut Broker, day: u64) {
         broker.now.time_ms = day * 24 * 3_600_000;
-        broker.run_in_coordinator(expire_offsets);
+        broker.expire_offsets();
     }
 
     /// Returns the topics for which a group has committed offsets.
@@ -226,6 +207,16 @@ mod tests {
             assert_eq!(counts(&broker), expected, "day {day}");
         }
         assert!(broker.coordinator.groups().get(&consuming).is_none(), "the group is deleted too");
+    }
+
+    #[test]
+    fn sweep_of_many_offsets_takes_several_jobs_and_misses_none() {
+        let ids: Vec<_> =
+            (0..1_200).map(|n| GroupId(StrBytes::from_string(n.to_string()))).collect();
+        let mut broker = broker_with_committed_offsets(&["a", "b"], &Vec::from_iter(&ids));
+        broker.now.time_ms = 7 * 24 * 3_600_000;
+        assert!(broker.expire_offsets() > 3);
+        assert_eq!(broker.engine().groups().count(), 0);
     }
 
     #[test]

@@ -188,7 +188,7 @@ impl LocalLoop {
     /// Returns the time until the next group timer, such as a session timeout.
     fn time_until_next_timer(&self) -> Duration {
         let remaining_ms = |at_ms: u64| at_ms.saturating_sub(system::now().elapsed_ms);
-        let deadline_ms = self.broker.coordinator.groups().next_deadline_ms();
+        let deadline_ms = self.broker.coordinator.next_deadline_ms();
         deadline_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(remaining_ms(at_ms)))
     }
 

@@ -12,9 +12,9 @@ use straum_engine::{
 };
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::broker::coordination::expire_offsets;
 use crate::broker::handle::{BrokerError, BrokerHandle, run_blocking};
 use crate::broker::health::StorageHealth;
+use crate::broker::offset_expiry::ExpirySweep;
 use crate::broker::{Broker, WriteError};
 use crate::cleaner::partitions::TopicIdPartition;
 
@@ -45,7 +45,11 @@ pub async fn run_retention(broker: BrokerHandle) {
             return;
         }
         if tick > 0 && tick.is_multiple_of(OFFSET_EXPIRY_TICKS) {
-            broker.run_in_coordinator(expire_offsets).await.ok();
+            ExpirySweep::default().run(&broker).await;
+        } else if broker.read_local(|it| it.coordinator().groups().memory().is_scarce()).await
+            == Ok(true)
+        {
+            ExpirySweep::EmptyGroups(None).run(&broker).await;
         }
     }
 }
@@ -282,7 +286,7 @@ mod tests {
         let mut is_retained_at = |now| {
             broker.advance_to(now);
             enforce(&mut broker, &mut last_check);
-            broker.run_in_coordinator(expire_offsets);
+            broker.expire_offsets();
             [!is_log_empty(&broker), broker.engine().committed_offsets("g").count() == 1]
         };
         for now in [

@@ -378,10 +378,9 @@ impl Membership {
         let taken = self.target_assignment(now).into_iter().filter(should_take);
         let mut moves: Vec<_> = taken.map(|(shard, _)| (shard, self.instance_id)).collect();
         if moves.is_empty() && now.elapsed_ms >= self.last_live_set.1 + MIN_STABLE_MS {
-            let rebalancing = groups.iter().filter(|(_, group)| !group.is_empty_or_stable());
-            let busy: BTreeSet<_> = rebalancing.map(|(id, _)| Shard::for_id(id)).collect();
             moves.extend(
-                self.shards_to_hand_over(image, now).min_by_key(|(shard, _)| busy.contains(shard)),
+                self.shards_to_hand_over(image, now)
+                    .min_by_key(|(shard, _)| groups.is_rebalancing(*shard)),
             );
         }
         moves.into_iter().map(|(shard, broker)| assign_shard(image, shard, broker)).collect()

@@ -1,17 +1,20 @@
 //! Server-side partition assignors for consumer groups (KIP-848). Each partition is assigned to
 //! exactly one subscriber of its topic.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::rc::Rc;
+use std::collections::BTreeSet;
 
+use foldhash::HashMap;
 use uuid::Uuid;
 
-/// A topic id and a partition number.
-pub type PartitionId = (Uuid, i32);
+use super::partitions::{PartitionRange, PartitionSet};
+use super::work::{PlanError, WorkBudget};
+use crate::convert::lossless_cast;
 
-/// The number of partitions of each topic.
-pub type PartitionCounts = BTreeMap<Uuid, u32>;
+/// The owner of a partition that has none.
+const UNASSIGNED: u16 = u16::MAX;
+
+/// The work to change a member's load.
+const MOVE_WORK: usize = 15;
 
 /// A partition assignment strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,135 +42,201 @@ impl Assignor {
     }
 }
 
-/// A member's subscription and assignment, as input to an assignor.
-#[derive(Clone, Debug, Default)]
-pub struct Subscriber {
-    /// The topics that the member subscribes to.
-    pub topics: Rc<PartitionCounts>,
-    /// The member's partitions. [`assign`] replaces them.
-    pub partitions: BTreeSet<PartitionId>,
+/// Who subscribes to what. Members with the same topics form a class.
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    pub(super) topics: Vec<SubscribedTopic>,
+    /// The indexes of each class's members. Each member is in exactly one.
+    pub(super) classes: Vec<Vec<usize>>,
 }
 
-/// Assigns the partitions of `topics` to the members that subscribe to them.
-pub fn assign(assignor: Assignor, members: &mut [Subscriber], topics: &PartitionCounts) {
-    match assignor {
-        Assignor::Uniform => assign_uniform(members, topics),
-        Assignor::Range => assign_range(members, topics),
+/// A topic with at least one subscriber.
+#[derive(Debug)]
+pub(super) struct SubscribedTopic {
+    pub(super) id: Uuid,
+    pub(super) partitions: u16,
+    /// The indexes of the classes that subscribe to it, sorted.
+    pub(super) classes: Vec<u16>,
+}
+
+/// Returns each member's partitions, given its `previous` ones. If the budget runs out during
+/// balancing, the assignment is complete but uneven.
+pub(super) fn assign(
+    assignor: Assignor,
+    subscriptions: &Subscriptions,
+    previous: &[&PartitionSet],
+    budget: &mut WorkBudget,
+) -> Result<Vec<PartitionSet>, PlanError> {
+    let topics = &subscriptions.topics;
+    budget.spend(topics.iter().map(|topic| 30 + usize::from(topic.partitions)).sum())?;
+    let owners = match assignor {
+        Assignor::Uniform => assign_uniform(subscriptions, previous, budget)?,
+        Assignor::Range => assign_range(subscriptions, budget)?,
+    };
+    let mut ranges = vec![Vec::new(); previous.len()];
+    for (topic, owners) in topics.iter().zip(owners) {
+        let mut start = 0;
+        for same in owners.chunk_by(u16::eq) {
+            budget.spend(5).ok();
+            let end = start + lossless_cast::<_, u16>(same.len());
+            ranges[usize::from(same[0])].push(PartitionRange {
+                topic: topic.id,
+                start,
+                end,
+                epoch: 0,
+            });
+            start = end;
+        }
     }
+    Ok(ranges.into_iter().map(PartitionSet::new).collect())
 }
 
-fn topic_partitions(topic: Uuid, count: u32) -> impl Iterator<Item = PartitionId> {
-    (0..count).filter_map(move |number| Some((topic, i32::try_from(number).ok()?)))
-}
+/// The index of the member that owns each partition of each topic.
+type Owners = Vec<Vec<u16>>;
 
-fn topic_subscribers(members: &[Subscriber], topic: Uuid) -> Vec<usize> {
-    (0..members.len()).filter(|member| members[*member].topics.contains_key(&topic)).collect()
-}
-
-fn assign_range(members: &mut [Subscriber], topics: &PartitionCounts) {
-    for member in members.iter_mut() {
-        member.partitions.clear();
+fn assign_range(
+    Subscriptions { topics, classes }: &Subscriptions,
+    budget: &mut WorkBudget,
+) -> Result<Owners, PlanError> {
+    let mut alike = HashMap::<&[u16], Vec<usize>>::default();
+    for (index, topic) in topics.iter().enumerate() {
+        alike.entry(&topic.classes).or_default().push(index);
     }
-    for (topic, count) in topics {
-        let subscribers = topic_subscribers(members, *topic);
-        for (number, partition) in topic_partitions(*topic, *count).enumerate() {
+    let mut owners = vec![Vec::new(); topics.len()];
+    for (subscribed, indexes) in alike {
+        let members = subscribed.iter().flat_map(|class| &classes[usize::from(*class)]);
+        let mut members: Vec<u16> = members.map(|member| lossless_cast(*member)).collect();
+        budget.spend(2 * members.len())?;
+        members.sort_unstable();
+        for index in indexes {
             // The remainder is spread over the subscribers, starting with the first.
-            let index = number * subscribers.len() / *count as usize;
-            if let Some(subscriber) = subscribers.get(index) {
-                members[*subscriber].partitions.insert(partition);
-            }
+            let count = usize::from(topics[index].partitions);
+            owners[index] =
+                (0..count).map(|number| members[number * members.len() / count]).collect();
         }
     }
+    Ok(owners)
 }
 
-fn assign_uniform(members: &mut [Subscriber], topics: &PartitionCounts) {
-    let mut owners = drop_invalid_assignments(members, topics);
-    let mut loads = MemberLoads::new(members);
-    for (topic, count) in topics {
-        for partition in topic_partitions(*topic, *count) {
-            if let Entry::Vacant(owner) = owners.entry(partition)
-                && let Some(least_loaded) = loads.least_loaded(members, *topic)
-            {
-                owner.insert(least_loaded);
-                members[least_loaded].partitions.insert(partition);
-                loads.adjust(least_loaded, 1);
-            }
+fn assign_uniform(
+    subscriptions: &Subscriptions,
+    previous: &[&PartitionSet],
+    budget: &mut WorkBudget,
+) -> Result<Owners, PlanError> {
+    let (mut loads, kept) = keep_valid_assignments(subscriptions, previous, budget)?;
+    let mut owners = kept.clone();
+    let topics = &subscriptions.topics;
+    for (topic, owners) in topics.iter().zip(&mut owners) {
+        for owner in owners.iter_mut().filter(|owner| **owner == UNASSIGNED) {
+            (_, *owner) = loads.least_loaded(topic, budget)?;
+            loads.adjust(*owner, 1);
         }
     }
-    while balance(members, topics, &mut owners, &mut loads) {}
-}
-
-/// Removes partitions that no longer exist or whose topic the member no longer subscribes to.
-/// Returns the owners of the remaining partitions.
-fn drop_invalid_assignments(
-    members: &mut [Subscriber],
-    topics: &PartitionCounts,
-) -> HashMap<PartitionId, usize> {
-    let mut owners = HashMap::new();
-    for (index, member) in members.iter_mut().enumerate() {
-        let Subscriber { topics: subscribed, partitions } = member;
-        partitions.retain(|(topic, number)| {
-            let count = topics.get(topic).filter(|_| subscribed.contains_key(topic));
-            let exists = count.is_some_and(|count| i64::from(*number) < i64::from(*count));
-            exists && owners.insert((*topic, *number), index).is_none()
-        });
+    // Members above the average give first, so that few partitions move.
+    let (total, members) = (loads.counts.iter().sum::<usize>(), previous.len().max(1));
+    let mut balance = |floor| balance(topics, &mut owners, &mut loads, floor, budget);
+    balance(total.div_ceil(members)).and_then(|_| balance(total / members)).ok();
+    while balance(0) == Ok(true) {}
+    // Partitions that have moved are interchangeable. Sorting their owners keeps ranges whole.
+    for (owners, kept) in owners.iter_mut().zip(kept).filter(|(owners, kept)| *owners != kept) {
+        let moved = owners.iter_mut().zip(kept).filter(|(owner, kept)| **owner != *kept);
+        let moved: Vec<_> = moved.map(|(owner, _)| owner).collect();
+        let mut sorted: Vec<_> = moved.iter().map(|owner| **owner).collect();
+        sorted.sort_unstable();
+        moved.into_iter().zip(sorted).for_each(|(owner, member)| *owner = member);
     }
-    owners
+    Ok(owners)
 }
 
-/// Moves partitions to subscribers that have at least two fewer than the owner. Returns whether any
-/// partition moved.
+/// Returns the previous owners of the partitions, if they still subscribe to their topics.
+fn keep_valid_assignments(
+    Subscriptions { topics, classes }: &Subscriptions,
+    previous: &[&PartitionSet],
+    budget: &mut WorkBudget,
+) -> Result<(MemberLoads, Owners), PlanError> {
+    let indexes: HashMap<_, _> = topics.iter().map(|topic| topic.id).zip(0_usize..).collect();
+    let mut owners: Owners =
+        topics.iter().map(|topic| vec![UNASSIGNED; topic.partitions.into()]).collect();
+    let (mut counts, mut class_of) = (vec![0; previous.len()], vec![0; previous.len()]);
+    let mut order = Vec::new();
+    for (class, members) in (0..).zip(classes) {
+        for member in members.iter().copied() {
+            class_of[member] = class;
+            for range in previous[member].ranges() {
+                budget.spend(3 + usize::from(range.end - range.start) / 8)?;
+                let Some(index) = indexes.get(&range.topic).copied() else { continue };
+                if topics[index].classes.binary_search(&class).is_err() {
+                    continue;
+                }
+                let range =
+                    owners[index].iter_mut().take(range.end.into()).skip(range.start.into());
+                for owner in range.filter(|owner| **owner == UNASSIGNED) {
+                    *owner = lossless_cast(member);
+                    counts[member] += 1;
+                }
+            }
+        }
+        let load = |member: &usize| (counts[*member], lossless_cast(*member));
+        order.push(members.iter().map(load).collect::<BTreeSet<_>>());
+    }
+    let least = order.iter().filter_map(|members| members.first().copied()).collect();
+    Ok((MemberLoads { counts, class_of, order, least }, owners))
+}
+
+/// Moves partitions from owners that have more than `floor` to subscribers that have at least two
+/// fewer. Returns whether any partition moved.
 fn balance(
-    members: &mut [Subscriber],
-    topics: &PartitionCounts,
-    owners: &mut HashMap<PartitionId, usize>,
+    topics: &[SubscribedTopic],
+    owners: &mut Owners,
     loads: &mut MemberLoads,
-) -> bool {
+    floor: usize,
+    budget: &mut WorkBudget,
+) -> Result<bool, PlanError> {
     let mut has_moved = false;
-    for (topic, count) in topics {
-        for partition in topic_partitions(*topic, *count) {
-            let Some(least_loaded) = loads.least_loaded(members, *topic) else { break };
-            let Some(owner) = owners.get_mut(&partition) else { break };
-            if loads.counts[*owner] > loads.counts[least_loaded] + 1 {
-                members[*owner].partitions.remove(&partition);
-                members[least_loaded].partitions.insert(partition);
+    for (topic, owners) in topics.iter().zip(owners) {
+        budget.spend(owners.len() / 8)?;
+        let (mut least_count, mut least_loaded) = loads.least_loaded(topic, budget)?;
+        for owner in owners {
+            if loads.counts[usize::from(*owner)] > floor.max(least_count + 1) {
                 loads.adjust(*owner, -1);
                 loads.adjust(least_loaded, 1);
-                *owner = least_loaded;
-                has_moved = true;
+                (*owner, has_moved) = (least_loaded, true);
+                (least_count, least_loaded) = loads.least_loaded(topic, budget)?;
             }
         }
     }
-    has_moved
+    Ok(has_moved)
 }
 
 /// The number of partitions that each member has.
 struct MemberLoads {
     counts: Vec<usize>,
-    /// Pairs of a partition count and a member index, lowest count first.
-    order: BTreeSet<(usize, usize)>,
+    class_of: Vec<u16>,
+    /// For each class, pairs of a partition count and a member index, lowest count first.
+    order: Vec<BTreeSet<(usize, u16)>>,
+    /// The first pair of each class.
+    least: Vec<(usize, u16)>,
 }
 
 impl MemberLoads {
-    fn new(members: &[Subscriber]) -> Self {
-        let counts: Vec<_> = members.iter().map(|member| member.partitions.len()).collect();
-        let order = counts.iter().copied().zip(0..).collect();
-        Self { counts, order }
+    /// Returns the lowest partition count among a topic's subscribers, and a member that has it.
+    fn least_loaded(
+        &self,
+        topic: &SubscribedTopic,
+        budget: &mut WorkBudget,
+    ) -> Result<(usize, u16), PlanError> {
+        budget.spend(MOVE_WORK + topic.classes.len() / 4)?;
+        let least = topic.classes.iter().map(|class| self.least[usize::from(*class)]).min();
+        Ok(least.unwrap_or_else(|| unreachable!("every topic has a subscriber")))
     }
 
-    /// Returns the subscriber of a topic that has the fewest partitions. The search is short,
-    /// because most members subscribe to the same topics.
-    fn least_loaded(&self, members: &[Subscriber], topic: Uuid) -> Option<usize> {
-        let mut subscribers =
-            self.order.iter().filter(|(_, member)| members[*member].topics.contains_key(&topic));
-        subscribers.next().map(|(_, member)| *member)
-    }
-
-    fn adjust(&mut self, member: usize, delta: isize) {
-        let count = &mut self.counts[member];
-        self.order.remove(&(*count, member));
+    fn adjust(&mut self, member: u16, delta: isize) {
+        let class = usize::from(self.class_of[usize::from(member)]);
+        let (count, order) = (&mut self.counts[usize::from(member)], &mut self.order[class]);
+        order.remove(&(*count, member));
         *count = count.saturating_add_signed(delta);
-        self.order.insert((*count, member));
+        order.insert((*count, member));
+        self.least[class] = order.first().copied().unwrap_or_default();
     }
 }
 
@@ -176,72 +245,100 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::groups::work::BACKGROUND_WORK;
 
-    fn topic_id(number: u128) -> Uuid {
-        Uuid::from_u128(number)
+    /// Assigns topics 0, 1, ... with `counts` partitions to classes, each given by its topics and
+    /// its number of members. Returns the partitions of each member and the work done.
+    fn run(
+        assignor: Assignor,
+        counts: &[u16],
+        classes: &[(BTreeSet<usize>, usize)],
+        previous: &[PartitionSet],
+    ) -> (Vec<PartitionSet>, usize) {
+        let mut members = 0..;
+        let topics = counts.iter().enumerate().map(|(topic, partitions)| {
+            let subscribed = (0..).zip(classes).filter(|(_, class)| class.0.contains(&topic));
+            let classes = subscribed.map(|(class, _)| class).collect();
+            SubscribedTopic { id: Uuid::from_u128(topic as u128), partitions: *partitions, classes }
+        });
+        let subscriptions = Subscriptions {
+            topics: topics.filter(|topic| !topic.classes.is_empty()).collect(),
+            classes: classes.iter().map(|class| members.by_ref().take(class.1).collect()).collect(),
+        };
+        let none = PartitionSet::default();
+        let previous: Vec<_> =
+            (0..members.start).map(|n| previous.get(n).unwrap_or(&none)).collect();
+        let mut budget = WorkBudget::new(BACKGROUND_WORK);
+        (assign(assignor, &subscriptions, &previous, &mut budget).unwrap(), budget.spent())
+    }
+
+    fn load(partitions: &PartitionSet) -> usize {
+        partitions.by_topic(|_, numbers| numbers.len()).iter().sum()
     }
 
     #[test]
     fn range_assignor_copartitions_equal_sized_topics() {
-        let topics = BTreeMap::from([(topic_id(1), 5), (topic_id(2), 5)]);
-        let member = Subscriber { topics: Rc::new(topics.clone()), ..Subscriber::default() };
-        let mut members = vec![member; 2];
-        assign(Assignor::Range, &mut members, &topics);
-        let numbers = |member: &Subscriber, topic_number: u128| -> Vec<i32> {
-            let of_topic = member.partitions.iter().filter(|(id, _)| *id == topic_id(topic_number));
-            of_topic.map(|(_, number)| *number).collect()
-        };
-        for topic_number in [1, 2] {
-            assert_eq!(numbers(&members[0], topic_number), [0, 1, 2]);
-            assert_eq!(numbers(&members[1], topic_number), [3, 4]);
-        }
+        let (members, _) = run(Assignor::Range, &[5, 5], &[([0, 1].into(), 2)], &[]);
+        assert_eq!(members[0].by_topic(|_, numbers| numbers), [[0, 1, 2]; 2]);
+        assert_eq!(members[1].by_topic(|_, numbers| numbers), [[3, 4]; 2]);
     }
 
     #[test]
     fn uniform_assignor_moves_partitions_only_to_new_member() {
-        let topics = BTreeMap::from([(topic_id(1), 9)]);
-        let member = Subscriber { topics: Rc::new(topics.clone()), ..Subscriber::default() };
-        let mut members = vec![member.clone(), member.clone()];
-        assign(Assignor::Uniform, &mut members, &topics);
-        let before = members.clone();
-        members.push(member);
-        assign(Assignor::Uniform, &mut members, &topics);
-        assert!(members.iter().all(|member| member.partitions.len() == 3));
-        assert!((0..2).all(|index| members[index].partitions.is_subset(&before[index].partitions)));
+        for (partitions, members) in [(9, 2), (1_000, 10), (10_000, 999)] {
+            let assign = |members, previous: &[_]| {
+                run(Assignor::Uniform, &[partitions], &[([0].into(), members)], previous).0
+            };
+            let before = assign(members, &[]);
+            assert!(before.iter().all(|member| member.ranges().len() == 1));
+            let after = assign(members + 1, &before);
+            assert!(after.iter().all(|new| load(new).abs_diff(load(&after[members])) <= 1));
+            assert!(after.iter().zip(&before).all(|(new, old)| new.split(old).1.is_empty()));
+        }
+    }
+
+    #[test]
+    fn work_is_linear_with_a_different_subscription_per_member() {
+        let classes: Vec<_> = (0..1_000).map(|topic| ([topic].into(), 1)).collect();
+        for assignor in [Assignor::Uniform, Assignor::Range] {
+            let (before, _) = run(assignor, &[10; 1_000], &classes[..999], &[]);
+            let (_, work) = run(assignor, &[10; 1_000], &classes, &before);
+            assert!(work < 200_000, "{work}");
+        }
+    }
+
+    fn classes() -> impl Strategy<Value = Vec<(BTreeSet<usize>, usize)>> {
+        prop::collection::vec((prop::collection::btree_set(0_usize..5, 0..5), 1_usize..3), 1..5)
     }
 
     proptest! {
         #[test]
         fn assignment_is_complete_exclusive_and_balanced(
-            counts in prop::collection::vec(0_u32..8, 1..5),
-            subscriptions in prop::collection::vec(prop::collection::btree_set(0_u128..5, 0..5), 1..6),
-            later in prop::collection::vec(prop::collection::btree_set(0_u128..5, 0..5), 1..6),
+            counts in prop::collection::vec(1_u16..12, 1..5),
+            first in classes(),
+            later in classes(),
             is_range: bool,
         ) {
-            let topics: BTreeMap<_, _> = (0..).map(topic_id).zip(counts).collect();
             let assignor = if is_range { Assignor::Range } else { Assignor::Uniform };
-            let mut members: Vec<Subscriber> = Vec::new();
-            for subscriptions in [subscriptions, later] {
-                members.resize(subscriptions.len(), Subscriber::default());
-                for (member, subscribed) in members.iter_mut().zip(subscriptions) {
-                    member.topics = Rc::new(subscribed.into_iter().map(|id| (topic_id(id), 1)).collect());
-                }
-                assign(assignor, &mut members, &topics);
-                for (topic, count) in &topics {
-                    let subscribers = topic_subscribers(&members, *topic);
-                    for partition in topic_partitions(*topic, *count) {
-                        let is_owner = |index: &usize| members[*index].partitions.contains(&partition);
-                        let owners: Vec<_> = (0..members.len()).filter(is_owner).collect();
-                        prop_assert_eq!(owners.len(), usize::from(!subscribers.is_empty()));
-                        let Some(owner) = owners.first() else { continue };
-                        prop_assert!(subscribers.contains(owner));
-                        let load = |index: &usize| members[*index].partitions.len();
-                        let min_load = subscribers.iter().map(load).min().unwrap();
-                        prop_assert!(is_range || load(owner) <= min_load + 1);
+            let mut members = Vec::new();
+            for classes in [first, later] {
+                (members, _) = run(assignor, &counts, &classes, &members);
+                let subscriptions = classes.iter().flat_map(|(topics, count)| vec![topics; *count]);
+                let all: Vec<_> = subscriptions.zip(&members).collect();
+                let mut expected = 0;
+                for (topic, count) in counts.iter().enumerate() {
+                    let subscribers = all.iter().filter(|(topics, _)| topics.contains(&topic));
+                    let loads = subscribers.clone().map(|(_, member)| load(member));
+                    let Some(min_load) = loads.min() else { continue };
+                    for number in 0..*count {
+                        let partition = (Uuid::from_u128(topic as u128), number.into());
+                        let owner = subscribers.clone().find(|(_, member)| member.contains(partition));
+                        prop_assert!(owner.is_some());
+                        prop_assert!(is_range || load(owner.unwrap().1) <= min_load + 1);
+                        expected += 1;
                     }
                 }
-                let assigned: usize = members.iter().map(|member| member.partitions.len()).sum();
-                prop_assert!(assigned <= topics.values().sum::<u32>() as usize);
+                prop_assert_eq!(members.iter().map(load).sum::<usize>(), expected);
             }
         }
     }

@@ -7,24 +7,36 @@
 mod member;
 pub(super) mod migration;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::{
     HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse,
 };
 use kafka_protocol::protocol::StrBytes;
 use tokio::sync::oneshot;
+use uuid::Uuid;
 
-use super::stored::{StoredGroup, StoredMember, to_str_bytes};
+use super::consumer_protocol::{MAX_TOPIC_NAMES, read_subscription};
+use super::member::{MemberInfo, Members};
+use super::memory::{Allowance, Growth};
+use super::stored::{StoredGroup, StoredMember};
 use super::{
-    ClientInfo, DelayedResponse, Group, OffsetCommitter, consumer_protocol, copy_str,
-    most_frequent, ready_response,
+    DelayedResponse, Group, MAX_MEMBERS, OffsetCommitter, copy_str, most_frequent, ready_response,
 };
-use member::ClassicMember;
+use crate::metadata::image::MetadataImage;
+use member::{ClassicMember, ClassicState, assignment_memory_bytes};
+
+/// The maximum size of the assignments in a `SyncGroup` request, in bytes. They are written in one
+/// step. Kafka allows about 1 MB.
+const MAX_ASSIGNMENTS_BYTES: usize = 4 * 1024 * 1024;
+
+/// The memory of an unused member id, in bytes, if it is the only one in its map.
+const PENDING_MEMBER_BYTES: usize = 700;
 
 /// How long the first rebalance waits after each new member, in milliseconds, so that members that
 /// start together join the same generation.
@@ -52,9 +64,7 @@ pub struct ClassicGroup {
     /// The assignment protocol of this generation.
     protocol: StrBytes,
     leader: StrBytes,
-    members: BTreeMap<StrBytes, ClassicMember>,
-    /// The member ids of static members, by instance id (KIP-345).
-    static_members: HashMap<StrBytes, StrBytes>,
+    members: Members<ClassicState>,
     /// Member ids that were issued but not used yet, with their expiration times.
     pending_member_ids: BTreeMap<StrBytes, u64>,
 }
@@ -76,70 +86,93 @@ enum ClassicGroupState {
 }
 
 impl ClassicGroup {
+    /// Creates a group without members that continues after `generation`.
+    pub(super) fn empty(generation: i32) -> Self {
+        Self { generation, ..Self::default() }
+    }
+
     /// Restores a group from its registers. If a rebalance was in progress, all members must
     /// rejoin.
-    pub(super) fn restore(stored: &StoredGroup, members: &[StoredMember], now_ms: u64) -> Self {
-        let members = members.iter().map(|member| ClassicMember::restore(member, now_ms)).collect();
+    pub(super) fn restore(
+        stored: &StoredGroup,
+        members: &[StoredMember<'_>],
+        now_ms: u64,
+    ) -> Option<Self> {
         let mut group = Self {
             generation: stored.generation,
-            protocol_type: to_str_bytes(&stored.protocol_type),
-            protocol: to_str_bytes(&stored.protocol),
-            leader: to_str_bytes(&stored.leader),
-            static_members: index_static_members(&members),
-            members,
+            protocol_type: stored.protocol_type.clone(),
+            protocol: stored.protocol.clone(),
+            leader: stored.leader.clone(),
+            members: Members::restore(members, now_ms)?,
             ..Self::default()
         };
-        if !group.members.is_empty() {
-            group.state = ClassicGroupState::Stable;
-            if !stored.is_stable {
-                group.prepare_rebalance(now_ms);
+        group.resume(stored.is_stable, now_ms);
+        Some(group)
+    }
+
+    /// Sets the state of a group that has taken over its members.
+    fn resume(&mut self, is_stable: bool, now_ms: u64) {
+        if !self.members.is_empty() {
+            self.state = ClassicGroupState::Stable;
+            if !is_stable {
+                self.prepare_rebalance(now_ms);
             }
         }
-        group
     }
 
     /// Handles `JoinGroup`: adds a member to the next generation, or returns the current one if
-    /// nothing has changed. `new_id` is the id for a member that has none yet.
+    /// nothing has changed. If the request has no member id, `info` has a new one.
     pub(super) fn join(
         &mut self,
         request: &JoinGroupRequest,
         version: i16,
-        client: ClientInfo,
-        new_id: Option<StrBytes>,
+        info: MemberInfo,
+        allowance: Allowance,
         now_ms: u64,
     ) -> Result<DelayedResponse<JoinGroupResponse>, ResponseError> {
-        let instance = request.group_instance_id.as_ref();
+        let (id, instance) = (info.id.clone(), request.group_instance_id.as_ref());
         if !self.has_common_protocol(request) {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
-        let id = match (new_id, instance) {
-            (Some(id), None) if version >= MEMBER_ID_REQUIRED_VERSION => {
-                let session_timeout_ms = u64::try_from(request.session_timeout_ms).unwrap_or(0);
-                let reserved_ms = session_timeout_ms.min(MAX_PENDING_MEMBER_MS);
-                self.pending_member_ids.insert(id.clone(), now_ms + reserved_ms);
-                let error = ResponseError::MemberIdRequired.code();
-                let response = JoinGroupResponse::default().with_error_code(error);
-                return Ok(ready_response(response.with_member_id(id)));
+        let is_reserved = self.pending_member_ids.contains_key(&id);
+        if !request.member_id.is_empty() && !is_reserved {
+            self.check_member(&id, instance)?;
+        }
+        let reserved_bytes = if is_reserved { PENDING_MEMBER_BYTES } else { 0 };
+        self.members.admit(&info, allowance.after_freeing(reserved_bytes))?;
+        if request.member_id.is_empty()
+            && instance.is_none()
+            && version >= MEMBER_ID_REQUIRED_VERSION
+        {
+            if self.pending_member_ids.len() >= MAX_MEMBERS {
+                return Err(ResponseError::GroupMaxSizeReached);
             }
-            (Some(id), _) => id,
-            (None, _) => {
-                let is_reserved = self.pending_member_ids.remove(&request.member_id).is_some();
-                if !is_reserved {
-                    self.check_member(&request.member_id, instance)?;
-                }
-                copy_str(&request.member_id)
-            }
-        };
+            let reserved_ms = info.session_timeout_ms.min(MAX_PENDING_MEMBER_MS);
+            self.pending_member_ids.insert(id.clone(), now_ms + reserved_ms);
+            let error = ResponseError::MemberIdRequired.code();
+            let response = JoinGroupResponse::default().with_error_code(error);
+            return Ok(ready_response(response.with_member_id(id)));
+        }
+        self.remove_pending_member_id(&id);
         if self.members.is_empty() {
             self.protocol_type = copy_str(&request.protocol_type);
         }
-        let is_static_rejoin =
-            instance.is_some_and(|instance| self.replace_static_member(instance, &id));
-        let is_new = !self.members.contains_key(&id);
-        let member = self.members.entry(id.clone()).or_default();
-        let has_lost_partitions = member.has_lost_partitions(&self.protocol);
-        let has_changed = member.update(request, client, now_ms);
-        member.fail_pending_requests(ResponseError::RebalanceInProgress); // Supersedes any earlier request.
+        let replaced = self.members.predecessor(&id, instance).filter(|old| *old.id() != id);
+        let is_static_rejoin = replaced.is_some();
+        let has_lost_partitions =
+            replaced.is_some_and(|old| old.has_lost_partitions(&self.protocol));
+        if replaced.is_some_and(|old| *old.id() == self.leader) {
+            self.leader = id.clone();
+        }
+        let (member, previous) = self.members.upsert(info, now_ms);
+        let is_new = previous.is_none();
+        let has_changed = previous.is_none_or(|old| old.protocols != member.info().protocols);
+        // This request supersedes any earlier one.
+        member.fail_pending_requests(if is_static_rejoin {
+            ResponseError::FencedInstanceId
+        } else {
+            ResponseError::RebalanceInProgress
+        });
         match self.state {
             ClassicGroupState::Stable
                 if is_static_rejoin
@@ -159,7 +192,7 @@ impl ClassicGroup {
         }
         let (sender, response) = oneshot::channel();
         if let Some(member) = self.members.get_mut(&id) {
-            member.awaiting_join = Some(sender);
+            member.state.awaiting_join = Some(sender);
         }
         self.prepare_rebalance(now_ms);
         if let ClassicGroupState::PreparingRebalance { until_ms, max_until_ms: Some(max_ms) } =
@@ -172,31 +205,24 @@ impl ClassicGroup {
         Ok(response)
     }
 
-    /// Returns whether all other members support one of the request's protocols.
-    fn has_common_protocol(&self, request: &JoinGroupRequest) -> bool {
-        let others = self.members.iter().filter(|(id, _)| **id != request.member_id);
-        let others: Vec<_> = others.map(|(_, member)| member).collect();
-        if others.is_empty() {
-            return !request.protocol_type.is_empty() && !request.protocols.is_empty();
+    fn remove_pending_member_id(&mut self, id: &StrBytes) -> bool {
+        let was_pending = self.pending_member_ids.remove(id).is_some();
+        if self.pending_member_ids.is_empty() {
+            self.pending_member_ids.clear(); // Frees the root node.
         }
-        let is_common = |name| others.iter().all(|member| member.supports_protocol(name));
-        request.protocol_type == self.protocol_type
-            && request.protocols.iter().any(|protocol| is_common(&protocol.name))
+        was_pending
     }
 
-    /// Records the member id of a static member. Returns true if it replaces an earlier id, which
-    /// is fenced.
-    fn replace_static_member(&mut self, instance: &StrBytes, id: &StrBytes) -> bool {
-        let old_id = self.static_members.insert(copy_str(instance), id.clone());
-        let Some(old_id) = old_id.filter(|old_id| old_id != id) else { return false };
-        let Some(mut member) = self.members.remove(&old_id) else { return false };
-        member.fail_pending_requests(ResponseError::FencedInstanceId);
-        member.is_unsaved = member.had_generation;
-        self.members.insert(id.clone(), member);
-        if self.leader == old_id {
-            self.leader = id.clone();
+    /// Returns whether all other members support one of the request's protocols.
+    fn has_common_protocol(&self, request: &JoinGroupRequest) -> bool {
+        let own = self.members.get(&request.member_id).map(|member| member.serial);
+        let others = self.members.iter().filter(|member| Some(member.serial) != own);
+        if others.clone().next().is_none() {
+            return !request.protocol_type.is_empty() && !request.protocols.is_empty();
         }
-        true
+        let is_common = |name| others.clone().all(|member| member.supports_protocol(name));
+        request.protocol_type == self.protocol_type
+            && request.protocols.iter().any(|protocol| is_common(&protocol.name))
     }
 
     /// Builds the response to a static member that rejoins an unchanged generation. No new
@@ -222,10 +248,10 @@ impl ClassicGroup {
         if *id != self.leader {
             return response;
         }
-        let members = self.members.iter().map(|(id, member)| {
+        let members = self.members.iter().map(|member| {
             JoinGroupResponseMember::default()
-                .with_member_id(id.clone())
-                .with_group_instance_id(member.info.instance_id.clone())
+                .with_member_id(member.id().clone())
+                .with_group_instance_id(member.info().instance_id.clone())
                 .with_metadata(member.metadata(&self.protocol))
         });
         response.with_members(members.collect())
@@ -236,9 +262,9 @@ impl ClassicGroup {
         if let ClassicGroupState::PreparingRebalance { .. } = self.state {
             return;
         }
-        for member in self.members.values_mut() {
-            member.sync_deadline_ms = None;
-            if member.awaiting_sync.is_some() {
+        for member in self.members.iter_mut() {
+            member.state.sync_deadline_ms = None;
+            if member.state.awaiting_sync.is_some() {
                 member.last_seen_ms = now_ms; // It was alive while it waited.
                 member.fail_pending_requests(ResponseError::RebalanceInProgress);
             }
@@ -251,7 +277,7 @@ impl ClassicGroup {
     }
 
     fn join_timeout_ms(&self) -> u64 {
-        let timeouts_ms = self.members.values().map(|member| member.info.rebalance_timeout_ms);
+        let timeouts_ms = self.members.iter().map(|member| member.info().rebalance_timeout_ms);
         timeouts_ms.max().unwrap_or(0).max(INITIAL_REBALANCE_DELAY_MS)
     }
 
@@ -260,26 +286,26 @@ impl ClassicGroup {
         let ClassicGroupState::PreparingRebalance { until_ms, max_until_ms } = self.state else {
             return;
         };
-        for member in self.members.values_mut() {
-            if member.awaiting_join.as_ref().is_some_and(oneshot::Sender::is_closed) {
-                member.awaiting_join = None;
+        for member in self.members.iter_mut() {
+            if member.state.awaiting_join.as_ref().is_some_and(oneshot::Sender::is_closed) {
+                member.state.awaiting_join = None;
                 member.last_seen_ms = now_ms;
             }
         }
-        let has_joined = |member: &ClassicMember| member.awaiting_join.is_some();
-        self.retain_members(|member| has_joined(member) || member.had_generation);
-        let all_joined = self.members.values().all(has_joined);
+        let has_joined = |member: &ClassicMember| member.state.awaiting_join.is_some();
+        self.members.retain(|member| has_joined(member) || member.state.had_generation);
+        let all_joined = self.members.iter().all(has_joined);
         if now_ms < until_ms && (max_until_ms.is_some() || !all_joined) {
             return;
         }
-        self.retain_members(|member| has_joined(member) || member.info.instance_id.is_some());
+        self.members.retain(|member| has_joined(member) || member.info().instance_id.is_some());
         if self.members.is_empty() {
             self.state = ClassicGroupState::Empty;
             self.generation += 1;
-            self.protocol = StrBytes::default();
+            (self.protocol, self.leader) = Default::default();
             return;
         }
-        let Some((first, _)) = self.members.iter().find(|(_, member)| has_joined(member)) else {
+        let Some(first) = self.members.iter().find(|member| has_joined(member)) else {
             // Only static members are left, and none has rejoined. Their sessions expire before
             // this deadline.
             let until_ms = now_ms + self.join_timeout_ms();
@@ -287,7 +313,7 @@ impl ClassicGroup {
             return;
         };
         if !self.members.get(&self.leader).is_some_and(has_joined) {
-            self.leader = first.clone();
+            self.leader = first.id().clone();
         }
         self.start_generation(now_ms);
     }
@@ -297,13 +323,15 @@ impl ClassicGroup {
         self.protocol = self.select_protocol();
         self.state = ClassicGroupState::CompletingRebalance;
         let mut joined = Vec::new();
-        for (id, member) in &mut self.members {
-            member.assignment = Bytes::new();
-            (member.had_generation, member.is_unsaved) = (true, true);
-            member.sync_deadline_ms = Some(now_ms + member.info.rebalance_timeout_ms);
-            if let Some(sender) = member.awaiting_join.take() {
+        for member in self.members.iter_mut() {
+            if !member.state.had_generation {
+                member.state.had_generation = true;
+                member.mark_assignment_unsaved();
+            }
+            member.state.sync_deadline_ms = Some(now_ms + member.info().rebalance_timeout_ms);
+            if let Some(sender) = member.state.awaiting_join.take() {
                 member.last_seen_ms = now_ms;
-                joined.push((id.clone(), sender));
+                joined.push((member.id().clone(), sender));
             }
         }
         for (id, sender) in joined {
@@ -313,11 +341,13 @@ impl ClassicGroup {
 
     /// Selects the protocol that most members prefer, among those that all members support.
     fn select_protocol(&self) -> StrBytes {
+        let candidates = self.members.iter().take(1).flat_map(|first| &first.info().protocols);
         let is_common =
-            |name: &StrBytes| self.members.values().all(|member| member.supports_protocol(name));
-        let preferred = self.members.values().filter_map(|member| {
-            let mut names = member.info.protocols.iter().map(|protocol| &protocol.name);
-            names.find(|name| is_common(name))
+            |name: &&StrBytes| self.members.iter().all(|member| member.supports_protocol(name));
+        let common: Vec<_> = candidates.map(|protocol| &protocol.name).filter(is_common).collect();
+        let preferred = self.members.iter().filter_map(|member| {
+            let mut names = member.info().protocols.iter().map(|protocol| &protocol.name);
+            names.find(|name| common.contains(name))
         });
         most_frequent(preferred).cloned().unwrap_or_default()
     }
@@ -326,6 +356,7 @@ impl ClassicGroup {
     pub(super) fn sync(
         &mut self,
         request: &SyncGroupRequest,
+        allowance: Allowance,
         now_ms: u64,
     ) -> Result<DelayedResponse<SyncGroupResponse>, ResponseError> {
         let (id, instance) = (&request.member_id, request.group_instance_id.as_ref());
@@ -341,35 +372,68 @@ impl ClassicGroup {
         if let ClassicGroupState::PreparingRebalance { .. } = self.state {
             return Err(ResponseError::RebalanceInProgress);
         }
+        if self.state == ClassicGroupState::CompletingRebalance && *id == self.leader {
+            self.store_assignments(request, allowance)?;
+            self.state = ClassicGroupState::Stable;
+        }
         let (sender, response) = oneshot::channel();
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
         member.fail_pending_requests(ResponseError::RebalanceInProgress); // Supersedes any earlier request.
-        member.awaiting_sync = Some(sender);
-        member.sync_deadline_ms = None;
+        member.state.awaiting_sync = Some(sender);
+        member.state.sync_deadline_ms = None;
         member.last_seen_ms = now_ms;
-        if self.state == ClassicGroupState::CompletingRebalance && *id == self.leader {
-            for assigned in &request.assignments {
-                if let Some(member) = self.members.get_mut(&assigned.member_id) {
-                    member.assignment = Bytes::copy_from_slice(&assigned.assignment);
-                    member.is_unsaved = true;
-                }
-            }
-            self.state = ClassicGroupState::Stable;
-        }
         if self.state == ClassicGroupState::Stable {
             self.send_assignments(now_ms);
         }
         Ok(response)
     }
 
+    /// Replaces all assignments with those of the leader's request, if they fit.
+    fn store_assignments(
+        &mut self,
+        request: &SyncGroupRequest,
+        allowance: Allowance,
+    ) -> Result<(), ResponseError> {
+        let entries = request.assignments.iter();
+        // Members may have left since the leader got their list.
+        if entries.len() > 2 * MAX_MEMBERS
+            || entries
+                .clone()
+                .map(|entry| entry.member_id.len() + entry.assignment.len())
+                .sum::<usize>()
+                > MAX_ASSIGNMENTS_BYTES
+        {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        let entries: HashMap<_, _> =
+            entries.map(|entry| (&entry.member_id, &*entry.assignment)).collect();
+        let assignment = |member: &ClassicMember| entries.get(member.id()).copied().unwrap_or(&[]);
+        let (mut old_bytes, mut new_bytes) = (0, 0);
+        for member in self.members.iter() {
+            old_bytes += assignment_memory_bytes(&member.state.assignment);
+            new_bytes += assignment_memory_bytes(assignment(member));
+        }
+        if !allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        for member in self.members.iter_mut() {
+            let assignment = assignment(member);
+            if member.state.assignment != assignment {
+                member.state.assignment = Bytes::copy_from_slice(assignment);
+                member.mark_assignment_unsaved();
+            }
+        }
+        Ok(())
+    }
+
     fn send_assignments(&mut self, now_ms: u64) {
-        for member in self.members.values_mut() {
-            let Some(sender) = member.awaiting_sync.take() else { continue };
+        for member in self.members.iter_mut() {
+            let Some(sender) = member.state.awaiting_sync.take() else { continue };
             member.last_seen_ms = now_ms;
             let response = SyncGroupResponse::default()
                 .with_protocol_type(Some(self.protocol_type.clone()))
                 .with_protocol_name(Some(self.protocol.clone()))
-                .with_assignment(member.assignment.clone());
+                .with_assignment(member.state.assignment.clone());
             sender.send(response).ok();
         }
     }
@@ -395,26 +459,25 @@ impl ClassicGroup {
         }
     }
 
-    /// Handles `LeaveGroup` for one member. A static member may be identified by its instance id
-    /// alone.
+    /// Handles `LeaveGroup`. Returns a result for each leaving member.
     pub(super) fn leave(
         &mut self,
-        id: &StrBytes,
-        instance: Option<&StrBytes>,
+        leaving: &[MemberIdentity],
         now_ms: u64,
-    ) -> Result<(), ResponseError> {
-        let id = match instance {
-            Some(instance) if id.is_empty() => self.static_members.get(instance).cloned(),
-            _ => Some(id.clone()),
-        };
-        let id = id.ok_or(ResponseError::UnknownMemberId)?;
-        if self.pending_member_ids.remove(&id).is_none() {
-            self.check_member(&id, instance)?;
-            self.remove_members(&[id]);
+    ) -> Vec<Result<(), ResponseError>> {
+        let mut results = self
+            .members
+            .leave(leaving, |member| member.fail_pending_requests(ResponseError::UnknownMemberId));
+        if results.iter().any(Result::is_ok) {
             self.prepare_rebalance(now_ms);
         }
+        for (member, result) in leaving.iter().zip(&mut results) {
+            if self.remove_pending_member_id(&member.member_id) {
+                *result = Ok(());
+            }
+        }
         self.try_complete_join(now_ms);
-        Ok(())
+        results
     }
 
     /// Checks whether the sender may commit offsets.
@@ -455,40 +518,22 @@ impl ClassicGroup {
         id: &StrBytes,
         instance: Option<&StrBytes>,
     ) -> Result<(), ResponseError> {
-        match instance.map(|instance| self.static_members.get(instance)) {
-            Some(Some(current_id)) if current_id != id => Err(ResponseError::FencedInstanceId),
-            Some(None) => Err(ResponseError::UnknownMemberId),
-            _ if self.members.contains_key(id) => Ok(()),
-            _ => Err(ResponseError::UnknownMemberId),
-        }
+        let member = match instance {
+            Some(instance) => self.members.get_static(instance, id),
+            None => self.members.get(id),
+        };
+        let is_current = member.ok_or(ResponseError::UnknownMemberId)?.id() == id;
+        if is_current { Ok(()) } else { Err(ResponseError::FencedInstanceId) }
     }
 
     /// Removes members whose sessions have expired, and completes a rebalance that is due.
     pub(super) fn tick(&mut self, now_ms: u64) {
-        self.pending_member_ids.retain(|_, expires_at_ms| *expires_at_ms > now_ms);
-        let has_expired =
-            |(_, member): &(&StrBytes, &ClassicMember)| member.expires_at_ms() <= now_ms;
-        let expired = self.members.iter().filter(has_expired);
-        let expired: Vec<_> = expired.map(|(id, _)| id.clone()).collect();
-        if !expired.is_empty() {
-            self.remove_members(&expired);
+        let pending = std::mem::take(&mut self.pending_member_ids).into_iter();
+        self.pending_member_ids = pending.filter(|(_, until_ms)| *until_ms > now_ms).collect();
+        if self.members.retain(|member| member.expires_at_ms() > now_ms) {
             self.prepare_rebalance(now_ms);
         }
         self.try_complete_join(now_ms);
-    }
-
-    fn remove_members(&mut self, ids: &[StrBytes]) {
-        for id in ids {
-            if let Some(mut member) = self.members.remove(id) {
-                member.fail_pending_requests(ResponseError::UnknownMemberId);
-            }
-        }
-        self.retain_members(|_| true);
-    }
-
-    fn retain_members(&mut self, predicate: impl Fn(&ClassicMember) -> bool) {
-        self.members.retain(|_, member| predicate(member));
-        self.static_members.retain(|_, id| self.members.contains_key(id));
     }
 
     /// Returns the protocol type, such as `consumer` or `connect`.
@@ -496,34 +541,46 @@ impl ClassicGroup {
         &self.protocol_type
     }
 
-    /// Returns the names of the subscribed topics, or `None` if a subscription cannot be parsed, as
-    /// with members that are not consumers.
-    pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
-        let mut topics = BTreeSet::new();
-        for member in self.members.values() {
-            let subscription =
-                consumer_protocol::decode_subscription(&member.metadata(&self.protocol))?;
-            topics.extend(subscription.topics.iter().map(ToString::to_string));
+    /// Returns the sorted ids of the subscribed topics. Returns `None` if a subscription cannot be
+    /// parsed, as with members that are not consumers, or if there are too many names to look up.
+    pub(super) fn subscribed_topics(&self, image: &MetadataImage) -> Option<Vec<Uuid>> {
+        let (mut topics, mut previous, mut lookups) = (Vec::new(), None, 0);
+        for member in self.members.iter() {
+            let metadata = member.metadata(&self.protocol);
+            // Most members have the same topics. They follow the version and their count.
+            if previous.as_ref().is_some_and(|previous: &Bytes| metadata.starts_with(previous)) {
+                continue;
+            }
+            let names = read_subscription(&metadata)?.topics;
+            for name in names.iter() {
+                lookups += 1;
+                topics.extend(image.topic(name).map(|topic| topic.id));
+                if lookups > MAX_TOPIC_NAMES {
+                    return None;
+                }
+            }
+            previous = Some(metadata.slice(..6 + names.0.len()));
         }
+        topics.sort_unstable();
         Some(topics)
     }
 
     /// Describes the group for `DescribeGroups`. The group id is left unset.
     pub fn describe(&self) -> DescribedGroup {
         let is_stable = self.state == ClassicGroupState::Stable;
-        let members = self.members.iter().map(|(id, member)| {
+        let members = self.members.iter().map(|member| {
             let described = DescribedGroupMember::default()
-                .with_member_id(id.clone())
-                .with_group_instance_id(member.info.instance_id.clone())
-                .with_client_id(member.info.client.id.clone())
-                .with_client_host(member.info.client.host.clone());
+                .with_member_id(member.id().clone())
+                .with_group_instance_id(member.info().instance_id.clone())
+                .with_client_id(member.info().client.id.clone())
+                .with_client_host(member.info().client.host.clone());
             if !is_stable {
                 return described;
             }
             let metadata = member.metadata(&self.protocol);
             described
                 .with_member_metadata(metadata)
-                .with_member_assignment(member.assignment.clone())
+                .with_member_assignment(member.state.assignment.clone())
         });
         let protocol = if is_stable { self.protocol.clone() } else { StrBytes::default() };
         DescribedGroup::default()
@@ -540,7 +597,7 @@ impl Group for ClassicGroup {
     }
 
     fn has_member(&self, id: &StrBytes) -> bool {
-        self.members.contains_key(id)
+        self.members.get(id).is_some()
     }
 
     fn state(&self) -> &'static str {
@@ -557,7 +614,7 @@ impl Group for ClassicGroup {
     }
 
     fn next_deadline_ms(&self) -> u64 {
-        let members = self.members.values().map(ClassicMember::expires_at_ms);
+        let members = self.members.iter().map(ClassicMember::expires_at_ms);
         let join_deadline_ms = match self.state {
             ClassicGroupState::PreparingRebalance { until_ms, .. } => Some(until_ms),
             _ => None,
@@ -568,36 +625,21 @@ impl Group for ClassicGroup {
     }
 
     fn memory_bytes(&self) -> usize {
-        let protocols = self.members.values().flat_map(|member| &member.info.protocols);
-        let protocols = protocols
-            .map(|protocol| protocol.name.len() + protocol.metadata.len() + size_of_val(protocol));
-        let assignments = self.members.values().map(|member| member.assignment.len());
-        let reserved_ids = self.pending_member_ids.keys().map(|id| size_of_val(id) + id.len());
-        protocols.chain(assignments).chain(reserved_ids).sum()
+        self.members.memory_bytes() + self.pending_member_ids.len() * PENDING_MEMBER_BYTES
     }
 
     fn to_stored(&self) -> StoredGroup {
         StoredGroup {
             generation: self.generation,
             is_stable: self.state == ClassicGroupState::Stable,
-            protocol_type: self.protocol_type.to_string(),
-            protocol: self.protocol.to_string(),
-            leader: self.leader.to_string(),
+            protocol_type: self.protocol_type.clone(),
+            protocol: self.protocol.clone(),
+            leader: self.leader.clone(),
             ..StoredGroup::default()
         }
     }
 
-    fn take_unsaved(&mut self) -> Vec<(StrBytes, StoredMember)> {
-        self.members.iter_mut().filter_map(|(id, member)| member.take_unsaved(id)).collect()
+    fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {
+        self.members.take_unsaved()
     }
-}
-
-/// Maps the instance id of each static member to its member id.
-fn index_static_members(
-    members: &BTreeMap<StrBytes, ClassicMember>,
-) -> HashMap<StrBytes, StrBytes> {
-    let static_member = |(id, member): (&StrBytes, &ClassicMember)| {
-        Some((member.info.instance_id.clone()?, id.clone()))
-    };
-    members.iter().filter_map(static_member).collect()
 }

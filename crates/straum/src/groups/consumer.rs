@@ -5,27 +5,38 @@
 
 mod classic_members;
 mod member;
+mod target;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::mem;
+use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_group_describe_response as described;
 use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicName,
 };
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
-use super::assignor::{Assignor, PartitionCounts, PartitionId, Subscriber, assign};
-use super::member::MemberInfo;
+use super::assignor::Assignor;
+use super::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames};
+use super::member::{MemberInfo, Members};
+use super::memory::{Allowance, allocated_bytes};
+use super::partitions::{PartitionId, PartitionSet};
 use super::stored::{StoredGroup, StoredMember, to_str_bytes};
-use super::{ClientInfo, Group, OffsetCommitter, copy_str, most_frequent};
+use super::{ClientInfo, Group, OffsetCommitter, copy_str};
 use crate::metadata::image::MetadataImage;
-use crate::metadata::patterns::MAX_COMPILED_BYTES;
+use crate::metadata::patterns;
+use crate::metadata::topics::MAX_TOTAL_PARTITIONS;
 use crate::protocol::batch::StaticApiError;
-use member::{ConsumerMember, TopicPattern};
+use member::{ConsumerMember, ConsumerState, SubscriptionStatus};
+use target::TargetState;
+
+/// The heartbeat interval while the background assignor works on a change of members, in
+/// milliseconds.
+const ASSIGNING_HEARTBEAT_INTERVAL_MS: i32 = 500;
 
 /// The heartbeat interval, in milliseconds. This is Kafka's default.
 const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
@@ -36,7 +47,10 @@ const SESSION_TIMEOUT_MS: u64 = 45_000;
 /// The epoch with which a member joins.
 const JOIN_EPOCH: i32 = 0;
 
-/// The epoch with which a static member leaves temporarily. Epoch -1 leaves permanently.
+/// The epoch with which a member leaves.
+const LEAVE_EPOCH: i32 = -1;
+
+/// The epoch with which a static member leaves temporarily.
 const STATIC_LEAVE_EPOCH: i32 = -2;
 
 const UNKNOWN_MEMBER: StaticApiError =
@@ -48,112 +62,174 @@ pub struct ConsumerGroup {
     /// The group epoch, which identifies the latest target assignment.
     epoch: i32,
     assignor: Assignor,
-    members: BTreeMap<StrBytes, ConsumerMember>,
-    /// The subscribed topics as of the latest target assignment.
-    topics: PartitionCounts,
-    /// The [`MetadataImage::topics_version`] from which the target assignment was computed.
-    topics_version: u64,
+    members: Members<ConsumerState>,
+    target: TargetState,
 }
 
 impl ConsumerGroup {
+    /// Creates a group whose members' targets are what they have, until a heartbeat arrives.
+    fn with_members(epoch: i32, members: Members<ConsumerState>) -> Self {
+        Self { epoch, target: TargetState::settled(members.iter()), members, ..Self::default() }
+    }
+
     /// Restores a group from its registers.
-    pub(super) fn restore(stored: &StoredGroup, members: &[StoredMember], now_ms: u64) -> Self {
-        let mut patterns = BTreeMap::new(); // Most members share the same pattern.
-        let mut pattern = |regex: &str| {
-            let entry = patterns.entry(regex.to_owned());
-            entry.or_insert_with_key(|regex| TopicPattern::new(&to_str_bytes(regex)).ok()).clone()
-        };
-        let members =
-            members.iter().map(|member| ConsumerMember::restore(member, &mut pattern, now_ms));
-        let members: BTreeMap<_, _> = members.collect();
-        let mut topics = PartitionCounts::default();
-        if members.values().all(|member| member.has_reached_target(stored.generation)) {
-            // The targets stay valid if these are all the partitions. Otherwise some were being
-            // moved.
-            let assigned = members.values().flat_map(|member| &member.assigned);
-            assigned.for_each(|(topic, _)| *topics.entry(*topic).or_default() += 1);
-        }
-        Self { epoch: stored.generation, members, topics, ..Self::default() }
+    pub(super) fn restore(
+        stored: &StoredGroup,
+        members: &[StoredMember<'_>],
+        now_ms: u64,
+    ) -> Option<Self> {
+        Some(Self::with_members(stored.generation, Members::restore(members, now_ms)?))
     }
 
     /// Handles `ConsumerGroupHeartbeat`, which also joins and leaves the group.
     pub(super) fn heartbeat(
         &mut self,
         request: &ConsumerGroupHeartbeatRequest,
+        id: &StrBytes,
         client: ClientInfo,
-        image: &MetadataImage,
+        (image, mut allowance): (&MetadataImage, Allowance),
         now_ms: u64,
     ) -> Result<ConsumerGroupHeartbeatResponse, StaticApiError> {
-        let id = copy_str(&request.member_id);
-        self.check_instance_id(request)?;
+        self.check_instance_id(request, id)?;
+        let response = ConsumerGroupHeartbeatResponse::default().with_member_id(Some(id.clone()));
         if request.member_epoch < JOIN_EPOCH {
-            self.leave(request, image)?;
-            let response = ConsumerGroupHeartbeatResponse::default();
-            return Ok(response.with_member_id(Some(id)).with_member_epoch(request.member_epoch));
+            self.leave(id, request.member_epoch)?;
+            self.update_target(image, allowance, now_ms);
+            return Ok(response.with_member_epoch(request.member_epoch));
         }
-        let owned = request.topic_partitions.as_ref().map(|owned| {
-            let partitions = owned
+        let reported = request.topic_partitions.as_deref();
+        let counts = reported.unwrap_or_default().iter().map(|topic| topic.partitions.len().max(1));
+        if counts.sum::<usize>() > MAX_TOTAL_PARTITIONS as usize {
+            return Err((ResponseError::InvalidRequest, "the member reports too many partitions"));
+        }
+        let owned = reported.map(|topics| {
+            topics
                 .iter()
-                .flat_map(|topic| topic.partitions.iter().map(|number| (topic.topic_id, *number)));
-            partitions.collect::<BTreeSet<_>>()
+                .flat_map(|topic| topic.partitions.iter().map(|number| (topic.topic_id, *number)))
         });
-        let pattern = request.subscribed_topic_regex.as_ref();
-        let pattern = pattern.map(|text| self.compile_pattern(text)).transpose()?;
         let is_joining = request.member_epoch == JOIN_EPOCH;
-        let (instance, rack) = (request.instance_id.as_ref(), request.rack_id.as_ref());
-        let is_new = is_joining && self.add_member(&id, instance, rack);
-        let member = self.members.get_mut(&id).ok_or(UNKNOWN_MEMBER)?;
-        // The response with the new epoch may have been lost. If so, the member owns no partition
-        // outside its assignment.
-        let is_behind = request.member_epoch == member.previous_epoch
-            && owned.as_ref().is_some_and(|owned| owned.is_subset(&member.assigned));
-        if !is_joining && request.member_epoch != member.epoch && !is_behind {
-            let reason =
-                "the member epoch is fenced; the member must abandon all its partitions and rejoin";
-            return Err((ResponseError::FencedMemberEpoch, reason));
+        if !is_joining {
+            let state = &self.members.get(id).ok_or(UNKNOWN_MEMBER)?.state;
+            // The response with the new epoch may have been lost. If so, the member owns no
+            // partition outside its assignment.
+            let is_behind = || {
+                let is_assigned = |partition| state.assigned.contains(partition);
+                request.member_epoch == state.previous_epoch
+                    && owned.clone().is_some_and(|mut owned| owned.all(is_assigned))
+            };
+            if request.member_epoch != state.epoch && !is_behind() {
+                let reason = "the member epoch is fenced; the member must abandon all its partitions and rejoin";
+                return Err((ResponseError::FencedMemberEpoch, reason));
+            }
         }
-        member.last_seen_ms = now_ms;
-        member.info.session_timeout_ms = SESSION_TIMEOUT_MS;
-        member.info.client = client;
-        let previously_assigned = member.assigned.clone();
-        let has_changed = member.update(request, pattern);
-        self.update_target_assignment(image, is_new || has_changed);
-        self.reconcile(&id, owned.as_ref(), now_ms);
-        let member = &self.members[&id];
+        if let Some(info) = self.updated_info(request, id, client)? {
+            let reason = "the group has too many members, or its metadata exceeds the memory limit";
+            allowance = self.members.admit(&info, allowance).map_err(|error| (error, reason))?;
+            self.upsert_member(info, is_joining, now_ms);
+        }
+        self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?.last_seen_ms = now_ms;
+        self.update_target(image, allowance, now_ms);
+        let may_own = |lost: &PartitionSet| {
+            owned.clone().is_none_or(|mut owned| owned.any(|partition| lost.contains(partition)))
+        };
+        let has_changed = self.reconcile(id, may_own, now_ms)?;
+        let state = &self.members.get(id).ok_or(UNKNOWN_MEMBER)?.state;
         // Resend the assignment to a member that reports its partitions: an earlier response may
         // have been lost.
-        let assignment = (owned.is_some() || member.assigned != previously_assigned).then(|| {
-            Assignment::default()
-                .with_topic_partitions(group_by_topic(&member.assigned, |id, numbers| {
-                    TopicPartitions::default().with_topic_id(id).with_partitions(numbers)
-                }))
+        let assignment = (owned.is_some() || has_changed).then(|| {
+            Assignment::default().with_topic_partitions(state.assigned.by_topic(|id, numbers| {
+                TopicPartitions::default().with_topic_id(id).with_partitions(numbers)
+            }))
         });
-        Ok(ConsumerGroupHeartbeatResponse::default()
-            .with_member_id(Some(id))
-            .with_member_epoch(member.epoch)
-            .with_heartbeat_interval_ms(HEARTBEAT_INTERVAL_MS)
+        let is_assigning = self.target.is_pending();
+        let interval_ms =
+            if is_assigning { ASSIGNING_HEARTBEAT_INTERVAL_MS } else { HEARTBEAT_INTERVAL_MS };
+        Ok(response
+            .with_member_epoch(state.epoch)
+            .with_heartbeat_interval_ms(interval_ms)
             .with_assignment(assignment))
     }
 
-    /// Compiles a pattern, unless another member has the same one.
-    fn compile_pattern(&self, text: &StrBytes) -> Result<TopicPattern, StaticApiError> {
-        let mut compiled = self.members.values().filter_map(|member| member.pattern.as_ref());
-        compiled
-            .find(|pattern| pattern.text == *text)
-            .cloned()
-            .map_or_else(|| TopicPattern::new(text), Ok)
+    /// Returns a member's info after a heartbeat, or `None` if it is unchanged. Fields that the
+    /// request omits keep their values.
+    fn updated_info(
+        &self,
+        request: &ConsumerGroupHeartbeatRequest,
+        id: &StrBytes,
+        client: ClientInfo,
+    ) -> Result<Option<MemberInfo>, StaticApiError> {
+        let instance = request.instance_id.as_ref();
+        let previous = self.members.predecessor(id, instance).map(ConsumerMember::info);
+        let mut info = previous.cloned().unwrap_or_default();
+        if info.is_classic() {
+            info.topic_names.0 = info.topic_names.0.to_vec().into();
+            info.protocols = Box::default();
+        }
+        let is_joining = request.member_epoch == JOIN_EPOCH;
+        if is_joining {
+            info.id = copy_str(id);
+            info.instance_id = instance.map(copy_str);
+            info.rack_id = request.rack_id.as_ref().map(copy_str);
+        }
+        if let Some(names) = &request.subscribed_topic_names {
+            let names = Some(names).filter(|names| names.len() <= MAX_TOPIC_NAMES);
+            let reason = "the subscription has too many topic names, or they are too long";
+            info.topic_names = names
+                .and_then(|names| TopicNames::new(names))
+                .ok_or((ResponseError::GroupMaxSizeReached, reason))?;
+        }
+        if let Some(pattern) = &request.subscribed_topic_regex {
+            if !pattern.is_empty()
+                && self.members.iter().all(|other| other.info().pattern != *pattern)
+            {
+                patterns::compile_nfa(pattern, usize::MAX)
+                    .map_err(|reason| (ResponseError::InvalidRegularExpression, reason))?;
+            }
+            info.pattern = copy_str(pattern);
+        }
+        if let Some(name) = &request.server_assignor {
+            info.assignor = Assignor::from_name(name);
+        }
+        if let Ok(timeout_ms) = u64::try_from(request.rebalance_timeout_ms) {
+            info.rebalance_timeout_ms = timeout_ms;
+        }
+        info.session_timeout_ms = SESSION_TIMEOUT_MS;
+        let is_resubscribed =
+            previous.is_none_or(|previous| !previous.has_same_subscription(&info));
+        let has_changed = is_joining || is_resubscribed;
+        // A plain heartbeat changes nothing, so that it can neither be rejected nor rewrite a large
+        // subscription. The member keeps the client details with which it subscribed.
+        let is_plain =
+            request.subscribed_topic_names.is_none() && request.subscribed_topic_regex.is_none();
+        info.client = client;
+        Ok((has_changed || !is_plain && previous != Some(&info)).then_some(info))
+    }
+
+    /// Adds or updates a member. One that joins again has no partitions, but keeps its target
+    /// assignment.
+    fn upsert_member(&mut self, info: MemberInfo, is_joining: bool, now_ms: u64) {
+        let (member, previous) = self.members.upsert(info, now_ms);
+        if is_joining {
+            let ConsumerState { target, status, .. } = mem::take(&mut member.state);
+            member.state = ConsumerState { target, status, ..ConsumerState::default() };
+        }
+        if previous.is_none_or(|previous| !previous.has_same_subscription(member.info())) {
+            member.state.status = SubscriptionStatus::New;
+            self.invalidate_target();
+        }
     }
 
     /// Rejects a request whose instance id belongs to another member.
     fn check_instance_id(
         &self,
         request: &ConsumerGroupHeartbeatRequest,
+        id: &StrBytes,
     ) -> Result<(), StaticApiError> {
         let Some(instance) = &request.instance_id else { return Ok(()) };
         let is_joining = request.member_epoch == JOIN_EPOCH;
-        match self.static_member(instance) {
-            Some((id, _)) if *id == request.member_id => Ok(()),
-            Some((_, member)) if is_joining && member.has_left_temporarily => Ok(()),
+        match self.members.get_static(instance, id) {
+            Some(member) if member.id() == id => Ok(()),
+            Some(member) if is_joining && member.state.has_left_temporarily => Ok(()),
             Some(_) if is_joining => Err((
                 ResponseError::UnreleasedInstanceId,
                 "the instance id is still in use by another member",
@@ -167,134 +243,92 @@ impl ConsumerGroup {
         }
     }
 
-    fn static_member(&self, instance: &StrBytes) -> Option<(&StrBytes, &ConsumerMember)> {
-        self.members.iter().find(|(_, member)| member.info.instance_id.as_ref() == Some(instance))
-    }
-
-    /// Adds a member without partitions. A rejoining member keeps its subscription and target
-    /// assignment. Returns whether the member is new.
-    fn add_member(
-        &mut self,
-        id: &StrBytes,
-        instance: Option<&StrBytes>,
-        rack: Option<&StrBytes>,
-    ) -> bool {
-        let replaced = instance.and_then(|instance| self.static_member(instance));
-        let previous_id = replaced.map_or_else(|| id.clone(), |(old_id, _)| old_id.clone());
-        let previous = self.members.remove(&previous_id);
-        let is_new = previous.is_none();
-        let ConsumerMember { topic_names, pattern, assignor, target, .. } =
-            previous.unwrap_or_default();
-        let member = ConsumerMember {
-            info: MemberInfo { instance_id: instance.map(copy_str), ..MemberInfo::default() },
-            rack_id: rack.map(copy_str),
-            topic_names,
-            pattern,
-            assignor,
-            target,
-            ..ConsumerMember::default()
-        };
-        self.members.insert(id.clone(), member);
-        is_new
-    }
-
-    fn leave(
-        &mut self,
-        request: &ConsumerGroupHeartbeatRequest,
-        image: &MetadataImage,
-    ) -> Result<(), StaticApiError> {
-        let member = self.members.get_mut(&request.member_id).ok_or(UNKNOWN_MEMBER)?;
-        if request.member_epoch == STATIC_LEAVE_EPOCH {
+    fn leave(&mut self, id: &StrBytes, epoch: i32) -> Result<(), StaticApiError> {
+        let member = self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?;
+        if epoch == STATIC_LEAVE_EPOCH {
             // The member keeps its partitions until its session expires.
-            (member.has_left_temporarily, member.is_unsaved) = (true, true);
-            return Ok(());
+            member.state.has_left_temporarily = true;
+            member.mark_assignment_unsaved();
+        } else {
+            let serial = member.serial;
+            self.members.retain(|member| member.serial != serial);
+            self.invalidate_target();
         }
-        self.members.remove(&request.member_id);
-        self.update_target_assignment(image, true);
         Ok(())
     }
 
-    /// Recomputes the target assignment if members, subscriptions or topics have changed.
-    fn update_target_assignment(&mut self, image: &MetadataImage, has_changed: bool) {
-        if !has_changed && image.topics_version() == self.topics_version {
-            return;
+    /// Handles `LeaveGroup`. Returns a result for each leaving member.
+    pub(super) fn leave_classic(
+        &mut self,
+        leaving: &[MemberIdentity],
+    ) -> Vec<Result<(), ResponseError>> {
+        let results = self.members.leave(leaving, |_| ());
+        if results.iter().any(Result::is_ok) {
+            self.invalidate_target();
         }
-        self.topics_version = image.topics_version();
-        let (subscriptions, all_topics) = self.subscriptions(image);
-        if !has_changed && all_topics == self.topics {
-            return;
-        }
-        self.topics = all_topics;
-        self.epoch += 1;
-        let assignors = self.members.values().filter_map(|member| member.assignor);
-        self.assignor = most_frequent(assignors).unwrap_or_default();
-        let subscriber = |(member, topics): (&ConsumerMember, _)| {
-            let partitions = member.target.clone();
-            Subscriber { topics, partitions }
-        };
-        let members = self.members.values().zip(subscriptions);
-        let mut subscribers: Vec<_> = members.map(subscriber).collect();
-        assign(self.assignor, &mut subscribers, &self.topics);
-        for (member, subscriber) in self.members.values_mut().zip(subscribers) {
-            member.target = subscriber.partitions;
-        }
+        results
     }
 
-    /// Returns the subscribed topics of each member, and their union. Members with the same
-    /// subscription and permissions share one lookup.
-    fn subscriptions(&self, image: &MetadataImage) -> (Vec<Rc<PartitionCounts>>, PartitionCounts) {
-        let mut cache = BTreeMap::new();
-        let mut subscriptions = Vec::new();
-        for member in self.members.values() {
-            let pattern = member.pattern.as_ref().map(|pattern| &pattern.text);
-            let look_up = || Rc::new(member.subscribed_topics(image));
-            let user = image.acls().are_enforced().then(|| member.info.client.identity());
-            let subscription = (&member.topic_names, pattern, user);
-            let subscribed = cache.entry(subscription).or_insert_with(look_up);
-            subscriptions.push(Rc::clone(subscribed));
+    /// Moves a member toward its target assignment, and returns whether its assignment has changed.
+    /// Removes it instead if its subscription was rejected.
+    fn reconcile(
+        &mut self,
+        id: &StrBytes,
+        may_own: impl Fn(&PartitionSet) -> bool,
+        now_ms: u64,
+    ) -> Result<bool, StaticApiError> {
+        let member = self.members.get(id).ok_or(UNKNOWN_MEMBER)?;
+        if let SubscriptionStatus::Rejected(reason) = member.state.status {
+            self.leave(id, LEAVE_EPOCH)?;
+            return Err((ResponseError::GroupMaxSizeReached, reason));
         }
-        let union =
-            cache.values().flat_map(|topics| topics.iter()).map(|(id, count)| (*id, *count));
-        (subscriptions, union.collect())
+        // A member needs an epoch even if the first target assignment is not ready.
+        self.epoch = self.epoch.max(JOIN_EPOCH + 1);
+        if member.state.has_reached_target(self.epoch) {
+            return Ok(false);
+        }
+        let held = self.held_by_others(member);
+        let member = self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?;
+        Ok(member.reconcile(self.epoch, may_own, &held, now_ms))
     }
 
-    fn reconcile(&mut self, id: &StrBytes, owned: Option<&BTreeSet<PartitionId>>, now_ms: u64) {
-        let epoch = self.epoch;
-        let Some(member) = self.members.get(id) else { return };
-        if member.has_reached_target(epoch) {
-            return;
+    /// Returns the partitions of a member's target assignment that it cannot have yet.
+    fn held_by_others(&self, member: &ConsumerMember) -> PartitionSet {
+        let mut held = Vec::new();
+        for ConsumerMember { serial, state, .. } in self.members.iter() {
+            if *serial != member.serial && !state.has_reached_epoch(self.epoch) {
+                for partitions in [&state.assigned, &state.pending_revocation] {
+                    partitions.for_each_overlap(&member.state.target, |range| held.push(range));
+                }
+            }
         }
-        let others = self.members.iter().filter(|(other, _)| *other != id);
-        let held = others.flat_map(|(_, other)| other.held_partitions());
-        let held = held.filter(|partition| member.target.contains(partition)).copied().collect();
-        if let Some(member) = self.members.get_mut(id) {
-            member.reconcile(epoch, owned, &held, now_ms);
-            member.is_unsaved = true;
-        }
+        PartitionSet::new(held)
     }
 
-    /// Checks whether the sender may commit an offset for a partition. An earlier epoch is accepted
-    /// if the member has owned the partition since that epoch, because the request may have been in
-    /// flight (KIP-1251).
-    pub(super) fn validate_offset_commit(
+    /// Returns the check of whether the sender may commit an offset for a partition. An earlier
+    /// epoch is accepted if the member has owned the partition since that epoch, because the
+    /// request may have been in flight (KIP-1251).
+    pub(super) fn offset_commit_validator(
         &self,
         committer: &OffsetCommitter<'_>,
-        partition: PartitionId,
-    ) -> Result<(), ResponseError> {
-        if committer.generation < 0 && self.members.is_empty() {
-            return Ok(()); // Admin clients, and consumers with manually assigned partitions.
-        }
-        let member = self.members.get(committer.member_id).ok_or(ResponseError::UnknownMemberId)?;
-        let assignment_epoch = member.assignment_epochs.get(&partition);
-        if member.epoch == committer.generation
-            || assignment_epoch
-                .is_some_and(|since| (*since..member.epoch).contains(&committer.generation))
-        {
-            Ok(())
-        } else if member.is_classic() {
-            Err(ResponseError::IllegalGeneration)
-        } else {
-            Err(ResponseError::StaleMemberEpoch)
+    ) -> impl Fn(PartitionId) -> Result<(), ResponseError> + use<'_> {
+        let (member, generation) = (self.members.get(committer.member_id), committer.generation);
+        move |partition| {
+            if generation < 0 && self.members.is_empty() {
+                return Ok(()); // Admin clients, and consumers with manually assigned partitions.
+            }
+            let member = member.ok_or(ResponseError::UnknownMemberId)?;
+            let ConsumerState { epoch, assigned, pending_revocation, .. } = &member.state;
+            let since = || assigned.epoch_of(partition).or(pending_revocation.epoch_of(partition));
+            if *epoch == generation
+                || since().is_some_and(|since| (since..*epoch).contains(&generation))
+            {
+                Ok(())
+            } else if member.info().is_classic() {
+                Err(ResponseError::IllegalGeneration)
+            } else {
+                Err(ResponseError::StaleMemberEpoch)
+            }
         }
     }
 
@@ -308,32 +342,37 @@ impl ConsumerGroup {
         epoch: i32,
     ) -> Result<(), ResponseError> {
         let member = self.members.get(member_id).ok_or(ResponseError::UnknownMemberId)?;
-        if member.epoch == epoch { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
+        if member.state.epoch == epoch { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
     }
 
     /// Removes members whose sessions have expired, or that failed to revoke partitions in time.
-    pub(super) fn tick(&mut self, image: &MetadataImage, now_ms: u64) {
-        let previous_count = self.members.len();
-        self.members.retain(|_, member| member.expires_at_ms() > now_ms);
-        if self.members.len() < previous_count {
-            self.update_target_assignment(image, true);
+    /// Returns the work done on the target assignment.
+    pub(super) fn tick(
+        &mut self,
+        image: &MetadataImage,
+        allowance: Allowance,
+        now_ms: u64,
+    ) -> usize {
+        if self.members.retain(|member| member.expires_at_ms() > now_ms) {
+            self.invalidate_target();
         }
+        if self.target.is_pending() { self.update_target(image, allowance, now_ms) } else { 0 }
     }
 
-    /// Returns the names of the subscribed topics.
-    pub(super) fn subscribed_topics(&self, image: &MetadataImage) -> BTreeSet<String> {
-        let (_, all_topics) = self.subscriptions(image);
-        all_topics.keys().filter_map(|id| Some(image.topic_by_id(*id)?.name.to_string())).collect()
+    /// Returns the sorted ids of the subscribed topics, or `None` while they are not known.
+    pub(super) fn subscribed_topics(&self) -> Option<Arc<[Uuid]>> {
+        let is_known = self.members.is_empty() || self.target.has_all_topics();
+        is_known.then(|| Arc::clone(&self.target.topics))
     }
 
     /// Returns the highest epoch that any member has reached.
     pub(super) fn max_member_epoch(&self) -> i32 {
-        self.members.values().map(|member| member.epoch).max().unwrap_or(self.epoch)
+        self.members.iter().map(|member| member.state.epoch).max().unwrap_or(self.epoch)
     }
 
     /// Describes the group for `ConsumerGroupDescribe`. The group id is left unset.
     pub fn describe(&self, image: &MetadataImage) -> described::DescribedGroup {
-        let assignment = |partitions| {
+        let assignment = |partitions: &PartitionSet| {
             let describe_topic = |id, numbers| {
                 let name = image.topic_by_id(id).map_or("", |topic| &topic.name);
                 described::TopicPartitions::default()
@@ -342,22 +381,24 @@ impl ConsumerGroup {
                     .with_partitions(numbers)
             };
             described::Assignment::default()
-                .with_topic_partitions(group_by_topic(partitions, describe_topic))
+                .with_topic_partitions(partitions.by_topic(describe_topic))
         };
-        let members = self.members.iter().map(|(id, member)| {
-            let pattern = member.pattern.as_ref().map(|pattern| pattern.text.clone());
+        let members = self.members.iter().map(|member| {
+            let (info, state) = (member.info(), &member.state);
+            let names = info.topic_names.iter().map(|name| TopicName(to_str_bytes(name)));
+            let pattern = (!info.pattern.is_empty()).then(|| info.pattern.clone());
             described::Member::default()
-                .with_member_id(id.clone())
-                .with_instance_id(member.info.instance_id.clone())
-                .with_rack_id(member.rack_id.clone())
-                .with_member_epoch(member.epoch)
-                .with_client_id(member.info.client.id.clone())
-                .with_client_host(member.info.client.host.clone())
-                .with_subscribed_topic_names(member.topic_names.iter().cloned().collect())
+                .with_member_id(info.id.clone())
+                .with_instance_id(info.instance_id.clone())
+                .with_rack_id(info.rack_id.clone())
+                .with_member_epoch(state.epoch)
+                .with_client_id(info.client.id.clone())
+                .with_client_host(info.client.host.clone())
+                .with_subscribed_topic_names(names.collect())
                 .with_subscribed_topic_regex(pattern)
-                .with_assignment(assignment(&member.assigned))
-                .with_target_assignment(assignment(&member.target))
-                .with_member_type(i8::from(!member.is_classic()))
+                .with_assignment(assignment(&state.assigned))
+                .with_target_assignment(assignment(&state.target))
+                .with_member_type(i8::from(!info.is_classic()))
         });
         described::DescribedGroup::default()
             .with_group_state(StrBytes::from_static_str(self.state()))
@@ -374,13 +415,15 @@ impl Group for ConsumerGroup {
     }
 
     fn has_member(&self, id: &StrBytes) -> bool {
-        self.members.contains_key(id)
+        self.members.get(id).is_some()
     }
 
     fn state(&self) -> &'static str {
         if self.members.is_empty() {
             "Empty"
-        } else if self.members.values().all(|member| member.has_reached_target(self.epoch)) {
+        } else if self.target.is_pending() {
+            "Assigning"
+        } else if self.members.iter().all(|member| member.state.has_reached_target(self.epoch)) {
             "Stable"
         } else {
             "Reconciling"
@@ -392,45 +435,19 @@ impl Group for ConsumerGroup {
     }
 
     fn next_deadline_ms(&self) -> u64 {
-        self.members.values().map(ConsumerMember::expires_at_ms).min().unwrap_or(u64::MAX)
+        let sessions = self.members.iter().map(ConsumerMember::expires_at_ms);
+        sessions.fold(self.target.deadline_ms(), u64::min)
     }
 
     fn memory_bytes(&self) -> usize {
-        let member_bytes = |(id, member): (&StrBytes, &ConsumerMember)| {
-            let info = &member.info;
-            let names = member.topic_names.iter().map(|name| name.len() + size_of::<TopicName>());
-            let texts = [
-                Some(id),
-                Some(&info.client.id),
-                info.instance_id.as_ref(),
-                member.rack_id.as_ref(),
-            ];
-            let texts = texts.into_iter().flatten().map(|text| text.len());
-            let protocols = info.protocols.iter().map(|protocol| protocol.metadata.len());
-            size_of::<ConsumerMember>() + names.chain(texts).chain(protocols).sum::<usize>()
-        };
-        let patterns = self.members.values().filter_map(|member| member.pattern.as_ref());
-        let patterns: BTreeSet<_> = patterns.map(|pattern| &pattern.text).collect();
-        patterns.len() * MAX_COMPILED_BYTES + self.members.iter().map(member_bytes).sum::<usize>()
+        self.members.memory_bytes() + allocated_bytes(size_of_val(&*self.target.topics))
     }
 
     fn to_stored(&self) -> StoredGroup {
         StoredGroup { is_consumer: true, generation: self.epoch, ..StoredGroup::default() }
     }
 
-    fn take_unsaved(&mut self) -> Vec<(StrBytes, StoredMember)> {
-        self.members.iter_mut().filter_map(|(id, member)| member.take_unsaved(id)).collect()
+    fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {
+        self.members.take_unsaved()
     }
-}
-
-/// Groups partitions by topic, as Kafka's messages do.
-fn group_by_topic<T>(
-    partitions: &BTreeSet<PartitionId>,
-    build: impl Fn(Uuid, Vec<i32>) -> T,
-) -> Vec<T> {
-    let mut topics: BTreeMap<Uuid, Vec<i32>> = BTreeMap::new();
-    for (topic, number) in partitions {
-        topics.entry(*topic).or_default().push(*number);
-    }
-    topics.into_iter().map(|(topic, numbers)| build(topic, numbers)).collect()
 }

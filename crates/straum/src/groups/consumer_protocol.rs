@@ -1,44 +1,137 @@
 //! The embedded consumer protocol of classic groups: members' subscriptions and the leader's
-//! assignments. Each message is prefixed with a 2-byte version.
+//! assignments. Each message is prefixed with a 2-byte version. They are read in place, because
+//! decoding one could take the broker's thread tens of milliseconds.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
-use kafka_protocol::messages::{
-    ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicName,
-};
-use kafka_protocol::protocol::{Decodable, Encodable, Message};
+use kafka_protocol::messages::{ConsumerProtocolAssignment, TopicName};
+use kafka_protocol::protocol::Encodable;
 
-use crate::protocol::schema::{self, Field};
-use crate::protocol::schemas;
+use super::partitions::{PartitionRange, PartitionSet};
+use crate::metadata::image::MetadataImage;
 
-/// Decodes a subscription. Some clients prefix a version 0 message with a later version.
-pub(super) fn decode_subscription(bytes: &Bytes) -> Option<ConsumerProtocolSubscription> {
-    let version = bytes.first_chunk().map(|version| i16::from_be_bytes(*version))?;
-    let decode = |version| decode(bytes, version, schemas::SUBSCRIPTION);
-    decode(version).or_else(|| decode(0))
+/// The maximum number of topics that a member subscribes to by name, or reports as owned in the
+/// classic protocol.
+pub const MAX_TOPIC_NAMES: usize = 20_000;
+
+/// Topic names as a subscription encodes them: each has a 16-bit length.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct TopicNames(pub(super) Bytes);
+
+impl TopicNames {
+    /// Sorts and copies names. Returns `None` if one is too long to be encoded.
+    pub(super) fn new(names: &[TopicName]) -> Option<Self> {
+        let mut names: Vec<_> = names.iter().map(|name| name.as_bytes()).collect();
+        names.sort_unstable();
+        names.dedup();
+        let mut out = Vec::with_capacity(names.iter().map(|name| 2 + name.len()).sum());
+        for name in names {
+            out.put_i16(name.len().try_into().ok()?);
+            out.put_slice(name);
+        }
+        Some(Self(out.into()))
+    }
+
+    /// Compares like `==`, but in constant time if one is a clone of the other.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        std::ptr::eq(&raw const *self.0, &raw const *other.0) || self == other
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &str> {
+        let mut rest = &*self.0;
+        std::iter::from_fn(move || read_name(&mut rest))
+            .filter_map(|name| str::from_utf8(name).ok())
+    }
 }
 
-/// Decodes an assignment. All versions have the same layout, and empty input is an empty
-/// assignment.
-fn decode_assignment(bytes: &Bytes) -> ConsumerProtocolAssignment {
-    decode(bytes, 0, schemas::ASSIGNMENT).unwrap_or_default()
+/// Partitions by topic name, as subscriptions and assignments encode them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct NamedPartitions<'a>(&'a [u8]);
+
+impl NamedPartitions<'_> {
+    pub(super) fn encoded_bytes(self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the partitions of the topics that exist.
+    pub(super) fn resolve(mut self, image: &MetadataImage) -> PartitionSet {
+        let mut ranges = Vec::new();
+        while let Some((name, numbers)) = read_partitions(&mut self.0) {
+            let topic = str::from_utf8(name).ok().and_then(|name| image.topic(name));
+            let Some(topic) = topic else { continue };
+            let numbers = numbers.as_chunks().0.iter().map(|number| i32::from_be_bytes(*number));
+            ranges.extend(numbers.filter_map(|number| PartitionRange::single((topic.id, number))));
+        }
+        PartitionSet::new(ranges)
+    }
+
+    /// Returns whether `other` has all of these partitions.
+    pub(super) fn is_subset(self, other: Self) -> bool {
+        let mut all: Vec<_> = other.iter().collect();
+        all.sort_unstable();
+        self.iter().all(|partition| all.binary_search(&partition).is_ok())
+    }
 }
 
-/// Returns the partitions in an encoded assignment.
-pub(super) fn assigned_partitions(bytes: &Bytes) -> Vec<(TopicName, Vec<i32>)> {
-    let assigned = decode_assignment(bytes).assigned_partitions.into_iter();
-    assigned.map(|entry| (entry.topic, entry.partitions)).collect()
+impl<'a> NamedPartitions<'a> {
+    fn iter(mut self) -> impl Iterator<Item = ([u8; 4], &'a [u8])> {
+        let topics = std::iter::from_fn(move || read_partitions(&mut self.0));
+        topics.flat_map(|(name, numbers)| {
+            numbers.as_chunks().0.iter().map(move |number| (*number, name))
+        })
+    }
 }
 
-/// Returns whether an encoded assignment carries user data.
-pub(super) fn has_user_data(bytes: &Bytes) -> bool {
-    decode_assignment(bytes).user_data.is_some_and(|user_data| !user_data.is_empty())
+/// The parts of a subscription that the broker uses.
+#[derive(Debug)]
+pub(super) struct Subscription<'a> {
+    pub(super) topics: TopicNames,
+    pub(super) owned: NamedPartitions<'a>,
 }
 
-fn decode<T: Decodable + Message>(bytes: &Bytes, version: i16, fields: &[Field]) -> Option<T> {
-    let version = version.min(T::VERSIONS.max); // Later versions only append fields.
-    schema::validate(bytes.get(2..)?, fields, version, i16::MAX).ok()?;
-    T::decode(&mut bytes.slice(2..), version).ok()
+/// Reads a subscription. Some clients prefix a version 0 message with a later version.
+pub(super) fn read_subscription(bytes: &Bytes) -> Option<Subscription<'_>> {
+    let mut rest = &**bytes;
+    let version = rest.try_get_i16().ok()?;
+    let topics = TopicNames(bytes.slice_ref(read_list(&mut rest, read_name)?));
+    read_user_data(&mut rest)?;
+    let owned = read_list(&mut rest, read_partitions).filter(|_| version > 0);
+    Some(Subscription { topics, owned: NamedPartitions(owned.unwrap_or_default()) })
+}
+
+/// Reads an assignment's partitions and user data. All versions have the same layout, and malformed
+/// input is an empty assignment.
+pub(super) fn read_assignment(bytes: &[u8]) -> (NamedPartitions<'_>, &[u8]) {
+    let read = |mut rest| {
+        Some((NamedPartitions(read_list(&mut rest, read_partitions)?), read_user_data(&mut rest)?))
+    };
+    bytes.get(2..).and_then(read).unwrap_or_default()
+}
+
+/// Returns the encoded elements of a list.
+fn read_list<'a, T>(rest: &mut &'a [u8], read: fn(&mut &'a [u8]) -> Option<T>) -> Option<&'a [u8]> {
+    let count =
+        Some(rest.try_get_u32().ok()? as usize).filter(|count| *count <= MAX_TOPIC_NAMES)?;
+    let start = *rest;
+    (0..count).try_for_each(|_| read(rest).map(drop))?;
+    Some(&start[..start.len() - rest.len()])
+}
+
+fn read_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = rest.try_get_i16().ok()?.try_into().ok()?;
+    rest.split_off(..length)
+}
+
+/// Returns a topic's name and its encoded partition numbers.
+fn read_partitions<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let name = read_name(rest)?;
+    let length = (rest.try_get_u32().ok()? as usize).checked_mul(4)?;
+    Some((name, rest.split_off(..length)?))
+}
+
+fn read_user_data<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = rest.try_get_i32().ok()?.try_into().unwrap_or(0); // -1 is null.
+    rest.split_off(..length)
 }
 
 /// Encodes an assignment as a group leader would.

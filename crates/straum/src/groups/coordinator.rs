@@ -8,16 +8,23 @@
 //!   is in flight. So memory never diverges from what the journal has or will have.
 //! - A response waits for the shard's membership writes that are in flight.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 
 use straum_engine::{Engine, Now, RegisterVersion, WriteBatch};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
+use crate::groups::planner::AssignmentOutcome;
+use crate::groups::work::WORK_PER_MS;
 use crate::groups::{Groups, multipart_values};
 use crate::metadata::image::MetadataImage;
-use crate::metadata::registers::{GROUP_PREFIX, MEMBER_PREFIX, UnreadableRegister};
+use crate::metadata::registers::UnreadableRegister;
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
+
+/// The work of one step of loading shards.
+const LOAD_WORK: usize = 2 * WORK_PER_MS;
 
 /// A shard whose groups are in memory. Valid until the shard is unloaded.
 #[derive(Clone, Copy, Debug)]
@@ -40,26 +47,72 @@ impl LoadedShard {
 #[derive(Debug, Default)]
 struct ShardState {
     loaded: Option<LoadedShard>,
+    /// The epoch of a load in progress, and the name of the next register to read.
+    loading: Option<(RegisterVersion, String)>,
     /// The membership writes in flight, oldest first, each with the responses that wait for it.
     writes: VecDeque<Vec<oneshot::Sender<bool>>>,
 }
 
 /// The group coordinator. It does no I/O: the caller proposes its writes and reports the results.
+/// Its only thread is the background assignor.
 #[derive(Debug)]
 pub struct GroupCoordinator {
     groups: Groups,
     shards: [ShardState; SHARD_COUNT],
     last_load_id: u64,
-}
-
-impl Default for GroupCoordinator {
-    fn default() -> Self {
-        let shards = std::array::from_fn(|_| ShardState::default());
-        Self { groups: Groups::new(Uuid::new_v4()), shards, last_load_id: 0 }
-    }
+    is_loading: bool,
+    /// The background assignor's thread, and when it was last found running.
+    assignor: Option<(JoinHandle<AssignmentOutcome>, u64)>,
 }
 
 impl GroupCoordinator {
+    /// Creates a coordinator without shards, whose groups may use `memory_bytes`.
+    pub fn new(memory_bytes: usize) -> Self {
+        Self {
+            groups: Groups::new(Uuid::new_v4(), memory_bytes),
+            shards: std::array::from_fn(|_| ShardState::default()),
+            last_load_id: 0,
+            is_loading: false,
+            assignor: None,
+        }
+    }
+
+    /// Returns whether [`reconcile`](Self::reconcile) has more groups to load.
+    pub fn is_loading(&self) -> bool {
+        self.is_loading
+    }
+
+    /// Returns when there is next something to load or to tick, in milliseconds of the monotonic
+    /// clock.
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        let assignor_ms = match &self.assignor {
+            Some((_, polled_ms)) => Some(polled_ms + 1),
+            None => self.groups.has_queued_jobs().then_some(0),
+        };
+        let deadlines = [self.groups.next_deadline_ms(), assignor_ms, self.is_loading.then_some(0)];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Runs the timers that are due, and keeps the background assignor busy.
+    /// [`take_writes`](Self::take_writes) must be called afterward.
+    pub fn tick(&mut self, image: &MetadataImage, now: Now) {
+        self.groups.tick(image, now);
+        if let Some((thread, _)) = self.assignor.take_if(|(thread, _)| thread.is_finished()) {
+            let outcome = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            self.groups.finish_job(outcome, now);
+        }
+        if let Some((_, polled_ms)) = &mut self.assignor {
+            *polled_ms = now.elapsed_ms;
+        } else if let Some(job) = self.groups.start_job(image).map(Arc::new) {
+            let (builder, shared) =
+                (thread::Builder::new().name("assignor".into()), Arc::clone(&job));
+            match builder.spawn(move || shared.run()) {
+                Ok(thread) => self.assignor = Some((thread, now.elapsed_ms)),
+                Err(_) => self.groups.finish_job(job.run(), now),
+            }
+        }
+    }
+
     /// Returns the groups of all loaded shards.
     pub fn groups(&self) -> &Groups {
         &self.groups
@@ -78,6 +131,7 @@ impl GroupCoordinator {
 
     /// Unloads the shards that `owns` rejects or whose epoch has changed, and loads those that it
     /// accepts. `image` must be the image of `engine`. Members of a loaded group get new sessions.
+    /// One call loads for a few milliseconds; see [`is_loading`](Self::is_loading).
     ///
     /// # Errors
     /// Fails if a group's register is unreadable.
@@ -88,30 +142,36 @@ impl GroupCoordinator {
         owns: impl Fn(ShardOwner) -> bool,
         now: Now,
     ) -> Result<(), UnreadableRegister> {
-        let mut added = BTreeSet::new();
+        let mut work = 0;
+        self.is_loading = false;
         for shard in Shard::all() {
             let owner @ ShardOwner { epoch, .. } = image.shard_owner(shard);
-            if self.loaded_shard(shard).is_some_and(|loaded| loaded.epoch != epoch || !owns(owner))
-            {
+            let ShardState { loaded, loading, .. } = &self.shards[shard.index()];
+            let held = loaded.map(|loaded| loaded.epoch).or(loading.as_ref().map(|load| load.0));
+            if held.is_some_and(|held| held != epoch || !owns(owner)) {
                 self.unload(shard);
             }
             let state = &mut self.shards[shard.index()];
-            if owns(owner) && state.loaded.is_none() && state.writes.is_empty() {
+            if !owns(owner) || state.loaded.is_some() || !state.writes.is_empty() {
+                continue;
+            }
+            // No other broker writes these registers in this epoch, so the steps are consistent.
+            let prefix = shard.groups_prefix();
+            let first = state.loading.take().map_or_else(|| prefix.clone(), |(_, next)| next);
+            let mut registers = multipart_values::scan(engine, &prefix, &first).peekable();
+            while work < LOAD_WORK && registers.peek().is_some() {
+                work += self.groups.restore_next(&mut registers, now)?;
+            }
+            if let Some((next, _)) = registers.next() {
+                (state.loading, self.is_loading) = (Some((epoch, next.to_owned())), true);
+            } else {
+                self.groups.finish_restore(shard);
                 self.last_load_id += 1;
                 state.loaded =
                     Some(LoadedShard { id: self.last_load_id, loaded_at: now, shard, epoch });
-                added.insert(shard);
             }
         }
-        if added.is_empty() {
-            return Ok(());
-        }
-        let is_added =
-            |name| Shard::from_group_register(name).is_some_and(|shard| added.contains(&shard));
-        let prefixes = [GROUP_PREFIX, MEMBER_PREFIX].into_iter();
-        let stored = prefixes.flat_map(|prefix| multipart_values::scan_prefix(engine, prefix));
-        let stored: Vec<_> = stored.filter(|(name, _)| is_added(name)).collect();
-        self.groups.restore(stored.iter().map(|(name, value)| (*name, &**value)), now)
+        Ok(())
     }
 
     /// Drops a shard's groups from memory, and fails the responses that wait for its writes.
@@ -120,7 +180,7 @@ impl GroupCoordinator {
         for waiter in state.writes.iter_mut().flat_map(|waiters| waiters.drain(..)) {
             waiter.send(false).ok(); // The client may have disconnected.
         }
-        if state.loaded.take().is_some() {
+        if state.loaded.take().is_some() | state.loading.take().is_some() {
             self.groups.unload_shard(shard);
         }
     }
@@ -133,20 +193,18 @@ impl GroupCoordinator {
     /// # Panics
     /// Panics if a group of an unloaded shard was modified.
     pub fn take_writes(&mut self, engine: &Engine) -> BTreeMap<Shard, WriteBatch> {
-        let mut batches = BTreeMap::<Shard, WriteBatch>::new();
-        for (name, value) in self.groups.take_unsaved() {
-            let loaded =
-                Shard::from_group_register(&name).and_then(|shard| self.loaded_shard(shard));
-            let Some(loaded) = loaded else { unreachable!("{name} changed in an unloaded shard") };
-            let batch = batches.entry(loaded.shard).or_insert_with(|| {
-                self.shards[loaded.shard.index()].writes.push_back(Vec::new());
-                let mut batch = WriteBatch::default();
-                loaded.fence(&mut batch);
-                batch
-            });
-            multipart_values::push_write_commands(batch, engine, &name, value.as_deref());
-        }
-        batches
+        let batches = self.groups.take_unsaved().into_iter().map(|(shard, changes)| {
+            let state = &mut self.shards[shard.index()];
+            let Some(loaded) = state.loaded else { unreachable!("{shard:?} is not loaded") };
+            state.writes.push_back(Vec::new());
+            let mut batch = WriteBatch::default();
+            loaded.fence(&mut batch);
+            for (name, value) in changes {
+                multipart_values::push_write_commands(&mut batch, engine, &name, value.as_deref());
+            }
+            (shard, batch)
+        });
+        batches.collect()
     }
 
     /// Returns a receiver that resolves to `true` when the shard's membership writes so far are

@@ -38,14 +38,15 @@ pub(super) fn push_write_commands(
     }
 }
 
-/// Returns all values whose names start with `prefix`.
-pub(super) fn scan_prefix<'a>(
+/// Returns the values whose names start with `prefix` and are not less than `first`.
+pub(super) fn scan<'a>(
     engine: &'a Engine,
     prefix: &'a str,
+    first: &str,
 ) -> impl Iterator<Item = (&'a str, Cow<'a, [u8]>)> {
-    let first_parts =
-        engine.registers(prefix).filter(|(name, _, _)| !name.starts_with(CONTINUATION_PREFIX));
-    first_parts.map(move |(name, _, first)| (name, reassemble(engine, name, first)))
+    let registers =
+        engine.registers_from(first).take_while(move |(name, ..)| name.starts_with(prefix));
+    registers.map(move |(name, _, first)| (name, reassemble(engine, name, first)))
 }
 
 fn reassemble<'a>(engine: &'a Engine, name: &str, first: &'a [u8]) -> Cow<'a, [u8]> {
@@ -80,7 +81,7 @@ mod tests {
         for (fill, length) in (b'a'..).zip(lengths) {
             let value = vec![fill; length];
             write(&mut engine, "member/a", Some(&value));
-            let found: Vec<_> = scan_prefix(&engine, "member/").collect();
+            let found: Vec<_> = scan(&engine, "member/", "member/").collect();
             assert!(found == [("member/a", value.into()), ("member/b", b"another".into())]);
             assert_eq!(engine.registers("").count(), 2 + length / MAX_VALUE_BYTES);
         }

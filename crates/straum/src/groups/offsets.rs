@@ -83,11 +83,12 @@ pub fn lag(bounds: &LogBounds, committed: &CommittedOffset<'_>) -> u64 {
     bounds.high_watermark.saturating_sub(next)
 }
 
-/// Returns the commands that delete a group's expired offsets (`offsets.retention.minutes`,
-/// KIP-211). An offset expires if the group has been empty for the retention period, or if it is
-/// that old and the group no longer subscribes to its topic.
+/// Returns the commands that delete a group's expired offsets among those of `logs`. An offset
+/// expires if the group has been empty for the retention period, or if it is that old and the group
+/// no longer subscribes to its topic.
 pub fn expiration_commands<'a>(
     group: &'a GroupId,
+    logs: &'a [String],
     groups: &Groups,
     engine: &'a Engine,
     image: &MetadataImage,
@@ -100,11 +101,13 @@ pub fn expiration_commands<'a>(
     };
     let empty_since_ms = groups.empty_since_ms(group).unwrap_or(0);
     let retention_ms = image.broker_configs().offsets_retention_ms();
-    let expired = engine.committed_offsets(group).filter(|(log, committed)| {
+    let offsets =
+        logs.iter().filter_map(|log| Some((&**log, engine.committed_offset(group, log)?)));
+    let expired = offsets.filter(|(log, committed)| {
         now_ms >= committed.time_ms.max(empty_since_ms).saturating_add(retention_ms)
             && !image
                 .partition_for_log(log)
-                .is_some_and(|(topic, _)| subscribed.contains(&*topic.name))
+                .is_some_and(|(topic, _)| subscribed.binary_search(&topic.id).is_ok())
             && !engine.has_staged_offset(group, log)
     });
     // The timestamp protects an offset that a transaction commits before this command is applied.

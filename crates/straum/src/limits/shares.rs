@@ -37,7 +37,7 @@ impl MemoryShares {
     pub fn new(total_bytes: usize) -> Self {
         let total_bytes = total_bytes.max(MIN_MEMORY_BYTES);
         let rest = total_bytes - BASELINE_BYTES;
-        let (state_bytes, groups_bytes) = (rest / 4, rest / 8);
+        let (state_bytes, groups_bytes) = (rest / 4, rest / 6);
         let storage_bytes = (rest / 4).min(MAX_STORAGE_BYTES);
         let clients_bytes = rest - state_bytes - groups_bytes - storage_bytes;
         Self { total_bytes, storage_bytes, state_bytes, groups_bytes, clients_bytes }

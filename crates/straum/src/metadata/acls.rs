@@ -188,6 +188,11 @@ impl Acls {
         self.are_enforced
     }
 
+    /// Returns whether permissions can depend on a client's host. Reads all bindings.
+    pub fn has_host_bindings(&self) -> bool {
+        self.bindings.keys().any(|binding| binding.entry.host != WILDCARD)
+    }
+
     /// Returns whether a user bypasses ACLs.
     pub fn is_super_user(&self, user: ClientIdentity<'_>) -> bool {
         self.super_users.contains(user.principal)

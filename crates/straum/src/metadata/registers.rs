@@ -52,20 +52,11 @@ pub const QUOTAS_VERSION: &str = "quotas";
 /// The prefix of broker registrations. Each rewrite is a heartbeat.
 pub const BROKER_PREFIX: &str = "broker/";
 
-/// The prefix of consumer groups.
-pub const GROUP_PREFIX: &str = "group/";
+/// The prefix of consumer groups and their members. The group's shard follows it.
+pub const GROUP_PREFIX: &str = "groups/";
 
-/// The prefix of group members.
-pub const MEMBER_PREFIX: &str = "member/";
-
-/// The prefix of the continuation registers of group and member values that exceed one register.
-pub const CONTINUATION_PREFIX: &str = "member/rest/";
-
-/// Returns the name of a member's register. The length of the group id disambiguates ids that
-/// contain slashes.
-pub fn member_register(group: &str, member: &str) -> String {
-    format!("{MEMBER_PREFIX}{}/{group}/{member}", group.len())
-}
+/// The prefix of the continuation registers of member values that exceed one register.
+pub const CONTINUATION_PREFIX: &str = "groups-rest/";
 
 /// Returns the command that writes a register.
 pub fn set_register<'a>(name: &'a str, value: &'a [u8]) -> Command<'a> {

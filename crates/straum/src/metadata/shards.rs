@@ -6,9 +6,7 @@ use std::sync::LazyLock;
 
 use straum_engine::RegisterVersion;
 
-use crate::metadata::registers::{
-    CONTINUATION_PREFIX, COORDINATOR_PREFIX, GROUP_PREFIX, MEMBER_PREFIX,
-};
+use crate::metadata::registers::{COORDINATOR_PREFIX, GROUP_PREFIX};
 
 /// The number of shards. Changing it would move groups between shards.
 pub const SHARD_COUNT: usize = 64;
@@ -61,16 +59,9 @@ impl Shard {
         (shard < SHARD_COUNT).then_some(Self(shard))
     }
 
-    /// Returns the shard of the group that a group or member register belongs to.
-    pub fn from_group_register(name: &str) -> Option<Self> {
-        if let Some(rest) = name.strip_prefix(CONTINUATION_PREFIX) {
-            return Self::from_group_register(rest.split_once('/')?.1);
-        }
-        if let Some(group) = name.strip_prefix(GROUP_PREFIX) {
-            return Some(Self::for_id(group));
-        }
-        let (length, rest) = name.strip_prefix(MEMBER_PREFIX)?.split_once('/')?;
-        Some(Self::for_id(rest.get(..length.parse().ok()?)?))
+    /// Returns the prefix of the registers of the shard's groups and their members.
+    pub fn groups_prefix(self) -> String {
+        format!("{GROUP_PREFIX}{:02}/", self.0)
     }
 
     /// Assigns the shards to brokers, given as pairs of instance id and node id. Each shard goes to
@@ -102,7 +93,6 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::registers::member_register;
 
     /// Otherwise brokers of different versions would move shards back and forth forever.
     #[test]
@@ -114,19 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn group_and_member_registers_map_to_group_shard() {
-        for group in ["g", "a/b", "12/x"] {
-            let member = member_register(group, "m/n");
-            let rest = format!("{CONTINUATION_PREFIX}3/{member}");
-            for register in [&format!("{GROUP_PREFIX}{group}"), &member, &rest] {
-                assert_eq!(
-                    Shard::from_group_register(register),
-                    Some(Shard::for_id(group)),
-                    "{register}"
-                );
-            }
-        }
-        assert_eq!(Shard::from_group_register("topic/g"), None);
+    fn owner_registers_map_to_their_shards() {
         for shard in Shard::all() {
             assert_eq!(Shard::from_owner_register(shard.register_name()), Some(shard));
         }

@@ -301,16 +301,3 @@ pub const ALTER_CLIENT_QUOTAS: &[Field] =
 /// Resources with configs, and whether to only validate.
 pub const ALTER_CONFIGS: &[Field] =
     &[struct_array(&[I8, STRING, struct_array(&[STRING, STRING])]), I8];
-
-/// A group member's subscription: topics, user data, owned partitions, generation and rack id.
-pub const SUBSCRIPTION: &[Field] = &[
-    Field::new(FieldKind::StringArray),
-    Field::new(FieldKind::Bytes),
-    struct_array(&[STRING, int_array(4)]).since_version(1),
-    I32.since_version(2),
-    STRING.since_version(3),
-];
-
-/// A group member's assignment: partitions and user data.
-pub const ASSIGNMENT: &[Field] =
-    &[struct_array(&[STRING, int_array(4)]), Field::new(FieldKind::Bytes)];

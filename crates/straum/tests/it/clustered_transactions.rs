@@ -278,7 +278,7 @@ async fn offset_expiry_retains_newly_staged_offset() {
                 .group("g")
                 .unwrap()
                 .propose(offset.transactional_commit_command("g", transactional_producer).into());
-            straum::broker::coordination::expire_offsets(coordination);
+            drop(straum::broker::offset_expiry::ExpirySweep::default().step(coordination));
             staged
         });
         assert_eq!(staged.await.unwrap().await, Ok(vec![Outcome::Done]));

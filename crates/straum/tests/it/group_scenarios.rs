@@ -261,6 +261,36 @@ async fn only_empty_group_is_deleted_with_its_offsets() {
 }
 
 #[tokio::test]
+async fn offsets_of_many_partitions_are_committed_and_deleted_in_several_jobs() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 2_500, &[]).await;
+    let topic = |name, count| {
+        let partition = |index| OffsetCommitRequestPartition::default().with_partition_index(index);
+        let topic = OffsetCommitRequestTopic::default().with_name(topic_name(name));
+        topic.with_partitions((0..count).map(partition).collect())
+    };
+    let commit = OffsetCommitRequest::default().with_group_id(group_id("g")).with_topics(vec![
+        topic("none", 1),
+        topic("t", 2_501),
+        topic("empty", 0),
+    ]);
+    let topics = client.call(&commit, 9).await.topics;
+    let failed = topics.iter().map(|topic| {
+        let failed = topic.partitions.iter().filter(|partition| partition.error_code != 0);
+        (topic.partitions.len(), failed.map(|partition| partition.partition_index).collect())
+    });
+    assert_eq!(failed.collect::<Vec<_>>(), [(1, vec![0]), (2_501, vec![2_500]), (0, vec![])]);
+    assert_eq!(committed_offsets(&mut client).await.len(), 2_500);
+
+    let ids = ["none", "g", "g", "other"].map(group_id);
+    let deleted =
+        client.call(&DeleteGroupsRequest::default().with_groups_names(ids.into()), 2).await;
+    let codes: Vec<_> = deleted.results.iter().map(|result| result.error_code).collect();
+    assert_eq!(codes, [code(GroupIdNotFound), 0, code(GroupIdNotFound)]);
+    assert_eq!(committed_offsets(&mut client).await, []);
+}
+
+#[tokio::test]
 async fn empty_group_can_switch_protocol() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 2, &[]).await;

@@ -5,6 +5,7 @@
 
 mod classic;
 mod consumer;
+mod limits;
 mod mixed;
 
 use std::collections::{BTreeMap, HashSet};
@@ -15,11 +16,13 @@ use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::StrBytes;
 use straum::groups::{ClientInfo, Groups};
 use straum::metadata::image::MetadataImage;
-use straum::metadata::registers::MEMBER_PREFIX;
+use straum::metadata::shards::Shard;
 use straum_engine::{Engine, Now};
 use uuid::Uuid;
 
 use crate::common::str_bytes;
+
+const MEMORY_BYTES: usize = 32 << 20;
 
 /// Returns the seeds to run.
 fn seeds_to_run() -> Range<u64> {
@@ -56,26 +59,21 @@ struct DurableGroups {
 
 impl DurableGroups {
     fn new(seed: u64) -> Self {
-        let groups = Groups::new(Uuid::from_u128(seed.into()));
+        let groups = Groups::new(Uuid::from_u128(seed.into()), MEMORY_BYTES);
         Self { groups, id: GroupId(str_bytes("g")), registers: BTreeMap::new(), restarts: 0 }
     }
 
     /// Persists all changes, as a broker does before it responds.
     fn save(&mut self) {
-        for (name, value) in self.groups.take_unsaved() {
+        for (name, value) in self.groups.take_unsaved().into_values().flatten() {
             match value {
                 Some(value) => _ = self.registers.insert(name, value),
                 None => _ = self.registers.remove(&name),
             }
         }
-        for name in self.registers.keys().filter(|name| name.starts_with(MEMBER_PREFIX)) {
-            let (_, member) = name.rsplit_once("/g/").unwrap();
-            let group = self.groups.get(&self.id).unwrap();
-            assert!(
-                group.has_member(&str_bytes(member)),
-                "{member} would be resurrected by a restart"
-            );
-        }
+        let stored = self.registers.keys().filter(|name| name.ends_with("/a")).count();
+        let members = self.groups.get(&self.id).map_or(0, |group| group.member_count());
+        assert!(stored <= members, "a restart would resurrect a member");
     }
 
     /// Advances the clock to `next_ms` or to the next group timer, whichever is earlier. Returns
@@ -90,9 +88,12 @@ impl DurableGroups {
 
     fn restart(&mut self, now_ms: u64) {
         self.restarts += 1;
-        self.groups = Groups::new(Uuid::from_u128(self.restarts << 64));
-        let registers =
-            self.registers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
-        self.groups.restore(registers, now_at(now_ms)).unwrap();
+        self.groups = Groups::new(Uuid::from_u128(self.restarts << 64), MEMORY_BYTES);
+        let registers = self.registers.iter().map(|(name, value)| (name.as_str(), value.into()));
+        let mut registers = registers.peekable();
+        while registers.peek().is_some() {
+            self.groups.restore_next(&mut registers, now_at(now_ms)).unwrap();
+        }
+        Shard::all().for_each(|shard| self.groups.finish_restore(shard));
     }
 }

@@ -2,8 +2,6 @@
 //! new protocol, as in Kafka. A classic member rejoins whenever its assignment changes, and the
 //! group has no leader.
 
-use std::collections::BTreeSet;
-
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::{
@@ -12,13 +10,15 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 
-use super::member::ConsumerMember;
-use super::{ConsumerGroup, group_by_topic};
-use crate::groups::assignor::PartitionId;
-use crate::groups::classic::migration::MigratingMember;
+use super::ConsumerGroup;
+use super::member::{ConsumerMember, ConsumerState, SubscriptionStatus};
+use crate::groups::classic::migration::MAX_RESOLVED_BYTES;
 use crate::groups::classic::{CONSUMER_PROTOCOL_TYPE, ClassicGroup};
+use crate::groups::member::MemberInfo;
+use crate::groups::memory::Allowance;
+use crate::groups::partitions::PartitionSet;
 use crate::groups::stored::to_str_bytes;
-use crate::groups::{ClientInfo, Group, consumer_protocol, copy_str};
+use crate::groups::{Group, consumer_protocol};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::batch::StaticApiError;
 
@@ -30,73 +30,51 @@ impl ConsumerGroup {
         now_ms: u64,
     ) -> Result<Self, StaticApiError> {
         let epoch = group.generation();
-        let member = |MigratingMember { id, info, topic_names, owned }| {
-            let assigned = resolve_partitions(owned, image);
-            let member = ConsumerMember {
-                info,
-                topic_names,
-                epoch,
-                target: assigned.clone(),
-                assigned,
-                last_seen_ms: now_ms,
-                is_unsaved: true,
-                ..ConsumerMember::default()
-            };
-            (id, member)
+        let state = |owned: consumer_protocol::NamedPartitions<'_>| {
+            let mut assigned = PartitionSet::default();
+            assigned.extend(&owned.resolve(image), epoch);
+            ConsumerState::settled(epoch, assigned)
         };
-        let members = group.migrating_members()?.into_iter().map(member).collect();
-        Ok(Self { epoch, members, ..Self::default() })
+        Ok(Self::with_members(epoch, group.migrating_members(state, now_ms)?))
     }
 
-    /// Returns the members for a downgrade to a classic group, or `None` unless all of them are
-    /// classic.
-    pub(in crate::groups) fn migrating_members(&self) -> Option<Vec<MigratingMember>> {
-        let migrate = |(id, member): (&StrBytes, &ConsumerMember)| {
-            member.is_classic().then(|| MigratingMember {
-                id: id.clone(),
-                info: member.info.clone(),
-                topic_names: member.topic_names.clone(),
-                owned: Vec::new(), // The members report their partitions when they join.
-            })
-        };
-        (!self.members.is_empty()).then(|| self.members.iter().map(migrate).collect())?
+    /// Returns the classic group that replaces this one, if all its members are classic.
+    pub(in crate::groups) fn to_classic_group(&self, now_ms: u64) -> Option<ClassicGroup> {
+        let is_classic = |member: &ConsumerMember| member.info().is_classic();
+        (!self.members.is_empty() && self.members.iter().all(is_classic)).then(|| {
+            let generation = self.max_member_epoch();
+            ClassicGroup::from_consumer_group(generation, self.epoch, &self.members, now_ms)
+        })
     }
 
-    /// Handles `JoinGroup` from a new or existing member.
+    /// Handles `JoinGroup`. If the request has no member id, `info` has a new one.
     pub(in crate::groups) fn join_classic(
         &mut self,
         request: &JoinGroupRequest,
-        client: ClientInfo,
-        new_id: Option<StrBytes>,
-        image: &MetadataImage,
+        mut info: MemberInfo,
+        (image, allowance): (&MetadataImage, Allowance),
         now_ms: u64,
     ) -> Result<JoinGroupResponse, ResponseError> {
         let consumer =
             request.protocols.first().filter(|_| *request.protocol_type == *CONSUMER_PROTOCOL_TYPE);
         let parsed = consumer.and_then(|protocol| {
-            Some((protocol, consumer_protocol::decode_subscription(&protocol.metadata)?))
+            Some((protocol, consumer_protocol::read_subscription(&protocol.metadata)?.owned))
         });
-        let (protocol, subscription) = parsed.ok_or(ResponseError::InconsistentGroupProtocol)?;
-        let instance = request.group_instance_id.as_ref();
-        let is_known = new_id.is_none() && self.members.contains_key(&request.member_id);
-        if new_id.is_none() {
-            self.classic_member(&request.member_id, instance)?;
+        let (protocol, owned) = parsed.ok_or(ResponseError::InconsistentGroupProtocol)?;
+        if owned.encoded_bytes() > MAX_RESOLVED_BYTES {
+            return Err(ResponseError::GroupMaxSizeReached);
         }
-        let id = new_id.unwrap_or_else(|| copy_str(&request.member_id));
-        let is_new = !is_known && self.add_member(&id, instance, None);
-        let names: BTreeSet<_> =
-            subscription.topics.iter().map(|name| TopicName(copy_str(name))).collect();
-        let member = self.members.get_mut(&id).ok_or(ResponseError::UnknownMemberId)?;
-        let has_changed = names != member.topic_names;
-        member.topic_names = names;
-        member.info.update(request, client);
-        member.is_unsaved = true;
-        member.last_seen_ms = now_ms;
-        self.update_target_assignment(image, is_new || has_changed);
-        let owned =
-            subscription.owned_partitions.into_iter().map(|entry| (entry.topic, entry.partitions));
-        self.reconcile(&id, Some(&resolve_partitions(owned, image)), now_ms);
-        let epoch = self.members.get(&id).map_or(0, |member| member.epoch);
+        let (id, is_joining) = (info.id.clone(), request.member_id.is_empty());
+        if !is_joining {
+            let member = self.classic_member(&id, request.group_instance_id.as_ref())?;
+            info.instance_id.clone_from(&member.info().instance_id);
+        }
+        let allowance = self.members.admit(&info, allowance)?;
+        self.upsert_member(info, is_joining, now_ms);
+        self.update_target(image, allowance, now_ms);
+        let may_own = |lost: &PartitionSet| !lost.split(&owned.resolve(image)).0.is_empty();
+        self.reconcile(&id, may_own, now_ms).map_err(|(error, _)| error)?;
+        let epoch = self.members.get(&id).map_or(0, |member| member.state.epoch);
         Ok(JoinGroupResponse::default()
             .with_generation_id(epoch)
             .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER_PROTOCOL_TYPE)))
@@ -112,18 +90,20 @@ impl ConsumerGroup {
         now_ms: u64,
     ) -> Result<SyncGroupResponse, ResponseError> {
         let member = self.classic_member(&request.member_id, request.group_instance_id.as_ref())?;
-        if member.epoch != request.generation_id {
+        if member.state.epoch != request.generation_id {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen_ms = now_ms;
-        let assigned = group_by_topic(&member.assigned, |topic, partitions| {
+        let assigned = member.state.assigned.by_topic(|topic, partitions| {
             let name = image.topic_by_id(topic).map_or("", |topic| &topic.name);
             let topic = TopicPartition::default().with_topic(TopicName(to_str_bytes(name)));
             topic.with_partitions(partitions)
         });
         Ok(SyncGroupResponse::default()
             .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER_PROTOCOL_TYPE)))
-            .with_protocol_name(member.info.protocols.first().map(|protocol| protocol.name.clone()))
+            .with_protocol_name(
+                member.info().protocols.first().map(|protocol| protocol.name.clone()),
+            )
             .with_assignment(consumer_protocol::encode_assignment(assigned)))
     }
 
@@ -131,34 +111,17 @@ impl ConsumerGroup {
     pub(in crate::groups) fn heartbeat_classic(
         &mut self,
         request: &HeartbeatRequest,
-        image: &MetadataImage,
+        (image, allowance): (&MetadataImage, Allowance),
         now_ms: u64,
     ) -> Result<(), ResponseError> {
         let id = &request.member_id;
         let member = self.classic_member(id, request.group_instance_id.as_ref())?;
-        if member.epoch != request.generation_id {
+        if member.state.epoch != request.generation_id {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen_ms = now_ms;
-        self.update_target_assignment(image, false);
+        self.update_target(image, allowance, now_ms);
         if self.must_rejoin(id) { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
-    }
-
-    /// Handles `LeaveGroup` for one member. A static member may be identified by its instance id
-    /// alone.
-    pub(in crate::groups) fn leave_classic(
-        &mut self,
-        id: &StrBytes,
-        instance: Option<&StrBytes>,
-        image: &MetadataImage,
-    ) -> Result<(), ResponseError> {
-        let static_member =
-            instance.filter(|_| id.is_empty()).and_then(|instance| self.static_member(instance));
-        let id = static_member.map_or_else(|| id.clone(), |(id, _)| id.clone());
-        self.classic_member(&id, instance)?;
-        self.members.remove(&id);
-        self.update_target_assignment(image, true);
-        Ok(())
     }
 
     fn classic_member(
@@ -166,8 +129,8 @@ impl ConsumerGroup {
         id: &StrBytes,
         instance: Option<&StrBytes>,
     ) -> Result<&mut ConsumerMember, ResponseError> {
-        let holder = instance.and_then(|instance| self.static_member(instance));
-        if holder.is_some_and(|(holder_id, _)| holder_id != id) {
+        let holder = instance.and_then(|instance| self.members.get_static(instance, id));
+        if holder.is_some_and(|holder| holder.id() != id) {
             return Err(ResponseError::FencedInstanceId);
         }
         self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)
@@ -176,28 +139,13 @@ impl ConsumerGroup {
     /// Returns whether a member would gain or lose partitions by rejoining.
     fn must_rejoin(&self, id: &StrBytes) -> bool {
         let Some(member) = self.members.get(id) else { return false };
-        if member.epoch != self.epoch || !member.pending_revocation.is_empty() {
+        let state = &member.state;
+        if !state.has_reached_epoch(self.epoch)
+            || matches!(state.status, SubscriptionStatus::Rejected(_))
+        {
             return true;
         }
-        let mut free: BTreeSet<_> = member.target.difference(&member.assigned).collect();
-        if !free.is_empty() {
-            let others = self.members.iter().filter(|(other, _)| *other != id);
-            for held in others.flat_map(|(_, other)| other.held_partitions()) {
-                free.remove(held);
-            }
-        }
-        !free.is_empty()
+        let missing = || state.target.split(&state.assigned).1;
+        !state.has_target && !missing().split(&self.held_by_others(member)).1.is_empty()
     }
-}
-
-/// Resolves topic names to ids, skipping topics that do not exist.
-fn resolve_partitions(
-    topics: impl IntoIterator<Item = (TopicName, Vec<i32>)>,
-    image: &MetadataImage,
-) -> BTreeSet<PartitionId> {
-    let resolve_topic = |(name, partitions): (TopicName, Vec<i32>)| {
-        let id = image.topic(&name).map(|topic| topic.id);
-        partitions.into_iter().filter_map(move |partition| Some((id?, partition)))
-    };
-    topics.into_iter().flat_map(resolve_topic).collect()
 }

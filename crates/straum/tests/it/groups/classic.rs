@@ -10,6 +10,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_protocol_assignment as assignment;
 use kafka_protocol::messages::consumer_protocol_subscription as subscription;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, HeartbeatRequest, JoinGroupRequest,
@@ -278,12 +279,8 @@ impl Simulation {
             instance_id: member.instance_id.as_ref(),
             generation,
         };
-        self.broker.groups.validate_offset_commit(
-            &self.broker.id.clone(),
-            &committer,
-            (Uuid::nil(), 0),
-            now_at(self.now_ms),
-        )
+        let DurableGroups { groups, id, .. } = &mut self.broker;
+        groups.offset_commit_validator(id, &committer, now_at(self.now_ms))((Uuid::nil(), 0))
     }
 
     fn heartbeat(&mut self, index: usize) -> Result<(), ResponseError> {
@@ -371,16 +368,9 @@ impl Simulation {
         match rng.u8(0..4) {
             0 => {
                 let Member { id, instance_id, .. } = self.members.swap_remove(chosen);
-                self.broker
-                    .groups
-                    .leave(
-                        &self.broker.id.clone(),
-                        &id,
-                        instance_id.as_ref(),
-                        &self.topics,
-                        now_at(self.now_ms),
-                    )
-                    .ok();
+                let member = MemberIdentity::default().with_member_id(id);
+                let leaving = [member.with_group_instance_id(instance_id)];
+                self.broker.groups.leave(&self.broker.id, &leaving, now_at(self.now_ms));
             }
             // The member crashes, and either stays down or restarts immediately with no state.
             1 => _ = self.members.swap_remove(chosen),

@@ -214,7 +214,8 @@ impl Simulation {
         let committer = OffsetCommitter { member_id: id, instance_id: None, generation: *epoch };
         let DurableGroups { groups, id, .. } = &mut self.broker;
         *epoch > 0
-            && groups.validate_offset_commit(id, &committer, partition, now_at(self.now_ms)).is_ok()
+            && groups.offset_commit_validator(id, &committer, now_at(self.now_ms))(partition)
+                .is_ok()
     }
 
     /// Returns the owned partitions whose owners may commit, and checks that none has two owners.

@@ -1,0 +1,124 @@
+//! Deletes expired offsets (`offsets.retention.minutes`, KIP-211), and empty groups that have no
+//! offsets left. A sweep takes as many jobs as it needs. Failures are ignored, because the next
+//! sweep finds the same offsets again.
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use kafka_protocol::messages::GroupId;
+use kafka_protocol::protocol::StrBytes;
+
+use crate::broker::coordination::{CoordinatorContext, GroupContext};
+use crate::broker::handle::BrokerHandle;
+use crate::groups::offsets;
+
+/// The number of offsets or groups that one job visits.
+const STEP_ITEMS: usize = 1_000;
+
+/// An item counts once more for each this many bytes of its group id.
+const GROUP_ID_BYTES_PER_ITEM: usize = 256;
+
+/// The position of a sweep.
+#[derive(Debug)]
+pub enum ExpirySweep {
+    /// At the offset of a group and a log.
+    Offsets(String, String),
+    /// After a group that is in memory, or before the first.
+    EmptyGroups(Option<GroupId>),
+}
+
+impl Default for ExpirySweep {
+    fn default() -> Self {
+        Self::Offsets(String::new(), String::new())
+    }
+}
+
+/// The rest of a sweep, and the completion of a step's last write.
+type StepResult = (Option<ExpirySweep>, Option<BoxFuture<'static, ()>>);
+
+impl ExpirySweep {
+    /// Runs the sweep to its end, or until a shard that it visits is unloaded.
+    pub async fn run(mut self, broker: &BrokerHandle) {
+        while let Ok((next, written)) =
+            broker.run_in_coordinator(|context| self.step(context)).await
+        {
+            if let Some(written) = written {
+                written.await;
+            }
+            let Some(next) = next else { return };
+            self = next;
+        }
+    }
+
+    /// Runs one job of the sweep.
+    pub fn step(self, context: &mut CoordinatorContext<'_>) -> StepResult {
+        match self {
+            Self::Offsets(group, log) => expire_offsets(context, &group, &log),
+            Self::EmptyGroups(after) => (remove_empty_groups(context, after.as_ref()), None),
+        }
+    }
+}
+
+fn item_weight(group: &str) -> usize {
+    1 + group.len() / GROUP_ID_BYTES_PER_ITEM
+}
+
+fn expire_offsets(context: &mut CoordinatorContext<'_>, group: &str, log: &str) -> StepResult {
+    let broker = context.broker();
+    let retention_ms = broker.image().broker_configs().offsets_retention_ms();
+    let mut old: Vec<(GroupId, Vec<String>)> = Vec::new();
+    let (mut next, mut items) = (ExpirySweep::EmptyGroups(None), 0);
+    for (group, log, committed) in broker.engine().committed_offsets_from(group, log) {
+        if items >= STEP_ITEMS {
+            next = ExpirySweep::Offsets(group.into(), log.into());
+            break;
+        }
+        items += item_weight(group);
+        if broker.now().time_ms < committed.time_ms.saturating_add(retention_ms) {
+            continue;
+        }
+        if let Some((_, logs)) = old.last_mut().filter(|(id, _)| ***id == *group) {
+            logs.push(log.into());
+        } else {
+            let id = GroupId(StrBytes::from_string(group.into()));
+            // The group's subscriptions must be read, which takes up to one step.
+            items += broker.coordinator().groups().get(&id).map_or(0, |it| it.memory_bytes() / 256);
+            old.push((id, vec![log.into()]));
+        }
+    }
+    let mut written = None;
+    for (id, logs) in old {
+        let Ok(mut group) = context.group(&id) else { continue };
+        let GroupContext { engine, image, now, .. } = group;
+        let expired =
+            offsets::expiration_commands(&id, &logs, group.groups, engine, image, now.time_ms);
+        if !expired.is_empty() {
+            written = Some(group.propose(expired.into_iter().collect()).map(drop).boxed());
+        }
+    }
+    (Some(next), written)
+}
+
+fn remove_empty_groups(
+    context: &mut CoordinatorContext<'_>,
+    after: Option<&GroupId>,
+) -> Option<ExpirySweep> {
+    let (broker, mut items) = (context.broker(), 0);
+    let (mut unused, mut last) = (Vec::new(), None);
+    for (id, group) in broker.coordinator().groups().iter_after(after.map(|id| id.as_str())) {
+        items += item_weight(id);
+        if !group.has_members() && broker.engine().committed_offsets(id).next().is_none() {
+            items += 2 * item_weight(id);
+            unused.push(id.clone());
+        }
+        if items >= STEP_ITEMS {
+            last = Some(id.clone());
+            break;
+        }
+    }
+    for id in unused {
+        if let Ok(group) = context.group(&id) {
+            group.groups.remove_if_empty(&id);
+        }
+    }
+    last.map(|id| ExpirySweep::EmptyGroups(Some(id)))
+}

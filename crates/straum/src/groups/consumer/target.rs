@@ -1,0 +1,223 @@
+//! When and where a consumer group's target assignment is computed. A cheap one is computed by the
+//! request that needs it. Any other goes to the background assignor, and covers all changes since
+//! the previous one; meanwhile, members keep their partitions.
+
+use std::mem;
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::ConsumerGroup;
+use super::member::{ConsumerMember, SubscriptionStatus};
+use crate::groups::memory::{Allowance, Growth};
+use crate::groups::most_frequent;
+use crate::groups::partitions::PartitionRange;
+use crate::groups::planner::{AssignmentJob, AssignmentOutcome, MEMBER_WORK, Plan, Subscriber};
+use crate::groups::work::{INLINE_WORK, PlanError, TOO_MUCH_WORK, WORK_PER_MS};
+use crate::metadata::image::MetadataImage;
+
+/// How long a group that has outgrown a limit waits before it tries again, in milliseconds.
+const RETRY_DELAY_MS: u64 = 10_000;
+
+/// A group gets at most one part in this many of the background assignor's time.
+const PACE: usize = 10;
+
+/// The memory of a range of partitions in a target, an assignment and a register, with its topic.
+const RANGE_BYTES: usize = 3 * size_of::<PartitionRange>() + size_of::<Uuid>();
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Idle,
+    /// The group waits for the background assignor.
+    Queued,
+    Running {
+        is_stale: bool,
+        is_restricted: bool,
+    },
+}
+
+/// The state of a group's target assignment, apart from the members' shares of it.
+#[derive(Debug, Default)]
+pub(super) struct TargetState {
+    /// The subscribed topics, sorted.
+    pub(super) topics: Arc<[Uuid]>,
+    /// The [`MetadataImage::topics_version`] from which it was computed, if that is known.
+    topics_version: Option<u64>,
+    ranges: usize,
+    /// Whether members or subscriptions have changed since the last job began.
+    is_stale: bool,
+    /// Whether the subscribed topics have outgrown a limit, so that only `topics` are assigned.
+    is_capped: bool,
+    phase: Phase,
+    last_work: usize,
+    not_before_ms: u64,
+}
+
+impl TargetState {
+    /// Creates the state for members whose targets are what they have.
+    pub(super) fn settled<'a>(members: impl Iterator<Item = &'a ConsumerMember>) -> Self {
+        let ranges = members.flat_map(|member| member.state.target.ranges());
+        let mut topics: Vec<_> = ranges.map(|range| range.topic).collect();
+        let ranges = topics.len();
+        topics.sort();
+        topics.dedup();
+        Self { topics: topics.into(), ranges, ..Self::default() }
+    }
+
+    /// Returns whether a change of members or subscriptions is not reflected yet.
+    pub(super) fn is_pending(&self) -> bool {
+        self.is_stale || matches!(self.phase, Phase::Running { is_stale: true, .. })
+    }
+
+    /// Returns whether `topics` has all subscribed topics, except perhaps the newest.
+    pub(super) fn has_all_topics(&self) -> bool {
+        !self.is_pending() && !self.is_capped && self.topics_version.is_some()
+    }
+
+    /// Returns when a tick must start the next job.
+    pub(super) fn deadline_ms(&self) -> u64 {
+        if self.is_stale && self.phase == Phase::Idle { self.not_before_ms } else { u64::MAX }
+    }
+}
+
+impl ConsumerGroup {
+    /// Notes that members or subscriptions have changed.
+    pub(super) fn invalidate_target(&mut self) {
+        self.target.is_stale = true;
+        if self.members.is_empty() {
+            self.epoch += i32::from(self.epoch > 0);
+            self.target = TargetState::default();
+        }
+    }
+
+    /// Recomputes the target assignment, or queues the group for that, if members, subscriptions or
+    /// topics have changed. Returns the work done.
+    pub(super) fn update_target(
+        &mut self,
+        image: &MetadataImage,
+        allowance: Allowance,
+        now_ms: u64,
+    ) -> usize {
+        let TargetState { is_stale, is_capped, topics_version, .. } = self.target;
+        let is_current = !is_stale && !is_capped && topics_version == Some(image.topics_version());
+        let is_ready = self.target.phase == Phase::Idle && now_ms >= self.target.not_before_ms;
+        if is_current || !is_ready || self.members.is_empty() {
+            return 0;
+        }
+        let min_work = self.members.len() * MEMBER_WORK + self.target.ranges;
+        if self.target.last_work.max(min_work) > INLINE_WORK {
+            self.target.phase = Phase::Queued;
+            return 0;
+        }
+        let outcome = self.start_job(image).run_within(INLINE_WORK);
+        let work = outcome.work.min(INLINE_WORK);
+        if outcome.work > INLINE_WORK || matches!(outcome.plan, Err(TOO_MUCH_WORK)) {
+            (self.target.is_stale, self.target.phase) = (is_stale, Phase::Queued);
+        } else {
+            self.finish_job(outcome, allowance, now_ms);
+        }
+        work
+    }
+
+    /// Returns whether the group waits for the background assignor.
+    pub(in crate::groups) fn is_queued(&self) -> bool {
+        self.target.phase == Phase::Queued
+    }
+
+    /// Takes a snapshot of the members, from which to compute the target assignment.
+    pub(in crate::groups) fn start_job(&mut self, image: &MetadataImage) -> AssignmentJob {
+        let mut has_new = false;
+        let members = self.members.iter_mut().map(|member| {
+            let (serial, status) = (member.serial, &mut member.state.status);
+            match status {
+                SubscriptionStatus::Rejected(_) => {
+                    return Subscriber { serial, ..Subscriber::default() };
+                }
+                SubscriptionStatus::Planned => {}
+                _ => (*status, has_new) = (SubscriptionStatus::Planning, true),
+            }
+            Subscriber {
+                serial,
+                client: member.info().client.clone(),
+                topic_names: member.info().topic_names.clone(),
+                pattern: member.info().pattern.clone(),
+                target: member.state.target.clone(),
+            }
+        });
+        let members = members.collect();
+        let assignors = self.members.iter().filter_map(|member| member.info().assignor);
+        self.assignor = most_frequent(assignors).unwrap_or_default();
+        let is_stale = mem::take(&mut self.target.is_stale);
+        // A group that cannot have all its topics still replaces the members that leave.
+        let is_restricted = self.target.is_capped && is_stale && !has_new;
+        self.target.phase = Phase::Running { is_stale, is_restricted };
+        let only_topics = is_restricted.then(|| Arc::clone(&self.target.topics));
+        AssignmentJob { image: image.clone(), assignor: self.assignor, members, only_topics }
+    }
+
+    /// Adopts a job's target assignment if it fits. If not, the subscriptions that were new are
+    /// rejected. Does nothing if the group was emptied or reloaded while the job ran.
+    pub(in crate::groups) fn finish_job(
+        &mut self,
+        AssignmentOutcome { plan, work }: AssignmentOutcome,
+        allowance: Allowance,
+        now_ms: u64,
+    ) {
+        let Phase::Running { is_stale, is_restricted } = self.target.phase else { return };
+        (self.target.phase, self.target.last_work) = (Phase::Idle, work);
+        if work > INLINE_WORK {
+            self.target.not_before_ms = now_ms + (PACE * work / WORK_PER_MS) as u64;
+        }
+        let result = plan.and_then(|plan| self.adopt(plan, is_stale, allowance));
+        let status =
+            result.map_or_else(SubscriptionStatus::Rejected, |()| SubscriptionStatus::Planned);
+        let mut had_new = false;
+        for member in self.members.iter_mut() {
+            if member.state.status == SubscriptionStatus::Planning {
+                (member.state.status, had_new) = (status, true);
+            }
+        }
+        let target = &mut self.target;
+        let Err(reason) = result else { return target.is_capped = is_restricted };
+        target.is_stale |= is_stale;
+        if had_new {
+            return;
+        }
+        if target.is_capped || !target.is_stale {
+            target.not_before_ms = target.not_before_ms.max(now_ms + RETRY_DELAY_MS);
+        }
+        if !mem::replace(&mut target.is_capped, true) {
+            let member = self.members.iter().next().map(|member| &member.info().client);
+            let (client_id, host) = member.map(|client| (&*client.id, &*client.host)).unzip();
+            tracing::warn!(client_id, host, reason, "a consumer group gets no new partitions");
+        }
+    }
+
+    fn adopt(
+        &mut self,
+        mut plan: Plan,
+        is_stale: bool,
+        allowance: Allowance,
+    ) -> Result<(), PlanError> {
+        let ranges = plan.targets.values().map(|target| target.ranges().len()).sum();
+        // Each member that takes over partitions may split a range.
+        let old_ranges = self.target.ranges + self.members.len();
+        if !allowance.admits(old_ranges * RANGE_BYTES, ranges * RANGE_BYTES, Growth::ExistingMember)
+        {
+            return Err("the group's assignment exceeds the memory limit");
+        }
+        let mut has_changed = is_stale;
+        for member in self.members.iter_mut() {
+            let target = plan.targets.remove(&member.serial).unwrap_or_default();
+            if target != member.state.target {
+                (member.state.target, member.state.has_target) = (target, false);
+                has_changed = true;
+            }
+        }
+        self.epoch += i32::from(has_changed);
+        (self.target.topics, self.target.ranges) = (plan.topics, ranges);
+        self.target.topics_version = Some(plan.topics_version);
+        Ok(())
+    }
+}

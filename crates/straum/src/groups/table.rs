@@ -1,0 +1,469 @@
+//! The groups of all shards, with their memory charges, timers and unsaved changes. Work that
+//! touches many groups is done in steps of a few milliseconds.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::iter::Peekable;
+use std::mem;
+use std::ops::Bound;
+
+use kafka_protocol::messages::GroupId;
+use kafka_protocol::protocol::StrBytes;
+use straum_engine::Now;
+use uuid::Uuid;
+
+use super::classic::ClassicGroup;
+use super::memory::{Allowance, GroupMemory, allocated_bytes};
+use super::planner::{AssignmentJob, AssignmentOutcome};
+use super::stored::{
+    ASSIGNMENT_SUFFIX, REGISTER_BYTES, RegisterChanges, StoredGroup, StoredMember, group_register,
+    to_str_bytes,
+};
+use super::work::WORK_PER_MS;
+use super::{AnyGroup, copy_str};
+use crate::metadata::image::MetadataImage;
+use crate::metadata::registers::UnreadableRegister;
+use crate::metadata::shards::{SHARD_COUNT, Shard};
+
+/// The work of one tick, including the writes that it causes.
+const TICK_WORK: usize = 2 * WORK_PER_MS;
+
+/// The work to read, write or drop a register, without its bytes.
+const REGISTER_WORK: usize = 200;
+
+/// The memory of a group without its members and strings, in bytes. It has an entry in two maps,
+/// whose nodes may be half empty.
+const GROUP_BYTES: usize = size_of::<TrackedGroup>() + REGISTER_BYTES + 200;
+
+/// A group, with the bookkeeping of [`Groups`].
+#[derive(Debug)]
+struct TrackedGroup {
+    id: GroupId,
+    /// Distinguishes the group from every other in the process, even one with the same id.
+    serial: u64,
+    group: AnyGroup,
+    /// Who is charged for the group: the tenant of the client that joined it when it was empty.
+    tenant: StrBytes,
+    memory_bytes: usize,
+    /// The group as last written to its register.
+    stored: Option<StoredGroup>,
+    /// The time of the next tick. It is never later than the group's next deadline.
+    deadline_ms: u64,
+    /// Its turn in the queue of the background assignor.
+    turn: Option<u64>,
+    /// When the group became empty, in milliseconds since the Unix epoch.
+    empty_since_ms: Option<u64>,
+    is_rebalancing: bool,
+}
+
+impl TrackedGroup {
+    fn measure_bytes(&self) -> usize {
+        let StoredGroup { protocol_type, protocol, leader, .. } = self.group.to_stored();
+        let stored =
+            [&*self.id, &protocol_type].map(|text| allocated_bytes(text.len()) + text.len());
+        let shared = self.tenant.len() + protocol.len() + leader.len();
+        GROUP_BYTES + stored.iter().sum::<usize>() + shared + self.group.memory_bytes()
+    }
+
+    /// Records the changes of the group's registers.
+    fn save(&mut self, shard: Shard, unsaved: &mut BTreeMap<Shard, RegisterChanges>) {
+        let stored = StoredGroup { empty_since_ms: self.empty_since_ms, ..self.group.to_stored() };
+        let mut changes = self.group.take_unsaved();
+        let exists = self.stored.is_some() || stored.generation > 0 || self.group.has_members();
+        if exists && self.stored.as_ref() != Some(&stored) {
+            changes.push((String::new(), Some(stored.encode(&self.id, &self.tenant))));
+            self.stored = Some(stored);
+        }
+        record_changes(&self.id, changes, shard, unsaved);
+    }
+}
+
+/// Records changes whose names are relative to a group's register.
+fn record_changes(
+    id: &str,
+    changes: Vec<(String, Option<Vec<u8>>)>,
+    shard: Shard,
+    unsaved: &mut BTreeMap<Shard, RegisterChanges>,
+) {
+    if !changes.is_empty() {
+        let register = group_register(id);
+        let changes = changes.into_iter().map(|(name, value)| (register.clone() + &name, value));
+        unsaved.entry(shard).or_default().extend(changes);
+    }
+}
+
+type GroupsById = BTreeMap<GroupId, Box<TrackedGroup>>;
+
+#[derive(Debug, Default)]
+struct ShardGroups {
+    by_id: GroupsById,
+    /// Whether some groups have been restored, but not all. They are neither listed nor changed.
+    is_restoring: bool,
+    rebalancing_groups: usize,
+}
+
+/// All groups that have, or had, members.
+#[derive(Debug)]
+pub struct Groups {
+    shards: [ShardGroups; SHARD_COUNT],
+    /// The groups of unloaded shards, until ticks have dropped them.
+    unloaded: Vec<GroupsById>,
+    memory: GroupMemory,
+    /// The groups that need a tick, by time and serial.
+    deadlines: BTreeMap<(u64, u64), GroupId>,
+    /// The groups that wait for the background assignor, by turn and serial.
+    queue: BTreeMap<(u64, u64), GroupId>,
+    current_turn: u64,
+    /// The group whose job the background assignor runs.
+    assigning: Option<GroupId>,
+    /// The changes that are not in the journal yet.
+    unsaved: BTreeMap<Shard, RegisterChanges>,
+    last_serial: u64,
+    /// The id of the newest member.
+    pub(super) last_member_id: u128,
+}
+
+impl Groups {
+    /// Creates an empty set of groups that may use `memory_bytes`. Member ids start after
+    /// `first_id`.
+    pub fn new(first_id: Uuid, memory_bytes: usize) -> Self {
+        Self {
+            shards: std::array::from_fn(|_| ShardGroups::default()),
+            unloaded: Vec::new(),
+            memory: GroupMemory::new(memory_bytes),
+            deadlines: BTreeMap::new(),
+            queue: BTreeMap::new(),
+            current_turn: 0,
+            assigning: None,
+            unsaved: BTreeMap::new(),
+            last_serial: 0,
+            last_member_id: first_id.as_u128(),
+        }
+    }
+
+    /// Loads one group from registers in name order, and returns the work done. Its shard is usable
+    /// after [`finish_restore`](Self::finish_restore). Loading writes nothing.
+    ///
+    /// # Errors
+    /// Fails if a register is unreadable.
+    pub fn restore_next<'a>(
+        &mut self,
+        registers: &mut Peekable<impl Iterator<Item = (&'a str, Cow<'a, [u8]>)>>,
+        now: Now,
+    ) -> Result<usize, UnreadableRegister> {
+        let Some((register, value)) = registers.next() else { return Ok(0) };
+        let unreadable = || UnreadableRegister::new(register, &"the group is malformed");
+        let (stored, id, tenant) = StoredGroup::decode(&value).ok_or_else(unreadable)?;
+        let mut values = Vec::new();
+        while let Some((name, value)) = registers.next_if(|(name, _)| name.starts_with(register)) {
+            values.push((&name[register.len()..], value));
+        }
+        let (mut members, mut rest) = (Vec::new(), values.iter().peekable());
+        while let Some((name, info)) = rest.next() {
+            let serial = name.strip_prefix('/').and_then(|serial| serial.parse().ok());
+            let assignment =
+                rest.next_if(|(next, _)| next.strip_suffix(ASSIGNMENT_SUFFIX) == Some(name));
+            let assignment = assignment.map(|(_, value)| &**value);
+            members.push(StoredMember { serial: serial.ok_or_else(unreadable)?, info, assignment });
+        }
+        let group = AnyGroup::restore(&stored, &members, now.elapsed_ms).ok_or_else(unreadable)?;
+        let (id, shard) = (GroupId(id.clone()), Shard::for_id(&id));
+        self.shards[shard.index()].is_restoring = true;
+        let tracked = self.insert(id.clone(), group, tenant);
+        (tracked.empty_since_ms, tracked.stored) = (stored.empty_since_ms, Some(stored));
+        let bytes = tracked.measure_bytes();
+        self.update_bookkeeping(shard, &id, now);
+        Ok((1 + values.len()) * REGISTER_WORK + bytes / 16)
+    }
+
+    /// Marks a shard's groups as completely restored.
+    pub fn finish_restore(&mut self, shard: Shard) {
+        self.shards[shard.index()].is_restoring = false;
+    }
+
+    /// Takes the register changes. They must be durable before any member gets a response.
+    pub fn take_unsaved(&mut self) -> BTreeMap<Shard, RegisterChanges> {
+        mem::take(&mut self.unsaved)
+    }
+
+    /// Returns the memory that the groups use.
+    pub fn memory(&self) -> &GroupMemory {
+        &self.memory
+    }
+
+    fn insert(&mut self, id: GroupId, group: AnyGroup, tenant: StrBytes) -> &mut TrackedGroup {
+        self.last_serial += 1;
+        let tracked = TrackedGroup {
+            id: id.clone(),
+            serial: self.last_serial,
+            group,
+            tenant,
+            memory_bytes: 0,
+            stored: None,
+            deadline_ms: u64::MAX,
+            turn: None,
+            empty_since_ms: None,
+            is_rebalancing: false,
+        };
+        self.shards[Shard::for_id(&id).index()].by_id.entry(id).or_insert(Box::new(tracked))
+    }
+
+    /// Modifies a group, creating it if it does not exist. `tenant` takes over an empty group if
+    /// `change` adds a member.
+    pub(super) fn update_or_create<T>(
+        &mut self,
+        id: &GroupId,
+        tenant: StrBytes,
+        now: Now,
+        change: impl FnOnce(&mut AnyGroup, Allowance) -> T,
+    ) -> T {
+        let shard = Shard::for_id(id);
+        if self.get(id).is_none() {
+            let group = AnyGroup::Classic(ClassicGroup::default());
+            self.insert(GroupId(copy_str(id)), group, tenant.clone());
+            self.update_bookkeeping(shard, id, now);
+        }
+        let Some(tracked) = self.shards[shard.index()].by_id.get_mut(id) else {
+            unreachable!("the group exists")
+        };
+        let was_empty = !tracked.group.has_members();
+        let payer = if was_empty { &tenant } else { &tracked.tenant };
+        let outcome =
+            change(&mut tracked.group, self.memory.allowance(payer, tracked.memory_bytes));
+        if was_empty && tracked.group.has_members() {
+            self.memory.recharge(&tracked.tenant, mem::take(&mut tracked.memory_bytes), 0);
+            tracked.tenant = tenant;
+        }
+        self.finish_update(shard, id, now);
+        outcome
+    }
+
+    /// Modifies a group. Returns `None` if it does not exist.
+    pub(super) fn update<T>(
+        &mut self,
+        id: &GroupId,
+        now: Now,
+        change: impl FnOnce(&mut AnyGroup, Allowance) -> T,
+    ) -> Option<T> {
+        let shard = Shard::for_id(id);
+        let groups = Some(&mut self.shards[shard.index()]).filter(|groups| !groups.is_restoring)?;
+        let tracked = groups.by_id.get_mut(id)?;
+        let allowance = self.memory.allowance(&tracked.tenant, tracked.memory_bytes);
+        let outcome = change(&mut tracked.group, allowance);
+        self.finish_update(shard, id, now);
+        Some(outcome)
+    }
+
+    fn finish_update(&mut self, shard: Shard, id: &GroupId, now: Now) {
+        self.update_bookkeeping(shard, id, now);
+        let Some(tracked) = self.shards[shard.index()].by_id.get_mut(id) else { return };
+        tracked.save(shard, &mut self.unsaved);
+        if tracked.stored.is_none() && tracked.group.next_deadline_ms() == u64::MAX {
+            self.remove_if_empty(id); // No member has ever joined.
+        }
+    }
+
+    /// Updates a group's memory charge, deadline and turn after a change.
+    fn update_bookkeeping(&mut self, shard: Shard, id: &GroupId, now: Now) {
+        let groups = &mut self.shards[shard.index()];
+        let Some(tracked) = groups.by_id.get_mut(id) else { return };
+        let memory_bytes = tracked.measure_bytes();
+        let old_bytes = mem::replace(&mut tracked.memory_bytes, memory_bytes);
+        self.memory.recharge(&tracked.tenant, old_bytes, memory_bytes);
+        let deadline_ms = tracked.group.next_deadline_ms();
+        if deadline_ms < tracked.deadline_ms {
+            self.deadlines.remove(&(tracked.deadline_ms, tracked.serial));
+            self.deadlines.insert((deadline_ms, tracked.serial), tracked.id.clone());
+            tracked.deadline_ms = deadline_ms;
+        }
+        if tracked.turn.is_none()
+            && matches!(&tracked.group, AnyGroup::Consumer(group) if group.is_queued())
+        {
+            let turn = self.memory.next_turn(&tracked.tenant, self.current_turn);
+            self.queue.insert((turn, tracked.serial), tracked.id.clone());
+            tracked.turn = Some(turn);
+        }
+        let empty_since_ms = tracked.empty_since_ms.unwrap_or(now.time_ms);
+        tracked.empty_since_ms = (!tracked.group.has_members()).then_some(empty_since_ms);
+        groups.rebalancing_groups -= usize::from(tracked.is_rebalancing);
+        tracked.is_rebalancing = !tracked.group.is_empty_or_stable();
+        groups.rebalancing_groups += usize::from(tracked.is_rebalancing);
+    }
+
+    /// Releases the memory charge, deadline and turn of a group that is dropped.
+    fn release(&mut self, tracked: &TrackedGroup) {
+        self.memory.recharge(&tracked.tenant, tracked.memory_bytes, 0);
+        self.deadlines.remove(&(tracked.deadline_ms, tracked.serial));
+        if let Some(turn) = tracked.turn {
+            self.queue.remove(&(turn, tracked.serial));
+        }
+    }
+
+    /// Returns the time of the next tick, in milliseconds of the monotonic clock.
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        let first = self.deadlines.first_key_value().map(|((deadline_ms, _), _)| *deadline_ms);
+        if self.unloaded.is_empty() { first } else { Some(0) }
+    }
+
+    /// Completes rebalances that are due, and removes members whose sessions have expired. If that
+    /// takes more than a few milliseconds, the rest remains due.
+    pub fn tick(&mut self, image: &MetadataImage, now: Now) {
+        let mut work = 0;
+        while work < TICK_WORK
+            && let Some(groups) = self.unloaded.last_mut()
+        {
+            match groups.pop_first() {
+                Some((_, tracked)) => {
+                    work += REGISTER_WORK * (1 + tracked.group.member_count());
+                    self.release(&tracked);
+                }
+                None => _ = self.unloaded.pop(),
+            }
+        }
+        while work < TICK_WORK
+            && let Some(first) = self.deadlines.first_entry()
+            && first.key().0 <= now.elapsed_ms
+        {
+            let ((_, serial), id) = first.remove_entry();
+            work += REGISTER_WORK + id.len() / 4;
+            let shard = Shard::for_id(&id);
+            let Some(tracked) = self.tracked_mut(&id, serial) else { continue };
+            tracked.deadline_ms = u64::MAX;
+            if self.shards[shard.index()].is_restoring {
+                self.postpone(&id, serial, now);
+                continue;
+            }
+            let changes = |groups: &Self| groups.unsaved.get(&shard).map_or(0, BTreeMap::len);
+            let previous_changes = changes(self);
+            self.update(&id, now, |group, allowance| {
+                work += 10 * group.member_count();
+                match group {
+                    AnyGroup::Classic(group) => group.tick(now.elapsed_ms),
+                    AnyGroup::Consumer(group) => {
+                        work += group.tick(image, allowance, now.elapsed_ms)
+                    }
+                }
+                group.downgrade_if_all_classic(now.elapsed_ms);
+            });
+            work += REGISTER_WORK * (changes(self) - previous_changes);
+        }
+    }
+
+    /// Moves a group's tick to a time when its shard may be completely restored.
+    fn postpone(&mut self, id: &GroupId, serial: u64, now: Now) {
+        let deadline_ms = now.elapsed_ms + 100;
+        self.deadlines.insert((deadline_ms, serial), id.clone());
+        if let Some(tracked) = self.tracked_mut(id, serial) {
+            tracked.deadline_ms = deadline_ms;
+        }
+    }
+
+    /// Returns a group, unless it was unloaded or deleted since it had this serial.
+    fn tracked_mut(&mut self, id: &GroupId, serial: u64) -> Option<&mut TrackedGroup> {
+        let tracked = self.shards[Shard::for_id(id).index()].by_id.get_mut(id)?;
+        (tracked.serial == serial).then_some(tracked)
+    }
+
+    /// Returns whether [`start_job`](Self::start_job) has anything to do.
+    pub fn has_queued_jobs(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Returns the next job for the background assignor. Its outcome must be passed to
+    /// [`finish_job`](Self::finish_job) before the next call.
+    pub fn start_job(&mut self, image: &MetadataImage) -> Option<AssignmentJob> {
+        let ((turn, serial), id) = self.queue.pop_first()?;
+        (self.current_turn, self.assigning) = (turn, Some(id.clone()));
+        let tracked = self.tracked_mut(&id, serial)?;
+        tracked.turn = None;
+        match &mut tracked.group {
+            AnyGroup::Consumer(group) if group.is_queued() => Some(group.start_job(image)),
+            _ => None,
+        }
+    }
+
+    /// Applies the outcome of the latest job.
+    pub fn finish_job(&mut self, outcome: AssignmentOutcome, now: Now) {
+        let Some(id) = self.assigning.take() else { return };
+        self.update(&id, now, |group, allowance| {
+            if let AnyGroup::Consumer(group) = group {
+                group.finish_job(outcome, allowance, now.elapsed_ms);
+            }
+        });
+    }
+
+    fn tracked(&self, id: &GroupId) -> Option<&TrackedGroup> {
+        self.shards[Shard::for_id(id).index()].by_id.get(id).map(|tracked| &**tracked)
+    }
+
+    /// Returns a group, if it has or had members.
+    pub fn get(&self, id: &GroupId) -> Option<&AnyGroup> {
+        self.tracked(id).map(|tracked| &tracked.group)
+    }
+
+    /// Returns a group for a change that affects neither its registers, its memory, nor its next
+    /// tick.
+    pub(super) fn get_untracked(&mut self, id: &GroupId) -> Option<&mut AnyGroup> {
+        self.shards[Shard::for_id(id).index()].by_id.get_mut(id).map(|tracked| &mut tracked.group)
+    }
+
+    /// Iterates over all groups in id order.
+    pub fn iter(&self) -> impl Iterator<Item = (&GroupId, &AnyGroup)> {
+        self.iter_after(None)
+    }
+
+    /// Iterates in id order over the groups whose ids are greater than `after`, or over all.
+    pub fn iter_after(
+        &self,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = (&GroupId, &AnyGroup)> + use<'_> {
+        let after = after.map(|id| GroupId(to_str_bytes(id)));
+        let range = (after.as_ref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let shards = self.shards.iter().filter(|groups| !groups.is_restoring);
+        let mut shards: Vec<_> =
+            shards.map(|groups| groups.by_id.range::<GroupId, _>(range).peekable()).collect();
+        let heads = shards.iter_mut().enumerate();
+        let mut heads: BinaryHeap<_> =
+            heads.filter_map(|(index, groups)| Some(Reverse((groups.peek()?.0, index)))).collect();
+        std::iter::from_fn(move || {
+            let Reverse((_, index)) = heads.pop()?;
+            let (id, tracked) = shards[index].next()?;
+            heads.extend(shards[index].peek().map(|(next, _)| Reverse((*next, index))));
+            Some((id, &tracked.group))
+        })
+    }
+
+    /// Returns whether any group of a shard is rebalancing.
+    pub fn is_rebalancing(&self, shard: Shard) -> bool {
+        self.shards[shard.index()].rebalancing_groups > 0
+    }
+
+    /// Returns when a group became empty, in milliseconds since the Unix epoch. Returns `None` if
+    /// it has members or never had any.
+    pub fn empty_since_ms(&self, id: &GroupId) -> Option<u64> {
+        self.tracked(id)?.empty_since_ms
+    }
+
+    /// Removes a shard's groups and their unsaved changes. The next ticks drop them, which cancels
+    /// pending `JoinGroup` and `SyncGroup` responses.
+    pub fn unload_shard(&mut self, shard: Shard) {
+        let ShardGroups { by_id, .. } = mem::take(&mut self.shards[shard.index()]);
+        self.unloaded.extend(Some(by_id).filter(|groups| !groups.is_empty()));
+        self.unsaved.remove(&shard);
+    }
+
+    /// Removes a group, unless it has members.
+    pub fn remove_if_empty(&mut self, id: &GroupId) {
+        let shard = Shard::for_id(id);
+        if self.get(id).is_some_and(|group| !group.has_members())
+            && let Some(mut tracked) = self.shards[shard.index()].by_id.remove(id)
+        {
+            self.shards[shard.index()].rebalancing_groups -= usize::from(tracked.is_rebalancing);
+            self.release(&tracked);
+            let mut changes = tracked.group.take_unsaved();
+            changes.extend(tracked.stored.is_some().then(|| (String::new(), None)));
+            record_changes(id, changes, shard, &mut self.unsaved);
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! The limits of groups: memory and its fairness, the size of writes, and the work of one step.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kafka_protocol::error::ResponseError::{self, GroupMaxSizeReached};
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, JoinGroupRequest,
+    JoinGroupResponse, SyncGroupRequest,
+};
+use straum::groups::coordinator::GroupCoordinator;
+use straum::groups::{ClientInfo, Groups};
+use straum::metadata::clients::ANONYMOUS;
+use straum::metadata::configs::TopicConfigs;
+use straum::metadata::image::MetadataImage;
+use straum::metadata::shards::Shard;
+use straum::metadata::topics;
+use straum_engine::{Engine, WriteBatch};
+use uuid::Uuid;
+
+use super::{MEMORY_BYTES, now_at};
+use crate::common::{group_id, str_bytes, topic_name};
+
+/// A coordinator that owns all shards, on a clock that the test advances.
+struct Fixture {
+    coordinator: GroupCoordinator,
+    engine: Engine,
+    image: Arc<MetadataImage>,
+    now_ms: u64,
+    /// The host of the anonymous client that sends the requests.
+    host: &'static str,
+}
+
+impl Fixture {
+    fn new(memory_bytes: usize) -> Self {
+        let (coordinator, engine) = (GroupCoordinator::new(memory_bytes), Engine::in_memory());
+        let image = MetadataImage::load(&engine, HashSet::new()).unwrap();
+        let mut fixture = Self { coordinator, engine, image, now_ms: 0, host: "/10.0.0.1" };
+        fixture.create_topics("orders", 1, 50);
+        fixture.reconcile(true);
+        fixture
+    }
+
+    fn reconcile(&mut self, owns: bool) {
+        let Self { coordinator, engine, image, now_ms, .. } = self;
+        coordinator.reconcile(engine, image, |_| owns, now_at(*now_ms)).unwrap();
+    }
+
+    fn create_topics(&mut self, prefix: &str, count: usize, partitions: u32) {
+        for name in (0..count).map(|number| format!("{prefix}{number}")) {
+            let (mut batch, configs) = (WriteBatch::default(), TopicConfigs::default());
+            topics::push_upsert_command(&mut batch, &name, Uuid::new_v4(), partitions, &configs);
+            self.engine.write(&batch).unwrap();
+            let register = topics::register_name(&name);
+            MetadataImage::update(&mut self.image, &self.engine, &register).unwrap();
+        }
+    }
+
+    fn groups(&mut self) -> &mut Groups {
+        self.coordinator.groups_mut()
+    }
+
+    fn client(&self) -> ClientInfo {
+        ClientInfo { id: str_bytes("consumer-1"), host: str_bytes(self.host), principal: ANONYMOUS }
+    }
+
+    /// Applies the pending writes, and returns the size of their names and values.
+    fn save(&mut self) -> usize {
+        let mut bytes = 0;
+        for (shard, batch) in self.coordinator.take_writes(&self.engine) {
+            self.engine.write(&batch).unwrap();
+            self.coordinator.on_write_completed(shard, true);
+            let value_bytes = |name| self.engine.register(name).map_or(0, |(_, value)| value.len());
+            bytes +=
+                batch.target_registers().map(|name| name.len() + value_bytes(name)).sum::<usize>();
+        }
+        bytes
+    }
+
+    /// Runs the timers and the background assignor after `delay_ms`. Returns the number of jobs.
+    fn advance(&mut self, delay_ms: u64) -> usize {
+        self.now_ms += delay_ms;
+        let (groups, now) = (self.coordinator.groups_mut(), now_at(self.now_ms));
+        groups.tick(&self.image, now);
+        let mut jobs = 0;
+        while let Some(job) = groups.start_job(&self.image) {
+            groups.finish_job(job.run(), now);
+            jobs += 1;
+        }
+        jobs
+    }
+
+    /// Sends a heartbeat with the whole subscription: a pattern, and a rack id of `padding` bytes.
+    fn heartbeat(
+        &mut self,
+        (group, member, epoch): (&str, &str, i32),
+        pattern: &str,
+        padding: usize,
+    ) -> Result<ConsumerGroupHeartbeatResponse, ResponseError> {
+        let is_pattern = pattern.contains('*');
+        let request = ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group_id(group))
+            .with_member_id(str_bytes(member))
+            .with_member_epoch(epoch)
+            .with_rack_id(Some(str_bytes(&"r".repeat(padding))))
+            .with_rebalance_timeout_ms(30_000)
+            .with_subscribed_topic_names((!is_pattern).then(|| vec![topic_name(pattern)]))
+            .with_subscribed_topic_regex(is_pattern.then(|| str_bytes(pattern)))
+            .with_topic_partitions(Some(Vec::new()));
+        let (client, now) = (self.client(), now_at(self.now_ms));
+        let groups = self.coordinator.groups_mut();
+        groups.consumer_heartbeat(&request, client, &self.image, now).map_err(|(error, _)| error)
+    }
+
+    /// Starts groups until one is rejected. Returns their number.
+    fn fill(&mut self, prefix: &str, padding: usize) -> usize {
+        let mut join = |n| self.heartbeat((&format!("{prefix}{n}"), "m", 0), "orders0", padding);
+        let (count, error) = (0..).find_map(|n| Some((n, join(n).err()?))).unwrap();
+        assert_eq!(error, GroupMaxSizeReached);
+        count
+    }
+
+    /// Takes the only member of a classic group through a rebalance.
+    fn rebalance(
+        &mut self,
+        request: &JoinGroupRequest,
+        assignment: &'static [u8],
+    ) -> JoinGroupResponse {
+        let (client, now) = (self.client(), now_at(self.now_ms));
+        let joined = self.coordinator.groups_mut().join(request, 3, client, &self.image, now);
+        self.advance(200);
+        let joined = joined.unwrap().try_recv().unwrap();
+        let assigned = SyncGroupRequestAssignment::default()
+            .with_member_id(joined.member_id.clone())
+            .with_assignment(Bytes::from_static(assignment));
+        let sync = SyncGroupRequest::default()
+            .with_group_id(request.group_id.clone())
+            .with_member_id(joined.member_id.clone())
+            .with_generation_id(joined.generation_id)
+            .with_assignments(vec![assigned]);
+        self.coordinator.groups_mut().sync(&sync, &self.image, now).unwrap();
+        joined
+    }
+}
+
+fn join_request(group: &str, metadata: Bytes) -> JoinGroupRequest {
+    let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
+    JoinGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_session_timeout_ms(30_000)
+        .with_protocol_type(str_bytes("consumer"))
+        .with_protocols(vec![protocol.with_metadata(metadata)])
+}
+
+fn assigned_count(response: &ConsumerGroupHeartbeatResponse) -> usize {
+    let topics = response.assignment.iter().flat_map(|assignment| &assignment.topic_partitions);
+    topics.map(|topic| topic.partitions.len()).sum()
+}
+
+#[test]
+fn small_groups_with_patterns_cost_about_two_kilobytes() {
+    let mut fixture = Fixture::new(MEMORY_BYTES);
+    for number in 0..600 {
+        let joined = fixture.heartbeat((&format!("app-{number}"), "m", 0), "orders.*", 0);
+        assert_eq!(assigned_count(&joined.unwrap()), 50);
+    }
+    let bytes = fixture.groups().memory().used_bytes() / 600;
+    assert!((1_000..2_400).contains(&bytes), "{bytes}");
+}
+
+#[test]
+fn heaviest_groups_and_tenants_are_rejected_first() {
+    let mut fixture = Fixture::new(2 << 20);
+    let request = join_request("old", Bytes::new());
+    let member_id = fixture.rebalance(&request, b"").member_id;
+    assert!(fixture.fill("large", 50_000) > 10);
+    assert!(fixture.fill("small", 0) > 0, "small groups of the same host still fit");
+
+    fixture.rebalance(&request.with_member_id(member_id), b"a small assignment");
+    fixture.heartbeat(("large0", "m", 1), "orders0", 50_000).unwrap();
+    fixture.heartbeat(("large0", "m", 0), "orders0", 50_000).unwrap();
+    fixture.heartbeat(("small0", "second", 0), "orders0", 0).unwrap();
+    for host in ["/10.0.0.2", "/10.0.0.3", "/10.0.0.4", "/10.0.0.5"] {
+        fixture.host = host;
+        assert!(fixture.fill(host, 0) > 0, "{host} is locked out");
+    }
+    let memory = fixture.groups().memory();
+    assert!(memory.used_bytes() <= memory.limit_bytes());
+}
+
+#[test]
+fn writes_cover_only_what_a_request_changes() {
+    let mut fixture = Fixture::new(MEMORY_BYTES);
+    let request = join_request("classic", vec![7; 100_000].into());
+    let member_id = fixture.rebalance(&request, b"first").member_id;
+    assert!(fixture.save() < 101_000);
+    fixture.rebalance(&request.with_member_id(member_id), b"second");
+    assert!(fixture.save() < 1_000, "the subscription is unchanged");
+
+    let group = "g".repeat(30_000);
+    let epoch = fixture.heartbeat((&group, "large", 0), "orders0", 100_000).unwrap().member_epoch;
+    assert!(fixture.save() < 131_000, "the group id is stored once");
+    fixture.heartbeat((&group, "small", 0), "orders0", 0).unwrap();
+    fixture.save();
+    assert!(
+        fixture.heartbeat((&group, "large", epoch), "orders0", 0).unwrap().member_epoch > epoch
+    );
+    assert!(fixture.save() < 1_000, "a new epoch rewrites only the assignment");
+}
+
+#[test]
+fn groups_keep_no_slice_of_a_request() {
+    let mut fixture = Fixture::new(MEMORY_BYTES);
+    let frame = Bytes::from(b"text".to_vec());
+    let text = || kafka_protocol::protocol::StrBytes::from_utf8(frame.clone()).unwrap();
+    let protocol = JoinGroupRequestProtocol::default().with_name(text());
+    let request = join_request("", Bytes::new())
+        .with_group_id(text().into())
+        .with_group_instance_id(Some(text()))
+        .with_protocol_type(text())
+        .with_protocols(vec![protocol.with_metadata(frame.clone())]);
+    fixture.rebalance(&request, b"");
+    let heartbeat = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("consumer"))
+        .with_member_id(text())
+        .with_instance_id(Some(text()))
+        .with_rack_id(Some(text()))
+        .with_subscribed_topic_names(Some(vec![text().into()]))
+        .with_subscribed_topic_regex(Some(text()));
+    let (client, groups) = (fixture.client(), fixture.coordinator.groups_mut());
+    groups.consumer_heartbeat(&heartbeat, client, &fixture.image, now_at(0)).unwrap();
+    drop((request, heartbeat));
+    assert!(frame.is_unique());
+}
+
+#[test]
+fn expensive_assignment_runs_in_the_background_once_for_many_joins() {
+    let mut fixture = Fixture::new(MEMORY_BYTES);
+    fixture.create_topics("t", 1_000, 2);
+    let members: Vec<_> = (0..20).map(|number| format!("m{number}")).collect();
+    for member in &members {
+        let joined = fixture.heartbeat(("g", member, 0), "t.*", 0).unwrap();
+        let summary = (joined.member_epoch, assigned_count(&joined), joined.heartbeat_interval_ms);
+        assert_eq!(summary, (1, 0, 500));
+    }
+    assert_eq!(fixture.advance(0), 1);
+    for member in &members {
+        let response = fixture.heartbeat(("g", member, 1), "t.*", 0).unwrap();
+        assert_eq!((assigned_count(&response), response.heartbeat_interval_ms), (100, 5_000));
+    }
+}
+
+#[test]
+fn group_whose_topics_outgrow_its_memory_keeps_its_partitions() {
+    let mut fixture = Fixture::new(64 << 10);
+    fixture.heartbeat(("g", "first", 0), "orders.*", 0).unwrap();
+    fixture.heartbeat(("g", "second", 0), "orders.*", 0).unwrap();
+    fixture.create_topics("orders-", 1_000, 1);
+    fixture.heartbeat(("g", "first", 1), "orders.*", 0).unwrap();
+    fixture.heartbeat(("new", "m", 0), "orders.*", 0).unwrap();
+    assert_eq!(fixture.advance(0), 2);
+    assert_eq!(fixture.heartbeat(("new", "m", 1), "orders.*", 0), Err(GroupMaxSizeReached));
+    assert_eq!(assigned_count(&fixture.heartbeat(("g", "first", 2), "orders.*", 0).unwrap()), 25);
+
+    fixture.heartbeat(("g", "second", -1), "orders.*", 0).unwrap();
+    fixture.advance(10_000);
+    assert_eq!(assigned_count(&fixture.heartbeat(("g", "first", 2), "orders.*", 0).unwrap()), 50);
+}
+
+#[test]
+fn loading_expiring_and_unloading_many_groups_take_several_steps() {
+    const GROUPS: usize = 1_500;
+    let mut fixture = Fixture::new(MEMORY_BYTES);
+    for number in 0..GROUPS {
+        fixture.heartbeat((&number.to_string(), "m", 0), "orders0", 0).unwrap();
+    }
+    fixture.save();
+    let used_bytes = fixture.groups().memory().used_bytes();
+    let count_steps = |fixture: &mut Fixture, step: &dyn Fn(&mut Fixture) -> bool| {
+        let steps = (1..100).find(|_| step(fixture));
+        assert!(steps > Some(2), "{steps:?}");
+    };
+
+    fixture.reconcile(false);
+    count_steps(&mut fixture, &|fixture| {
+        fixture.advance(0);
+        fixture.groups().memory().used_bytes() == 0
+    });
+    count_steps(&mut fixture, &|fixture| {
+        fixture.reconcile(true);
+        !fixture.coordinator.is_loading()
+    });
+    assert!(Shard::all().all(|shard| fixture.coordinator.loaded_shard(shard).is_some()));
+    assert_eq!((fixture.save(), fixture.groups().memory().used_bytes()), (0, used_bytes));
+    assert!(fixture.groups().iter().map(|(id, _)| id).is_sorted());
+    assert_eq!(fixture.groups().iter().count(), GROUPS);
+
+    fixture.now_ms = 45_000;
+    count_steps(&mut fixture, &|fixture| {
+        fixture.advance(0);
+        fixture.save();
+        fixture.groups().iter().all(|(_, group)| !group.has_members())
+    });
+    for number in 0..GROUPS {
+        fixture.groups().remove_if_empty(&group_id(&number.to_string()));
+    }
+    fixture.save();
+    assert_eq!(fixture.engine.registers("group").count(), 0);
+    assert_eq!(fixture.groups().memory().used_bytes(), 0);
+    assert_eq!(fixture.coordinator.next_deadline_ms(), None);
+}
