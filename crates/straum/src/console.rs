@@ -12,6 +12,7 @@ pub mod listeners;
 mod messages;
 mod monitoring;
 mod offsets;
+mod partition_metrics;
 mod produce;
 mod records;
 mod sessions;
@@ -73,6 +74,8 @@ struct ConsoleState {
     sessions: SessionStore,
     /// The CSRF token, which is embedded in the page and sent with every API call.
     csrf_token: String,
+    /// Held by a page whose memory grows with the number of partitions.
+    large_page: Mutex<()>,
 }
 
 #[derive(Deserialize)]
@@ -84,7 +87,13 @@ struct SignInRequest {
 /// Returns the console's routes. `listeners` are the broker's client listeners.
 pub(super) fn routes(server: Arc<ServerState>, listeners: Vec<ListenerInfo>) -> Router {
     let Ok(csrf_token) = random_token() else { return Router::new() };
-    let console = ConsoleState { server, listeners, sessions: SessionStore::default(), csrf_token };
+    let console = ConsoleState {
+        server,
+        listeners,
+        sessions: SessionStore::default(),
+        csrf_token,
+        large_page: Mutex::default(),
+    };
     Router::new()
         .route("/", get(serve_index))
         .route("/console/{file}", get(serve_asset))
@@ -204,6 +213,10 @@ impl ConsoleState {
         let response = match endpoint {
             "about" => self.handle_about(user.as_deref()).await?,
             "listeners" => cluster::describe_listeners(&self.listeners).await,
+            "topics" | "topic" | "groups" | "group" | "reset-offsets" => {
+                let _turn = self.large_page.lock().await;
+                dispatch(&session, endpoint, body).await?
+            }
             _ => dispatch(&session, endpoint, body).await?,
         };
         Ok(build_response(StatusCode::OK, "application/json", response.to_string()))

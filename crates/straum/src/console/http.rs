@@ -21,6 +21,10 @@ use crate::net::listener::is_loopback;
 /// journal. A browser opens up to six.
 const MAX_CONNECTIONS: usize = 32;
 
+/// The size of a connection's buffers, in bytes. It bounds a request's headers, and what is
+/// rendered ahead of a slow client.
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
+
 /// The local and remote addresses of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionAddresses {
@@ -54,7 +58,7 @@ pub async fn serve(
             connections.pop_front().inspect(AbortHandle::abort);
         }
         // With a timer, hyper also closes connections that send no complete request within 30 s.
-        let http = Builder::new().timer(TokioTimer::new()).clone();
+        let http = Builder::new().timer(TokioTimer::new()).max_buf_size(MAX_BUFFER_BYTES).clone();
         connections.push_back(
             tokio::spawn(http.serve_connection(TokioIo::new(stream), service)).abort_handle(),
         );

@@ -1,38 +1,45 @@
 //! The monitoring endpoints: `/metrics`, `/livez` and `/readyz`.
 
-use std::fmt::Write;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
+use std::vec;
 
 use axum::Router;
+use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use futures_util::{StreamExt, stream};
 use straum_engine::platform;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::api::server::ServerState;
 use crate::broker::Broker;
 use crate::broker::health::StorageHealth;
-use crate::cleaner::compaction::dirty_bytes;
 use crate::console::client::ConsoleError;
 use crate::console::csrf::check_host;
 use crate::console::listeners::ListenerInfo;
-use crate::groups::offsets::lag;
+use crate::console::partition_metrics::{Cursor, PARTITION_GAUGES, Sample};
 
 /// The timeout for a read on the broker thread. A slower broker is replaying the shared journal or
 /// is unhealthy.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The size of the parts in which `/metrics` is rendered, in bytes.
+const CHUNK_BYTES: usize = 32 * 1024;
+
 /// Returns the monitoring routes. `listeners` is `Some` if the HTTP server is bound to loopback;
 /// `/metrics` then checks the `Host` header against their names.
 pub(super) fn routes(server: &Arc<ServerState>, listeners: Option<Vec<ListenerInfo>>) -> Router {
     let (ready_server, metrics_server) = (Arc::clone(server), Arc::clone(server));
+    let turn = Arc::default();
     let metrics = async move |headers: HeaderMap| {
         if let Some(listeners) = listeners.filter(|_| headers.contains_key(header::HOST)) {
             check_host(&headers, &listeners)?;
         }
-        Ok::<_, ConsoleError>(handle_metrics(metrics_server).await)
+        Ok::<_, ConsoleError>(handle_metrics(metrics_server, turn).await)
     };
     Router::new()
         .route("/livez", get(|| async { "ok\n" }))
@@ -62,104 +69,74 @@ async fn handle_readyz(server: Arc<ServerState>) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
 }
 
-async fn handle_metrics(server: Arc<ServerState>) -> Response {
-    let gauges = |broker: &Broker| {
-        render_partition_gauges(broker)
-            + &render_compaction_gauges(broker)
-            + &render_group_lag(broker)
-            + &render_transaction_gauges(broker)
-    };
+/// Streams the metrics. All scrapes share `turn`, so that together they have one job at a time.
+async fn handle_metrics(server: Arc<ServerState>, turn: Arc<Mutex<()>>) -> Response {
+    let gauges = |broker: &Broker| render_transaction_gauges(broker) + &render_group_memory(broker);
     let broker_gauges = match server.broker.fresh_image() {
-        Some(_) => read_local(&server, gauges).await.unwrap_or_default(),
-        None => String::new(), // Other brokers report the same partitions, with current values.
+        Some(_) => {
+            let _turn = turn.lock().await;
+            read_local(&server, gauges).await
+        }
+        None => None, // Other brokers report the same partitions, with current values.
     };
-    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let body = server.metrics.to_open_metrics().replace("# EOF\n", "")
-        + &broker_gauges
+    let head = server.metrics.to_open_metrics().replace("# EOF\n", "")
+        + broker_gauges.as_deref().unwrap_or_default()
         + &render_storage_health(server.broker.health())
-        + &render_memory_gauge()
-        + "# EOF\n";
+        + &render_memory_gauge();
+    let gauges = if broker_gauges.is_some() { &PARTITION_GAUGES[..] } else { &[] };
+    let partitions = stream::iter(0..gauges.len()).flat_map(move |index| {
+        let (server, turn, samples) =
+            (Arc::clone(&server), Arc::clone(&turn), Vec::new().into_iter());
+        let scrape = GaugeScrape { server, turn, index, samples, next: Some(Cursor::default()) };
+        stream::iter([gauges[index].render_header()])
+            .chain(stream::unfold(scrape, GaugeScrape::next_chunk))
+    });
+    let body = stream::iter([head]).chain(partitions).chain(stream::iter(["# EOF\n".to_owned()]));
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    let body = Body::from_stream(body.map(Ok::<_, Infallible>));
     ([(header::CONTENT_TYPE, content_type)], body).into_response()
 }
 
-/// A function that computes a gauge from a log's bounds.
-type LogGaugeFn = fn(&straum_engine::LogBounds) -> u64;
-
-/// Renders the offset and size gauges of each partition that this broker leads.
-fn render_partition_gauges(broker: &Broker) -> String {
-    let mut text = String::new();
-    let metrics: [(&str, &str, LogGaugeFn); 4] = [
-        (
-            "log_start_offset",
-            "Log start offset of the partition: the earliest offset that can be fetched",
-            |log| log.start_offset,
-        ),
-        (
-            "high_watermark",
-            "High watermark of the partition: the offset after the last record that consumers can read",
-            |log| log.high_watermark,
-        ),
-        (
-            "last_stable_offset",
-            "Last stable offset of the partition: the first offset of its oldest open transaction, or the high watermark if none is open",
-            |log| log.last_stable_offset,
-        ),
-        ("log_size_bytes", "Approximate size of the records in the partition, in bytes", |log| {
-            log.size_bytes
-        }),
-    ];
-    for (name, help, value) in metrics {
-        writeln!(text, "# HELP straum_{name} {help}.\n# TYPE straum_{name} gauge").ok();
-        for topic in broker.image().topics_from("") {
-            for (partition, log) in (0..).zip(&*topic.logs) {
-                if !broker.is_partition_leader(topic, partition) {
-                    continue;
-                }
-                let value = broker.engine().bounds(log).map_or(0, |bounds| value(&bounds));
-                let labels = format!("topic=\"{}\",partition=\"{partition}\"", topic.name);
-                writeln!(text, "straum_{name}{{{labels}}} {value}").ok();
-            }
-        }
-    }
-    text
+/// The progress of one scrape through one of [`PARTITION_GAUGES`].
+struct GaugeScrape {
+    server: Arc<ServerState>,
+    turn: Arc<Mutex<()>>,
+    index: usize,
+    samples: vec::IntoIter<Sample>,
+    next: Option<Cursor>,
 }
 
-/// Renders the uncompacted size of each partition that this broker compacts.
-fn render_compaction_gauges(broker: &Broker) -> String {
-    let name = "compaction_dirty_bytes";
-    let mut text = format!(
-        "# HELP straum_{name} Approximate size of the records in the partition that have not been compacted yet, in bytes.\n\
-         # TYPE straum_{name} gauge\n"
-    );
-    for topic in broker.image().topics_from("") {
-        for partition in 0..topic.partition_count() {
-            if let Some(bytes) = dirty_bytes(broker, topic, partition) {
-                let labels = format!("topic=\"{}\",partition=\"{partition}\"", topic.name);
-                writeln!(text, "straum_{name}{{{labels}}} {bytes}").ok();
-            }
+impl GaugeScrape {
+    /// Renders the next series. The gauge ends early if the broker stops responding.
+    async fn next_chunk(mut self) -> Option<(String, Self)> {
+        let gauge = PARTITION_GAUGES[self.index];
+        while self.samples.len() == 0 {
+            let cursor = self.next.take()?;
+            let _turn = self.turn.lock().await;
+            let page = read_local(&self.server, move |broker| gauge.read_page(broker, &cursor));
+            let (samples, next) = page.await?;
+            (self.samples, self.next) = (samples.into_iter(), next);
         }
+        let mut text = String::with_capacity(CHUNK_BYTES + 512);
+        while text.len() < CHUNK_BYTES
+            && let Some(sample) = self.samples.next()
+        {
+            gauge.render_sample(&sample, &mut text);
+        }
+        Some((text, self))
     }
-    text
 }
 
-/// Renders the lag of each consumer group that this broker coordinates.
-fn render_group_lag(broker: &Broker) -> String {
-    let mut text = String::from(
-        "# HELP straum_group_lag Consumer group lag in the partition: the high watermark minus the committed offset.\n\
-         # TYPE straum_group_lag gauge\n",
-    );
-    for group in broker.engine().groups().filter(|group| broker.coordinated_shard(group).is_some())
-    {
-        let name = group.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        for (log, committed) in broker.engine().committed_offsets(group) {
-            let Some((topic, partition)) = broker.image().partition_for_log(log) else { continue };
-            let topic = &topic.name;
-            let lag = broker.engine().bounds(log).map_or(0, |bounds| lag(&bounds, &committed));
-            let labels = format!("group=\"{name}\",topic=\"{topic}\",partition=\"{partition}\"");
-            writeln!(text, "straum_group_lag{{{labels}}} {lag}").ok();
-        }
-    }
-    text
+/// Renders the memory of the groups that this broker coordinates, and its limit.
+fn render_group_memory(broker: &Broker) -> String {
+    let memory = broker.coordinator().groups().memory();
+    let (used_bytes, limit_bytes) = (memory.used_bytes(), memory.limit_bytes());
+    format!(
+        "# HELP straum_group_memory_bytes Estimated memory of the members, subscriptions and assignments of the groups that this broker coordinates, in bytes.\n\
+         # TYPE straum_group_memory_bytes gauge\nstraum_group_memory_bytes {used_bytes}\n\
+         # HELP straum_group_memory_limit_bytes The share of --memory for groups, in bytes. The heaviest tenant is rejected from about 80 % of it.\n\
+         # TYPE straum_group_memory_limit_bytes gauge\nstraum_group_memory_limit_bytes {limit_bytes}\n"
+    )
 }
 
 /// Renders the count and maximum age of the open transactions that this broker coordinates.
@@ -201,14 +178,48 @@ fn render_memory_gauge() -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
     use std::sync::mpsc::channel;
 
-    use straum_engine::{Engine, Now};
+    use straum_engine::{Engine, Now, WriteBatch, partition_log};
+    use uuid::Uuid;
 
     use super::*;
     use crate::broker::BrokerOptions;
     use crate::broker::handle::BrokerHandle;
+    use crate::groups::offsets::OffsetCommit;
+    use crate::metadata::configs::TopicConfigs;
+    use crate::metadata::topics::push_upsert_command;
     use crate::metrics::Metrics;
+
+    #[tokio::test]
+    async fn metrics_are_streamed_in_small_parts_with_each_series_once() {
+        let (mut broker, mut batch) = (Broker::in_memory(Now::default()), WriteBatch::default());
+        for (id, name) in [(1, "a"), (2, "b")] {
+            push_upsert_command(
+                &mut batch,
+                name,
+                Uuid::from_u128(id),
+                1_500,
+                &TopicConfigs::default(),
+            );
+            for log in (0..1_500).map(|partition| partition_log(id, partition)) {
+                batch.push(&OffsetCommit::new(&log, 0, -1, None).unwrap().commit_command("g\""));
+            }
+        }
+        broker.write(&batch);
+        let (broker, _) = BrokerHandle::start(broker, Metrics::default()).unwrap();
+        let server = Arc::new(ServerState::new(broker, Metrics::default(), 1));
+        let body = handle_metrics(server, Arc::default()).await.into_body().into_data_stream();
+        let chunks: Vec<_> = body.map(Result::unwrap).collect().await;
+        assert!(chunks.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES));
+        let text = String::from_utf8(chunks.concat()).unwrap();
+        for prefix in ["straum_high_watermark{topic=", r#"straum_group_lag{group="g\"",topic="#] {
+            let series: Vec<_> = text.lines().filter(|line| line.starts_with(prefix)).collect();
+            assert_eq!([series.len(), HashSet::<_>::from_iter(series).len()], [3_000; 2]);
+        }
+        assert!(text.ends_with("\n# EOF\n"));
+    }
 
     #[tokio::test]
     async fn unresponsive_broker_is_not_ready() {
