@@ -309,16 +309,19 @@ impl State {
         self.committed_offsets.has_snapshot().then_some(self.logs.epoch())
     }
 
-    /// Returns all groups that have committed offsets, in arbitrary order. Costs one lookup per
+    /// Returns the groups that have committed offsets, in a fixed order. Costs one lookup per
     /// group, however many offsets the group has.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = &str> {
-        let mut next: Box<[u8]> = Box::default();
+    pub(crate) fn groups_after(&self, after: Option<&str>) -> impl Iterator<Item = &str> + use<'_> {
+        let upper_bound = |group: &str| {
+            let mut key = offset_key(group, "");
+            key.push(0xFF); // This byte never occurs in UTF-8.
+            Box::<[u8]>::from(key)
+        };
+        let mut next = after.map(upper_bound).unwrap_or_default();
         std::iter::from_fn(move || {
             let (key, _) = self.committed_offsets.iter_from(std::mem::take(&mut next)).next()?;
             let (group, _) = split_offset_key(key)?;
-            let mut upper_bound = offset_key(group, "");
-            upper_bound.push(0xFF); // This byte never occurs in UTF-8.
-            next = upper_bound.into();
+            next = upper_bound(group);
             Some(group)
         })
     }

@@ -14,6 +14,7 @@ mod consumer_group_heartbeat;
 mod create_acls;
 mod create_partitions;
 mod create_topics;
+pub mod decompression;
 mod delete_acls;
 mod delete_groups;
 mod delete_records;
@@ -32,6 +33,7 @@ mod end_txn;
 mod fetch;
 mod find_coordinator;
 mod heartbeat;
+pub mod in_flight;
 mod incremental_alter_configs;
 mod init_producer_id;
 mod join_group;
@@ -53,6 +55,7 @@ mod sasl_authenticate;
 mod sasl_handshake;
 pub mod server;
 pub mod session;
+mod slices;
 mod sync_group;
 mod throttle;
 mod transactional;
@@ -62,6 +65,7 @@ mod unsupported;
 use std::collections::HashSet;
 use std::hash::Hash;
 use std::ops::RangeInclusive;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -73,15 +77,19 @@ use straum_engine::WriteBatch;
 use crate::api::call::{
     ApiCall, CloseConnection, HandlerFuture, PendingResponse, RequestContext, ready_handler,
 };
+use crate::api::in_flight::InFlight;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::auth::authorizer::RequiredPermissions;
+use crate::broker::jobs::{CURRENT_REQUEST, RequestScope};
 use crate::cluster::peer_connections;
+use crate::limits::memory::Reservation;
 use crate::metadata::acl_binding::Operation::{
     Alter, AlterConfigs, ClusterAction, Create, Delete, Describe, DescribeConfigs, IdempotentWrite,
     Read, Write,
 };
-use crate::protocol::schema::{self, Field};
+use crate::metrics::api_name;
+use crate::protocol::schema::{self, Field, RequestShape};
 use crate::protocol::schemas;
 
 /// The definition of a supported API: its versions, request schema, permissions and handler.
@@ -100,7 +108,38 @@ pub struct ApiSpec {
     pub schema: &'static [Field],
     /// The permissions that the request requires.
     pub permissions: RequiredPermissions,
+    /// The memory for each array element of the request, in bytes: decoded, in the handler, in a
+    /// write batch and in the response. Memory that depends on the broker's state comes on top.
+    element_bytes: usize,
     handler: fn(&ApiCall) -> HandlerFuture<'_>,
+}
+
+/// The default of [`ApiSpec::element_bytes`]. It covers a partition of a `Produce` or `Fetch`.
+const ELEMENT_BYTES: usize = 768;
+
+/// The memory of a request without elements, in bytes: its futures, its jobs and a small response.
+const REQUEST_BYTES: usize = 3 * 1024;
+
+/// The maximum size of a [`size_limited_write_batch`], in bytes.
+const MAX_WRITE_BATCH_BYTES: usize = 16 << 20;
+
+/// Returns the memory to reserve before a request frame is read, in bytes. It includes one copy of
+/// the frame, in a write batch or in the response.
+pub fn frame_memory_bytes(frame_bytes: usize) -> usize {
+    REQUEST_BYTES + 2 * frame_bytes
+}
+
+impl ApiSpec {
+    /// Returns the memory to reserve before a request is decoded, in bytes. A write repeats the
+    /// request's ids in the command for each element.
+    fn decoding_memory_bytes(&self, shape: RequestShape) -> usize {
+        let repeated_bytes = (shape.elements * shape.id_bytes).min(MAX_WRITE_BATCH_BYTES);
+        shape.elements * self.element_bytes + 2 * repeated_bytes
+    }
+
+    const fn with_element_bytes(self, element_bytes: usize) -> Self {
+        Self { element_bytes, ..self }
+    }
 }
 
 const fn api_spec(
@@ -119,6 +158,7 @@ const fn api_spec(
         first_flexible_version,
         schema,
         permissions,
+        element_bytes: ELEMENT_BYTES,
         handler,
     }
 }
@@ -130,53 +170,54 @@ pub const APIS: &[ApiSpec] = &[
     ApiSpec { min_advertised_version: 0, ..api_spec(ApiKey::Produce, 3..=12, 9, schemas::PRODUCE, RequiredPermissions::NONE.topic(Write).transactional_id(Write), |call| Box::pin(produce::handle(call))) },
     api_spec(ApiKey::Fetch, 4..=16, 12, schemas::FETCH, RequiredPermissions::NONE.topic(Read), |call| Box::pin(fetch::handle(call))),
     api_spec(ApiKey::ListOffsets, 1..=8, 6, schemas::LIST_OFFSETS, RequiredPermissions::NONE.topic(Describe), |call| call.run_on_connection_task(list_offsets::handle)),
-    api_spec(ApiKey::Metadata, 0..=12, 9, schemas::METADATA, RequiredPermissions::NONE.topic(Describe).cluster(Describe), |call| call.run_after_earlier_responses(metadata::handle)),
+    api_spec(ApiKey::Metadata, 0..=12, 9, schemas::METADATA, RequiredPermissions::NONE.topic(Describe).cluster(Describe), |call| call.run_after_earlier_responses(metadata::handle)).with_element_bytes(384),
     api_spec(ApiKey::OffsetCommit, 2..=9, 8, schemas::OFFSET_COMMIT, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_coordinator_write(offset_commit::handle)),
-    api_spec(ApiKey::OffsetFetch, 1..=9, 6, schemas::OFFSET_FETCH, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_in_coordinator(offset_fetch::handle)),
-    api_spec(ApiKey::FindCoordinator, 0..=6, 3, schemas::FIND_COORDINATOR, RequiredPermissions::NONE.group(Describe).transactional_id(Describe), |call| call.run_linearizable_read(find_coordinator::handle)),
+    api_spec(ApiKey::OffsetFetch, 1..=9, 6, schemas::OFFSET_FETCH, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(offset_fetch::handle)),
+    api_spec(ApiKey::FindCoordinator, 0..=6, 3, schemas::FIND_COORDINATOR, RequiredPermissions::NONE.group(Describe).transactional_id(Describe), |call| call.run_on_connection_task(find_coordinator::handle)),
     // segmentio/kafka-go supports only up to version 1, and brod only version 0.
     api_spec(ApiKey::JoinGroup, 0..=9, 6, schemas::JOIN_GROUP, RequiredPermissions::NONE.group(Read), |call| call.run_rebalance(join_group::handle)),
     api_spec(ApiKey::Heartbeat, 0..=4, 4, schemas::HEARTBEAT, RequiredPermissions::NONE.group(Read), |call| call.run_in_coordinator(heartbeat::handle)),
     api_spec(ApiKey::LeaveGroup, 0..=5, 4, schemas::LEAVE_GROUP, RequiredPermissions::NONE.group(Read), |call| call.run_in_coordinator(leave_group::handle)),
     api_spec(ApiKey::SyncGroup, 0..=5, 4, schemas::SYNC_GROUP, RequiredPermissions::NONE.group(Read), |call| call.run_rebalance(sync_group::handle)),
-    api_spec(ApiKey::DescribeGroups, 0..=5, 5, schemas::DESCRIBE_GROUPS, RequiredPermissions::NONE.group(Describe), |call| call.run_in_coordinator(describe_groups::handle)),
-    api_spec(ApiKey::ListGroups, 0..=5, 3, schemas::LIST_GROUPS, RequiredPermissions::NONE.group(Describe).or_cluster(Describe), |call| call.run_in_coordinator(list_groups::handle)),
+    api_spec(ApiKey::DescribeGroups, 0..=5, 5, schemas::DESCRIBE_GROUPS, RequiredPermissions::NONE.group(Describe), |call| call.run_coordinator_read(describe_groups::handle)),
+    api_spec(ApiKey::ListGroups, 0..=5, 3, schemas::LIST_GROUPS, RequiredPermissions::NONE.group(Describe).or_cluster(Describe), |call| call.run_coordinator_read(list_groups::handle)),
     api_spec(ApiKey::SaslHandshake, 0..=1, i16::MAX, schemas::SASL_HANDSHAKE, RequiredPermissions::NONE, |call| ready_handler(Ok(sasl_handshake::reject(call)))),
     api_spec(ApiKey::ApiVersions, 0..=4, 3, schemas::API_VERSIONS, RequiredPermissions::NONE, |call| ready_handler(Ok(api_versions::handle(call)))),
-    api_spec(ApiKey::CreateTopics, 2..=7, 5, schemas::CREATE_TOPICS, RequiredPermissions::NONE.topic(Create).or_cluster(Create), |call| call.run_on_connection_task(create_topics::handle)),
+    api_spec(ApiKey::CreateTopics, 2..=7, 5, schemas::CREATE_TOPICS, RequiredPermissions::NONE.topic(Create).or_cluster(Create), |call| call.run_on_connection_task(create_topics::handle)).with_element_bytes(6_144),
     api_spec(ApiKey::DeleteTopics, 1..=6, 4, schemas::DELETE_TOPICS, RequiredPermissions::NONE.topic(Delete).or_cluster(Delete), |call| call.run_on_connection_task(delete_topics::handle)),
     api_spec(ApiKey::DeleteRecords, 0..=2, 2, schemas::DELETE_RECORDS, RequiredPermissions::NONE.topic(Delete), |call| call.run_on_connection_task(delete_records::handle)),
     api_spec(ApiKey::InitProducerId, 0..=5, 2, schemas::INIT_PRODUCER_ID, RequiredPermissions::NONE.transactional_id(Write).cluster(IdempotentWrite), |call| call.run_on_connection_task(init_producer_id::handle)),
-    api_spec(ApiKey::OffsetForLeaderEpoch, 2..=4, 4, schemas::OFFSET_FOR_LEADER_EPOCH, RequiredPermissions::NONE.topic(Describe).or_cluster(ClusterAction), |call| call.run_linearizable_read(offset_for_leader_epoch::handle)),
+    api_spec(ApiKey::OffsetForLeaderEpoch, 2..=4, 4, schemas::OFFSET_FOR_LEADER_EPOCH, RequiredPermissions::NONE.topic(Describe).or_cluster(ClusterAction), |call| call.run_on_connection_task(offset_for_leader_epoch::handle)),
     api_spec(ApiKey::AddPartitionsToTxn, 0..=3, 3, schemas::ADD_PARTITIONS_TO_TXN, RequiredPermissions::NONE.transactional_id(Write).topic(Write), |call| call.run_on_connection_task(add_partitions_to_txn::handle)),
     api_spec(ApiKey::AddOffsetsToTxn, 0..=4, 3, schemas::ADD_OFFSETS_TO_TXN, RequiredPermissions::NONE.transactional_id(Write).group(Read), |call| call.run_on_connection_task(add_offsets_to_txn::handle)),
     api_spec(ApiKey::EndTxn, 0..=5, 3, schemas::END_TXN, RequiredPermissions::NONE.transactional_id(Write), |call| call.run_on_connection_task(end_txn::handle)),
     api_spec(ApiKey::TxnOffsetCommit, 0..=5, 3, schemas::TXN_OFFSET_COMMIT, RequiredPermissions::NONE.transactional_id(Write).group(Read).topic(Read), |call| call.run_coordinator_write(txn_offset_commit::handle)),
-    api_spec(ApiKey::DescribeAcls, 1..=3, 2, schemas::DESCRIBE_ACLS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_acls::handle)),
+    api_spec(ApiKey::DescribeAcls, 1..=3, 2, schemas::DESCRIBE_ACLS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_acls::handle)),
     api_spec(ApiKey::CreateAcls, 1..=3, 2, schemas::CREATE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(create_acls::handle)),
     api_spec(ApiKey::DeleteAcls, 1..=3, 2, schemas::DELETE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(delete_acls::handle)),
-    api_spec(ApiKey::DescribeConfigs, 1..=4, 4, schemas::DESCRIBE_CONFIGS, RequiredPermissions::NONE.topic(DescribeConfigs).cluster(DescribeConfigs), |call| call.run_linearizable_read(describe_configs::handle)),
+    api_spec(ApiKey::DescribeConfigs, 1..=4, 4, schemas::DESCRIBE_CONFIGS, RequiredPermissions::NONE.topic(DescribeConfigs).cluster(DescribeConfigs), |call| call.run_on_connection_task(describe_configs::handle)).with_element_bytes(1_536),
     api_spec(ApiKey::AlterConfigs, 0..=2, 2, schemas::ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(alter_configs::handle)),
-    api_spec(ApiKey::DescribeLogDirs, 1..=4, 2, schemas::DESCRIBE_LOG_DIRS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_log_dirs::handle)),
+    api_spec(ApiKey::DescribeLogDirs, 1..=4, 2, schemas::DESCRIBE_LOG_DIRS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_on_connection_task(describe_log_dirs::handle)),
     api_spec(ApiKey::SaslAuthenticate, 0..=2, 2, schemas::SASL_AUTHENTICATE, RequiredPermissions::NONE, |call| ready_handler(Ok(sasl_authenticate::reject(call)))),
     api_spec(ApiKey::CreatePartitions, 0..=3, 2, schemas::CREATE_PARTITIONS, RequiredPermissions::NONE.topic(Alter), |call| call.run_on_connection_task(create_partitions::handle)),
     api_spec(ApiKey::DeleteGroups, 0..=2, 2, schemas::DELETE_GROUPS, RequiredPermissions::NONE.group(Delete), |call| call.run_on_connection_task(delete_groups::handle)),
     api_spec(ApiKey::IncrementalAlterConfigs, 0..=1, 1, schemas::INCREMENTAL_ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(incremental_alter_configs::handle)),
     api_spec(ApiKey::OffsetDelete, 0..=0, i16::MAX, schemas::OFFSET_DELETE, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_coordinator_write(offset_delete::handle)),
-    api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_on_connection_task(describe_client_quotas::handle)),
+    api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_metadata_read(describe_client_quotas::handle)),
     api_spec(ApiKey::AlterClientQuotas, 0..=1, 1, schemas::ALTER_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(AlterConfigs), |call| call.run_on_connection_task(alter_client_quotas::handle)),
-    api_spec(ApiKey::DescribeUserScramCredentials, 0..=0, 0, schemas::DESCRIBE_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_user_scram_credentials::handle)),
+    api_spec(ApiKey::DescribeUserScramCredentials, 0..=0, 0, schemas::DESCRIBE_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_user_scram_credentials::handle)),
     api_spec(ApiKey::AlterUserScramCredentials, 0..=0, 0, schemas::ALTER_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(alter_user_scram_credentials::handle)),
-    api_spec(ApiKey::DescribeCluster, 0..=1, 0, schemas::DESCRIBE_CLUSTER, RequiredPermissions::NONE.cluster(Describe), |call| call.run_linearizable_read(describe_cluster::handle)),
-    api_spec(ApiKey::DescribeProducers, 0..=0, 0, schemas::DESCRIBE_PRODUCERS, RequiredPermissions::NONE.topic(Read), |call| call.run_linearizable_read(describe_producers::handle)),
-    api_spec(ApiKey::DescribeTransactions, 0..=0, 0, schemas::DESCRIBE_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe).topic(Describe), |call| call.run_linearizable_read(describe_transactions::handle)),
-    api_spec(ApiKey::ListTransactions, 0..=2, 0, schemas::LIST_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe), |call| call.run_linearizable_read(list_transactions::handle)),
+    api_spec(ApiKey::DescribeCluster, 0..=1, 0, schemas::DESCRIBE_CLUSTER, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_cluster::handle)),
+    api_spec(ApiKey::DescribeProducers, 0..=0, 0, schemas::DESCRIBE_PRODUCERS, RequiredPermissions::NONE.topic(Read), |call| call.run_on_connection_task(describe_producers::handle)),
+    api_spec(ApiKey::DescribeTransactions, 0..=0, 0, schemas::DESCRIBE_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe).topic(Describe), |call| call.run_on_connection_task(describe_transactions::handle)),
+    api_spec(ApiKey::ListTransactions, 0..=2, 0, schemas::LIST_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe), |call| call.run_on_connection_task(list_transactions::handle)),
     api_spec(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0, schemas::CONSUMER_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(consumer_group_heartbeat::handle)),
-    api_spec(ApiKey::ConsumerGroupDescribe, 0..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_in_coordinator(consumer_group_describe::handle)),
-    api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_linearizable_read(describe_topic_partitions::handle)),
+    api_spec(ApiKey::ConsumerGroupDescribe, 0..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(consumer_group_describe::handle)),
+    api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_metadata_read(describe_topic_partitions::handle)),
 ];
 
-/// Starts handling a request, and returns its API key and the pending response.
+/// Starts handling a request. `memory` must cover [`frame_memory_bytes`]; everything else that the
+/// request needs is added to it here or in [`ApiCall`].
 ///
 /// Returns `None` if an inter-broker message fails authentication. The connection is then closed
 /// without a warning.
@@ -185,12 +226,33 @@ pub const APIS: &[ApiSpec] = &[
 /// Returns [`CloseConnection`] if no response is possible.
 pub async fn dispatch(
     frame: &Bytes,
+    memory: Reservation,
     server: &Arc<ServerState>,
     session: &mut Session,
-) -> Result<Option<(i16, PendingResponse)>, CloseConnection> {
+) -> Result<Option<InFlight>, CloseConnection> {
+    let api_key = match frame.first_chunk() {
+        Some(key) if !session.expects_raw_token() => i16::from_be_bytes(*key),
+        _ => ApiKey::SaslAuthenticate as i16,
+    };
+    let (client, clock) = (Arc::clone(&session.client), Arc::clone(&session.clock));
+    let scope = Arc::new(RequestScope { api_key, client, clock, memory, is_large: false.into() });
+    let response = {
+        let started = pin!(start_request(frame, &scope, server, session));
+        CURRENT_REQUEST.scope(Arc::clone(&scope), started).await?
+    };
+    Ok(response.map(|response| InFlight { scope, response }))
+}
+
+async fn start_request(
+    frame: &Bytes,
+    scope: &Arc<RequestScope>,
+    server: &Arc<ServerState>,
+    session: &mut Session,
+) -> Result<Option<PendingResponse>, CloseConnection> {
     if session.expects_raw_token() {
-        let pending = sasl_authenticate::handle_raw_token(frame, server, session).await;
-        return Ok(Some((ApiKey::SaslAuthenticate as i16, pending)));
+        return Ok(Some(
+            Box::pin(sasl_authenticate::handle_raw_token(frame, server, session)).await,
+        ));
     }
     let find_api = |key| APIS.iter().find(|spec| spec.key as i16 == key);
     let is_flexible =
@@ -212,6 +274,7 @@ pub async fn dispatch(
         correlation_id: header.correlation_id,
         context: RequestContext {
             version,
+            newest_version: api.map_or(version, |api| *api.versions.end()),
             client_id,
             client: Arc::clone(&session.client),
             permissions: api.map_or(&RequiredPermissions::NONE, |api| &api.permissions),
@@ -220,32 +283,26 @@ pub async fn dispatch(
         },
         body: frame.slice(header.size_bytes..),
         server: Arc::clone(server),
+        scope: Arc::clone(scope),
     };
     if key == peer_connections::PEER_API_KEY {
-        return Ok(peer_message::handle(&call, session).await.map(|pending| (key, pending)));
+        return Ok(Box::pin(peer_message::handle(&call, session)).await);
     }
     call.fresh_image().await?;
-    let pending = match api.filter(|api| api.versions.contains(&version)) {
-        Some(api) => {
-            schema::validate(&call.body, api.schema, version, api.first_flexible_version).map_err(
-                |error| {
-                    CloseConnection(format!("malformed {:?} v{version} request: {error}", api.key))
-                },
-            )?;
-            match api.key {
-                ApiKey::SaslHandshake => sasl_handshake::handle(&call, session)?,
-                ApiKey::SaslAuthenticate => sasl_authenticate::handle(&call, session).await?,
-                _ => (api.handler)(&call).await?,
-            }
-        }
-        None => unsupported::handle(&call)?,
+    let Some(api) = api.filter(|api| api.versions.contains(&version)) else {
+        return Ok(Some(Box::pin(unsupported::handle(&call)).await?));
     };
-    Ok(Some((key, pending)))
-}
-
-/// Returns the name of an API, or its key if it is unknown.
-fn api_name(key: i16) -> String {
-    ApiKey::try_from(key).map_or_else(|()| key.to_string(), |key| format!("{key:?}"))
+    let shape = schema::validate(&call.body, api.schema, version, api.first_flexible_version)
+        .map_err(|error| {
+            CloseConnection(format!("malformed {:?} v{version} request: {error}", api.key))
+        })?;
+    call.reserve(api.decoding_memory_bytes(shape)).await?;
+    call.expect_elements(shape.elements + call.body.len() / in_flight::BYTES_PER_ELEMENT);
+    Ok(Some(match api.key {
+        ApiKey::SaslHandshake => sasl_handshake::handle(&call, session)?,
+        ApiKey::SaslAuthenticate => Box::pin(sasl_authenticate::handle(&call, session)).await?,
+        _ => in_flight::start_handler(api.handler, &call).await?,
+    }))
 }
 
 /// The `isolation.level` that excludes records of open and aborted transactions.
@@ -273,13 +330,19 @@ fn to_api_error(error: ResponseError) -> admin::ApiError {
 /// command repeats the group id or transactional id, so without the limit a 1 MB request could use
 /// gigabytes.
 fn size_limited_write_batch() -> WriteBatch {
-    WriteBatch::with_limit(16 << 20)
+    WriteBatch::with_limit(MAX_WRITE_BATCH_BYTES)
 }
 
 /// Returns the names that occur more than once. Kafka rejects each with `INVALID_REQUEST`.
 fn find_duplicates<T: Copy + Eq + Hash>(names: impl Iterator<Item = T>) -> HashSet<T> {
     let mut seen = HashSet::new();
     names.filter(|name| !seen.insert(*name)).collect()
+}
+
+/// Returns the items without repetitions, so that a short request cannot multiply its response.
+fn distinct<T: Clone + Eq + Hash>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut seen = HashSet::new();
+    items.into_iter().filter(|item| seen.insert(item.clone())).collect()
 }
 
 /// Checks that a group id is not empty.

@@ -11,6 +11,7 @@ pub mod coordination;
 pub mod delayed_fetches;
 pub mod handle;
 pub mod health;
+pub mod jobs;
 mod local_loop;
 pub mod offset_expiry;
 

@@ -25,11 +25,13 @@ struct ApiNameLabel(i16);
 
 impl EncodeLabelValue for ApiNameLabel {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> std::fmt::Result {
-        match ApiKey::try_from(self.0) {
-            Ok(key) => write!(encoder, "{key:?}"),
-            Err(()) => write!(encoder, "{}", self.0),
-        }
+        encoder.write_str(&api_name(self.0))
     }
+}
+
+/// Returns the name of an API, or its key if it is unknown.
+pub fn api_name(key: i16) -> String {
+    ApiKey::try_from(key).map_or_else(|()| key.to_string(), |key| format!("{key:?}"))
 }
 
 /// A type of object storage request, as providers bill them.
@@ -109,6 +111,7 @@ struct Instruments {
     fsync_seconds: Histogram,
     responses_per_fsync: Histogram,
     queued_requests: Gauge,
+    longest_job: Gauge<f64, AtomicU64>,
     appended_records: Counter,
     compaction_seconds: Counter<f64, AtomicU64>,
     compaction_read_bytes: Counter,
@@ -171,6 +174,7 @@ impl Default for Metrics {
             fsync_seconds: register(metrics, ("fsync", Some(Unit::Seconds)), "Time to write and fsync one commit group on a standalone broker", latency_histogram()),
             responses_per_fsync: register(metrics, ("responses_per_fsync", None), "Responses released by one fsync", per_fsync),
             queued_requests: register(metrics, ("queued_requests", None), "Requests that queued up during the last fsync", Gauge::default()),
+            longest_job: register(metrics, ("longest_job", Some(Unit::Seconds)), "CPU time of the longest job on the broker's thread since the start, if above 1 ms", Gauge::default()),
             appended_records: register(metrics, ("appended_records", None), "Records appended by producers", Counter::default()),
             compaction_seconds: register(metrics, ("compaction", Some(Unit::Seconds)), "Time spent in log compaction", Counter::default()),
             compaction_read_bytes: register(metrics, ("compaction_read", Some(Unit::Bytes)), "Bytes read by log compaction", Counter::default()),
@@ -278,6 +282,11 @@ impl Metrics {
     pub fn record_fsync(&self, elapsed: Duration, responses: usize) {
         self.0.fsync_seconds.observe(elapsed.as_secs_f64());
         self.0.responses_per_fsync.observe(f64::from(u32::try_from(responses).unwrap_or(u32::MAX)));
+    }
+
+    /// Records the CPU time of a job. Only the broker's thread calls this.
+    pub fn record_job(&self, cpu_time: Duration) {
+        self.0.longest_job.set(self.0.longest_job.get().max(cpu_time.as_secs_f64()));
     }
 
     /// Counts appended records.

@@ -150,6 +150,11 @@ impl Store {
         }
     }
 
+    /// Limits the in-memory cache to `bytes`.
+    pub fn limit_cache(&self, bytes: u64) {
+        self.cache.limit_capacity(bytes);
+    }
+
     /// Enables a disk cache of up to `bytes` bytes in a local directory. It lasts until the process
     /// exits.
     ///

@@ -51,6 +51,11 @@ impl ConnectionTransactions {
         self.numbers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
+    /// Returns the memory of the remembered ids, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        20 * self.numbers.lock().unwrap_or_else(PoisonError::into_inner).capacity()
+    }
+
     /// Records a transaction number, and returns the previous one.
     fn replace(&self, transactional_id: &str, number: u64) -> Option<u64> {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);

@@ -23,9 +23,11 @@ pub(super) const MAX_TIMEOUT_MS: i32 = 25_000;
 /// expect no error.
 const MIN_TIMEOUT_MS: i32 = 5_000;
 
-/// The maximum number of changes in flight per request. Bounds the memory of a request, which may
-/// name 500,000 resources.
-const MAX_CONCURRENT_CHANGES: usize = 10_000;
+/// The maximum number of changes in flight per request.
+const MAX_CONCURRENT_CHANGES: usize = 2_000;
+
+/// The memory of a change in flight, in bytes: its future, its write batch and its job.
+const CHANGE_BYTES: usize = 2 * 1024;
 
 /// An error code and its message.
 pub(super) type ApiError = (ResponseError, String);
@@ -89,8 +91,10 @@ impl<'a> AdminOperation<'a> {
 /// Runs the changes of one request concurrently, so that they share journal entries. Returns their
 /// results in order.
 pub(super) async fn run_concurrently<F: Future>(
+    call: &ApiCall,
     changes: Vec<impl FnOnce() -> F>,
-) -> Vec<F::Output> {
+) -> Result<Vec<F::Output>, CloseConnection> {
+    call.reserve(changes.len().min(MAX_CONCURRENT_CHANGES) * CHANGE_BYTES).await?;
     let (mut results, mut running) = (Vec::with_capacity(changes.len()), FuturesOrdered::new());
     for start in changes {
         if running.len() == MAX_CONCURRENT_CHANGES {
@@ -101,7 +105,7 @@ pub(super) async fn run_concurrently<F: Future>(
     while let Some(result) = running.next().await {
         results.push(result);
     }
-    results
+    Ok(results)
 }
 
 pub(super) fn partition_limit_error() -> ApiError {

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{future, iter};
 
@@ -11,19 +12,21 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use straum_engine::StoredPayload;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
+use crate::api::in_flight::MAX_SMALL_ELEMENTS;
 use crate::api::server::ServerState;
 use crate::api::session::ProducerHistory;
+use crate::api::slices::Weighed;
 use crate::auth::authorizer::{Authorizer, RequiredPermissions};
-use crate::broker::Broker;
 use crate::broker::coordination::CoordinatorContext;
 use crate::broker::handle::BrokerError;
+use crate::broker::jobs::RequestScope;
 use crate::groups::{ClientInfo, DelayedResponse, copy_str};
-use crate::limits::memory::{MemoryReservation, SMALL_FRAME_BYTES};
+use crate::limits::memory::RequestTooLarge;
 use crate::metadata::clients::Client;
 use crate::metadata::image::MetadataImage;
+use crate::metadata::nodes::Node;
 
 /// How long a group request waits for the journal, as in Kafka (`offsets.commit.timeout.ms`).
 /// Waiting longer would delay the heartbeats queued behind it on the connection.
@@ -34,6 +37,8 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RequestContext {
     /// The API version of the request and its response.
     pub version: i16,
+    /// The newest supported version of the API.
+    pub newest_version: i16,
     /// The client's `client.id`.
     pub client_id: StrBytes,
     /// The client's principal, host and listener.
@@ -76,6 +81,8 @@ pub struct ApiCall {
     pub body: Bytes,
     /// The state that all connections share.
     pub server: Arc<ServerState>,
+    /// The request's memory and its share of the broker's thread.
+    pub scope: Arc<RequestScope>,
 }
 
 /// An error that closes the connection instead of sending a response. Holds the reason, for
@@ -90,6 +97,44 @@ impl From<BrokerError> for CloseConnection {
     fn from(error: BrokerError) -> Self {
         Self(error.to_string())
     }
+}
+
+impl From<RequestTooLarge> for CloseConnection {
+    fn from(error: RequestTooLarge) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// The failure of a request that reads from the group coordinator.
+#[derive(Debug)]
+pub enum GroupReadError {
+    /// The whole request fails with this error code.
+    Code(ResponseError),
+    /// No response is possible.
+    Close(CloseConnection),
+}
+
+impl From<ResponseError> for GroupReadError {
+    fn from(error: ResponseError) -> Self {
+        Self::Code(error)
+    }
+}
+
+impl From<CloseConnection> for GroupReadError {
+    fn from(error: CloseConnection) -> Self {
+        Self::Close(error)
+    }
+}
+
+/// The metadata of the cluster, for handlers that do not need the broker's thread.
+#[derive(Debug)]
+pub struct ClusterView {
+    /// The topics, configs, users and ACLs.
+    pub image: Arc<MetadataImage>,
+    /// The live brokers, with the addresses for the client's listener.
+    pub nodes: Vec<Node>,
+    /// The id of this broker.
+    pub node_id: i32,
 }
 
 /// The size of one socket write, in bytes: small enough that record batches read from disk are
@@ -122,8 +167,6 @@ pub struct Response {
     pub frame: Vec<FramePart>,
     /// The size of the frame, in bytes.
     pub size_bytes: usize,
-    /// The memory reserved for the frame until it is written.
-    pub memory: MemoryReservation,
 }
 
 impl Response {
@@ -139,7 +182,8 @@ impl Response {
                 }
             }
         }
-        in_memory_bytes + on_disk_bytes.min(WRITE_CHUNK_BYTES + largest_bytes)
+        let parts_bytes = self.frame.capacity() * size_of::<FramePart>();
+        parts_bytes + in_memory_bytes + on_disk_bytes.min(WRITE_CHUNK_BYTES + largest_bytes)
     }
 }
 
@@ -165,7 +209,7 @@ pub fn ready_handler(result: Result<PendingResponse, CloseConnection>) -> Handle
 }
 
 /// A request that only a group coordinator can serve.
-pub trait CoordinatorRequest: Request<Response: Send> + Send + Sync + 'static {
+pub trait CoordinatorRequest: Request<Response: Send + Sync> + Send + Sync + 'static {
     /// Whether the request reads committed offsets or lists groups, and so needs a read barrier.
     const IS_LINEARIZABLE: bool = false;
 
@@ -244,6 +288,34 @@ impl ApiCall {
         Ok(image)
     }
 
+    /// Returns the live brokers and the newest durable image.
+    ///
+    /// # Errors
+    /// Returns [`CloseConnection`] if the broker has stopped.
+    pub async fn cluster_view(&self) -> Result<ClusterView, CloseConnection> {
+        let (broker, client) = (&self.server.broker, Arc::clone(&self.context.client));
+        let (nodes, node_id) =
+            broker.read_local(move |broker| (broker.live_nodes(&client), broker.node_id())).await?;
+        Ok(ClusterView { image: broker.image(), nodes, node_id })
+    }
+
+    /// Waits until the request has `bytes` more memory.
+    ///
+    /// # Errors
+    /// Returns [`CloseConnection`] if no request may have that much.
+    pub async fn reserve(&self, bytes: usize) -> Result<(), CloseConnection> {
+        Ok(self.scope.memory.grow(bytes).await?)
+    }
+
+    /// Announces work on this many elements. If they are many, the handler moves to the runtime for
+    /// large requests the next time that it yields. Returns whether the request is large.
+    pub fn expect_elements(&self, elements: usize) -> bool {
+        if elements > MAX_SMALL_ELEMENTS {
+            self.scope.is_large.store(true, Ordering::Relaxed);
+        }
+        self.scope.is_large.load(Ordering::Relaxed)
+    }
+
     /// Decodes the request.
     ///
     /// # Errors
@@ -271,7 +343,7 @@ impl ApiCall {
     pub fn run_on_connection_task<Q, A, F>(&self, handler: fn(Self, Q) -> F) -> HandlerFuture<'_>
     where
         Q: Decodable + Send + 'static,
-        A: Encodable + HeaderVersion + Send,
+        A: Encodable + HeaderVersion + Send + Sync,
         F: Future<Output = Result<A, CloseConnection>> + Send + 'static,
     {
         self.run_after_earlier_responses(move |call, request| async move {
@@ -280,47 +352,64 @@ impl ApiCall {
         })
     }
 
-    /// Runs a read-only handler on the broker's thread, as a linearizable read.
-    pub fn run_linearizable_read<Q: Request<Response: Send> + Send + Sync + 'static>(
+    /// Runs a handler that only reads metadata, as a linearizable read. Its response is kept only
+    /// if the request has the memory for it.
+    pub fn run_metadata_read<Q: Request<Response: Send> + Send + Sync + 'static>(
         &self,
-        handler: fn(&Broker, &Q, &RequestContext) -> Q::Response,
+        handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
+        self.expect_elements(usize::MAX); // The response may list all topics, ACLs or users.
         self.run_after_earlier_responses(move |call, request: Q| async move {
-            let shared = Arc::new((request, call.context.clone()));
-            let permits = &call.server.limits.response_permits;
-            // The first attempt holds no permit during its barrier, so that concurrent reads can
-            // share one barrier.
-            let mut permit = None;
-            loop {
-                let (shared, pool) = (Arc::clone(&shared), Arc::clone(permits));
-                let read = call.server.broker.read(move |broker| {
-                    let permit = permit.or_else(|| pool.try_acquire_owned().ok())?;
-                    let (request, context) = &*shared;
-                    let response = handler(broker, request, context);
-                    let permit = is_large_response(&response, context.version).then_some(permit);
-                    Some((response, permit))
-                });
-                match read.await? {
-                    Some((response, _permit)) => return call.encode_response(response).await,
-                    None => permit = Arc::clone(permits).acquire_owned().await.ok(),
-                }
+            call.read_barrier().await?;
+            let view = call.cluster_view().await?;
+            let mut response = handler(&view, &request, &call.context);
+            let bytes = response.memory_bytes(call.context.version);
+            if !call.scope.memory.try_grow(bytes) {
+                drop(response);
+                call.reserve(bytes).await?;
+                response = handler(&view, &request, &call.context);
             }
+            call.response_framer().encode(&response)
         })
     }
 
-    /// Runs a handler in the group coordinator.
+    /// Runs a handler in the group coordinator, in one job.
     pub fn run_in_coordinator<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, Q::Response>,
     ) -> HandlerFuture<'_> {
         self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
-            let invocation = call.invoke_coordinator(&request, handler, is_large_response);
-            let (response, _permit) = match with_coordinator_timeout(invocation).await {
-                Ok(result) => result,
-                Err(error) => (request.error_response(error), None),
+            let response =
+                with_coordinator_timeout(call.invoke_coordinator(&request, handler)).await;
+            call.encode_response(response.unwrap_or_else(|error| request.error_response(error)))
+                .await
+        })
+    }
+
+    /// Runs a handler that reads any number of groups, in as many jobs as it needs.
+    pub fn run_coordinator_read<Q: CoordinatorRequest, F>(
+        &self,
+        handler: fn(Self, Arc<Q>) -> F,
+    ) -> HandlerFuture<'_>
+    where
+        F: Future<Output = Result<Q::Response, GroupReadError>> + Send + 'static,
+    {
+        self.run_after_earlier_responses(move |call, request: Q| async move {
+            let request = Arc::new(request);
+            let read = async {
+                if Q::IS_LINEARIZABLE {
+                    with_coordinator_timeout(call.coordinator_barrier()).await?;
+                }
+                handler(call.clone(), Arc::clone(&request)).await
             };
-            call.encode_response(response).await
+            match read.await {
+                Ok(response) => call.encode_response(response).await,
+                Err(GroupReadError::Code(error)) => {
+                    call.encode_response(request.error_response(error)).await
+                }
+                Err(GroupReadError::Close(error)) => Err(error),
+            }
         })
     }
 
@@ -331,8 +420,7 @@ impl ApiCall {
     ) -> HandlerFuture<'_> {
         self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
-            let written =
-                async { call.invoke_coordinator(&request, handler, |_, _| false).await?.0.await };
+            let written = async { call.invoke_coordinator(&request, handler).await?.await };
             let response = with_coordinator_timeout(written).await;
             call.encode_response(response.unwrap_or_else(|error| request.error_response(error)))
                 .await
@@ -340,48 +428,58 @@ impl ApiCall {
     }
 
     /// Runs a handler in the group coordinator, and waits for the rebalance, which can take
-    /// minutes. If the broker shuts down first, no response is sent.
+    /// minutes. The request's memory is released before that. If the broker shuts down first, no
+    /// response is sent.
     pub fn run_rebalance<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, DelayedResponse<Q::Response>>,
     ) -> HandlerFuture<'_> {
         self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
-            let group = request.group().cloned().unwrap_or_default();
-            let rebalanced = async {
-                let id = group.clone();
-                let with_load_id = move |coordinator: &mut CoordinatorContext<'_>,
-                                         request: &_,
-                                         context: &_| {
+            let group = GroupId(request.group().map(|id| copy_str(id)).unwrap_or_default());
+            let id = group.clone();
+            let with_load_id =
+                move |coordinator: &mut CoordinatorContext<'_>, request: &_, context: &_| {
                     Ok((handler(coordinator, request, context)?, coordinator.group(&id)?.shard.id))
                 };
-                let ((pending, load_id), _) = with_coordinator_timeout(call.invoke_coordinator(
-                    &request,
-                    with_load_id,
-                    |_, _| false,
-                ))
-                .await?;
-                let response = pending.await.map_err(|_| ResponseError::NotCoordinator)?;
-                // The rebalance has completed only in memory. Respond once its write is applied,
-                // and only if the shard was not unloaded or reloaded in the meantime.
-                let written = call
-                    .server
-                    .broker
-                    .run_in_coordinator(move |coordinator| Ok(coordinator.group(&group)?.shard.id));
-                let is_same_load = with_coordinator_timeout(written).await?? == load_id;
-                if is_same_load { Ok(response) } else { Err(ResponseError::NotCoordinator) }
+            let started = with_coordinator_timeout(call.invoke_coordinator(&request, with_load_id));
+            let (pending, load_id) = match started.await {
+                Ok(started) => started,
+                Err(error) => return call.encode_response(request.error_response(error)).await,
             };
+            let framer = call.response_framer();
+            let [moved, unavailable] =
+                [ResponseError::NotCoordinator, ResponseError::CoordinatorNotAvailable]
+                    .map(|error| framer.encode(&request.error_response(error)));
+            let Self { server, scope, .. } = { call };
+            drop(request);
+            let moved_bytes = moved.iter().flatten().map(Response::memory_bytes).sum::<usize>();
+            scope.memory.resize(super::frame_memory_bytes(group.len() + moved_bytes));
+            let blocked = scope.memory.account().blocked(); // Later requests wait behind this one.
             let response = tokio::select! {
-                response = rebalanced => response,
-                () = call.server.wait_for_shutdown() => return Ok(None),
+                response = pending => response,
+                () = server.wait_for_shutdown() => return Ok(None),
             };
-            call.encode_response(response.unwrap_or_else(|error| request.error_response(error)))
-                .await
+            drop(blocked);
+            let Ok(response) = response else { return moved };
+            // The rebalance has completed only in memory. Respond once its write is applied, and
+            // only if the shard was not unloaded or reloaded in the meantime.
+            let written = server
+                .broker
+                .run_in_coordinator(move |coordinator| Ok(coordinator.group(&group)?.shard.id));
+            match with_coordinator_timeout(written).await.flatten() {
+                Ok(id) if id == load_id => framer.reserve_and_encode(&scope, &response).await,
+                Err(ResponseError::CoordinatorNotAvailable) => unavailable,
+                _ => moved,
+            }
         })
     }
 
-    /// Runs a handler in the coordinator and returns its result, with a response permit if the
-    /// result is large.
+    async fn coordinator_barrier(&self) -> Result<(), ResponseError> {
+        self.read_barrier().await.map(drop).map_err(|_| ResponseError::CoordinatorNotAvailable)
+    }
+
+    /// Runs a handler in the coordinator and returns its result.
     ///
     /// `NOT_COORDINATOR` and authorization errors are retried once after a read barrier, because
     /// the shard may have just been assigned or the permission just granted.
@@ -396,9 +494,7 @@ impl ApiCall {
         + Clone
         + Send
         + 'static,
-        is_large: fn(&T, i16) -> bool,
-    ) -> Result<(T, Option<OwnedSemaphorePermit>), ResponseError> {
-        let unavailable = |_| ResponseError::CoordinatorNotAvailable;
+    ) -> Result<T, ResponseError> {
         let image = self.server.broker.image();
         let authorizer = self.context.authorizer(&image);
         let mut needs_barrier = Q::IS_LINEARIZABLE
@@ -407,9 +503,8 @@ impl ApiCall {
                 .any(|(topic, index)| authorizer.log_name(topic, index).is_err());
         loop {
             if needs_barrier {
-                self.read_barrier().await.map_err(unavailable)?;
+                self.coordinator_barrier().await?;
             }
-            let permit = Arc::clone(&self.server.limits.response_permits).acquire_owned().await;
             let (request, context, handler) =
                 (Arc::clone(request), self.context.clone(), handler.clone());
             let invocation = self.server.broker.run_in_coordinator(move |coordinator| {
@@ -417,9 +512,7 @@ impl ApiCall {
                     context.authorizer(coordinator.broker().image()).authorize_group(group)?;
                     coordinator.group(group)?;
                 }
-                let value = handler(coordinator, &request, &context)?;
-                let permit = permit.ok().filter(|_| is_large(&value, context.version));
-                Ok((value, permit))
+                handler(coordinator, &request, &context)
             });
             match invocation.await? {
                 Err(
@@ -450,22 +543,16 @@ impl ApiCall {
         }))
     }
 
-    /// Encodes a response, and reserves memory for it until it is written.
+    /// Encodes a response once there is memory for it.
     ///
     /// # Errors
-    /// Returns [`CloseConnection`] if the response cannot be encoded.
-    pub async fn encode_response<A: Encodable + HeaderVersion>(&self, body: A) -> ResponseResult {
-        let Some(response) = self.response_framer().encode(&body)? else { return Ok(None) };
-        drop(body);
-        let memory = self.server.limits.response_memory.reserve(response.size_bytes).await;
-        Ok(Some(Response { memory, ..response }))
+    /// Returns [`CloseConnection`] if the response is too large or cannot be encoded.
+    pub async fn encode_response<A: Encodable + HeaderVersion + Send + Sync>(
+        &self,
+        body: A,
+    ) -> ResponseResult {
+        self.response_framer().reserve_and_encode(&self.scope, &body).await
     }
-}
-
-/// Returns whether a response is large enough to keep its permit. Small responses release it, since
-/// they may wait a long time for the journal.
-fn is_large_response(response: &impl Encodable, version: i16) -> bool {
-    !response.compute_size(version).is_ok_and(|bytes| bytes <= SMALL_FRAME_BYTES)
 }
 
 /// Fails a step of a group request with a retriable error after [`COORDINATOR_TIMEOUT`].
@@ -491,10 +578,23 @@ impl ResponseFramer {
     /// # Errors
     /// Returns [`CloseConnection`] if the body has a value that this version cannot encode.
     pub fn encode<A: Encodable + HeaderVersion>(self, body: &A) -> ResponseResult {
-        let mut out = self.write_header(A::header_version(self.version) > 0, 256);
+        let body_bytes = body.compute_size(self.version).unwrap_or(0);
+        let mut out = self.write_header(A::header_version(self.version) > 0, body_bytes);
         body.encode(&mut out, self.version)
             .map_err(|error| CloseConnection(format!("cannot encode response: {error}")))?;
         Self::finish(out, Vec::new())
+    }
+
+    /// Encodes a response. Half of the request's memory is meant for that; a larger response waits
+    /// for the rest.
+    async fn reserve_and_encode<A: Encodable + HeaderVersion>(
+        self,
+        scope: &RequestScope,
+        body: &A,
+    ) -> ResponseResult {
+        let bytes = body.compute_size(self.version).unwrap_or(0);
+        scope.memory.grow(bytes.saturating_sub(scope.memory.bytes() / 2)).await?;
+        self.encode(body)
     }
 
     /// Starts a frame with capacity for a body of `body_bytes` bytes.
@@ -518,6 +618,6 @@ impl ResponseFramer {
             .map_err(|_| CloseConnection("response size exceeds 2 GiB".into()))?;
         head[..4].copy_from_slice(&length.to_be_bytes());
         let frame = iter::once(FramePart::Bytes(head.freeze())).chain(rest).collect();
-        Ok(Some(Response { frame, size_bytes, memory: MemoryReservation::default() }))
+        Ok(Some(Response { frame, size_bytes }))
     }
 }

@@ -9,20 +9,22 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, GroupId,
 };
 
-use super::to_wire_string;
-use crate::api::call::{CoordinatorRequest, RequestContext};
+use super::{distinct, to_wire_string};
+use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::metadata::acls::Resource;
 
-#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
-pub(crate) fn handle(
-    coordinator: &mut CoordinatorContext<'_>,
-    request: &Arc<ConsumerGroupDescribeRequest>,
-    context: &RequestContext,
-) -> Result<ConsumerGroupDescribeResponse, ResponseError> {
-    let mut describe = |id: &GroupId| -> Result<_, ResponseError> {
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: Arc<ConsumerGroupDescribeRequest>,
+) -> Result<ConsumerGroupDescribeResponse, GroupReadError> {
+    let ids = distinct(request.group_ids.iter().cloned());
+    let describe = move |coordinator: &mut CoordinatorContext<'_>,
+                         context: &RequestContext,
+                         id: &GroupId|
+          -> Result<_, ResponseError> {
         context.authorizer(coordinator.broker().image()).authorize_group(id)?;
         let group = coordinator.group(id)?;
         let authorizer = context.authorizer(group.image);
@@ -43,11 +45,11 @@ pub(crate) fn handle(
         Ok(described
             .with_authorized_operations(authorizer.authorized_operations(Resource::Group(id))))
     };
-    let groups = request.group_ids.iter().map(|id| {
+    let groups = call.read_each_in_coordinator(ids, move |coordinator, context, id| {
         let failed = |error: ResponseError| DescribedGroup::default().with_error_code(error.code());
-        describe(id).unwrap_or_else(failed).with_group_id(id.clone())
+        describe(coordinator, context, id).unwrap_or_else(failed).with_group_id(id.clone())
     });
-    Ok(ConsumerGroupDescribeResponse::default().with_groups(groups.collect()))
+    Ok(ConsumerGroupDescribeResponse::default().with_groups(groups.await?))
 }
 
 /// Returns the description, or an error entry if a member uses a topic that the client is not
@@ -64,7 +66,7 @@ fn authorize_topics(described: DescribedGroup, authorizer: &Authorizer<'_>) -> D
         Ok(()) => described,
         Err(error) => DescribedGroup::default().with_error_code(error.code()).with_error_message(
             Some(to_wire_string(
-                "the group uses topics that the client is not permission to describe",
+                "the group uses topics that the client is not authorized to describe",
             )),
         ),
     }

@@ -49,7 +49,7 @@ pub(crate) async fn handle(
             )
         });
     }
-    let mut results = run_concurrently(changes).await;
+    let mut results = run_concurrently(call, changes).await?;
     results.extend(duplicates.iter().map(|name| {
         let reason = "duplicate topic name in request".into();
         topic_result(name, Err((ResponseError::InvalidRequest, reason)))

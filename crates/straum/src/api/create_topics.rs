@@ -8,6 +8,7 @@ use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
 use kafka_protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, TopicName};
+use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
 use uuid::Uuid;
 
@@ -46,7 +47,7 @@ pub(crate) async fn handle(
             created.unwrap_or_else(|(error, reason)| error_result(&topic.name, error, &reason))
         });
     }
-    let mut results = run_concurrently(creations).await;
+    let mut results = run_concurrently(call, creations).await?;
     let reason = "duplicate topic name in request";
     results.extend(
         duplicates.iter().map(|name| error_result(name, ResponseError::InvalidRequest, reason)),
@@ -135,7 +136,8 @@ fn validate_new_topic(
 fn describe_configs(configs: &TopicConfigs) -> Vec<CreatableTopicConfigs> {
     let described = CONFIG_DEFS.iter().filter(|def| configs.is_reported(def)).filter_map(|def| {
         let (value, source) = configs.value(def);
-        let described = CreatableTopicConfigs::default().with_name(to_wire_string(def.topic?));
+        let described =
+            CreatableTopicConfigs::default().with_name(StrBytes::from_static_str(def.topic?));
         Some(
             described
                 .with_value(Some(to_wire_string(&value)))

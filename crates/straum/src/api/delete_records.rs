@@ -28,7 +28,7 @@ pub(crate) async fn handle(
             truncations.push(move || truncate_partition(call, admin, &topic.name, partition));
         }
     }
-    let mut results = run_concurrently(truncations).await.into_iter();
+    let mut results = run_concurrently(call, truncations).await?.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, start)| {
             let index = partition.partition_index;

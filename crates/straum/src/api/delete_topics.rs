@@ -39,7 +39,7 @@ pub(crate) async fn handle(
             deleted.unwrap_or_else(|(error, _)| error_result(topic, error))
         });
     }
-    let mut results = run_concurrently(deletions).await;
+    let mut results = run_concurrently(call, deletions).await?;
     results.extend(duplicates.into_iter().map(|name| {
         let topic = DeleteTopicState::default().with_name(Some(name.clone()));
         error_result(&topic, ResponseError::InvalidRequest)

@@ -7,17 +7,16 @@ use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeA
 use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
 
 use super::{error_code_and_message, to_api_error, to_wire_string};
-use crate::api::call::RequestContext;
+use crate::api::call::{ClusterView, RequestContext};
 use crate::auth::authorizer::Authorizer;
-use crate::broker::Broker;
 use crate::metadata::acl_binding::{AccessControlEntry, AclBinding, AclBindingFilter};
 
 pub(crate) fn handle(
-    broker: &Broker,
+    view: &ClusterView,
     request: &DescribeAclsRequest,
     context: &RequestContext,
 ) -> DescribeAclsResponse {
-    let authorized = authorize_acl_request(&context.authorizer(broker.image()));
+    let authorized = authorize_acl_request(&context.authorizer(&view.image));
     if authorized.is_err() {
         let (error_code, message) = error_code_and_message(authorized);
         let response = DescribeAclsResponse::default().with_error_code(error_code);
@@ -33,7 +32,7 @@ pub(crate) fn handle(
         permission: request.permission_type,
     };
     let mut by_pattern = BTreeMap::<_, Vec<_>>::new();
-    for (AclBinding { resources, entry }, _) in broker.image().acls().matching_bindings(&filter) {
+    for (AclBinding { resources, entry }, _) in view.image.acls().matching_bindings(&filter) {
         by_pattern.entry(resources).or_default().push(to_acl_description(entry));
     }
     let resources = by_pattern.into_iter().map(|(resources, acls)| {

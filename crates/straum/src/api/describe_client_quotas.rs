@@ -9,19 +9,19 @@ use kafka_protocol::messages::{DescribeClientQuotasRequest, DescribeClientQuotas
 use kafka_protocol::protocol::StrBytes;
 
 use super::admin::ApiError;
-use super::call::{ApiCall, CloseConnection};
+use super::call::{ClusterView, RequestContext};
 use super::{error_code_and_message, to_api_error, to_wire_string};
 use crate::metadata::client_quotas::{EntityName, QuotaEntity, QuotaKind, QuotaRates};
 
 /// The name that each filtered entity type must have. `None` accepts any name, and the default.
 type Filter<'a> = BTreeMap<&'a str, Option<EntityName<'a>>>;
 
-pub(crate) async fn handle(
-    call: ApiCall,
-    request: DescribeClientQuotasRequest,
-) -> Result<DescribeClientQuotasResponse, CloseConnection> {
-    let image = call.read_barrier().await?;
-    let authorized = call.context.authorizer(&image).authorize_cluster().map_err(to_api_error);
+pub(crate) fn handle(
+    ClusterView { image, .. }: &ClusterView,
+    request: &DescribeClientQuotasRequest,
+    context: &RequestContext,
+) -> DescribeClientQuotasResponse {
+    let authorized = context.authorizer(image).authorize_cluster().map_err(to_api_error);
     let filter = authorized.and_then(|()| parse_filter(&request.components));
     let entries = filter.as_ref().ok().map(|filter| {
         let entities = image.client_quotas().entities();
@@ -29,10 +29,10 @@ pub(crate) async fn handle(
         matching.map(describe_entity).collect()
     });
     let (error_code, message) = error_code_and_message(filter.map(|_| ()));
-    Ok(DescribeClientQuotasResponse::default()
+    DescribeClientQuotasResponse::default()
         .with_error_code(error_code)
         .with_error_message(message)
-        .with_entries(entries))
+        .with_entries(entries)
 }
 
 fn parse_filter(components: &[ComponentData]) -> Result<Filter<'_>, ApiError> {

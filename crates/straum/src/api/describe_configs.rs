@@ -1,6 +1,7 @@
 //! `DescribeConfigs`: lists topic and broker configs, with their sources.
 
 use std::collections::HashSet;
+use std::mem;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
@@ -8,9 +9,10 @@ use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
+use kafka_protocol::protocol::StrBytes;
 
 use super::{to_api_error, to_wire_string};
-use crate::api::call::RequestContext;
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
@@ -33,12 +35,20 @@ enum ConfigResource<'a> {
     AllBrokers(&'a BrokerConfigs),
 }
 
-pub(crate) fn handle(
-    broker: &Broker,
-    request: &DescribeConfigsRequest,
-    context: &RequestContext,
-) -> DescribeConfigsResponse {
-    let describe = |resource: &DescribeConfigsResource| {
+pub(crate) async fn handle(
+    call: ApiCall,
+    mut request: DescribeConfigsRequest,
+) -> Result<DescribeConfigsResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let (mut resources, mut seen) = (mem::take(&mut request.resources), HashSet::new());
+    resources
+        .retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
+    for keys in resources.iter_mut().flat_map(|resource| &mut resource.configuration_keys) {
+        keys.sort_unstable();
+    }
+    let describe = move |broker: &Broker,
+                         context: &RequestContext,
+                         resource: &DescribeConfigsResource| {
         let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone());
@@ -50,22 +60,19 @@ pub(crate) fn handle(
                 return result.with_error_message(Some(to_wire_string(&reason)));
             }
         };
-        let mut configs: Vec<_> =
-            CONFIG_DEFS.iter().filter_map(|def| describe_config(&resolved, def, request)).collect();
+        let mut configs: Vec<_> = CONFIG_DEFS
+            .iter()
+            .filter_map(|def| describe_config(&resolved, def, &request))
+            .collect();
         if let ConfigResource::Broker(_) = resolved {
             configs.extend(broker_identity_configs(broker, context));
         }
         if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
-            configs.retain(|config| keys.contains(&config.name));
+            configs.retain(|config| keys.binary_search(&config.name).is_ok());
         }
         result.with_configs(configs)
     };
-    let mut seen = HashSet::new();
-    let is_first_occurrence = |resource: &&DescribeConfigsResource| {
-        seen.insert((resource.resource_type, resource.resource_name.clone()))
-    };
-    let results = request.resources.iter().filter(is_first_occurrence).map(describe).collect();
-    DescribeConfigsResponse::default().with_results(results)
+    Ok(DescribeConfigsResponse::default().with_results(call.read_each(resources, describe).await?))
 }
 
 fn resolve_resource<'a>(
@@ -141,7 +148,7 @@ fn describe_config(
         _ => config_source_code(source),
     };
     let mut described = DescribeConfigsResourceResult::default()
-        .with_name(to_wire_string(name))
+        .with_name(StrBytes::from_static_str(name))
         .with_value(Some(to_wire_string(&value)))
         .with_read_only(matches!(def.effect, ConfigEffect::ReadOnly(_)))
         .with_config_source(source_code)

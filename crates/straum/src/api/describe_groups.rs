@@ -7,19 +7,21 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
-use super::to_wire_string;
-use crate::api::call::{CoordinatorRequest, RequestContext};
+use super::{distinct, to_wire_string};
+use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::metadata::acls::Resource;
 
-#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
-pub(crate) fn handle(
-    coordinator: &mut CoordinatorContext<'_>,
-    request: &Arc<DescribeGroupsRequest>,
-    context: &RequestContext,
-) -> Result<DescribeGroupsResponse, ResponseError> {
-    let mut describe = |id: &GroupId| -> Result<_, ResponseError> {
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: Arc<DescribeGroupsRequest>,
+) -> Result<DescribeGroupsResponse, GroupReadError> {
+    let ids = distinct(request.groups.iter().cloned());
+    let describe = move |coordinator: &mut CoordinatorContext<'_>,
+                         context: &RequestContext,
+                         id: &GroupId|
+          -> Result<_, ResponseError> {
         context.authorizer(coordinator.broker().image()).authorize_group(id)?;
         let group = coordinator.group(id)?;
         let described = match group.groups.get(id) {
@@ -35,11 +37,11 @@ pub(crate) fn handle(
         let operations = context.authorizer(group.image).authorized_operations(Resource::Group(id));
         Ok(described.with_authorized_operations(operations))
     };
-    let groups = request.groups.iter().map(|id| {
+    let groups = call.read_each_in_coordinator(ids, move |coordinator, context, id| {
         let failed = |error: ResponseError| DescribedGroup::default().with_error_code(error.code());
-        describe(id).unwrap_or_else(failed).with_group_id(id.clone())
+        describe(coordinator, context, id).unwrap_or_else(failed).with_group_id(id.clone())
     });
-    Ok(DescribeGroupsResponse::default().with_groups(groups.collect()))
+    Ok(DescribeGroupsResponse::default().with_groups(groups.await?))
 }
 
 impl CoordinatorRequest for DescribeGroupsRequest {

@@ -3,57 +3,63 @@
 
 use std::collections::{HashMap, HashSet};
 
+use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 use kafka_protocol::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse, TopicName};
 
 use super::{saturating_i64, to_wire_string};
-use crate::api::call::RequestContext;
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::Broker;
 use crate::metadata::topics::Topic;
 
-pub(crate) fn handle(
-    broker: &Broker,
-    request: &DescribeLogDirsRequest,
-    context: &RequestContext,
-) -> DescribeLogDirsResponse {
-    let all_topics = match context.authorizer(broker.image()).all_topics() {
-        Ok(all_topics) => all_topics,
-        Err(error) => return DescribeLogDirsResponse::default().with_error_code(error.code()),
+/// The memory of a topic's entry in the list of topics to describe, in bytes.
+const TOPIC_BYTES: usize = 256;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: DescribeLogDirsRequest,
+) -> Result<DescribeLogDirsResponse, CloseConnection> {
+    call.expect_elements(usize::MAX); // It visits every topic.
+    let image = call.read_barrier().await?;
+    let authorizer = call.context.authorizer(&image);
+    let all_topics: Vec<_> = match authorizer.all_topics() {
+        Ok(all_topics) => all_topics.collect(),
+        Err(error) => return Ok(DescribeLogDirsResponse::default().with_error_code(error.code())),
     };
-    let topics = match &request.topics {
-        None => all_topics.map(|topic| describe_topic(broker, topic, |_| true)).collect(),
-        Some(requested) => {
-            let names: HashSet<&str> =
-                requested.iter().map(|requested| &**requested.topic).collect();
-            let found = all_topics.filter(|topic| names.contains(&*topic.name)).take(names.len());
-            let mut found: HashMap<_, _> = found.map(|topic| (&*topic.name, topic)).collect();
-            let described = requested.iter().filter_map(|requested| {
-                let topic = found.remove(&**requested.topic)?; // A duplicate topic is described once.
-                let partitions: HashSet<_> = requested.partitions.iter().copied().collect();
-                Some(describe_topic(broker, topic, |index| partitions.contains(&index)))
-            });
-            described.collect()
-        }
-    };
+    call.reserve(all_topics.len() * TOPIC_BYTES).await?;
+    let mut requested = request.topics.map(|topics| {
+        let partitions = |topic: DescribableLogDirTopic| {
+            (topic.topic.to_string(), HashSet::from_iter(topic.partitions))
+        };
+        topics.into_iter().map(partitions).collect::<HashMap<_, HashSet<_>>>()
+    });
+    let topics = all_topics.into_iter().filter_map(|topic| match &mut requested {
+        None => Some((topic.clone(), None)),
+        Some(requested) => Some((topic.clone(), Some(requested.remove(&*topic.name)?))),
+    });
+    let topics = call.read_each(topics.collect(), describe_topic).await?;
+    let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let dir = DescribeLogDirsResult::default()
-        .with_log_dir(to_wire_string(&broker.data_dir().to_string_lossy()))
+        .with_log_dir(to_wire_string(&data_dir.to_string_lossy()))
         .with_topics(topics);
-    let dir = match rustix::fs::statvfs(broker.data_dir()) {
+    let dir = match rustix::fs::statvfs(&data_dir) {
         Ok(disk) => dir
             .with_total_bytes(saturating_i64(disk.f_frsize.saturating_mul(disk.f_blocks)))
             .with_usable_bytes(saturating_i64(disk.f_frsize.saturating_mul(disk.f_bavail))),
         Err(_) => dir, // The default of -1 means unknown.
     };
-    DescribeLogDirsResponse::default().with_results(vec![dir])
+    Ok(DescribeLogDirsResponse::default().with_results(vec![dir]))
 }
 
 fn describe_topic(
     broker: &Broker,
-    topic: &Topic,
-    is_requested: impl Fn(i32) -> bool,
+    _: &RequestContext,
+    (topic, requested): &(Topic, Option<HashSet<i32>>),
 ) -> DescribeLogDirsTopic {
+    let is_requested =
+        |index| requested.as_ref().is_none_or(|requested| requested.contains(&index));
     let partitions = (0..)
         .zip(topic.logs.iter())
         .filter(|(index, _)| is_requested(*index) && broker.is_partition_leader(topic, *index));

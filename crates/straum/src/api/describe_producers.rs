@@ -1,37 +1,47 @@
 //! `DescribeProducers`: lists a partition's idempotent producers and the start offsets of their
 //! open transactions.
 
+use std::collections::HashSet;
+
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
 };
-use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersResponse};
+use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersResponse, TopicName};
 use straum_engine::LogProducer;
 
 use super::saturating_i64;
 use super::transactional::producer_to_wire;
-use crate::api::call::RequestContext;
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::Broker;
 
-pub(crate) fn handle(
-    broker: &Broker,
-    request: &DescribeProducersRequest,
-    context: &RequestContext,
-) -> DescribeProducersResponse {
-    let topics = request.topics.iter().map(|topic| {
-        let partitions = topic.partition_indexes.iter().map(|partition| {
-            let response = PartitionResponse::default().with_partition_index(*partition);
-            let log = match context.authorizer(broker.image()).log_name(&topic.name, *partition) {
-                Ok(log) => log,
-                Err(error) => return response.with_error_code(error.code()),
-            };
-            let producers =
-                broker.engine().producers(log).map(|producer| describe_producer(&producer));
-            response.with_active_producers(producers.collect())
-        });
-        let partitions = partitions.collect();
-        TopicResponse::default().with_name(topic.name.clone()).with_partitions(partitions)
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: DescribeProducersRequest,
+) -> Result<DescribeProducersResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let mut seen = HashSet::new();
+    let topics = request.topics.into_iter().map(|mut topic| {
+        topic.partition_indexes.retain(|index| seen.insert((topic.name.clone(), *index)));
+        (topic.name, topic.partition_indexes)
     });
-    DescribeProducersResponse::default().with_topics(topics.collect())
+    let describe = |broker: &Broker, context: &RequestContext, topic: &TopicName, index: &i32| {
+        let response = PartitionResponse::default().with_partition_index(*index);
+        match context.authorizer(broker.image()).log_name(topic, *index) {
+            Ok(log) => response.with_active_producers(
+                broker
+                    .engine()
+                    .producers(log)
+                    .map(|producer| describe_producer(&producer))
+                    .collect(),
+            ),
+            Err(error) => response.with_error_code(error.code()),
+        }
+    };
+    let topics = call.read_each_partition(topics, describe).await?;
+    let topics = topics.map(|(name, partitions)| {
+        TopicResponse::default().with_name(name).with_partitions(partitions)
+    });
+    Ok(DescribeProducersResponse::default().with_topics(topics.collect()))
 }
 
 fn describe_producer(state: &LogProducer) -> ProducerState {

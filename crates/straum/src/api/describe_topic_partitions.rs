@@ -10,9 +10,8 @@ use kafka_protocol::messages::{
 
 use super::metadata::replica_ids;
 use super::to_wire_string;
-use crate::api::call::RequestContext;
+use crate::api::call::{ClusterView, RequestContext};
 use crate::auth::authorizer::Authorizer;
-use crate::broker::Broker;
 use crate::metadata::acls::Resource;
 use crate::metadata::nodes::Node;
 
@@ -20,7 +19,7 @@ use crate::metadata::nodes::Node;
 const MAX_PARTITIONS_PER_PAGE: usize = 2_000;
 
 pub(crate) fn handle(
-    broker: &Broker,
+    view: &ClusterView,
     request: &DescribeTopicPartitionsRequest,
     context: &RequestContext,
 ) -> DescribeTopicPartitionsResponse {
@@ -28,9 +27,11 @@ pub(crate) fn handle(
         Some(cursor) => (cursor.topic_name.to_string(), cursor.partition_index),
         None => (String::new(), 0),
     };
-    let authorizer = context.authorizer(broker.image());
+    let authorizer = context.authorizer(&view.image);
     let mut names: Vec<String> = if request.topics.is_empty() {
-        authorizer.topics_from(&start_topic).map(|topic| topic.name.to_string()).collect()
+        // Every topic has a partition, and one more topic becomes the cursor.
+        let topics = authorizer.topics_from(&start_topic).take(MAX_PARTITIONS_PER_PAGE + 2);
+        topics.map(|topic| topic.name.to_string()).collect()
     } else {
         request.topics.iter().map(|topic| topic.name.to_string()).collect()
     };
@@ -38,7 +39,6 @@ pub(crate) fn handle(
     names.dedup();
     let limit = usize::try_from(request.response_partition_limit).unwrap_or(0);
     let mut remaining = limit.clamp(1, MAX_PARTITIONS_PER_PAGE);
-    let nodes = broker.live_nodes(&context.client);
     let mut response = DescribeTopicPartitionsResponse::default();
     for name in names.into_iter().filter(|name| *name >= start_topic) {
         let first_partition =
@@ -47,7 +47,7 @@ pub(crate) fn handle(
             let cursor = Cursor::default().with_topic_name(TopicName(to_wire_string(&name)));
             return response.with_next_cursor(Some(cursor.with_partition_index(first_partition)));
         }
-        let topic = describe_topic(&authorizer, &nodes, &name, first_partition, remaining);
+        let topic = describe_topic(&authorizer, &view.nodes, &name, first_partition, remaining);
         remaining -= topic.partitions.len();
         let next = first_partition + i32::try_from(topic.partitions.len()).unwrap_or(0);
         response.topics.push(topic);

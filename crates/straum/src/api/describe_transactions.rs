@@ -10,27 +10,25 @@ use kafka_protocol::messages::{
 };
 
 use super::transactional::{producer_to_wire, transaction_state_name};
-use super::{saturating_i64, to_wire_string};
-use crate::api::call::RequestContext;
-use crate::auth::authorizer::Authorizer;
+use super::{distinct, saturating_i64, to_wire_string};
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::Broker;
 
-pub(crate) fn handle(
-    broker: &Broker,
-    request: &DescribeTransactionsRequest,
-    context: &RequestContext,
-) -> DescribeTransactionsResponse {
-    let authorizer = context.authorizer(broker.image());
-    let states =
-        request.transactional_ids.iter().map(|id| describe_transaction(broker, &authorizer, id));
-    DescribeTransactionsResponse::default().with_transaction_states(states.collect())
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: DescribeTransactionsRequest,
+) -> Result<DescribeTransactionsResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let states = call.read_each(distinct(request.transactional_ids), describe_transaction).await?;
+    Ok(DescribeTransactionsResponse::default().with_transaction_states(states))
 }
 
 fn describe_transaction(
     broker: &Broker,
-    authorizer: &Authorizer<'_>,
+    context: &RequestContext,
     id: &TransactionalId,
 ) -> TransactionState {
+    let authorizer = context.authorizer(broker.image());
     let described = TransactionState::default().with_transactional_id(id.clone());
     if let Err(error) = authorizer.authorize_transactional_id(id) {
         return described.with_error_code(error.code());

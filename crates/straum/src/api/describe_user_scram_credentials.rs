@@ -12,19 +12,18 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 
 use super::{error_code_and_message, to_wire_string};
-use crate::api::call::RequestContext;
-use crate::broker::Broker;
+use crate::api::call::{ClusterView, RequestContext};
 use crate::metadata::credentials::{ScramMechanism, ScramUsers};
 
 pub(crate) fn handle(
-    broker: &Broker,
+    view: &ClusterView,
     request: &DescribeUserScramCredentialsRequest,
     context: &RequestContext,
 ) -> DescribeUserScramCredentialsResponse {
-    if let Err(error) = context.authorizer(broker.image()).authorize_cluster() {
+    if let Err(error) = context.authorizer(&view.image).authorize_cluster() {
         return DescribeUserScramCredentialsResponse::default().with_error_code(error.code());
     }
-    let users = broker.image().users();
+    let users = view.image.users();
     let mut requested = BTreeMap::<StrBytes, usize>::new();
     for user in request.users.iter().flatten() {
         *requested.entry(user.name.clone()).or_default() += 1;

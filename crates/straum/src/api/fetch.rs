@@ -6,10 +6,11 @@
 
 mod response;
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::{FetchRequest, FetchResponse, TopicName};
@@ -19,18 +20,19 @@ use uuid::Uuid;
 
 use super::{READ_COMMITTED, saturating_i64};
 use crate::api::call::{
-    ApiCall, CloseConnection, PendingResponse, RequestContext, Response, ResponseFramer,
-    ResponseResult, ready_response,
+    ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseResult, ready_response,
 };
 use crate::api::redirect::MovedPartitions;
 use crate::api::remote_prefetch;
-use crate::api::server::ServerState;
 use crate::api::throttle::{self, Quota};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 use crate::broker::delayed_fetches::DelayedFetch;
-use crate::broker::handle::run_blocking;
+use crate::broker::handle::{BrokerError, run_blocking};
 use crate::broker::health::StorageHealth;
+use crate::broker::jobs::RequestScope;
+use crate::convert::lossless_cast;
+use crate::limits::memory::READ_THREAD_BYTES;
 use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
@@ -45,6 +47,15 @@ const MAX_WAIT: Duration = Duration::from_mins(1);
 
 /// The maximum size of the records in a response, in bytes. The first batch may exceed it.
 const MAX_FETCH_BYTES: u64 = 16 * 1024 * 1024;
+
+/// The size of the records in a response while memory is scarce, in bytes.
+const MIN_FETCH_BYTES: usize = 16 * 1024;
+
+/// The number of topics and partitions that one job plans.
+const MAX_ELEMENTS_PER_JOB: usize = 1_000;
+
+/// The maximum number of partitions that a request reads from object storage at once.
+const MAX_REMOTE_READS: usize = 128;
 
 /// The fetch result for a partition. `R` is a planned read until the read has run, and the located
 /// batches afterward.
@@ -78,15 +89,28 @@ struct Fetch {
     request: FetchRequest,
     context: RequestContext,
     moved: Option<MovedPartitions>,
+    scope: Arc<RequestScope>,
 }
 
-/// The reads that a response needs, or a delayed fetch that waits for more records.
+/// The reads that a response needs. A request for many partitions is planned in several jobs.
 struct FetchPlan {
+    fetch: Arc<Fetch>,
+    /// The planned topics. The last one may be incomplete.
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
+    share_bytes: usize,
+    max_bytes: u64,
+    budget: ReadBudget,
     /// The largest `max.message.bytes` among the topics.
     max_batch_bytes: usize,
-    /// The delayed fetch to wait for if there are too few records. `topics` is then empty.
+    may_wait: bool,
+    /// Whether an error must be confirmed by a linearizable read. The client may have seen newer
+    /// state on another broker, or the cause of the error may not be durable yet.
+    has_unconfirmed_error: bool,
+    /// The delayed fetch to wait for, as long as there are too few records.
     delayed: Option<Arc<DelayedFetch>>,
+    /// The memory that is reserved for the records, and that they need, in bytes.
+    reserved_bytes: usize,
+    needed_bytes: usize,
 }
 
 pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
@@ -105,37 +129,74 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     throttle::limit_fetch(call, &image, &mut request);
     let has_quotas = !image.client_quotas().is_empty();
     let moved = find_moved_partitions(call, &image, &request);
-    let fetch = Arc::new(Fetch { request, context: call.context.clone(), moved });
-    let plan_locally = |call: &ApiCall, fetch: &Arc<Fetch>, image: Arc<MetadataImage>, may_wait| {
-        let fetch = Arc::clone(fetch);
-        call.server.broker.read_local(move |broker| plan_fetch(broker, &image, &fetch, may_wait))
-    };
-    let mut pending_plan = plan_locally(call, &fetch, image, true);
+    let (context, scope) = (call.context.clone(), Arc::clone(&call.scope));
+    let fetch = Arc::new(Fetch { request, context, moved, scope });
+    let first_job = plan_locally(
+        call,
+        FetchPlan::new(&fetch, true, call.scope.memory.fair_share_bytes()),
+        image,
+    );
     let call = call.clone();
     Ok(Box::pin(async move {
-        let mut may_wait = true;
+        let (mut plan, mut may_wait, mut is_linearizable) = (first_job.await?, true, false);
+        let memory = &call.scope.memory;
         loop {
-            let mut fetch_plan = pending_plan.await?;
-            if fetch_plan.needs_linearizable_read() {
-                let fetch = Arc::clone(&fetch);
-                let replan =
-                    move |broker: &Broker| plan_fetch(broker, broker.image(), &fetch, may_wait);
-                fetch_plan = call.server.broker.read(replan).await?;
+            while !plan.is_complete() {
+                plan = plan_next(&call, plan, is_linearizable).await?;
             }
-            let Some(delayed) = fetch_plan.delayed.take() else {
-                if has_quotas {
-                    return Box::pin(respond_within_quota(&call, fetch_plan)).await;
-                }
-                return read_and_encode_response(&call.server, call.response_framer(), fetch_plan)
-                    .await;
-            };
-            may_wait = tokio::select! {
-                woken = timeout_at(deadline, delayed.wait()) => woken.is_ok(),
-                () = call.server.wait_for_shutdown() => false,
-            };
-            pending_plan = plan_locally(&call, &fetch, call.fresh_image().await?, may_wait);
+            let (mut share_bytes, mut reserved_bytes) = (None, 0);
+            if plan.has_unconfirmed_error && !is_linearizable {
+                drop(plan);
+                Box::pin(call.read_barrier()).await?;
+                is_linearizable = true;
+            } else if let Some(delayed) = plan.delayed.take() {
+                drop(plan);
+                let _blocked = memory.account().blocked();
+                may_wait = tokio::select! {
+                    woken = timeout_at(deadline, delayed.wait()) => woken.is_ok(),
+                    () = call.server.wait_for_shutdown() => false,
+                };
+                is_linearizable = false;
+            } else if plan.needed_bytes > plan.reserved_bytes {
+                (share_bytes, reserved_bytes) = (Some(plan.share_bytes), plan.needed_bytes);
+                drop(plan); // It would keep records in memory.
+                call.reserve(reserved_bytes).await?;
+            } else if has_quotas {
+                return Box::pin(respond_within_quota(&call, plan)).await;
+            } else {
+                return read_and_encode_response(&call, plan).await;
+            }
+            plan = FetchPlan::new(
+                &fetch,
+                may_wait,
+                share_bytes.unwrap_or_else(|| memory.fair_share_bytes()),
+            );
+            plan.reserved_bytes = reserved_bytes;
+            plan = plan_next(&call, plan, is_linearizable).await?;
         }
     }))
+}
+
+/// Plans the next partitions against the published image, which is durable.
+fn plan_locally(
+    call: &ApiCall,
+    plan: Box<FetchPlan>,
+    image: Arc<MetadataImage>,
+) -> impl Future<Output = Result<Box<FetchPlan>, BrokerError>> + use<> {
+    call.server.broker.read_local(move |broker| plan.plan_partitions(broker, &image))
+}
+
+async fn plan_next(
+    call: &ApiCall,
+    plan: Box<FetchPlan>,
+    is_linearizable: bool,
+) -> Result<Box<FetchPlan>, CloseConnection> {
+    if is_linearizable {
+        let planned =
+            call.server.broker.read_applied(|broker| plan.plan_partitions(broker, broker.image()));
+        return Ok(planned.await?);
+    }
+    Ok(plan_locally(call, plan, call.fresh_image().await?).await?)
 }
 
 /// Returns the partitions that should be read from a new broker. A consumer with a rack chooses by
@@ -155,94 +216,180 @@ fn find_moved_partitions(
 }
 
 impl FetchPlan {
-    /// Returns whether the plan has an error that must be confirmed by a linearizable read. The
-    /// client may have seen newer state on another broker, or the cause of the error may not be
-    /// durable yet.
-    fn needs_linearizable_read(&self) -> bool {
-        let mut partitions = self.topics.iter().flat_map(|topic| &topic.partitions);
-        partitions.any(|partition| {
-            matches!(
-                partition.error,
-                Some(
-                    ResponseError::OffsetOutOfRange
-                        | ResponseError::TopicAuthorizationFailed
-                        | ResponseError::UnknownTopicId
-                        | ResponseError::UnknownTopicOrPartition
-                )
-            )
+    /// Starts a plan whose records take about `share_bytes` of memory at most.
+    fn new(fetch: &Arc<Fetch>, may_wait: bool, share_bytes: usize) -> Box<Self> {
+        let request = &fetch.request;
+        let max_bytes = u64::try_from(request.max_bytes).unwrap_or(0).min(MAX_FETCH_BYTES);
+        let max_bytes = max_bytes.min((share_bytes / 2).max(MIN_FETCH_BYTES) as u64);
+        Box::new(Self {
+            fetch: Arc::clone(fetch),
+            topics: Vec::with_capacity(request.topics.len()),
+            max_bytes,
+            budget: ReadBudget::new(max_bytes, 0),
+            max_batch_bytes: 0,
+            may_wait: may_wait && request.max_wait_ms > 0,
+            has_unconfirmed_error: false,
+            delayed: None,
+            share_bytes,
+            reserved_bytes: 0,
+            needed_bytes: 0,
         })
     }
-}
 
-/// Plans the reads for a request. Delays the request instead if there are too few records and
-/// `may_wait` is set.
-fn plan_fetch(
-    broker: &Broker,
-    image: &MetadataImage,
-    Fetch { request, context, moved }: &Fetch,
-    may_wait: bool,
-) -> FetchPlan {
-    let max_bytes = u64::try_from(request.max_bytes).unwrap_or(0).min(MAX_FETCH_BYTES);
-    let mut budget = ReadBudget::new(max_bytes, 0);
-    let is_read_committed = request.isolation_level == READ_COMMITTED;
-    let mut max_batch_bytes = 0;
-    let nodes =
-        if request.rack_id.is_empty() { Vec::new() } else { broker.live_nodes(&context.client) };
-    let authorizer = context.authorizer(image);
-    let topics = request.topics.iter().map(|requested| {
-        let topic = find_topic(&authorizer, requested, context.version);
-        let batch_bytes = topic.map_or(0, |topic| topic.configs.max_message_bytes());
-        max_batch_bytes = max_batch_bytes.max(batch_bytes);
-        let partitions = requested.partitions.iter().map(|partition| {
-            let log = topic.and_then(|topic| {
-                if moved.as_ref().is_some_and(|it| it.contains(&(topic.id, partition.partition))) {
-                    return Err(ResponseError::NotLeaderOrFollower);
-                }
-                topic.log_name(partition.partition).ok_or(ResponseError::UnknownTopicOrPartition)
-            });
-            let id = topic.map_or(Uuid::nil(), |topic| topic.id);
-            let replica = preferred_read_replica(&nodes, &request.rack_id, id, partition.partition);
-            plan_partition(broker.engine(), log, partition, replica, is_read_committed, &mut budget)
-        });
-        let partitions = partitions.collect();
-        TopicFetchResult { name: requested.topic.clone(), id: requested.topic_id, partitions }
-    });
-    let topics: Vec<_> = topics.collect();
-    let planned_bytes = max_bytes - budget.remaining_bytes();
-    let min_bytes = u64::try_from(request.min_bytes).unwrap_or(0).min(max_bytes);
-    let mut partitions = topics.iter().flat_map(|topic| &topic.partitions);
-    let must_respond_now = partitions
-        .any(|partition| partition.error.is_some() || partition.preferred_replica.is_some());
-    if !may_wait || must_respond_now || planned_bytes >= min_bytes || request.max_wait_ms <= 0 {
-        return FetchPlan { topics, max_batch_bytes, delayed: None };
+    /// Returns the number of partitions to read from object storage at once.
+    fn remote_reads(&self) -> usize {
+        (self.share_bytes / 2 / READ_THREAD_BYTES).clamp(1, MAX_REMOTE_READS)
     }
-    let delayed = delay_fetch(broker, image, request, context, min_bytes - planned_bytes);
-    FetchPlan { topics: Vec::new(), max_batch_bytes, delayed: Some(delayed) }
+
+    /// Returns the indexes of the next topic and partition to plan.
+    fn position(&self) -> (usize, usize) {
+        match self.topics.split_last() {
+            Some((last, before))
+                if last.partitions.len()
+                    < self.fetch.request.topics[before.len()].partitions.len() =>
+            {
+                (before.len(), last.partitions.len())
+            }
+            _ => (self.topics.len(), 0),
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.position().0 == self.fetch.request.topics.len()
+    }
+
+    /// Plans the reads of the next partitions, and waits for them if there are too few records.
+    fn plan_partitions(mut self: Box<Self>, broker: &Broker, image: &MetadataImage) -> Box<Self> {
+        let fetch = Arc::clone(&self.fetch);
+        let Fetch { request, context, moved, .. } = &*fetch;
+        let is_read_committed = request.isolation_level == READ_COMMITTED;
+        let nodes = if request.rack_id.is_empty() {
+            Vec::new()
+        } else {
+            broker.live_nodes(&context.client)
+        };
+        let authorizer = context.authorizer(image);
+        let (mut logs, mut remaining) = (Vec::new(), MAX_ELEMENTS_PER_JOB);
+        while remaining > 0 && !self.is_complete() {
+            let (index, first) = self.position();
+            let requested = &request.topics[index];
+            if first == 0 {
+                let (name, id) = (requested.topic.clone(), requested.topic_id);
+                let partitions = Vec::with_capacity(requested.partitions.len());
+                self.topics.push(TopicFetchResult { name, id, partitions });
+            }
+            let topic = find_topic(&authorizer, requested, context.version);
+            let batch_bytes = topic.map_or(0, |topic| topic.configs.max_message_bytes());
+            self.max_batch_bytes = self.max_batch_bytes.max(batch_bytes);
+            for partition in requested.partitions[first..].iter().take(remaining) {
+                let log = topic.and_then(|topic| {
+                    if moved
+                        .as_ref()
+                        .is_some_and(|it| it.contains(&(topic.id, partition.partition)))
+                    {
+                        return Err(ResponseError::NotLeaderOrFollower);
+                    }
+                    topic
+                        .log_name(partition.partition)
+                        .ok_or(ResponseError::UnknownTopicOrPartition)
+                });
+                let id = topic.map_or(Uuid::nil(), |topic| topic.id);
+                let replica =
+                    preferred_read_replica(&nodes, &request.rack_id, id, partition.partition);
+                let planned = plan_partition(
+                    broker.engine(),
+                    log,
+                    partition,
+                    replica,
+                    is_read_committed,
+                    &mut self.budget,
+                );
+                self.may_wait &= planned.error.is_none() && planned.preferred_replica.is_none();
+                self.has_unconfirmed_error |= planned.error.is_some_and(may_be_stale);
+                logs.extend(log.ok().filter(|_| self.missing_bytes() > 0));
+                self.topics[index].partitions.push(planned);
+                remaining -= 1;
+            }
+            remaining = remaining.saturating_sub(1);
+        }
+        if self.missing_bytes() > 0 {
+            self.delay(broker, &logs);
+        } else {
+            self.delayed = None;
+            if self.is_complete() {
+                self.reserve_memory();
+            }
+        }
+        self
+    }
+
+    /// Returns how many more bytes the request waits for.
+    fn missing_bytes(&self) -> u64 {
+        let min_bytes =
+            u64::try_from(self.fetch.request.min_bytes).unwrap_or(0).min(self.max_bytes);
+        let planned_bytes = self.max_bytes - self.budget.remaining_bytes();
+        if self.may_wait { min_bytes.saturating_sub(planned_bytes) } else { 0 }
+    }
+
+    /// Waits for these logs to grow. If an open transaction holds back records, any append wakes
+    /// the fetch, because those records may already be enough.
+    fn delay(&mut self, broker: &Broker, logs: &[&str]) {
+        let bounds = || logs.iter().filter_map(|log| broker.engine().bounds(log));
+        let is_growing = bounds().any(|log| log.next_offset > log.high_watermark);
+        let has_open_transaction = self.fetch.request.isolation_level == READ_COMMITTED
+            && bounds().any(|log| log.last_stable_offset < log.high_watermark);
+        let missing_bytes = if has_open_transaction { 1 } else { self.missing_bytes() };
+        let delayed = self.delayed.get_or_insert_with(DelayedFetch::new);
+        broker.delayed_fetches().add(delayed, logs.iter().copied(), missing_bytes, is_growing);
+    }
+
+    fn reads(&self) -> impl Iterator<Item = &TransactionalReadPlan> {
+        let partitions = self.topics.iter().flat_map(|topic| &topic.partitions);
+        partitions.filter_map(|partition| partition.records.as_ref())
+    }
+
+    /// Reserves the memory for the planned records if that is possible at once. Otherwise drops
+    /// them, since the request may wait long behind others on its connection.
+    fn reserve_memory(&mut self) {
+        let (mut bytes, mut remote_reads, mut is_size_known) = (0, 0, true);
+        for read in self.reads() {
+            // Records from storage are copied into the response.
+            bytes +=
+                lossless_cast::<_, usize>(read.records.size_bytes()) << u8::from(read.needs_io());
+            remote_reads += usize::from(read.is_remote());
+            is_size_known &= read.records.is_size_known();
+        }
+        if !is_size_known {
+            bytes = bytes.max(self.max_batch_bytes); // The first batch may exceed the limit.
+        }
+        let memory = &self.fetch.scope.memory;
+        bytes += remote_reads.min(self.remote_reads()) * READ_THREAD_BYTES;
+        self.needed_bytes = bytes.min(self.reserved_bytes.midpoint(memory.max_growth_bytes()));
+        if memory.try_grow(self.needed_bytes.saturating_sub(self.reserved_bytes)) {
+            self.reserved_bytes = self.reserved_bytes.max(self.needed_bytes);
+        } else {
+            let partitions = self.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+            partitions.for_each(|partition| partition.records = None);
+        }
+    }
 }
 
-/// Delays a fetch until its logs have grown by `missing_bytes`. If an open transaction holds back
-/// records, any append wakes the fetch, because those records may already be enough.
-fn delay_fetch(
-    broker: &Broker,
-    image: &MetadataImage,
-    request: &FetchRequest,
-    context: &RequestContext,
-    missing_bytes: u64,
-) -> Arc<DelayedFetch> {
-    let authorizer = context.authorizer(image);
-    let logs = request.topics.iter().filter_map(|requested| {
-        let topic = find_topic(&authorizer, requested, context.version).ok()?;
-        Some(
-            requested.partitions.iter().filter_map(|partition| topic.log_name(partition.partition)),
-        )
-    });
-    let logs: Vec<_> = logs.flatten().collect();
-    let bounds = || logs.iter().filter_map(|log| broker.engine().bounds(log));
-    let is_growing = bounds().any(|log| log.next_offset > log.high_watermark);
-    let has_open_transaction = request.isolation_level == READ_COMMITTED
-        && bounds().any(|log| log.last_stable_offset < log.high_watermark);
-    let missing_bytes = if has_open_transaction { 1 } else { missing_bytes };
-    broker.delayed_fetches().add(logs.iter().copied(), missing_bytes, is_growing)
+impl Drop for FetchPlan {
+    fn drop(&mut self) {
+        let memory = &self.fetch.scope.memory;
+        memory.resize(memory.bytes().saturating_sub(self.reserved_bytes));
+    }
+}
+
+/// Returns whether an error may be due to stale or undurable state.
+fn may_be_stale(error: ResponseError) -> bool {
+    matches!(
+        error,
+        ResponseError::OffsetOutOfRange
+            | ResponseError::TopicAuthorizationFailed
+            | ResponseError::UnknownTopicId
+            | ResponseError::UnknownTopicOrPartition
+    )
 }
 
 /// Looks up a requested topic by name or by id, depending on the request version.
@@ -320,15 +467,14 @@ fn plan_partition(
 }
 
 /// Responds with the planned records, or with none if the client's quota is exhausted.
-async fn respond_within_quota(call: &ApiCall, plan: FetchPlan) -> ResponseResult {
+async fn respond_within_quota(call: &ApiCall, plan: Box<FetchPlan>) -> ResponseResult {
     let framer = call.response_framer();
     let quota = Quota::find(call, &call.server.broker.image(), QuotaKind::ConsumerByteRate);
-    let partitions = plan.topics.iter().flat_map(|topic| &topic.partitions);
-    let bytes = partitions.filter_map(|it| Some(it.records.as_ref()?.records.size_bytes())).sum();
+    let bytes = plan.reads().map(|read| read.records.size_bytes()).sum();
     if let Some(Err(throttle_time_ms)) = quota.as_ref().map(|quota| quota.admit_fetch(bytes)) {
         return framer.encode(&FetchResponse::default().with_throttle_time_ms(throttle_time_ms));
     }
-    let response = read_and_encode_response(&call.server, framer, plan).await;
+    let response = read_and_encode_response(call, plan).await;
     if let Some(quota) = quota {
         quota.settle_fetch(bytes, &response);
     }
@@ -336,63 +482,55 @@ async fn respond_within_quota(call: &ApiCall, plan: FetchPlan) -> ResponseResult
 }
 
 /// Reads the records, on a blocking thread if they are not in memory, and encodes the response.
-async fn read_and_encode_response(
-    server: &Arc<ServerState>,
-    framer: ResponseFramer,
-    plan: FetchPlan,
-) -> ResponseResult {
-    let partitions = plan.topics.iter().flat_map(|topic| &topic.partitions);
-    let reads: Vec<_> = partitions.filter_map(|partition| partition.records.as_ref()).collect();
-    let is_on_disk = reads.iter().any(|read| read.needs_io());
-    let bytes = usize::try_from(reads.iter().map(|read| read.records.size_bytes()).sum::<u64>());
-    let bytes = bytes.unwrap_or(usize::MAX);
-    // Until the batches are located on disk, one of them may exceed the request's limit.
-    let is_size_known = reads.iter().all(|read| read.records.is_size_known());
-    let max_bytes = if is_size_known { bytes } else { bytes.max(plan.max_batch_bytes) };
-    let mut memory = server.limits.response_memory.reserve(max_bytes).await;
-    let response = if reads.iter().any(|read| read.is_remote()) {
-        response::encode(framer, 0, read_remote(server, plan.topics).await?)
-    } else {
-        let health = Arc::clone(server.broker.health());
-        let encode =
-            move || response::encode(framer, 0, locate_topic_records(&health, plan.topics));
-        if is_on_disk { run_blocking(encode).await? } else { encode() }
-    };
-    Ok(response?.map(|response| {
-        memory.shrink_to(response.memory_bytes());
-        Response { memory, ..response }
-    }))
+async fn read_and_encode_response(call: &ApiCall, mut plan: Box<FetchPlan>) -> ResponseResult {
+    let is_on_disk = plan.reads().any(TransactionalReadPlan::needs_io);
+    let is_remote = is_on_disk && plan.reads().any(TransactionalReadPlan::is_remote);
+    let (framer, topics) = (call.response_framer(), mem::take(&mut plan.topics));
+    plan.reserved_bytes = 0; // The memory passes to the response.
+    if is_remote {
+        return response::encode(
+            framer,
+            0,
+            Box::pin(read_remote(call, topics, plan.remote_reads())).await?,
+        );
+    }
+    let health = Arc::clone(call.server.broker.health());
+    let encode = move || response::encode(framer, 0, locate_topic_records(&health, topics));
+    if is_on_disk { run_blocking(encode).await? } else { encode() }
 }
 
-/// Reads all partitions concurrently, from object storage if necessary. Then prefetches for
-/// consumers that are catching up.
+/// Reads up to `concurrency` partitions at once, from object storage if necessary. Then prefetches
+/// for consumers that are catching up.
 async fn read_remote(
-    server: &Arc<ServerState>,
-    topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
+    call: &ApiCall,
+    mut topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
+    concurrency: usize,
 ) -> Result<Vec<TopicFetchResult<LocatedPayloads>>, CloseConnection> {
-    let topics = topics.into_iter().map(|topic| async move {
-        let TopicFetchResult { name, id, partitions } = topic;
-        let read = |partition: PartitionFetchResult<TransactionalReadPlan>| {
-            let (name, health) = (name.clone(), Arc::clone(server.broker.health()));
-            async move {
-                if partition.remote_log.is_none() {
-                    return Ok(locate_partition_records(&health, &name, partition));
-                }
-                server
-                    .run_remote_read(move || locate_partition_records(&health, &name, partition))
-                    .await
-            }
-        };
-        let partitions = try_join_all(partitions.into_iter().map(read)).await?;
-        Ok::<_, CloseConnection>(TopicFetchResult { name, id, partitions })
+    let counts: Vec<_> = topics.iter().map(|topic| topic.partitions.len()).collect();
+    let mut reads = Vec::new();
+    for topic in &mut topics {
+        reads.extend(topic.partitions.drain(..).map(|partition| (topic.name.clone(), partition)));
+    }
+    let reads = stream::iter(reads.into_iter().enumerate()).map(|(index, (name, partition))| {
+        let health = Arc::clone(call.server.broker.health());
+        let is_remote = partition.remote_log.is_some();
+        let locate = move || (index, locate_partition_records(&health, &name, partition));
+        async move { if is_remote { run_blocking(locate).await } else { Ok(locate()) } }
     });
-    let topics = try_join_all(topics).await?;
+    let mut located: Vec<_> = reads.buffer_unordered(concurrency).try_collect().await?;
+    located.sort_unstable_by_key(|(index, _)| *index);
+    let mut located = located.into_iter().map(|(_, partition)| partition);
+    let topics =
+        topics.into_iter().zip(counts).map(|(TopicFetchResult { name, id, .. }, count)| {
+            TopicFetchResult { name, id, partitions: located.by_ref().take(count).collect() }
+        });
+    let topics: Vec<_> = topics.collect();
     for partition in topics.iter().flat_map(|topic| &topic.partitions) {
         let next = partition.records.as_ref().and_then(LocatedPayloads::next_offset);
         if let (Some(log), Some(next)) = (&partition.remote_log, next)
             && saturating_i64(next) < partition.high_watermark
         {
-            remote_prefetch::prefetch(server, log.clone(), next);
+            remote_prefetch::prefetch(call, log.clone(), next);
         }
     }
     Ok(topics)

@@ -1,13 +1,11 @@
 //! `FindCoordinator`: returns the coordinator of a consumer group or transactional id.
 
-use std::collections::BTreeMap;
-
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
+use kafka_protocol::protocol::StrBytes;
 
-use super::to_wire_string;
-use crate::api::call::RequestContext;
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::Broker;
 use crate::metadata::nodes::Node;
 use crate::metadata::shards::Shard;
@@ -20,44 +18,40 @@ const TRANSACTION_KEY_TYPE: i8 = 1;
 /// The first version that can look up several coordinators in one request.
 const FIRST_BATCHED_VERSION: i16 = 4;
 
-pub(crate) fn handle(
-    broker: &Broker,
-    request: &FindCoordinatorRequest,
-    context: &RequestContext,
-) -> FindCoordinatorResponse {
-    let mut by_shard = BTreeMap::new(); // Cached, since a request may have many keys.
-    let mut coordinator = |key: &str| {
-        let shard = Shard::for_id(key);
-        let find = || broker.coordinator_node(&context.client, shard);
-        by_shard.entry(shard).or_insert_with(find).clone()
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: FindCoordinatorRequest,
+) -> Result<FindCoordinatorResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let is_batched = call.context.version >= FIRST_BATCHED_VERSION;
+    let keys = if is_batched { request.coordinator_keys } else { vec![request.key] };
+    let look_up = move |broker: &Broker, context: &RequestContext, key: &StrBytes| {
+        let coordinator = Coordinator::default().with_key(key.clone());
+        match find_coordinator(broker, context, request.key_type, key) {
+            Ok(node) => coordinator
+                .with_error_message(None)
+                .with_node_id(BrokerId(node.id))
+                .with_host(node.host)
+                .with_port(node.port),
+            Err((error, reason)) => coordinator
+                .with_error_code(error.code())
+                .with_error_message(reason.map(StrBytes::from_static_str))
+                .with_node_id(BrokerId(-1))
+                .with_port(-1),
+        }
     };
-    let mut look_up =
-        |key| match find_coordinator(broker, context, request.key_type, key, &mut coordinator) {
-            Ok(node) => (0, None, node),
-            Err((error, reason)) => {
-                let no_node = Node { id: -1, host: to_wire_string(""), port: -1, rack: None };
-                (error.code(), reason.map(to_wire_string), no_node)
-            }
-        };
-    if context.version < FIRST_BATCHED_VERSION {
-        let (error_code, reason, node) = look_up(&request.key);
-        let response = FindCoordinatorResponse::default().with_error_code(error_code);
-        let response =
-            if context.version > 0 { response.with_error_message(reason) } else { response };
-        let response = response.with_node_id(BrokerId(node.id));
-        return response.with_host(node.host).with_port(node.port);
-    }
-    let coordinators = request.coordinator_keys.iter().map(|key| {
-        let (error_code, reason, node) = look_up(key);
-        Coordinator::default()
-            .with_key(key.clone())
-            .with_error_code(error_code)
-            .with_error_message(reason)
-            .with_node_id(BrokerId(node.id))
-            .with_host(node.host)
-            .with_port(node.port)
-    });
-    FindCoordinatorResponse::default().with_coordinators(coordinators.collect())
+    let mut coordinators = call.read_each(keys, look_up).await?;
+    let response = FindCoordinatorResponse::default();
+    let Some(found) = coordinators.pop_if(|_| !is_batched) else {
+        return Ok(response.with_coordinators(coordinators));
+    };
+    let response = response.with_error_code(found.error_code).with_node_id(found.node_id);
+    let response = response.with_host(found.host).with_port(found.port);
+    Ok(if call.context.version > 0 {
+        response.with_error_message(found.error_message)
+    } else {
+        response
+    })
 }
 
 fn find_coordinator(
@@ -65,7 +59,6 @@ fn find_coordinator(
     context: &RequestContext,
     key_type: i8,
     key: &str,
-    coordinator: impl FnOnce(&str) -> Option<Node>,
 ) -> Result<Node, (ResponseError, Option<&'static str>)> {
     let authorizer = context.authorizer(broker.image());
     let permission = match key_type {
@@ -79,5 +72,5 @@ fn find_coordinator(
     };
     permission.map_err(|error| (error, None))?;
     let unavailable = (ResponseError::CoordinatorNotAvailable, None);
-    coordinator(key).ok_or(unavailable)
+    broker.coordinator_node(&context.client, Shard::for_id(key)).ok_or(unavailable)
 }

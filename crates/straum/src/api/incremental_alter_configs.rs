@@ -105,7 +105,7 @@ pub(super) async fn alter_configs(
             })
         });
     }
-    Ok(run_concurrently(changes).await)
+    run_concurrently(call, changes).await
 }
 
 fn plan_alteration(

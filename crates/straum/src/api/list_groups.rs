@@ -1,7 +1,7 @@
 //! `ListGroups`: lists the groups that this broker coordinates and that have members or committed
 //! offsets. Clients query all brokers and merge the lists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
@@ -9,46 +9,62 @@ use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{GroupId, ListGroupsRequest, ListGroupsResponse};
 use kafka_protocol::protocol::StrBytes;
 
-use super::to_wire_string;
-use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::broker::coordination::CoordinatorContext;
+use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, with_coordinator_timeout};
+use crate::api::slices::take_page;
+use crate::broker::Broker;
 use crate::groups::AnyGroup;
 
-pub(crate) fn handle(
-    coordinator: &mut CoordinatorContext<'_>,
-    request: &Arc<ListGroupsRequest>,
-    context: &RequestContext,
-) -> Result<ListGroupsResponse, ResponseError> {
-    let broker = coordinator.broker_with_groups();
-    if !broker.has_all_coordinators() {
-        return Err(ResponseError::CoordinatorNotAvailable);
+/// Reads the page of groups after an id. The entry of a group of another coordinator is `None`.
+type ReadPage = fn(&Broker, Option<&str>) -> Vec<(String, Option<ListedGroup>)>;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: Arc<ListGroupsRequest>,
+) -> Result<ListGroupsResponse, GroupReadError> {
+    let image = call.server.broker.image();
+    let authorizer = call.context.authorizer(&image);
+    let mut groups = BTreeMap::new();
+    for read in [groups_with_offsets as ReadPage, groups_with_members] {
+        let read_page = |after: Option<String>| {
+            let page = call.server.broker.run_in_coordinator(move |coordinator| {
+                let broker = coordinator.broker_with_groups();
+                let page = broker.has_all_coordinators().then(|| read(broker, after.as_deref()));
+                page.ok_or(ResponseError::CoordinatorNotAvailable)
+            });
+            async { Ok::<_, GroupReadError>(with_coordinator_timeout(page).await??) }
+        };
+        let is_visible =
+            |id: &str, group: &Option<_>| group.is_some() && authorizer.authorize_group(id).is_ok();
+        groups.extend(call.read_list(read_page, is_visible).await?);
     }
-    // Only a group's coordinator knows its members.
-    let with_offsets =
-        broker.engine().groups().filter(|group| broker.coordinated_shard(group).is_some());
-    let with_offsets = with_offsets.map(|group| {
-        let group = GroupId(StrBytes::from_string(group.to_owned()));
-        (group, listed_group("Empty", "classic", StrBytes::default()))
+    let [states, types] = [&request.states_filter, &request.types_filter].map(|filter| {
+        filter.iter().map(|value| value.to_ascii_lowercase()).collect::<HashSet<_>>()
     });
-    let mut groups: BTreeMap<_, _> = with_offsets.collect();
-    for (id, group) in broker.coordinator().groups().iter() {
+    let matches = |filter: &HashSet<_>, value: &str| {
+        filter.is_empty() || filter.contains(&value.to_ascii_lowercase())
+    };
+    let listed =
+        groups.into_iter().filter_map(|(id, group)| Some(group?.with_group_id(GroupId(id.into()))));
+    let listed = listed
+        .filter(|group| matches(&states, &group.group_state) && matches(&types, &group.group_type));
+    Ok(ListGroupsResponse::default().with_groups(listed.collect()))
+}
+
+fn groups_with_offsets(broker: &Broker, after: Option<&str>) -> Vec<(String, Option<ListedGroup>)> {
+    let listed = |id| {
+        broker.coordinated_shard(id).map(|_| listed_group("Empty", "classic", StrBytes::default()))
+    };
+    take_page(broker.engine().groups_after(after).map(|id| (id, listed(id))))
+}
+
+fn groups_with_members(broker: &Broker, after: Option<&str>) -> Vec<(String, Option<ListedGroup>)> {
+    take_page(broker.coordinator().groups().iter_after(after).map(|(id, group)| {
         let (group_type, protocol_type) = match group {
             AnyGroup::Classic(group) => ("classic", group.protocol_type().clone()),
-            AnyGroup::Consumer(_) => ("consumer", to_wire_string("consumer")),
+            AnyGroup::Consumer(_) => ("consumer", StrBytes::from_static_str("consumer")),
         };
-        groups.insert(id.clone(), listed_group(group.state(), group_type, protocol_type));
-    }
-    let matches_filter = |filter: &[StrBytes], value: &str| {
-        filter.is_empty() || filter.iter().any(|requested| requested.eq_ignore_ascii_case(value))
-    };
-    let listed = groups.into_iter().map(|(group, listed)| listed.with_group_id(group));
-    let authorizer = context.authorizer(broker.image());
-    let listed = listed.filter(|group| authorizer.authorize_group(&group.group_id).is_ok());
-    let listed = listed.filter(|group| {
-        matches_filter(&request.states_filter, &group.group_state)
-            && matches_filter(&request.types_filter, &group.group_type)
-    });
-    Ok(ListGroupsResponse::default().with_groups(listed.collect()))
+        (id.as_str(), Some(listed_group(group.state(), group_type, protocol_type)))
+    }))
 }
 
 impl CoordinatorRequest for ListGroupsRequest {

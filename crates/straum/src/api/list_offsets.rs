@@ -1,23 +1,27 @@
 //! `ListOffsets`: returns a partition's earliest or latest offset, or the offset for a timestamp.
 //! Timestamp searches read files, so they run on a blocking thread.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::list_offsets_request::ListOffsetsPartition;
 use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
 };
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicName};
-use straum_engine::{LogBounds, Offset, ReadBudget, ReadPlan, SearchTarget};
+use straum_engine::{LogBounds, Offset, Payloads, ReadBudget, SearchTarget};
 
-use super::{READ_COMMITTED, saturating_i64};
+use super::{READ_COMMITTED, find_duplicates, saturating_i64};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::server::ServerState;
+use crate::api::decompression::run_decompression;
+use crate::api::slices::Owning;
 use crate::broker::Broker;
-use crate::broker::handle::{BrokerError, run_blocking};
+use crate::broker::handle::run_blocking;
+use crate::convert::lossless_cast;
+use crate::limits::memory::READ_THREAD_BYTES;
 use crate::protocol::batch;
-use crate::protocol::records::{RecordIter, decompress};
+use crate::protocol::records::{Decompressor, RecordIter};
 
 /// Kafka's sentinel values for the timestamp field.
 const LATEST: i64 = -1;
@@ -63,24 +67,50 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: ListOffsetsRequest,
 ) -> Result<ListOffsetsResponse, CloseConnection> {
-    let ApiCall { server, context, .. } = call;
-    let version = context.version;
+    let version = call.context.version;
+    let partitions = request.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|partition| (&topic.name, partition.partition_index))
+    });
+    let duplicates = find_duplicates(partitions).into_iter();
+    let duplicates: HashSet<_> = duplicates.map(|(name, index)| (name.clone(), index)).collect();
+    let is_read_committed = request.isolation_level == READ_COMMITTED;
+    let plan = move |broker: &Broker,
+                     context: &RequestContext,
+                     topic: &TopicName,
+                     requested: &ListOffsetsPartition| {
+        let (authorizer, index) = (context.authorizer(broker.image()), requested.partition_index);
+        let log = match authorizer.authorize_topic(topic) {
+            Ok(()) if duplicates.contains(&(topic.clone(), index)) => {
+                Err(ResponseError::InvalidRequest)
+            } // As in Kafka.
+            authorized => authorized.and_then(|()| authorizer.log_name(topic, index)),
+        };
+        let lookup = match log {
+            Ok(_) if requested.current_leader_epoch > 0 => {
+                OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
+            }
+            Ok(log) => plan_lookup(broker, log, requested.timestamp, is_read_committed),
+            Err(error) => OffsetOrSearch::Resolved(Err(error)),
+        };
+        Owning((index, lookup), 0)
+    };
+    call.read_barrier().await?;
     // Once this read resolves, the records it saw are durable, so local reads can find them.
-    let lookups = server.broker.read(move |broker| plan_lookups(broker, request, &context)).await?;
+    let requested = request.topics.into_iter().map(|topic| (topic.name, topic.partitions));
     let mut topics = Vec::new();
-    for (name, partitions) in lookups {
+    for (name, partitions) in call.read_each_partition(requested, plan).await? {
         let mut responses = Vec::new();
-        for (index, lookup) in partitions {
+        for Owning((index, lookup), _) in partitions {
             let partition = |log| SearchedPartition { topic: &name, index, log };
             let found = match lookup {
                 OffsetOrSearch::Resolved(found) => found,
                 OffsetOrSearch::ByTimestamp(log, time_ms, end) => filter_visible_offset(
                     end,
-                    find_by_timestamp(&server, &partition(log), time_ms).await?,
+                    find_by_timestamp(&call, &partition(log), time_ms).await?,
                 ),
                 OffsetOrSearch::ByMaxTimestamp(log, time_ms, end) => filter_visible_offset(
                     end,
-                    find_max_timestamp(&server, &partition(log), time_ms).await?,
+                    find_max_timestamp(&call, &partition(log), time_ms).await?,
                 ),
             };
             responses.push(partition_response(index, found, version));
@@ -93,42 +123,6 @@ pub(crate) async fn handle(
 /// Hides a match at or after `end`, which the client may not read yet, as Kafka does.
 fn filter_visible_offset(end: Offset, found: TimestampAndOffset) -> TimestampAndOffset {
     found.map(|found| if found.1 < saturating_i64(end) { found } else { (-1, -1) })
-}
-
-fn plan_lookups(
-    broker: &Broker,
-    request: ListOffsetsRequest,
-    context: &RequestContext,
-) -> Vec<(TopicName, Vec<(i32, OffsetOrSearch)>)> {
-    let mut occurrences = HashMap::new();
-    for topic in &request.topics {
-        for partition in &topic.partitions {
-            *occurrences.entry((topic.name.clone(), partition.partition_index)).or_insert(0) += 1;
-        }
-    }
-    let authorizer = context.authorizer(broker.image());
-    let is_read_committed = request.isolation_level == READ_COMMITTED;
-    let topics = request.topics.into_iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|requested| {
-            let index = requested.partition_index;
-            let is_duplicate = occurrences.get(&(topic.name.clone(), index)) != Some(&1);
-            let log = match authorizer.authorize_topic(&topic.name) {
-                Ok(()) if is_duplicate => Err(ResponseError::InvalidRequest), // As in Kafka.
-                permission => permission.and_then(|()| authorizer.log_name(&topic.name, index)),
-            };
-            let lookup = match log {
-                Ok(_) if requested.current_leader_epoch > 0 => {
-                    OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
-                }
-                Ok(log) => plan_lookup(broker, log, requested.timestamp, is_read_committed),
-                Err(error) => OffsetOrSearch::Resolved(Err(error)),
-            };
-            (index, lookup)
-        });
-        let partitions = partitions.collect();
-        (topic.name, partitions)
-    });
-    topics.collect()
 }
 
 fn plan_lookup(
@@ -165,16 +159,17 @@ fn plan_lookup(
 
 /// Finds the first record at or after a timestamp: first its batch, then the record in it.
 async fn find_by_timestamp(
-    server: &ServerState,
+    call: &ApiCall,
     partition: &SearchedPartition<'_>,
     time_ms: u64,
-) -> Result<TimestampAndOffset, BrokerError> {
-    let _permit = server.limits.scan_permits.acquire().await;
+) -> Result<TimestampAndOffset, CloseConnection> {
+    let (server, memory) = (&call.server, call.scope.memory.account().empty_reservation());
     let log = Arc::clone(&partition.log);
     let search = server
         .broker
         .read_local(move |broker| broker.engine().search(&log, SearchTarget::Time(time_ms)));
     let Some(search) = search.await? else { return Ok(Ok((-1, -1))) };
+    memory.grow(READ_THREAD_BYTES + lossless_cast::<_, usize>(SCAN_BYTES)).await?;
     let offset = match run_blocking(|| search.execute()).await? {
         Ok(Some(found)) => found.offset,
         Ok(None) => return Ok(Ok((-1, -1))),
@@ -194,14 +189,20 @@ async fn find_by_timestamp(
             Some((broker.engine().read(&log, next, max_bytes, budget)?, start))
         });
         let Some((read, start)) = read.await? else { return Ok(Ok((-1, -1))) };
-        match run_blocking(move || scan_for_timestamp(read, time_ms, start)).await? {
-            Ok(TimestampScanResult::Found(found)) => return Ok(Ok(found)),
+        let Ok(payloads) = run_blocking(|| read.fetch()).await? else {
+            return Ok(Err(ResponseError::KafkaStorageError));
+        };
+        let bytes: usize = payloads.iter().map(|payload| payload.bytes.len()).sum();
+        memory.resize(READ_THREAD_BYTES + bytes);
+        let scan =
+            move |decompressor: &_| scan_for_timestamp(&payloads, decompressor, time_ms, start);
+        match run_decompression(&call.scope.memory, 0, scan).await? {
+            TimestampScanResult::Found(found) => return Ok(Ok(found)),
             // This batch's matching records were deleted.
-            Ok(TimestampScanResult::NotFoundBefore(end)) if end > next => {
+            TimestampScanResult::NotFoundBefore(end) if end > next => {
                 (next, max_bytes) = (end, SCAN_BYTES);
             }
-            Ok(TimestampScanResult::NotFoundBefore(_)) => return Ok(Ok((-1, -1))),
-            Err(error) => return Ok(Err(error)),
+            TimestampScanResult::NotFoundBefore(_) => return Ok(Ok((-1, -1))),
         }
     }
 }
@@ -209,14 +210,14 @@ async fn find_by_timestamp(
 /// Finds the first record with the maximum timestamp. If the record at `time_ms` was deleted,
 /// binary-searches for the highest remaining timestamp.
 async fn find_max_timestamp(
-    server: &ServerState,
+    call: &ApiCall,
     partition: &SearchedPartition<'_>,
     time_ms: u64,
-) -> Result<TimestampAndOffset, BrokerError> {
+) -> Result<TimestampAndOffset, CloseConnection> {
     let (mut latest, mut from_ms, mut to_ms) = ((-1, -1), 0, time_ms);
     let mut probe_ms = time_ms;
     while from_ms <= to_ms {
-        match find_by_timestamp(server, partition, probe_ms).await? {
+        match find_by_timestamp(call, partition, probe_ms).await? {
             Ok((found_ms, offset)) if offset >= 0 => {
                 latest = (found_ms, offset);
                 from_ms = u64::try_from(found_ms).unwrap_or(0).max(probe_ms) + 1;
@@ -234,19 +235,19 @@ async fn find_max_timestamp(
 /// least `start`. If a batch cannot be decompressed, returns its first record so that the client
 /// skips nothing.
 fn scan_for_timestamp(
-    read: ReadPlan,
+    payloads: &Payloads,
+    decompressor: &Decompressor,
     time_ms: u64,
     start: Offset,
-) -> Result<TimestampScanResult, ResponseError> {
-    let payloads = read.fetch().map_err(|_| ResponseError::KafkaStorageError)?;
+) -> TimestampScanResult {
     for stored in payloads.iter().filter(|stored| !batch::is_control(stored.bytes)) {
         let base = saturating_i64(batch::base_offset(&stored));
         let first = (saturating_i64(stored.time_ms), base.max(saturating_i64(start)));
         let Some(header) = batch::read_header(stored.bytes) else {
-            return Ok(TimestampScanResult::Found(first));
+            return TimestampScanResult::Found(first);
         };
-        let Ok(body) = decompress(&header, stored.bytes) else {
-            return Ok(TimestampScanResult::Found(first));
+        let Ok(body) = decompressor.decompress(&header, stored.bytes) else {
+            return TimestampScanResult::Found(first);
         };
         let batch_records = RecordIter::new(header, &body);
         let mut candidates =
@@ -255,10 +256,10 @@ fn scan_for_timestamp(
             *record_ms >= saturating_i64(time_ms) && *offset >= saturating_i64(start)
         };
         if let Some(found) = candidates.find(is_match) {
-            return Ok(TimestampScanResult::Found(found));
+            return TimestampScanResult::Found(found);
         }
     }
-    Ok(TimestampScanResult::NotFoundBefore(payloads.next_offset().unwrap_or(0)))
+    TimestampScanResult::NotFoundBefore(payloads.next_offset().unwrap_or(0))
 }
 
 fn partition_response(

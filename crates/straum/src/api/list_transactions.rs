@@ -1,16 +1,19 @@
 //! `ListTransactions`: lists the transactional ids that this broker coordinates. Tools query all
 //! brokers and merge the lists.
 
+use std::collections::HashSet;
+
+use futures_util::TryFutureExt;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::list_transactions_response::TransactionState;
 use kafka_protocol::messages::{
     ListTransactionsRequest, ListTransactionsResponse, TransactionalId,
 };
 
+use super::saturating_i64;
 use super::transactional::{producer_to_wire, transaction_state_name};
-use super::{saturating_i64, to_wire_string};
-use crate::api::call::RequestContext;
-use crate::broker::Broker;
+use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::slices::take_page;
 use crate::metadata::patterns;
 
 /// Kafka's transaction state names. The `Prepare` states never occur here, because a transaction
@@ -26,44 +29,54 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-pub(crate) fn handle(
-    broker: &Broker,
-    request: &ListTransactionsRequest,
-    context: &RequestContext,
-) -> ListTransactionsResponse {
-    let response = ListTransactionsResponse::default();
+/// The memory to compile and run a pattern, in bytes.
+const PATTERN_BYTES: usize = 4 * 1024 * 1024;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: ListTransactionsRequest,
+) -> Result<ListTransactionsResponse, CloseConnection> {
+    call.expect_elements(usize::MAX);
+    let (image, response) = (call.read_barrier().await?, ListTransactionsResponse::default());
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
-    let pattern = pattern.map(patterns::compile).transpose();
-    let Ok(pattern) = pattern else {
-        return response.with_error_code(ResponseError::InvalidRegularExpression.code());
+    call.reserve(pattern.map_or(0, |_| PATTERN_BYTES)).await?;
+    let Ok(pattern) = pattern.map(patterns::compile).transpose() else {
+        return Ok(response.with_error_code(ResponseError::InvalidRegularExpression.code()));
     };
-    let states = &request.state_filters;
-    let unknown = states.iter().filter(|state| !STATES.contains(&&***state)).cloned().collect();
-    let now_ms = saturating_i64(broker.now().time_ms);
-    let coordinated =
-        broker.engine().transactions().filter(|(id, _)| broker.coordinated_shard(id).is_some());
-    let authorizer = context.authorizer(broker.image());
-    let permission =
-        coordinated.filter(|(id, _)| authorizer.authorize_transactional_id(id).is_ok());
-    let matching = permission.filter(|(id, transaction)| {
-        let producers = &request.producer_id_filters;
-        let matches_duration = request.duration_filter < 0
-            || transaction
-                .started_at_ms
-                .is_some_and(|at_ms| now_ms - saturating_i64(at_ms) > request.duration_filter);
-        (states.is_empty()
-            || states.iter().any(|requested| **requested == *transaction_state_name(transaction)))
+    let states: HashSet<&str> = request.state_filters.iter().map(|state| &**state).collect();
+    let producers: HashSet<_> = request.producer_id_filters.iter().collect();
+    let broker = &call.server.broker;
+    let now_ms = saturating_i64(broker.read_local(|broker| broker.now().time_ms).await?);
+    let read_page = |after: Option<String>| {
+        let page = broker.read_applied(move |broker| {
+            let transactions = broker.engine().transactions_after(after.as_deref());
+            take_page(
+                transactions.map(|(id, state)| (id, broker.coordinated_shard(id).map(|_| state))),
+            )
+        });
+        page.map_err(CloseConnection::from)
+    };
+    let authorizer = call.context.authorizer(&image);
+    let matches = |id: &str, transaction: &_| {
+        let Some(transaction) = transaction else { return false };
+        let is_old = |at_ms| now_ms - saturating_i64(at_ms) > request.duration_filter;
+        (states.is_empty() || states.contains(transaction_state_name(transaction)))
             && (producers.is_empty()
                 || producers.contains(&producer_to_wire(transaction.producer).0))
-            && matches_duration
+            && (request.duration_filter < 0 || transaction.started_at_ms.is_some_and(is_old))
+            && authorizer.authorize_transactional_id(id).is_ok()
             && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id.as_bytes()))
-    });
-    let listed = matching.map(|(id, transaction)| {
-        TransactionState::default()
-            .with_transactional_id(TransactionalId(to_wire_string(id)))
-            .with_producer_id(producer_to_wire(transaction.producer).0)
-            .with_transaction_state(to_wire_string(transaction_state_name(&transaction)))
-    });
-    let listed = listed.collect();
-    response.with_unknown_state_filters(unknown).with_transaction_states(listed)
+    };
+    let listed =
+        call.read_list(read_page, matches).await?.into_iter().filter_map(|(id, transaction)| {
+            let listed = TransactionState::default()
+                .with_transactional_id(TransactionalId(id.into()))
+                .with_producer_id(producer_to_wire(transaction?.producer).0)
+                .with_transaction_state(transaction_state_name(&transaction?).into());
+            Some(listed)
+        });
+    let unknown = request.state_filters.iter().filter(|state| !STATES.contains(&&***state));
+    Ok(response
+        .with_unknown_state_filters(unknown.cloned().collect())
+        .with_transaction_states(listed.collect()))
 }

@@ -2,7 +2,6 @@
 //! auto-created, unless the request or the broker configs forbid it.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 
 use futures_util::FutureExt;
 use kafka_protocol::error::ResponseError;
@@ -17,11 +16,10 @@ use uuid::Uuid;
 use super::admin::{
     AdminOperation, ApiError, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
 };
-use super::call::{ApiCall, CloseConnection, RequestContext, ResponseResult};
+use super::call::{ApiCall, CloseConnection, ClusterView, RequestContext, ResponseResult};
 use super::mutation_quota::MutationQuota;
 use super::{to_api_error, to_wire_string};
 use crate::auth::authorizer::Authorizer;
-use crate::broker::handle::run_blocking;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
@@ -32,40 +30,40 @@ use crate::metadata::topics::{self, Topic, is_valid_name};
 /// Kafka's value for authorized operations that were not requested.
 const NOT_REQUESTED: i32 = i32::MIN;
 
-/// A response with more partitions than this is built on a blocking thread.
-const MAX_INLINE_PARTITIONS: usize = 1_000;
+/// The memory of a topic and of a partition in a response, in bytes.
+const TOPIC_BYTES: usize = 256;
+const PARTITION_BYTES: usize = 224;
 
 pub(crate) async fn handle(call: ApiCall, mut request: MetadataRequest) -> ResponseResult {
     // Before version 1, an empty list means all topics.
     request.topics.take_if(|topics| call.context.version == 0 && topics.is_empty());
     if let Some(topics) = &mut request.topics {
         let mut seen = HashSet::new();
-        topics.retain(|topic| seen.insert((topic.name.clone(), topic.topic_id)));
+        topics.retain(|topic| seen.insert(topic.name.clone().ok_or(topic.topic_id)));
+    } else {
+        call.expect_elements(call.server.broker.image().total_partitions() as usize);
     }
     let errors = auto_create_topics(&call, &request).await?;
-    let client = Arc::clone(&call.context.client);
-    let nodes = call
-        .server
-        .broker
-        .read_local(move |broker| (broker.live_nodes(&client), broker.node_id()))
-        .await?;
-    let _permit = call.server.limits.response_permits.acquire().await;
-    let (image, context) = (call.server.broker.image(), call.context.clone());
-    let partition_count = |requested| {
-        find_topic(&context.authorizer(&image), requested).map_or(1, |topic| topic.logs.len())
+    let view = call.cluster_view().await?;
+    let authorizer = call.context.authorizer(&view.image);
+    let memory_bytes = |topic: &Topic| 2 * topic.name.len() + topic.logs.len() * PARTITION_BYTES;
+    let bytes: usize = match &request.topics {
+        Some(topics) => {
+            topics.iter().flat_map(|topic| find_topic(&authorizer, topic)).map(memory_bytes).sum()
+        }
+        None => authorizer.topics_from("").map(|topic| TOPIC_BYTES + memory_bytes(topic)).sum(),
     };
-    let partitions =
-        request.topics.as_ref().map(|topics| topics.iter().map(partition_count).sum::<usize>());
-    let build = move || build_response(&image, &context, &request, &nodes, &errors);
-    let is_small = partitions.is_some_and(|count| count <= MAX_INLINE_PARTITIONS);
-    call.encode_response(if is_small { build() } else { run_blocking(build).await? }).await
+    call.reserve(bytes).await?;
+    if call.expect_elements(bytes / PARTITION_BYTES) {
+        tokio::task::yield_now().await;
+    }
+    call.encode_response(build_response(&view, &call.context, &request, &errors)).await
 }
 
 fn build_response(
-    image: &MetadataImage,
+    ClusterView { image, nodes, node_id }: &ClusterView,
     context: &RequestContext,
     request: &MetadataRequest,
-    (nodes, node_id): &(Vec<Node>, i32),
     creation_errors: &HashMap<TopicName, ResponseError>,
 ) -> MetadataResponse {
     let authorizer = context.authorizer(image);
@@ -132,7 +130,7 @@ async fn auto_create_topics(
             creations.push(move || admin.propose(plan).map(move |result| (name.clone(), result)));
         }
     }
-    let results = run_concurrently(creations).await.into_iter();
+    let results = run_concurrently(call, creations).await?.into_iter();
     quota.record_throttle();
     let errors = results.filter_map(|(name, result)| match result.err()?.0 {
         // Clients treat this error as transient, and the others as fatal.

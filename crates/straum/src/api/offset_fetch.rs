@@ -1,23 +1,24 @@
 //! `OffsetFetch`: returns the committed offsets of groups. A partition without a committed offset
 //! gets -1 and no error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::mem;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::offset_fetch_request::{
-    OffsetFetchRequestGroup, OffsetFetchRequestTopics,
+    OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
 };
 use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
 use kafka_protocol::messages::{GroupId, OffsetFetchRequest, OffsetFetchResponse, TopicName};
-use straum_engine::Engine;
 
 use super::to_wire_string;
-use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::auth::authorizer::Authorizer;
+use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
+use crate::api::slices::Owning;
+use crate::broker::Broker;
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
 use crate::groups::AnyGroup;
 use crate::groups::offsets;
@@ -25,35 +26,35 @@ use crate::groups::offsets;
 /// The first version that can query several groups in one request.
 const FIRST_BATCHED_VERSION: i16 = 8;
 
-#[expect(clippy::unnecessary_wraps, reason = "must match `GroupHandler`")]
-pub(crate) fn handle(
-    coordinator: &mut CoordinatorContext<'_>,
-    request: &Arc<OffsetFetchRequest>,
-    context: &RequestContext,
-) -> Result<OffsetFetchResponse, ResponseError> {
-    let mut fetch_group = |requested: &OffsetFetchRequestGroup| {
-        let response =
-            OffsetFetchResponseGroup::default().with_group_id(requested.group_id.clone());
-        match fetch_offsets(coordinator, context, requested, request.require_stable) {
-            Ok(topics) => response.with_topics(topics),
-            Err(error) => response.with_error_code(error.code()),
-        }
-    };
-    if context.version >= FIRST_BATCHED_VERSION {
-        let groups = request.groups.iter().map(fetch_group);
-        return Ok(OffsetFetchResponse::default().with_groups(groups.collect()));
+/// The maximum number of partitions that are read from one state.
+const MAX_PARTITIONS_PER_READ: usize = 1_000;
+
+/// The memory of a partition in the list of those to read, in bytes.
+const LISTED_PARTITION_BYTES: usize = 128;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: Arc<OffsetFetchRequest>,
+) -> Result<OffsetFetchResponse, GroupReadError> {
+    if call.context.version >= FIRST_BATCHED_VERSION {
+        let groups = fetch_groups(&call, request.groups.clone(), request.require_stable).await?;
+        return Ok(OffsetFetchResponse::default().with_groups(groups));
     }
     let topics = request.topics.as_ref().map(|topics| {
-        let topic =
-            |topic: &kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic| {
-                OffsetFetchRequestTopics::default()
-                    .with_name(topic.name.clone())
-                    .with_partition_indexes(topic.partition_indexes.clone())
-            };
+        let topic = |topic: &OffsetFetchRequestTopic| {
+            OffsetFetchRequestTopics::default()
+                .with_name(topic.name.clone())
+                .with_partition_indexes(topic.partition_indexes.clone())
+        };
         topics.iter().map(topic).collect()
     });
     let group = OffsetFetchRequestGroup::default().with_group_id(request.group_id.clone());
-    let fetched = fetch_group(&group.with_topics(topics));
+    let mut groups =
+        fetch_groups(&call, vec![group.with_topics(topics)], request.require_stable).await?;
+    let fetched = groups.pop().unwrap_or_default();
+    if let Some(error) = ResponseError::try_from_code(fetched.error_code) {
+        return Err(error.into());
+    }
     let partition = |fetched: OffsetFetchResponsePartitions| {
         OffsetFetchResponsePartition::default()
             .with_partition_index(fetched.partition_index)
@@ -67,15 +68,81 @@ pub(crate) fn handle(
             .with_name(topic.name)
             .with_partitions(topic.partitions.into_iter().map(partition).collect())
     });
-    let response = OffsetFetchResponse::default().with_topics(topics.collect());
-    Ok(response.with_error_code(fetched.error_code))
+    Ok(OffsetFetchResponse::default().with_topics(topics.collect()))
+}
+
+/// Reads the offsets of groups. A group or partition that is named twice is read once.
+async fn fetch_groups(
+    call: &ApiCall,
+    mut groups: Vec<OffsetFetchRequestGroup>,
+    require_stable: bool,
+) -> Result<Vec<OffsetFetchResponseGroup>, GroupReadError> {
+    let mut seen = HashSet::new();
+    groups.retain(|group| seen.insert(group.group_id.clone()));
+    let unlisted = groups.iter().filter(|group| group.topics.is_none());
+    let unlisted = unlisted.map(|group| group.group_id.clone()).collect();
+    let mut listed = call.read_each(unlisted, committed_partitions).await?.into_iter();
+    let mut reads = Vec::new();
+    for mut group in groups {
+        let topics = group.topics.take().or_else(|| Some(listed.next()?.0)).unwrap_or_default();
+        reads.extend(
+            split(topics).into_iter().map(|topics| group.clone().with_topics(Some(topics))),
+        );
+    }
+    let parts = call.read_each_in_coordinator(reads, move |coordinator, context, requested| {
+        let response =
+            OffsetFetchResponseGroup::default().with_group_id(requested.group_id.clone());
+        match fetch_offsets(coordinator, context, requested, require_stable) {
+            Ok(topics) => response.with_topics(topics),
+            Err(error) => response.with_error_code(error.code()),
+        }
+    });
+    let mut groups = parts.await?;
+    groups.dedup_by(|part, group| {
+        let is_same_group = part.group_id == group.group_id;
+        if is_same_group && part.error_code != 0 {
+            *group = mem::take(part);
+        } else if is_same_group && group.error_code == 0 {
+            group.topics.append(&mut part.topics);
+        }
+        is_same_group
+    });
+    for group in &mut groups {
+        group.topics.dedup_by(|part, topic| {
+            (part.name == topic.name)
+                .then(|| topic.partitions.append(&mut part.partitions))
+                .is_some()
+        });
+    }
+    Ok(groups)
+}
+
+/// Splits topics into at least one read of up to [`MAX_PARTITIONS_PER_READ`] distinct partitions.
+fn split(topics: Vec<OffsetFetchRequestTopics>) -> Vec<Vec<OffsetFetchRequestTopics>> {
+    let (mut reads, mut read, mut partitions) = (Vec::new(), Vec::new(), 0);
+    let mut seen = HashMap::<_, HashSet<_>>::new();
+    for OffsetFetchRequestTopics { name, mut partition_indexes, .. } in topics {
+        let seen = seen.entry(name.clone()).or_default();
+        partition_indexes.retain(|index| seen.insert(*index));
+        for indexes in partition_indexes.chunks(MAX_PARTITIONS_PER_READ) {
+            if partitions + indexes.len() > MAX_PARTITIONS_PER_READ {
+                reads.push(mem::take(&mut read));
+                partitions = 0;
+            }
+            partitions += indexes.len();
+            let topic = OffsetFetchRequestTopics::default().with_name(name.clone());
+            read.push(topic.with_partition_indexes(indexes.to_vec()));
+        }
+    }
+    reads.push(read);
+    reads
 }
 
 impl CoordinatorRequest for OffsetFetchRequest {
     const IS_LINEARIZABLE: bool = true;
 
     fn group(&self) -> Option<&GroupId> {
-        self.groups.is_empty().then_some(&self.group_id)
+        None
     }
 
     fn error_response(&self, error: ResponseError) -> OffsetFetchResponse {
@@ -116,22 +183,14 @@ fn fetch_offsets(
     let group = coordinator.group(id)?;
     validate_member(&group, request)?;
     let (authorizer, engine) = (context.authorizer(group.image), group.engine);
-    let requested = match &request.topics {
-        Some(topics) => {
-            let partitions = |topic: &OffsetFetchRequestTopics| {
-                (topic.name.clone(), topic.partition_indexes.clone())
-            };
-            topics.iter().map(partitions).collect()
-        }
-        None => committed_partitions(engine, &authorizer, id),
-    };
-    let topics = requested.into_iter().map(|(name, partitions)| {
+    let topics = request.topics.iter().flatten().map(|topic| {
+        let name = &topic.name;
         let partition = |index: i32| {
             let response = OffsetFetchResponsePartitions::default()
                 .with_partition_index(index)
                 .with_committed_offset(-1)
                 .with_metadata(Some(to_wire_string("")));
-            let log = match authorizer.log_name(&name, index) {
+            let log = match authorizer.log_name(name, index) {
                 Err(error @ ResponseError::TopicAuthorizationFailed) => {
                     return response.with_error_code(error.code());
                 }
@@ -149,7 +208,7 @@ fn fetch_offsets(
                 .with_committed_leader_epoch(epoch)
                 .with_metadata(Some(metadata))
         };
-        let partitions = partitions.into_iter().map(partition).collect();
+        let partitions = topic.partition_indexes.iter().copied().map(partition).collect();
         OffsetFetchResponseTopics::default().with_name(name.clone()).with_partitions(partitions)
     });
     Ok(topics.collect())
@@ -171,18 +230,22 @@ fn validate_member(
 /// Returns the partitions for which a group has committed offsets and that the client is authorized
 /// to describe.
 fn committed_partitions(
-    engine: &Engine,
-    authorizer: &Authorizer<'_>,
-    group: &str,
-) -> Vec<(TopicName, Vec<i32>)> {
-    let mut topics = BTreeMap::<&str, Vec<i32>>::new();
-    for (topic, index) in
-        engine.committed_offsets(group).filter_map(|(log, _)| authorizer.partition_of_log(log))
-    {
-        topics.entry(&topic.name).or_default().push(index);
+    broker: &Broker,
+    context: &RequestContext,
+    group: &GroupId,
+) -> Owning<Vec<OffsetFetchRequestTopics>> {
+    let authorizer = context.authorizer(broker.image());
+    let (mut topics, mut count) = (BTreeMap::<&str, Vec<i32>>::new(), 0);
+    if authorizer.authorize_group(group).is_ok() {
+        let offsets = broker.engine().committed_offsets(group);
+        for (topic, index) in offsets.filter_map(|(log, _)| authorizer.partition_of_log(log)) {
+            topics.entry(&topic.name).or_default().push(index);
+            count += 1;
+        }
     }
-    topics
-        .into_iter()
-        .map(|(name, partitions)| (TopicName(to_wire_string(name)), partitions))
-        .collect()
+    let topics = topics.into_iter().map(|(name, partitions)| {
+        let topic = OffsetFetchRequestTopics::default().with_name(TopicName(to_wire_string(name)));
+        topic.with_partition_indexes(partitions)
+    });
+    Owning(topics.collect(), count * LISTED_PARTITION_BYTES)
 }

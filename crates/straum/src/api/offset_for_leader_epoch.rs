@@ -5,31 +5,31 @@ use kafka_protocol::messages::offset_for_leader_epoch_request::OffsetForLeaderPa
 use kafka_protocol::messages::offset_for_leader_epoch_response::{
     EpochEndOffset, OffsetForLeaderTopicResult,
 };
-use kafka_protocol::messages::{OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse};
+use kafka_protocol::messages::{
+    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, TopicName,
+};
 
 use super::saturating_i64;
-use crate::api::call::RequestContext;
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::Broker;
 
-pub(crate) fn handle(
-    broker: &Broker,
-    request: &OffsetForLeaderEpochRequest,
-    context: &RequestContext,
-) -> OffsetForLeaderEpochResponse {
-    let topics = request.topics.iter().map(|topic| {
-        let end_offset = |partition| epoch_end_offset(broker, context, &topic.topic, partition);
-        let partitions = topic.partitions.iter().map(end_offset).collect();
-        OffsetForLeaderTopicResult::default()
-            .with_topic(topic.topic.clone())
-            .with_partitions(partitions)
-    });
-    OffsetForLeaderEpochResponse::default().with_topics(topics.collect())
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: OffsetForLeaderEpochRequest,
+) -> Result<OffsetForLeaderEpochResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let topics = request.topics.into_iter().map(|topic| (topic.topic, topic.partitions));
+    let topics =
+        call.read_each_partition(topics, epoch_end_offset).await?.map(|(name, partitions)| {
+            OffsetForLeaderTopicResult::default().with_topic(name).with_partitions(partitions)
+        });
+    Ok(OffsetForLeaderEpochResponse::default().with_topics(topics.collect()))
 }
 
 fn epoch_end_offset(
     broker: &Broker,
     context: &RequestContext,
-    topic: &str,
+    topic: &TopicName,
     requested: &OffsetForLeaderPartition,
 ) -> EpochEndOffset {
     let response = EpochEndOffset::default().with_partition(requested.partition);

@@ -10,6 +10,8 @@ pub(crate) mod legacy;
 pub(super) mod sequences;
 
 use std::borrow::Cow;
+use std::io;
+use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -26,10 +28,10 @@ use uuid::Uuid;
 use super::call::{
     ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseFramer, ResponseResult,
 };
+use super::decompression::run_decompression;
 use super::transactional::IDENTIFIED_BY_EPOCH;
 use super::{saturating_i64, throttle, to_wire_string};
 use crate::auth::authorizer::Authorizer;
-use crate::broker::handle::run_blocking;
 use crate::broker::{Broker, WriteError, WriteResult};
 use crate::groups::copy_str;
 use crate::metadata::configs::TopicConfigs;
@@ -38,7 +40,7 @@ use crate::metadata::topics::Topic;
 use crate::metrics::Metrics;
 use crate::protocol::batch::{self, BatchHeader, StaticApiError};
 use crate::protocol::compression::Codec;
-use crate::protocol::records::{RecordsSummary, decompress, validate_records};
+use crate::protocol::records::{Decompressor, RecordsSummary, validate_records};
 use crate::transactions::NamedTransaction;
 use sequences::{TrackedBatch, UnresolvedBatches};
 
@@ -57,13 +59,14 @@ const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 12;
 /// The maximum number of keyless records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
 
-/// The maximum total size of a request's recompressed batches, in bytes. Equal to the request size
-/// limit.
-const MAX_RECOMPRESSED_BYTES: usize = 100 * 1024 * 1024;
+/// A request is divided into write batches of about this many partitions and bytes, so that no job
+/// holds the broker's thread for long.
+const MAX_PARTITIONS_PER_WRITE: usize = 1_000;
+const MAX_BYTES_PER_WRITE: usize = 4 * 1024 * 1024;
 
-const RECOMPRESSED_TOO_LARGE: StaticApiError = (
+const TOO_LARGE_TO_CONVERT: StaticApiError = (
     ResponseError::MessageTooLarge,
-    "the request exceeds 100 MiB after conversion to the topic's compression.type: send smaller requests",
+    "the records are too large to decompress or recompress: send smaller batches, or raise the broker's --memory",
 );
 
 const NO_TRANSACTIONAL_ID: StaticApiError = (
@@ -125,8 +128,8 @@ type TopicAppends = (TopicName, Vec<PartitionAppend>);
 struct PartitionAppend {
     partition: i32,
     tracked: Option<TrackedBatch>,
-    /// The index ranges of the records without a key.
-    keyless: Vec<Range<u32>>,
+    /// The indexes of the records that were rejected for having no key.
+    keyless: Vec<u32>,
     admitted: Result<AdmittedBatch, PartitionError>,
 }
 
@@ -159,23 +162,17 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         call.image_for_partitions(request.topic_data.iter().flat_map(topic_partitions)).await?;
     let throttle_time_ms = throttle::charge_produce(call, &image);
     let authorizer = call.context.authorizer(&image);
-    let buffers = request
+    let converted_bytes = request
         .topic_data
         .iter()
-        .map(|topic| validation_buffer_count(&authorizer, topic))
-        .max()
-        .unwrap_or(0);
-    let (mut topics, permits) = if buffers == 0 {
-        (admit_batches(&image, &call.context, request), None)
-    } else {
-        let permits =
-            Arc::clone(&call.server.limits.scan_permits).acquire_many_owned(buffers).await;
-        let context = call.context.clone();
-        (run_blocking(move || admit_batches(&image, &context, request)).await?, permits.ok())
+        .filter_map(|topic| largest_converted_batch(&authorizer, topic))
+        .max();
+    let mut topics = match converted_bytes {
+        None => admit_batches(&image, &call.context, &request, &Decompressor::new(0)),
+        Some(bytes) => Box::pin(admit_converted_batches(call, image, request, bytes)).await?,
     };
     redirect_idempotent_batches(call, &mut topics);
-    let guards = (permits, call.server.limits.backlog.track_request(call.body.len()));
-    let propose = |mut topics: Vec<TopicAppends>, is_diskless, guards: Option<_>| {
+    let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
         let transactional_id = transactional_id.clone();
         call.server.broker.propose_with(move |broker| {
             let number = (version >= FIRST_VERSION_WITH_EPOCH_BUMP).then_some(IDENTIFIED_BY_EPOCH);
@@ -186,27 +183,86 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
                 partition.add_to_write_batch(&mut batch, broker, transaction);
             }
-            drop(guards);
+            drop(backlog);
             (batch, topics)
         })
     };
     // Consumers of the other topics must not wait for the upload.
     let diskless: Vec<_> =
         topics.extract_if(.., |(_, partitions)| is_diskless(partitions)).collect();
-    let proposed = propose(topics, false, Some(guards));
-    let uploaded = (!diskless.is_empty()).then(|| propose(diskless, true, None));
+    let (proposed, further) = if call.expect_elements(0) {
+        // The jobs of a large request may wait long for their turn, and must not hold up others.
+        let writes =
+            [(topics, false), (diskless, true)].into_iter().flat_map(|(topics, is_diskless)| {
+                split_into_writes(topics).into_iter().map(move |topics| (topics, is_diskless))
+            });
+        (None, writes.map(|(topics, is_diskless)| propose(topics, is_diskless, None)).collect())
+    } else {
+        let backlog = call.server.limits.backlog.track_request(call.body.len());
+        let proposed = propose(topics, false, Some(backlog));
+        (
+            Some(proposed),
+            Vec::from_iter((!diskless.is_empty()).then(|| propose(diskless, true, None))),
+        )
+    };
     let (framer, metrics) = (call.response_framer(), call.server.metrics.clone());
     Ok(Box::pin(async move {
-        let to_responses = |(topics, written)| {
-            topic_responses(topics, &written, version, &history.batches, &metrics)
-        };
-        let mut responses = to_responses(proposed.await?);
-        if let Some(uploaded) = uploaded {
-            responses.extend(to_responses(uploaded.await?));
+        let mut responses = Vec::new();
+        for proposed in proposed.into_iter().chain(further) {
+            let (topics, written) = proposed.await?;
+            responses.extend(topic_responses(
+                topics,
+                &written,
+                version,
+                &history.batches,
+                &metrics,
+            ));
         }
+        responses.dedup_by(|part, topic| {
+            let merge = || topic.partition_responses.append(&mut part.partition_responses);
+            (part.name == topic.name).then(merge).is_some()
+        });
         let response = ProduceResponse::default().with_responses(responses);
         respond(framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
     }))
+}
+
+/// Admits batches of up to `largest_bytes` that must be decompressed or recompressed.
+async fn admit_converted_batches(
+    call: &ApiCall,
+    image: Arc<MetadataImage>,
+    request: ProduceRequest,
+    largest_bytes: usize,
+) -> Result<Vec<TopicAppends>, CloseConnection> {
+    let (memory, context) = (&call.scope.memory, call.context.clone());
+    let admit = move |decompressor: &_| admit_batches(&image, &context, &request, decompressor);
+    let topics = run_decompression(memory, largest_bytes, admit).await?;
+    let admitted =
+        topics.iter().flat_map(|(_, partitions)| partitions).map(PartitionAppend::size_bytes);
+    let added_bytes = admitted.sum::<usize>().saturating_sub(call.body.len());
+    memory.resize(memory.bytes() + 2 * added_bytes);
+    Ok(topics)
+}
+
+/// Divides appends into write batches, keeping their order.
+fn split_into_writes(topics: Vec<TopicAppends>) -> Vec<Vec<TopicAppends>> {
+    let (mut writes, mut write) = (Vec::new(), Vec::new());
+    let (mut count, mut bytes) = (0, 0);
+    for (name, partitions) in topics {
+        let mut part = Vec::new();
+        for append in partitions {
+            if count >= MAX_PARTITIONS_PER_WRITE || bytes >= MAX_BYTES_PER_WRITE {
+                write.push((name.clone(), mem::take(&mut part)));
+                writes.push(mem::take(&mut write));
+                (count, bytes) = (0, 0);
+            }
+            (count, bytes) = (count + 1, bytes + append.size_bytes());
+            part.push(append);
+        }
+        write.push((name, part));
+    }
+    writes.extend((!write.is_empty()).then_some(write));
+    writes
 }
 
 fn is_diskless(partitions: &[PartitionAppend]) -> bool {
@@ -277,50 +333,53 @@ fn respond(framer: ResponseFramer, response: &ProduceResponse, acks: i16) -> Res
     }
 }
 
-/// Returns the maximum number of buffers needed to validate a batch of this topic: one to
-/// decompress and one to recompress. Records for an unauthorized topic are not inspected.
-fn validation_buffer_count(authorizer: &Authorizer<'_>, data: &TopicProduceData) -> u32 {
-    let Ok(topic) = authorizer.topic(&data.name) else { return 0 };
-    let headers = data.partition_data.iter().filter_map(|data| {
-        data.records.as_deref().and_then(batch::read_header) // A batch without a valid header is rejected.
-    });
-    let buffers = headers.map(|header| {
-        let needs_recompression =
-            topic.configs.codec().is_some_and(|codec| codec.id() != header.compression);
-        u32::from(header.compression != 0) + u32::from(needs_recompression)
-    });
-    buffers.max().unwrap_or(0)
+/// Returns the size of a topic's largest batch that must be decompressed or recompressed, in bytes.
+/// Records for an unauthorized topic are not inspected.
+fn largest_converted_batch(authorizer: &Authorizer<'_>, data: &TopicProduceData) -> Option<usize> {
+    let topic = authorizer.topic(&data.name).ok()?;
+    let is_converted = |header: BatchHeader| {
+        header.compression != 0 || topic.configs.codec().is_some_and(|codec| codec.id() != 0)
+    };
+    let batches = data.partition_data.iter().filter_map(|data| data.records.as_deref());
+    batches
+        .filter(|batch| batch::read_header(batch).is_some_and(is_converted))
+        .map(<[_]>::len)
+        .max()
 }
 
 /// Authorizes and validates all batches, and recompresses those whose topic uses another codec.
 fn admit_batches(
     image: &MetadataImage,
     context: &RequestContext,
-    request: ProduceRequest,
+    request: &ProduceRequest,
+    decompressor: &Decompressor,
 ) -> Vec<TopicAppends> {
     let authorizer = context.authorizer(image);
     let transactional_id = request.transactional_id.as_ref();
     let transaction_authorized =
         transactional_id.map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
     let now_ms = system::now().time_ms;
-    let mut remaining_bytes = MAX_RECOMPRESSED_BYTES;
+    let (mut recompressed_bytes, mut record_errors) = (0, MAX_RECORD_ERRORS);
     let mut admit = |topic: &Topic, partition, records: &Bytes, keyless: &mut Vec<_>| {
         topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
         if !(-1..=1).contains(&request.acks) {
             return Err((ResponseError::InvalidRequiredAcks, "acks must be 0, 1 or -1").into());
         }
-        let batch = validate_batch(records, topic.configs.codec(), context.version)?;
+        let batch = validate_batch(records, topic.configs.codec(), context.version, decompressor)?;
         if batch.header.is_transactional && transactional_id.is_none() {
             return Err(NO_TRANSACTIONAL_ID.into());
         }
         if batch.is_recompressed {
-            remaining_bytes =
-                remaining_bytes.checked_sub(batch.bytes.len()).ok_or(RECOMPRESSED_TOO_LARGE)?;
+            recompressed_bytes += batch.bytes.len();
+            decompressor.check_size(recompressed_bytes).map_err(|_| TOO_LARGE_TO_CONVERT)?;
         }
         let validated = validate_against_configs(topic, &batch).map_err(PartitionError::from);
         let validated =
             validated.and_then(|()| validate_timestamps(&topic.configs, &batch, now_ms));
-        *keyless = batch.keyless;
+        if let Err(PartitionError(ResponseError::InvalidRecord, _)) = validated {
+            keyless.extend(batch.keyless.into_iter().flatten().take(record_errors));
+            record_errors -= keyless.len();
+        }
         validated.map(|()| AdmittedBatch {
             header: batch.header,
             bytes: batch.bytes,
@@ -332,31 +391,33 @@ fn admit_batches(
             log_start_offset: 0,
         })
     };
+    let no_records = Bytes::new();
     let topics =
-        request.topic_data.into_iter().map(|TopicProduceData { name, partition_data, .. }| {
+        request.topic_data.iter().map(|TopicProduceData { name, partition_data, .. }| {
             // Produce never auto-creates topics. Otherwise a producer could recreate a deleted
             // topic.
-            let topic = transaction_authorized.and_then(|()| authorizer.topic(&name));
-            let partitions = partition_data.into_iter().map(|data| {
-                let (partition, records) = (data.index, data.records.unwrap_or_default());
+            let topic = transaction_authorized.and_then(|()| authorizer.topic(name));
+            let partitions = partition_data.iter().map(|data| {
+                let (partition, records) =
+                    (data.index, data.records.as_ref().unwrap_or(&no_records));
                 let mut keyless = Vec::new();
                 let topic = topic.map_err(PartitionError::from);
                 let admitted =
-                    topic.and_then(|topic| admit(topic, partition, &records, &mut keyless));
+                    topic.and_then(|topic| admit(topic, partition, records, &mut keyless));
                 let producer = match &admitted {
                     Ok(admitted) => admitted.header.producer,
                     Err(error) if error.0.is_retriable() => {
-                        batch::read_header(&records).and_then(|header| header.producer)
+                        batch::read_header(records).and_then(|header| header.producer)
                     }
                     Err(_) => None,
                 };
                 let tracked = producer.map(|producer| {
-                    context.producer_history.batches.track(producer, &name, partition)
+                    context.producer_history.batches.track(producer, name, partition)
                 });
                 PartitionAppend { partition, tracked, keyless, admitted }
             });
             let partitions = partitions.collect();
-            (TopicName(copy_str(&name)), partitions) // A slice would keep the whole request in memory.
+            (TopicName(copy_str(name)), partitions) // A slice would keep the whole request in memory.
         });
     topics.collect()
 }
@@ -366,6 +427,7 @@ fn validate_batch(
     received: &Bytes,
     codec: Option<Codec>,
     version: i16,
+    decompressor: &Decompressor,
 ) -> Result<ValidatedBatch, StaticApiError> {
     let mut header = batch::validate(received)?;
     if header.compression == ZSTD && version < FIRST_VERSION_WITH_ZSTD {
@@ -376,7 +438,11 @@ fn validate_batch(
         ResponseError::InvalidRecord,
         "the records are malformed or do not match the batch header",
     );
-    let records = decompress(&header, received).map_err(|_| invalid_records)?;
+    let records =
+        decompressor.decompress(&header, received).map_err(|error| match error.kind() {
+            io::ErrorKind::FileTooLarge => TOO_LARGE_TO_CONVERT,
+            _ => invalid_records,
+        })?;
     let RecordsSummary { keyless, min_time_ms, max_time_ms } =
         validate_records(&header, &records).ok_or(invalid_records)?;
     let mut bytes = received.clone();
@@ -387,8 +453,12 @@ fn validate_batch(
         bytes = batch::with_max_timestamp(&bytes, max_time_ms).into();
     }
     let codec = codec.filter(|codec| codec.id() != header.compression);
-    let recompressed = codec.map(|codec| codec.recompress(&bytes, &records)).transpose();
-    let recompressed = recompressed.map_err(|_| RECOMPRESSED_TOO_LARGE)?.map(Bytes::from);
+    let recompressed = codec
+        .map(|codec| {
+            decompressor.check_size(records.len()).and_then(|()| codec.recompress(&bytes, &records))
+        })
+        .transpose();
+    let recompressed = recompressed.map_err(|_| TOO_LARGE_TO_CONVERT)?.map(Bytes::from);
     drop(records);
     let is_recompressed = recompressed.is_some();
     let bytes = recompressed.unwrap_or(bytes);
@@ -397,6 +467,10 @@ fn validate_batch(
 }
 
 impl PartitionAppend {
+    fn size_bytes(&self) -> usize {
+        self.admitted.as_ref().map_or(0, |admitted| admitted.bytes.len())
+    }
+
     /// Adds the append to the write batch, unless the batch was not admitted.
     fn add_to_write_batch(
         &mut self,
@@ -414,7 +488,7 @@ impl PartitionAppend {
                 return;
             }
         }
-        let (header, mut bytes) = (&admitted.header, std::mem::take(&mut admitted.bytes));
+        let (header, mut bytes) = (&admitted.header, mem::take(&mut admitted.bytes));
         let log = &admitted.logs[self.partition.unsigned_abs() as usize];
         admitted.log_start_offset =
             broker.engine().bounds(log).map_or(0, |bounds| bounds.start_offset);
@@ -461,10 +535,7 @@ impl PartitionAppend {
             Err(PartitionError(error, reason)) => response
                 .with_error_code(error.code())
                 .with_base_offset(-1)
-                .with_record_errors(match error {
-                    ResponseError::InvalidRecord => keyless_record_errors(self.keyless),
-                    _ => Vec::new(),
-                })
+                .with_record_errors(keyless_record_errors(self.keyless))
                 .with_error_message((!reason.is_empty()).then(|| to_wire_string(&reason))),
         }
     }
@@ -472,8 +543,7 @@ impl PartitionAppend {
 
 /// Lists the keyless records that caused a batch to be rejected, so that clients can resend the
 /// others.
-fn keyless_record_errors(keyless: Vec<Range<u32>>) -> Vec<BatchIndexAndErrorMessage> {
-    let indexes = keyless.into_iter().flatten().take(MAX_RECORD_ERRORS);
+fn keyless_record_errors(keyless: Vec<u32>) -> Vec<BatchIndexAndErrorMessage> {
     let error = |index: u32| {
         BatchIndexAndErrorMessage::default()
             .with_batch_index(index.cast_signed())
@@ -481,7 +551,7 @@ fn keyless_record_errors(keyless: Vec<Range<u32>>) -> Vec<BatchIndexAndErrorMess
                 "a compacted topic cannot accept a record without a key",
             )))
     };
-    indexes.map(error).collect()
+    keyless.into_iter().map(error).collect()
 }
 
 /// Returns the base offset of an appended batch, or the error that its outcome maps to.

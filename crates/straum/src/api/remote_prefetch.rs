@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use straum_engine::{Offset, ReadBudget, ReadPlan};
 
-use crate::api::server::ServerState;
+use crate::api::call::ApiCall;
+use crate::broker::handle::run_blocking;
+use crate::convert::lossless_cast;
 
 /// The size of a prefetched span, in bytes.
 const SPAN_BYTES: u64 = 4 * 1024 * 1024;
@@ -72,8 +74,11 @@ impl RemotePrefetcher {
     }
 }
 
-/// Prefetches the next span of a log, if a consumer that continues at `next` needs it soon.
-pub fn prefetch(server: &Arc<ServerState>, log: Box<str>, next: Offset) {
+/// Prefetches the next span of a log, if a consumer that continues at `next` needs it soon and
+/// there is memory to spare.
+pub fn prefetch(call: &ApiCall, log: Box<str>, next: Offset) {
+    let (server, account) = (&call.server, call.scope.memory.account());
+    let Some(memory) = account.try_reserve_spare(lossless_cast(2 * SPAN_BYTES)) else { return };
     let Some(start) = server.remote_prefetcher.claim_next_span(&log, next, Instant::now()) else {
         return;
     };
@@ -84,10 +89,11 @@ pub fn prefetch(server: &Arc<ServerState>, log: Box<str>, next: Offset) {
             broker.engine().read(&log_name, start, SPAN_BYTES, &mut ReadBudget::new(SPAN_BYTES, 0))
         });
         let end = match read.await.ok().flatten() {
-            Some(read) => server.run_remote_read(move || prefetch_span(read)).await.ok().flatten(),
+            Some(read) => run_blocking(move || prefetch_span(read)).await.ok().flatten(),
             None => None,
         };
         server.remote_prefetcher.finish_span(&log, end);
+        drop(memory);
     });
 }
 

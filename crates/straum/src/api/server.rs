@@ -1,14 +1,14 @@
 //! The broker state that all client connections share.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::api::remote_prefetch::RemotePrefetcher;
 use crate::auth::Authenticator;
-use crate::broker::handle::{BrokerError, BrokerHandle, run_blocking};
+use crate::broker::handle::BrokerHandle;
 use crate::limits::Limits;
 use crate::metrics::Metrics;
 
@@ -22,8 +22,11 @@ pub struct ServerState {
     pub broker: BrokerHandle,
     /// Counters and histograms.
     pub metrics: Metrics,
-    /// Memory pools and permits.
+    /// The limits on memory and connections.
     pub limits: Limits,
+    /// The runtime for large requests. Without one, they run on their connection's task, and delay
+    /// the other connections of that thread.
+    pub large_requests: Option<Handle>,
     /// The SASL authentication state.
     pub auth: Authenticator,
     /// The prefetcher for consumers that are catching up from object storage.
@@ -37,29 +40,14 @@ impl ServerState {
     pub fn new(broker: BrokerHandle, metrics: Metrics, max_connections: u32) -> Self {
         Self {
             auth: Authenticator::new(broker.clone(), max_connections),
+            limits: Limits::new(broker.memory().clients_bytes, max_connections),
+            large_requests: None,
             broker,
             metrics,
-            limits: Limits::new(max_connections),
             remote_prefetcher: RemotePrefetcher::default(),
             is_stopping: watch::Sender::new(false),
             has_left: watch::Sender::new(false),
         }
-    }
-
-    /// Runs work that reads from object storage, on a blocking thread.
-    ///
-    /// # Errors
-    /// Returns [`BrokerError::ShuttingDown`] if the broker is shutting down.
-    pub async fn run_remote_read<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, BrokerError> {
-        let permit = Arc::clone(&self.limits.remote_read_permits).acquire_owned().await;
-        run_blocking(move || {
-            let _permit = permit; // Held until the work is done, even if the connection closes.
-            work()
-        })
-        .await
     }
 
     /// Resolves when shutdown starts.

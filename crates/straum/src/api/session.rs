@@ -12,6 +12,7 @@ use crate::api::redirect::Redirector;
 use crate::api::server::ServerState;
 use crate::auth::sasl::{AuthenticatedUser, SaslOutcome, SaslSession};
 use crate::auth::unauthenticated::UnauthenticatedSlot;
+use crate::broker::jobs::ConnectionClock;
 use crate::cluster::handshake::{ChannelBinding, PeerSession};
 use crate::cluster::peer_connections::PEER_API_KEY;
 use crate::limits::connections::ConnectionLease;
@@ -29,12 +30,21 @@ pub struct ProducerHistory {
     pub(crate) mute: Mute,
 }
 
+impl ProducerHistory {
+    /// Returns the memory that the history takes, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.transactions.memory_bytes() + self.batches.memory_bytes()
+    }
+}
+
 /// The state of a connection.
 pub struct Session {
     /// The client's principal, host and listener.
     pub client: Arc<Client>,
     /// The producer history of the connection.
     pub producer_history: Arc<ProducerHistory>,
+    /// The time that the broker's thread has given to the connection.
+    pub clock: Arc<ConnectionClock>,
     /// The inter-broker connection state, if the client is another broker.
     pub peer: Option<PeerSession>,
     /// The SASL state; `None` if the listener does not use SASL.
@@ -56,6 +66,7 @@ impl Session {
         Self {
             client: Arc::new(client),
             producer_history: Arc::default(),
+            clock: Arc::default(),
             peer: None,
             sasl: None,
             must_be_broker: false,
@@ -70,11 +81,16 @@ impl Session {
         Self { sasl: Some(Box::new(SaslSession::new())), ..Self::new(client) }
     }
 
+    /// Returns whether the client has authenticated as another broker.
+    pub fn is_broker(&self) -> bool {
+        self.peer.as_ref().is_some_and(|peer| !peer.is_first_message())
+    }
+
     /// Returns the authentication deadline, or `None` if the client is authenticated or does not
     /// need to be.
     pub fn authentication_deadline(&self) -> Option<Instant> {
-        let is_broker = self.peer.as_ref().is_some_and(|peer| !peer.is_first_message());
-        let sasl = self.sasl.as_ref().filter(|sasl| !is_broker && !sasl.is_authenticated())?;
+        let sasl =
+            self.sasl.as_ref().filter(|sasl| !self.is_broker() && !sasl.is_authenticated())?;
         Some(sasl.deadline)
     }
 

@@ -4,8 +4,9 @@
 use kafka_protocol::error::ResponseError::UnsupportedVersion;
 use kafka_protocol::messages::{self, ApiKey};
 
-use super::{api_name, api_versions, produce};
+use super::{api_versions, produce};
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult, ready_response};
+use crate::metrics::api_name;
 
 /// Builds the error response, for the APIs that have an error field.
 macro_rules! unsupported_response {
@@ -41,13 +42,13 @@ fn error_response(call: &ApiCall) -> Option<ResponseResult> {
 }
 
 /// Rejects a request, or closes the connection if the response has no error field.
-pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
+pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let version = call.context.version;
     if call.key == ApiKey::ApiVersions as i16 {
         return Ok(ready_response(api_versions::unsupported_version_response(call)));
     }
     if call.key == ApiKey::Produce as i16 && (0..3).contains(&version) {
-        return produce::legacy::handle(call);
+        return produce::legacy::handle(call).await;
     }
     if let Some(response) = error_response(call) {
         return Ok(ready_response(response));

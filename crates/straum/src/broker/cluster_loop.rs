@@ -171,10 +171,13 @@ impl ClusterLoop {
         let events = self.cluster().journal.event_receiver();
         while self.run_once(system::now())? {
             let (is_ready, timeout) = (self.cluster().is_ready, self.next_timeout());
+            if is_ready && self.mailbox.jobs.poll() {
+                continue;
+            }
             let mut select = Select::new();
             select.recv(&events);
             if is_ready {
-                select.recv(&self.mailbox.jobs);
+                select.recv(&self.mailbox.jobs.arrivals);
             }
             select.ready_timeout(timeout).ok();
         }
@@ -195,19 +198,26 @@ impl ClusterLoop {
         }
         // After a pause, a stale broker must stop coordinating before any session expires.
         self.detect_outage(now);
+        let started_at = self.mailbox.jobs.timer.start();
         self.broker.set_time(now);
         self.apply_progress()?;
+        self.mailbox.jobs.timer.stop(started_at, "group timers");
         let deadline = Instant::now() + MAX_ITERATION_TIME;
         while self.cluster().is_ready && Instant::now() < deadline {
-            match self.mailbox.jobs.try_recv() {
-                Ok(job) => job(&mut self.broker),
-                Err(TryRecvError::Empty) => break,
-                Err(TryRecvError::Disconnected) => return Ok(false),
+            if !self.mailbox.jobs.poll() {
+                match self.mailbox.jobs.arrivals.try_recv() {
+                    Ok(job) => self.mailbox.jobs.push(job),
+                    Err(TryRecvError::Empty) => break,
+                    Err(TryRecvError::Disconnected) => return Ok(false),
+                }
             }
+            self.mailbox.jobs.run_next(&mut self.broker);
             self.handle_events()?;
         }
+        let started_at = self.mailbox.jobs.timer.start();
         self.run_maintenance();
         self.apply_progress()?;
+        self.mailbox.jobs.timer.stop(started_at, "cluster maintenance");
         Ok(true)
     }
 
@@ -228,8 +238,11 @@ impl ClusterLoop {
     }
 
     fn handle_events(&mut self) -> Result<(), FatalError> {
+        let started_at = self.mailbox.jobs.timer.start();
         self.cluster().journal.handle_events();
-        self.apply_progress()
+        self.apply_progress()?;
+        self.mailbox.jobs.timer.stop(started_at, "applying journal entries");
+        Ok(())
     }
 
     /// Propagates newly applied entries to the image, membership, proposers, reads and fetches.

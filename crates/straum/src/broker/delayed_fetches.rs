@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
-/// Completed fetches are purged from a log's list when it reaches this length, or twice its length
+/// Completed fetches are purged when the wait lists hold this many entries, or twice as many as
 /// after the last purge.
-const MIN_PURGE_THRESHOLD: usize = 16;
+const MIN_PURGE_THRESHOLD: usize = 4_096;
 
 /// A fetch that waits for records. Dropping it ends the wait.
 #[derive(Debug)]
@@ -19,6 +19,11 @@ pub struct DelayedFetch {
 }
 
 impl DelayedFetch {
+    /// Creates a fetch that waits for no log yet.
+    pub fn new() -> Arc<Self> {
+        Arc::new(Self { missing_bytes: AtomicU64::new(u64::MAX), ready: Notify::new() })
+    }
+
     /// Waits until enough records are appended and durable.
     pub async fn wait(&self) {
         self.ready.notified().await;
@@ -38,58 +43,49 @@ impl DelayedFetch {
 /// All delayed fetches, by log name.
 #[derive(Debug, Default)]
 pub struct DelayedFetches {
-    logs: HashMap<Box<str>, WaitList>,
+    logs: HashMap<Box<str>, Vec<Weak<DelayedFetch>>>,
+    /// The number of entries that were added to `logs` since the last purge, and that it left.
+    added: usize,
+    retained: usize,
     /// The fetches to wake unconditionally after the next fsync.
     wake_on_next_sync: Vec<Weak<DelayedFetch>>,
 }
 
-#[derive(Debug, Default)]
-struct WaitList {
-    fetches: Vec<Weak<DelayedFetch>>,
-    purge_threshold: usize,
-}
-
-impl WaitList {
-    fn push(&mut self, fetch: Weak<DelayedFetch>) {
-        if self.fetches.len() >= self.purge_threshold.max(MIN_PURGE_THRESHOLD) {
-            self.fetches.retain(|fetch| fetch.strong_count() > 0);
-            self.purge_threshold = 2 * self.fetches.len();
-        }
-        self.fetches.push(fetch);
-    }
-}
-
 impl DelayedFetches {
-    /// Adds a fetch that waits until `logs` have grown by `missing_bytes` in total. If one of them
-    /// has records that are not durable yet (`has_unsynced`), the next fsync wakes the fetch.
+    /// Lets a fetch wait for `logs` too, until its logs have grown by at most `missing_bytes` in
+    /// total. If one of them has records that are not durable yet (`has_unsynced`), the next fsync
+    /// wakes the fetch.
     pub fn add<'a>(
         &mut self,
+        fetch: &Arc<DelayedFetch>,
         logs: impl Iterator<Item = &'a str>,
         missing_bytes: u64,
         has_unsynced: bool,
-    ) -> Arc<DelayedFetch> {
-        let missing_bytes = AtomicU64::new(missing_bytes);
-        let fetch = Arc::new(DelayedFetch { missing_bytes, ready: Notify::new() });
+    ) {
+        fetch.missing_bytes.fetch_min(missing_bytes, Ordering::Relaxed);
         if has_unsynced {
-            self.wake_on_next_sync.push(Arc::downgrade(&fetch));
-            return fetch;
+            return self.wake_on_next_sync.push(Arc::downgrade(fetch));
+        }
+        if self.added >= self.retained.max(MIN_PURGE_THRESHOLD) {
+            self.purge_completed();
         }
         for log in logs {
+            self.added += 1;
             if let Some(wait_list) = self.logs.get_mut(log) {
-                wait_list.push(Arc::downgrade(&fetch));
+                wait_list.push(Arc::downgrade(fetch));
             } else {
-                let fetches = vec![Arc::downgrade(&fetch)];
-                self.logs.insert(log.into(), WaitList { fetches, ..WaitList::default() });
+                self.logs.insert(log.into(), vec![Arc::downgrade(fetch)]);
             }
         }
-        fetch
     }
 
     /// Purges completed fetches.
     pub fn purge_completed(&mut self) {
+        (self.added, self.retained) = (0, 0);
         self.logs.retain(|_, wait_list| {
-            wait_list.fetches.retain(|fetch| fetch.strong_count() > 0);
-            !wait_list.fetches.is_empty()
+            wait_list.retain(|fetch| fetch.strong_count() > 0);
+            self.retained += wait_list.len();
+            !wait_list.is_empty()
         });
     }
 
@@ -100,14 +96,12 @@ impl DelayedFetches {
 
     /// Wakes the fetches of a deleted log after the next fsync.
     pub fn on_log_deleted(&mut self, log_name: &str) {
-        self.wake_on_next_sync
-            .extend(self.logs.remove(log_name).into_iter().flat_map(|wait_list| wait_list.fetches));
+        self.wake_on_next_sync.extend(self.logs.remove(log_name).into_iter().flatten());
     }
 
     /// Wakes every fetch.
     pub fn wake_all(&mut self) {
-        self.wake_on_next_sync
-            .extend(self.logs.drain().flat_map(|(_, wait_list)| wait_list.fetches));
+        self.wake_on_next_sync.extend(self.logs.drain().flat_map(|(_, wait_list)| wait_list));
         self.wake_satisfied(std::iter::empty());
     }
 
@@ -122,9 +116,8 @@ impl DelayedFetches {
         for (log_name, grown_bytes) in grown {
             let Some(wait_list) = self.logs.get_mut(log_name) else { continue };
             wait_list
-                .fetches
                 .retain(|fetch| fetch.upgrade().is_some_and(|fetch| fetch.add_bytes(grown_bytes)));
-            if wait_list.fetches.is_empty() {
+            if wait_list.is_empty() {
                 self.logs.remove(log_name);
             }
         }
@@ -142,7 +135,8 @@ mod tests {
     #[test]
     fn fetch_wakes_only_when_min_bytes_are_durable() {
         let mut delayed = DelayedFetches::default();
-        let fetch = delayed.add(["a", "b"].into_iter(), 100, false);
+        let fetch = DelayedFetch::new();
+        delayed.add(&fetch, ["a", "b"].into_iter(), 100, false);
         delayed.wake_satisfied([("a", 60), ("c", 600)].into_iter());
         assert!(!is_awake(&fetch));
         delayed.wake_satisfied([("b", 40)].into_iter());
@@ -153,9 +147,9 @@ mod tests {
     fn abandoned_fetches_are_purged() {
         let mut delayed = DelayedFetches::default();
         for _ in 0..10_000 {
-            delayed.add(["idle"].into_iter(), 1, false);
+            delayed.add(&DelayedFetch::new(), ["idle"].into_iter(), 1, false);
         }
-        assert!(delayed.logs["idle"].fetches.len() <= 2 * MIN_PURGE_THRESHOLD);
+        assert!(delayed.logs["idle"].len() <= MIN_PURGE_THRESHOLD);
         delayed.wake_satisfied([("idle", 1)].into_iter());
         assert!(delayed.logs.is_empty());
     }

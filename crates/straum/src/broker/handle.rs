@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io, thread};
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Sender, unbounded};
 use futures_util::FutureExt;
 use kafka_protocol::error::ResponseError;
 use straum_engine::WriteBatch;
@@ -19,20 +19,19 @@ use crate::broker::FatalError;
 use crate::broker::cluster_loop::ClusterLoop;
 use crate::broker::coordination::CoordinatorContext;
 use crate::broker::health::StorageHealth;
+use crate::broker::jobs::{Job, JobQueue, RequestScope};
 use crate::broker::local_loop::LocalLoop;
 use crate::broker::{
     Broker, CompletionCallback, JournalBackend, ProposalRecipient, WriteError, WriteResult,
 };
 use crate::cluster::handshake::{self, ClusterSecret};
+use crate::limits::shares::MemoryShares;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::LeaderHints;
 use crate::metrics::Metrics;
 
 /// The time that brokers which start together take to find each other.
 const CLUSTER_FORMATION_TIME: Duration = Duration::from_secs(5);
-
-/// Work for the broker's thread.
-pub(super) type Job = Box<dyn FnOnce(&mut Broker) + Send>;
 
 /// Resolves when the broker thread has exited and closed its files, with the fatal error, if any.
 pub type BrokerExitReceiver = oneshot::Receiver<Result<(), FatalError>>;
@@ -70,7 +69,7 @@ pub(super) struct PublishedImage {
 
 /// The event loop's end of a [`BrokerHandle`].
 pub(super) struct Mailbox {
-    pub(super) jobs: Receiver<Job>,
+    pub(super) jobs: JobQueue,
     published: watch::Sender<PublishedImage>,
     pub(super) health: Arc<StorageHealth>,
     /// Clients are redirected only to brokers that join after this time.
@@ -102,22 +101,26 @@ impl Mailbox {
     }
 }
 
-/// Queues jobs for the broker's thread, which runs them in order. The queue is bounded by the
-/// requests that connections may have in flight.
+/// Queues jobs for the broker's thread, which runs those of one connection in order. The queue is
+/// bounded by the memory budget for requests.
 #[derive(Clone, Debug)]
 pub struct BrokerHandle {
     jobs: Sender<Job>,
     published: watch::Receiver<PublishedImage>,
     health: Arc<StorageHealth>,
+    memory: MemoryShares,
 }
 
-/// Runs blocking or long-running work on the runtime's blocking pool.
+/// Runs blocking or long-running work on the runtime's blocking pool. The current request's memory
+/// stays reserved until the work is done, even if its connection closes.
 ///
 /// # Errors
 /// Returns [`BrokerError::ShuttingDown`] if the work is canceled or panics.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, BrokerError> {
+    let request = RequestScope::current();
+    let work = move || (work(), request).0;
     tokio::task::spawn_blocking(work).await.map_err(|_| BrokerError::ShuttingDown)
 }
 
@@ -131,24 +134,25 @@ impl BrokerHandle {
         let (exit_sender, exit) = oneshot::channel();
         let thread = thread::Builder::new().name("broker".into());
         if broker.membership().is_some() {
-            let (handle, event_loop) = Self::new_for_simulation(broker);
+            let (handle, event_loop) = Self::new_for_simulation(broker, metrics);
             thread.spawn(move || exit_sender.send(event_loop.run()).ok())?;
             return Ok((handle, exit));
         }
-        let (handle, mailbox) = Self::new(&broker, None);
+        let (handle, mailbox) = Self::new(&broker, None, metrics.clone());
         let event_loop = LocalLoop::new(broker, mailbox, metrics)?;
         thread.spawn(move || exit_sender.send(event_loop.run()).ok())?;
         Ok((handle, exit))
     }
 
     /// Returns the handle and the event loop of a clustered broker, for a simulation to drive.
-    pub fn new_for_simulation(broker: Broker) -> (Self, ClusterLoop) {
-        let (handle, mailbox) = Self::new(&broker, Some(Instant::now()));
+    pub fn new_for_simulation(broker: Broker, metrics: Metrics) -> (Self, ClusterLoop) {
+        let (handle, mailbox) = Self::new(&broker, Some(Instant::now()), metrics);
         (handle, ClusterLoop::new(broker, mailbox))
     }
 
-    fn new(broker: &Broker, fresh_until: Option<Instant>) -> (Self, Mailbox) {
-        let (jobs, queued) = unbounded();
+    fn new(broker: &Broker, fresh_until: Option<Instant>, metrics: Metrics) -> (Self, Mailbox) {
+        let (jobs, arrivals) = unbounded();
+        let queued = JobQueue::new(arrivals, metrics);
         let image = Arc::clone(&broker.image);
         let (sender, published) =
             watch::channel(PublishedImage { image, fresh_until, leaders: None });
@@ -156,7 +160,7 @@ impl BrokerHandle {
         let settled_at = Instant::now() + CLUSTER_FORMATION_TIME;
         let mailbox =
             Mailbox { jobs: queued, published: sender, health: Arc::clone(&health), settled_at };
-        (Self { jobs, published, health }, mailbox)
+        (Self { jobs, published, health, memory: broker.options.memory }, mailbox)
     }
 
     /// Queues a job that delivers its result through the sender.
@@ -166,7 +170,7 @@ impl BrokerHandle {
     ) -> impl Future<Output = Result<T, BrokerError>> + use<T, F> {
         let (sender, result) = oneshot::channel();
         // If the thread has exited, the job is dropped together with its sender.
-        self.jobs.send(Box::new(move |broker| job(broker, sender))).ok();
+        self.jobs.send(Job::new(move |broker| job(broker, sender))).ok();
         result.map(|result| result.map_err(|_| BrokerError::ShuttingDown))
     }
 }
@@ -176,6 +180,11 @@ impl BrokerHandle {
     /// Returns the health of the broker's storage.
     pub fn health(&self) -> &Arc<StorageHealth> {
         &self.health
+    }
+
+    /// Returns the broker's memory budget.
+    pub fn memory(&self) -> MemoryShares {
+        self.memory
     }
 
     /// Returns the newest durable image, even if it is stale.
@@ -241,9 +250,10 @@ impl BrokerHandle {
         T: Send + 'static,
         F: FnOnce(&Broker) -> (WriteBatch, T) + Send + 'static,
     {
+        let request = RequestScope::current(); // Its memory covers the write until that completes.
         self.enqueue(|broker, sender| {
             let (batch, value) = build(broker);
-            let callback = Box::new(move |result| _ = sender.send((value, result)));
+            let callback = Box::new(move |result| _ = (sender.send((value, result)), request));
             broker.propose(&batch, ProposalRecipient::Task(callback));
         })
     }
@@ -279,6 +289,22 @@ impl BrokerHandle {
     /// Fails if the broker is stale or has stopped.
     pub async fn read_barrier(&self) -> Result<Arc<MetadataImage>, BrokerError> {
         self.read(|_| ()).await.map(|()| self.image())
+    }
+
+    /// Reads what this broker has applied. The future resolves when that is durable and published.
+    /// After a [`read_barrier`](Self::read_barrier), the read is linearizable.
+    pub fn read_applied<T, F>(
+        &self,
+        read: F,
+    ) -> impl Future<Output = Result<T, BrokerError>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce(&Broker) -> T + Send + 'static,
+    {
+        self.enqueue(|broker, sender| {
+            let value = read(broker);
+            broker.completions.push(Box::new(move || _ = sender.send(value)));
+        })
     }
 
     /// Performs a possibly stale read without waiting for durability. Records below a high

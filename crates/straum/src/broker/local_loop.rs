@@ -10,13 +10,17 @@ use std::{io, mem, thread};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, never, select_biased, unbounded};
 use straum_engine::{JournalFailure, WalFlush, system};
 
-use crate::broker::handle::{Job, Mailbox};
+use crate::broker::handle::Mailbox;
+use crate::broker::jobs::Job;
 use crate::broker::{Broker, CompletionCallback, FatalError, JournalBackend, run_completions};
 use crate::metadata::image::MetadataImage;
 use crate::metrics::Metrics;
 
 /// The maximum number of jobs per fsync, which bounds the latency of the first one.
 const MAX_JOBS_PER_SYNC: usize = 4_096;
+
+/// The time after which an idle disk takes a commit group, even if more jobs are waiting.
+const MAX_GROUP_TIME: Duration = Duration::from_millis(4);
 
 /// The size at which a commit group is full, in bytes. Larger groups barely improve throughput.
 /// With the job that fills it, a group usually fits in a 2 MiB buffer.
@@ -68,7 +72,8 @@ impl DiskThread {
 
 /// The next step of the broker's thread.
 enum LoopStep {
-    Run(Job),
+    Queue(Job),
+    Run,
     FinishSync,
     BeginSync,
     /// All handles are dropped.
@@ -91,6 +96,8 @@ pub(super) struct LocalLoop {
     metrics: Metrics,
     /// The number of jobs run since the last fsync started.
     unsynced_jobs: usize,
+    /// When the first of those jobs ran.
+    group_started_at: Instant,
     /// The fsyncs in progress. The disk is busy with the first.
     syncs: VecDeque<PendingSync>,
     /// The number of jobs expected to share the next fsync, which waits for them until `deadline`.
@@ -107,6 +114,7 @@ impl LocalLoop {
             disk: DiskThread::start()?,
             metrics,
             unsynced_jobs: 0,
+            group_started_at: Instant::now(),
             syncs: VecDeque::new(),
             expected_jobs: 0,
             deadline: Instant::now(),
@@ -117,7 +125,11 @@ impl LocalLoop {
     pub(super) fn run(mut self) -> Result<(), FatalError> {
         loop {
             match self.next_step() {
-                LoopStep::Run(job) => self.run_job(job),
+                LoopStep::Queue(job) => {
+                    self.mailbox.jobs.push(job);
+                    self.run_job();
+                }
+                LoopStep::Run => self.run_job(),
                 LoopStep::FinishSync => {
                     let completions = self.finish_sync()?;
                     if self.syncs.is_empty() && self.should_sync_eagerly() {
@@ -148,25 +160,30 @@ impl LocalLoop {
         self.broker.engine().unsynced_bytes() >= EAGER_SYNC_BYTES
     }
 
-    fn next_step(&self) -> LoopStep {
+    fn next_step(&mut self) -> LoopStep {
         let unsynced_bytes = self.broker.engine().unsynced_bytes();
         let is_full = unsynced_bytes >= MAX_SYNC_BYTES || self.unsynced_jobs >= MAX_JOBS_PER_SYNC;
         if !self.syncs.is_empty() {
             if is_full && self.syncs.len() < MAX_PENDING_SYNCS {
                 return LoopStep::BeginSync;
             }
+            if !is_full && self.disk.done.is_empty() && self.mailbox.jobs.poll() {
+                return LoopStep::Run;
+            }
             let none = never();
-            let jobs = if is_full { &none } else { &self.mailbox.jobs };
+            let jobs = if is_full { &none } else { &self.mailbox.jobs.arrivals };
             return select_biased! {
                 recv(self.disk.done) -> _ => LoopStep::FinishSync,
-                recv(jobs) -> job => job.map_or(LoopStep::Exit, LoopStep::Run),
+                recv(jobs) -> job => job.map_or(LoopStep::Exit, LoopStep::Queue),
             };
         }
         if is_full {
             return LoopStep::BeginSync;
         }
-        if let Ok(job) = self.mailbox.jobs.try_recv() {
-            return LoopStep::Run(job);
+        if self.mailbox.jobs.poll() {
+            let is_overdue =
+                self.unsynced_jobs > 0 && self.group_started_at.elapsed() > MAX_GROUP_TIME;
+            return if is_overdue { LoopStep::BeginSync } else { LoopStep::Run };
         }
         let timeout = if self.unsynced_jobs == 0 {
             self.time_until_next_timer().min(self.time_until_maintenance())
@@ -178,8 +195,8 @@ impl LocalLoop {
         } else {
             return LoopStep::BeginSync;
         };
-        match self.mailbox.jobs.recv_timeout(timeout) {
-            Ok(job) => LoopStep::Run(job),
+        match self.mailbox.jobs.arrivals.recv_timeout(timeout) {
+            Ok(job) => LoopStep::Queue(job),
             Err(RecvTimeoutError::Timeout) => LoopStep::BeginSync,
             Err(RecvTimeoutError::Disconnected) => LoopStep::Exit,
         }
@@ -203,17 +220,24 @@ impl LocalLoop {
         }
     }
 
-    fn run_job(&mut self, job: Job) {
+    fn run_job(&mut self) {
         if self.unsynced_jobs == 0 {
-            self.broker.set_time(system::now());
+            self.group_started_at = Instant::now();
+            self.run_timers();
         }
         self.unsynced_jobs += 1;
-        job(&mut self.broker);
+        self.mailbox.jobs.run_next(&mut self.broker);
+    }
+
+    fn run_timers(&mut self) {
+        let started_at = self.mailbox.jobs.timer.start();
+        self.broker.set_time(system::now());
+        self.mailbox.jobs.timer.stop(started_at, "group timers");
     }
 
     fn begin_sync(&mut self) -> Result<(), FatalError> {
         if self.unsynced_jobs == 0 {
-            self.broker.set_time(system::now());
+            self.run_timers();
         }
         self.broker.check_failure()?;
         let is_large = self.broker.engine().unsynced_bytes() >= OFFLOAD_SYNC_BYTES;
@@ -232,8 +256,9 @@ impl LocalLoop {
 
     /// Sorts and rewrites segments, preferably while the disk is busy with an fsync.
     fn maintain_segments(&mut self) -> Result<(), JournalFailure> {
-        let engine = self.broker.local_engine();
+        let (engine, started_at) = (self.broker.local_engine(), self.mailbox.jobs.timer.start());
         engine.run_maintenance()?;
+        self.mailbox.jobs.timer.stop(started_at, "segment maintenance");
         engine.take_warnings().iter().for_each(
             |warning| tracing::warn!(error = %warning, "storage maintenance reported a problem"),
         );

@@ -28,6 +28,10 @@ use crate::cleaner::{compaction, retention};
 use crate::cluster::journal::SharedJournal;
 use crate::console::http;
 use crate::console::listeners::ListenerInfo;
+use crate::limits::memory::{
+    CONNECTION_BYTES, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
+};
+use crate::limits::shares::MemoryShares;
 use crate::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
 use crate::metadata::nodes::BrokerAddress;
 use crate::metadata::registers::to_json;
@@ -45,12 +49,9 @@ const RESERVED_FILE_DESCRIPTORS: u64 = 128;
 /// The default port of the console and the monitoring endpoints.
 const CONSOLE_PORT: u16 = 8_092;
 
-/// The size of a standalone broker's blocking pool, which reads from disk and decompresses records.
-const STANDALONE_BLOCKING_THREADS: usize = 16;
-
-/// The size of a clustered broker's blocking pool. It exceeds the limit on concurrent reads,
-/// because the object storage client needs threads of its own.
-const CLUSTERED_BLOCKING_THREADS: usize = 1_024;
+/// The number of blocking threads beyond those that requests can pay for from the memory budget.
+/// The object storage client and background maintenance need their own.
+const SPARE_BLOCKING_THREADS: usize = 64;
 
 /// The pause between attempts to reach PostgreSQL at startup.
 const DATABASE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -93,17 +94,22 @@ fn restart() -> io::Error {
 }
 
 fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
-    let max_connections = fit_connections_to_file_limit(settings.max_connections);
+    let memory = settings.memory();
     raise_malloc_trim_threshold();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .max_blocking_threads(match settings.store {
-            Some(_) => CLUSTERED_BLOCKING_THREADS,
-            None => STANDALONE_BLOCKING_THREADS,
-        })
+        .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES + SPARE_BLOCKING_THREADS)
+        .build()?;
+    let large_requests = tokio::runtime::Builder::new_multi_thread()
+        .enable_time()
+        .thread_name("large-requests")
+        .worker_threads(thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4)))
+        .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES)
         .build()?;
     let metrics = Metrics::default();
     let listeners = runtime.block_on(listeners::bind_all(settings, &metrics))?;
+    let max_connections = fit_connections_to_memory(settings.max_connections, memory, &listeners);
+    let max_connections = fit_connections_to_file_limit(max_connections);
     let urls = settings.storage_urls()?;
     let location =
         urls.as_ref().map_or(settings.data_dir.display().to_string(), ToString::to_string);
@@ -113,6 +119,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     };
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
     let mut server = ServerState::new(broker, metrics, max_connections);
+    server.large_requests = Some(large_requests.handle().clone());
     if let (Some(issuer), Some(audience)) = (&settings.oauth_issuer, &settings.oauth_audience) {
         server.auth.oauth = Some(OauthValidator::new(issuer.clone(), audience.clone()));
     }
@@ -120,7 +127,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     // The remaining tasks serve clients that are not reading their responses. Let their threads die
     // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
     // 19951).
-    std::mem::forget(runtime);
+    std::mem::forget((runtime, large_requests));
     result.map_err(|error| match error {
         ServeError::Fatal(error) if error.is_data_loss() => {
             ServeError::CorruptStorage { location, source: error.into() }
@@ -137,6 +144,20 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
 /// block freed so far (`mallopt(3)`, "dynamic mmap threshold").
 fn raise_malloc_trim_threshold() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(4 * 1024 * 1024)));
+}
+
+/// Logs the memory budget, and returns how many of the requested connections fit within it.
+fn fit_connections_to_memory(
+    requested: u32,
+    memory: MemoryShares,
+    listeners: &[BoundListener],
+) -> u32 {
+    let has_tls = listeners.iter().any(|bound| bound.listener.tls.is_some());
+    let connection_bytes = if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
+    let available = MemoryBudget::max_connections(memory.clients_bytes, connection_bytes);
+    let max_connections = u32::try_from(available).unwrap_or(u32::MAX).min(requested);
+    info!(budget_mib = memory.total_bytes >> 20, max_connections, "memory budget");
+    max_connections
 }
 
 /// Raises the open file limit, and returns how many of the requested connections fit within it.
@@ -163,7 +184,9 @@ fn open_standalone(settings: &Settings, listeners: &[BoundListener]) -> Result<B
     let path = absolute.display();
     info!(%path, "storing data in a local directory");
     location::check_data_dir(data_dir).map_err(|error| ServeError::unusable(&path, error))?;
-    let options = straum_engine::Options::default().create(!settings.existing);
+    let options = straum_engine::Options::default()
+        .create(!settings.existing)
+        .segment_bytes(settings.memory().segment_bytes());
     let (engine, report) =
         options.open(data_dir).map_err(|error| ServeError::open(&path, error))?;
     if let Some((file, position)) = &report.torn_tail {
@@ -274,6 +297,7 @@ async fn open_storage(
     let if_empty = if settings.existing { IfEmpty::Fail } else { IfEmpty::Create };
     let cache = settings.cache_dir.as_deref().map(|dir| (dir, settings.cache_gib << 30));
     let store = ClusterStorage::open(urls, if_empty, cache, metrics).await?;
+    store.objects.limit_cache(settings.memory().cache_bytes());
     if let Some((database, _)) = &store.database {
         database.check_privileges(false).await?;
     }

@@ -133,7 +133,7 @@ pub struct Settings {
 
     /// Directory for a read cache of --store. It is discarded when the broker exits.
     ///
-    /// This is in addition to the in-memory cache of 64 MiB, or 32 MiB without a bucket.
+    /// This is in addition to the in-memory cache, which takes up to 64 MiB of --memory.
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
     pub(super) cache_dir: Option<PathBuf>,
 

@@ -14,6 +14,7 @@ use crate::api;
 use crate::api::call::{CloseConnection, Response};
 use crate::api::server::ServerState;
 use crate::api::session::Session;
+use crate::limits::memory::{Account, CONNECTION_BYTES};
 use crate::net::frame_reader::ResponseFrameReader;
 
 /// A console user's Kafka session with the broker.
@@ -70,6 +71,12 @@ fn error_message(error: ResponseError) -> String {
 }
 
 impl ConsoleSession {
+    /// Opens an account in the memory budget, in the name of the session's user.
+    pub(super) async fn open_account(&self) -> Arc<Account> {
+        let client = self.kafka_session.lock().await.client.account_name();
+        self.server.limits.memory.open_account(client, CONNECTION_BYTES)
+    }
+
     /// Sends a request to the broker and returns its response.
     pub(super) async fn send<Q: Request>(
         &self,
@@ -85,17 +92,28 @@ impl ConsoleSession {
         encoded.and_then(|()| request.encode(&mut frame, version)).map_err(codec_error)?;
         let history = Arc::clone(&self.kafka_session.lock().await.producer_history);
         history.mute.wait().await;
-        let in_flight =
-            api::dispatch(&frame.freeze(), &self.server, &mut *self.kafka_session.lock().await)
-                .await?;
+        let account = self.open_account().await;
+        let memory = account
+            .reserve(api::frame_memory_bytes(frame.len()))
+            .await
+            .map_err(CloseConnection::from)?;
+        let in_flight = api::dispatch(
+            &frame.freeze(),
+            memory,
+            &self.server,
+            &mut *self.kafka_session.lock().await,
+        )
+        .await?;
+        let _scope = in_flight.as_ref().map(|in_flight| Arc::clone(&in_flight.scope));
         let response = match in_flight {
-            Some((_, pending)) => pending.await?,
+            Some(in_flight) => in_flight.respond(&self.server).await?,
             None => None,
         };
         let unavailable = || {
             CloseConnection("the broker is shutting down or catching up with its cluster".into())
         };
-        let mut bytes = collect_response(response.ok_or_else(unavailable)?, &self.server).await?;
+        let mut bytes =
+            collect_response(response.ok_or_else(unavailable)?, &self.server, &account).await?;
         bytes.advance(4); // Skip the length prefix.
         ResponseHeader::decode(&mut bytes, Q::Response::header_version(version))
             .map_err(codec_error)?;
@@ -114,9 +132,10 @@ fn codec_error(error: impl std::fmt::Display) -> ConsoleError {
 async fn collect_response(
     response: Response,
     server: &ServerState,
+    account: &Arc<Account>,
 ) -> Result<Bytes, CloseConnection> {
     let mut bytes = BytesMut::with_capacity(response.size_bytes);
-    let mut parts = ResponseFrameReader::new(response.frame, server);
+    let mut parts = ResponseFrameReader::new(response.frame, server, account);
     while !parts.is_empty() {
         match parts.take_in_memory_part() {
             Some(ready) => bytes.extend_from_slice(&ready),

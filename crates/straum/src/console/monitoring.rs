@@ -22,6 +22,7 @@ use crate::console::client::ConsoleError;
 use crate::console::csrf::check_host;
 use crate::console::listeners::ListenerInfo;
 use crate::console::partition_metrics::{Cursor, PARTITION_GAUGES, Sample};
+use crate::limits::memory::{MemoryBudget, MemoryUsage};
 
 /// The timeout for a read on the broker thread. A slower broker is replaying the shared journal or
 /// is unhealthy.
@@ -82,6 +83,7 @@ async fn handle_metrics(server: Arc<ServerState>, turn: Arc<Mutex<()>>) -> Respo
     let head = server.metrics.to_open_metrics().replace("# EOF\n", "")
         + broker_gauges.as_deref().unwrap_or_default()
         + &render_storage_health(server.broker.health())
+        + &render_client_memory(&server.limits.memory)
         + &render_memory_gauge();
     let gauges = if broker_gauges.is_some() { &PARTITION_GAUGES[..] } else { &[] };
     let partitions = stream::iter(0..gauges.len()).flat_map(move |index| {
@@ -125,6 +127,22 @@ impl GaugeScrape {
         }
         Some((text, self))
     }
+}
+
+/// Renders the memory of connections, requests and responses, and what its scarcity causes.
+fn render_client_memory(budget: &MemoryBudget) -> String {
+    let MemoryUsage { used_bytes, waiting_requests, evictions } = budget.usage();
+    let limit_bytes = budget.capacity_bytes();
+    format!(
+        "# HELP straum_client_memory_bytes Memory reserved for connections, requests and responses, in bytes.\n\
+         # TYPE straum_client_memory_bytes gauge\nstraum_client_memory_bytes {used_bytes}\n\
+         # HELP straum_client_memory_limit_bytes The share of --memory for connections, requests and responses, in bytes.\n\
+         # TYPE straum_client_memory_limit_bytes gauge\nstraum_client_memory_limit_bytes {limit_bytes}\n\
+         # HELP straum_requests_waiting_for_memory Requests that wait for memory.\n\
+         # TYPE straum_requests_waiting_for_memory gauge\nstraum_requests_waiting_for_memory {waiting_requests}\n\
+         # HELP straum_memory_evictions Connections that were closed because other clients needed their memory.\n\
+         # TYPE straum_memory_evictions counter\nstraum_memory_evictions_total {evictions}\n"
+    )
 }
 
 /// Renders the memory of the groups that this broker coordinates, and its limit.

@@ -12,14 +12,13 @@ use regex::bytes::{Regex, RegexBuilder};
 use serde_json::{Value, json};
 use straum_engine::{AbortedTransaction, Payload};
 
-use crate::api::call::CloseConnection;
-use crate::broker::handle::run_blocking;
+use crate::api::decompression::run_decompression;
 use crate::cleaner::compaction::aborted::AbortedBatchFilter;
 use crate::console::client::{ConsoleError, ConsoleSession, check_error_code};
 use crate::console::offsets::{READ_COMMITTED, topic_name};
 use crate::protocol::batch::{is_control, read_header, split_batches};
 use crate::protocol::record_content::RecordContent;
-use crate::protocol::records::{RecordIter, decompress};
+use crate::protocol::records::{Decompressor, RecordIter};
 
 /// The maximum number of matches per read and per response.
 pub(super) const PAGE_SIZE: usize = 50;
@@ -145,8 +144,7 @@ impl TopicReader {
                 );
                 AbortedTransaction { producer, first_offset }
             });
-        let (aborted, bytes) =
-            (AbortedBatchFilter::new(aborted.collect()), data.records.unwrap_or_default());
+        let (aborted, bytes): (Vec<_>, _) = (aborted.collect(), data.records.unwrap_or_default());
         let caller = Arc::new(()); // Dropped if the HTTP request is canceled.
         let scanner = BatchScanner {
             filter: Arc::clone(&self.filter),
@@ -156,12 +154,12 @@ impl TopicReader {
             selection,
             caller: Arc::downgrade(&caller),
         };
-        let permit = Arc::clone(&self.session.server.limits.scan_permits).acquire_owned().await;
-        let work = move || {
-            let _permit = permit; // Held until the scan ends, even if the caller is gone.
-            scanner.scan(&bytes, aborted)
+        let memory = self.session.open_account().await.empty_reservation();
+        memory.resize(bytes.len());
+        let scan = move |decompressor: &_| {
+            scanner.scan(&bytes, AbortedBatchFilter::new(aborted.clone()), decompressor)
         };
-        Ok(run_blocking(work).await.map_err(CloseConnection::from)?)
+        Ok(run_decompression(&memory, 0, scan).await?)
     }
 }
 
@@ -177,7 +175,12 @@ struct BatchScanner {
 }
 
 impl BatchScanner {
-    fn scan(&self, bytes: &[u8], mut aborted: AbortedBatchFilter) -> ScanResult {
+    fn scan(
+        &self,
+        bytes: &[u8],
+        mut aborted: AbortedBatchFilter,
+        decompressor: &Decompressor,
+    ) -> ScanResult {
         let mut result = ScanResult { next_offset: self.range.start, ..ScanResult::default() };
         for (offsets, bytes) in split_batches(bytes) {
             if offsets.start.cast_signed() >= self.range.end {
@@ -193,7 +196,7 @@ impl BatchScanner {
                 aborted.is_aborted(&Payload { offset: offsets.start, count, time_ms: 0, bytes });
             if !is_aborted
                 && !is_control(bytes)
-                && !self.scan_batch((offsets.start, bytes), &mut result)
+                && !self.scan_batch((offsets.start, bytes), decompressor, &mut result)
             {
                 break;
             }
@@ -203,9 +206,14 @@ impl BatchScanner {
     }
 
     /// Scans one batch. Returns `false` if the page is full or the scan was canceled.
-    fn scan_batch(&self, (base_offset, batch): (u64, &[u8]), result: &mut ScanResult) -> bool {
+    fn scan_batch(
+        &self,
+        (base_offset, batch): (u64, &[u8]),
+        decompressor: &Decompressor,
+        result: &mut ScanResult,
+    ) -> bool {
         let Some(header) = read_header(batch) else { return true };
-        let Ok(body) = decompress(&header, batch) else { return true };
+        let Ok(body) = decompressor.decompress(&header, batch) else { return true };
         result.decompressed_bytes += body.len();
         let producer = header.producer.map(|producer| producer.id);
         for record in RecordIter::new(header, &body) {
@@ -327,9 +335,10 @@ mod tests {
     fn scan_stops_at_decompression_limit_and_on_cancellation() {
         let large = vec![0; MAX_DECOMPRESSED_BYTES / 2];
         let bytes = encode_fetched_batches(&[&large, &large, &large]);
+        let decompressor = Decompressor::new(MAX_DECOMPRESSED_BYTES);
         let (caller, no_aborts) = (Arc::new(()), || AbortedBatchFilter::new(Vec::new()));
-        assert_eq!(scanner(&caller).scan(&bytes, no_aborts()).next_offset, 2);
+        assert_eq!(scanner(&caller).scan(&bytes, no_aborts(), &decompressor).next_offset, 2);
         let abandoned = scanner(&Arc::new(()));
-        assert_eq!(abandoned.scan(&bytes, no_aborts()).next_offset, 0);
+        assert_eq!(abandoned.scan(&bytes, no_aborts(), &decompressor).next_offset, 0);
     }
 }

@@ -1,94 +1,702 @@
-//! Memory pools for large requests and responses. A client waits until enough memory is free, and
-//! an idle client that holds memory is disconnected when others are waiting. The pools only count
-//! bytes and never allocate.
+//! The memory budget for connections, requests and responses. It only counts bytes.
+//!
+//! A request reserves memory before it uses it, and waits if there is too little. Two rules keep
+//! one client from making the others wait:
+//!
+//! - **Headroom.** A reservation must leave memory free, and the more its client and its connection
+//!   hold, the more it must leave (the dynamic thresholds of Choudhury and Hahne, 1998). The
+//!   heaviest client therefore waits first, and light ones still find memory.
+//! - **Eviction.** While a request waits, a connection that holds memory at its client's pace is
+//!   closed if it has stalled, or if it is much heavier than the one that waits.
+//!
+//! A client is a principal on a host.
 
-use std::sync::Arc;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use slab::Slab;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout};
 
-use crate::convert::lossless_cast;
+/// The memory of an idle plaintext connection, in bytes.
+pub const CONNECTION_BYTES: usize = 5 * 1024;
 
-/// The maximum size of a request or response that is not counted against a pool, in bytes.
-pub const SMALL_FRAME_BYTES: usize = 64 * 1024;
+/// The memory of an idle TLS connection, in bytes.
+pub const TLS_CONNECTION_BYTES: usize = 16 * 1024;
 
-/// How long a client may hold memory without making progress while others are waiting.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The memory charged for a blocking thread that reads from storage, with its buffers, in bytes.
+/// The budget thereby also limits the number of such threads.
+pub const READ_THREAD_BYTES: usize = 1024 * 1024;
 
-/// A shared memory budget.
-#[derive(Clone, Debug)]
-pub struct MemoryPool {
-    capacity_kib: usize,
-    available_kib: Arc<Semaphore>,
-    waiters: Arc<AtomicUsize>,
+/// A connection that holds less than this, in bytes, is never evicted for having stalled, and its
+/// requests need no extra headroom. An idle consumer's fetch is that small.
+const SMALL_BYTES: usize = 16 * 1024;
+
+/// A connection has stalled if it transfers less than [`PROGRESS_BYTES`] in this time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const PROGRESS_BYTES: usize = 64 * 1024;
+
+/// How long a connection of a much heavier client may keep a request waiting.
+const HEAVY_CLIENT_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The shortest and the longest interval at which a waiting request looks for memory to reclaim.
+const MIN_RECLAIM_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_RECLAIM_INTERVAL: Duration = Duration::from_millis(320);
+
+/// After this time, a waiting request may use most of the headroom, if no other one is doing so.
+/// Otherwise small requests could starve a large one, and requests that all need more memory could
+/// wait for each other.
+const STARVATION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The error for a request that needs more than [`MemoryBudget::max_request_bytes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the request needs more than {0} bytes of memory: send smaller requests, or raise the broker's --memory"
+)]
+pub struct RequestTooLarge(usize);
+
+/// The memory that all clients of a broker share.
+#[derive(Debug)]
+pub struct MemoryBudget {
+    capacity_bytes: usize,
+    ledger: Mutex<Ledger>,
 }
 
-/// Reserved memory, released on drop. The default is empty.
-#[derive(Debug, Default)]
-pub struct MemoryReservation {
-    permit: Option<OwnedSemaphorePermit>,
+/// A snapshot of a [`MemoryBudget`], for metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryUsage {
+    /// The reserved memory, in bytes.
+    pub used_bytes: usize,
+    /// The number of requests that wait for memory.
+    pub waiting_requests: usize,
+    /// The number of connections that have been evicted.
+    pub evictions: u64,
 }
 
-/// A guard that counts a client as waiting until it is dropped.
-struct WaiterGuard<'a>(&'a AtomicUsize);
-
-impl<'a> WaiterGuard<'a> {
-    fn new(waiters: &'a AtomicUsize) -> Self {
-        waiters.fetch_add(1, Ordering::Relaxed);
-        Self(waiters)
-    }
+#[derive(Debug)]
+struct Ledger {
+    capacity_bytes: usize,
+    used_bytes: usize,
+    clients: Slab<ClientEntry>,
+    client_ids: HashMap<String, usize>,
+    connections: Slab<ConnectionEntry>,
+    waiters: BTreeMap<WaiterKey, Waiter>,
+    last_ticket: u64,
+    /// The connection that was last served from the headroom, until it releases memory.
+    overdrawn: Option<usize>,
+    reclaimed_at: Instant,
+    evictions: u64,
 }
 
-impl Drop for WaiterGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
+#[derive(Debug)]
+struct ClientEntry {
+    name: String,
+    /// Includes the idle memory of its connections.
+    bytes: usize,
 }
 
-impl MemoryReservation {
-    /// Returns whether any memory is reserved.
-    pub fn holds_memory(&self) -> bool {
-        self.permit.is_some()
-    }
-
-    /// Releases all but `bytes` bytes.
-    pub fn shrink_to(&mut self, bytes: usize) {
-        if let Some(permit) = &mut self.permit {
-            let excess_kib = permit.num_permits().saturating_sub(bytes.div_ceil(1024));
-            drop(permit.split(excess_kib));
-        }
-    }
+#[derive(Debug)]
+struct ConnectionEntry {
+    client: usize,
+    idle_bytes: usize,
+    /// The memory of its requests.
+    bytes: usize,
+    /// The [`Blocked`] guards of its reader and its writer.
+    blocked: Slab<BlockedEntry>,
+    evicted: Arc<Notify>,
+    is_evicted: bool,
 }
 
-impl MemoryPool {
-    /// Creates a pool of `kib` KiB.
-    pub fn new(kib: usize) -> Self {
-        Self {
-            capacity_kib: kib,
-            available_kib: Arc::new(Semaphore::new(kib)),
-            waiters: Arc::default(),
-        }
+#[derive(Clone, Copy, Debug)]
+struct BlockedEntry {
+    since: Instant,
+    progress_at: Instant,
+}
+
+/// What a reservation is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    /// Continuing a request, which then releases what it holds.
+    Continue,
+    /// Receiving a new request.
+    Receive,
+}
+
+/// Each client has a queue for each purpose, with smaller requests first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WaiterKey {
+    client: usize,
+    purpose: Purpose,
+    size_class: u32,
+    ticket: u64,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    connection: usize,
+    bytes: usize,
+    since: Instant,
+    /// Dropped when the memory is reserved.
+    _granted: oneshot::Sender<()>,
+}
+
+impl MemoryBudget {
+    /// Creates a budget of `capacity_bytes`.
+    pub fn new(capacity_bytes: usize) -> Arc<Self> {
+        let ledger = Ledger {
+            capacity_bytes,
+            used_bytes: 0,
+            clients: Slab::new(),
+            client_ids: HashMap::new(),
+            connections: Slab::new(),
+            waiters: BTreeMap::new(),
+            last_ticket: 0,
+            overdrawn: None,
+            reclaimed_at: Instant::now(),
+            evictions: 0,
+        };
+        Arc::new(Self { capacity_bytes, ledger: Mutex::new(ledger) })
     }
 
-    /// Returns whether any client is waiting for memory.
+    /// Returns how many idle connections of `connection_bytes` each a budget has room for, beside
+    /// the largest request.
+    pub fn max_connections(capacity_bytes: usize, connection_bytes: usize) -> usize {
+        capacity_bytes / 5 * 2 / connection_bytes
+    }
+
+    /// Returns the size of the budget, in bytes.
+    pub fn capacity_bytes(&self) -> usize {
+        self.capacity_bytes
+    }
+
+    /// Returns the most memory that one request can reserve, in bytes.
+    pub fn max_request_bytes(&self) -> usize {
+        self.capacity_bytes / 2
+    }
+
+    /// Returns the size of the largest request frame, in bytes.
+    pub fn max_frame_bytes(&self) -> usize {
+        self.capacity_bytes / 6
+    }
+
+    /// Returns whether any request is waiting for memory.
     pub fn has_waiters(&self) -> bool {
-        self.waiters.load(Ordering::Relaxed) > 0
+        !self.lock().waiters.is_empty()
     }
 
-    /// Reserves all the bytes at once, so that a waiting client holds no memory. Small amounts are
-    /// not counted.
-    pub async fn reserve(&self, bytes: usize) -> MemoryReservation {
-        if bytes <= SMALL_FRAME_BYTES {
-            return MemoryReservation::default();
+    /// Returns the current usage.
+    pub fn usage(&self) -> MemoryUsage {
+        let ledger = self.lock();
+        MemoryUsage {
+            used_bytes: ledger.used_bytes,
+            waiting_requests: ledger.waiters.len(),
+            evictions: ledger.evictions,
         }
-        // A reservation larger than the pool takes the whole pool.
-        let kib = lossless_cast(bytes.div_ceil(1024).min(self.capacity_kib));
-        let available_kib = || Arc::clone(&self.available_kib);
-        if let Ok(permit) = available_kib().try_acquire_many_owned(kib) {
-            return MemoryReservation { permit: Some(permit) };
+    }
+
+    /// Opens the account of a connection that takes `idle_bytes` by itself. Connections with the
+    /// same `client` are weighed together.
+    pub fn open_account(self: &Arc<Self>, client: String, idle_bytes: usize) -> Arc<Account> {
+        let (mut ledger, evicted) = (self.lock(), Arc::new(Notify::new()));
+        assert!(idle_bytes > 0, "a client exists for as long as it has memory");
+        let client = ledger.add_to_client(client, idle_bytes);
+        ledger.used_bytes += idle_bytes;
+        let id = ledger.connections.insert(ConnectionEntry {
+            client,
+            idle_bytes,
+            bytes: 0,
+            blocked: Slab::new(),
+            evicted: Arc::clone(&evicted),
+            is_evicted: false,
+        });
+        Arc::new(Account { budget: Arc::clone(self), id, evicted })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Ledger {
+    fn add_to_client(&mut self, name: String, bytes: usize) -> usize {
+        let new = |name: &String| self.clients.insert(ClientEntry { name: name.clone(), bytes: 0 });
+        let id = *self.client_ids.entry(name).or_insert_with_key(new);
+        self.clients[id].bytes += bytes;
+        id
+    }
+
+    fn remove_from_client(&mut self, id: usize, bytes: usize) {
+        self.clients[id].bytes -= bytes;
+        if self.clients[id].bytes == 0 {
+            self.client_ids.remove(&self.clients.remove(id).name);
         }
-        let _waiting = WaiterGuard::new(&self.waiters);
-        MemoryReservation { permit: available_kib().acquire_many_owned(kib).await.ok() }
+    }
+
+    fn free_bytes(&self) -> usize {
+        self.capacity_bytes.saturating_sub(self.used_bytes)
+    }
+
+    /// Returns the memory that a connection's client and the connection itself hold.
+    fn weights(&self, connection: usize) -> (usize, usize) {
+        let connection = &self.connections[connection];
+        (self.clients[connection.client].bytes, connection.bytes)
+    }
+
+    /// Returns the free memory that it takes to reserve `bytes`, including the headroom.
+    fn required_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> usize {
+        let (client_bytes, connection_bytes) = self.weights(connection);
+        let (client_bytes, connection_bytes) = (client_bytes + bytes, connection_bytes + bytes);
+        let unit = self.capacity_bytes / 16;
+        // New requests stop earlier, so that those in progress find the memory to finish.
+        bytes
+            + match purpose {
+                Purpose::Receive if bytes > SMALL_BYTES => {
+                    client_bytes.min(3 * unit) + connection_bytes.min(2 * unit)
+                }
+                _ => client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit),
+            }
+    }
+
+    fn try_charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
+        let fits = self.required_bytes(connection, purpose, bytes) <= self.free_bytes();
+        if fits {
+            self.charge(connection, bytes);
+        }
+        fits
+    }
+
+    fn charge(&mut self, connection: usize, bytes: usize) {
+        let connection = &mut self.connections[connection];
+        connection.bytes += bytes;
+        self.clients[connection.client].bytes += bytes;
+        self.used_bytes += bytes;
+    }
+
+    fn release(&mut self, id: usize, bytes: usize) {
+        let connection = &mut self.connections[id];
+        connection.bytes -= bytes;
+        self.clients[connection.client].bytes -= bytes;
+        self.used_bytes -= bytes;
+        self.overdrawn.take_if(|overdrawn| *overdrawn == id);
+        self.serve_waiters();
+    }
+
+    /// Returns the first waiter of each queue, lightest client first.
+    fn queue_heads(&self) -> Vec<WaiterKey> {
+        let next_queue = |head: &WaiterKey| {
+            let end = WaiterKey { size_class: u32::MAX, ..*head };
+            self.waiters.range(end..).next().map(|(key, _)| *key)
+        };
+        let first = self.waiters.keys().next().copied();
+        let mut heads: Vec<_> = std::iter::successors(first, next_queue).collect();
+        heads.sort_by_key(|key| self.weights(self.waiters[key].connection).0);
+        heads
+    }
+
+    fn serve_waiters(&mut self) {
+        if self.waiters.is_empty() {
+            return;
+        }
+        for head in self.queue_heads() {
+            while let Some((&key, waiter)) = self.waiters.range(head..).next()
+                && (key.client, key.purpose) == (head.client, head.purpose)
+                && self.try_charge(waiter.connection, key.purpose, waiter.bytes)
+            {
+                self.waiters.remove(&key);
+            }
+        }
+    }
+
+    /// Finds memory for the waiting requests, by overdraft and by eviction.
+    fn reclaim(&mut self, now: Instant) {
+        if now < self.reclaimed_at + MIN_RECLAIM_INTERVAL {
+            return;
+        }
+        self.reclaimed_at = now;
+        self.serve_waiters();
+        let available_bytes = self.free_bytes().saturating_sub(self.capacity_bytes / 16);
+        let starving = self.waiters.iter().filter(|(_, waiter)| {
+            now >= waiter.since + STARVATION_TIMEOUT && waiter.bytes <= available_bytes
+        });
+        if self.overdrawn.is_none()
+            && let Some(key) =
+                starving.map(|(key, _)| *key).min_by_key(|key| (key.purpose, key.ticket))
+            && let Some(waiter) = self.waiters.remove(&key)
+        {
+            self.charge(waiter.connection, waiter.bytes);
+            self.overdrawn = Some(waiter.connection);
+        }
+        let weigh = |key: &WaiterKey| {
+            let waiter = &self.waiters[key];
+            let (client_bytes, connection_bytes) = self.weights(waiter.connection);
+            (client_bytes + waiter.bytes, connection_bytes + waiter.bytes)
+        };
+        if let Some(lightest) = self.queue_heads().into_iter().min_by_key(weigh) {
+            self.evict_for(lightest, weigh(&lightest), now);
+        }
+    }
+
+    /// Evicts all stalled connections, and as many much heavier ones as a waiter needs.
+    fn evict_for(
+        &mut self,
+        key: WaiterKey,
+        (client_bytes, connection_bytes): (usize, usize),
+        now: Instant,
+    ) {
+        let Waiter { connection: waiting, bytes, .. } = self.waiters[&key];
+        let mut missing_bytes =
+            self.required_bytes(waiting, key.purpose, bytes).saturating_sub(self.free_bytes());
+        let mut candidates = Vec::new();
+        for (id, connection) in &self.connections {
+            if connection.is_evicted {
+                missing_bytes = missing_bytes.saturating_sub(connection.bytes);
+            } else if id != waiting && connection.bytes > 0 && !connection.blocked.is_empty() {
+                candidates.push(id);
+            }
+        }
+        candidates.sort_by_key(|id| Reverse(self.weights(*id)));
+        for id in candidates {
+            let weights = self.weights(id);
+            let connection = &mut self.connections[id];
+            let must_yield = |(_, blocked): (_, &BlockedEntry)| {
+                let blocked_for = now.duration_since(blocked.since);
+                let is_heavier = weights.0 > 2 * client_bytes
+                    && blocked_for >= HEAVY_CLIENT_TIMEOUT
+                    || weights.1 > 2 * connection_bytes && blocked_for >= STALL_TIMEOUT;
+                let has_stalled = now >= blocked.progress_at + STALL_TIMEOUT;
+                is_heavier && missing_bytes > 0 || has_stalled && weights.1 > SMALL_BYTES
+            };
+            if connection.blocked.iter().any(must_yield) {
+                connection.is_evicted = true;
+                connection.evicted.notify_one();
+                missing_bytes = missing_bytes.saturating_sub(connection.bytes);
+                self.evictions += 1;
+            }
+        }
+    }
+}
+
+/// The memory of one connection.
+#[derive(Debug)]
+pub struct Account {
+    budget: Arc<MemoryBudget>,
+    id: usize,
+    evicted: Arc<Notify>,
+}
+
+impl Account {
+    /// Moves the account to another client, as after authentication.
+    pub fn set_client(&self, client: String) {
+        let mut ledger = self.budget.lock();
+        let ConnectionEntry { client: previous, idle_bytes, bytes, .. } =
+            ledger.connections[self.id];
+        ledger.connections[self.id].client = ledger.add_to_client(client, idle_bytes + bytes);
+        ledger.remove_from_client(previous, idle_bytes + bytes);
+    }
+
+    /// Resolves when the connection must be closed, because others need its memory.
+    pub async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+
+    /// Returns an empty reservation.
+    pub fn empty_reservation(self: &Arc<Self>) -> Reservation {
+        Reservation { account: Arc::clone(self), bytes: AtomicUsize::new(0) }
+    }
+
+    /// Reserves memory for optional work, unless memory is scarce.
+    pub fn try_reserve_spare(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        let reservation = self.empty_reservation();
+        (bytes <= reservation.fair_share_bytes() && reservation.try_grow(bytes))
+            .then_some(reservation)
+    }
+
+    /// Waits until the memory to receive a new request is reserved.
+    ///
+    /// # Errors
+    /// Fails if no request may have that much.
+    pub async fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, RequestTooLarge> {
+        let reservation = self.empty_reservation();
+        reservation.acquire(Purpose::Receive, bytes).await?;
+        Ok(reservation)
+    }
+
+    /// Declares that the client decides how long the connection's memory stays in use. The
+    /// connection can be evicted until the guard is dropped.
+    pub fn blocked(&self) -> Blocked<'_> {
+        let now = Instant::now();
+        let entry = BlockedEntry { since: now, progress_at: now };
+        let id = self.budget.lock().connections[self.id].blocked.insert(entry);
+        Blocked { account: self, id, transferred_bytes: 0 }
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        let mut ledger = self.budget.lock();
+        let connection = ledger.connections.remove(self.id);
+        debug_assert_eq!(connection.bytes, 0, "a reservation keeps its account open");
+        ledger.remove_from_client(connection.client, connection.idle_bytes);
+        ledger.used_bytes -= connection.idle_bytes;
+        ledger.serve_waiters();
+    }
+}
+
+/// The guard of [`Account::blocked`].
+#[derive(Debug)]
+pub struct Blocked<'a> {
+    account: &'a Account,
+    id: usize,
+    transferred_bytes: usize,
+}
+
+impl Blocked<'_> {
+    /// Records that the client has sent or read more bytes.
+    pub fn record_progress(&mut self, bytes: usize) {
+        self.transferred_bytes += bytes;
+        if self.transferred_bytes >= PROGRESS_BYTES {
+            self.transferred_bytes = 0;
+            let mut ledger = self.account.budget.lock();
+            ledger.connections[self.account.id].blocked[self.id].progress_at = Instant::now();
+        }
+    }
+}
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.account.budget.lock().connections[self.account.id].blocked.remove(self.id);
+    }
+}
+
+/// The memory of one request, which is released on drop.
+#[derive(Debug)]
+pub struct Reservation {
+    account: Arc<Account>,
+    bytes: AtomicUsize,
+}
+
+impl Reservation {
+    /// Returns the account of the request's connection.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
+    /// Returns the reserved memory, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the most by which this reservation can ever grow, in bytes.
+    pub fn max_growth_bytes(&self) -> usize {
+        self.account.budget.max_request_bytes().saturating_sub(self.bytes())
+    }
+
+    /// Returns how much a request should take if any amount will do, in bytes. It approaches zero
+    /// as memory becomes scarce, and does so first for the heaviest client.
+    pub fn fair_share_bytes(&self) -> usize {
+        let ledger = self.account.budget.lock();
+        let headroom_bytes =
+            ledger.required_bytes(self.account.id, Purpose::Receive, 2 * SMALL_BYTES);
+        let spare_bytes = ledger.free_bytes().saturating_sub(2 * headroom_bytes);
+        (spare_bytes / 4).min(self.max_growth_bytes())
+    }
+
+    /// Waits until `bytes` more are reserved.
+    ///
+    /// # Errors
+    /// Fails if no request may have that much.
+    pub async fn grow(&self, bytes: usize) -> Result<(), RequestTooLarge> {
+        self.acquire(Purpose::Continue, bytes).await
+    }
+
+    /// Reserves `bytes` more if that is possible at once.
+    pub fn try_grow(&self, bytes: usize) -> bool {
+        self.try_acquire(Purpose::Continue, bytes)
+    }
+
+    /// Sets the reservation to the memory that is in use. It never waits, so it may overdraw the
+    /// budget.
+    pub fn resize(&self, bytes: usize) {
+        let previous = self.bytes.swap(bytes, Ordering::Relaxed);
+        if bytes > previous {
+            self.account.budget.lock().charge(self.account.id, bytes - previous);
+        } else if bytes < previous {
+            self.account.budget.lock().release(self.account.id, previous - bytes);
+        }
+    }
+
+    fn try_acquire(&self, purpose: Purpose, bytes: usize) -> bool {
+        let is_reserved = bytes == 0
+            || bytes <= self.max_growth_bytes()
+                && self.account.budget.lock().try_charge(self.account.id, purpose, bytes);
+        if is_reserved {
+            self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        is_reserved
+    }
+
+    async fn acquire(&self, purpose: Purpose, bytes: usize) -> Result<(), RequestTooLarge> {
+        if bytes > self.max_growth_bytes() {
+            return Err(RequestTooLarge(self.account.budget.max_request_bytes()));
+        }
+        if !self.try_acquire(purpose, bytes) {
+            Box::pin(self.wait(purpose, bytes)).await;
+        }
+        Ok(())
+    }
+
+    async fn wait(&self, purpose: Purpose, bytes: usize) {
+        let Account { budget, id, .. } = &*self.account;
+        let (sender, mut granted) = oneshot::channel();
+        let _queued = {
+            let mut ledger = budget.lock();
+            ledger.last_ticket += 1;
+            let (client, ticket) = (ledger.connections[*id].client, ledger.last_ticket);
+            let key = WaiterKey { client, purpose, size_class: bytes.ilog2(), ticket };
+            let waiter = Waiter { connection: *id, bytes, since: Instant::now(), _granted: sender };
+            ledger.waiters.insert(key, waiter);
+            ledger.serve_waiters(); // Memory may have been released since the first attempt.
+            Queued { reservation: self, key, bytes }
+        };
+        // Requests that hold memory while they wait for more could otherwise deadlock.
+        let _blocked = (purpose == Purpose::Continue).then(|| self.account.blocked());
+        let mut interval = MIN_RECLAIM_INTERVAL;
+        while timeout(interval, &mut granted).await.is_err() {
+            budget.lock().reclaim(Instant::now());
+            interval = (2 * interval).min(MAX_RECLAIM_INTERVAL);
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+/// A guard that takes a waiter out of its queue, or else books the memory that it was granted.
+struct Queued<'a> {
+    reservation: &'a Reservation,
+    key: WaiterKey,
+    bytes: usize,
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        if self.reservation.account.budget.lock().waiters.remove(&self.key).is_none() {
+            self.reservation.bytes.fetch_add(self.bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    const MB: usize = 1_000_000;
+
+    fn connect(budget: &Arc<MemoryBudget>, client: &str) -> Arc<Account> {
+        budget.open_account(client.into(), 1)
+    }
+
+    /// Opens connections that each reserve `bytes`, until one would have to wait.
+    fn fill(budget: &Arc<MemoryBudget>, client: &str, bytes: usize) -> Vec<Reservation> {
+        std::iter::from_fn(|| connect(budget, client).reserve(bytes).now_or_never()?.ok()).collect()
+    }
+
+    fn count_evicted(reservations: &[Reservation]) -> usize {
+        reservations.iter().filter_map(|held| held.account.evicted().now_or_never()).count()
+    }
+
+    #[tokio::test]
+    async fn heaviest_client_and_connection_wait_first() {
+        let budget = MemoryBudget::new(64 * MB);
+        let large = fill(&budget, "heavy", 2 * MB);
+        let small = fill(&budget, "heavy", 100_000);
+        let light = fill(&budget, "light", MB);
+        assert!(large.len() > 20, "one client can use most of the budget");
+        assert!(small.len() > 10 && light.len() > 3);
+        drop((large, small, light));
+        assert_eq!(budget.usage().used_bytes, 0);
+        assert!(budget.lock().clients.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn released_memory_goes_to_lightest_client() {
+        let budget = MemoryBudget::new(64 * MB);
+        let (heavy, light) = (connect(&budget, "heavy"), connect(&budget, "light"));
+        let held = heavy.empty_reservation();
+        held.resize(64 * MB);
+        let (mut first, mut second) = (pin!(heavy.reserve(MB)), pin!(light.reserve(MB)));
+        assert!(
+            first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none()
+        );
+        held.resize(60 * MB);
+        assert!(first.now_or_never().is_none() && second.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn canceled_waiter_leaks_nothing_even_if_it_was_served() {
+        let budget = MemoryBudget::new(64 * MB);
+        let account = connect(&budget, "a");
+        for is_served in [false, true] {
+            let held = account.empty_reservation();
+            held.resize(64 * MB);
+            let mut waiter = Box::pin(account.reserve(MB));
+            assert!(waiter.as_mut().now_or_never().is_none());
+            held.resize(if is_served { 0 } else { 64 * MB });
+            drop((waiter, held));
+            assert_eq!(
+                budget.usage(),
+                MemoryUsage { used_bytes: 1, waiting_requests: 0, evictions: 0 }
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lighter_client_evicts_only_as_many_connections_as_it_needs() {
+        let budget = MemoryBudget::new(64 * MB);
+        let held = fill(&budget, "heavy", 2 * MB);
+        let _blocked: Vec<_> = held.iter().map(|held| held.account.blocked()).collect();
+        timeout(STARVATION_TIMEOUT, connect(&budget, "light").reserve(6 * MB)).await.unwrap_err();
+        assert_eq!(count_evicted(&held), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn equal_connections_are_evicted_only_if_their_client_has_stalled() {
+        let budget = MemoryBudget::new(64 * MB);
+        let held = fill(&budget, "a", 12 * MB);
+        let [stalled, slow, at_broker] = &held[..] else { panic!("{}", held.len()) };
+        let (_stalled, mut progress) = (stalled.account.blocked(), slow.account.blocked());
+        let account = connect(&budget, "a");
+        let mut waiter = pin!(account.reserve(30 * MB));
+        for _ in 0..10 {
+            timeout(STALL_TIMEOUT / 2, &mut waiter).await.unwrap_err();
+            progress.record_progress(PROGRESS_BYTES);
+        }
+        let is_evicted = |held: &Reservation| held.account.evicted().now_or_never().is_some();
+        assert_eq!([stalled, slow, at_broker].map(is_evicted), [true, false, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_all_need_more_memory_finish_one_by_one() {
+        let budget = MemoryBudget::new(64 * MB);
+        let requests = fill(&budget, "a", MB).into_iter();
+        let finish = |held: Reservation| async move { held.grow(8 * MB).await.unwrap() };
+        futures_util::future::join_all(requests.map(finish)).await;
+        assert_eq!(budget.usage().evictions, 0);
+    }
+
+    #[tokio::test]
+    async fn request_that_can_never_fit_fails_instead_of_waiting() {
+        let held = connect(&MemoryBudget::new(64 * MB), "a").reserve(MB).await.unwrap();
+        assert_eq!(held.grow(32 * MB).await, Err(RequestTooLarge(32 * MB)));
     }
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use crate::convert::lossless_cast;
+
 const MIB: usize = 1 << 20;
 
 /// The smallest budget, in bytes.
@@ -41,6 +43,17 @@ impl MemoryShares {
         let storage_bytes = (rest / 4).min(MAX_STORAGE_BYTES);
         let clients_bytes = rest - state_bytes - groups_bytes - storage_bytes;
         Self { total_bytes, storage_bytes, state_bytes, groups_bytes, clients_bytes }
+    }
+
+    /// Returns the segment size of a standalone broker, in bytes. It holds two segments in memory,
+    /// and its write buffers take about as much again.
+    pub fn segment_bytes(&self) -> u32 {
+        lossless_cast((self.storage_bytes / 4 / MIB).min(32) * MIB)
+    }
+
+    /// Returns the size of a clustered broker's read cache, in bytes.
+    pub fn cache_bytes(&self) -> u64 {
+        self.storage_bytes as u64 / 3
     }
 
     /// Divides three quarters of this process's cgroup limit, or 1 GiB if it has none. The cgroup

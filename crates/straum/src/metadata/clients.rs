@@ -35,6 +35,11 @@ pub struct Client {
 }
 
 impl Client {
+    /// Returns the name under which the client's memory is accounted.
+    pub fn account_name(&self) -> String {
+        format!("{}{}", &*self.principal, &*self.host)
+    }
+
     /// Returns the identity that ACLs are matched against.
     pub fn identity(&self) -> ClientIdentity<'_> {
         ClientIdentity { principal: &self.principal, host: &self.host }

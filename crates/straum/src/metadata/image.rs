@@ -197,6 +197,11 @@ impl MetadataImage {
         self.total_partitions + partitions <= MAX_TOTAL_PARTITIONS
     }
 
+    /// Returns the number of partitions of all topics.
+    pub fn total_partitions(&self) -> u32 {
+        self.total_partitions
+    }
+
     /// Returns whether a `Metadata` request may create this topic (`auto.create.topics.enable`).
     pub fn allows_auto_creation(&self, name: &str) -> bool {
         self.broker_configs.auto_creates_topics() && !INTERNAL_TOPICS.contains(&name)

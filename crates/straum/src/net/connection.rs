@@ -2,30 +2,35 @@
 //! only the API key of a request.
 
 use std::future::{pending, poll_fn};
+use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 use std::{io, iter, mem};
 
 use buf_list::BufList;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use kafka_protocol::messages::ApiKey;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zeroize::Zeroize;
 
 use super::frame_reader::ResponseFrameReader;
 use crate::api;
-use crate::api::call::{CloseConnection, PendingResponse, Response};
+use crate::api::call::{CloseConnection, Response};
+use crate::api::in_flight::InFlight;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
-use crate::limits::memory::{MemoryPool, MemoryReservation, SMALL_FRAME_BYTES, STALL_TIMEOUT};
-use crate::limits::rate_meters::Mute;
+use crate::broker::jobs::RequestScope;
+use crate::limits::memory::{
+    Account, Blocked, CONNECTION_BYTES, Reservation, TLS_CONNECTION_BYTES,
+};
 
 /// The maximum request size, in bytes, as in Kafka (`socket.request.max.bytes`).
 const MAX_FRAME_BYTES: usize = 100 * 1024 * 1024;
@@ -34,8 +39,16 @@ const MAX_FRAME_BYTES: usize = 100 * 1024 * 1024;
 /// and bounds the memory of clients that never authenticate.
 const MAX_UNAUTHENTICATED_FRAME_BYTES: usize = 32 * 1024;
 
-/// The size of the read buffer of an idle connection, in bytes.
-const IDLE_BUFFER_BYTES: usize = 4 * 1024;
+/// The size of the read that starts a request, in bytes. No memory is reserved for it yet, so while
+/// requests wait for memory, it is only large enough for a heartbeat.
+const FIRST_READ_BYTES: usize = 4 * 1024;
+const SCARCE_FIRST_READ_BYTES: usize = 256;
+
+/// The maximum size of the responses that are coalesced into one write, in bytes.
+const MAX_COALESCED_BYTES: usize = 64 * 1024;
+
+/// An idle connection whose producer history is larger than this, in bytes, may be evicted.
+const MAX_IDLE_HISTORY_BYTES: usize = 16 * 1024;
 
 /// The maximum number of in-flight requests per connection.
 const MAX_IN_FLIGHT: usize = 32;
@@ -51,6 +64,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long responses are still sent after the client has half-closed the connection.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const EVICTED: &str = "other clients need the memory that this one holds: it is slow, or the broker's --memory is too small";
 
 /// The reason a connection was closed.
 #[derive(Debug)]
@@ -77,31 +92,18 @@ impl From<CloseConnection> for ConnectionError {
 
 /// A request in flight.
 struct PendingRequest {
-    api_key: i16,
+    request: InFlight,
     received_at: Instant,
-    response: PendingResponse,
     /// When the SASL session that admitted the request expires, if ever.
     session_expires_at: Option<Instant>,
-    /// The memory reserved for a large request until its response is written.
-    memory: MemoryReservation,
 }
 
 /// The queue of in-flight requests from a connection's reader to its writer.
 struct InFlightQueue {
-    sender: mpsc::Sender<PendingRequest>,
-    /// The number of queued requests that hold reserved memory.
-    large_requests: Arc<AtomicUsize>,
+    /// Boxed, because the channel allocates room for 32 items even if the connection is idle.
+    sender: mpsc::Sender<Box<PendingRequest>>,
     /// Whether the client is another broker.
     is_peer: AtomicBool,
-}
-
-impl InFlightQueue {
-    /// Enqueues a request. Returns `false` if the writer has stopped.
-    async fn send(&self, request: PendingRequest) -> bool {
-        self.large_requests
-            .fetch_add(usize::from(request.memory.holds_memory()), Ordering::Relaxed);
-        self.sender.send(request).await.is_ok()
-    }
 }
 
 /// Serves a client until it disconnects or the broker shuts down.
@@ -114,13 +116,20 @@ pub async fn serve(
     mut session: Session,
 ) -> Result<(), ConnectionError> {
     let (sender, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
-    let queue = InFlightQueue { sender, large_requests: Arc::default(), is_peer: false.into() };
-    let large_requests = Arc::clone(&queue.large_requests);
+    let queue = InFlightQueue { sender, is_peer: false.into() };
+    let idle_bytes =
+        if session.client.protocol.has_tls() { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
+    let account = &server.limits.memory.open_account(session.client.account_name(), idle_bytes);
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
     // Each half stops the other: the writer stops when no requests remain, and the reader stops
     // when responses can no longer be written.
     let reading = async {
-        let mut reader = RequestReader { input, buffer: BytesMut::new() };
+        let mut reader = RequestReader {
+            input,
+            buffer: BytesMut::new(),
+            account,
+            history: account.empty_reservation(),
+        };
         // The last writes need the peers, which would also take a closed connection for a failure.
         let shutdown = async {
             server.wait_for_shutdown().await;
@@ -142,7 +151,8 @@ pub async fn serve(
     };
     let writing = async {
         tokio::select! {
-            written = write_responses(server, output, in_flight, &large_requests) => written,
+            written = write_responses(server, output, in_flight, account) => written,
+            () = account.evicted() => Err(CloseConnection(EVICTED.into()).into()),
             () = wait_for_writer_stop(writer_stop) => Ok(()),
         }
     };
@@ -233,34 +243,16 @@ fn zeroize_frame(frame: Bytes) {
     }
 }
 
-/// A counter of the bytes that a client has transferred in the current time window.
-struct TransferRateMonitor {
-    window_start: Instant,
-    bytes: usize,
-}
-
-impl TransferRateMonitor {
-    fn new() -> Self {
-        Self { window_start: Instant::now(), bytes: 0 }
-    }
-
-    /// Records transferred bytes. Returns whether the client is too slow to keep memory that others
-    /// are waiting for.
-    fn record_and_check_slow(&mut self, bytes: usize) -> bool {
-        self.bytes += bytes;
-        if self.window_start.elapsed() < STALL_TIMEOUT {
-            return false;
-        }
-        mem::replace(self, Self::new()).bytes < SMALL_FRAME_BYTES
-    }
-}
-
-struct RequestReader<R> {
+struct RequestReader<'a, R> {
     input: R,
+    /// The bytes that were read beyond the last request.
     buffer: BytesMut,
+    account: &'a Arc<Account>,
+    /// The memory of the connection's producer history.
+    history: Reservation,
 }
 
-impl<R: AsyncRead + Unpin> RequestReader<R> {
+impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
     async fn read_requests(
         &mut self,
         server: &Arc<ServerState>,
@@ -289,157 +281,167 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
         session: &mut Session,
         queue: &InFlightQueue,
     ) -> Result<bool, ConnectionError> {
-        let Some((frame, memory)) = self.read_frame(server, session).await? else {
-            return Ok(false);
+        let is_unauthenticated = session.authentication_deadline().is_some();
+        let frame = if is_unauthenticated {
+            Box::pin(self.read_unauthenticated_frame(server, session)).await?
+        } else {
+            self.read_authenticated_frame(server, session).await?
         };
+        let Some((frame, memory)) = frame else { return Ok(false) };
         server.metrics.record_bytes_received(frame.len() + 4);
         let received_at = Instant::now();
-        let is_unauthenticated = session.authentication_deadline().is_some();
-        let dispatched = api::dispatch(&frame, server, session).await?;
+        let dispatched = api::dispatch(&frame, memory, server, session).await?;
         queue.is_peer.store(session.peer.is_some(), Ordering::Relaxed);
         if is_unauthenticated {
             session.release_slot_after_auth();
+            self.account.set_client(session.client.account_name());
             zeroize_frame(frame);
+        } else {
+            drop(frame);
         }
-        let Some((api_key, response)) = dispatched else { return Ok(false) };
+        let Some(request) = dispatched else { return Ok(false) };
+        let api_key = request.scope.api_key;
+        if api_key != ApiKey::Fetch as i16 {
+            self.history.resize(session.producer_history.memory_bytes());
+        }
         let is_sasl_request =
             [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
         let session_expires_at =
             session.expires_at().filter(|expiry| received_at < *expiry && !is_sasl_request);
-        let request = PendingRequest { api_key, received_at, response, session_expires_at, memory };
-        Ok(queue.send(request).await && !session.has_failed_authentication())
+        let request = Box::new(PendingRequest { request, received_at, session_expires_at });
+        Ok(queue.sender.send(request).await.is_ok() && !session.has_failed_authentication())
     }
 
-    /// Reads the next request frame and reserves its memory. Returns `None` at end of stream.
-    async fn read_frame(
+    /// Reads the next frame on an unauthenticated connection, and reserves its memory. Returns
+    /// `None` at end of stream.
+    async fn read_unauthenticated_frame(
         &mut self,
         server: &ServerState,
         session: &mut Session,
-    ) -> Result<Option<(Bytes, MemoryReservation)>, ConnectionError> {
-        if let Some(deadline) = session.authentication_deadline() {
-            let has_sent_message = session.slot.as_ref().is_none_or(|slot| slot.has_sent_message);
-            let timed_out =
-                server.auth.unauthenticated.wait_for_timeout(deadline, has_sent_message);
-            let frame = self.read_unauthenticated_frame(timed_out).await?;
-            session.record_message_received();
-            return Ok(frame.map(|frame| (frame, MemoryReservation::default())));
-        }
-        self.read_authenticated_frame(server, &session.producer_history.mute).await
-    }
-
-    /// Reads the next frame on an unauthenticated connection. Returns `None` at end of stream.
-    async fn read_unauthenticated_frame(
-        &mut self,
-        timed_out: impl Future<Output = ()>,
-    ) -> Result<Option<Bytes>, ConnectionError> {
-        let mut timed_out = pin!(timed_out);
-        loop {
-            if let Some((length, received)) = self.buffer.split_first_chunk() {
-                let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-                if length > MAX_UNAUTHENTICATED_FRAME_BYTES {
-                    return Err(
-                        frame_too_large_error(length, MAX_UNAUTHENTICATED_FRAME_BYTES).into()
-                    );
-                }
-                if let Some((_, rest)) = received.split_at_checked(length) {
-                    // Give the frame its own allocation, so that it can be zeroed.
-                    let rest = BytesMut::from(rest);
-                    let mut frame = mem::replace(&mut self.buffer, rest);
-                    frame.truncate(4 + length);
-                    frame.advance(4);
-                    return Ok(Some(frame.freeze()));
+    ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
+        let deadline = session.authentication_deadline().unwrap_or_else(Instant::now);
+        let has_sent_message = session.slot.as_ref().is_none_or(|slot| slot.has_sent_message);
+        let read = async {
+            while self.buffer.len() < 4 {
+                if self.input.read_buf(&mut self.buffer).await? == 0 {
+                    return Ok(None);
                 }
             }
-            let read = tokio::select! {
-                biased;
-                read = self.input.read_buf(&mut self.buffer) => read?,
-                () = &mut timed_out => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
-            };
-            if read == 0 {
-                return Ok(None);
+            let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
+            if length > MAX_UNAUTHENTICATED_FRAME_BYTES {
+                return Err(frame_too_large_error(length, MAX_UNAUTHENTICATED_FRAME_BYTES).into());
             }
-        }
+            let memory = self.reserve_frame(length).await?;
+            let frame = self.read_body(length).await?;
+            self.buffer = BytesMut::from(&self.buffer[..]); // The frame can then be zeroed.
+            Ok::<_, ConnectionError>(Some((frame, memory)))
+        };
+        let frame = tokio::select! {
+            biased;
+            frame = read => frame?,
+            () = server.auth.unauthenticated.wait_for_timeout(deadline, has_sent_message) => {
+                return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+            }
+        };
+        session.record_message_received();
+        Ok(frame)
     }
 
-    /// Reads the next frame on an authenticated connection and reserves its memory. Returns `None`
+    /// Reads the next frame on an authenticated connection, and reserves its memory. Returns `None`
     /// at end of stream.
     async fn read_authenticated_frame(
         &mut self,
         server: &ServerState,
-        mute: &Mute,
-    ) -> Result<Option<(Bytes, MemoryReservation)>, ConnectionError> {
-        let memory = &server.limits.request_memory;
-        if self.buffer.is_empty() {
-            self.buffer = BytesMut::with_capacity(IDLE_BUFFER_BYTES); // An idle connection keeps no large buffer.
-            let read = timeout(IDLE_TIMEOUT, self.input.read_buf(&mut self.buffer)).await;
-            if read.map_err(io::Error::from)?? == 0 {
-                return Ok(None);
-            }
+        session: &Session,
+    ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
+        if !self.buffer_at_least(4, server).await? {
+            return Ok(None);
         }
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
+        let mute = &session.producer_history.mute;
         if mute.until().is_some() {
-            self.buffer = BytesMut::from(&self.buffer[..]); // Frees the previous request's buffer.
-            mute.wait().await;
-        }
-        let mut deadline = Instant::now() + REQUEST_TIMEOUT;
-        let mut reservation = MemoryReservation::default();
-        while self.buffer.len() < 4 {
-            self.read_more(memory, &reservation, deadline).await?;
+            Box::pin(mute.wait()).await;
         }
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
         if length > MAX_FRAME_BYTES {
             return Err(frame_too_large_error(length, MAX_FRAME_BYTES).into());
         }
-        let produce = (ApiKey::Produce as i16).to_be_bytes();
-        while self.buffer.len() < length.min(produce.len()) {
-            self.read_more(memory, &reservation, deadline).await?;
-        }
-        if self.buffer.starts_with(&produce) {
-            server.limits.backlog.wait_for_capacity(length).await;
-            deadline = Instant::now() + REQUEST_TIMEOUT;
-        }
-        // A client must send this much before memory is reserved for the rest. Announcing a large
-        // request is not enough.
-        let small_bytes = length.min(SMALL_FRAME_BYTES);
-        while self.buffer.len() < small_bytes {
-            self.buffer.reserve(small_bytes - self.buffer.len());
-            self.read_more(memory, &reservation, deadline).await?;
-        }
-        if self.buffer.len() < length {
-            reservation = memory.reserve(length).await;
-            deadline = Instant::now() + REQUEST_TIMEOUT; // Waiting for memory does not count against the client.
-            self.buffer.reserve(length - self.buffer.len());
-        }
-        let mut rate = TransferRateMonitor::new();
-        while self.buffer.len() < length {
-            let before_bytes = self.buffer.len();
-            self.read_more(memory, &reservation, deadline).await?;
-            if rate.record_and_check_slow(self.buffer.len() - before_bytes) && memory.has_waiters()
+        let memory = if session.is_broker() {
+            // Clients may be waiting for this message, while they hold all the memory.
+            let memory = self.account.empty_reservation();
+            memory.resize(api::frame_memory_bytes(length));
+            memory
+        } else if length > server.limits.memory.max_frame_bytes() {
+            return Err(Box::pin(self.discard_frame(length, server)).await);
+        } else {
+            let produce = (ApiKey::Produce as i16).to_be_bytes();
+            if self.buffer_at_least(length.min(2), server).await?
+                && self.buffer.starts_with(&produce)
             {
-                return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+                server.limits.backlog.wait_for_capacity(length).await;
             }
-        }
-        Ok(Some((self.buffer.split_to(length).freeze(), reservation)))
+            self.reserve_frame(length).await?
+        };
+        Ok(Some((self.read_body(length).await?, memory)))
     }
 
-    /// Reads more bytes of a partially received request.
-    async fn read_more(
-        &mut self,
-        memory: &MemoryPool,
-        reservation: &MemoryReservation,
-        deadline: Instant,
-    ) -> io::Result<()> {
-        loop {
-            let next_check = deadline.min(Instant::now() + STALL_TIMEOUT);
-            match timeout_at(next_check, self.input.read_buf(&mut self.buffer)).await {
-                Ok(Ok(0)) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(read) => return read.map(|_| ()),
-                Err(_) if reservation.holds_memory() && memory.has_waiters() => {}
-                Err(_) if Instant::now() < deadline => continue,
-                Err(_) => {}
+    /// Reads until the buffer has `bytes` bytes. Returns `false` at end of stream.
+    async fn buffer_at_least(&mut self, bytes: usize, server: &ServerState) -> io::Result<bool> {
+        while self.buffer.len() < bytes {
+            self.buffer = BytesMut::from(&self.buffer[..]); // An idle connection keeps no buffer.
+            let _blocked =
+                (self.history.bytes() > MAX_IDLE_HISTORY_BYTES).then(|| self.account.blocked());
+            let read = poll_fn(|task| {
+                let mut stack = [MaybeUninit::uninit(); FIRST_READ_BYTES];
+                let is_scarce = server.limits.memory.has_waiters();
+                let size = if is_scarce { SCARCE_FIRST_READ_BYTES } else { FIRST_READ_BYTES };
+                let mut read = ReadBuf::uninit(&mut stack[..size]);
+                ready!(Pin::new(&mut self.input).poll_read(task, &mut read))?;
+                self.buffer.extend_from_slice(read.filled());
+                Poll::Ready(io::Result::Ok(read.filled().len()))
+            });
+            if timeout(IDLE_TIMEOUT, read).await?? == 0 {
+                return Ok(false);
             }
-            return Err(io::ErrorKind::TimedOut.into());
         }
+        Ok(true)
+    }
+
+    async fn reserve_frame(&self, length: usize) -> Result<Reservation, CloseConnection> {
+        Ok(self.account.reserve(api::frame_memory_bytes(length)).await?)
+    }
+
+    /// Reads the rest of a frame whose memory is reserved.
+    async fn read_body(&mut self, length: usize) -> io::Result<Bytes> {
+        if self.buffer.len() >= length {
+            return Ok(self.buffer.split_to(length).freeze());
+        }
+        let mut frame = BytesMut::with_capacity(length);
+        frame.put(mem::take(&mut self.buffer));
+        let (deadline, mut blocked) = (Instant::now() + REQUEST_TIMEOUT, self.account.blocked());
+        while frame.len() < length {
+            match timeout_at(deadline, self.input.read_buf(&mut frame)).await?? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                bytes => blocked.record_progress(bytes),
+            }
+        }
+        Ok(frame.freeze())
+    }
+
+    /// Skips a frame that does not fit the memory budget, and returns the reason for closing the
+    /// connection. Closing it earlier would reset it, and the client would lose earlier responses.
+    async fn discard_frame(&mut self, length: usize, server: &ServerState) -> ConnectionError {
+        let skip = async {
+            let mut remaining = length;
+            while remaining > 0 && self.buffer_at_least(1, server).await.unwrap_or(false) {
+                remaining = remaining.saturating_sub(mem::take(&mut self.buffer).len());
+            }
+        };
+        timeout(REQUEST_TIMEOUT, skip).await.ok();
+        let limit = server.limits.memory.max_frame_bytes();
+        let CloseConnection(reason) = frame_too_large_error(length, limit);
+        CloseConnection(format!("{reason}: send smaller requests, or raise the broker's --memory"))
+            .into()
     }
 }
 
@@ -448,59 +450,46 @@ impl<R: AsyncRead + Unpin> RequestReader<R> {
 async fn write_responses(
     server: &ServerState,
     output: impl AsyncWrite + Unpin,
-    mut in_flight: mpsc::Receiver<PendingRequest>,
-    large_requests: &AtomicUsize,
+    mut in_flight: mpsc::Receiver<Box<PendingRequest>>,
+    account: &Arc<Account>,
 ) -> Result<(), ConnectionError> {
-    let mut writer = ResponseWriter { output, buffer: Vec::new() };
+    let mut writer = ResponseWriter { output, account, buffer: Vec::new(), buffered: None };
     loop {
-        let Some(mut next) = writer.flush_while_waiting(in_flight.recv()).await? else {
+        let Some(next) = writer.flush_while_waiting(pin!(in_flight.recv())).await? else {
             break;
         };
-        if next.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
+        let PendingRequest { request, received_at, session_expires_at } = *next;
+        if session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
             return Err(ConnectionError::Revoked); // An expired session's request must not start.
         }
-        large_requests.fetch_sub(usize::from(next.memory.holds_memory()), Ordering::Relaxed);
-        let response = wait_for_response(&mut next.response, || {
-            large_requests.load(Ordering::Relaxed) > 0 && server.limits.request_memory.has_waiters()
-        });
-        let Some(response) = writer.flush_while_waiting(response).await?? else {
+        let scope = Arc::clone(&request.scope);
+        let Some(response) = writer.flush_while_waiting(pin!(request.respond(server))).await??
+        else {
             continue;
         };
-        server.metrics.record_response(next.api_key, next.received_at.elapsed());
+        server.metrics.record_response(scope.api_key, received_at.elapsed());
         server.metrics.record_bytes_sent(response.size_bytes);
-        writer.write_response(response, server).await?;
+        writer.write_response(response, scope, server).await?;
     }
     writer.flush_buffer().await?;
     Ok(writer.output.shutdown().await?)
 }
 
-/// Waits for a response. Times out if large requests queued behind it hold memory that other
-/// clients need (`blocks_others`).
-async fn wait_for_response(
-    response: &mut PendingResponse,
-    blocks_others: impl Fn() -> bool,
-) -> Result<Option<Response>, ConnectionError> {
-    loop {
-        match timeout(STALL_TIMEOUT, &mut *response).await {
-            Ok(response) => return Ok(response?),
-            Err(_) if blocks_others() => {
-                return Err(io::Error::from(io::ErrorKind::TimedOut).into());
-            }
-            Err(_) => {}
-        }
-    }
-}
-
-struct ResponseWriter<W> {
+struct ResponseWriter<'a, W> {
     output: W,
+    account: &'a Arc<Account>,
     /// Small responses that have not been written yet.
     buffer: Vec<u8>,
+    /// The last request in `buffer`, whose memory stands for all of it.
+    buffered: Option<Arc<RequestScope>>,
 }
 
-impl<W: AsyncWrite + Unpin> ResponseWriter<W> {
+impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
     /// Awaits a future, flushing the buffered responses first if it is not ready.
-    async fn flush_while_waiting<T>(&mut self, future: impl Future<Output = T>) -> io::Result<T> {
-        let mut future = pin!(future);
+    async fn flush_while_waiting<T>(
+        &mut self,
+        mut future: Pin<&mut impl Future<Output = T>>,
+    ) -> io::Result<T> {
         tokio::select! {
             biased;
             output = &mut future => return Ok(output),
@@ -512,70 +501,64 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<W> {
 
     async fn write_response(
         &mut self,
-        response: Response,
+        Response { frame, size_bytes }: Response,
+        scope: Arc<RequestScope>,
         server: &ServerState,
     ) -> Result<(), ConnectionError> {
-        let Response { frame, size_bytes, memory: reservation } = response;
-        let blocks_others =
-            || reservation.holds_memory() && server.limits.response_memory.has_waiters();
-        let is_small = self.buffer.len() + size_bytes <= SMALL_FRAME_BYTES;
+        let is_small = self.buffer.len() + size_bytes <= MAX_COALESCED_BYTES;
         if !is_small {
             self.flush_buffer().await?;
         }
-        let mut reader = ResponseFrameReader::new(frame, server);
-        loop {
+        let (mut reader, mut blocked) =
+            (ResponseFrameReader::new(frame, server, self.account), None);
+        while !reader.is_empty() {
             let in_memory: BufList = iter::from_fn(|| reader.take_in_memory_part()).collect();
-            let from_disk = reader.read_next_from_disk().await?;
+            let bytes = in_memory.chain(reader.read_next_from_disk().await?);
             if is_small {
-                self.buffer.put(in_memory.chain(from_disk));
+                self.buffer.put(bytes);
             } else {
-                write_with_timeout(&mut self.output, in_memory.chain(from_disk), blocks_others)
-                    .await?;
-            }
-            if reader.is_empty() {
-                return Ok(());
+                write_all(&mut self.output, bytes, self.account, &mut blocked).await?;
             }
         }
+        if is_small && self.buffered.replace(Arc::clone(&scope)).is_some() {
+            scope.memory.resize(self.buffer.capacity());
+        }
+        Ok(())
     }
 
     async fn flush_buffer(&mut self) -> io::Result<()> {
-        write_with_timeout(&mut self.output, &mem::take(&mut self.buffer)[..], || false).await
+        let (buffer, _memory) = (mem::take(&mut self.buffer), self.buffered.take());
+        write_all(&mut self.output, &buffer[..], self.account, &mut None).await
     }
 }
 
-/// Writes all bytes. Times out if the client stops reading, or reads slowly while other clients
-/// wait for its memory (`blocks_others`).
-async fn write_with_timeout(
+/// Writes all bytes, and times out if the client stops reading. Sets `blocked` once it has to wait
+/// for the client.
+async fn write_all<'a>(
     output: &mut (impl AsyncWrite + Unpin),
     mut bytes: impl Buf,
-    blocks_others: impl Fn() -> bool,
+    account: &'a Account,
+    blocked: &mut Option<Blocked<'a>>,
 ) -> io::Result<()> {
-    let (mut last_progress_at, mut rate) = (Instant::now(), TransferRateMonitor::new());
-    let mut is_flushed = !bytes.has_remaining();
-    while !is_flushed {
-        let remaining_before = bytes.remaining();
-        let written = async {
-            if bytes.has_remaining() && output.write_buf(&mut bytes).await? == 0 {
+    while bytes.has_remaining() {
+        let mut write = pin!(async {
+            let written = output.write_buf(&mut bytes).await?;
+            if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
             if !bytes.has_remaining() {
                 output.flush().await?; // TLS may buffer the last bytes.
-                is_flushed = true;
             }
-            Ok::<_, io::Error>(())
+            io::Result::Ok(written)
+        });
+        let written = if let Some(written) = write.as_mut().now_or_never() {
+            written?
+        } else {
+            blocked.get_or_insert_with(|| account.blocked());
+            timeout(WRITE_TIMEOUT, write).await??
         };
-        let is_done = match timeout(STALL_TIMEOUT, written).await {
-            Ok(written) => written.map(|()| true)?,
-            Err(_) => false,
-        };
-        let written_bytes = remaining_before - bytes.remaining();
-        if is_done || written_bytes > 0 {
-            last_progress_at = Instant::now();
-        }
-        if last_progress_at.elapsed() >= WRITE_TIMEOUT
-            || rate.record_and_check_slow(written_bytes) && blocks_others()
-        {
-            return Err(io::ErrorKind::TimedOut.into());
+        if let Some(blocked) = blocked {
+            blocked.record_progress(written);
         }
     }
     Ok(())
@@ -583,6 +566,8 @@ async fn write_with_timeout(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicUsize;
+
     use super::*;
 
     #[derive(Default)]

@@ -2,7 +2,7 @@
 //!
 //! A batch is read only once everything before it has been written. A response of any size
 //! therefore uses little memory, and the bytes are still in the CPU cache when they are written.
-//! For a limited number of large responses, another thread reads the next batches in the meantime.
+//! If there is memory to spare, another thread reads the next batches of a large response meanwhile.
 
 use std::mem;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use std::vec::IntoIter;
 
 use bytes::Bytes;
 use straum_engine::{ReadError, StoredPayload};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::api::call::{CloseConnection, FramePart, WRITE_CHUNK_BYTES};
 use crate::api::server::ServerState;
 use crate::broker::handle::{BrokerError, run_blocking};
+use crate::limits::memory::{Account, READ_THREAD_BYTES, Reservation};
 use crate::protocol::batch;
 
 /// The size of one read-ahead on another thread, in bytes. For smaller reads, waking the thread
@@ -25,28 +25,34 @@ const READ_AHEAD_BYTES: usize = 1024 * 1024;
 /// A reader over the unwritten parts of a response frame.
 pub(crate) struct ResponseFrameReader<'a> {
     server: &'a ServerState,
+    account: &'a Arc<Account>,
     parts: IntoIter<FramePart>,
     /// The buffer for the batches that are written next.
     buffer: Vec<u8>,
     /// Whether prefetching has been requested for all remaining batches.
     is_prefetch_requested: bool,
-    /// The permit for the read-ahead thread and its buffer.
-    read_ahead_permit: Option<OwnedSemaphorePermit>,
+    /// The memory for the two buffers of a read-ahead.
+    read_ahead_memory: Option<Reservation>,
     /// The read-ahead of the [next batches](Self::next_batches). Yields whether they were all in
     /// the page cache, and the buffer.
     read_ahead_task: Option<JoinHandle<(bool, Vec<u8>)>>,
 }
 
 impl<'a> ResponseFrameReader<'a> {
-    pub(crate) fn new(frame: Vec<FramePart>, server: &'a ServerState) -> Self {
+    pub(crate) fn new(
+        frame: Vec<FramePart>,
+        server: &'a ServerState,
+        account: &'a Arc<Account>,
+    ) -> Self {
         let is_large = total_bytes(frame.iter().filter_map(on_disk_batch)) > 2 * READ_AHEAD_BYTES;
-        let permit = || Arc::clone(&server.limits.read_ahead_permits).try_acquire_owned().ok();
+        let reserve = || account.try_reserve_spare(2 * READ_AHEAD_BYTES);
         Self {
             server,
+            account,
             parts: frame.into_iter(),
             buffer: Vec::new(),
             is_prefetch_requested: false,
-            read_ahead_permit: is_large.then(permit).flatten(),
+            read_ahead_memory: is_large.then(reserve).flatten(),
             read_ahead_task: None,
         }
     }
@@ -93,7 +99,7 @@ impl<'a> ResponseFrameReader<'a> {
     /// Returns the next on-disk batches, as many as fit in one write.
     fn next_batches(&self) -> Vec<StoredPayload> {
         let max_bytes =
-            if self.read_ahead_permit.is_some() { READ_AHEAD_BYTES } else { WRITE_CHUNK_BYTES };
+            if self.read_ahead_memory.is_some() { READ_AHEAD_BYTES } else { WRITE_CHUNK_BYTES };
         let parts = self.parts.as_slice().iter().skip_while(|part| on_disk_batch(part).is_none());
         let (mut batches, mut size_bytes) = (Vec::new(), 0);
         for next in parts.map_while(on_disk_batch) {
@@ -106,10 +112,10 @@ impl<'a> ResponseFrameReader<'a> {
         batches
     }
 
-    /// Starts reading the next batches on another thread, if this reader has a permit. Errors are
+    /// Starts reading the next batches on another thread, if this reader has the memory. Errors are
     /// ignored, and resurface when the batches are read again.
     fn start_read_ahead(&mut self, mut buffer: Vec<u8>) {
-        if self.read_ahead_permit.is_none() {
+        if self.read_ahead_memory.is_none() {
             return;
         }
         let batches = self.next_batches();
@@ -132,15 +138,15 @@ impl<'a> ResponseFrameReader<'a> {
         if let Ok(false) = read {
             let (remaining, mut buffer) =
                 (self.take_batches_to_prefetch(), mem::take(&mut self.buffer));
-            let permits = Arc::clone(&self.server.limits.prefetch_permits);
+            let memory = self.account.try_reserve_spare(READ_THREAD_BYTES);
             let blocking_read = move || {
                 let to_prefetch = batches.iter().cloned().chain(remaining).collect();
                 if let Some(prefetch) = StoredPayload::prefetch(to_prefetch)
-                    && let Ok(permit) = permits.try_acquire_owned()
+                    && let Some(memory) = memory
                 {
                     spawn_blocking(move || {
                         prefetch();
-                        drop(permit);
+                        drop(memory);
                     });
                 }
                 (read_batches(&batches, true, &mut buffer), buffer)

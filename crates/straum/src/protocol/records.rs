@@ -2,19 +2,20 @@
 //! same way as in Kafka's Java consumer, up to a size limit. Never modifies a batch.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::ops::Range;
 
 use ruzstd::decoding::errors::FrameDecoderError;
 use ruzstd::decoding::errors::ReadFrameHeaderError::SkipFrame;
-use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
+use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use super::batch::{BatchHeader, HEADER_BYTES};
 
 use crate::convert::lossless_cast;
 
 /// The maximum decompressed size of a batch's records, in bytes.
-const MAX_DECOMPRESSED_BYTES: u64 = 100 * 1024 * 1024;
+pub const MAX_DECOMPRESSED_BYTES: usize = 100 * 1024 * 1024;
 
 /// An upper bound on snappy's compression ratio.
 const MAX_SNAPPY_RATIO: usize = 64;
@@ -38,56 +39,100 @@ pub struct Record<'a> {
     pub content: &'a [u8],
 }
 
-/// Returns the decompressed records of a batch.
+/// Returns the decompressed records of a batch, up to [`MAX_DECOMPRESSED_BYTES`].
 ///
 /// # Errors
-/// Fails if the compressed data is malformed or exceeds the size limit when decompressed.
+/// Fails like [`Decompressor::decompress`].
 pub fn decompress<'a>(header: &BatchHeader, batch: &'a [u8]) -> io::Result<Cow<'a, [u8]>> {
-    let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
-    match header.compression {
-        0 => return Ok(Cow::Borrowed(compressed)),
-        1 => read_with_size_limit(flate2::read::MultiGzDecoder::new(compressed)),
-        2 => decompress_snappy(compressed),
-        3 => read_with_size_limit(lz4_flex::frame::FrameDecoder::new(compressed)), // Only the first frame, as in Java.
-        _ => decompress_zstd(compressed),
+    Decompressor::new(MAX_DECOMPRESSED_BYTES).decompress(header, batch)
+}
+
+/// Decompresses batches up to a size limit, and remembers whether that was too low.
+#[derive(Debug)]
+pub struct Decompressor {
+    max_bytes: usize,
+    has_hit_limit: Cell<bool>,
+}
+
+impl Decompressor {
+    /// Creates a decompressor for up to `max_bytes` of records per batch. It takes up to three
+    /// times that much memory.
+    pub fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, has_hit_limit: Cell::new(false) }
     }
-    .map(Cow::Owned)
+
+    /// Returns whether anything has exceeded the size limit.
+    pub fn has_hit_limit(&self) -> bool {
+        self.has_hit_limit.get()
+    }
+
+    /// Checks a size against the limit.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::FileTooLarge`] if it exceeds the limit.
+    pub fn check_size(&self, bytes: usize) -> io::Result<()> {
+        if bytes <= self.max_bytes {
+            return Ok(());
+        }
+        self.has_hit_limit.set(true);
+        Err(io::ErrorKind::FileTooLarge.into())
+    }
+
+    /// Returns the decompressed records of a batch.
+    ///
+    /// # Errors
+    /// Fails if the compressed data is malformed, or like [`check_size`](Self::check_size).
+    pub fn decompress<'a>(
+        &self,
+        header: &BatchHeader,
+        batch: &'a [u8],
+    ) -> io::Result<Cow<'a, [u8]>> {
+        let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
+        match header.compression {
+            0 => return Ok(Cow::Borrowed(compressed)),
+            1 => read_to_end(flate2::read::MultiGzDecoder::new(compressed), self),
+            2 => decompress_snappy(compressed, self),
+            3 => read_to_end(lz4_flex::frame::FrameDecoder::new(compressed), self), // Only the first frame, as in Java.
+            _ => decompress_zstd(compressed, self),
+        }
+        .map(Cow::Owned)
+    }
 }
 
-fn read_with_size_limit(decoder: impl Read) -> io::Result<Vec<u8>> {
+fn read_to_end(decoder: impl Read, limit: &Decompressor) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
-    append_with_size_limit(&mut body, decoder)?;
-    Ok(body)
-}
-
-fn append_with_size_limit(body: &mut Vec<u8>, decoder: impl Read) -> io::Result<()> {
-    decoder.take(MAX_DECOMPRESSED_BYTES + 1 - body.len() as u64).read_to_end(body)?;
-    if body.len() as u64 > MAX_DECOMPRESSED_BYTES { Err(too_large_error()) } else { Ok(()) }
-}
-
-fn too_large_error() -> io::Error {
-    io::Error::other("decompressed records exceed the size limit")
+    decoder.take(limit.max_bytes as u64 + 1).read_to_end(&mut body)?;
+    limit.check_size(body.len()).map(|()| body)
 }
 
 /// Decompresses concatenated zstd frames, ignoring skippable frames.
-fn decompress_zstd(mut compressed: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut body, mut decoder) = (Vec::new(), FrameDecoder::new());
+fn decompress_zstd(mut compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
+    let mut body = Vec::new();
     while !compressed.is_empty() {
-        let skipped = match StreamingDecoder::new_with_decoder(&mut compressed, &mut decoder) {
-            Ok(frame) => append_with_size_limit(&mut body, frame).map(|()| 0)?,
-            Err(FrameDecoderError::ReadFrameHeaderError(SkipFrame { length, .. })) => length,
-            Err(error) => return Err(io::Error::other(error)),
-        };
-        compressed = compressed.get(skipped as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let mut decoder = FrameDecoder::new();
+        if let Err(error) = decoder.init(&mut compressed) {
+            let FrameDecoderError::ReadFrameHeaderError(SkipFrame { length, .. }) = error else {
+                return Err(io::Error::other(error));
+            };
+            compressed = compressed.get(length as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
+            continue;
+        }
+        // A streaming decoder would first fill a window whose size the client chooses.
+        let strategy = BlockDecodingStrategy::UptoBytes(limit.max_bytes + 1 - body.len());
+        if !decoder.decode_blocks(&mut compressed, strategy).map_err(io::Error::other)? {
+            limit.check_size(usize::MAX)?;
+        }
+        decoder.collect_to_writer(&mut body)?;
+        limit.check_size(body.len())?;
     }
     Ok(body)
 }
 
 /// Decompresses a single raw snappy block, or concatenated snappy-java streams.
-fn decompress_snappy(mut compressed: &[u8]) -> io::Result<Vec<u8>> {
+fn decompress_snappy(mut compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     if !compressed.starts_with(SNAPPY_MAGIC) {
-        decompress_snappy_block(compressed, &mut body)?;
+        decompress_snappy_block(compressed, &mut body, limit)?;
         return Ok(body);
     }
     while !compressed.is_empty() {
@@ -98,19 +143,23 @@ fn decompress_snappy(mut compressed: &[u8]) -> io::Result<Vec<u8>> {
         let (length, rest) = compressed.split_first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
         let block = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
         let (block, rest) = block.ok_or(io::ErrorKind::UnexpectedEof)?;
-        decompress_snappy_block(block, &mut body)?;
+        decompress_snappy_block(block, &mut body, limit)?;
         compressed = rest;
     }
     Ok(body)
 }
 
-fn decompress_snappy_block(block: &[u8], body: &mut Vec<u8>) -> io::Result<()> {
+fn decompress_snappy_block(
+    block: &[u8],
+    body: &mut Vec<u8>,
+    limit: &Decompressor,
+) -> io::Result<()> {
     let start = body.len();
     let size = snap::raw::decompress_len(block)?;
-    let is_plausible = size <= block.len().saturating_mul(MAX_SNAPPY_RATIO);
-    if !is_plausible || (start + size) as u64 > MAX_DECOMPRESSED_BYTES {
-        return Err(too_large_error());
+    if size > block.len().saturating_mul(MAX_SNAPPY_RATIO) {
+        return Err(io::ErrorKind::InvalidData.into());
     }
+    limit.check_size(start + size)?;
     body.resize(start + size, 0);
     snap::raw::Decoder::new().decompress(block, &mut body[start..])?;
     Ok(())

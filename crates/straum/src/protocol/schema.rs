@@ -6,8 +6,7 @@
 
 use std::ops::{Range, RangeInclusive};
 
-/// The maximum total number of array elements in a request. Each uses at most about 200 bytes of
-/// memory.
+/// The maximum total number of array elements in a request.
 const MAX_ELEMENTS: u32 = 500_000;
 
 /// The maximum length of a string, in bytes. Non-flexible versions encode it in 2 bytes.
@@ -78,6 +77,15 @@ impl std::fmt::Display for SchemaError {
     }
 }
 
+/// What a request contains, as far as its memory depends on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestShape {
+    /// The total number of array elements and tagged fields.
+    pub elements: usize,
+    /// The total length of the strings outside any array, such as a group id, in bytes.
+    pub id_bytes: usize,
+}
+
 /// Validates a request body against a schema. From `first_flexible_version`, lengths are varints
 /// and structs have tagged fields (KIP-482).
 ///
@@ -88,14 +96,23 @@ pub fn validate(
     fields: &[Field],
     version: i16,
     first_flexible_version: i16,
-) -> Result<(), SchemaError> {
+) -> Result<RequestShape, SchemaError> {
     let mut skipper = FieldSkipper {
         rest: body,
         version,
         is_flexible: version >= first_flexible_version,
         remaining_elements: MAX_ELEMENTS,
     };
-    skipper.skip_struct(fields) // Like Kafka, ignore trailing bytes: librdkafka 2.16 sends one.
+    let mut id_bytes = 0;
+    for field in fields.iter().filter(|field| field.versions.contains(&version)) {
+        let before_bytes = skipper.rest.len();
+        skipper.skip_field(&field.kind)?;
+        if matches!(field.kind, FieldKind::String) {
+            id_bytes += before_bytes - skipper.rest.len();
+        }
+    }
+    skipper.skip_struct(&[])?; // Like Kafka, ignore trailing bytes: librdkafka 2.16 sends one.
+    Ok(RequestShape { elements: (MAX_ELEMENTS - skipper.remaining_elements) as usize, id_bytes })
 }
 
 /// The header of a request.

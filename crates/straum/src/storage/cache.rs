@@ -68,6 +68,11 @@ impl BlockCache {
         Self { blocks, disk: None, requests: Semaphore::new(MAX_REQUESTS) }
     }
 
+    /// Lowers the capacity to at most `bytes`.
+    pub(super) fn limit_capacity(&self, bytes: u64) {
+        self.blocks.set_capacity(self.blocks.capacity().min(bytes));
+    }
+
     /// Caches an object that was just written, because waiting fetches are about to read it.
     pub(super) fn insert(&self, location: ObjectLocation, object: &Bytes) {
         let size: usize = lossless_cast(BLOCK_BYTES);

@@ -90,7 +90,7 @@ async fn send_all_versions<Q: Request<Response: Debug>>(
         let mut body = BytesMut::new();
         request(version).encode(&mut body, version).unwrap();
         let check = |body: &[u8]| schema::validate(body, schema, version, *first_flexible_version);
-        assert_eq!(check(&body), Ok(()), "{} version {version}", Q::KEY);
+        assert_eq!(check(&body).err(), None, "{} version {version}", Q::KEY);
         for end in 0..body.len() {
             assert!(
                 check(&body[..end]).is_err(),

@@ -53,7 +53,7 @@ fn array_length_beyond_request_size_is_rejected_before_decoding() {
         |body: &[u8]| schema::validate(body, metadata.schema, 0, metadata.first_flexible_version);
     assert_eq!(check(b"\x7f\xff\xff\xff\0\0\0\0"), Err(SchemaError::LimitExceeded));
     assert_eq!(check(b"\0\x01\0\0\0\0\0\0"), Err(SchemaError::Truncated));
-    assert_eq!(check(b"\0\0\0\x01\0\x01t"), Ok(()));
+    assert_eq!(check(b"\0\0\0\x01\0\x01t").unwrap().elements, 1);
 }
 
 #[tokio::test]
@@ -122,27 +122,6 @@ async fn length_prefix_without_body_does_not_block_others() {
     let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(500_000))]);
     let produced = timeout(REQUEST_TIMEOUT, good.produce("t", large)).await;
     assert!(produced.is_ok(), "{} clients that sent 4 bytes blocked all others", bad.len());
-}
-
-/// Otherwise the large requests would hold shared memory for as long as the fetch is delayed.
-#[tokio::test]
-async fn large_requests_behind_delayed_fetch_do_not_block_others() {
-    let server = in_memory_server();
-    let mut bad = Client::new(&server);
-    let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
-    bad.send(&encode_frame(&long_poll.with_max_bytes(9), 11, 1)).await;
-    let large = produce_request("none", vec![(0, vec![0; 40 * 1024 * 1024].into())]);
-    let sending = tokio::spawn(async move {
-        for _ in 0..2 {
-            bad.send_ignoring_errors(&encode_frame(&large, 9, 2)).await;
-        }
-        bad
-    });
-    let mut good = Client::new(&server);
-    let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(30_000_000))]);
-    let produced = timeout(REQUEST_TIMEOUT, good.produce("t", large)).await;
-    assert!(produced.is_ok(), "a long-polling client blocked all others");
-    assert!(sending.await.unwrap().receive().await.is_none());
 }
 
 /// Long member ids would exhaust the metadata limit that all groups share.

@@ -43,10 +43,8 @@ async fn fetch_all_partitions(client: &mut Client, offset: i64) -> Option<FetchR
 #[tokio::test]
 async fn batches_are_intact_with_and_without_read_ahead() {
     let mut broker = broker_with_cold_batches().await;
-    for (from, can_read_ahead) in [(0, true), (3, true), (3, false)] {
-        if !can_read_ahead {
-            broker.server().limits.read_ahead_permits.close();
-        }
+    // The last response is too small to be read ahead.
+    for from in [0, 3, 13] {
         let response = fetch_all_partitions(&mut broker.client, from).await.unwrap();
         for partition in &response.responses[0].partitions {
             let batches: Vec<_> = split_batches(partition.records.as_ref().unwrap()).collect();

@@ -198,7 +198,7 @@ impl Simulation {
             protocols: vec![SecurityProtocol::Plaintext],
         };
         let broker = Broker::clustered(journal, address, options, now).unwrap();
-        let (handle, cluster_loop) = BrokerHandle::new_for_simulation(broker);
+        let (handle, cluster_loop) = BrokerHandle::new_for_simulation(broker, metrics.clone());
         let server = ServerState::new(handle, metrics, 1_000);
         self.network.lock().unwrap().insert(port, Arc::new(server));
         self.brokers

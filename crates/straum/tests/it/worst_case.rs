@@ -66,7 +66,6 @@ async fn bombs_are_valid_batches() {
 }
 
 #[tokio::test]
-#[ignore = "fails until handlers deduplicate the elements of a request"]
 async fn repeating_an_element_does_not_repeat_its_state_in_the_response() {
     const ELEMENTS: usize = 40;
     /// Enough for an error code and a message.

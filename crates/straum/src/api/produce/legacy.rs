@@ -9,6 +9,9 @@ use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseFramer
 use crate::protocol::schema;
 use crate::protocol::schemas::PRODUCE;
 
+/// The memory for the response to one partition, in bytes.
+const PARTITION_BYTES: usize = 48;
+
 /// A reader for the big-endian fields of a request that has passed schema validation.
 struct FieldReader<'a>(&'a [u8]);
 
@@ -27,11 +30,12 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
+pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let version = call.context.version;
-    schema::validate(&call.body, PRODUCE, version, i16::MAX).map_err(|error| {
+    let shape = schema::validate(&call.body, PRODUCE, version, i16::MAX).map_err(|error| {
         CloseConnection(format!("malformed Produce v{version} request: {error}"))
     })?;
+    call.reserve(shape.elements * PARTITION_BYTES).await?;
     let mut reader = FieldReader(&call.body);
     let has_response = reader.read_bytes(2) != [0, 0]; // acks
     reader.read_bytes(4); // The timeout.

@@ -23,6 +23,9 @@ const RETRY_WINDOW: Duration = Duration::from_mins(2);
 /// The number of tracked producer and partition pairs at which the connection is closed.
 const MAX_UNRESOLVED: usize = 50_000;
 
+/// The largest table that a connection keeps while it tracks nothing.
+const RETAINED_CAPACITY: usize = 128;
+
 /// The oldest unresolved batch of each producer and partition on one connection.
 #[derive(Debug, Default)]
 pub(crate) struct UnresolvedBatches {
@@ -56,6 +59,15 @@ impl UnresolvedBatches {
             return oldest.len() >= MAX_UNRESOLVED / 2;
         }
         false
+    }
+
+    /// Returns the memory of the tracked batches, in bytes, after releasing what is not needed.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let mut oldest = self.lock();
+        if oldest.is_empty() && oldest.capacity() > RETAINED_CAPACITY {
+            oldest.shrink_to_fit();
+        }
+        40 * oldest.capacity()
     }
 
     /// Starts tracking a batch. Must be called in arrival order.

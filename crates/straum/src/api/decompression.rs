@@ -1,0 +1,49 @@
+//! Decompression within the memory budget. The decompressed size of a batch is not known in
+//! advance, so the work starts with a guess, and starts over with more memory if that is too small.
+
+use std::sync::Arc;
+
+use crate::api::call::CloseConnection;
+use crate::broker::handle::run_blocking;
+use crate::limits::memory::Reservation;
+use crate::protocol::records::{Decompressor, MAX_DECOMPRESSED_BYTES};
+
+/// The peak memory for each byte of the size limit: the output, and either the decoder's window or
+/// the recompressed batches.
+const BUFFERS: usize = 4;
+
+/// The smallest size limit, in bytes. With [`BUFFERS`], it covers the largest LZ4 block.
+const MIN_LIMIT_BYTES: usize = 1024 * 1024;
+
+/// The factor by which the size limit grows, and the compression ratio that is assumed at first.
+const GROWTH: usize = 4;
+
+/// Runs work that decompresses batches of up to `compressed_bytes` on a blocking thread. It may run
+/// several times. The last run has the largest size limit that one request can get.
+///
+/// # Errors
+/// Fails if the request has no memory left, or the broker is shutting down.
+pub async fn run_decompression<T: Send + 'static>(
+    memory: &Reservation,
+    compressed_bytes: usize,
+    work: impl Fn(&Decompressor) -> T + Send + Sync + 'static,
+) -> Result<T, CloseConnection> {
+    let (work, held_bytes) = (Arc::new(work), memory.bytes());
+    let max_bytes =
+        (memory.max_growth_bytes() / BUFFERS).clamp(MIN_LIMIT_BYTES, MAX_DECOMPRESSED_BYTES);
+    let mut limit_bytes = compressed_bytes;
+    loop {
+        limit_bytes = (GROWTH * limit_bytes).clamp(MIN_LIMIT_BYTES, max_bytes);
+        memory.grow(BUFFERS * limit_bytes).await?;
+        let work = Arc::clone(&work);
+        let attempt = run_blocking(move || {
+            let decompressor = Decompressor::new(limit_bytes);
+            (work(&decompressor), decompressor.has_hit_limit())
+        });
+        let (output, has_hit_limit) = attempt.await?;
+        memory.resize(held_bytes);
+        if !has_hit_limit || limit_bytes == max_bytes {
+            return Ok(output);
+        }
+    }
+}
