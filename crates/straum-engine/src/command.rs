@@ -180,6 +180,21 @@ pub enum Command<'a> {
         /// The cutoff time, in Unix milliseconds.
         time_ms: u64,
     },
+    /// Deletes the sequence numbers of producers that have not appended to a log since a cutoff,
+    /// oldest first. A producer with an open transaction counts as active now instead.
+    ExpireProducers(Expiration),
+    /// Deletes the transactional ids that have been idle since a cutoff, oldest first. An id with
+    /// an open transaction is not idle.
+    ExpireTransactionalIds(Expiration),
+}
+
+/// The idle items that one command deletes. Nothing expires without such a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Expiration {
+    /// The cutoff time, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The maximum number of items, which bounds the time that the command takes.
+    pub max_count: u32,
 }
 
 /// A producer id with an epoch.
@@ -271,6 +286,17 @@ impl<'a> Command<'a> {
             Self::SetRegister { name: register, .. }
             | Self::PutTopic { register, .. }
             | Self::DeleteTopic { register } => Some(register),
+            _ => None,
+        }
+    }
+
+    /// Returns the group whose committed or staged offset the command changes if it succeeds.
+    pub(crate) fn target_group(&self) -> Option<&'a str> {
+        match *self {
+            Self::CommitOffset { group, .. }
+            | Self::StageOffset { group, .. }
+            | Self::DeleteOffset { group, .. }
+            | Self::ExpireOffset { group, .. } => Some(group),
             _ => None,
         }
     }

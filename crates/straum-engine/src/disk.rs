@@ -418,7 +418,7 @@ impl<F: FileSystem> DiskStorage<F> {
     /// The base is pinned until a later segment is sorted, which a nearly full disk cannot afford.
     fn use_incremental_producers(&self, state: &State) -> bool {
         let segment_bytes = self.settings.segment_bytes;
-        state.producers.approx_len() > u64::from(segment_bytes / SEGMENT_BYTES_PER_PRODUCER)
+        state.producers.len() > u64::from(segment_bytes / SEGMENT_BYTES_PER_PRODUCER)
             && self.full_reason().is_none()
             && self.files.free_bytes().is_ok_and(|free| free > 16 * u64::from(segment_bytes))
     }

@@ -539,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn producer_expires_one_day_after_last_append() {
+    fn expired_producer_may_start_at_any_sequence_number() {
         let mut engine = Engine::in_memory();
         let append = |engine: &mut Engine, first_sequence| {
             let producer = Some(ProducerSequence { id: 9, epoch: 0, first_sequence });
@@ -549,8 +549,8 @@ mod tests {
         assert_eq!(append(&mut engine, 5), Outcome::Appended(0));
         assert_eq!(append(&mut engine, 5), Outcome::Duplicate(0));
         assert_eq!(append(&mut engine, 7), Outcome::OutOfOrder);
-        let day_ms = 24 * 60 * 60 * 1_000;
-        engine.set_time(Now { time_ms: day_ms, elapsed_ms: 0 });
+        let expiration = crate::Expiration { time_ms: 1_000, max_count: 1 };
+        engine.apply(&Command::ExpireProducers(expiration)).unwrap();
         assert_eq!(append(&mut engine, 7), Outcome::Appended(1));
     }
 }

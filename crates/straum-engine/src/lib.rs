@@ -114,9 +114,10 @@ pub use chunk::threshold::PayloadMatch;
 pub use command::partition_log::{partition_log, split_partition_log};
 pub use command::write_batch::{Condition, WriteBatch};
 pub use command::{
-    Append, COMPACTED_PREFIX, Command, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_PAYLOAD_BYTES,
-    MAX_VALUE_BYTES, OffsetCommitMode, Outcome, PayloadRef, ProducerEpoch, ProducerSequence,
-    RegisterVersion, TOPIC_PREFIX, TransactionEnd, TransactionParticipant, TransactionalProducer,
+    Append, COMPACTED_PREFIX, Command, Expiration, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
+    MAX_PAYLOAD_BYTES, MAX_VALUE_BYTES, OffsetCommitMode, Outcome, PayloadRef, ProducerEpoch,
+    ProducerSequence, RegisterVersion, TOPIC_PREFIX, TransactionEnd, TransactionParticipant,
+    TransactionalProducer,
 };
 pub use disk::wal::WalFlush;
 pub use engine::Engine;
@@ -127,13 +128,14 @@ pub use files::open_error::OpenError;
 pub use identity::JournalId;
 pub use offset::{Offset, Position};
 pub use options::{OpenReport, Options};
-pub use read::aborted::{AbortedTransaction, AbortedTransactionSearch};
+pub use read::aborted::{AbortedIndexTrim, AbortedTransaction, AbortedTransactionSearch};
 pub use read::located::{LocatedPart, LocatedPayloads, StoredPayload};
 pub use read::search::{SearchPlan, SearchTarget};
 pub use read::{Payloads, PayloadsIter, ReadPlan, SharedBytes};
 pub use shared::RequestToken;
 pub use state::committed_offsets::CommittedOffset;
 pub use state::logs::GrownLogIter;
+pub use state::memory::StateSize;
 pub use state::producers::LogProducer;
 pub use state::topics::StoredTopic;
 pub use time::Now;

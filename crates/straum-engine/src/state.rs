@@ -7,18 +7,20 @@ pub(crate) mod compacted_prefix;
 pub(crate) mod instances;
 pub(crate) mod log;
 pub(crate) mod logs;
+pub(crate) mod memory;
 pub(crate) mod producers;
 pub(crate) mod snapshot_map;
 pub(crate) mod topics;
 pub(crate) mod transactions;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::chunk::PayloadLocation;
 use crate::command::write_batch::Condition;
 use crate::command::{
     ABORTED_INDEX_SUFFIX, Append, Command, OffsetCommitMode, Outcome, PayloadRef, ProducerEpoch,
-    ProducerSequence, RegisterVersion, TransactionParticipant,
+    RegisterVersion, TransactionParticipant,
 };
 use crate::offset::Offset;
 use crate::predecessor::EntryEffects;
@@ -29,7 +31,7 @@ use compacted_prefix::CompactedPrefix;
 use instances::InstanceProgressTable;
 use log::LogId;
 use logs::LogTable;
-use producers::{LogProducer, PRODUCER_EXPIRATION_MS, ProducerState};
+use producers::{LogProducer, ProducerState};
 use snapshot_map::SnapshotMap;
 use topics::TopicIndexes;
 use transactions::Transaction;
@@ -50,21 +52,23 @@ pub(crate) struct State {
     pub(crate) producers: SnapshotMap<(LogId, u64), ProducerState>,
     /// `None` if the next sorted segment must contain all producers.
     pub(crate) changed_producers: Option<ChangedProducers>,
-    /// Invariant: a lower bound on every producer's last append time, in Unix milliseconds.
-    oldest_producer_ms: u64,
+    /// The keys of `producers`, ordered by the second of their last append.
+    producers_by_age: BTreeSet<(u64, (LogId, u64))>,
     /// The compacted prefix of each log that has one. Invariant: the log that holds the prefix
     /// exists.
     pub(crate) compacted_prefixes: SnapshotMap<LogId, CompactedPrefix>,
     /// Transactions, by transactional id.
-    pub(crate) transactions: SnapshotMap<Box<str>, Transaction>,
+    pub(crate) transactions: SnapshotMap<Arc<str>, Transaction>,
     /// The transactional id of each producer. Like `open_transactions`, it is derived from
     /// `transactions`.
-    transactional_ids: HashMap<u64, Box<str>>,
+    transactional_ids: BTreeMap<u64, Arc<str>>,
     /// The transactional ids with an open transaction.
-    pub(crate) open_transactions: BTreeSet<Box<str>>,
+    pub(crate) open_transactions: BTreeSet<Arc<str>>,
+    /// The other transactional ids, ordered by the time of their last change.
+    idle_transactions: BTreeSet<(u64, Arc<str>)>,
     /// The transactional ids that have staged an offset in an open transaction, keyed by
     /// [`offset_key`].
-    staged: BTreeMap<Box<[u8]>, BTreeSet<Box<str>>>,
+    staged: BTreeMap<Box<[u8]>, BTreeSet<Arc<str>>>,
     /// The size of the transaction markers appended: control records and aborted-transaction index
     /// entries. The storage reads and resets this count to bound memory use.
     pub(crate) marker_bytes: u64,
@@ -145,6 +149,10 @@ impl State {
             Command::ExpireOffset { group, log, time_ms } => {
                 self.expire_offset(group, log, time_ms)
             }
+            Command::ExpireProducers(expiration) => self.expire_producers(expiration),
+            Command::ExpireTransactionalIds(expiration) => {
+                self.expire_transactional_ids(expiration)
+            }
         }
     }
 
@@ -195,7 +203,8 @@ impl State {
             return appended.map_or(Outcome::OffsetsExhausted, Outcome::Appended);
         };
         let existing = slot.and_then(|slot| self.logs.get_by_slot(slot));
-        let producer_state = existing.and_then(|(_, log)| self.active_producer(log.id, producer));
+        let producer_state =
+            existing.and_then(|(_, log)| self.producers.get(&(log.id, producer.id)));
         let rejection = producer_state
             .and_then(|producer_state| producer_state.check_sequence(producer, count));
         let is_transactional = transaction.is_some() || !self.transactional_ids.is_empty();
@@ -213,28 +222,20 @@ impl State {
         {
             return Outcome::OutOfOrder; // An earlier payload of this producer has yet to arrive.
         }
-        let mut producer_state = producer_state.cloned().unwrap_or_default();
         let slot = slot.unwrap_or_else(|| self.logs.create(log));
         let Some(offset) = self.logs.append_at(slot, payload, count, time_ms, location) else {
             return Outcome::OffsetsExhausted;
         };
-        producer_state.track_append(producer, count, offset, self.time_ms);
-        self.oldest_producer_ms = self.oldest_producer_ms.min(self.time_ms);
         if let Some((_, log)) = self.logs.get_by_slot(slot) {
-            self.producers.insert((log.id, producer.id), producer_state);
-            if let Some(changed) = &mut self.changed_producers {
-                changed.keys.insert((log.id, producer.id));
-            }
+            let time_ms = self.time_ms;
+            self.update_producer((log.id, producer.id), |producer_state| {
+                producer_state.track_append(producer, count, offset, time_ms);
+            });
         }
         if transaction.is_some() {
             self.track_transactional_append(log, producer.id, offset);
         }
         Outcome::Appended(offset)
-    }
-
-    fn active_producer(&self, log_id: LogId, producer: ProducerSequence) -> Option<&ProducerState> {
-        let producer_state = self.producers.get(&(log_id, producer.id))?;
-        (!producer_state.is_expired(self.time_ms)).then_some(producer_state)
     }
 
     fn commit_offset(
@@ -267,11 +268,14 @@ impl State {
     }
 
     fn put_committed_offset(&mut self, key: Box<[u8]>, stored_offset: StoredOffset) {
-        if let Some(existing) = self.committed_offsets.get_mut(&key) {
-            *existing = stored_offset;
-        } else {
-            self.topics.committed_offsets.insert_key(&key);
-            self.committed_offsets.insert(key, stored_offset);
+        match self.committed_offsets.get_mut(&key) {
+            Some(existing) if existing.metadata.len() == stored_offset.metadata.len() => {
+                *existing = stored_offset;
+            }
+            _ => {
+                self.topics.committed_offsets.insert_key(&key);
+                self.committed_offsets.insert(key, stored_offset);
+            }
         }
     }
 
@@ -334,12 +338,11 @@ impl State {
             return Outcome::NotFound;
         };
         self.remove_log_from_transactions(slot);
-        self.logs.delete_log(&format!("{name}{ABORTED_INDEX_SUFFIX}"), self.flushing_epoch());
+        self.logs.delete_log(&[name, ABORTED_INDEX_SUFFIX].concat(), self.flushing_epoch());
         self.logs.delete_log(name, self.flushing_epoch());
         let producer_keys = self.producers.range((id, 0)..=(id, u64::MAX)).map(|(key, _)| *key);
         for key in producer_keys.collect::<Vec<_>>() {
-            self.producers.remove(&key);
-            self.changed_producers = None;
+            self.remove_producer(key);
         }
         self.delete_compacted_prefix(id);
         Outcome::Done
@@ -348,7 +351,6 @@ impl State {
     /// Freezes the state so that it can be written out incrementally. Returns the size of the
     /// frozen large payloads, which are also in a WAL segment.
     pub(crate) fn freeze(&mut self) -> u64 {
-        self.expire_producers();
         self.committed_offsets.take_snapshot();
         self.registers.take_snapshot();
         self.producers.take_snapshot();
@@ -362,11 +364,8 @@ impl State {
     pub(crate) fn estimated_metadata_bytes(&self) -> u64 {
         self.logs.count() as u64 * ESTIMATED_ROW_BYTES
             + self.logs.name_bytes()
-            + (self.committed_offsets.approx_len() + self.registers.approx_len())
-                * ESTIMATED_ITEM_BYTES
-            + (self.producers.approx_len()
-                + self.compacted_prefixes.approx_len()
-                + self.transactions.approx_len())
+            + (self.committed_offsets.len() + self.registers.len()) * ESTIMATED_ITEM_BYTES
+            + (self.producers.len() + self.compacted_prefixes.len() + self.transactions.len())
                 * ESTIMATED_ITEM_BYTES
     }
 
@@ -389,28 +388,6 @@ impl State {
                 transaction_start_offset,
             }
         })
-    }
-
-    /// Removes expired producers and transactional ids. In a shared journal, all replicas do this
-    /// at the same positions.
-    fn expire_producers(&mut self) {
-        if self.time_ms.saturating_sub(self.oldest_producer_ms) >= PRODUCER_EXPIRATION_MS {
-            self.oldest_producer_ms = self.time_ms;
-            self.producers.retain(|producer| {
-                let is_retained = !producer.is_expired(self.time_ms);
-                if is_retained {
-                    self.oldest_producer_ms = self.oldest_producer_ms.min(producer.time_ms);
-                } else {
-                    self.changed_producers = None;
-                }
-                is_retained
-            });
-        }
-        let entries = self.transactions.iter_from(Box::default());
-        let expired = entries.filter(|(_, transaction)| transaction.is_expired(self.time_ms));
-        for id in expired.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            self.remove_transaction(&id);
-        }
     }
 
     /// Evicts all frozen data from memory, once it can be read from storage.

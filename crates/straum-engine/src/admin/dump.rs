@@ -163,6 +163,12 @@ fn describe<'a>(command: &Command<'a>, topics: &TopicNames<'_>) -> DumpItem<'a> 
                 if let TransactionParticipant::Log(log) = participant { Some(log) } else { None };
             ("add_to_transaction", log, Some(issuer.transactional_id), vec![])
         }
+        Command::ExpireProducers(expiration) => {
+            ("expire_producers", None, None, vec![("time_ms", expiration.time_ms)])
+        }
+        Command::ExpireTransactionalIds(expiration) => {
+            ("expire_transactional_ids", None, None, vec![("time_ms", expiration.time_ms)])
+        }
         Command::EndTransaction(end) => {
             let kind = if end.is_commit { "commit_transaction" } else { "abort_transaction" };
             (kind, None, Some(end.issuer.transactional_id), vec![])

@@ -156,7 +156,7 @@ impl<'a> Replay<'a> {
         (self.is_degraded, self.stale_version) = (true, self.state.last_version);
         for id in &self.state.open_transactions {
             if let Some(open) = self.state.transactions.get(id) {
-                self.interrupted.insert(id.clone(), (open.producer, open.number));
+                self.interrupted.insert(Box::from(&**id), (open.producer, open.number));
             }
         }
     }
@@ -321,7 +321,7 @@ impl<'a> Replay<'a> {
                 log.next_offset().saturating_sub(1),
                 self.state.time_ms,
             );
-            self.state.producers.insert((log.id, producer.id), previous);
+            self.state.update_producer((log.id, producer.id), |state| *state = previous);
         }
     }
 
@@ -435,7 +435,7 @@ impl<'a> Replay<'a> {
         self.findings.add_hole(id, hole);
         let producers = self.state.producers.range((id, 0)..=(id, u64::MAX));
         for key in producers.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.state.producers.remove(&key);
+            self.state.remove_producer(key);
         }
     }
 
@@ -478,13 +478,13 @@ impl<'a> Replay<'a> {
     /// Their timeout would otherwise silently abort records that were committed.
     fn forget_undecided_transactions(&mut self) {
         for (id, identity) in std::mem::take(&mut self.interrupted) {
-            let Some(open) = self.state.transactions.get(&id) else { continue };
+            let Some(open) = self.state.transactions.get(&*id) else { continue };
             let logs: Vec<_> = open.logs.values().map(|(log, _)| *log).collect();
             let may_have_ended = self.findings.has_unknown_losses
                 || logs.iter().any(|log| self.findings.holes.contains_key(log));
             if (open.producer, open.number) == identity && may_have_ended {
                 self.findings.undecided_logs.extend(logs);
-                self.state.transactions.remove(&id);
+                self.state.transactions.remove(&id.into());
             }
         }
     }

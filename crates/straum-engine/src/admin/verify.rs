@@ -265,7 +265,7 @@ impl Assessment {
                 }
             }
         })?;
-        let transactions = view.state.transactions.iter_from(Box::default());
+        let transactions = view.state.transactions.range(..);
         let open: BTreeMap<_, _> =
             transactions.map(|(_, open)| (open.producer.id, &open.logs)).collect();
         for (slot, scan) in scans {

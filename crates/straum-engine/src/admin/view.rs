@@ -137,7 +137,7 @@ impl View {
         let Replay { state, mut findings, end, reached, has_commands, is_degraded, .. } = replay;
         let later_damage = std::mem::take(&mut findings.damage);
         damage.into_iter().chain(later_damage).for_each(|damage| findings.add_damage(damage));
-        if is_rolled_back && state.logs.count() == 0 && state.registers.approx_len() == 0 {
+        if is_rolled_back && state.logs.count() == 0 && state.registers.len() == 0 {
             return Err(OpenError::Incomplete.into());
         }
         let tail_start = parts.last().map_or(0, |last| last.positions.end);
@@ -613,6 +613,7 @@ impl<'a> Catalog<'a> {
             (state.producers, state.transactions) = Default::default();
             reattach_compacted_prefixes(&mut state);
         }
+        state.rebuild_producer_index();
         state.rebuild_transaction_indexes();
         state.rebuild_topic_indexes();
         let names: Vec<_> = state.logs.iter().map(|(name, _)| name.to_owned()).collect();

@@ -12,7 +12,7 @@
 //!          | 8 size log flags count time? producer? transaction? location
 //!                                                      append a reference to a data object
 //!          | 10 log id prefix end checkpoint           compact
-//!          | 11 to 15                                  see transaction_encoding.rs
+//!          | 11 to 15, 18, 19                          see transaction_encoding.rs
 //!          | 16 register id (16) partitions max-total metadata
 //!                                                      put topic
 //!          | 17 register                               delete topic
@@ -392,6 +392,8 @@ mod tests {
             Command::EndTransaction(END),
             Command::EndTransaction(TransactionEnd { is_commit: false, bumps_epoch: true, ..END }),
             Command::ExpireOffset { group: "g", log: "k", time_ms: 1 << 40 },
+            Command::ExpireProducers(crate::Expiration { time_ms: 1 << 40, max_count: 300 }),
+            Command::ExpireTransactionalIds(crate::Expiration { time_ms: 0, max_count: 1 }),
             Command::Compact {
                 log: "k",
                 id: 300,

@@ -8,6 +8,7 @@
 //! end           = 14 issuer flags new-producer control-record
 //!                                                    flags: 1 commit, 2 bump the epoch
 //! expire-offset = 15 group log time
+//! expire-idle   = (18 | 19) time max-count           18 producers, 19 transactional ids
 //! issuer        = transactional-id producer number
 //! expected      = producer
 //! observed      = producer number
@@ -16,7 +17,8 @@
 
 use super::encoding::read_name;
 use super::{
-    Command, ProducerEpoch, TransactionEnd, TransactionParticipant, TransactionalProducer,
+    Command, Expiration, ProducerEpoch, TransactionEnd, TransactionParticipant,
+    TransactionalProducer,
 };
 use crate::bytes::{ByteReader, put_bytes, put_varint};
 
@@ -25,6 +27,8 @@ pub(super) const ADD_TO_TRANSACTION: u8 = 12;
 pub(super) const STAGE_OFFSET: u8 = 13;
 pub(super) const END_TRANSACTION: u8 = 14;
 pub(super) const EXPIRE_OFFSET: u8 = 15;
+const EXPIRE_PRODUCERS: u8 = 18;
+const EXPIRE_TRANSACTIONAL_IDS: u8 = 19;
 
 const HAS_EXPECTED: u8 = 1;
 const HAS_OBSERVED: u8 = 2;
@@ -115,8 +119,22 @@ pub(super) fn encode(command: &Command<'_>, out: &mut Vec<u8>) {
             put_bytes(log.as_bytes(), out);
             put_varint(*time_ms, out);
         }
+        Command::ExpireProducers(expiration) => put_expiration(EXPIRE_PRODUCERS, *expiration, out),
+        Command::ExpireTransactionalIds(expiration) => {
+            put_expiration(EXPIRE_TRANSACTIONAL_IDS, *expiration, out);
+        }
         _ => {}
     }
+}
+
+fn put_expiration(kind: u8, expiration: Expiration, out: &mut Vec<u8>) {
+    out.push(kind);
+    put_varint(expiration.time_ms, out);
+    put_varint(expiration.max_count.into(), out);
+}
+
+fn read_expiration(reader: &mut ByteReader<'_>) -> Option<Expiration> {
+    Some(Expiration { time_ms: reader.varint()?, max_count: reader.varint32()? })
 }
 
 /// Decodes the body of a command of this kind, or returns `None` if it is invalid.
@@ -179,6 +197,8 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<Comman
             log: read_name(reader)?,
             time_ms: reader.varint()?,
         },
+        EXPIRE_PRODUCERS => Command::ExpireProducers(read_expiration(reader)?),
+        EXPIRE_TRANSACTIONAL_IDS => Command::ExpireTransactionalIds(read_expiration(reader)?),
         _ => return None,
     })
 }

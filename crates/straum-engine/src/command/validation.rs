@@ -96,6 +96,7 @@ pub(crate) fn validate_command(command: &Command<'_>) -> Result<(), Rejection> {
         Command::ExpireOffset { group, log, .. } => {
             check_name("group", group).and_then(|()| check_name("log name", log))
         }
+        Command::ExpireProducers(_) | Command::ExpireTransactionalIds(_) => Ok(()),
         Command::AppendRef(_) => {
             Err(Rejection::Invalid("payload references are valid only in a shared journal"))
         }

@@ -33,6 +33,7 @@ pub struct Condition {
 /// Building a write batch never fails. If a command or a condition violates a limit, writing it
 /// fails with a [`Rejection`].
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct WriteBatch {
     conditions: Vec<Condition>,
     /// The encoded commands. An append whose payload is in `payloads` is encoded with an empty
@@ -43,6 +44,9 @@ pub struct WriteBatch {
     len: usize,
     max_bytes: Option<usize>,
     has_register_commands: bool,
+    has_offset_commands: bool,
+    /// Identifies the sender, for the application's own accounting. The engine ignores it.
+    pub sender: [u64; 2],
     pub(crate) may_use_reserve: bool,
     pub(crate) is_diskless: bool,
     /// The first limit violation. Commands that violate a limit are not encoded.
@@ -90,6 +94,7 @@ impl WriteBatch {
         ) {
             self.encoded.reserve(size_bytes);
             self.has_register_commands |= command.target_register().is_some();
+            self.has_offset_commands |= command.target_group().is_some();
             put_command(command, &mut self.encoded);
         }
         self.len += 1;
@@ -134,6 +139,18 @@ impl WriteBatch {
         self.commands().take(commands_to_decode).filter_map(|command| command.target_register())
     }
 
+    /// Returns the groups whose committed or staged offsets the commands name, in order. Decodes
+    /// nothing if there are no such commands.
+    pub fn target_groups(&self) -> impl Iterator<Item = &str> {
+        let commands_to_decode = if self.has_offset_commands { self.len } else { 0 };
+        self.commands().take(commands_to_decode).filter_map(|command| command.target_group())
+    }
+
+    /// Returns whether all commands were added by [`push_append`](Self::push_append).
+    pub fn has_only_appends(&self) -> bool {
+        self.payloads.len() == self.len
+    }
+
     /// Fails if a command or a condition violates a limit.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
         self.rejection.clone().map_or(Ok(()), Err)
@@ -143,7 +160,8 @@ impl WriteBatch {
         &self.conditions
     }
 
-    pub(crate) fn commands(&self) -> impl Iterator<Item = Command<'_>> {
+    /// Returns the commands, without those that violate a limit.
+    pub fn commands(&self) -> impl Iterator<Item = Command<'_>> {
         let mut reader = ByteReader(&self.encoded);
         let mut payloads = self.payloads.iter().peekable();
         (0..self.len).map_while(move |index| {

@@ -78,7 +78,7 @@ impl<T: File> SortJob<T> {
             _ => 0,
         };
         let mut state_writer = StateWriter::new(state, end);
-        let producer_count = state.producers.approx_len();
+        let producer_count = state.producers.len();
         let changed = state
             .changed_producers
             .as_mut()

@@ -1,20 +1,23 @@
 //! The engine's read operations. None of them does I/O.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use super::{Engine, Storage};
 use crate::chunk::budget::{LogBudget, ReadBudget};
 use crate::chunk::threshold::SearchThreshold;
-use crate::command::{ABORTED_INDEX_SUFFIX, ProducerEpoch, RegisterVersion};
+use crate::command::write_batch::WriteBatch;
+use crate::command::{ABORTED_INDEX_SUFFIX, Command, ProducerEpoch, RegisterVersion};
 use crate::files::FileSystem;
 use crate::offset::Offset;
-use crate::read::aborted::AbortedTransactionSearch;
+use crate::read::aborted::{AbortedIndexTrim, AbortedTransactionSearch};
 use crate::read::search::{LogSearch, SearchPlan, SearchTarget};
 use crate::read::{ColdStorage, ReadPlan};
 use crate::state::committed_offsets::{CommittedOffset, offset_key, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::Log;
+use crate::state::memory::StateSize;
 use crate::state::producers::LogProducer;
 use crate::state::topics::StoredTopic;
 use crate::state::transactions::Transaction;
@@ -53,13 +56,17 @@ pub struct TransactionState {
     /// Whether the previous transaction committed, or `None` if there has been none since the
     /// producer was initialized.
     pub was_committed: Option<bool>,
+    /// The number of logs, participants and staged offsets that ending the transaction visits.
+    pub item_count: usize,
 }
 
 impl TransactionState {
     fn from_transaction(transaction: &Transaction) -> Self {
         let Transaction { producer, number, timeout_ms, started_at_ms, was_committed, .. } =
             *transaction;
-        Self { producer, number, timeout_ms, started_at_ms, was_committed }
+        let Transaction { logs, participants, staged, .. } = transaction;
+        let item_count = logs.len() + participants.len() + staged.len();
+        Self { producer, number, timeout_ms, started_at_ms, was_committed, item_count }
     }
 
     /// Returns the transaction number to put into an end request: the open transaction, or else the
@@ -193,6 +200,20 @@ impl<F: FileSystem> Engine<F> {
         Some(AbortedTransactionSearch { from, cold, recent, recent_from })
     }
 
+    /// Returns a plan to delete the entries of a log's aborted-transaction index that describe only
+    /// truncated or compacted payloads. Returns `None` if the index is empty, or if the log's own
+    /// payloads still start at or before offset `trimmed_to`.
+    pub fn trim_aborted_index(&self, log: &str, trimmed_to: Offset) -> Option<AbortedIndexTrim> {
+        let before =
+            Some(self.state.logs.get(log)?.start_offset()).filter(|it| *it > trimmed_to)?;
+        let name = [log, ABORTED_INDEX_SUFFIX].concat();
+        let (slot, index) = self.state.logs.find(&name)?;
+        let entries =
+            Some(index.start_offset()..index.high_watermark).filter(|it| !it.is_empty())?;
+        let search = self.search_log(slot, index, SearchTarget::Time(before));
+        Some(AbortedIndexTrim { before, name, entries, search })
+    }
+
     /// Returns a plan to find a payload by timestamp or by distance from the log's end, or `None`
     /// if the log does not exist.
     ///
@@ -323,7 +344,7 @@ impl<F: FileSystem> Engine<F> {
         self.state.has_staged_offset(group, log)
     }
 
-    /// Returns the latest transaction of a transactional id, unless the id has expired.
+    /// Returns the latest transaction of a transactional id.
     pub fn transaction(&self, transactional_id: &str) -> Option<TransactionState> {
         self.state.transaction(transactional_id).map(TransactionState::from_transaction)
     }
@@ -336,7 +357,7 @@ impl<F: FileSystem> Engine<F> {
 
     /// Returns all transactional ids in sorted order, each with its latest transaction.
     pub fn transactions(&self) -> impl Iterator<Item = (&str, TransactionState)> {
-        let entries = self.state.transactions.iter_from(Box::default());
+        let entries = self.state.transactions.range(..);
         entries.map(|(id, transaction)| (&**id, TransactionState::from_transaction(transaction)))
     }
 
@@ -368,7 +389,18 @@ impl<F: FileSystem> Engine<F> {
 
     /// Returns the transactional ids that have an open transaction, in sorted order.
     pub fn open_transactions(&self) -> impl Iterator<Item = (&str, TransactionState)> {
-        let ids = self.state.open_transactions.iter();
+        self.open_transactions_from("")
+    }
+
+    /// Like [`open_transactions`](Self::open_transactions), but starts at the id `first`.
+    pub fn open_transactions_from(
+        &self,
+        first: &str,
+    ) -> impl Iterator<Item = (&str, TransactionState)> {
+        let ids = self
+            .state
+            .open_transactions
+            .range::<str, _>((Bound::Included(first), Bound::Unbounded));
         ids.filter_map(|id| Some((&**id, self.transaction(id)?)))
     }
 
@@ -380,6 +412,49 @@ impl<F: FileSystem> Engine<F> {
     /// Continues [`groups`](Self::groups) after a group, or starts it for `None`.
     pub fn groups_after(&self, after: Option<&str>) -> impl Iterator<Item = &str> + use<'_, F> {
         self.state.groups_after(after)
+    }
+
+    /// Returns whether a write batch would only renew the time of committed offsets: its conditions
+    /// hold, and each command repeats an offset commit from `since_ms` (Unix milliseconds) or later.
+    pub fn repeats_offset_commits(&self, write_batch: &WriteBatch, since_ms: u64) -> bool {
+        let is_repeated = |command| {
+            let Command::CommitOffset { group, log, offset, metadata, .. } = command else {
+                return false;
+            };
+            self.committed_offset(group, log).is_some_and(|committed| {
+                (committed.offset, committed.metadata) == (offset, metadata)
+                    && committed.time_ms >= since_ms
+                    && !self.has_staged_offset(group, log)
+            })
+        };
+        write_batch.validate().is_ok()
+            && write_batch.commands().all(is_repeated)
+            && self.state.satisfies_conditions(write_batch.conditions())
+    }
+
+    /// Returns how much state there is, in constant time.
+    #[inline]
+    pub fn state_size(&self) -> StateSize {
+        self.state.size()
+    }
+
+    /// Estimates by how many bytes a command would grow [`StateSize::bytes`]. The result is 0 for
+    /// hidden logs, and for the usual transactions of known producers: their memory is temporary,
+    /// and proportional to state that already exists.
+    pub fn growth_bytes(&self, command: &Command<'_>) -> u64 {
+        self.state.growth_bytes(command)
+    }
+
+    /// Returns the earliest cutoff at which [`Command::ExpireProducers`] has an effect, in Unix
+    /// milliseconds. It is up to a second after the producer's last append.
+    pub fn oldest_producer_ms(&self) -> Option<u64> {
+        self.state.oldest_producer_ms()
+    }
+
+    /// Returns the earliest cutoff at which [`Command::ExpireTransactionalIds`] has an effect, in
+    /// Unix milliseconds.
+    pub fn oldest_transactional_id_ms(&self) -> Option<u64> {
+        self.state.oldest_transactional_id_ms()
     }
 
     /// Returns the version and value of a register.

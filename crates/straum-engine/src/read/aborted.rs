@@ -1,12 +1,16 @@
 //! Lookup of the aborted transactions in a range of a log. Their payloads stay in the log, and
 //! `read_committed` consumers filter them out. As with a read, creating the plan does no I/O.
 
+use std::ops::Range;
 use std::sync::Arc;
 
+use super::search::LogSearch;
 use super::{ColdLogId, ColdStorage, Payloads};
 use crate::bytes::ByteReader;
 use crate::chunk::budget::{LogBudget, ReadBudget};
 use crate::chunk::threshold::SearchThreshold;
+use crate::command::Command;
+use crate::command::write_batch::WriteBatch;
 use crate::errors::ReadError;
 use crate::offset::Offset;
 
@@ -34,6 +38,29 @@ pub struct AbortedTransactionSearch {
     pub(crate) recent: Payloads,
     /// The index offset of the first in-memory entry.
     pub(crate) recent_from: Offset,
+}
+
+/// A plan to delete the obsolete entries of an aborted-transaction index.
+#[derive(Debug)]
+pub struct AbortedIndexTrim {
+    /// The log offset before which no reader needs to know of aborted transactions.
+    pub before: Offset,
+    pub(crate) name: String,
+    pub(crate) entries: Range<Offset>,
+    pub(crate) search: LogSearch,
+}
+
+impl AbortedIndexTrim {
+    /// Returns the write that deletes the obsolete entries, or `None` if there are none. It must not
+    /// be applied to a new log of the same name. May block, and may be called on any thread.
+    ///
+    /// # Errors
+    /// Returns [`ReadError`] if a read fails. A retry may succeed.
+    pub fn execute(self) -> Result<Option<WriteBatch>, ReadError> {
+        let before = self.search.execute()?.map_or(self.entries.end, |needed| needed.offset);
+        let truncation = Command::Truncate { log: &self.name, before };
+        Ok((before > self.entries.start).then(|| truncation.into()))
+    }
 }
 
 /// An entry of the aborted-transaction index.
@@ -93,7 +120,7 @@ impl AbortedTransactionSearch {
     fn collect_matches(
         &self,
         entries: &Payloads,
-        index_range: std::ops::Range<Offset>,
+        index_range: Range<Offset>,
         to: Offset,
         found: &mut Vec<AbortedTransaction>,
     ) -> bool {

@@ -75,7 +75,7 @@ impl SearchPlan {
 }
 
 impl LogSearch {
-    fn execute(self) -> Result<Option<PayloadMatch>, SearchError> {
+    pub(super) fn execute(self) -> Result<Option<PayloadMatch>, SearchError> {
         if let Some((storage, log)) = &self.cold
             && let Some(found) = storage.search(log, self.threshold)?
         {

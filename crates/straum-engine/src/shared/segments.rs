@@ -33,6 +33,13 @@ pub(crate) struct FreezeThresholds {
     pub(crate) bytes: u64,
 }
 
+/// The size of a snapshot that is worth writing however few bytes its entries have.
+const SMALL_SNAPSHOT_BYTES: u64 = 256 << 10;
+
+/// How many times [`FreezeThresholds::entries`] a larger snapshot waits at most. That is a quarter
+/// of the retained entries.
+const MAX_FREEZE_DELAY: u64 = 16;
+
 /// An amount of commands, in bytes or in segments.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CommandVolume {
@@ -175,6 +182,8 @@ pub(crate) struct SegmentTracker {
     first_time_ms: u64,
     /// The size of the commands since `first_position`, in bytes.
     open_bytes: CommandVolume,
+    /// The size of the state items in the newest segment, in bytes.
+    state_bytes: u64,
 }
 
 impl SegmentTracker {
@@ -193,6 +202,7 @@ impl SegmentTracker {
             previous_checksum: 0,
             first_time_ms: 0,
             open_bytes: CommandVolume::default(),
+            state_bytes: 0,
         }
     }
 
@@ -231,9 +241,7 @@ impl SegmentTracker {
         if list_changed {
             self.reload_list(state).ok_or(())?;
         }
-        let FreezeThresholds { entries, bytes } = self.limits;
-        let is_full = end.position - self.first_position >= entries || self.open_bytes.all >= bytes;
-        if is_full && self.frozen.is_none() {
+        if self.frozen.is_none() && self.is_full(state, end) {
             let header = SortedHeader {
                 journal_id: *identity,
                 retained_wal_bytes: 0,
@@ -249,6 +257,19 @@ impl SegmentTracker {
             self.set_frozen_segment(state, sorted, Some(bytes));
         }
         Ok(list_changed.then(|| self.cold_storage()))
+    }
+
+    /// Returns whether the entries since the last freeze are worth a segment. Each segment holds the
+    /// whole state, so a large state waits for commands of about its own size. Otherwise a trickle
+    /// of writes would cost as much as the state is large.
+    fn is_full(&self, state: &State, end: JournalEnd) -> bool {
+        let FreezeThresholds { entries, bytes } = self.limits;
+        let (open_entries, open_bytes) = (end.position - self.first_position, self.open_bytes.all);
+        let snapshot_bytes = state.estimated_metadata_bytes().max(self.state_bytes);
+        let is_amortized = open_bytes + SMALL_SNAPSHOT_BYTES >= snapshot_bytes;
+        open_bytes >= bytes
+            || open_entries
+                >= entries.saturating_mul(if is_amortized { 1 } else { MAX_FREEZE_DELAY })
     }
 
     /// Reloads the segment list. If it now covers the frozen state, releases the frozen payloads
@@ -283,6 +304,7 @@ impl SegmentTracker {
         self.first_position = sorted.trailer.end_position;
         self.previous_checksum = sorted.trailer.last_checksum;
         self.open_bytes = CommandVolume::default();
+        self.state_bytes = sorted.trailer.index_pos.saturating_sub(sorted.trailer.state_pos);
     }
 
     /// Returns the cold storage that serves older payloads.

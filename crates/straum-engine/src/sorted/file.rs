@@ -557,6 +557,7 @@ impl<T: ReadFile> SegmentReader<T> {
         state.last_version = trailer.last_version;
         state.set_time(trailer.newest_time_ms);
         self.restore_state_items(state)?;
+        state.rebuild_producer_index();
         state.rebuild_transaction_indexes();
         state.rebuild_topic_indexes();
         Ok(())

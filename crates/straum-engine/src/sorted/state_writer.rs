@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
 
 use super::format::SortedTrailer;
 use super::state_items::{
@@ -40,7 +41,7 @@ enum WriteCursor {
     Producers(Option<(u64, u64)>),
     /// The compacted prefixes after this log id, or from the start.
     CompactedPrefixes(Option<u64>),
-    Transactions(Option<Box<str>>),
+    Transactions(Option<Arc<str>>),
     End,
 }
 

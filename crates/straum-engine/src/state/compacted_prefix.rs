@@ -53,6 +53,7 @@ impl State {
         let old = self.compacted_prefixes.get(&id).map(|old| old.log_name.clone());
         self.compacted_prefixes
             .insert(id, CompactedPrefix { log_name: prefix.into(), checkpoint: checkpoint.into() });
+        self.logs.mark_attached(prefix);
         if let Some(old) = old.filter(|old| **old != *prefix) {
             self.delete_log(&old);
         }
@@ -97,7 +98,7 @@ impl State {
     }
 
     pub(crate) fn unattached_prefixes(&self) -> impl Iterator<Item = &str> {
-        self.logs.compacted_prefix_names().filter(|log_name| !self.is_attached_prefix(log_name))
+        self.logs.unattached_prefix_names().filter(|log_name| !self.is_attached_prefix(log_name))
     }
 
     /// Returns whether `log_name` is a compacted prefix that is attached to a log.

@@ -16,6 +16,7 @@ use super::log::{Log, LogId, LogSummary};
 use super::topics::TopicIndex;
 use super::transactions::UnstableOffsets;
 use crate::chunk::PayloadLocation;
+use crate::command::partition_log::split_partition_log;
 use crate::command::{COMPACTED_PREFIX, MAX_NAME_BYTES};
 use crate::offset::Offset;
 
@@ -29,8 +30,10 @@ pub(crate) struct LogTable {
     by_name: HashTable<NameEntry>,
     /// The slots of partition logs, including hidden logs.
     by_topic: TopicIndex<u32>,
-    /// The slots of the logs that hold a compacted prefix, whether attached or not.
-    compacted_prefix_slots: BTreeSet<u32>,
+    /// The slots of the logs that hold a compacted prefix that is not attached yet.
+    unattached_prefix_slots: BTreeSet<u32>,
+    /// The number of logs that are not the main log of a partition.
+    pub(super) other_count: u64,
     /// An arena of all log names, which avoids one allocation per name. It may still contain names
     /// of deleted logs.
     names: String,
@@ -234,8 +237,9 @@ impl LogTable {
         self.by_name.insert_unique(NameEntry::expand_hash(hash), NameEntry { hash, slot }, rehash);
         self.name_bytes += name.len() as u64;
         self.by_topic.insert(name, || slot);
+        self.other_count += u64::from(split_partition_log(name).is_none());
         if name.contains(COMPACTED_PREFIX) {
-            self.compacted_prefix_slots.insert(slot);
+            self.unattached_prefix_slots.insert(slot);
         }
     }
 
@@ -299,9 +303,16 @@ impl LogTable {
         self.by_topic.items(id).filter_map(|slot| self.get_by_slot(*slot))
     }
 
-    /// Returns the names of all logs that hold a compacted prefix.
-    pub(super) fn compacted_prefix_names(&self) -> impl Iterator<Item = &str> {
-        self.compacted_prefix_slots.iter().filter_map(|slot| Some(self.get_by_slot(*slot)?.0))
+    /// Records that the compacted prefix with this name was attached to its log.
+    pub(super) fn mark_attached(&mut self, name: &str) {
+        if let Some(slot) = self.find_slot(name) {
+            self.unattached_prefix_slots.remove(&slot);
+        }
+    }
+
+    /// Returns the names of the compacted prefixes that were never marked as attached.
+    pub(super) fn unattached_prefix_names(&self) -> impl Iterator<Item = &str> {
+        self.unattached_prefix_slots.iter().filter_map(|slot| Some(self.get_by_slot(*slot)?.0))
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -344,7 +355,8 @@ impl LogTable {
         }
         self.free_slots.push(Reverse(slot));
         self.by_topic.remove(name, || slot);
-        self.compacted_prefix_slots.remove(&slot);
+        self.other_count -= u64::from(split_partition_log(name).is_none());
+        self.unattached_prefix_slots.remove(&slot);
         self.name_bytes -= name.len() as u64;
         self.compact_name_arena();
         Some(deleted.log.id)

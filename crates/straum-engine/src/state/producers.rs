@@ -3,15 +3,18 @@
 //! The semantics follow Kafka: see KIP-98, "Idempotent producer guarantees". A producer may have up
 //! to five record batches in flight.
 
+use super::State;
+use super::log::LogId;
 use crate::command::encoding::SEQUENCE_MODULUS;
-use crate::command::{Outcome, ProducerEpoch, ProducerSequence};
+use crate::command::{Expiration, Outcome, ProducerEpoch, ProducerSequence};
 use crate::offset::Offset;
 
 /// The number of appends tracked per producer, which equals the number that it may have in flight.
 const TRACKED_APPENDS: usize = 5;
 
-/// The idle time after which a producer expires: one day, as in Kafka.
-pub(crate) const PRODUCER_EXPIRATION_MS: u64 = 24 * 60 * 60 * 1_000;
+/// The resolution of a producer's idle time, in milliseconds. It spares most appends an update of
+/// the index.
+const AGE_STEP_MS: u64 = 1_000;
 
 /// A producer that has appended to a log and is still tracked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,8 +69,8 @@ impl ProducerState {
         &self.recent_appends[TRACKED_APPENDS - 1]
     }
 
-    pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.time_ms) >= PRODUCER_EXPIRATION_MS
+    fn age_step(&self) -> u64 {
+        self.time_ms / AGE_STEP_MS
     }
 
     /// Validates a payload's epoch and sequence number. Returns the outcome if the payload must not
@@ -118,6 +121,66 @@ impl ProducerState {
     }
 }
 
+impl State {
+    /// Changes a producer's state in a log, and creates it first if necessary.
+    #[inline]
+    pub(crate) fn update_producer(
+        &mut self,
+        key: (LogId, u64),
+        update: impl FnOnce(&mut ProducerState),
+    ) {
+        if let Some(producer) = self.producers.get_mut(&key) {
+            let step = producer.age_step();
+            update(producer);
+            if step != producer.age_step() {
+                self.producers_by_age.remove(&(step, key));
+                self.producers_by_age.insert((producer.age_step(), key));
+            }
+        } else {
+            let mut producer = ProducerState::default();
+            update(&mut producer);
+            self.producers_by_age.insert((producer.age_step(), key));
+            self.producers.insert(key, producer);
+        }
+        if let Some(changed) = &mut self.changed_producers {
+            changed.keys.insert(key);
+        }
+    }
+
+    pub(crate) fn remove_producer(&mut self, key: (LogId, u64)) {
+        if let Some(producer) = self.producers.get(&key) {
+            self.producers_by_age.remove(&(producer.age_step(), key));
+            self.producers.remove(&key);
+            self.changed_producers = None;
+        }
+    }
+
+    /// Returns the earliest cutoff at which a producer expires, in Unix milliseconds.
+    pub(crate) fn oldest_producer_ms(&self) -> Option<u64> {
+        self.producers_by_age.first().map(|(step, _)| (step + 1).saturating_mul(AGE_STEP_MS))
+    }
+
+    pub(super) fn expire_producers(&mut self, expiration: Expiration) -> Outcome {
+        for _ in 0..expiration.max_count {
+            let is_due = self.oldest_producer_ms().is_some_and(|ms| ms <= expiration.time_ms);
+            let Some(&(_, key)) = self.producers_by_age.first().filter(|_| is_due) else { break };
+            if self.transactional_id(key.1).is_some_and(|id| self.open_transactions.contains(id)) {
+                let time_ms = self.time_ms.max(expiration.time_ms);
+                self.update_producer(key, |producer| producer.time_ms = time_ms);
+            } else {
+                self.remove_producer(key);
+            }
+        }
+        Outcome::Done
+    }
+
+    /// Rebuilds the index of the producers after a restore.
+    pub(crate) fn rebuild_producer_index(&mut self) {
+        let entries = self.producers.range(..);
+        self.producers_by_age = entries.map(|(key, state)| (state.age_step(), *key)).collect();
+    }
+}
+
 /// Returns the sequence number `count` after `first_sequence`, with wraparound.
 fn advance_sequence(first_sequence: u32, count: u32) -> u32 {
     (first_sequence.wrapping_add(count)) % SEQUENCE_MODULUS
@@ -128,7 +191,6 @@ mod tests {
     use super::*;
     use crate::chunk::PayloadLocation;
     use crate::command::{Append, Command};
-    use crate::state::State;
 
     fn producer(epoch: u16, first_sequence: u32) -> ProducerSequence {
         ProducerSequence { id: 1, epoch, first_sequence }
@@ -184,32 +246,27 @@ mod tests {
         assert_eq!(state.recent_appends().len(), 1);
     }
 
-    /// Java producers are idempotent by default, and get a new id on every start.
     #[test]
-    fn freeze_removes_expired_producers() {
+    fn producers_expire_oldest_first_and_in_bounded_steps() {
         let mut state = State::default();
-        for day in 0..3 {
-            state.set_time(day * PRODUCER_EXPIRATION_MS);
-            let producer = Some(ProducerSequence { id: day, epoch: 0, first_sequence: 0 });
+        let appends = [(1, 0, 5_000), (2, 0, 9_000), (3, 0, 2_000), (4, 0, 7_000), (1, 1, 20_000)];
+        for (id, first_sequence, time_ms) in appends {
+            state.set_time(time_ms);
+            let producer = Some(ProducerSequence { id, epoch: 0, first_sequence });
             let append = Append { producer, ..Append::new("k", b"v") };
             state.apply(&Command::Append(append), PayloadLocation::Memory);
         }
-        state.freeze();
-        assert_eq!(state.producers.approx_len(), 1);
-    }
-
-    #[test]
-    fn producers_expire_after_one_day_even_if_clock_goes_backward() {
-        let mut state = State::default();
-        let cases = [(100, 1), (110, 2), (124, 2), (134, 2), (50, 3), (74, 3)];
-        for (hour, remaining) in cases {
-            state.set_time(hour * PRODUCER_EXPIRATION_MS / 24);
-            let producer = Some(ProducerSequence { id: hour, epoch: 0, first_sequence: 0 });
-            let append = Append { producer, ..Append::new("k", b"v") };
-            state.apply(&Command::Append(append), PayloadLocation::Memory);
-            state.freeze();
-            state.release_frozen();
-            assert_eq!(state.producers.approx_len(), remaining, "at hour {hour}");
-        }
+        let maintained = state.producers_by_age.clone();
+        state.rebuild_producer_index();
+        assert_eq!(state.producers_by_age, maintained);
+        let mut expire = |time_ms, max_count| {
+            state.expire_producers(Expiration { time_ms, max_count });
+            state.producers.range(..).map(|((_, id), _)| *id).collect::<Vec<_>>()
+        };
+        assert_eq!(expire(2_000, 9), [1, 2, 3, 4]);
+        assert_eq!(expire(20_000, 2), [1, 2]);
+        assert_eq!(expire(20_000, 9), [1]);
+        state.apply(&Command::DeleteLog { log: "k" }, PayloadLocation::Memory);
+        assert_eq!(state.oldest_producer_ms(), None);
     }
 }

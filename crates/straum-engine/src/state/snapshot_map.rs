@@ -5,6 +5,12 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
 
+/// A value whose entry in a [`SnapshotMap`] has a known cost.
+pub(crate) trait Footprint<K> {
+    /// Estimates the memory of the entry and of its indexes, in bytes.
+    fn footprint(&self, key: &K) -> u64;
+}
+
 /// A map that keeps changes in an overlay while a snapshot exists.
 #[derive(Debug)]
 pub(crate) struct SnapshotMap<K, V> {
@@ -15,27 +21,43 @@ pub(crate) struct SnapshotMap<K, V> {
     /// Invariant: empty unless a snapshot exists.
     changes: BTreeMap<K, Option<V>>,
     has_snapshot: bool,
+    len: u64,
+    /// The total [`Footprint`] of the entries.
+    bytes: u64,
 }
 
 impl<K, V> Default for SnapshotMap<K, V> {
     fn default() -> Self {
-        Self { base: BTreeMap::new(), changes: BTreeMap::new(), has_snapshot: false }
+        Self {
+            base: BTreeMap::new(),
+            changes: BTreeMap::new(),
+            has_snapshot: false,
+            len: 0,
+            bytes: 0,
+        }
     }
 }
 
-impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
+impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
     pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
-        match self.changes.get(key) {
-            Some(changed) => changed.as_ref(),
-            None => self.base.get(key),
+        self.get_key_value(key).map(|(_, value)| value)
+    }
+
+    pub(crate) fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
+        match self.changes.get_key_value(key) {
+            Some((key, changed)) => Some((key, changed.as_ref()?)),
+            None => self.base.get_key_value(key),
         }
     }
 
-    /// Returns a mutable reference to a value. While a snapshot exists, the first access copies the
-    /// value.
+    /// Returns a mutable reference to a value, whose footprint must not change. While a snapshot
+    /// exists, the first access copies the value.
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -51,6 +73,11 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
+        match self.get(&key).map(|old| old.footprint(&key)) {
+            Some(old_bytes) => self.bytes -= old_bytes,
+            None => self.len += 1,
+        }
+        self.bytes += value.footprint(&key);
         if self.has_snapshot {
             self.changes.insert(key, Some(value));
         } else {
@@ -60,25 +87,24 @@ impl<K: Ord + Clone, V: Clone> SnapshotMap<K, V> {
 
     /// Removes a key, and returns whether it was present.
     pub(crate) fn remove(&mut self, key: &K) -> bool {
-        if !self.has_snapshot {
-            return self.base.remove(key).is_some();
-        }
-        if self.get(key).is_none() {
-            return false;
-        }
-        self.changes.insert(key.clone(), None);
-        true
+        let old_bytes = if self.has_snapshot {
+            let old_bytes = self.get(key).map(|old| old.footprint(key));
+            old_bytes.inspect(|_| _ = self.changes.insert(key.clone(), None))
+        } else {
+            self.base.remove(key).map(|old| old.footprint(key))
+        };
+        self.len -= u64::from(old_bytes.is_some());
+        self.bytes -= old_bytes.unwrap_or(0);
+        old_bytes.is_some()
     }
 
-    /// Retains only the entries whose value satisfies `keep`. There must be no snapshot.
-    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&V) -> bool) {
-        assert!(!self.has_snapshot, "cannot retain while a snapshot exists");
-        self.base.retain(|_, value| keep(value));
+    pub(crate) fn len(&self) -> u64 {
+        self.len
     }
 
-    /// Returns the approximate number of keys.
-    pub(crate) fn approx_len(&self) -> u64 {
-        (self.base.len() + self.changes.len()) as u64
+    /// Returns the total footprint of the entries, without the versions that a snapshot retains.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns all entries from key `first` on, in order.
@@ -153,6 +179,12 @@ mod tests {
 
     use super::*;
 
+    impl Footprint<u8> for u8 {
+        fn footprint(&self, key: &u8) -> u64 {
+            (*key).into()
+        }
+    }
+
     #[derive(Clone, Debug)]
     enum MapOp {
         Insert(u8, u8),
@@ -207,6 +239,8 @@ mod tests {
                 let from_7: Vec<_> = map.iter_from(7).map(|(key, _)| *key).collect();
                 prop_assert_eq!(from_7, model.range(7..).map(|(key, _)| *key).collect::<Vec<_>>());
                 prop_assert!((0..20).all(|key| map.get(&key) == model.get(&key)));
+                let bytes: u64 = model.keys().copied().map(u64::from).sum();
+                prop_assert_eq!((map.len(), map.bytes()), (model.len() as u64, bytes));
                 if let Some(snapshot) = &snapshot {
                     let after_3: Vec<_> = map.iter_snapshot(Some(&3)).map(|(key, value)| (*key, *value)).collect();
                     prop_assert_eq!(after_3, snapshot.range(4..).map(|(key, value)| (*key, *value)).collect::<Vec<_>>());

@@ -5,9 +5,12 @@
 //! value = id (16) partitions (4) metadata        little-endian
 //! ```
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use super::committed_offsets::split_offset_key;
+use super::memory::participant_bytes;
 use super::{Register, State};
 use crate::bytes::ByteReader;
 use crate::command::partition_log::owning_partition;
@@ -38,24 +41,32 @@ impl<'a> StoredTopic<'a> {
 /// are ignored.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
-pub(crate) struct TopicIndex<T>(BTreeSet<(u128, T)>);
+pub(crate) struct TopicIndex<T>(BTreeMap<u128, BTreeSet<T>>);
 
-impl<T: Ord + Default> TopicIndex<T> {
+impl<T: Ord> TopicIndex<T> {
     pub(super) fn insert(&mut self, log: &str, item: impl FnOnce() -> T) {
         if let Some((topic, _)) = owning_partition(log) {
-            self.0.insert((topic, item()));
+            self.0.entry(topic).or_default().insert(item());
         }
     }
 
     pub(super) fn remove(&mut self, log: &str, item: impl FnOnce() -> T) {
-        if let Some((topic, _)) = owning_partition(log) {
-            self.0.remove(&(topic, item()));
+        if let Some((topic, _)) = owning_partition(log)
+            && let Entry::Occupied(mut items) = self.0.entry(topic)
+            && items.get_mut().remove(&item())
+            && items.get().is_empty()
+        {
+            items.remove();
         }
     }
 
     pub(super) fn items(&self, topic: u128) -> impl Iterator<Item = &T> {
-        let entries = self.0.range((topic, T::default())..);
-        entries.map_while(move |(item_topic, item)| (*item_topic == topic).then_some(item))
+        self.0.get(&topic).into_iter().flatten()
+    }
+
+    /// Removes all items of a topic, and returns them.
+    fn take(&mut self, topic: u128) -> BTreeSet<T> {
+        self.0.remove(&topic).unwrap_or_default()
     }
 }
 
@@ -76,13 +87,15 @@ impl TopicIndex<Box<[u8]>> {
 pub(super) struct TopicIndexes {
     /// The partition count of each topic id.
     partitions: HashMap<u128, u32>,
-    total_partitions: u64,
+    pub(super) total_partitions: u64,
     /// The keys of `State::committed_offsets`.
     pub(super) committed_offsets: TopicIndex<Box<[u8]>>,
     /// The keys of `State::staged`.
     pub(super) staged: TopicIndex<Box<[u8]>>,
     /// Pairs of a transactional id and a log that was added to its open transaction.
-    pub(super) participants: TopicIndex<(Box<str>, Box<str>)>,
+    pub(super) participants: TopicIndex<(Arc<str>, Box<str>)>,
+    /// The memory of all participants and staged offsets.
+    pub(super) transaction_bytes: u64,
 }
 
 impl TopicIndexes {
@@ -149,16 +162,14 @@ impl State {
         for log in logs {
             self.delete_log(&log);
         }
-        for key in self.topics.committed_offsets.items(id).cloned().collect::<Vec<_>>() {
-            self.remove_committed_offset(&key);
+        for key in self.topics.committed_offsets.take(id) {
+            self.committed_offsets.remove(&key);
         }
-        for key in self.topics.staged.items(id).cloned().collect::<Vec<_>>() {
+        for key in self.topics.staged.take(id) {
             self.discard_staged_offsets(&key, RegisterVersion::MAX);
         }
-        for (transactional_id, log) in
-            self.topics.participants.items(id).cloned().collect::<Vec<_>>()
-        {
-            self.topics.participants.remove(&log, || (transactional_id.clone(), log.clone()));
+        for (transactional_id, log) in self.topics.participants.take(id) {
+            self.topics.transaction_bytes -= participant_bytes(&log);
             if let Some(open) = self.transactions.get_mut(&transactional_id) {
                 open.participants.remove(&(false, log));
             }
@@ -174,6 +185,9 @@ impl State {
         }
         for (key, _) in self.committed_offsets.iter_from(Box::default()) {
             self.topics.committed_offsets.insert_key(key);
+        }
+        for (_, prefix) in self.compacted_prefixes.range(..) {
+            self.logs.mark_attached(&prefix.log_name);
         }
     }
 }
@@ -200,7 +214,8 @@ mod tests {
                 (["t", "u"][usize::from(producer)], producer.into());
             let producer = ProducerEpoch { id: new_producer_id, epoch: 0 };
             let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
-            let (offset, metadata, mode) = (1, b"", OffsetCommitMode::Overwrite);
+            let (offset, metadata, mode) =
+                (1, &[0; 40][..rng.usize(..40)], OffsetCommitMode::Overwrite);
             let command = match rng.u8(..16) {
                 0 => Command::DeleteTopic { register },
                 1..4 => Command::PutTopic {
@@ -244,9 +259,11 @@ mod tests {
                 _ => {}
             }
             let maintained = std::mem::take(&mut state.topics);
+            let idle = std::mem::take(&mut state.idle_transactions);
             state.rebuild_transaction_indexes();
             state.rebuild_topic_indexes();
             assert_eq!(maintained, state.topics, "after {command:?}");
+            assert_eq!(idle, state.idle_transactions, "after {command:?}");
         }
     }
 }

@@ -8,23 +8,22 @@ mod tests;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::sync::Arc;
 
 use super::State;
 use super::committed_offsets::{StoredOffset, offset_key};
 use super::log::LogId;
+use super::memory::{participant_bytes, staged_bytes};
 use crate::bytes::put_varint;
 use crate::chunk::PayloadLocation;
 use crate::command::{
-    ABORTED_INDEX_SUFFIX, Append, Outcome, ProducerEpoch, RegisterVersion, TransactionEnd,
-    TransactionParticipant, TransactionalProducer,
+    ABORTED_INDEX_SUFFIX, Append, Expiration, Outcome, ProducerEpoch, RegisterVersion,
+    TransactionEnd, TransactionParticipant, TransactionalProducer,
 };
 use crate::offset::Offset;
 
 /// The highest producer epoch. Bumping it assigns a new producer id.
 const MAX_EPOCH: u16 = 32_766;
-
-/// The idle time after which a transactional id expires: 7 days, as in Kafka.
-pub(crate) const TRANSACTIONAL_ID_EXPIRATION_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
 /// The latest transaction of a transactional id. It may be open or ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,9 +60,12 @@ fn participant_key(participant: TransactionParticipant<'_>) -> (bool, Box<str>) 
 }
 
 impl Transaction {
-    pub(crate) fn is_expired(&self, now_ms: u64) -> bool {
-        self.started_at_ms.is_none()
-            && now_ms.saturating_sub(self.updated_at_ms) >= TRANSACTIONAL_ID_EXPIRATION_MS
+    /// Returns the memory of the participants and the staged offsets.
+    fn content_bytes(&self) -> u64 {
+        let participants = self.participants.iter().map(|(_, name)| participant_bytes(name));
+        let staged =
+            self.staged.iter().map(|(key, (_, it))| staged_bytes(key.len(), it.metadata.len()));
+        participants.chain(staged).sum()
     }
 
     /// Returns the rejection outcome if a command is for a different producer or transaction, or
@@ -78,7 +80,7 @@ impl Transaction {
         (number != 0 && number != self.number).then_some(Outcome::StaleTransaction(self.number))
     }
 
-    fn has_participant(&self, participant: TransactionParticipant<'_>) -> bool {
+    pub(super) fn has_participant(&self, participant: TransactionParticipant<'_>) -> bool {
         self.participants.contains(&participant_key(participant))
     }
 
@@ -121,7 +123,7 @@ impl Transaction {
 #[derive(Debug, Default)]
 pub(crate) struct UnstableOffsets {
     /// The transactional ids of open transactions, by slot and first offset.
-    open: BTreeMap<(u32, Offset), Box<str>>,
+    open: BTreeMap<(u32, Offset), Arc<str>>,
     /// For ended transactions, the number of the last sync that started before the end, by slot and
     /// first offset.
     ended: BTreeMap<(u32, Offset), u32>,
@@ -140,8 +142,13 @@ impl UnstableOffsets {
         (entry_key.0 == slot).then_some(entry_key.1)
     }
 
-    pub(crate) fn begin(&mut self, slot: u32, first_offset: Offset, id: &str) {
-        self.open.insert((slot, first_offset), id.into());
+    /// Returns the number of pairs of an open transaction and a log that it has written to.
+    pub(super) fn open_count(&self) -> u64 {
+        self.open.len() as u64
+    }
+
+    pub(crate) fn begin(&mut self, slot: u32, first_offset: Offset, id: &Arc<str>) {
+        self.open.insert((slot, first_offset), Arc::clone(id));
     }
 
     /// Marks a transaction as ended. The end becomes durable with the first sync after `sync`.
@@ -159,7 +166,7 @@ impl UnstableOffsets {
 
     /// Removes the log in `slot`, and returns the transactional ids that have an open transaction
     /// in it.
-    pub(crate) fn remove_log(&mut self, slot: u32) -> Vec<Box<str>> {
+    pub(crate) fn remove_log(&mut self, slot: u32) -> Vec<Arc<str>> {
         let slot_range = (slot, 0)..=(slot, Offset::MAX);
         let ended: Vec<_> =
             self.ended.range(slot_range.clone()).map(|(entry_key, _)| *entry_key).collect();
@@ -172,15 +179,20 @@ impl UnstableOffsets {
 }
 
 impl State {
-    /// Returns the latest transaction of a transactional id, unless the id has expired.
+    /// Returns the latest transaction of a transactional id.
     pub(crate) fn transaction(&self, id: &str) -> Option<&Transaction> {
-        self.transactions.get(id).filter(|current| !current.is_expired(self.time_ms))
+        self.transactions.get(id)
     }
 
     /// Returns the transactional id of a producer.
     pub(crate) fn transactional_id(&self, producer_id: u64) -> Option<&str> {
-        let id = self.transactional_ids.get(&producer_id)?;
-        self.transaction(id).map(|_| &**id)
+        self.transactional_ids.get(&producer_id).map(|id| &**id)
+    }
+
+    /// Returns the copy of a transactional id that all indexes share. An id may be long, and a
+    /// transaction refers to it once for each of its logs.
+    fn shared_id(&self, id: &str) -> Arc<str> {
+        self.transactions.get_key_value(id).map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }
 
     pub(super) fn init_producer(
@@ -227,23 +239,38 @@ impl State {
         Outcome::ProducerAssigned(producer)
     }
 
-    /// Replaces the state of a transactional id.
+    /// Replaces the state of a transactional id with one that has no open transaction.
     fn put_transaction(&mut self, id: &str, next: Transaction) {
-        if let Some(current) = self.transactions.get(id)
-            && current.producer.id != next.producer.id
-        {
-            self.transactional_ids.remove(&current.producer.id);
+        let id = self.shared_id(id);
+        if let Some(current) = self.transactions.get(&id) {
+            self.idle_transactions.remove(&(current.updated_at_ms, Arc::clone(&id)));
+            if current.producer.id != next.producer.id {
+                self.transactional_ids.remove(&current.producer.id);
+            }
         }
-        self.transactional_ids.insert(next.producer.id, id.into());
-        self.transactions.insert(id.into(), next);
+        self.idle_transactions.insert((next.updated_at_ms, Arc::clone(&id)));
+        self.transactional_ids.insert(next.producer.id, Arc::clone(&id));
+        self.transactions.insert(id, next);
     }
 
-    /// Removes a transactional id.
-    pub(super) fn remove_transaction(&mut self, id: &str) {
-        if let Some(current) = self.transactions.get(id) {
-            self.transactional_ids.remove(&current.producer.id);
+    /// Returns the earliest cutoff at which a transactional id expires, in Unix milliseconds.
+    pub(crate) fn oldest_transactional_id_ms(&self) -> Option<u64> {
+        self.idle_transactions.first().map(|(time_ms, _)| *time_ms)
+    }
+
+    pub(super) fn expire_transactional_ids(&mut self, expiration: Expiration) -> Outcome {
+        for _ in 0..expiration.max_count {
+            if self.oldest_transactional_id_ms().is_none_or(|ms| ms > expiration.time_ms) {
+                break;
+            }
+            if let Some((_, id)) = self.idle_transactions.pop_first()
+                && let Some(current) = self.transactions.get(&id)
+            {
+                self.transactional_ids.remove(&current.producer.id);
+                self.transactions.remove(&id);
+            }
         }
-        self.transactions.remove(&id.into());
+        Outcome::Done
     }
 
     pub(super) fn add_to_transaction(
@@ -257,12 +284,13 @@ impl State {
         if let Some(rejection) = current.check_producer(issuer.producer, issuer.transaction) {
             return rejection;
         }
-        if let Some(open) = self.get_or_open_transaction(issuer.transactional_id) {
-            open.participants.insert(participant_key(participant));
+        let id = self.shared_id(issuer.transactional_id);
+        if let Some(open) = self.get_or_open_transaction(&id)
+            && open.participants.insert(participant_key(participant))
+        {
+            self.topics.transaction_bytes += participant_bytes(participant.kind_and_name().1);
             if let TransactionParticipant::Log(log) = participant {
-                self.topics
-                    .participants
-                    .insert(log, || (issuer.transactional_id.into(), log.into()));
+                self.topics.participants.insert(log, || (id, log.into()));
             }
         }
         Outcome::Done
@@ -318,11 +346,12 @@ impl State {
     }
 
     /// Returns the open transaction of a transactional id, starting one if necessary.
-    fn get_or_open_transaction(&mut self, id: &str) -> Option<&mut Transaction> {
+    fn get_or_open_transaction(&mut self, id: &Arc<str>) -> Option<&mut Transaction> {
         let open = self.transactions.get_mut(id)?;
         if open.started_at_ms.is_none() {
             open.started_at_ms = Some(self.time_ms);
-            self.open_transactions.insert(id.into());
+            self.idle_transactions.remove(&(open.updated_at_ms, Arc::clone(id)));
+            self.open_transactions.insert(Arc::clone(id));
         }
         Some(open)
     }
@@ -349,10 +378,14 @@ impl State {
         let (now_ms, version) = (self.time_ms, self.last_version);
         let key: Box<[u8]> = offset_key(group, log).into();
         let stored_offset = StoredOffset { offset, metadata: metadata.into(), time_ms: now_ms };
-        if let Some(open) = self.get_or_open_transaction(issuer.transactional_id) {
-            open.staged.insert(key.clone(), (version, stored_offset));
+        let id = self.shared_id(issuer.transactional_id);
+        if let Some(open) = self.get_or_open_transaction(&id) {
+            if let Some((_, old)) = open.staged.insert(key.clone(), (version, stored_offset)) {
+                self.topics.transaction_bytes -= staged_bytes(key.len(), old.metadata.len());
+            }
+            self.topics.transaction_bytes += staged_bytes(key.len(), metadata.len());
             self.topics.staged.insert_key(&key);
-            self.staged.entry(key).or_default().insert(issuer.transactional_id.into());
+            self.staged.entry(key).or_default().insert(id);
         }
         Outcome::Done
     }
@@ -368,7 +401,8 @@ impl State {
         let mut remaining = BTreeSet::new();
         for id in ids {
             let Some(open) = self.transactions.get_mut(&*id) else { continue };
-            if open.staged.get(key).is_some_and(|(version, _)| *version < before) {
+            if let Some((_, old)) = open.staged.get(key).filter(|(version, _)| *version < before) {
+                self.topics.transaction_bytes -= staged_bytes(key.len(), old.metadata.len());
                 open.staged.remove(key);
             } else {
                 remaining.insert(id);
@@ -398,15 +432,23 @@ impl State {
         if let Err(outcome) = check {
             return outcome;
         }
-        let mut ended = current.clone();
+        let shared_id = self.shared_id(id);
+        let Some(current) = self.transactions.get_mut(id) else { return Outcome::UnknownProducer };
+        let mut ended = Transaction {
+            participants: mem::take(&mut current.participants),
+            logs: mem::take(&mut current.logs),
+            staged: mem::take(&mut current.staged),
+            ..*current
+        };
         if ended.started_at_ms.take().is_some() {
             self.open_transactions.remove(id);
+            self.topics.transaction_bytes -= ended.content_bytes();
             ended.number += 1;
             ended.was_committed = Some(end.is_commit);
             for (_, log) in
                 mem::take(&mut ended.participants).iter().filter(|(is_group, _)| !is_group)
             {
-                self.topics.participants.remove(log, || (id.into(), log.clone()));
+                self.topics.participants.remove(log, || (Arc::clone(&shared_id), log.clone()));
             }
             for (slot, (log_id, first_offset)) in mem::take(&mut ended.logs) {
                 self.write_transaction_marker(slot, log_id, first_offset, end);
@@ -440,13 +482,13 @@ impl State {
         else {
             return;
         };
-        let (log_name, now_ms) = (log_name.to_owned(), self.time_ms);
+        let index = (!end.is_commit).then(|| [log_name, ABORTED_INDEX_SUFFIX].concat());
         let control_offset =
-            self.logs.append(&log_name, end.control_record, 1, now_ms, PayloadLocation::Memory);
+            self.logs.append_at(slot, end.control_record, 1, self.time_ms, PayloadLocation::Memory);
         self.logs.end_transaction(slot, first_offset);
         self.marker_bytes += end.control_record.len() as u64;
         if let Some(control_offset) = control_offset
-            && !end.is_commit
+            && let Some(index) = index
         {
             let last_stable_offset =
                 self.logs.unstable.first_open(slot).unwrap_or(control_offset + 1);
@@ -455,13 +497,7 @@ impl State {
                 put_varint(number, &mut entry);
             }
             self.marker_bytes += entry.len() as u64;
-            self.logs.append(
-                &(log_name + ABORTED_INDEX_SUFFIX),
-                &entry,
-                1,
-                control_offset,
-                PayloadLocation::Memory,
-            );
+            self.logs.append(&index, &entry, 1, control_offset, PayloadLocation::Memory);
         }
     }
 
@@ -490,11 +526,14 @@ impl State {
         }
     }
 
-    /// Deletes a log's aborted-transaction index if all of its entries precede offset `before`.
+    /// Empties a log's aborted-transaction index if all of its entries precede offset `before`. The
+    /// index keeps its offsets, so that a delayed truncation cannot remove later entries.
     pub(super) fn truncate_aborted_index(&mut self, log: &str, before: Offset) {
-        let index = format!("{log}{ABORTED_INDEX_SUFFIX}");
-        if self.logs.get(&index).is_some_and(|index| index.max_time_ms() < before) {
-            self.logs.delete_log(&index, self.flushing_epoch());
+        let flushing_epoch = self.flushing_epoch();
+        if let Some(index) = self.logs.get_mut(&[log, ABORTED_INDEX_SUFFIX].concat())
+            && index.max_time_ms() < before
+        {
+            index.truncate(Offset::MAX, flushing_epoch);
         }
     }
 
@@ -509,20 +548,23 @@ impl State {
 
     /// Rebuilds the indexes that are derived from the transactions after a restore.
     pub(crate) fn rebuild_transaction_indexes(&mut self) {
-        for (id, current) in self.transactions.iter_from(Box::default()) {
-            self.transactional_ids.insert(current.producer.id, id.clone());
+        for (id, current) in self.transactions.range(..) {
+            self.transactional_ids.insert(current.producer.id, Arc::clone(id));
+            self.topics.transaction_bytes += current.content_bytes();
             if current.started_at_ms.is_some() {
-                self.open_transactions.insert(id.clone());
+                self.open_transactions.insert(Arc::clone(id));
+            } else {
+                self.idle_transactions.insert((current.updated_at_ms, Arc::clone(id)));
             }
             for (slot, (_, first_offset)) in &current.logs {
                 self.logs.unstable.begin(*slot, *first_offset, id);
             }
             for key in current.staged.keys() {
-                self.staged.entry(key.clone()).or_default().insert(id.clone());
+                self.staged.entry(key.clone()).or_default().insert(Arc::clone(id));
                 self.topics.staged.insert_key(key);
             }
             for (_, log) in current.participants.iter().filter(|(is_group, _)| !is_group) {
-                self.topics.participants.insert(log, || (id.clone(), log.clone()));
+                self.topics.participants.insert(log, || (Arc::clone(id), log.clone()));
             }
         }
     }

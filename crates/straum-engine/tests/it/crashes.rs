@@ -204,8 +204,9 @@ fn workload_sorts_rewrites_and_deletes_segments() {
         names.iter().filter(|name| name.contains(".sorted") && !name.contains("-0000000000."));
     assert!(rewritten.count() > 0, "{names:?}");
     assert!(names.iter().filter(|name| name.ends_with(".sorted")).count() < 25, "{names:?}");
-    let segments = names.iter().filter(|name| name.contains(".wal"));
-    assert!(segments.count() > 5, "no WAL segment is retained: {names:?}");
+    let is_retained = |wal: &&String| names.contains(&wal.replace(".wal", "-0000000000.sorted"));
+    let retained = names.iter().filter(|name| name.contains(".wal")).filter(is_retained);
+    assert!(retained.count() > 1, "no WAL segment is retained: {names:?}");
 }
 
 #[test]

@@ -496,3 +496,18 @@ fn reads_are_remote_only_from_object_storage() {
     let mut shared = SharedJournal::new(RecoveryMode::Restore);
     assert_eq!(remote_before_and_after_sorting(&mut shared), [[false; 2], [true; 2]]);
 }
+
+#[test]
+fn large_state_is_not_rewritten_for_a_trickle_of_writes() {
+    let segments_beside = |producer_count| {
+        let mut journal = SharedJournal::new(RecoveryMode::Replay);
+        let producers = (0..=producer_count).map(|id| {
+            let producer = Some(ProducerSequence { id, epoch: 0, first_sequence: 0 });
+            Command::Append(Append { producer, ..Append::new("k", b"m") })
+        });
+        journal.write(&producers.collect());
+        (0..2_100).for_each(|_| _ = journal.apply(append("k")));
+        journal.store.segments().into_iter().count()
+    };
+    assert_eq!([0, 10_000].map(segments_beside), [2, 0]);
+}

@@ -289,18 +289,22 @@ fn offset_does_not_expire_while_staged_or_newer_than_cutoff() {
 }
 
 #[test]
-fn transactional_id_expires_after_one_week_unless_open() {
+fn transactional_id_and_its_producer_expire_unless_transaction_is_open() {
+    let expire = |state: &mut State, time_ms| {
+        let expiration = Expiration { time_ms, max_count: 9 };
+        apply(state, Command::ExpireTransactionalIds(expiration));
+        apply(state, Command::ExpireProducers(expiration));
+        (state.transactions.len(), state.producers.len())
+    };
     let mut state = state_after_transaction(None, true);
-    state.set_time(TRANSACTIONAL_ID_EXPIRATION_MS - 1);
-    assert!(state.transaction("t").is_some());
-    state.set_time(TRANSACTIONAL_ID_EXPIRATION_MS);
+    assert_eq!(expire(&mut state, 0), (0, 0));
     assert_eq!(append_as_producer(&mut state, 0, 0, Some(0)), Outcome::UnknownProducer);
     assert_eq!(init_producer(&mut state, None), producer_assigned_outcome(PRODUCER, 0));
     assert_eq!(append_as_producer(&mut state, 0, 0, Some(0)), Outcome::Appended(0));
-    state.set_time(10 * TRANSACTIONAL_ID_EXPIRATION_MS);
-    assert!(state.transaction("t").is_some());
+    state.set_time(50_000);
+    assert_eq!(expire(&mut state, 40_000), (1, 1));
     assert_eq!(end_transaction(&mut state, 0, true, true), producer_assigned_outcome(PRODUCER, 1));
-    state.set_time(20 * TRANSACTIONAL_ID_EXPIRATION_MS);
-    state.freeze();
-    assert_eq!((state.transactions.approx_len(), state.transactional_ids.len()), (0, 0));
+    assert_eq!(expire(&mut state, 49_999), (1, 1));
+    assert_eq!(expire(&mut state, 51_000), (0, 0));
+    assert!(state.transactional_ids.is_empty() && state.idle_transactions.is_empty());
 }
