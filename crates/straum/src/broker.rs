@@ -6,6 +6,7 @@
 //! two event loops differ only in how state becomes durable: by an fsync, or by an entry in the
 //! shared journal.
 
+mod admission;
 pub mod cluster_loop;
 pub mod coordination;
 pub mod delayed_fetches;
@@ -26,6 +27,7 @@ use straum_engine::admin::ORIGIN_REGISTER;
 use straum_engine::{Engine, JournalFailure, Now, Outcome, Rejection, WriteBatch};
 use uuid::Uuid;
 
+use crate::broker::admission::Admission;
 use crate::broker::cluster_loop::ClusterState;
 use crate::broker::delayed_fetches::DelayedFetches;
 use crate::cluster::handshake;
@@ -53,6 +55,8 @@ pub enum WriteError {
     Conflict,
     /// The write batch was rejected before it reached the journal.
     Rejected(Rejection),
+    /// The write batch would grow the state beyond its share of `--memory`, and was not written.
+    StateFull,
     /// The write timed out. It may still be applied, in its original order.
     Unavailable,
     /// The broker has stopped. The write may or may not be durable.
@@ -66,6 +70,7 @@ impl WriteError {
         match self {
             Self::Rejected(Rejection::TooLarge { .. }) => ResponseError::MessageTooLarge,
             Self::Rejected(Rejection::Invalid(_)) => ResponseError::InvalidRequest,
+            Self::StateFull => ResponseError::PolicyViolation,
             Self::Rejected(_) => ResponseError::KafkaStorageError,
             Self::Conflict | Self::Unavailable | Self::ShuttingDown => {
                 ResponseError::RequestTimedOut
@@ -79,6 +84,9 @@ impl fmt::Display for WriteError {
         match self {
             Self::Conflict => f.write_str("a concurrent change took precedence; retry"),
             Self::Rejected(reason) => reason.fmt(f),
+            Self::StateFull => f.write_str(
+                "the broker has no memory for more topics, offsets or producers; raise its --memory",
+            ),
             Self::Unavailable => f.write_str("storage is unavailable; the change may still apply"),
             Self::ShuttingDown => f.write_str("the broker is stopping; the change may still apply"),
         }
@@ -181,6 +189,7 @@ pub struct Broker {
     /// Invariant: the image of everything that the engine has applied, whenever a job runs.
     image: Arc<MetadataImage>,
     coordinator: GroupCoordinator,
+    admission: Admission,
     /// In a `RefCell` because a read may park a fetch, which changes no durable state.
     delayed_fetches: RefCell<DelayedFetches>,
     /// The completions that the event loop runs once everything applied so far is durable.
@@ -275,6 +284,7 @@ impl Broker {
             image: MetadataImage::load(journal.engine(), options.super_users.clone())?,
             journal,
             coordinator: GroupCoordinator::new(options.memory.groups_bytes),
+            admission: Admission::default(),
             delayed_fetches: RefCell::default(),
             completions: Vec::new(),
             failure: None,
@@ -414,11 +424,26 @@ impl Broker {
 impl Broker {
     /// Proposes a write batch, which fixes its order in the journal. All writes go through here.
     fn propose(&mut self, batch: &WriteBatch, proposer: ProposalRecipient) {
+        // The broker's own writes are bounded by the limits on groups and brokers.
+        let (proposer, admitted) = match proposer {
+            ProposalRecipient::Task(callback) if self.is_redundant(batch) => {
+                return self.confirm_redundant(batch, callback);
+            }
+            ProposalRecipient::Task(_) => (proposer, self.admit_growth(batch)),
+            _ => (proposer, Ok(0)),
+        };
+        let growth_bytes = match admitted {
+            Ok(growth_bytes) => growth_bytes,
+            Err(error) => return self.complete_proposal(proposer, Err(error)),
+        };
         let result = match &mut self.journal {
             _ if batch.is_empty() => Ok(Vec::new()),
             JournalBackend::Local(engine) => engine.write(batch),
             JournalBackend::Cluster(cluster) => match cluster.journal.propose(batch) {
-                Ok(token) => return cluster.track_proposal(token, proposer, self.now),
+                Ok(token) => {
+                    self.admission.begin(token, batch, growth_bytes);
+                    return cluster.track_proposal(token, proposer, self.now);
+                }
                 Err(rejection) => Err(rejection),
             },
         };

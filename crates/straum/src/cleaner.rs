@@ -6,4 +6,5 @@
 
 pub mod compaction;
 mod partitions;
+pub mod producers;
 pub mod retention;

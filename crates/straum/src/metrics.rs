@@ -13,6 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
+use straum_engine::StateSize;
 
 /// The labels of per-request metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -113,6 +114,11 @@ struct Instruments {
     queued_requests: Gauge,
     longest_job: Gauge<f64, AtomicU64>,
     appended_records: Counter,
+    producer_ids: Gauge,
+    transactional_ids: Gauge,
+    committed_offsets: Gauge,
+    state_bytes: Gauge,
+    state_limit_bytes: Gauge,
     compaction_seconds: Counter<f64, AtomicU64>,
     compaction_read_bytes: Counter,
     compaction_written_bytes: Counter,
@@ -176,6 +182,11 @@ impl Default for Metrics {
             queued_requests: register(metrics, ("queued_requests", None), "Requests that queued up during the last fsync", Gauge::default()),
             longest_job: register(metrics, ("longest_job", Some(Unit::Seconds)), "CPU time of the longest job on the broker's thread since the start, if above 1 ms", Gauge::default()),
             appended_records: register(metrics, ("appended_records", None), "Records appended by producers", Counter::default()),
+            producer_ids: register(metrics, ("producer_ids", None), "Producer IDs whose sequence numbers are retained, counted once per partition", Gauge::default()),
+            transactional_ids: register(metrics, ("transactional_ids", None), "Transactional IDs that have not expired", Gauge::default()),
+            committed_offsets: register(metrics, ("committed_offsets", None), "Committed offsets of all groups", Gauge::default()),
+            state_bytes: register(metrics, ("state", Some(Unit::Bytes)), "Estimated memory of topics, committed offsets, producers, transactions, ACLs and users", Gauge::default()),
+            state_limit_bytes: register(metrics, ("state_limit", Some(Unit::Bytes)), "The share of `--memory` that limits `straum_state_bytes`", Gauge::default()),
             compaction_seconds: register(metrics, ("compaction", Some(Unit::Seconds)), "Time spent in log compaction", Counter::default()),
             compaction_read_bytes: register(metrics, ("compaction_read", Some(Unit::Bytes)), "Bytes read by log compaction", Counter::default()),
             compaction_written_bytes: register(metrics, ("compaction_written", Some(Unit::Bytes)), "Bytes written by log compaction", Counter::default()),
@@ -292,6 +303,19 @@ impl Metrics {
     /// Counts appended records.
     pub fn record_append(&self, records: u32) {
         self.0.appended_records.inc_by(records.into());
+    }
+
+    /// Sets the gauges that show how much state there is.
+    pub fn set_state_size(&self, size: &StateSize, used_bytes: u64, limit_bytes: u64) {
+        for (gauge, value) in [
+            (&self.0.producer_ids, size.producers),
+            (&self.0.transactional_ids, size.transactional_ids),
+            (&self.0.committed_offsets, size.committed_offsets),
+            (&self.0.state_bytes, used_bytes),
+            (&self.0.state_limit_bytes, limit_bytes),
+        ] {
+            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
     }
 
     /// Records the duration of a compaction pass.

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::api::server::ServerState;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::{Broker, BrokerOptions};
-use crate::cleaner::{compaction, retention};
+use crate::cleaner::{compaction, producers, retention};
 use crate::metrics::Metrics;
 use crate::net::listener::{ListenerConfig, accept_connections};
 use crate::transactions;
@@ -71,6 +71,7 @@ impl TestBroker {
             runtime.spawn(retention::run_retention(server.broker.clone()));
             let (broker, metrics) = (server.broker.clone(), server.metrics.clone());
             runtime.spawn(compaction::run_compactor(broker, metrics, env::temp_dir()));
+            runtime.spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
             runtime.spawn(transactions::enforce_timeouts(server.broker.clone()));
             runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
             runtime.block_on(stopped).ok();

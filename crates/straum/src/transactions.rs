@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use straum_engine::{
     Command, Engine, Now, ProducerEpoch, TransactionEnd, TransactionState, TransactionalProducer,
     WriteBatch,
@@ -19,6 +20,13 @@ use crate::protocol::batch::control_batch;
 
 /// The interval between checks for timed-out transactions.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The work of one job that checks timeouts: the transactions that it visits, plus the logs and
+/// offsets of those that it aborts.
+const MAX_SLICE_COST: usize = 2_000;
+
+/// The cost of an abort besides its logs and offsets.
+const ABORT_COST: usize = 10;
 
 /// How long producers have to find a new coordinator before it aborts their transactions, in
 /// milliseconds.
@@ -186,27 +194,32 @@ pub async fn enforce_timeouts(broker: BrokerHandle) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let aborts = broker.read_local(|broker| {
-            build_timeout_aborts(broker.engine(), broker.now(), |id| {
-                Some(broker.coordinated_shard(id)?.loaded_at)
-            })
-        });
-        let Ok(aborts) = aborts.await else { return };
-        if !aborts.is_empty()
-            && let Err(error) = broker.propose(aborts).await
-        {
+        let (mut next, mut proposals) = (Some(String::new()), Vec::new());
+        while let Some(first) = next {
+            let slice = broker.read_local(move |broker| {
+                build_timeout_aborts(broker.engine(), broker.now(), &first, |id| {
+                    Some(broker.coordinated_shard(id)?.loaded_at)
+                })
+            });
+            let Ok((aborts, rest)) = slice.await else { return };
+            proposals.extend((!aborts.is_empty()).then(|| broker.propose(aborts)));
+            next = rest;
+        }
+        if let Some(error) = join_all(proposals).await.into_iter().find_map(Result::err) {
             tracing::warn!(%error, "failed to abort timed-out transactions");
         }
     }
 }
 
-/// Builds the write batch that aborts the timed-out transactions that this broker coordinates. It
-/// does not affect a transaction that its producer ends first.
+/// Builds the write batch that aborts the timed-out transactions that this broker coordinates, for
+/// a slice of the transactional ids from `first` on. It does not affect a transaction that its
+/// producer ends first. Also returns the id at which the next slice starts, if there is one.
 pub fn build_timeout_aborts(
     engine: &Engine,
     now: Now,
+    first: &str,
     coordinated_since: impl Fn(&str) -> Option<Now>,
-) -> WriteBatch {
+) -> (WriteBatch, Option<String>) {
     let now_ms = now.time_ms.max(engine.time_ms());
     let has_timed_out = |id: &str, open: &TransactionState| {
         let Some(since) = coordinated_since(id) else { return false };
@@ -221,12 +234,23 @@ pub fn build_timeout_aborts(
         let has_grace = coordinated_ms < FAILOVER_GRACE_MS && age_ms < timeout_ms + MAX_OVERDUE_MS;
         !has_grace && (age_ms >= timeout_ms || coordinated_ms >= timeout_ms)
     };
-    let mut batch = WriteBatch::default();
-    for (id, open) in engine.open_transactions().filter(|(id, open)| has_timed_out(id, open)) {
-        tracing::info!(transactional_id = id, open.timeout_ms, "aborting a timed-out transaction");
-        push_end_transaction(&mut batch, transaction_producer(id, &open), false, true, now);
+    let (mut batch, mut cost) = (WriteBatch::default(), 0);
+    for (id, open) in engine.open_transactions_from(first) {
+        if cost >= MAX_SLICE_COST {
+            return (batch, Some(id.to_owned()));
+        }
+        cost += 1 + id.len() / 256;
+        if has_timed_out(id, &open) {
+            tracing::info!(
+                transactional_id = id,
+                open.timeout_ms,
+                "aborting a timed-out transaction"
+            );
+            push_end_transaction(&mut batch, transaction_producer(id, &open), false, true, now);
+            cost += ABORT_COST + open.item_count;
+        }
     }
-    batch
+    (batch, None)
 }
 
 /// Returns the producer of an open transaction, for a command that applies only to that

@@ -70,7 +70,8 @@ impl<'a> AdminOperation<'a> {
         let broker = &self.call.server.broker;
         let mut image = Arc::clone(&self.image);
         loop {
-            let (batch, value) = plan(&image)?;
+            let (mut batch, value) = plan(&image)?;
+            batch.sender = self.call.context.client.sender(&self.call.context.client_id);
             if batch.is_empty() {
                 return Ok((value, Vec::new()));
             }

@@ -117,7 +117,13 @@ impl From<ResponseError> for PartitionError {
 
 impl From<&WriteError> for PartitionError {
     fn from(error: &WriteError) -> Self {
-        Self(error.error_code(), "".into()) // The message could reveal file and bucket names.
+        match error {
+            // Retriable, because idle producers are evicted.
+            WriteError::StateFull => {
+                Self(ResponseError::KafkaStorageError, error.to_string().into())
+            }
+            _ => Self(error.error_code(), "".into()), // The message could reveal file names.
+        }
     }
 }
 
@@ -172,6 +178,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         Some(bytes) => Box::pin(admit_converted_batches(call, image, request, bytes)).await?,
     };
     redirect_idempotent_batches(call, &mut topics);
+    let sender = call.context.client.sender(&call.context.client_id);
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
         let transactional_id = transactional_id.clone();
         call.server.broker.propose_with(move |broker| {
@@ -180,6 +187,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
                 transactional_id.map(|id| NamedTransaction::new(broker.engine(), &id, number));
             let mut batch = WriteBatch::default();
             batch.set_diskless(is_diskless);
+            batch.sender = sender;
             for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
                 partition.add_to_write_batch(&mut batch, broker, transaction);
             }

@@ -5,7 +5,7 @@ use kafka_protocol::messages::ProducerId;
 use straum_engine::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
 
 use super::call::{ApiCall, CloseConnection};
-use crate::broker::Broker;
+use crate::broker::{Broker, WriteError};
 
 /// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the
 /// client. Older request versions do not support `PRODUCER_FENCED`.
@@ -14,9 +14,17 @@ pub(super) async fn propose_transaction_write(
     supports_producer_fenced: bool,
     build: impl FnOnce(&Broker) -> WriteBatch + Send + 'static,
 ) -> Result<Result<Outcome, ResponseError>, CloseConnection> {
-    let ((), written) = call.server.broker.propose_with(|broker| (build(broker), ())).await?;
+    let sender = call.context.client.sender(&call.context.client_id);
+    let proposed = call.server.broker.propose_with(move |broker| {
+        let mut batch = build(broker);
+        batch.sender = sender;
+        (batch, ())
+    });
+    let ((), written) = proposed.await?;
     let outcomes = written.map_err(|error| {
-        tracing::warn!(%error, "transaction write failed");
+        if error != WriteError::StateFull {
+            tracing::warn!(%error, "transaction write failed"); // Admission has its own warning.
+        }
         ResponseError::CoordinatorNotAvailable // Clients retry, and treat the outcome as unknown.
     });
     Ok(outcomes.and_then(|outcomes| match outcomes.last() {

@@ -57,6 +57,7 @@ pub(crate) fn handle(
     let authorizer = context.authorizer(group.image);
     let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
+    batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
         admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;

@@ -276,6 +276,7 @@ impl ClusterLoop {
         }
         let mut affects_shards = changed(COORDINATOR_PREFIX);
         for (token, outcomes) in completed {
+            self.broker.admission.finish(token);
             let cluster = self.cluster();
             let round = cluster.maintenance.take_if(|(last, _)| *last == token);
             if round.is_some_and(|(_, since_ms)| now.elapsed_ms >= since_ms + MAX_PAUSE_MS) {

@@ -27,7 +27,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::broker::handle::{BrokerError, BrokerHandle};
 use crate::broker::{Broker, WriteError};
-use crate::cleaner::compaction::candidate::{CompactionCandidate, select_partitions};
+use crate::cleaner::compaction::candidate::{CompactionCandidate, dirty_ratios};
 use crate::cleaner::compaction::disk_space::{DiskSpaceGuard, free_bytes};
 use crate::cleaner::compaction::live_log::LiveLog;
 use crate::cleaner::compaction::pass::{PassOutcome, PassPlan, run_pass};
@@ -39,6 +39,9 @@ pub use candidate::dirty_bytes;
 /// The interval between checks for dirty partitions, slightly below Kafka's
 /// `log.cleaner.backoff.ms`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The number of partitions that one job on the broker's thread checks.
+const PARTITIONS_PER_JOB: usize = 500;
 
 /// The backoff for a partition after a failed pass, in milliseconds.
 const RETRY_BACKOFF_MS: u64 = 10 * 60_000;
@@ -114,14 +117,7 @@ impl Compactor {
     /// Fails if the broker has stopped.
     pub async fn compact_due_partitions(&mut self) -> Result<(), BrokerError> {
         self.delete_orphaned_prefixes().await?;
-        let mut history = std::mem::take(&mut self.history);
-        let selection = self.broker.read_local(move |broker| {
-            history.retain(|partition, _| partition.resolve(broker).is_some());
-            (select_partitions(broker, &mut history), history)
-        });
-        let (partitions, history) = selection.await?;
-        self.history = history;
-        for partition in partitions {
+        for partition in self.select_partitions().await? {
             let history = self.history.get(&partition).copied().unwrap_or_default();
             let candidate = self
                 .broker
@@ -135,6 +131,25 @@ impl Compactor {
             }
         }
         Ok(())
+    }
+
+    /// Returns the partitions that this broker should compact, highest dirty ratio first.
+    async fn select_partitions(&mut self) -> Result<Vec<TopicIdPartition>, BrokerError> {
+        let image = self.broker.image();
+        self.history.retain(|partition, _| image.topic_by_id(partition.topic_id).is_some());
+        let compacted = image.topics_from("").filter(|topic| topic.configs.is_compacted());
+        let partitions: Vec<_> = compacted.flat_map(TopicIdPartition::all_in_topic).collect();
+        let first_seen_ms = self.broker.read_local(|broker| broker.now().time_ms).await?;
+        let new_history = CompactionHistory { first_seen_ms, ..CompactionHistory::default() };
+        let mut due = Vec::new();
+        for slice in partitions.chunks(PARTITIONS_PER_JOB) {
+            let slice =
+                slice.iter().map(|it| (*it, *self.history.entry(*it).or_insert(new_history)));
+            let slice: Vec<_> = slice.collect();
+            due.extend(self.broker.read_local(move |broker| dirty_ratios(broker, &slice)).await?);
+        }
+        due.sort_unstable_by(|(a, _), (b, _)| b.total_cmp(a));
+        Ok(due.into_iter().map(|(_, partition)| partition).collect())
     }
 
     /// Runs a compaction pass and logs its result.

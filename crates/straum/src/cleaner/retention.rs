@@ -2,21 +2,23 @@
 //! record may block on storage, so it runs off the broker thread.
 
 use std::collections::HashMap;
-use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use straum_engine::{
-    Command, Offset, PayloadMatch, SearchError, SearchPlan, SearchTarget, WriteBatch,
+    AbortedIndexTrim, Command, Offset, PayloadMatch, SearchError, SearchPlan, SearchTarget,
+    WriteBatch,
 };
 use tokio::time::{MissedTickBehavior, interval};
+use uuid::Uuid;
 
 use crate::broker::handle::{BrokerError, BrokerHandle, run_blocking};
 use crate::broker::health::StorageHealth;
 use crate::broker::offset_expiry::ExpirySweep;
 use crate::broker::{Broker, WriteError};
 use crate::cleaner::partitions::TopicIdPartition;
+use crate::metadata::image::MetadataImage;
 
 /// The interval between ticks. Each also wakes an idle engine for its segment maintenance. While
 /// the disk is full, each checks retention.
@@ -57,7 +59,8 @@ pub async fn run_retention(broker: BrokerHandle) {
 /// Enforces record retention, and remembers the results of the previous check.
 #[derive(Debug, Default)]
 pub struct RetentionEnforcer {
-    previous_checks: HashMap<TopicIdPartition, RetentionCheckResult>,
+    /// By topic id and partition number.
+    previous_checks: HashMap<Uuid, Vec<RetentionCheckResult>>,
 }
 
 /// The result of a partition's retention check.
@@ -68,6 +71,8 @@ struct RetentionCheckResult {
     high_watermark: Offset,
     /// The oldest record within the retention time. No search is needed until it expires.
     oldest: Option<PayloadMatch>,
+    /// The aborted-transaction index is known to have no entry before this offset.
+    aborts_trimmed_to: Offset,
 }
 
 impl RetentionEnforcer {
@@ -78,11 +83,17 @@ impl RetentionEnforcer {
     /// # Errors
     /// Returns [`BrokerError::ShuttingDown`] if the broker has stopped.
     pub async fn enforce(&mut self, broker: &BrokerHandle) -> Result<(), BrokerError> {
-        let previous = mem::take(&mut self.previous_checks);
-        for chunk in broker.read_local(all_partitions).await?.chunks(MAX_CONCURRENT_SEARCHES) {
-            let chunk = chunk.iter().map(|partition| {
-                (*partition, previous.get(partition).copied().unwrap_or_default())
-            });
+        let image = broker.image();
+        self.previous_checks.retain(|id, _| image.topic_by_id(*id).is_some());
+        for topic in image.topics_from("") {
+            let results = self.previous_checks.entry(topic.id).or_default();
+            results.reserve_exact(topic.logs.len().saturating_sub(results.len()));
+            results.resize(topic.logs.len(), RetentionCheckResult::default());
+        }
+        let partitions = all_partitions(&image);
+        drop(image);
+        for chunk in partitions.chunks(MAX_CONCURRENT_SEARCHES) {
+            let chunk = chunk.iter().filter_map(|it| Some((*it, *self.previous_check(*it)?)));
             let chunk: Vec<_> = chunk.collect();
             let plan = move |broker: &Broker| {
                 chunk
@@ -97,7 +108,9 @@ impl RetentionEnforcer {
             });
             let mut truncations = Vec::new();
             for (partition, result, truncation) in results.await? {
-                self.previous_checks.insert(partition, result);
+                if let Some(previous) = self.previous_check(partition) {
+                    *previous = result;
+                }
                 truncations.extend(truncation.map(|batch| broker.propose(batch)));
             }
             // After any failure, the next check computes the truncation again.
@@ -109,10 +122,14 @@ impl RetentionEnforcer {
         }
         Ok(())
     }
+
+    fn previous_check(&mut self, partition: TopicIdPartition) -> Option<&mut RetentionCheckResult> {
+        self.previous_checks.get_mut(&partition.topic_id)?.get_mut(partition.number as usize)
+    }
 }
 
-fn all_partitions(broker: &Broker) -> Vec<TopicIdPartition> {
-    broker.image().topics_from("").flat_map(TopicIdPartition::all_in_topic).collect()
+fn all_partitions(image: &MetadataImage) -> Vec<TopicIdPartition> {
+    image.topics_from("").flat_map(TopicIdPartition::all_in_topic).collect()
 }
 
 /// The retention check of one partition.
@@ -125,6 +142,8 @@ struct RetentionCheck {
     result: RetentionCheckResult,
     /// The searches for the first retained record, by time and by size.
     searches: [Option<SearchPlan>; 2],
+    /// Follows up on earlier truncations and compactions.
+    aborted_index_trim: Option<AbortedIndexTrim>,
     start_offset: Offset,
     /// The high watermark at the previous check.
     previous_end: Offset,
@@ -157,6 +176,10 @@ impl RetentionCheck {
             result: RetentionCheckResult { high_watermark: bounds.high_watermark, ..previous },
             searches: targets
                 .map(|target| broker.engine().search(log, target.filter(|_| has_candidates)?)),
+            aborted_index_trim: broker
+                .runs_maintenance()
+                .then(|| broker.engine().trim_aborted_index(log, previous.aborts_trimmed_to))
+                .flatten(),
             start_offset: bounds.start_offset,
             previous_end: previous.high_watermark,
         })
@@ -186,11 +209,18 @@ impl RetentionCheck {
             }
         };
         let before = [by_time, by_size].into_iter().flatten().map(offset).max();
-        let truncation = before.filter(|before| *before > self.start_offset).map(|before| {
+        if let Some(before) = before.filter(|before| *before > self.start_offset) {
             truncation.push(&Command::Truncate { log: &log, before });
-            truncation
-        });
-        (partition, result, truncation)
+        }
+        match self.aborted_index_trim.map(|trim| (trim.before, trim.execute())) {
+            Some((_, Ok(Some(trim)))) => truncation.extend(trim.commands()),
+            Some((before, Ok(None))) => result.aborts_trimmed_to = before,
+            Some((_, Err(error))) if !health.report_corruption(&error) => {
+                tracing::warn!(?partition, %error, "failed to trim the aborted-transaction index");
+            }
+            _ => {}
+        }
+        (partition, result, Some(truncation).filter(|batch| !batch.is_empty()))
     }
 }
 
@@ -228,7 +258,8 @@ mod tests {
         broker: &Broker,
         last_check: &mut RetentionCheckResult,
     ) -> (usize, WriteBatch) {
-        let check = RetentionCheck::plan(broker, all_partitions(broker)[0], *last_check).unwrap();
+        let check =
+            RetentionCheck::plan(broker, all_partitions(broker.image())[0], *last_check).unwrap();
         let searches = check.searches.iter().flatten().count();
         let (_, next, truncation) = check.run(&StorageHealth::default());
         *last_check = next;

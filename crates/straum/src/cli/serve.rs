@@ -24,7 +24,7 @@ use crate::api::server::ServerState;
 use crate::auth::oauth::OauthValidator;
 use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use crate::broker::{Broker, BrokerOptions, FatalError};
-use crate::cleaner::{compaction, retention};
+use crate::cleaner::{compaction, producers, retention};
 use crate::cluster::journal::SharedJournal;
 use crate::console::http;
 use crate::console::listeners::ListenerInfo;
@@ -484,6 +484,7 @@ fn start_maintenance(settings: &Settings, server: &ServerState) {
     let scratch_dir: Option<&PathBuf> = settings.local_data_dir().or(settings.cache_dir.as_ref());
     let scratch_dir = scratch_dir.cloned().unwrap_or_else(env::temp_dir);
     tokio::spawn(retention::run_retention(server.broker.clone()));
+    tokio::spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
     tokio::spawn(transactions::enforce_timeouts(server.broker.clone()));
     tokio::spawn(compaction::run_compactor(
         server.broker.clone(),

@@ -183,6 +183,10 @@ impl Acls {
         Ok(())
     }
 
+    pub(super) fn binding_count(&self) -> usize {
+        self.bindings.size()
+    }
+
     /// Returns whether ACLs are enforced. If not, every operation is allowed.
     pub fn are_enforced(&self) -> bool {
         self.are_enforced

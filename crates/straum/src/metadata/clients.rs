@@ -1,5 +1,9 @@
 //! The identity of a connection's client.
 
+use std::hash::BuildHasher;
+use std::sync::LazyLock;
+
+use foldhash::quality::RandomState;
 use kafka_protocol::protocol::StrBytes;
 
 use crate::metadata::nodes::Node;
@@ -38,6 +42,15 @@ impl Client {
     /// Returns the name under which the client's memory is accounted.
     pub fn account_name(&self) -> String {
         format!("{}{}", &*self.principal, &*self.host)
+    }
+
+    /// Returns the [`sender`](straum_engine::WriteBatch::sender) of this client's writes: hashes of
+    /// its principal (or its host, if it is anonymous), without and with the client id.
+    pub fn sender(&self, client_id: &str) -> [u64; 2] {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
+        let user = if self.principal == ANONYMOUS { &self.host } else { &self.principal };
+        let user = HASHER.hash_one(user);
+        [user, HASHER.hash_one((user, client_id))]
     }
 
     /// Returns the identity that ACLs are matched against.

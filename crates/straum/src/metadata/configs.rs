@@ -200,6 +200,16 @@ impl BrokerConfigs {
         self.parse_u64("offsets.retention.minutes").saturating_mul(60_000)
     }
 
+    /// Returns how long an idle producer's sequence numbers are retained, in milliseconds.
+    pub fn producer_id_expiration_ms(&self) -> u64 {
+        self.parse_u64("producer.id.expiration.ms")
+    }
+
+    /// Returns how long an idle transactional id is retained, in milliseconds.
+    pub fn transactional_id_expiration_ms(&self) -> u64 {
+        self.parse_u64("transactional.id.expiration.ms")
+    }
+
     /// Returns the maximum transaction timeout that a producer may request, in milliseconds.
     pub fn max_transaction_timeout_ms(&self) -> u32 {
         u32::try_from(self.parse_u64("transaction.max.timeout.ms")).unwrap_or(u32::MAX)

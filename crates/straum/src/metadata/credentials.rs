@@ -174,6 +174,10 @@ impl ScramUsers {
         Ok(())
     }
 
+    pub(super) fn credential_count(&self) -> usize {
+        self.credentials.iter().map(RedBlackTreeMapSync::size).sum()
+    }
+
     /// Returns a user's credential for a mechanism.
     pub fn credential(&self, mechanism: ScramMechanism, user: &str) -> Option<&ScramCredential> {
         self.credentials[mechanism as usize].get(user).map(|(_, credential)| credential)

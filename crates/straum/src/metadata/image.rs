@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
-use straum_engine::{Engine, RegisterVersion, WriteBatch, split_partition_log};
+use straum_engine::{Command, Engine, RegisterVersion, WriteBatch, split_partition_log};
 use uuid::Uuid;
 
 use crate::metadata::acls::Acls;
@@ -27,6 +27,21 @@ use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic
 /// once every broker supports the next one; a broker that finds another version stops.
 pub const SUPPORTED_CLUSTER_VERSION: u16 = 1;
 
+/// The memory of a partition in the image and in the cleaner, in bytes.
+const PARTITION_BYTES: u64 = 96;
+
+/// Estimates the memory of a topic in the image, in bytes. `configs_len` is the size of its
+/// overrides in JSON.
+fn topic_bytes(name_len: usize, partitions: u32, configs_len: usize) -> u64 {
+    let configs_bytes = if configs_len > "{}".len() { 640 + 2 * configs_len } else { 0 };
+    (640 + name_len + configs_bytes) as u64 + u64::from(partitions) * PARTITION_BYTES
+}
+
+/// Estimates the memory of an ACL binding or a credential in the image, in bytes.
+fn entry_bytes(register: &str) -> u64 {
+    512 + 3 * register.len() as u64
+}
+
 /// The cluster's metadata as of one position in the journal.
 #[derive(Clone, Debug)]
 pub struct MetadataImage {
@@ -35,6 +50,7 @@ pub struct MetadataImage {
     topics_by_id: HashTrieMapSync<Uuid, Arc<Topic>>,
     total_partitions: u32,
     topics_version: u64,
+    memory_bytes: u64,
     broker_configs: Arc<BrokerConfigs>,
     dynamic_configs_version: RegisterVersion,
     static_configs_version: RegisterVersion,
@@ -60,6 +76,7 @@ impl MetadataImage {
             topics_by_id: HashTrieMapSync::default(),
             total_partitions: 0,
             topics_version: 0,
+            memory_bytes: 0,
             broker_configs: Arc::default(),
             dynamic_configs_version: 0,
             static_configs_version: 0,
@@ -95,13 +112,18 @@ impl MetadataImage {
             Arc::make_mut(image).set_topic(name, topic);
         } else if register == ACLS_ENFORCED || register.starts_with(ACL_PREFIX) {
             let image = Arc::make_mut(image);
+            let count = image.acls.binding_count();
             image
                 .acls
                 .apply_register_change(register, stored.map(|(version, _)| version))
                 .map_err(unreadable)?;
+            image.count_entries(register, count, image.acls.binding_count());
             image.topics_version += 1;
         } else if register == FAKE_CREDENTIAL_SECRET || register.starts_with(USER_PREFIX) {
-            Arc::make_mut(image).users.apply_register_change(register, stored)?;
+            let image = Arc::make_mut(image);
+            let count = image.users.credential_count();
+            image.users.apply_register_change(register, stored)?;
+            image.count_entries(register, count, image.users.credential_count());
         } else if register == QUOTAS_VERSION || register.starts_with(QUOTA_PREFIX) {
             let quotas = &mut Arc::make_mut(image).client_quotas;
             quotas.apply_register_change(register, stored).map_err(unreadable)?;
@@ -138,14 +160,49 @@ impl MetadataImage {
         Ok(())
     }
 
+    /// Accounts for a register whose change took a collection from `before` to `after` entries.
+    fn count_entries(&mut self, register: &str, before: usize, after: usize) {
+        self.memory_bytes += after.saturating_sub(before) as u64 * entry_bytes(register);
+        self.memory_bytes -= before.saturating_sub(after) as u64 * entry_bytes(register);
+    }
+
+    /// Returns the estimated memory of the image, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    /// Estimates by how many bytes a command would grow the image of `engine`.
+    pub fn growth_bytes(&self, engine: &Engine, command: &Command<'_>) -> u64 {
+        match *command {
+            Command::PutTopic { register, partitions, metadata, .. } => {
+                let bytes = |partitions, metadata: &[u8]| {
+                    topic_bytes(register.len(), partitions, metadata.len())
+                };
+                let old = engine.topic(register).map(|old| bytes(old.partitions, old.metadata));
+                bytes(partitions, metadata).saturating_sub(old.unwrap_or(0))
+            }
+            Command::SetRegister { name, value: Some(_) } if engine.register(name).is_none() => {
+                entry_bytes(name)
+            }
+            _ => 0,
+        }
+    }
+
     fn set_topic(&mut self, name: &str, topic: Option<Topic>) {
+        let bytes = |topic: &Topic| {
+            let overrides = topic.configs.overrides().iter();
+            let configs_len = overrides.map(|(name, value)| name.len() + value.len() + 6).sum();
+            topic_bytes(name.len(), topic.partition_count(), configs_len)
+        };
         if let Some(previous) = self.topics_by_name.get(name).cloned() {
             self.total_partitions -= previous.partition_count();
+            self.memory_bytes -= bytes(&previous);
             self.topics_by_id.remove_mut(&previous.id);
             self.topics_by_name.remove_mut(name);
         }
         if let Some(topic) = topic.map(Arc::new) {
             self.total_partitions += topic.partition_count();
+            self.memory_bytes += bytes(&topic);
             self.topics_by_id.insert_mut(topic.id, Arc::clone(&topic));
             self.topics_by_name.insert_mut(Arc::clone(&topic.name), topic);
         }
@@ -317,6 +374,7 @@ mod tests {
             [("a".into(), 3, 1, Some(5)), ("b".into(), 2, 3, Some(5))]
         );
         assert_eq!(summarize_topics(&image), summarize_topics(&load(&engine).unwrap()));
+        assert_eq!(image.memory_bytes(), load(&engine).unwrap().memory_bytes());
         assert!(
             image.partition_for_log(earlier.topic("a").unwrap().log_name(0).unwrap()).is_none()
         );

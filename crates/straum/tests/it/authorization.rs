@@ -260,6 +260,9 @@ async fn listings_are_filtered_and_topic_ids_do_not_leak_names() {
     allow(&mut admin, ALICE, Operation::Describe, topic_resource("t")).await;
     let result = alice.call(&delete, 6).await.responses.remove(0);
     assert_eq!((result.error_code, result.name), (29, Some(topic_name("t"))));
+    let both = DeleteTopicState::default().with_name(Some(topic_name("u"))).with_topic_id(id);
+    let result = admin.call(&DeleteTopicsRequest::default().with_topics(vec![both]), 6).await;
+    assert_eq!(result.responses[0].error_code, 42);
 }
 
 /// Sends a heartbeat that subscribes to all topics. Returns the member epoch and the number of

@@ -48,7 +48,10 @@ use straum_engine::{Engine, OpenError, system};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 
-fn start_server(engine: Engine, options: BrokerOptions) -> (Arc<ServerState>, BrokerExitReceiver) {
+pub(crate) fn start_server(
+    engine: Engine,
+    options: BrokerOptions,
+) -> (Arc<ServerState>, BrokerExitReceiver) {
     let broker = Broker::standalone(engine, options, system::now()).unwrap();
     let metrics = Metrics::default();
     let (broker, exit) = BrokerHandle::start(broker, metrics.clone()).unwrap();

@@ -43,6 +43,7 @@ mod process;
 mod quotas;
 mod sasl_ssl;
 mod simulated;
+mod state_limits;
 mod storage_command;
 mod storage_requests;
 mod test_broker;

@@ -99,7 +99,7 @@ impl TxnProducer {
         code
     }
 
-    async fn send(&mut self, client: &mut Client, topic: &str, value: &str) {
+    pub(crate) async fn send(&mut self, client: &mut Client, topic: &str, value: &str) {
         if self.version == 1 {
             assert_eq!(self.add_partition(client, topic).await, 0);
         }
@@ -375,6 +375,30 @@ async fn producer_id_is_rejected_under_another_transactional_id() {
     }
 }
 
+#[tokio::test]
+async fn timeouts_are_checked_in_slices() {
+    let server = in_memory_server();
+    let client = &mut Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    for number in 0..250 {
+        let id = number.to_string().leak();
+        TxnProducer::new(client, id, 2).await.send(client, "t", "v").await;
+    }
+    let slices = server.broker.read(|broker| {
+        let later = Now { time_ms: broker.now().time_ms + 600_000, ..broker.now() };
+        let (since, mut next) = (Now { time_ms: 0, ..later }, Some(String::new()));
+        let mut slices = Vec::new();
+        while let Some(first) = next {
+            let aborts;
+            (aborts, next) = build_timeout_aborts(broker.engine(), later, &first, |_| Some(since));
+            slices.push(aborts.len());
+        }
+        slices
+    });
+    let slices = slices.await.unwrap();
+    assert_eq!((slices.len(), slices.iter().sum()), (2, 250));
+}
+
 /// Immediately proposes to abort the transactions that will have timed out after `elapsed_ms`.
 pub(crate) fn abort_timed_out_after(
     server: &ServerState,
@@ -384,7 +408,7 @@ pub(crate) fn abort_timed_out_after(
         let now = broker.now();
         let (since, later) =
             (Now { time_ms: 0, ..now }, Now { time_ms: now.time_ms + elapsed_ms, ..now });
-        (build_timeout_aborts(broker.engine(), later, |_| Some(since)), ())
+        (build_timeout_aborts(broker.engine(), later, "", |_| Some(since)).0, ())
     });
     async { proposed.await.unwrap().1.unwrap() }
 }

@@ -787,13 +787,11 @@ fn truncation_planned_before_retention_was_disabled_has_no_effect() {
             let mut retention = RetentionEnforcer::default();
             retention.enforce(cleaner).await.unwrap(); // New records survive their first check.
             let mut check = pin!(retention.enforce(cleaner));
-            // The check lists the partitions and plans their truncation. Then it is paused.
-            for _ in 0..2 {
-                let blocked = block_broker_thread(cleaner);
-                assert_eq!(check.as_mut().now_or_never(), None);
-                drop(blocked);
-                cleaner.read_local(|_| ()).await.unwrap();
-            }
+            // The check plans the truncation. Then it is paused.
+            let blocked = block_broker_thread(cleaner);
+            assert_eq!(check.as_mut().now_or_never(), None);
+            drop(blocked);
+            cleaner.read_local(|_| ()).await.unwrap();
             if let Some(change) = change {
                 assert_eq!(brokers.request(index + 1, change, 1).await.responses[0].error_code, 0);
             }

@@ -1,6 +1,5 @@
 //! Selects the partitions and the offset ranges to compact.
 
-use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
 
@@ -45,28 +44,21 @@ pub(super) struct CompactionCandidate {
     min_lag_search: Option<SearchPlan>,
 }
 
-/// Returns the partitions that this broker should compact, highest dirty ratio first.
-pub(super) fn select_partitions(
+/// Returns those of `partitions` that this broker should compact, each with its dirty ratio.
+pub(super) fn dirty_ratios(
     broker: &Broker,
-    histories: &mut HashMap<TopicIdPartition, CompactionHistory>,
-) -> Vec<TopicIdPartition> {
-    let mut selected = Vec::new();
-    for topic in broker.image().topics_from("") {
+    partitions: &[(TopicIdPartition, CompactionHistory)],
+) -> Vec<(f64, TopicIdPartition)> {
+    let mut due = Vec::new();
+    for of_topic in partitions.chunk_by(|(a, _), (b, _)| a.topic_id == b.topic_id) {
+        let Some(topic) = broker.image().topic_by_id(of_topic[0].0.topic_id) else { continue };
         let Some(configs) = topic.configs.compaction() else { continue };
-        for partition in TopicIdPartition::all_in_topic(topic) {
-            let history = histories.entry(partition);
-            let history = history.or_insert(CompactionHistory {
-                first_seen_ms: broker.now().time_ms,
-                ..CompactionHistory::default()
-            });
-            let candidate = CompactionCandidate::new(broker, topic, configs, partition, *history);
-            let ratio =
-                candidate.and_then(|candidate| candidate.dirty_ratio_if_due(candidate.last_stable));
-            selected.extend(ratio.map(|ratio| (ratio, partition)));
-        }
+        due.extend(of_topic.iter().filter_map(|&(partition, history)| {
+            let candidate = CompactionCandidate::new(broker, topic, configs, partition, history)?;
+            Some((candidate.dirty_ratio_if_due(candidate.last_stable)?, partition))
+        }));
     }
-    selected.sort_unstable_by(|(a, _), (b, _)| b.total_cmp(a));
-    selected.into_iter().map(|(_, partition)| partition).collect()
+    due
 }
 
 /// Returns the approximate dirty bytes of a partition, or `None` if this broker does not compact

@@ -1,0 +1,95 @@
+//! Expires idle producer ids and transactional ids, and evicts them early if memory is scarce. Both
+//! happen through journal commands, so that all brokers agree on what they have forgotten.
+
+use std::time::Duration;
+
+use straum_engine::{Command, Expiration, WriteBatch};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::broker::Broker;
+use crate::broker::handle::{BrokerError, BrokerHandle};
+use crate::metrics::Metrics;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The maximum number of items that one command deletes.
+const MAX_COUNT: u32 = 2_000;
+
+/// How long at most an expired item waits for others to share its write, in milliseconds. It is
+/// Kafka's `producer.id.expiration.check.interval.ms`.
+const MAX_DELAY_MS: u64 = 600_000;
+
+/// The idle time after which a producer may be evicted, in milliseconds. It is the default of
+/// `delivery.timeout.ms`, after which a producer no longer retries.
+const MIN_PRODUCER_IDLE_MS: u64 = 120_000;
+
+/// The idle time after which a transactional id may be evicted, in milliseconds. Its producer fails
+/// if it is still running.
+const MIN_TRANSACTIONAL_ID_IDLE_MS: u64 = 3_600_000;
+
+/// Expires idle ids and updates the state's gauges until the broker stops.
+pub async fn run_expiration(broker: BrokerHandle, metrics: Metrics) {
+    let mut ticks = interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        if expire_idle_ids(&broker, &metrics).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Deletes the ids that are due, in slices. The next call repeats a write that fails.
+///
+/// # Errors
+/// Returns [`BrokerError::ShuttingDown`] if the broker has stopped.
+pub async fn expire_idle_ids(broker: &BrokerHandle, metrics: &Metrics) -> Result<(), BrokerError> {
+    let mut until_ms = None;
+    loop {
+        let metrics = metrics.clone();
+        let planned = broker.read_local(move |broker| {
+            let size = broker.engine().state_size();
+            metrics.set_state_size(&size, broker.state_bytes(), broker.state_limit_bytes());
+            // A fixed time ends the loop even while more ids become idle.
+            let now_ms = until_ms.unwrap_or(broker.now().time_ms);
+            (plan_slice(broker, now_ms, until_ms.is_some()), now_ms)
+        });
+        let (batch, now_ms) = planned.await?;
+        if batch.is_empty() || broker.propose(batch).await.is_err() {
+            return Ok(());
+        }
+        until_ms = Some(now_ms);
+    }
+}
+
+/// Builds the next write. Unless `has_started`, it is empty until an item is well overdue.
+fn plan_slice(broker: &Broker, now_ms: u64, has_started: bool) -> WriteBatch {
+    let (engine, configs) = (broker.engine(), broker.image().broker_configs());
+    let (size, limit_bytes) = (engine.state_size(), broker.state_limit_bytes());
+    let is_scarce = broker.state_bytes() > limit_bytes / 4 * 3;
+    let plan = |oldest_ms: Option<u64>, expiration_ms: u64, min_idle_ms, bytes| {
+        // Ids that take little memory do not pay for a shortage that others have caused.
+        let must_evict = is_scarce && bytes > limit_bytes / 8;
+        let idle_ms = if must_evict { expiration_ms.min(min_idle_ms) } else { expiration_ms };
+        let delay_ms = if has_started { 0 } else { MAX_DELAY_MS.min(idle_ms / 10) };
+        let time_ms = now_ms.checked_sub(idle_ms)?;
+        let is_due = oldest_ms?.saturating_add(delay_ms) <= time_ms;
+        (is_due && (must_evict || broker.runs_maintenance()))
+            .then_some(Expiration { time_ms, max_count: MAX_COUNT })
+    };
+    let producers = plan(
+        engine.oldest_producer_ms(),
+        configs.producer_id_expiration_ms(),
+        MIN_PRODUCER_IDLE_MS,
+        size.producer_bytes,
+    );
+    let ids = plan(
+        engine.oldest_transactional_id_ms(),
+        configs.transactional_id_expiration_ms(),
+        MIN_TRANSACTIONAL_ID_IDLE_MS,
+        size.transactional_id_bytes,
+    );
+    let commands =
+        [producers.map(Command::ExpireProducers), ids.map(Command::ExpireTransactionalIds)];
+    commands.into_iter().flatten().collect()
+}

@@ -1,0 +1,240 @@
+//! The bounds on durable state: expiry, eviction, the share of the memory budget, and offset commits
+//! that write nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kafka_protocol::error::ResponseError::{
+    InvalidCommitOffsetSize, InvalidProducerIdMapping, KafkaStorageError, PolicyViolation,
+};
+use straum::api::server::ServerState;
+use straum::broker::{Broker, BrokerOptions, WriteError};
+use straum::cleaner::producers::expire_idle_ids;
+use straum::cleaner::retention::RetentionEnforcer;
+use straum::metadata::registers::{BROKER_CONFIGS, set_register};
+use straum_engine::{
+    Append, Command, Engine, OffsetCommitMode, ProducerSequence, StateSize, WriteBatch,
+};
+
+use crate::common::{
+    Client, OnDiskBroker, batch, fetch_request, in_memory_server, offset_commit_request,
+    partition_log_name, start_server, str_bytes,
+};
+use crate::compaction::{COMPACTED, advance_and_compact};
+use crate::simulated::Simulation;
+use crate::simulated::requests::{create_topic, delete_topic, init_producer, set_config};
+use crate::transactions::{TxnProducer, is_error};
+
+const LIMIT_BYTES: usize = 1 << 20;
+const MINUTE_MS: u64 = 60_000;
+
+fn options_with_limit() -> BrokerOptions {
+    let mut options = BrokerOptions::default();
+    options.memory.state_bytes = LIMIT_BYTES;
+    options
+}
+
+async fn advance_and_expire(server: &ServerState, elapsed_ms: u64) -> StateSize {
+    server.broker.advance_time(elapsed_ms).await.unwrap();
+    expire_idle_ids(&server.broker, &server.metrics).await.unwrap();
+    server.broker.read(|broker| broker.engine().state_size()).await.unwrap()
+}
+
+async fn produce_as(client: &mut Client, producer_id: i64, sequence: i32) -> i16 {
+    client.produce("t", batch((producer_id, 0, sequence), &[(1, None, "v")])).await.error_code
+}
+
+async fn commit(client: &mut Client, group: &str, offset: i64, metadata_len: usize) -> i16 {
+    let mut request = offset_commit_request(group, offset);
+    request.topics[0].partitions[0].committed_metadata = Some(str_bytes(&"m".repeat(metadata_len)));
+    client.call(&request, 8).await.topics[0].partitions[0].error_code
+}
+
+fn new_producers(log: &str, ids: std::ops::Range<u64>) -> WriteBatch {
+    let producers = ids.map(|id| Some(ProducerSequence { id, epoch: 0, first_sequence: 0 }));
+    producers
+        .map(|producer| Command::Append(Append { producer, ..Append::new(log, b"v") }))
+        .collect()
+}
+
+#[tokio::test]
+async fn ids_expire_as_configured() {
+    let server = in_memory_server();
+    let client = &mut Client::new(&server);
+    assert_eq!(produce_as(client, 1, 0).await, 0);
+    server.broker.propose(new_producers("more than a slice", 0..4_999)).await.unwrap();
+    let mut idle = TxnProducer::new(client, "idle", 2).await;
+    let size = advance_and_expire(&server, 23 * 60 * MINUTE_MS).await;
+    assert_eq!((size.producers, size.transactional_ids), (5_000, 1));
+    assert!(server.metrics.to_open_metrics().contains("straum_producer_ids 5000\n"));
+
+    assert_eq!(produce_as(client, 2, 0).await, 0);
+    TxnProducer::new(client, "recent", 2).await;
+    for name in ["producer.id.expiration.ms", "transactional.id.expiration.ms"] {
+        let altered = client.call(&set_config((4, ""), name, "3600000"), 1).await;
+        assert_eq!(altered.responses[0].error_code, 0);
+    }
+    let size = advance_and_expire(&server, 0).await;
+    assert_eq!((size.producers, size.transactional_ids), (1, 1));
+    assert!(is_error(idle.produce_record(client, "t", "v").await, InvalidProducerIdMapping));
+}
+
+#[tokio::test]
+async fn user_who_fills_the_state_does_not_stop_existing_work_or_other_users() {
+    let server = start_server(Engine::in_memory(), options_with_limit()).0;
+    let mallory = &mut Client::authenticated_as(&server, "User:mallory");
+    mallory.create_topic("t", 1, &[]).await;
+    assert_eq!(produce_as(mallory, 0, 0).await, 0);
+    let mut transactional = TxnProducer::new(mallory, "old", 1).await;
+    transactional.send(mallory, "t", "v").await;
+    assert_eq!(transactional.end_txn(mallory, true).await, 0);
+    assert_eq!(commit(mallory, "g", 0, 0).await, 0);
+    for metadata_len in [4_000, 0] {
+        for number in 0.. {
+            assert!(number < 1_000);
+            let code = commit(mallory, &format!("{metadata_len}-{number}"), 0, metadata_len).await;
+            if is_error(code, InvalidCommitOffsetSize) {
+                break;
+            }
+        }
+    }
+    assert!(is_error(produce_as(mallory, 1, 0).await, KafkaStorageError));
+    assert_ne!(mallory.call(&init_producer("new"), 4).await.error_code, 0);
+    let created = mallory.call(&create_topic("u", 1), 7).await.topics.remove(0);
+    assert!(is_error(created.error_code, PolicyViolation));
+    assert!(created.error_message.unwrap().contains("--memory"));
+    let used_bytes = server.broker.read(Broker::state_bytes).await.unwrap();
+    assert!((LIMIT_BYTES as u64 * 3 / 4..LIMIT_BYTES as u64).contains(&used_bytes));
+
+    assert_eq!(produce_as(mallory, 0, 1).await, 0);
+    assert_eq!(commit(mallory, "4000-0", 1, 4_000).await, 0);
+    transactional.send(mallory, "t", "v").await;
+    assert_eq!(transactional.stage_offset(mallory, 1, -1).await, 0);
+    assert_eq!(transactional.end_txn(mallory, true).await, 0);
+
+    let alice = &mut Client::authenticated_as(&server, "User:alice");
+    alice.create_topic("v", 3, &[]).await;
+    assert_eq!([produce_as(alice, 1, 0).await, commit(alice, "alice", 0, 0).await], [0; 2]);
+    assert_eq!(advance_and_expire(&server, 120 * MINUTE_MS).await.producers, 3);
+
+    assert_eq!(mallory.call(&delete_topic("t"), 5).await.responses[0].error_code, 0);
+    mallory.create_topic("u", 1_000, &[]).await;
+}
+
+#[tokio::test]
+async fn flood_of_producers_is_evicted_once_it_can_no_longer_retry() {
+    let server = start_server(Engine::in_memory(), options_with_limit()).0;
+    let propose = async |ids| server.broker.propose(new_producers("k", ids)).await.map(|_| ());
+    assert_eq!(propose(0..3_400).await, Ok(()));
+    assert_eq!(propose(3_400..4_000).await, Err(WriteError::StateFull));
+    assert_eq!(advance_and_expire(&server, MINUTE_MS).await.producers, 3_400);
+    assert!(advance_and_expire(&server, 2 * MINUTE_MS).await.producers < 3_000);
+    assert_eq!(propose(3_400..4_000).await, Ok(()));
+}
+
+#[test]
+fn writes_in_flight_count_toward_the_limit() {
+    let mut simulation = Simulation::start_balanced(1);
+    let broker = simulation.server(1).broker.clone();
+    let limit_bytes = simulation.read_broker_state(1, Broker::state_limit_bytes);
+    let create = |id: u128| {
+        // Each is over half the limit, and the journal rejects both for their partitions.
+        let partitions = u32::try_from(limit_bytes / 512).unwrap();
+        let (register, max_total_partitions, metadata) = ("topic/t", 0, b"{}");
+        let command =
+            Command::PutTopic { register, id, partitions, max_total_partitions, metadata };
+        broker.propose(command.into())
+    };
+    let (first, second) = (create(1), create(2));
+    assert_eq!(simulation.wait_for(second), Err(WriteError::StateFull));
+    simulation.wait_for(first).unwrap();
+    simulation.wait_for(create(3)).unwrap();
+}
+
+#[tokio::test]
+async fn repeated_offset_commit_is_written_only_to_refresh_it_or_to_replace_a_staged_offset() {
+    let server = in_memory_server();
+    let client = &mut Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    let stored = async |server: &Arc<ServerState>| {
+        let log = partition_log_name(server, "t");
+        let read = server.broker.read(move |broker| {
+            broker.engine().committed_offset("g", &log).map(|it| (it.offset, it.time_ms))
+        });
+        read.await.unwrap().unwrap()
+    };
+    assert_eq!(commit(client, "g", 5, 0).await, 0);
+    for (minutes, metadata_len, is_written) in [(60, 0, false), (60, 0, true), (1, 1, true)] {
+        let before = stored(&server).await;
+        server.broker.advance_time(minutes * MINUTE_MS).await.unwrap();
+        assert_eq!(commit(client, "g", 5, metadata_len).await, 0);
+        assert_eq!(stored(&server).await != before, is_written, "after {minutes} minutes");
+    }
+    let mut producer = TxnProducer::new(client, "a", 2).await;
+    assert_eq!(producer.stage_offset(client, 9, -1).await, 0);
+    assert_eq!(commit(client, "g", 5, 1).await, 0);
+    assert_eq!(producer.end_txn(client, true).await, 0);
+    assert_eq!(stored(&server).await.0, 5);
+}
+
+#[test]
+fn repeated_offset_commit_in_a_cluster_is_linearizable() {
+    let mut simulation = Simulation::start_balanced(2);
+    let [coordinator, other] = [1, 2].map(|port| simulation.server(port).broker.clone());
+    let commit = |offset| {
+        let mode = OffsetCommitMode::Overwrite;
+        let command = Command::CommitOffset { group: "g", log: "k", offset, metadata: b"", mode };
+        let mut batch = WriteBatch::from(command);
+        batch.require_version("epoch", 0);
+        coordinator.propose(batch)
+    };
+    let stored = |simulation: &mut Simulation| {
+        simulation.read_broker_state(1, |broker| {
+            broker.engine().committed_offset("g", "k").map(|it| (it.offset, it.time_ms)).unwrap()
+        })
+    };
+    let retention = set_register(BROKER_CONFIGS, br#"{"offsets.retention.minutes":"10080"}"#);
+    simulation.wait_for(coordinator.propose(retention.into())).unwrap();
+    simulation.wait_for(commit(5)).unwrap();
+    let first = stored(&mut simulation);
+    simulation.advance(Duration::from_secs(1));
+    simulation.wait_for(commit(5)).unwrap();
+    assert_eq!(stored(&mut simulation), first);
+
+    let (earlier, later) = (commit(7), commit(5));
+    simulation.wait_for(earlier).unwrap();
+    simulation.wait_for(later).unwrap();
+    assert_eq!(stored(&mut simulation).0, 5);
+
+    simulation.pause(1, Duration::from_secs(1));
+    simulation.wait_for(other.propose(set_register("epoch", b"").into())).unwrap();
+    assert_eq!(simulation.wait_for(commit(5)), Err(WriteError::Conflict));
+}
+
+#[tokio::test]
+async fn aborted_transaction_index_follows_truncation_and_compaction() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
+    let log = partition_log_name(broker.server(), "t");
+    let mut producer = TxnProducer::new(&mut broker.client, "a", 2).await;
+    for (value, is_commit) in [("a:", false), ("b:", false), ("c:", false), ("d:", true)] {
+        assert_eq!(producer.produce_record(&mut broker.client, "t", value).await, 0);
+        assert_eq!(producer.end_txn(&mut broker.client, is_commit).await, 0);
+    }
+    let trim = async |broker: &OnDiskBroker| {
+        let handle = &broker.server().broker;
+        RetentionEnforcer::default().enforce(handle).await.unwrap();
+        let index = format!("{log}\0aborted");
+        let bounds = handle.read(move |broker| broker.engine().bounds(&index)).await.unwrap();
+        bounds.map(|index| index.start_offset..index.next_offset).unwrap()
+    };
+    let truncation = Command::Truncate { log: &log, before: 3 };
+    broker.server().broker.propose(truncation.into()).await.unwrap();
+    assert_eq!(trim(&broker).await, 1..3);
+    broker.restart().await;
+    let request = fetch_request("t", &[0], 4).with_isolation_level(1);
+    let fetched = broker.client.call(&request, 11).await.responses.remove(0).partitions.remove(0);
+    assert_eq!(fetched.aborted_transactions.unwrap()[0].first_offset, 4);
+    advance_and_compact(&broker, 8 * 24 * 60 * MINUTE_MS).await;
+    assert_eq!(trim(&broker).await, 3..3);
+}
