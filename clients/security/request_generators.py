@@ -159,6 +159,11 @@ CONFIG = {"configs": [{"name": "retention.ms", "value": "99"}]}
 CONFIG_CHANGE = {"configs": [{"name": "retention.ms", "config_operation": 0, "value": "99"}]}
 
 # Request type: (API key, min version, max version, generator).
+QUOTA = {
+    "entity": [{"entity_type": "user", "entity_name": "nobody"}],
+    "ops": [{"key": "producer_byte_rate", "value": 1e6, "remove": False}],
+}
+
 GENERATORS = {
     "Produce": (0, 3, 12, produce(False)),
     "Produce transactional": (0, 3, 11, produce(True)),
@@ -195,6 +200,7 @@ GENERATORS = {
     "IncrementalAlterConfigs": (44, 0, 1, configs(CONFIG_CHANGE, validate_only=True)),
     "OffsetDelete": (47, 0, 0, with_fields(topics(partition_index=9), group_id="orders")),
     "DescribeClientQuotas": (48, 0, 1, lambda version, rng: {"components": [], "strict": False}),
+    "AlterClientQuotas": (49, 0, 1, lambda version, rng: {"entries": [QUOTA], "validate_only": True}),
     "DescribeUserScramCredentials": (50, 0, 0, lambda version, rng: {"users": [{"name": "nobody"}]}),
     "AlterUserScramCredentials": (51, 0, 0, lambda version, rng: {"deletions": [{"name": "nobody", "mechanism": 1}]}),
     "DescribeCluster": (60, 0, 1, lambda version, rng: {"include_cluster_authorized_operations": True}),

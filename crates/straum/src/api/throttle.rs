@@ -11,8 +11,8 @@ use crate::limits::rate_meters::RateLimit;
 use crate::metadata::client_quotas::{QuotaKind, ResolvedQuota};
 use crate::metadata::image::MetadataImage;
 
-/// The burst of byte rates. Kafka allows ten seconds, so a client that runs for a minute exceeds
-/// its quota by a sixth.
+/// The burst of byte rates. With Kafka's ten seconds, a producer that runs for half a minute exceeds
+/// its quota by a fifth.
 const BYTE_BURST: Duration = Duration::from_secs(1);
 
 /// The burst of the mutation rate, as in Kafka (`controller.quota.window.num`).
