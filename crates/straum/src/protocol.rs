@@ -2,6 +2,7 @@
 
 pub mod batch;
 pub mod compression;
+mod lz4;
 pub mod partitioner;
 pub mod record_content;
 pub mod records;

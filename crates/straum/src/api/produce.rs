@@ -40,7 +40,7 @@ use crate::metadata::topics::Topic;
 use crate::metrics::Metrics;
 use crate::protocol::batch::{self, BatchHeader, StaticApiError};
 use crate::protocol::compression::Codec;
-use crate::protocol::records::{Decompressor, RecordsSummary, validate_records};
+use crate::protocol::records::{Decompressor, RecordsSummary, is_concatenated, validate_records};
 use crate::transactions::NamedTransaction;
 use sequences::{TrackedBatch, UnresolvedBatches};
 
@@ -430,7 +430,8 @@ fn admit_batches(
     topics.collect()
 }
 
-/// Validates a batch, fixes its max timestamp, and recompresses it if `codec` differs from its own.
+/// Validates a batch, fixes its max timestamp, and recompresses it if `codec` differs from its own
+/// or if only Java could read it.
 fn validate_batch(
     received: &Bytes,
     codec: Option<Codec>,
@@ -460,7 +461,10 @@ fn validate_batch(
         header.max_time_ms = max_time_ms;
         bytes = batch::with_max_timestamp(&bytes, max_time_ms).into();
     }
-    let codec = codec.filter(|codec| codec.id() != header.compression);
+    let codec = codec.filter(|codec| codec.id() != header.compression).or_else(|| {
+        Codec::from_id(header.compression)
+            .filter(|_| is_concatenated(&header, received, records.len()))
+    });
     let recompressed = codec
         .map(|codec| {
             decompressor.check_size(records.len()).and_then(|()| codec.recompress(&bytes, &records))

@@ -1,16 +1,20 @@
-//! Parses and encodes the individual records of a batch. Compressed records are decompressed the
-//! same way as in Kafka's Java consumer, up to a size limit. Never modifies a batch.
+//! Parses and encodes the individual records of a batch. Never modifies a batch.
+//!
+//! A batch that one client cannot read blocks that client's consumers for good, so parsing and
+//! decompression are as strict as the strictest client. `clients/java-reader` fuzzes them.
 
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::io::{self, Read};
 use std::ops::Range;
 
+use flate2::bufread::GzDecoder;
 use ruzstd::decoding::errors::FrameDecoderError;
 use ruzstd::decoding::errors::ReadFrameHeaderError::SkipFrame;
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use super::batch::{BatchHeader, HEADER_BYTES};
+use super::lz4;
 
 use crate::convert::lossless_cast;
 
@@ -23,6 +27,12 @@ const MAX_SNAPPY_RATIO: usize = 64;
 /// The magic number of a snappy-java stream. It is followed by two 4-byte version numbers and then
 /// length-prefixed blocks. Other clients write a single raw block.
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
+
+/// The size of the header of a snappy-java stream, in bytes.
+const SNAPPY_HEADER_BYTES: usize = SNAPPY_MAGIC.len() + 8;
+
+/// The maximum length of the file name or comment in a gzip header that Go reads, in bytes.
+const MAX_GZIP_TEXT_BYTES: usize = 511;
 
 /// The parts of a record that the broker needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,19 +100,69 @@ impl Decompressor {
         let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
         match header.compression {
             0 => return Ok(Cow::Borrowed(compressed)),
-            1 => read_to_end(flate2::read::MultiGzDecoder::new(compressed), self),
+            1 => decompress_gzip(compressed, self),
             2 => decompress_snappy(compressed, self),
-            3 => read_to_end(lz4_flex::frame::FrameDecoder::new(compressed), self), // Only the first frame, as in Java.
+            3 => decompress_lz4(compressed, self),
             _ => decompress_zstd(compressed, self),
         }
         .map(Cow::Owned)
     }
 }
 
-fn read_to_end(decoder: impl Read, limit: &Decompressor) -> io::Result<Vec<u8>> {
+/// Returns whether a batch consists of several gzip members or snappy-java streams, given the size
+/// of its decompressed records in bytes. Java reads such a batch, but librdkafka does not.
+pub fn is_concatenated(header: &BatchHeader, batch: &[u8], records_bytes: usize) -> bool {
+    let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
+    match header.compression {
+        // A member ends with its own size, and none is empty.
+        1 => {
+            compressed.last_chunk().map(|size| u32::from_le_bytes(*size) as usize)
+                != Some(records_bytes)
+        }
+        2 if compressed.starts_with(SNAPPY_MAGIC) => {
+            let mut rest = compressed.get(SNAPPY_HEADER_BYTES..).unwrap_or_default();
+            while split_snappy_block(&mut rest).is_some() {}
+            !rest.is_empty()
+        }
+        _ => false,
+    }
+}
+
+/// Appends the output of a decoder to `body`, and returns its size in bytes.
+fn append_output(
+    decoder: impl Read,
+    body: &mut Vec<u8>,
+    limit: &Decompressor,
+) -> io::Result<usize> {
+    let room = limit.max_bytes.saturating_sub(body.len());
+    let bytes = decoder.take(room as u64 + 1).read_to_end(body)?;
+    limit.check_size(body.len()).map(|()| bytes)
+}
+
+/// Decompresses concatenated gzip members.
+fn decompress_gzip(mut compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
-    decoder.take(limit.max_bytes as u64 + 1).read_to_end(&mut body)?;
-    limit.check_size(body.len()).map(|()| body)
+    while !compressed.is_empty() {
+        let mut member = GzDecoder::new(&mut compressed);
+        let bytes = append_output(&mut member, &mut body, limit)?;
+        let texts =
+            member.header().into_iter().flat_map(|header| [header.filename(), header.comment()]);
+        // Java recurses for each empty member, until its stack overflows.
+        if bytes == 0 || texts.flatten().any(|text| text.len() > MAX_GZIP_TEXT_BYTES) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+    }
+    Ok(body)
+}
+
+fn decompress_lz4(compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
+    let mut size = 0;
+    let body = lz4::decompress(compressed, |bytes| {
+        size = bytes;
+        bytes <= limit.max_bytes
+    });
+    limit.check_size(size)?;
+    body.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// Decompresses concatenated zstd frames, ignoring skippable frames.
@@ -136,17 +196,22 @@ fn decompress_snappy(mut compressed: &[u8], limit: &Decompressor) -> io::Result<
         return Ok(body);
     }
     while !compressed.is_empty() {
-        if let Some(stream) = compressed.strip_prefix(SNAPPY_MAGIC) {
-            compressed = stream.get(8..).ok_or(io::ErrorKind::UnexpectedEof)?;
-            continue;
+        if compressed.starts_with(SNAPPY_MAGIC) {
+            compressed.split_off(..SNAPPY_HEADER_BYTES).ok_or(io::ErrorKind::UnexpectedEof)?;
         }
-        let (length, rest) = compressed.split_first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
-        let block = rest.split_at_checked(u32::from_be_bytes(*length) as usize);
-        let (block, rest) = block.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let block = split_snappy_block(&mut compressed).ok_or(io::ErrorKind::UnexpectedEof)?;
         decompress_snappy_block(block, &mut body, limit)?;
-        compressed = rest;
     }
     Ok(body)
+}
+
+/// Splits off the next block of a snappy-java stream. Returns `None` at the header of another
+/// stream, which reads as a length of over 2 GiB.
+fn split_snappy_block<'a>(stream: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, mut rest) = stream.split_first_chunk()?;
+    let block = rest.split_off(..u32::from_be_bytes(*length) as usize)?;
+    *stream = rest;
+    Some(block)
 }
 
 fn decompress_snappy_block(
@@ -225,7 +290,8 @@ impl<'a> Iterator for RecordIter<'a> {
     fn next(&mut self) -> Option<Record<'a>> {
         let length = read_varint(&mut self.rest)?;
         let (mut record, rest) = self.rest.split_at_checked(usize::try_from(length).ok()?)?;
-        let (_attributes, fields) = record.split_first()?;
+        // The attributes are unused. kafka-python skips them as a varint.
+        let [..0x80, fields @ ..] = record else { return None };
         record = fields;
         let timestamp_delta = read_varint(&mut record)?;
         let offset_delta = u32::try_from(read_varint(&mut record)?)
@@ -234,7 +300,7 @@ impl<'a> Iterator for RecordIter<'a> {
         let content = record;
         let key = read_nullable_bytes(&mut record).ok()?;
         let has_value = read_nullable_bytes(&mut record).ok()?.is_some();
-        for _ in 0..read_varint(&mut record)? {
+        for _ in 0..u64::try_from(read_varint(&mut record)?).ok()? {
             read_nullable_bytes(&mut record).ok()??; // The header name, which is never null.
             read_nullable_bytes(&mut record).ok()?;
         }
@@ -246,7 +312,7 @@ impl<'a> Iterator for RecordIter<'a> {
         let time_ms = if self.header.has_append_time {
             self.header.max_time_ms
         } else {
-            self.header.base_time_ms.saturating_add(timestamp_delta)
+            self.header.base_time_ms.wrapping_add(timestamp_delta) // As in Java.
         };
         Some(Record { offset_delta, time_ms, key, has_value, content })
     }
@@ -298,13 +364,16 @@ pub(super) fn put_varint(value: i64, out: &mut Vec<u8>) {
     out.push(rest.to_le_bytes()[0]);
 }
 
-/// Reads a zigzag-encoded signed varint of at most 64 bits.
+/// Reads a zigzag-encoded signed varint of at most 64 bits, in its shortest encoding. Java rejects
+/// padding beyond 5 bytes, and sarama any padding of a record's length.
 #[inline]
 pub(super) fn read_varint(rest: &mut &[u8]) -> Option<i64> {
     let value;
     (value, *rest) = match **rest {
         [low @ ..0x80, ref tail @ ..] => (low.into(), tail),
-        [low, high @ ..0x80, ref tail @ ..] => (u64::from(low & 0x7F) | u64::from(high) << 7, tail),
+        [low, high @ 1..0x80, ref tail @ ..] => {
+            (u64::from(low & 0x7F) | u64::from(high) << 7, tail)
+        }
         _ => read_long_varint(rest)?,
     };
     let magnitude = (value >> 1).cast_signed();
@@ -320,7 +389,8 @@ fn read_long_varint(mut rest: &[u8]) -> Option<(u64, &[u8])> {
         rest = tail;
         value |= u64::from(byte & 0x7F) << shift;
         if byte & 0x80 == 0 {
-            return Some((value, rest));
+            let overflows = value >> shift != u64::from(*byte);
+            return (*byte != 0 && !overflows).then_some((value, rest));
         }
     }
     None

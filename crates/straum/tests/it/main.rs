@@ -41,6 +41,7 @@ mod peer_connections;
 mod postgres;
 mod process;
 mod quotas;
+mod record_validation;
 mod sasl_ssl;
 mod simulated;
 mod state_limits;

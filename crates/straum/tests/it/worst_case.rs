@@ -75,7 +75,7 @@ async fn repeating_an_element_does_not_repeat_its_state_in_the_response() {
     // A Fetch response has a size limit of its own, and JoinGroup waits for other members.
     let apis = APIS.iter().filter(|api| !matches!(api.key, ApiKey::Fetch | ApiKey::JoinGroup));
     for case in apis.flat_map(cases) {
-        if !matches!(case.shape, Shape::Repeated | Shape::Null) {
+        if !matches!(case.shape, Shape::Repeated | Shape::Disguised | Shape::Null) {
             continue;
         }
         let Some(once) = send(&server, &fixture, Case { max_elements: 1, ..case }).await else {

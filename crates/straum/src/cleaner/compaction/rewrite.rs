@@ -120,7 +120,7 @@ impl BatchRewriter {
         header.count += 1;
         header.max_time_ms = header.max_time_ms.max(record.time_ms);
         offsets[1] = offset;
-        let time_delta = record.time_ms.saturating_sub(header.base_time_ms);
+        let time_delta = record.time_ms.wrapping_sub(header.base_time_ms);
         put_record(time_delta, open.last_offset_delta(), record.content, &mut open.body);
         Ok(())
     }

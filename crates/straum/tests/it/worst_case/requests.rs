@@ -30,6 +30,8 @@ pub(super) enum Shape {
     Plain,
     /// One real element, many times.
     Repeated,
+    /// One real element, many times, with fields that differ so that it looks like many.
+    Disguised,
     /// Every real topic, partition, group or transactional id.
     Distinct,
     /// Distinct names of things that do not exist.
@@ -53,9 +55,10 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Plain,
         Self::Repeated,
+        Self::Disguised,
         Self::Distinct,
         Self::MadeUp,
         Self::Empty,
@@ -395,15 +398,25 @@ impl Encoder<'_> {
     fn put_fields(&mut self, fields: &[Node], index: usize, is_empty: bool) {
         let has_name_and_id =
             matches!(fields, [a, b, ..] if a.hint() == "$topic" && b.hint() == "$topic");
+        let is_disguised = self.case.shape == Shape::Disguised && self.elements > 0;
+        let (number, index) = (self.elements, if is_disguised { 0 } else { index });
         for field in fields {
             match *field {
+                Node::Number { bytes: 16, .. } if is_disguised && has_name_and_id => {
+                    self.out.put_u128(number as u128);
+                }
+                Node::Text { id, is_bytes, hint: "null" | "empty" | "$name" } if is_disguised => {
+                    self.put_text(id, is_bytes, "$name", number);
+                }
                 Node::Number { bytes, .. } if is_empty => self.out.put_bytes(0, bytes),
                 Node::Text { is_bytes, .. } if is_empty => self.put_length(Some(0), is_bytes),
                 Node::Array { .. } if is_empty => self.put_length(Some(0), true),
                 Node::Number { bytes: 16, .. } if has_name_and_id && !self.uses_ids => {
                     self.out.put_bytes(0, 16);
                 }
-                Node::Text { hint: "$topic", .. } if has_name_and_id && self.uses_ids => {
+                Node::Text { hint: "$topic", .. }
+                    if has_name_and_id && self.uses_ids && !is_disguised =>
+                {
                     self.put_length(None, false);
                 }
                 Node::Number { bytes, hint } => self.put_number(bytes, hint, index),
@@ -439,7 +452,11 @@ impl Encoder<'_> {
             return self.put_length((mark == '?').then_some(0), true);
         }
         let population = match element.first().map_or("", Node::hint) {
-            _ if is_grown && (self.is_repeated || shape == Shape::MadeUp) => None,
+            _ if is_grown
+                && (self.is_repeated || matches!(shape, Shape::MadeUp | Shape::Disguised)) =>
+            {
+                None
+            }
             "$topic" => Some(self.topics.len()),
             "$partition" => Some(self.topics[self.topic].partitions),
             "$group" => Some(self.groups.len()),
