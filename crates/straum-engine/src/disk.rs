@@ -345,8 +345,12 @@ impl<F: FileSystem> DiskStorage<F> {
     /// # Errors
     /// Returns [`JournalFailure`] if the journal has failed. Commands that are not yet durable may
     /// not be acknowledged.
-    pub(crate) fn run_maintenance(&mut self, state: &mut State) -> Result<(), JournalFailure> {
-        match self.run_due_maintenance(state) {
+    pub(crate) fn run_maintenance(
+        &mut self,
+        state: &mut State,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<(), JournalFailure> {
+        match self.run_due_maintenance(state, should_stop) {
             Ok(()) | Err(Rejection::NoCapacity(_)) => Ok(()), // A full disk is reported by rejecting appends.
             Err(_) => Err(self.failure.clone().unwrap_or_else(|| {
                 JournalFailure::new("run maintenance", &io::Error::other("the storage has failed"))
@@ -359,8 +363,12 @@ impl<F: FileSystem> DiskStorage<F> {
         self.finish_sync(self.wal.queued_op_count())
     }
 
-    fn run_due_maintenance(&mut self, state: &mut State) -> Result<(), Rejection> {
-        let sort_result = self.run_due_sort_work(state);
+    fn run_due_maintenance(
+        &mut self,
+        state: &mut State,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<(), Rejection> {
+        let sort_result = self.run_due_sort_work(state, should_stop);
         self.is_sort_stalled = sort_result.is_err();
         // Rewrite even if sorting ran out of space, because rewriting frees some.
         self.check_healthy()?;
@@ -432,7 +440,11 @@ impl<F: FileSystem> DiskStorage<F> {
 
     /// Does the sort work that is due. Defers some of it while other threads are writing the WAL,
     /// so that they do not run out of entries.
-    fn run_due_sort_work(&mut self, state: &mut State) -> Result<(), Rejection> {
+    fn run_due_sort_work(
+        &mut self,
+        state: &mut State,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<(), Rejection> {
         let initial_ops = self.wal.completed_op_count();
         while let Some(sort_job) = &self.sort_job
             && self.sort_debt_bytes >= self.work_slice_bytes()
@@ -441,7 +453,7 @@ impl<F: FileSystem> DiskStorage<F> {
             let would_wait =
                 sort_job.is_ready_to_install() && sort_job.required_ops > Some(completed_ops);
             let is_urgent = self.sort_debt_bytes >= self.settings.segment_bytes as usize;
-            if (would_wait || completed_ops > initial_ops) && !is_urgent {
+            if (would_wait || completed_ops > initial_ops) && !is_urgent || should_stop() {
                 break;
             }
             self.run_sort_slice(state)?;

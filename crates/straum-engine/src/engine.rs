@@ -286,8 +286,21 @@ impl<F: FileSystem> Engine<F> {
     /// # Errors
     /// Same as [`sync`](Self::sync).
     pub fn run_maintenance(&mut self) -> Result<(), JournalFailure> {
+        self.run_maintenance_until(|| false)
+    }
+
+    /// Like [`run_maintenance`](Self::run_maintenance), but leaves the rest of the sorting to later
+    /// calls once `should_stop` returns true. If a segment fills up before the previous one is
+    /// sorted, a write has to finish that work.
+    ///
+    /// # Errors
+    /// Same as [`sync`](Self::sync).
+    pub fn run_maintenance_until(
+        &mut self,
+        should_stop: impl Fn() -> bool,
+    ) -> Result<(), JournalFailure> {
         match &mut self.storage {
-            Storage::Disk(disk) => disk.run_maintenance(&mut self.state),
+            Storage::Disk(disk) => disk.run_maintenance(&mut self.state, &should_stop),
             Storage::Memory | Storage::Shared(_) => Ok(()),
         }
     }

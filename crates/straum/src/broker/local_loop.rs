@@ -44,6 +44,9 @@ const FAST_SYNC: Duration = Duration::from_millis(1);
 /// The interval between checks that the data directory still holds the journal.
 const VERIFY_END_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time that segment maintenance may take after each commit group.
+const MAX_MAINTENANCE_TIME: Duration = Duration::from_millis(6);
+
 /// The pause between slices of segment maintenance while no request arrives.
 const IDLE_MAINTENANCE_PAUSE: Duration = Duration::from_millis(1);
 
@@ -104,6 +107,9 @@ pub(super) struct LocalLoop {
     expected_jobs: usize,
     deadline: Instant,
     verified_at: Instant,
+    /// Whether maintenance ran out of time. Commit groups are then smaller, so that it gets more
+    /// turns before the segment is full.
+    is_sort_behind: bool,
 }
 
 impl LocalLoop {
@@ -119,6 +125,7 @@ impl LocalLoop {
             expected_jobs: 0,
             deadline: Instant::now(),
             verified_at: Instant::now(),
+            is_sort_behind: false,
         })
     }
 
@@ -162,7 +169,8 @@ impl LocalLoop {
 
     fn next_step(&mut self) -> LoopStep {
         let unsynced_bytes = self.broker.engine().unsynced_bytes();
-        let is_full = unsynced_bytes >= MAX_SYNC_BYTES || self.unsynced_jobs >= MAX_JOBS_PER_SYNC;
+        let max_bytes = if self.is_sort_behind { EAGER_SYNC_BYTES } else { MAX_SYNC_BYTES };
+        let is_full = unsynced_bytes >= max_bytes || self.unsynced_jobs >= MAX_JOBS_PER_SYNC;
         if !self.syncs.is_empty() {
             if is_full && self.syncs.len() < MAX_PENDING_SYNCS {
                 return LoopStep::BeginSync;
@@ -257,7 +265,9 @@ impl LocalLoop {
     /// Sorts and rewrites segments, preferably while the disk is busy with an fsync.
     fn maintain_segments(&mut self) -> Result<(), JournalFailure> {
         let (engine, started_at) = (self.broker.local_engine(), self.mailbox.jobs.timer.start());
-        engine.run_maintenance()?;
+        let is_time_up = || started_at.elapsed() >= MAX_MAINTENANCE_TIME;
+        engine.run_maintenance_until(is_time_up)?;
+        self.is_sort_behind = is_time_up() && engine.has_pending_maintenance();
         self.mailbox.jobs.timer.stop(started_at, "segment maintenance");
         engine.take_warnings().iter().for_each(
             |warning| tracing::warn!(error = %warning, "storage maintenance reported a problem"),
