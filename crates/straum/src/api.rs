@@ -121,7 +121,7 @@ const ELEMENT_BYTES: usize = 768;
 const REQUEST_BYTES: usize = 3 * 1024;
 
 /// The maximum size of a [`size_limited_write_batch`], in bytes.
-const MAX_WRITE_BATCH_BYTES: usize = 16 << 20;
+const MAX_WRITE_BATCH_BYTES: usize = 4 << 20;
 
 /// Returns the memory to reserve before a request frame is read, in bytes. It includes one copy of
 /// the frame, in a write batch or in the response.

@@ -29,6 +29,9 @@ const MAX_CONCURRENT_CHANGES: usize = 2_000;
 /// The memory of a change in flight, in bytes: its future, its write batch and its job.
 const CHANGE_BYTES: usize = 2 * 1024;
 
+/// The maximum number of users, quotas or ACL bindings that one write batch changes.
+pub(super) const MAX_CHANGES_PER_WRITE: usize = 1_000;
+
 /// An error code and its message.
 pub(super) type ApiError = (ResponseError, String);
 
@@ -107,6 +110,17 @@ pub(super) async fn run_concurrently<F: Future>(
         results.push(result);
     }
     Ok(results)
+}
+
+/// Checks the size of a request that is applied atomically.
+pub(super) fn check_change_count(changes: usize) -> Result<(), ApiError> {
+    if changes <= MAX_CHANGES_PER_WRITE {
+        return Ok(());
+    }
+    let reason = format!(
+        "the request has more than {MAX_CHANGES_PER_WRITE} entries: send them in several requests"
+    );
+    Err((ResponseError::PolicyViolation, reason))
 }
 
 pub(super) fn partition_limit_error() -> ApiError {

@@ -9,16 +9,13 @@ use kafka_protocol::messages::{
 };
 use straum_engine::WriteBatch;
 
-use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS};
+use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection};
 use super::{MAX_STRING_BYTES, error_code_and_message, to_api_error};
 use crate::metadata::client_quotas::{
     ClientQuotas, EntityName, MAX_QUOTAS_BYTES, QuotaEntity, QuotaKind,
 };
 use crate::metadata::registers::{delete_register, set_register, to_json};
-
-/// The maximum number of entities in a request. One job of the broker's thread applies them all.
-const MAX_ENTRIES: usize = 1_000;
 
 /// The largest byte rate: Java's `Long.MAX_VALUE`, as a double.
 const MAX_BYTE_RATE: f64 = 9_223_372_036_854_775_808.0;
@@ -33,9 +30,7 @@ pub(crate) async fn handle(
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
     let results = admin.propose(|image| {
         call.context.authorizer(image).authorize_cluster().map_err(to_api_error)?;
-        if request.entries.len() > MAX_ENTRIES {
-            return Err((PolicyViolation, format!("more than {MAX_ENTRIES} entities")));
-        }
+        check_change_count(request.entries.len())?;
         let (batch, results) = plan_changes(image.client_quotas(), &request.entries);
         Ok((if request.validate_only { WriteBatch::default() } else { batch }, results))
     });

@@ -16,7 +16,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
 
-use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS};
+use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection, RequestContext};
 use super::{error_code_and_message, to_api_error};
 use crate::metadata::credentials::{
@@ -36,7 +36,11 @@ pub(crate) async fn handle(
     request: AlterUserScramCredentialsRequest,
 ) -> Result<AlterUserScramCredentialsResponse, CloseConnection> {
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
-    let changed = admin.propose(|image| Ok(plan_changes(image, &request, &call.context))).await;
+    let changed = admin.propose(|image| {
+        check_change_count(user_names(&request).count())?;
+        Ok(plan_changes(image, &request, &call.context))
+    });
+    let changed = changed.await;
     let outcomes = changed.unwrap_or_else(|error| {
         let (_, validated) = plan_changes(admin.image(), &request, &call.context);
         validated.into_iter().map(|(name, valid)| (name, valid.and(Err(error.clone())))).collect()

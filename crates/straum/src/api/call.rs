@@ -9,7 +9,7 @@ use std::{future, iter};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::GroupId;
+use kafka_protocol::messages::{ApiKey, GroupId};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use straum_engine::StoredPayload;
 use tokio::time::timeout;
@@ -31,6 +31,10 @@ use crate::metadata::nodes::Node;
 /// How long a group request waits for the journal, as in Kafka (`offsets.commit.timeout.ms`).
 /// Waiting longer would delay the heartbeats queued behind it on the connection.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The maximum number of partitions in a request that commits or deletes offsets, which is atomic
+/// and takes one job. Kafka allows about as many: they must fit a record batch of 1 MiB.
+const MAX_OFFSETS_PER_WRITE: usize = 10_000;
 
 /// Request metadata from the header and the connection.
 #[derive(Clone, Debug)]
@@ -358,7 +362,12 @@ impl ApiCall {
         &self,
         handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
-        self.expect_elements(usize::MAX); // The response may list all topics, ACLs or users.
+        // The response may list all topics, ACLs or users.
+        self.expect_elements(if self.key == ApiKey::DescribeCluster as i16 {
+            0
+        } else {
+            usize::MAX
+        });
         self.run_after_earlier_responses(move |call, request: Q| async move {
             call.read_barrier().await?;
             let view = call.cluster_view().await?;
@@ -419,6 +428,10 @@ impl ApiCall {
         handler: GroupHandler<Q, ResponseAfterWrite<Q::Response>>,
     ) -> HandlerFuture<'_> {
         self.run_after_earlier_responses(move |call, request: Q| async move {
+            if request.partitions().nth(MAX_OFFSETS_PER_WRITE).is_some() {
+                let response = request.error_response(ResponseError::InvalidCommitOffsetSize);
+                return call.encode_response(response).await;
+            }
             let request = Arc::new(request);
             let written = async { call.invoke_coordinator(&request, handler).await?.await };
             let response = with_coordinator_timeout(written).await;

@@ -4,12 +4,11 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::{CreateAclsRequest, CreateAclsResponse};
-use straum_engine::WriteBatch;
 
-use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS};
+use super::admin::{AdminOperation, ApiError, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_acls::authorize_acl_request;
-use super::error_code_and_message;
+use super::{error_code_and_message, size_limited_write_batch};
 use crate::metadata::acl_binding::{
     AccessControlEntry, AclBinding, CLUSTER_RESOURCE_NAME, Operation, PatternType, Permission,
     ResourcePattern, ResourceType, normalize_host,
@@ -29,19 +28,23 @@ pub(crate) async fn handle(
     let bindings: Vec<_> = bindings.collect();
     // Creating a binding is idempotent and depends on no other state, so the write is
     // unconditional.
-    let created = admin.propose(|_| {
-        let mut batch = WriteBatch::default();
-        for binding in bindings.iter().flatten() {
-            batch.push(&registers::set_register(&acls::register_name(binding), b""));
-        }
-        Ok((batch, ()))
-    });
-    let created = created.await;
-    let results = bindings.into_iter().map(|binding| {
-        let (error_code, message) = error_code_and_message(binding.and_then(|_| created.clone()));
-        AclCreationResult::default().with_error_code(error_code).with_error_message(message)
-    });
-    Ok(CreateAclsResponse::default().with_results(results.collect()))
+    let mut results = Vec::new();
+    for bindings in bindings.chunks(MAX_CHANGES_PER_WRITE) {
+        let created = admin.propose(|_| {
+            let mut batch = size_limited_write_batch();
+            for binding in bindings.iter().flatten() {
+                batch.push(&registers::set_register(&acls::register_name(binding), b""));
+            }
+            Ok((batch, ()))
+        });
+        let created = created.await;
+        results.extend(bindings.iter().map(|binding| {
+            let result = binding.as_ref().and(created.as_ref()).copied().map_err(Clone::clone);
+            let (error_code, message) = error_code_and_message(result);
+            AclCreationResult::default().with_error_code(error_code).with_error_message(message)
+        }));
+    }
+    Ok(CreateAclsResponse::default().with_results(results))
 }
 
 fn parse_binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {

@@ -2,19 +2,22 @@
 
 use std::collections::BTreeSet;
 
+use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::delete_acls_response::{
     DeleteAclsFilterResult, DeleteAclsMatchingAcl,
 };
 use kafka_protocol::messages::{DeleteAclsRequest, DeleteAclsResponse};
-use straum_engine::WriteBatch;
 
-use super::admin::{AdminOperation, MAX_TIMEOUT_MS};
+use super::admin::{AdminOperation, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_acls::authorize_acl_request;
-use super::to_wire_string;
-use crate::metadata::acl_binding::{AclBinding, AclBindingFilter};
+use super::{size_limited_write_batch, to_wire_string};
+use crate::metadata::acl_binding::{AclBinding, AclBindingFilter, normalize_host};
 use crate::metadata::{acls, registers};
+
+/// The maximum number of bindings that a request deletes. Kafka allows 10,000.
+const MAX_DELETED_BINDINGS: usize = 2_000;
 
 pub(crate) async fn handle(
     call: ApiCall,
@@ -24,12 +27,12 @@ pub(crate) async fn handle(
     let filters: Vec<_> = request.filters.iter().map(to_acl_filter).collect();
     let deleted = admin.propose(|image| {
         authorize_acl_request(&call.context.authorizer(image))?;
-        let (mut batch, mut deleted) = (WriteBatch::default(), BTreeSet::new());
+        check_change_count(filters.len())?;
+        let (mut batch, mut deleted) = (size_limited_write_batch(), BTreeSet::new());
         let results = filters.iter().map(|filter| {
-            let matching = image
-                .acls()
-                .matching_bindings(filter)
-                .filter(|(binding, _)| deleted.insert(*binding));
+            let matching = image.acls().matching_bindings(filter).filter(|(binding, _)| {
+                deleted.len() <= MAX_DELETED_BINDINGS && deleted.insert(*binding)
+            });
             let matching = matching.map(|(binding, version)| {
                 let register = acls::register_name(binding);
                 batch.require_version(&register, version);
@@ -39,6 +42,12 @@ pub(crate) async fn handle(
             DeleteAclsFilterResult::default().with_matching_acls(matching.collect())
         });
         let results = results.collect();
+        if deleted.len() > MAX_DELETED_BINDINGS {
+            let reason = format!(
+                "the filters match more than {MAX_DELETED_BINDINGS} ACLs: use narrower filters"
+            );
+            return Err((ResponseError::InvalidRequest, reason));
+        }
         Ok((batch, results))
     });
     let results = deleted.await.unwrap_or_else(|(error, reason)| {
@@ -54,7 +63,7 @@ fn to_acl_filter(requested: &DeleteAclsFilter) -> AclBindingFilter {
         pattern_type: requested.pattern_type_filter,
         name: requested.resource_name_filter.clone(),
         principal: requested.principal_filter.clone(),
-        host: requested.host_filter.clone(),
+        host: requested.host_filter.as_deref().map(|host| normalize_host(host).into()),
         operation: requested.operation,
         permission: requested.permission_type,
     }

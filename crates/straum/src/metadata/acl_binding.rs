@@ -160,7 +160,7 @@ pub struct AclBindingFilter {
     pub name: Option<StrBytes>,
     /// The principal; `None` for any.
     pub principal: Option<StrBytes>,
-    /// The host; `None` for any.
+    /// The [normalized](normalize_host) host; `None` for any.
     pub host: Option<StrBytes>,
     /// An [`Operation`], or 1 for any.
     pub operation: i8,
@@ -182,13 +182,12 @@ impl AclBindingFilter {
                 self.pattern_type == MATCH && name.starts_with(&resources.name)
             }
         };
-        let host_filter = self.host.as_deref().map(normalize_host);
         matches_code(self.resource_type, resources.resource as i8)
             && (self.pattern_type == MATCH
                 || matches_code(self.pattern_type, resources.pattern as i8))
             && self.name.as_ref().is_none_or(matches_name)
             && matches_text(&self.principal, &entry.principal)
-            && host_filter.is_none_or(|filter| filter == entry.host)
+            && matches_text(&self.host, &entry.host)
             && matches_code(self.operation, entry.operation as i8)
             && matches_code(self.permission, entry.permission as i8)
     }
