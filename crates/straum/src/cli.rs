@@ -1,5 +1,6 @@
 //! The command line of the `straum` binary. Each subcommand has a module.
 
+mod allocator;
 mod config_options;
 mod doctor;
 mod error;

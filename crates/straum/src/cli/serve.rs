@@ -19,7 +19,7 @@ use tracing::{error, info, warn};
 use super::error::ServeError;
 use super::listeners::{self, BoundListener};
 use super::settings::Settings;
-use super::{jwks, logging, users};
+use super::{allocator, jwks, logging, users};
 use crate::api::server::ServerState;
 use crate::auth::oauth::OauthValidator;
 use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
@@ -61,6 +61,7 @@ const MAX_START_ATTEMPTS: u32 = 5;
 
 /// Runs a broker until it receives SIGTERM or SIGINT, or fails.
 pub(super) fn run(settings: &Settings) -> ExitCode {
+    allocator::configure(settings.memory().total_bytes);
     let log_guard = logging::init(settings);
     info!(version = %env!("CARGO_PKG_VERSION"), "starting Straum");
     match start_and_serve(settings) {
@@ -95,7 +96,6 @@ fn restart() -> io::Error {
 
 fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     let memory = settings.memory();
-    raise_malloc_trim_threshold();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES + SPARE_BLOCKING_THREADS)
@@ -103,7 +103,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     let large_requests = tokio::runtime::Builder::new_multi_thread()
         .enable_time()
         .thread_name("large-requests")
-        .worker_threads(thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4)))
+        .worker_threads(thread::available_parallelism().map_or(2, |cores| (cores.get() / 4).max(2)))
         .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES)
         .build()?;
     let metrics = Metrics::default();
@@ -137,13 +137,6 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
         }
         error => error,
     })
-}
-
-/// Makes glibc reuse request buffers. By default it returns about half of them to the kernel, and
-/// faulting them back in costs a fifth of the CPU time. The trim threshold is twice the largest
-/// block freed so far (`mallopt(3)`, "dynamic mmap threshold").
-fn raise_malloc_trim_threshold() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(4 * 1024 * 1024)));
 }
 
 /// Logs the memory budget, and returns how many of the requested connections fit within it.
