@@ -262,8 +262,15 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let mut revoked: BoxFuture<'_, ()> = Box::pin(pending());
         loop {
             let deadline = session.authentication_deadline();
+            let next = async {
+                if deadline.is_none() && !self.buffer_at_least(4, server).await? {
+                    return Ok(false);
+                }
+                // Boxed, so that an idle connection does not pay for the size of the future.
+                Box::pin(self.dispatch_next(server, session, queue)).await
+            };
             tokio::select! {
-                is_open = self.dispatch_next(server, session, queue) => if !is_open? { return Ok(()) },
+                is_open = next => if !is_open? { return Ok(()) },
                 () = &mut revoked => return Err(ConnectionError::Revoked),
                 // A client can also stall its own requests by not reading responses.
                 () = wait_for_deadline(deadline) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
@@ -285,7 +292,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let frame = if is_unauthenticated {
             Box::pin(self.read_unauthenticated_frame(server, session)).await?
         } else {
-            self.read_authenticated_frame(server, session).await?
+            Some(self.read_authenticated_frame(server, session).await?)
         };
         let Some((frame, memory)) = frame else { return Ok(false) };
         server.metrics.record_bytes_received(frame.len() + 4);
@@ -347,16 +354,12 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         Ok(frame)
     }
 
-    /// Reads the next frame on an authenticated connection, and reserves its memory. Returns `None`
-    /// at end of stream.
+    /// Reads a frame whose length is in the buffer, and reserves its memory.
     async fn read_authenticated_frame(
         &mut self,
         server: &ServerState,
         session: &Session,
-    ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
-        if !self.buffer_at_least(4, server).await? {
-            return Ok(None);
-        }
+    ) -> Result<(Bytes, Reservation), ConnectionError> {
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
         let mute = &session.producer_history.mute;
         if mute.until().is_some() {
@@ -382,7 +385,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
             }
             self.reserve_frame(length).await?
         };
-        Ok(Some((self.read_body(length).await?, memory)))
+        Ok((self.read_body(length).await?, memory))
     }
 
     /// Reads until the buffer has `bytes` bytes. Returns `false` at end of stream.
@@ -458,18 +461,7 @@ async fn write_responses(
         let Some(next) = writer.flush_while_waiting(pin!(in_flight.recv())).await? else {
             break;
         };
-        let PendingRequest { request, received_at, session_expires_at } = *next;
-        if session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
-            return Err(ConnectionError::Revoked); // An expired session's request must not start.
-        }
-        let scope = Arc::clone(&request.scope);
-        let Some(response) = writer.flush_while_waiting(pin!(request.respond(server))).await??
-        else {
-            continue;
-        };
-        server.metrics.record_response(scope.api_key, received_at.elapsed());
-        server.metrics.record_bytes_sent(response.size_bytes);
-        writer.write_response(response, scope, server).await?;
+        Box::pin(writer.respond(*next, server)).await?; // Boxed like `dispatch_next`.
     }
     writer.flush_buffer().await?;
     Ok(writer.output.shutdown().await?)
@@ -497,6 +489,22 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
         }
         self.flush_buffer().await?;
         Ok(future.await)
+    }
+
+    async fn respond(
+        &mut self,
+        PendingRequest { request, received_at, session_expires_at }: PendingRequest,
+        server: &ServerState,
+    ) -> Result<(), ConnectionError> {
+        if session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
+            return Err(ConnectionError::Revoked); // An expired session's request must not start.
+        }
+        let scope = Arc::clone(&request.scope);
+        let response = self.flush_while_waiting(pin!(request.respond(server))).await??;
+        let Some(response) = response else { return Ok(()) };
+        server.metrics.record_response(scope.api_key, received_at.elapsed());
+        server.metrics.record_bytes_sent(response.size_bytes);
+        self.write_response(response, scope, server).await
     }
 
     async fn write_response(
