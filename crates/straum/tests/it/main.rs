@@ -35,6 +35,7 @@ mod injected_bugs;
 mod known_broker_bugs;
 mod large_responses;
 mod malformed_requests;
+mod memory_budget;
 mod oauth;
 mod object_storage;
 mod peer_connections;

@@ -1,0 +1,190 @@
+//! A broker with the smallest memory budget, and clients that try to take all of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::{
+    DescribeConfigsRequest, FetchRequest, JoinGroupRequest, ListGroupsRequest, OffsetFetchRequest,
+};
+use straum::api::server::ServerState;
+use straum::broker::BrokerOptions;
+use straum::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
+use straum::protocol::compression::Codec;
+use straum_engine::Engine;
+use tokio::time::{sleep, timeout};
+
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, encode_frame, fetch_request, group_id, offset_commit_request,
+    produce_request, start_server, str_bytes, topic_name,
+};
+
+/// The timeout for what must not be blocked. The requests that could block it wait longer.
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+fn small_server() -> Arc<ServerState> {
+    let memory = MemoryShares::new(MIN_MEMORY_BYTES);
+    start_server(Engine::in_memory(), BrokerOptions { memory, ..BrokerOptions::default() }).0
+}
+
+fn batch_of(bytes: usize) -> Bytes {
+    batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(bytes))])
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(TIMEOUT, waiting).await.unwrap();
+}
+
+/// Sends bytes on a new connection, which then neither sends nor reads.
+fn send_and_stall(server: &Arc<ServerState>, user: &'static str, bytes: Bytes) {
+    let mut client = Client::authenticated_as(server, user);
+    tokio::spawn(async move {
+        client.send_ignoring_errors(&bytes).await;
+        std::future::pending::<()>().await;
+    });
+}
+
+#[tokio::test]
+async fn stalled_clients_stay_within_budget_and_make_room_for_others() {
+    let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
+    let long_poll = encode_frame(&long_poll.with_max_bytes(9), 11, 1);
+    let produce = encode_frame(&produce_request("t", vec![(0, batch_of(900_000))]), 9, 1);
+    let mut fetch = fetch_request("t", &[0], 0).with_max_bytes(i32::MAX);
+    fetch.topics[0].partitions[0].partition_max_bytes = i32::MAX;
+    let stalls = [
+        ("half a request", produce[..500_000].to_vec()),
+        ("a request behind a long poll", [&long_poll[..], &produce[..]].concat()),
+        ("unread responses", encode_frame(&fetch, 11, 1).repeat(5)),
+    ];
+    for (name, bytes) in stalls {
+        let (server, bytes) = (small_server(), Bytes::from(bytes));
+        let (memory, mut light) = (&server.limits.memory, Client::new(&server));
+        for _ in 0..4 {
+            light.produce("t", batch_of(900_000)).await;
+        }
+        (0..40).for_each(|_| send_and_stall(&server, "User:heavy", bytes.clone()));
+        wait_until(|| memory.has_waiters()).await;
+        assert!(memory.usage().used_bytes <= memory.capacity_bytes(), "{name}");
+        let large = produce_request("t", vec![(0, batch_of(900_000)); 5]);
+        let produced = timeout(TIMEOUT, light.call(&large, 9)).await.expect(name);
+        assert_eq!(produced.responses[0].partition_responses[4].error_code, 0, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn fetches_shrink_while_memory_is_scarce() {
+    let server = small_server();
+    let mut client = Client::new(&server);
+    for _ in 0..100 {
+        client.produce("t", batch_of(10_000)).await;
+    }
+    let plenty_bytes = client.fetch("t", 0).await.2.len();
+    let hog = server.limits.memory.open_account("hog".into(), 1).empty_reservation();
+    hog.resize(server.limits.memory.capacity_bytes() - 500_000);
+    let scarce_bytes = client.fetch("t", 0).await.2.len();
+    assert!(
+        (10_000..plenty_bytes / 10).contains(&scarce_bytes),
+        "{scarce_bytes} of {plenty_bytes}"
+    );
+}
+
+#[tokio::test]
+async fn member_that_waits_for_rebalance_holds_no_request_memory() {
+    let server = small_server();
+    let join = |metadata_bytes| {
+        let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
+        JoinGroupRequest::default()
+            .with_group_id(group_id("g"))
+            .with_session_timeout_ms(60_000)
+            .with_rebalance_timeout_ms(60_000)
+            .with_protocol_type(str_bytes("consumer"))
+            .with_protocols(vec![protocol.with_metadata(vec![0; metadata_bytes].into())])
+    };
+    let mut busy = Client::new(&server);
+    assert_eq!(busy.call(&join(0), 2).await.error_code, 0);
+    send_and_stall(&server, "User:member", encode_frame(&join(500_000), 2, 1).freeze());
+    let members = |broker: &straum::broker::Broker| {
+        broker.coordinator().groups().get(&group_id("g")).map(|group| group.member_count())
+    };
+    while server.broker.read(members).await.unwrap() != Some(2) {}
+    wait_until(|| server.limits.memory.usage().used_bytes < 50_000).await;
+}
+
+#[tokio::test]
+async fn request_that_cannot_fit_closes_only_its_connection() {
+    let server = small_server();
+    let frame_bytes = server.limits.memory.max_frame_bytes();
+    let oversized = produce_request("t", vec![(0, vec![0; frame_bytes].into())]);
+    assert!(Client::new(&server).try_call(&oversized, 9).await.is_none());
+    let resources = vec![DescribeConfigsResource::default(); 20_000];
+    let many_elements = DescribeConfigsRequest::default().with_resources(resources);
+    assert!(Client::new(&server).try_call(&many_elements, 4).await.is_none());
+    assert_eq!(Client::new(&server).produce("t", batch_of(1)).await.error_code, 0);
+    wait_until(|| server.limits.memory.usage().used_bytes == 0).await;
+}
+
+#[tokio::test]
+async fn decompression_takes_more_memory_as_needed_up_to_the_limit() {
+    let mut client = Client::new(&small_server());
+    for (bytes, error) in [(2_000_000, 0), (6_000_000, ResponseError::MessageTooLarge.code())] {
+        let plain = batch_of(bytes);
+        for codec in [Codec::Snappy, Codec::Zstd] {
+            let compressed = codec.recompress(&plain, &plain[61..]).unwrap();
+            let produced = client.produce("t", compressed.into()).await;
+            assert_eq!(produced.error_code, error, "{bytes} bytes of {codec:?}");
+        }
+    }
+}
+
+/// Each of these requests takes several jobs.
+#[tokio::test]
+async fn large_requests_are_complete_and_in_order() {
+    const COUNT: i32 = 2_500;
+    let server = small_server();
+    let mut client = Client::new(&server);
+    client.create_topic("t", COUNT, &[]).await;
+    let partitions: Vec<_> = (0..COUNT).collect();
+    let mut waiting = Client::new(&server);
+    let long_poll = fetch_request("t", &partitions, 0).with_min_bytes(1).with_max_wait_ms(60_000);
+    let (woken, _) = tokio::join!(timeout(TIMEOUT, waiting.call(&long_poll, 11)), async {
+        while server.broker.read(|broker| broker.delayed_fetches().is_empty()).await.unwrap() {}
+        client.produce("t", batch_of(1)).await
+    });
+    let woken = woken.unwrap().responses.remove(0).partitions;
+    assert!(woken.iter().map(|partition| partition.partition_index).eq(0..COUNT));
+    assert_eq!(woken[0].high_watermark, 1);
+
+    let produced = client.call(&produce_request("t", vec![(1, batch_of(1)); 2_500]), 9).await;
+    let [topic] = &produced.responses[..] else { panic!("the topic is not listed once") };
+    assert!(topic.partition_responses.iter().map(|partition| partition.base_offset).eq(0..2_500));
+
+    let mut commit = offset_commit_request("g", 7);
+    let committed = commit.topics[0].partitions[0].clone();
+    commit.topics[0].partitions =
+        (0..COUNT).map(|index| committed.clone().with_partition_index(index)).collect();
+    client.call(&commit, 8).await;
+    let twice = OffsetFetchRequestTopic::default()
+        .with_name(topic_name("t"))
+        .with_partition_indexes(partitions.repeat(2));
+    for topics in [None, Some(vec![twice])] {
+        let request =
+            OffsetFetchRequest::default().with_group_id(group_id("g")).with_topics(topics);
+        let fetched = client.call(&request, 7).await;
+        let [topic] = &fetched.topics[..] else { panic!("the topic is not listed once") };
+        assert_eq!(topic.partitions.iter().filter(|it| it.committed_offset == 7).count(), 2_500);
+    }
+
+    for group in 0..40 {
+        client.call(&offset_commit_request(&format!("{group:020000}"), 1), 8).await;
+    }
+    assert_eq!(client.call(&ListGroupsRequest::default(), 4).await.groups.len(), 41);
+}
