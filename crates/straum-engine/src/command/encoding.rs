@@ -432,7 +432,7 @@ mod tests {
 
     #[test]
     fn invalid_kind_count_flag_or_mode_is_rejected() {
-        let unknown_kinds = [0, CONDITIONS, 18, 255].map(|kind| vec![kind, 1, b'k', 1, b'm']);
+        let unknown_kinds = [0, CONDITIONS, 20, 255].map(|kind| vec![kind, 1, b'k', 1, b'm']);
         let no_offsets = vec![APPEND, 1, b'k', 0, 0, 1, b'm'];
         let unknown_flag = vec![APPEND, 1, b'k', 16, 1, 1, b'm'];
         let unknown_mode = vec![COMMIT_OFFSET, 1, b'g', 1, b'k', 2, 7, 0];
