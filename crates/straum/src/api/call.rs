@@ -15,6 +15,7 @@ use straum_engine::StoredPayload;
 use tokio::time::timeout;
 
 use crate::api::in_flight::MAX_SMALL_ELEMENTS;
+use crate::api::offset_slices::{OffsetsRequest, write_in_slices};
 use crate::api::server::ServerState;
 use crate::api::session::ProducerHistory;
 use crate::api::slices::Weighed;
@@ -31,10 +32,6 @@ use crate::metadata::nodes::Node;
 /// How long a group request waits for the journal, as in Kafka (`offsets.commit.timeout.ms`).
 /// Waiting longer would delay the heartbeats queued behind it on the connection.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The maximum number of partitions in a request that commits or deletes offsets, which is atomic
-/// and takes one job. Kafka allows about as many: they must fit a record batch of 1 MiB.
-const MAX_OFFSETS_PER_WRITE: usize = 10_000;
 
 /// Request metadata from the header and the connection.
 #[derive(Clone, Debug)]
@@ -423,20 +420,18 @@ impl ApiCall {
     }
 
     /// Runs a handler that commits or deletes offsets in the group coordinator.
-    pub fn run_coordinator_write<Q: CoordinatorRequest>(
+    pub(super) fn run_coordinator_write<Q: OffsetsRequest>(
         &self,
         handler: GroupHandler<Q, ResponseAfterWrite<Q::Response>>,
     ) -> HandlerFuture<'_> {
         self.run_after_earlier_responses(move |call, request: Q| async move {
-            if request.partitions().nth(MAX_OFFSETS_PER_WRITE).is_some() {
-                let response = request.error_response(ResponseError::InvalidCommitOffsetSize);
-                return call.encode_response(response).await;
-            }
-            let request = Arc::new(request);
-            let written = async { call.invoke_coordinator(&request, handler).await?.await };
-            let response = with_coordinator_timeout(written).await;
-            call.encode_response(response.unwrap_or_else(|error| request.error_response(error)))
-                .await
+            let call = &call;
+            let response = write_in_slices(request, |slice| {
+                with_coordinator_timeout(async move {
+                    call.invoke_coordinator(&slice, handler).await?.await
+                })
+            });
+            call.encode_response(response.await).await
         })
     }
 

@@ -1,5 +1,5 @@
 //! `OffsetCommit`: commits offsets, which are durable before the response is sent. All partitions
-//! that pass validation are committed atomically.
+//! of a slice that pass validation are committed atomically.
 
 use std::iter;
 use std::sync::Arc;

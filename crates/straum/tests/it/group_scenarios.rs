@@ -282,7 +282,21 @@ async fn offsets_of_many_partitions_are_committed_and_deleted_in_several_jobs() 
     assert_eq!(failed.collect::<Vec<_>>(), [(1, vec![0]), (2_501, vec![2_500]), (0, vec![])]);
     assert_eq!(committed_offsets(&mut client).await.len(), 2_500);
 
-    let ids = ["none", "g", "g", "other"].map(group_id);
+    let long_id = commit.clone().with_group_id(group_id(&"g".repeat(30_000)));
+    let rejected = client.call(&long_id, 9).await.topics.remove(1).partitions;
+    assert!(rejected.iter().all(|it| it.error_code == code(InvalidCommitOffsetSize)));
+
+    // The first slice deletes the last offset, and with it the group.
+    let one = commit.with_group_id(group_id("one")).with_topics(vec![topic("t", 1)]);
+    client.call(&one, 9).await;
+    let partition = |index| OffsetDeleteRequestPartition::default().with_partition_index(index);
+    let all = OffsetDeleteRequestTopic::default().with_name(topic_name("t"));
+    let all = vec![all.with_partitions((0..2_500).map(partition).collect())];
+    let delete = OffsetDeleteRequest::default().with_group_id(group_id("one")).with_topics(all);
+    let deleted = client.call(&delete, 0).await.topics.remove(0).partitions;
+    assert_eq!(deleted.iter().filter(|partition| partition.error_code == 0).count(), 2_500);
+
+    let ids = ["none", "g", "g", "one"].map(group_id);
     let deleted =
         client.call(&DeleteGroupsRequest::default().with_groups_names(ids.into()), 2).await;
     let codes: Vec<_> = deleted.results.iter().map(|result| result.error_code).collect();
