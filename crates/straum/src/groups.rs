@@ -126,6 +126,8 @@ pub trait Group {
     fn next_deadline_ms(&self) -> u64;
     /// Returns the memory of the members and their registers, in bytes.
     fn memory_bytes(&self) -> usize;
+    /// Returns the memory of the members' registers as last written, in bytes.
+    fn register_bytes(&self) -> usize;
     /// Returns the group in its stored form.
     fn to_stored(&self) -> StoredGroup;
     /// Takes the changes of the members' registers. Names are relative to the group's register.

@@ -1,6 +1,5 @@
 //! `ConsumerGroupDescribe`: describes groups that use the consumer protocol (KIP-848).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
@@ -11,6 +10,7 @@ use kafka_protocol::messages::{
 
 use super::{distinct, to_wire_string};
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
+use crate::api::slices::Owning;
 use crate::auth::authorizer::Authorizer;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
@@ -21,47 +21,54 @@ pub(crate) async fn handle(
     request: Arc<ConsumerGroupDescribeRequest>,
 ) -> Result<ConsumerGroupDescribeResponse, GroupReadError> {
     let ids = distinct(request.group_ids.iter().cloned());
-    let describe = move |coordinator: &mut CoordinatorContext<'_>,
-                         context: &RequestContext,
-                         id: &GroupId|
-          -> Result<_, ResponseError> {
+    let snapshot = |coordinator: &mut CoordinatorContext<'_>,
+                    context: &RequestContext,
+                    id: &GroupId|
+     -> Result<_, ResponseError> {
         context.authorizer(coordinator.broker().image()).authorize_group(id)?;
-        let group = coordinator.group(id)?;
-        let authorizer = context.authorizer(group.image);
-        let described = match group.groups.get(id) {
-            Some(AnyGroup::Consumer(consumer_group)) => {
-                authorize_topics(consumer_group.describe(group.image), &authorizer)
-            }
-            // Clients then fall back to `DescribeGroups`.
-            _ => DescribedGroup::default()
-                .with_error_code(ResponseError::GroupIdNotFound.code())
-                .with_error_message(Some(to_wire_string(
-                    "the group does not exist or is not a consumer group",
-                ))),
-        };
-        if !request.include_authorized_operations || described.error_code != 0 {
-            return Ok(described);
+        match coordinator.group(id)?.groups.get(id) {
+            Some(AnyGroup::Consumer(group)) => Ok(Box::new(group.snapshot())),
+            _ => Err(ResponseError::GroupIdNotFound), // Clients then fall back to `DescribeGroups`.
         }
-        Ok(described
-            .with_authorized_operations(authorizer.authorized_operations(Resource::Group(id))))
     };
-    let groups = call.read_each_in_coordinator(ids, move |coordinator, context, id| {
-        let failed = |error: ResponseError| DescribedGroup::default().with_error_code(error.code());
-        describe(coordinator, context, id).unwrap_or_else(failed).with_group_id(id.clone())
+    let snapshots = call.read_each_in_coordinator(ids, move |coordinator, context, id| {
+        let snapshot = snapshot(coordinator, context, id);
+        let bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.memory_bytes());
+        Owning((id.clone(), snapshot), 2 * size_of::<DescribedGroup>() + bytes)
     });
-    Ok(ConsumerGroupDescribeResponse::default().with_groups(groups.await?))
+    let (snapshots, image) = (snapshots.await?, call.server.broker.image());
+    tokio::task::yield_now().await; // A large request moves to its runtime here.
+    let mut groups = Vec::with_capacity(snapshots.len());
+    for Owning((id, snapshot), _) in snapshots {
+        call.reserve(snapshot.as_ref().map_or(0, |it| it.description_bytes(&image))).await?;
+        let authorizer = call.context.authorizer(&image);
+        let mut described = match snapshot {
+            Ok(snapshot) => authorize_topics(snapshot.describe(&image), &authorizer),
+            Err(error) => {
+                let reason = "the group does not exist or is not a consumer group";
+                let message = (error == ResponseError::GroupIdNotFound).then_some(reason.into());
+                DescribedGroup::default().with_error_code(error.code()).with_error_message(message)
+            }
+        };
+        if request.include_authorized_operations && described.error_code == 0 {
+            described.authorized_operations =
+                authorizer.authorized_operations(Resource::Group(&id));
+        }
+        groups.push(described.with_group_id(id));
+    }
+    Ok(ConsumerGroupDescribeResponse::default().with_groups(groups))
 }
 
 /// Returns the description, or an error entry if a member uses a topic that the client is not
 /// authorized to describe.
 fn authorize_topics(described: DescribedGroup, authorizer: &Authorizer<'_>) -> DescribedGroup {
-    let names = described.members.iter().flat_map(|member| {
+    let mut names = described.members.iter().flat_map(|member| {
         let assignments = [&member.assignment, &member.target_assignment];
         let assigned = assignments.into_iter().flat_map(|assignment| &assignment.topic_partitions);
         member.subscribed_topic_names.iter().chain(assigned.map(|topic| &topic.topic_name))
     });
-    let names: BTreeSet<_> = names.collect();
-    let permission = names.into_iter().try_for_each(|name| authorizer.authorize_topic(name));
+    let permission = names.try_for_each(|name| authorizer.authorize_topic(name));
+    drop(names);
     match permission {
         Ok(()) => described,
         Err(error) => DescribedGroup::default().with_error_code(error.code()).with_error_message(

@@ -628,6 +628,10 @@ impl Group for ClassicGroup {
         self.members.memory_bytes() + self.pending_member_ids.len() * PENDING_MEMBER_BYTES
     }
 
+    fn register_bytes(&self) -> usize {
+        self.members.register_bytes()
+    }
+
     fn to_stored(&self) -> StoredGroup {
         StoredGroup {
             generation: self.generation,

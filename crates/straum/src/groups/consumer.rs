@@ -4,6 +4,7 @@
 //! rebalance.
 
 mod classic_members;
+pub mod description;
 mod member;
 mod target;
 
@@ -11,12 +12,9 @@ use std::mem;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::consumer_group_describe_response as described;
 use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
-use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicName,
-};
+use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
@@ -25,7 +23,7 @@ use super::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames};
 use super::member::{MemberInfo, Members};
 use super::memory::{Allowance, allocated_bytes};
 use super::partitions::{PartitionId, PartitionSet};
-use super::stored::{StoredGroup, StoredMember, to_str_bytes};
+use super::stored::{StoredGroup, StoredMember};
 use super::{ClientInfo, Group, OffsetCommitter, copy_str};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::patterns;
@@ -369,44 +367,6 @@ impl ConsumerGroup {
     pub(super) fn max_member_epoch(&self) -> i32 {
         self.members.iter().map(|member| member.state.epoch).max().unwrap_or(self.epoch)
     }
-
-    /// Describes the group for `ConsumerGroupDescribe`. The group id is left unset.
-    pub fn describe(&self, image: &MetadataImage) -> described::DescribedGroup {
-        let assignment = |partitions: &PartitionSet| {
-            let describe_topic = |id, numbers| {
-                let name = image.topic_by_id(id).map_or("", |topic| &topic.name);
-                described::TopicPartitions::default()
-                    .with_topic_id(id)
-                    .with_topic_name(TopicName(to_str_bytes(name)))
-                    .with_partitions(numbers)
-            };
-            described::Assignment::default()
-                .with_topic_partitions(partitions.by_topic(describe_topic))
-        };
-        let members = self.members.iter().map(|member| {
-            let (info, state) = (member.info(), &member.state);
-            let names = info.topic_names.iter().map(|name| TopicName(to_str_bytes(name)));
-            let pattern = (!info.pattern.is_empty()).then(|| info.pattern.clone());
-            described::Member::default()
-                .with_member_id(info.id.clone())
-                .with_instance_id(info.instance_id.clone())
-                .with_rack_id(info.rack_id.clone())
-                .with_member_epoch(state.epoch)
-                .with_client_id(info.client.id.clone())
-                .with_client_host(info.client.host.clone())
-                .with_subscribed_topic_names(names.collect())
-                .with_subscribed_topic_regex(pattern)
-                .with_assignment(assignment(&state.assigned))
-                .with_target_assignment(assignment(&state.target))
-                .with_member_type(i8::from(!info.is_classic()))
-        });
-        described::DescribedGroup::default()
-            .with_group_state(StrBytes::from_static_str(self.state()))
-            .with_group_epoch(self.epoch)
-            .with_assignment_epoch(self.epoch)
-            .with_assignor_name(StrBytes::from_static_str(self.assignor.name()))
-            .with_members(members.collect())
-    }
 }
 
 impl Group for ConsumerGroup {
@@ -441,6 +401,10 @@ impl Group for ConsumerGroup {
 
     fn memory_bytes(&self) -> usize {
         self.members.memory_bytes() + allocated_bytes(size_of_val(&*self.target.topics))
+    }
+
+    fn register_bytes(&self) -> usize {
+        self.members.register_bytes()
     }
 
     fn to_stored(&self) -> StoredGroup {

@@ -5,7 +5,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::{ConsumerProtocolAssignment, TopicName};
-use kafka_protocol::protocol::Encodable;
+use kafka_protocol::protocol::{Encodable, StrBytes};
 
 use super::partitions::{PartitionRange, PartitionSet};
 use crate::metadata::image::MetadataImage;
@@ -35,6 +35,14 @@ impl TopicNames {
     /// Compares like `==`, but in constant time if one is a clone of the other.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         std::ptr::eq(&raw const *self.0, &raw const *other.0) || self == other
+    }
+
+    /// Returns the names without copying their text.
+    pub(super) fn to_vec(&self) -> Vec<TopicName> {
+        let mut names = Vec::with_capacity(self.iter().count());
+        let slices = self.iter().map(|name| self.0.slice_ref(name.as_bytes()));
+        names.extend(slices.filter_map(|name| StrBytes::from_utf8(name).ok()).map(TopicName));
+        names
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &str> {

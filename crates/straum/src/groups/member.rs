@@ -14,7 +14,8 @@ use super::assignor::Assignor;
 use super::consumer_protocol::{TopicNames, read_subscription};
 use super::memory::{Allowance, Growth, allocated_bytes};
 use super::stored::{
-    ASSIGNMENT_SUFFIX, REGISTER_BYTES, Reader, StoredMember, put_bytes, put_optional,
+    ASSIGNMENT_SUFFIX, EMPTY_REGISTER_BYTES, REGISTER_BYTES, Reader, StoredMember, put_bytes,
+    put_optional,
 };
 use super::{ClientInfo, MAX_MEMBERS, copy_str};
 use crate::convert::lossless_cast;
@@ -192,14 +193,20 @@ pub(super) trait MemberState: Default {
 /// Whether a register is up to date.
 #[derive(Clone, Copy, Debug, Default)]
 struct SavedValue {
-    /// The hash of the value as last written; 0 if there is none, and 1 if it is not known.
+    /// The hash of the value as last written, or 0 if it is not known.
     hash: u64,
+    /// The memory of the register, in bytes; 0 if it does not exist.
+    bytes: u32,
     may_have_changed: bool,
 }
 
 impl SavedValue {
     fn new(value: &[u8]) -> Self {
-        Self { hash: SipHasher13::new().hash(value), may_have_changed: false }
+        Self { hash: SipHasher13::new().hash(value), ..Self::without_hash(value) }
+    }
+
+    fn without_hash(value: &[u8]) -> Self {
+        Self { bytes: lossless_cast(EMPTY_REGISTER_BYTES + value.len()), ..Self::default() }
     }
 
     /// Returns the value if it must be written.
@@ -246,7 +253,7 @@ impl<S: MemberState> Member<S> {
             last_seen_ms: now_ms,
             state,
             saved_info: self.saved_info,
-            saved_assignment: SavedValue { hash: 0, may_have_changed: true },
+            saved_assignment: SavedValue { may_have_changed: true, ..self.saved_assignment },
         }
     }
 }
@@ -282,7 +289,7 @@ impl<S: MemberState> Members<S> {
                 last_seen_ms: now_ms,
                 state: S::decode(assignment, &info, now_ms)?,
                 info,
-                saved_info: SavedValue { hash: 1, may_have_changed: false },
+                saved_info: SavedValue::without_hash(value),
                 saved_assignment: SavedValue::new(assignment),
             });
         }
@@ -411,7 +418,7 @@ impl<S: MemberState> Members<S> {
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut Member<S>) -> bool) -> bool {
         let previous_count = self.len();
         let removed = self.sorted.extract_if(.., |member| !keep(member));
-        let saved = removed.filter(|member| member.saved_info.hash != 0);
+        let saved = removed.filter(|member| member.saved_info.bytes > 0);
         self.removed.extend(saved.map(|member| member.serial));
         self.sorted.shrink_to_fit();
         self.len() < previous_count
@@ -458,6 +465,11 @@ impl<S: MemberState> Members<S> {
     pub(super) fn memory_bytes(&self) -> usize {
         let members = self.iter().map(|member| member.info_bytes + member.state.memory_bytes());
         self.len() * Self::MEMBER_BYTES + members.sum::<usize>()
+    }
+
+    pub(super) fn register_bytes(&self) -> usize {
+        let bytes = |member: &Member<S>| member.saved_info.bytes + member.saved_assignment.bytes;
+        self.iter().map(|member| bytes(member) as usize).sum()
     }
 
     /// Takes the changes of the members' registers. Names are relative to the group's register.

@@ -24,8 +24,11 @@ use super::partitions::{PartitionRange, PartitionSet};
 use crate::convert::lossless_cast;
 use crate::metadata::shards::Shard;
 
-/// The memory of a register in the engine, with its name and its fixed-size fields, in bytes.
-pub(super) const REGISTER_BYTES: usize = 200;
+/// The memory of a register in the engine, with its name but without its value, in bytes.
+pub(super) const EMPTY_REGISTER_BYTES: usize = 140;
+
+/// The memory of a register with the fixed-size fields of its value, in bytes.
+pub(super) const REGISTER_BYTES: usize = EMPTY_REGISTER_BYTES + 60;
 
 /// The suffix of the register that holds a member's assignment.
 pub(super) const ASSIGNMENT_SUFFIX: &str = "/a";

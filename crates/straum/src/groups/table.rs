@@ -46,6 +46,8 @@ struct TrackedGroup {
     /// Who is charged for the group: the tenant of the client that joined it when it was empty.
     tenant: StrBytes,
     memory_bytes: usize,
+    /// The part of `memory_bytes` that is in the engine.
+    register_bytes: usize,
     /// The group as last written to its register.
     stored: Option<StoredGroup>,
     /// The time of the next tick. It is never later than the group's next deadline.
@@ -64,6 +66,14 @@ impl TrackedGroup {
             [&*self.id, &protocol_type].map(|text| allocated_bytes(text.len()) + text.len());
         let shared = self.tenant.len() + protocol.len() + leader.len();
         GROUP_BYTES + stored.iter().sum::<usize>() + shared + self.group.memory_bytes()
+    }
+
+    /// Updates `register_bytes`, and a `total` that includes it.
+    fn measure_registers(&mut self, total: &mut usize) {
+        let own_bytes = self.stored.as_ref().map_or(0, |_| REGISTER_BYTES + self.id.len());
+        *total -= self.register_bytes;
+        self.register_bytes = own_bytes + self.group.register_bytes();
+        *total += self.register_bytes;
     }
 
     /// Records the changes of the group's registers.
@@ -110,6 +120,7 @@ pub struct Groups {
     /// The groups of unloaded shards, until ticks have dropped them.
     unloaded: Vec<GroupsById>,
     memory: GroupMemory,
+    register_bytes: usize,
     /// The groups that need a tick, by time and serial.
     deadlines: BTreeMap<(u64, u64), GroupId>,
     /// The groups that wait for the background assignor, by turn and serial.
@@ -132,6 +143,7 @@ impl Groups {
             shards: std::array::from_fn(|_| ShardGroups::default()),
             unloaded: Vec::new(),
             memory: GroupMemory::new(memory_bytes),
+            register_bytes: 0,
             deadlines: BTreeMap::new(),
             queue: BTreeMap::new(),
             current_turn: 0,
@@ -172,7 +184,9 @@ impl Groups {
         self.shards[shard.index()].is_restoring = true;
         let tracked = self.insert(id.clone(), group, tenant);
         (tracked.empty_since_ms, tracked.stored) = (stored.empty_since_ms, Some(stored));
-        let bytes = tracked.measure_bytes();
+        let (bytes, mut register_bytes) = (tracked.measure_bytes(), 0);
+        tracked.measure_registers(&mut register_bytes);
+        self.register_bytes += register_bytes;
         self.update_bookkeeping(shard, &id, now);
         Ok((1 + values.len()) * REGISTER_WORK + bytes / 16)
     }
@@ -192,6 +206,11 @@ impl Groups {
         &self.memory
     }
 
+    /// Returns the part of that memory that is in the engine's registers, in bytes.
+    pub fn register_bytes(&self) -> usize {
+        self.register_bytes
+    }
+
     fn insert(&mut self, id: GroupId, group: AnyGroup, tenant: StrBytes) -> &mut TrackedGroup {
         self.last_serial += 1;
         let tracked = TrackedGroup {
@@ -200,6 +219,7 @@ impl Groups {
             group,
             tenant,
             memory_bytes: 0,
+            register_bytes: 0,
             stored: None,
             deadline_ms: u64::MAX,
             turn: None,
@@ -210,7 +230,7 @@ impl Groups {
     }
 
     /// Modifies a group, creating it if it does not exist. `tenant` takes over an empty group if
-    /// `change` adds a member.
+    /// `change` makes it grow.
     pub(super) fn update_or_create<T>(
         &mut self,
         id: &GroupId,
@@ -231,7 +251,7 @@ impl Groups {
         let payer = if was_empty { &tenant } else { &tracked.tenant };
         let outcome =
             change(&mut tracked.group, self.memory.allowance(payer, tracked.memory_bytes));
-        if was_empty && tracked.group.has_members() {
+        if was_empty && tracked.measure_bytes() > tracked.memory_bytes {
             self.memory.recharge(&tracked.tenant, mem::take(&mut tracked.memory_bytes), 0);
             tracked.tenant = tenant;
         }
@@ -259,6 +279,7 @@ impl Groups {
         self.update_bookkeeping(shard, id, now);
         let Some(tracked) = self.shards[shard.index()].by_id.get_mut(id) else { return };
         tracked.save(shard, &mut self.unsaved);
+        tracked.measure_registers(&mut self.register_bytes);
         if tracked.stored.is_none() && tracked.group.next_deadline_ms() == u64::MAX {
             self.remove_if_empty(id); // No member has ever joined.
         }
@@ -294,6 +315,7 @@ impl Groups {
     /// Releases the memory charge, deadline and turn of a group that is dropped.
     fn release(&mut self, tracked: &TrackedGroup) {
         self.memory.recharge(&tracked.tenant, tracked.memory_bytes, 0);
+        self.register_bytes -= tracked.register_bytes;
         self.deadlines.remove(&(tracked.deadline_ms, tracked.serial));
         if let Some(turn) = tracked.turn {
             self.queue.remove(&(turn, tracked.serial));

@@ -295,6 +295,10 @@ fn loading_expiring_and_unloading_many_groups_take_several_steps() {
     });
     assert!(Shard::all().all(|shard| fixture.coordinator.loaded_shard(shard).is_some()));
     assert_eq!((fixture.save(), fixture.groups().memory().used_bytes()), (0, used_bytes));
+    let registers = fixture.engine.registers("group");
+    let stored_bytes: usize =
+        registers.map(|(name, _, value)| 100 + name.len() + value.len()).sum();
+    assert!(fixture.groups().register_bytes().abs_diff(stored_bytes) < stored_bytes / 10);
     assert!(fixture.groups().iter().map(|(id, _)| id).is_sorted());
     assert_eq!(fixture.groups().iter().count(), GROUPS);
 
@@ -310,5 +314,6 @@ fn loading_expiring_and_unloading_many_groups_take_several_steps() {
     fixture.save();
     assert_eq!(fixture.engine.registers("group").count(), 0);
     assert_eq!(fixture.groups().memory().used_bytes(), 0);
+    assert_eq!(fixture.groups().register_bytes(), 0);
     assert_eq!(fixture.coordinator.next_deadline_ms(), None);
 }

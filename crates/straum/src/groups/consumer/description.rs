@@ -1,0 +1,104 @@
+//! Describes a consumer group. The description can be many times larger than the group, so the
+//! broker's thread only takes a snapshot.
+
+use kafka_protocol::messages::TopicName;
+use kafka_protocol::messages::consumer_group_describe_response::{
+    Assignment, DescribedGroup, Member, TopicPartitions,
+};
+use kafka_protocol::protocol::StrBytes;
+
+use super::ConsumerGroup;
+use crate::groups::Group;
+use crate::groups::member::MemberInfo;
+use crate::groups::memory::allocated_bytes;
+use crate::groups::partitions::{PartitionRange, PartitionSet};
+use crate::groups::stored::to_str_bytes;
+use crate::metadata::image::MetadataImage;
+
+/// A consumer group as of one moment.
+#[derive(Debug)]
+pub struct GroupSnapshot {
+    /// The description without members.
+    group: DescribedGroup,
+    members: Vec<MemberSnapshot>,
+    memory_bytes: usize,
+}
+
+#[derive(Debug)]
+struct MemberSnapshot {
+    info: MemberInfo,
+    epoch: i32,
+    assigned: PartitionSet,
+    target: PartitionSet,
+}
+
+impl ConsumerGroup {
+    /// Takes a snapshot for `ConsumerGroupDescribe`.
+    pub fn snapshot(&self) -> GroupSnapshot {
+        let members = self.members.iter().map(|member| MemberSnapshot {
+            info: member.info().clone(),
+            epoch: member.state.epoch,
+            assigned: member.state.assigned.clone(),
+            target: member.state.target.clone(),
+        });
+        let group = DescribedGroup::default()
+            .with_group_state(StrBytes::from_static_str(self.state()))
+            .with_group_epoch(self.epoch)
+            .with_assignment_epoch(self.epoch)
+            .with_assignor_name(StrBytes::from_static_str(self.assignor.name()));
+        GroupSnapshot { group, members: members.collect(), memory_bytes: self.memory_bytes() }
+    }
+}
+
+impl GroupSnapshot {
+    /// Returns the memory that the snapshot may keep alive, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Returns the memory that [`describe`](Self::describe) allocates, in bytes.
+    pub fn description_bytes(&self, image: &MetadataImage) -> usize {
+        let range_bytes = |range: &PartitionRange| {
+            let name_bytes = image.topic_by_id(range.topic).map_or(0, |topic| topic.name.len());
+            let number_bytes = usize::from(range.end - range.start) * size_of::<i32>();
+            size_of::<TopicPartitions>()
+                + allocated_bytes(name_bytes)
+                + allocated_bytes(number_bytes)
+        };
+        let members = self.members.iter().map(|member| {
+            let ranges = member.assigned.ranges().iter().chain(member.target.ranges());
+            let name_bytes = member.info.topic_names.iter().count() * size_of::<TopicName>();
+            size_of::<Member>() + name_bytes + ranges.map(range_bytes).sum::<usize>()
+        });
+        members.sum()
+    }
+
+    /// Describes the group. The group id is left unset.
+    pub fn describe(self, image: &MetadataImage) -> DescribedGroup {
+        let assignment = |partitions: PartitionSet| {
+            Assignment::default().with_topic_partitions(partitions.by_topic(|id, numbers| {
+                let name = image.topic_by_id(id).map_or("", |topic| &topic.name);
+                TopicPartitions::default()
+                    .with_topic_id(id)
+                    .with_topic_name(TopicName(to_str_bytes(name)))
+                    .with_partitions(numbers)
+            }))
+        };
+        let members = self.members.into_iter().map(|member| {
+            let MemberSnapshot { info, epoch, assigned, target } = member;
+            Member::default()
+                .with_member_type(i8::from(!info.is_classic()))
+                .with_member_id(info.id)
+                .with_instance_id(info.instance_id)
+                .with_rack_id(info.rack_id)
+                .with_member_epoch(epoch)
+                .with_client_id(info.client.id)
+                .with_client_host(info.client.host)
+                .with_subscribed_topic_names(info.topic_names.to_vec())
+                .with_subscribed_topic_regex(Some(info.pattern).filter(|text| !text.is_empty()))
+                .with_assignment(assignment(assigned))
+                .with_target_assignment(assignment(target))
+        });
+        self.group.with_members(members.collect())
+    }
+}
