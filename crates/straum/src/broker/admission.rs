@@ -86,9 +86,11 @@ impl Admission {
 }
 
 impl Broker {
-    /// Returns the estimated memory of the engine's state and the metadata image, in bytes.
+    /// Returns the estimated memory of the engine's state and the metadata image, in bytes. The
+    /// registers of loaded groups count against the groups' share instead.
     pub fn state_bytes(&self) -> u64 {
-        self.engine().state_size().bytes + self.image.memory_bytes()
+        let group_bytes = self.coordinator.groups().register_bytes() as u64;
+        self.engine().state_size().bytes.saturating_sub(group_bytes) + self.image.memory_bytes()
     }
 
     /// Returns the limit of [`state_bytes`](Self::state_bytes): the state's share of `--memory`.

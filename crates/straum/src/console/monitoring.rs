@@ -31,6 +31,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of the parts in which `/metrics` is rendered, in bytes.
 const CHUNK_BYTES: usize = 32 * 1024;
 
+/// The number of open transactions that one job visits.
+const TRANSACTIONS_PER_JOB: usize = 1_000;
+
 /// Returns the monitoring routes. `listeners` is `Some` if the HTTP server is bound to loopback;
 /// `/metrics` then checks the `Host` header against their names.
 pub(super) fn routes(server: &Arc<ServerState>, listeners: Option<Vec<ListenerInfo>>) -> Router {
@@ -72,11 +75,12 @@ async fn handle_readyz(server: Arc<ServerState>) -> Response {
 
 /// Streams the metrics. All scrapes share `turn`, so that together they have one job at a time.
 async fn handle_metrics(server: Arc<ServerState>, turn: Arc<Mutex<()>>) -> Response {
-    let gauges = |broker: &Broker| render_transaction_gauges(broker) + &render_group_memory(broker);
     let broker_gauges = match server.broker.fresh_image() {
         Some(_) => {
             let _turn = turn.lock().await;
-            read_local(&server, gauges).await
+            let transactions = render_transaction_gauges(&server).await;
+            let groups = read_local(&server, render_group_memory).await;
+            transactions.zip(groups).map(|(transactions, groups)| transactions + &groups)
         }
         None => None, // Other brokers report the same partitions, with current values.
     };
@@ -158,21 +162,28 @@ fn render_group_memory(broker: &Broker) -> String {
 }
 
 /// Renders the count and maximum age of the open transactions that this broker coordinates.
-fn render_transaction_gauges(broker: &Broker) -> String {
-    let open = broker
-        .engine()
-        .open_transactions()
-        .filter(|(id, _)| broker.coordinated_shard(id).is_some());
-    let start_times_ms = open.filter_map(|(_, open)| open.started_at_ms);
-    let (count, oldest) = start_times_ms
-        .fold((0, u64::MAX), |(count, oldest), start_ms| (count + 1, oldest.min(start_ms)));
-    let seconds = broker.now().time_ms.saturating_sub(oldest) / 1_000;
-    format!(
+async fn render_transaction_gauges(server: &ServerState) -> Option<String> {
+    let (mut count, mut seconds, mut next) = (0, 0, Some(String::new()));
+    while let Some(first) = next {
+        let page = read_local(server, move |broker| {
+            let mut open = broker.engine().open_transactions_from(&first);
+            let page = open.by_ref().take(TRANSACTIONS_PER_JOB);
+            let own = page.filter(|(id, _)| broker.coordinated_shard(id).is_some());
+            let start_times_ms = own.filter_map(|(_, open)| open.started_at_ms);
+            let ages_ms: Vec<_> =
+                start_times_ms.map(|at_ms| broker.now().time_ms.saturating_sub(at_ms)).collect();
+            (ages_ms, open.next().map(|(id, _)| id.to_owned()))
+        });
+        let (ages_ms, rest) = page.await?;
+        (count, next) = (count + ages_ms.len(), rest);
+        seconds = ages_ms.iter().map(|age_ms| age_ms / 1_000).fold(seconds, u64::max);
+    }
+    Some(format!(
         "# HELP straum_open_transactions Number of open transactions that this broker coordinates.\n\
          # TYPE straum_open_transactions gauge\nstraum_open_transactions {count}\n\
          # HELP straum_oldest_transaction_seconds Age of the oldest open transaction that this broker coordinates, in seconds, or 0 if none is open.\n\
          # TYPE straum_oldest_transaction_seconds gauge\nstraum_oldest_transaction_seconds {seconds}\n"
-    )
+    ))
 }
 
 /// Renders whether the broker can write, and how often it has met corruption.
