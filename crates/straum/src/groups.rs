@@ -39,7 +39,7 @@ use classic::ClassicGroup;
 use consumer::ConsumerGroup;
 pub use consumer_protocol::MAX_TOPIC_NAMES;
 use member::MemberInfo;
-use memory::Allowance;
+use memory::{Allowance, Growth};
 use partitions::PartitionId;
 use stored::{StoredGroup, StoredMember};
 pub use table::Groups;
@@ -182,10 +182,21 @@ impl AnyGroup {
         ["Empty", "Stable"].contains(&self.state())
     }
 
-    /// Turns a consumer group into a classic one if all its members are classic.
-    fn downgrade_if_all_classic(&mut self, now_ms: u64) {
+    /// Turns a consumer group into a classic one if all its members are classic, and if that fits.
+    /// Otherwise the broker goes on assigning their partitions.
+    fn downgrade_if_all_classic(
+        &mut self,
+        image: &MetadataImage,
+        allowance: Allowance,
+        now_ms: u64,
+    ) {
         if let Self::Consumer(group) = self
-            && let Some(classic) = group.to_classic_group(now_ms)
+            && let Some(classic) = group.to_classic_group(image, now_ms)
+            && allowance.admits(
+                group.memory_bytes(),
+                classic.memory_bytes(),
+                Growth::ExistingMember,
+            )
         {
             *self = Self::Classic(classic);
         }
@@ -319,13 +330,20 @@ impl Groups {
                 // The group stays classic if the member is rejected.
                 AnyGroup::Classic(classic) => {
                     let mut upgraded = ConsumerGroup::from_classic_group(classic, image, now_ms)?;
+                    let (old_bytes, new_bytes) = (classic.memory_bytes(), upgraded.memory_bytes());
+                    if !allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
+                        let reason = "the upgraded group would exceed the memory limit";
+                        return Err((ResponseError::GroupMaxSizeReached, reason));
+                    }
+                    let context =
+                        (image, allowance.after_adding(new_bytes.saturating_sub(old_bytes)));
                     let response = upgraded.heartbeat(request, &id, client, context, now_ms)?;
                     classic.fail_pending_requests();
                     *group = AnyGroup::Consumer(upgraded);
                     Ok(response)
                 }
             };
-            group.downgrade_if_all_classic(now_ms);
+            group.downgrade_if_all_classic(image, allowance, now_ms);
             response
         })
     }

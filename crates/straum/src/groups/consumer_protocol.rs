@@ -8,6 +8,7 @@ use kafka_protocol::messages::{ConsumerProtocolAssignment, TopicName};
 use kafka_protocol::protocol::{Encodable, StrBytes};
 
 use super::partitions::{PartitionRange, PartitionSet};
+use super::stored::to_str_bytes;
 use crate::metadata::image::MetadataImage;
 
 /// The maximum number of topics that a member subscribes to by name, or reports as owned in the
@@ -61,13 +62,14 @@ impl NamedPartitions<'_> {
         self.0.len()
     }
 
-    /// Returns the partitions of the topics that exist.
+    /// Returns the partitions that exist.
     pub(super) fn resolve(mut self, image: &MetadataImage) -> PartitionSet {
         let mut ranges = Vec::new();
         while let Some((name, numbers)) = read_partitions(&mut self.0) {
             let topic = str::from_utf8(name).ok().and_then(|name| image.topic(name));
             let Some(topic) = topic else { continue };
             let numbers = numbers.as_chunks().0.iter().map(|number| i32::from_be_bytes(*number));
+            let numbers = numbers.filter(|number| number.cast_unsigned() < topic.partition_count());
             ranges.extend(numbers.filter_map(|number| PartitionRange::single((topic.id, number))));
         }
         PartitionSet::new(ranges)
@@ -143,7 +145,11 @@ fn read_user_data<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Encodes an assignment as a group leader would.
-pub(super) fn encode_assignment(partitions: Vec<TopicPartition>) -> Bytes {
+pub(super) fn encode_assignment(partitions: &PartitionSet, image: &MetadataImage) -> Bytes {
+    let partitions = partitions.by_topic(|topic, numbers| {
+        let name = image.topic_by_id(topic).map_or("", |topic| &topic.name);
+        TopicPartition::default().with_topic(TopicName(to_str_bytes(name))).with_partitions(numbers)
+    });
     let mut bytes = BytesMut::new();
     bytes.put_i16(0);
     let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(partitions);

@@ -206,7 +206,9 @@ impl SavedValue {
     }
 
     fn without_hash(value: &[u8]) -> Self {
-        Self { bytes: lossless_cast(EMPTY_REGISTER_BYTES + value.len()), ..Self::default() }
+        // As in the engine's estimate, allocators round up by an eighth.
+        let bytes = lossless_cast(EMPTY_REGISTER_BYTES + value.len() + value.len() / 8);
+        Self { bytes, ..Self::default() }
     }
 
     /// Returns the value if it must be written.

@@ -33,6 +33,8 @@ pub(super) enum Growth {
 pub struct GroupMemory {
     limit_bytes: usize,
     used_bytes: usize,
+    /// The memory of the registers of other brokers' groups, which this broker holds too.
+    pub(super) foreign_bytes: usize,
     tenants: HashMap<StrBytes, Tenant>,
 }
 
@@ -46,7 +48,7 @@ struct Tenant {
 
 impl GroupMemory {
     pub(super) fn new(limit_bytes: usize) -> Self {
-        Self { limit_bytes, used_bytes: 0, tenants: HashMap::new() }
+        Self { limit_bytes, used_bytes: 0, foreign_bytes: 0, tenants: HashMap::new() }
     }
 
     /// Returns the groups' share of the memory budget, in bytes.
@@ -92,6 +94,7 @@ impl GroupMemory {
         Allowance {
             limit_bytes: self.limit_bytes,
             used_bytes: self.used_bytes,
+            foreign_bytes: self.foreign_bytes,
             tenant_bytes: self.tenants.get(tenant).map_or(0, |tenant| tenant.used_bytes),
             group_bytes,
         }
@@ -100,9 +103,11 @@ impl GroupMemory {
 
 /// How much one group may grow.
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub(super) struct Allowance {
     limit_bytes: usize,
     used_bytes: usize,
+    foreign_bytes: usize,
     tenant_bytes: usize,
     group_bytes: usize,
 }
@@ -110,10 +115,12 @@ pub(super) struct Allowance {
 impl Allowance {
     /// Returns whether something that uses `old_bytes` may use `new_bytes` instead.
     pub(super) fn admits(self, old_bytes: usize, new_bytes: usize, growth: Growth) -> bool {
-        let Self { limit_bytes, used_bytes, tenant_bytes, group_bytes } =
+        let Self { limit_bytes, used_bytes, foreign_bytes, tenant_bytes, group_bytes } =
             self.after_adding(new_bytes.saturating_sub(old_bytes));
         let step_bytes = limit_bytes / 64;
+        // Other brokers admit their groups without asking, which must not lock out light tenants.
         let reserve_bytes = tenant_bytes / 8
+            + foreign_bytes.min(8 * tenant_bytes)
             + step_bytes.min(4 * tenant_bytes) * growth as usize
             + step_bytes.min(64 * group_bytes);
         new_bytes <= old_bytes

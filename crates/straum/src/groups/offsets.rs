@@ -105,9 +105,9 @@ pub fn expiration_commands<'a>(
         logs.iter().filter_map(|log| Some((&**log, engine.committed_offset(group, log)?)));
     let expired = offsets.filter(|(log, committed)| {
         now_ms >= committed.time_ms.max(empty_since_ms).saturating_add(retention_ms)
-            && !image
+            && image
                 .partition_for_log(log)
-                .is_some_and(|(topic, _)| subscribed.binary_search(&topic.id).is_ok())
+                .is_none_or(|(topic, _)| subscribed.binary_search(&topic.id).is_err())
             && !engine.has_staged_offset(group, log)
     });
     // The timestamp protects an offset that a transaction commits before this command is applied.

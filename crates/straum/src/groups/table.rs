@@ -211,6 +211,12 @@ impl Groups {
         self.register_bytes
     }
 
+    /// Notes the memory of the registers of all groups in the cluster, in bytes. Those that are not
+    /// loaded here leave less for the others.
+    pub fn set_total_register_bytes(&mut self, bytes: usize) {
+        self.memory.foreign_bytes = bytes.saturating_sub(self.register_bytes);
+    }
+
     fn insert(&mut self, id: GroupId, group: AnyGroup, tenant: StrBytes) -> &mut TrackedGroup {
         self.last_serial += 1;
         let tracked = TrackedGroup {
@@ -363,10 +369,10 @@ impl Groups {
                 match group {
                     AnyGroup::Classic(group) => group.tick(now.elapsed_ms),
                     AnyGroup::Consumer(group) => {
-                        work += group.tick(image, allowance, now.elapsed_ms)
+                        work += group.tick(image, allowance, now.elapsed_ms);
                     }
                 }
-                group.downgrade_if_all_classic(now.elapsed_ms);
+                group.downgrade_if_all_classic(image, allowance, now.elapsed_ms);
             });
             work += REGISTER_WORK * (changes(self) - previous_changes);
         }

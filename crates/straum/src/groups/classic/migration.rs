@@ -1,13 +1,14 @@
 //! Online migration between the group protocols, as in Kafka: upgrades to a consumer group, and
 //! downgrades to a classic group.
 
+use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 
 use super::member::{ClassicMember, ClassicState};
 use super::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, ClassicGroupState};
 use crate::groups::consumer_protocol::{NamedPartitions, read_assignment, read_subscription};
-use crate::groups::member::{MemberState, Members};
+use crate::groups::member::{Member, MemberState, Members};
 use crate::protocol::batch::StaticApiError;
 
 /// The maximum size of the subscriptions of a group that is upgraded, in bytes.
@@ -19,14 +20,19 @@ pub(in crate::groups) const MAX_RESOLVED_BYTES: usize = 256 * 1024;
 
 impl ClassicGroup {
     /// Creates the classic group that replaces a consumer group. Its members must rejoin, and the
-    /// next generation is greater than `group_epoch`.
+    /// next generation is greater than `group_epoch`. Until then, each has the partitions that
+    /// `assignment` encodes, which another upgrade must not give to others.
     pub(in crate::groups) fn from_consumer_group<S: MemberState>(
         generation: i32,
         group_epoch: i32,
         members: &Members<S>,
+        assignment: impl Fn(&S) -> Bytes,
         now_ms: u64,
     ) -> Self {
-        let state = |_: &_| Some(ClassicState { had_generation: true, ..ClassicState::default() });
+        let state = |member: &Member<S>| {
+            let assignment = assignment(&member.state);
+            Some(ClassicState { assignment, had_generation: true, ..ClassicState::default() })
+        };
         let mut group = Self {
             generation,
             highest_generation: group_epoch,

@@ -3,10 +3,8 @@
 //! group has no leader.
 
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::{
     HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse,
-    TopicName,
 };
 use kafka_protocol::protocol::StrBytes;
 
@@ -17,7 +15,6 @@ use crate::groups::classic::{CONSUMER_PROTOCOL_TYPE, ClassicGroup};
 use crate::groups::member::MemberInfo;
 use crate::groups::memory::Allowance;
 use crate::groups::partitions::PartitionSet;
-use crate::groups::stored::to_str_bytes;
 use crate::groups::{Group, consumer_protocol};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::batch::StaticApiError;
@@ -38,13 +35,39 @@ impl ConsumerGroup {
         Ok(Self::with_members(epoch, group.migrating_members(state, now_ms)?))
     }
 
-    /// Returns the classic group that replaces this one, if all its members are classic.
-    pub(in crate::groups) fn to_classic_group(&self, now_ms: u64) -> Option<ClassicGroup> {
+    /// Returns the classic group that replaces this one, if all its members are classic and their
+    /// partitions can be encoded in one step.
+    pub(in crate::groups) fn to_classic_group(
+        &self,
+        image: &MetadataImage,
+        now_ms: u64,
+    ) -> Option<ClassicGroup> {
         let is_classic = |member: &ConsumerMember| member.info().is_classic();
-        (!self.members.is_empty() && self.members.iter().all(is_classic)).then(|| {
-            let generation = self.max_member_epoch();
-            ClassicGroup::from_consumer_group(generation, self.epoch, &self.members, now_ms)
-        })
+        if self.members.is_empty() || !self.members.iter().all(is_classic) {
+            return None;
+        }
+        let states = self.members.iter().map(|member| &member.state);
+        let owned = states.flat_map(|state| [&state.assigned, &state.pending_revocation]);
+        owned.flat_map(PartitionSet::ranges).try_fold(
+            MAX_RESOLVED_BYTES,
+            |left_bytes, range| {
+                let name_bytes = image.topic_by_id(range.topic).map_or(0, |topic| topic.name.len());
+                left_bytes.checked_sub(6 + name_bytes + 4 * usize::from(range.end - range.start))
+            },
+        )?;
+        let assignment = |state: &ConsumerState| {
+            let mut owned = state.assigned.clone();
+            owned.extend(&state.pending_revocation, 0);
+            consumer_protocol::encode_assignment(&owned, image)
+        };
+        let generation = self.max_member_epoch();
+        Some(ClassicGroup::from_consumer_group(
+            generation,
+            self.epoch,
+            &self.members,
+            assignment,
+            now_ms,
+        ))
     }
 
     /// Handles `JoinGroup`. If the request has no member id, `info` has a new one.
@@ -94,17 +117,12 @@ impl ConsumerGroup {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen_ms = now_ms;
-        let assigned = member.state.assigned.by_topic(|topic, partitions| {
-            let name = image.topic_by_id(topic).map_or("", |topic| &topic.name);
-            let topic = TopicPartition::default().with_topic(TopicName(to_str_bytes(name)));
-            topic.with_partitions(partitions)
-        });
         Ok(SyncGroupResponse::default()
             .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER_PROTOCOL_TYPE)))
             .with_protocol_name(
                 member.info().protocols.first().map(|protocol| protocol.name.clone()),
             )
-            .with_assignment(consumer_protocol::encode_assignment(assigned)))
+            .with_assignment(consumer_protocol::encode_assignment(&member.state.assigned, image)))
     }
 
     /// Handles `Heartbeat`.

@@ -45,6 +45,8 @@ pub(super) struct TargetState {
     /// The [`MetadataImage::topics_version`] from which it was computed, if that is known.
     topics_version: Option<u64>,
     ranges: usize,
+    /// The number of members for which it was computed, or 0 if that is not known.
+    member_count: usize,
     /// Whether members or subscriptions have changed since the last job began.
     is_stale: bool,
     /// Whether the subscribed topics have outgrown a limit, so that only `topics` are assigned.
@@ -127,7 +129,6 @@ impl ConsumerGroup {
 
     /// Takes a snapshot of the members, from which to compute the target assignment.
     pub(in crate::groups) fn start_job(&mut self, image: &MetadataImage) -> AssignmentJob {
-        let mut has_new = false;
         let members = self.members.iter_mut().map(|member| {
             let (serial, status) = (member.serial, &mut member.state.status);
             match status {
@@ -135,7 +136,7 @@ impl ConsumerGroup {
                     return Subscriber { serial, ..Subscriber::default() };
                 }
                 SubscriptionStatus::Planned => {}
-                _ => (*status, has_new) = (SubscriptionStatus::Planning, true),
+                _ => *status = SubscriptionStatus::Planning,
             }
             Subscriber {
                 serial,
@@ -149,8 +150,8 @@ impl ConsumerGroup {
         let assignors = self.members.iter().filter_map(|member| member.info().assignor);
         self.assignor = most_frequent(assignors).unwrap_or_default();
         let is_stale = mem::take(&mut self.target.is_stale);
-        // A group that cannot have all its topics still replaces the members that leave.
-        let is_restricted = self.target.is_capped && is_stale && !has_new;
+        // A group that cannot have all its topics still shares the others among its members.
+        let is_restricted = self.target.is_capped && is_stale;
         self.target.phase = Phase::Running { is_stale, is_restricted };
         let only_topics = is_restricted.then(|| Arc::clone(&self.target.topics));
         AssignmentJob { image: image.clone(), assignor: self.assignor, members, only_topics }
@@ -201,8 +202,10 @@ impl ConsumerGroup {
         allowance: Allowance,
     ) -> Result<(), PlanError> {
         let ranges = plan.targets.values().map(|target| target.ranges().len()).sum();
-        // Each member that takes over partitions may split a range.
-        let old_ranges = self.target.ranges + self.members.len();
+        // When members come or go, each that takes over partitions may split a range.
+        let member_count = self.members.len();
+        let splits = if member_count == self.target.member_count { 0 } else { member_count };
+        let old_ranges = self.target.ranges + splits;
         if !allowance.admits(old_ranges * RANGE_BYTES, ranges * RANGE_BYTES, Growth::ExistingMember)
         {
             return Err("the group's assignment exceeds the memory limit");
@@ -217,6 +220,7 @@ impl ConsumerGroup {
         }
         self.epoch += i32::from(has_changed);
         (self.target.topics, self.target.ranges) = (plan.topics, ranges);
+        self.target.member_count = member_count;
         self.target.topics_version = Some(plan.topics_version);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use kafka_protocol::error::ResponseError::{self, GroupMaxSizeReached};
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
@@ -12,7 +12,7 @@ use kafka_protocol::messages::{
     JoinGroupResponse, SyncGroupRequest,
 };
 use straum::groups::coordinator::GroupCoordinator;
-use straum::groups::{ClientInfo, Groups};
+use straum::groups::{AnyGroup, ClientInfo, Groups};
 use straum::metadata::clients::ANONYMOUS;
 use straum::metadata::configs::TopicConfigs;
 use straum::metadata::image::MetadataImage;
@@ -124,18 +124,14 @@ impl Fixture {
     }
 
     /// Takes the only member of a classic group through a rebalance.
-    fn rebalance(
-        &mut self,
-        request: &JoinGroupRequest,
-        assignment: &'static [u8],
-    ) -> JoinGroupResponse {
+    fn rebalance(&mut self, request: &JoinGroupRequest, assignment: &[u8]) -> JoinGroupResponse {
         let (client, now) = (self.client(), now_at(self.now_ms));
         let joined = self.coordinator.groups_mut().join(request, 3, client, &self.image, now);
         self.advance(200);
         let joined = joined.unwrap().try_recv().unwrap();
         let assigned = SyncGroupRequestAssignment::default()
             .with_member_id(joined.member_id.clone())
-            .with_assignment(Bytes::from_static(assignment));
+            .with_assignment(Bytes::copy_from_slice(assignment));
         let sync = SyncGroupRequest::default()
             .with_group_id(request.group_id.clone())
             .with_member_id(joined.member_id.clone())
@@ -153,6 +149,18 @@ fn join_request(group: &str, metadata: Bytes) -> JoinGroupRequest {
         .with_session_timeout_ms(30_000)
         .with_protocol_type(str_bytes("consumer"))
         .with_protocols(vec![protocol.with_metadata(metadata)])
+}
+
+/// Starts a classic group `g` whose only member owns these partitions of a topic.
+fn start_classic_consumer(fixture: &mut Fixture, topic: &str, partitions: &[i32]) {
+    let mut prefix = vec![0, 0, 0, 0, 0, 1, 0, topic.len().try_into().unwrap()];
+    prefix.extend(topic.bytes());
+    let subscription = [&prefix[..], &[0xFF; 4]].concat();
+    let mut assignment = prefix;
+    assignment.put_u32(partitions.len().try_into().unwrap());
+    assignment.extend(partitions.iter().flat_map(|number| number.to_be_bytes()));
+    assignment.put_i32(-1);
+    fixture.rebalance(&join_request("g", subscription.into()), &assignment);
 }
 
 fn assigned_count(response: &ConsumerGroupHeartbeatResponse) -> usize {
@@ -268,6 +276,61 @@ fn group_whose_topics_outgrow_its_memory_keeps_its_partitions() {
     fixture.heartbeat(("g", "second", -1), "orders.*", 0).unwrap();
     fixture.advance(10_000);
     assert_eq!(assigned_count(&fixture.heartbeat(("g", "first", 2), "orders.*", 0).unwrap()), 50);
+
+    fixture.heartbeat(("g", "restarted", 0), "orders.*", 0).unwrap();
+    fixture.advance(10_000);
+    fixture.advance(10_000);
+    fixture.heartbeat(("g", "first", 3), "orders.*", 0).unwrap();
+    let restarted = fixture.heartbeat(("g", "restarted", 3), "orders.*", 0).unwrap();
+    assert_eq!(assigned_count(&restarted), 25);
+}
+
+#[test]
+fn new_topics_do_not_take_groups_beyond_their_share() {
+    let mut fixture = Fixture::new(128 << 10);
+    let names = (0..).map(|number: u32| number.to_string());
+    let join = |name: String| Some((fixture.heartbeat((&name, "m", 0), "p.*", 0).ok()?, name));
+    let mut members: Vec<_> = names.map_while(join).collect();
+    for round in 0..15 {
+        fixture.create_topics(&format!("p{round}-"), 1, 1);
+        for (last, name) in &mut members {
+            *last = fixture.heartbeat((name, "m", last.member_epoch), "p.*", 0).unwrap();
+        }
+    }
+    fixture.host = "/10.0.0.2";
+    fixture.heartbeat(("other", "m", 0), "orders0", 0).unwrap();
+}
+
+#[test]
+fn groups_of_other_brokers_limit_heavy_tenants_only() {
+    let mut fixture = Fixture::new(1 << 20);
+    fixture.groups().set_total_register_bytes(2 << 20);
+    fixture.fill("heavy", 5_000);
+    assert!(fixture.groups().memory().used_bytes() < 1 << 17);
+    fixture.host = "/10.0.0.2";
+    assert!(fixture.fill("light", 0) > 10);
+}
+
+#[test]
+fn classic_member_keeps_its_partitions_through_a_downgrade_and_an_upgrade() {
+    let mut fixture = Fixture::new(MEMORY_BYTES);
+    start_classic_consumer(&mut fixture, "orders0", &(0..50).collect::<Vec<_>>());
+    for member in ["first", "second"] {
+        assert_eq!(assigned_count(&fixture.heartbeat(("g", member, 0), "orders0", 0).unwrap()), 0);
+        fixture.heartbeat(("g", member, -1), "orders0", 0).unwrap();
+        assert!(matches!(fixture.groups().get(&group_id("g")), Some(AnyGroup::Classic(_))));
+    }
+}
+
+#[test]
+fn upgrade_must_fit_in_memory() {
+    let scattered: Vec<_> = (0..10_000).step_by(2).collect();
+    for (partitions, expected) in [(10_000, Err(GroupMaxSizeReached)), (2, Ok(()))] {
+        let mut fixture = Fixture::new(256 << 10);
+        fixture.create_topics("t", 1, partitions);
+        start_classic_consumer(&mut fixture, "t0", &scattered);
+        assert_eq!(fixture.heartbeat(("g", "m", 0), "t0", 0).map(drop), expected);
+    }
 }
 
 #[test]
