@@ -507,7 +507,7 @@ fn large_state_is_not_rewritten_for_a_trickle_of_writes() {
         });
         journal.write(&producers.collect());
         (0..2_100).for_each(|_| _ = journal.apply(append("k")));
-        journal.store.segments().into_iter().count()
+        journal.store.segments().len()
     };
     assert_eq!([0, 10_000].map(segments_beside), [2, 0]);
 }

@@ -74,8 +74,8 @@ async fn per_ip_limit_and_overrides_can_be_set_at_runtime() {
         let altered = Client::new(&server).call(&set_config((BROKER, ""), config, value), 1).await;
         assert_eq!(altered.responses[0].error_code == 0, is_valid, "{value}");
     }
-    let served = [fill(address, 2).await, fill(address, 3).await, fill(address, 4).await];
-    assert_eq!(served.each_ref().map(Vec::len), [3, 5, 0]);
+    let accepted = [fill(address, 2).await, fill(address, 3).await, fill(address, 4).await];
+    assert_eq!(accepted.each_ref().map(Vec::len), [3, 5, 0]);
     assert!(has_rejected(&server, "max.connections.per.ip", 3));
 }
 

@@ -230,7 +230,7 @@ fn requests_over_quota_are_throttled_in_every_mode() {
 const RATE: u32 = 10_000;
 
 /// The duration of the rate tests.
-const RUN_TIME: Duration = Duration::from_secs(60);
+const RUN_TIME: Duration = Duration::from_mins(1);
 
 /// Runs a scenario against a simulated broker on which the anonymous user has one quota.
 fn run_with_quota<F: Future<Output = ()> + Send + 'static>(

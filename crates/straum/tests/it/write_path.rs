@@ -336,7 +336,7 @@ fn assert_former_coordinator_is_fenced(set_fault: fn(&mut Simulation, u16, bool)
     let staged = spawn_request(&simulation, 3, stage, 5);
     let join = spawn_request(&simulation, 3, join_group(&joined), 3);
     drop(simulation.server(3).broker.run_in_coordinator(|context| {
-        drop(straum::broker::offset_expiry::ExpirySweep::default().step(context))
+        drop(straum::broker::offset_expiry::ExpirySweep::default().step(context));
     }));
     simulation.advance_until(|simulation| {
         simulation.coordinators(1).iter().all(|port| [1, 2].contains(port))

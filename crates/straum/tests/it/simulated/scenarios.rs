@@ -272,7 +272,7 @@ fn coordinator_expires_offsets_of_empty_groups() {
     simulation.advance(seconds(63));
     for port in 1..=3 {
         let expired = simulation.server(port).broker.run_in_coordinator(|context| {
-            drop(straum::broker::offset_expiry::ExpirySweep::default().step(context))
+            drop(straum::broker::offset_expiry::ExpirySweep::default().step(context));
         });
         simulation.wait_for(expired).unwrap();
         simulation.advance(seconds(3));

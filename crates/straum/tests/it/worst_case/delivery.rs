@@ -84,6 +84,7 @@ impl Delivery {
             io::Result::Ok(())
         };
         let reading = async {
+            #[expect(clippy::while_immutable_condition, reason = "it ends with the connection")]
             while is_reading_late {
                 sleep(PAUSE).await;
                 if self == Self::SlowReader {

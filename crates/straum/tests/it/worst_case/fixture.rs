@@ -260,7 +260,7 @@ async fn create_groups(
         }
         groups
     };
-    let groups = join_all(numbers.chunks(count.div_ceil(500)).map(|some| create_some(some))).await;
+    let groups = join_all(numbers.chunks(count.div_ceil(500)).map(create_some)).await;
     groups.into_iter().flatten().collect()
 }
 
