@@ -135,7 +135,7 @@ pub use read::{Payloads, PayloadsIter, ReadPlan, SharedBytes};
 pub use shared::RequestToken;
 pub use state::committed_offsets::CommittedOffset;
 pub use state::logs::GrownLogIter;
-pub use state::memory::StateSize;
+pub use state::memory::{StateSize, TransactionGrowth};
 pub use state::producers::LogProducer;
 pub use state::topics::StoredTopic;
 pub use time::Now;

@@ -57,6 +57,8 @@ pub enum WriteError {
     Rejected(Rejection),
     /// The write batch would grow the state beyond its share of `--memory`, and was not written.
     StateFull,
+    /// The write batch would add too many partitions or offsets to a transaction.
+    TransactionTooLarge,
     /// The write timed out. It may still be applied, in its original order.
     Unavailable,
     /// The broker has stopped. The write may or may not be durable.
@@ -70,7 +72,7 @@ impl WriteError {
         match self {
             Self::Rejected(Rejection::TooLarge { .. }) => ResponseError::MessageTooLarge,
             Self::Rejected(Rejection::Invalid(_)) => ResponseError::InvalidRequest,
-            Self::StateFull => ResponseError::PolicyViolation,
+            Self::StateFull | Self::TransactionTooLarge => ResponseError::PolicyViolation,
             Self::Rejected(_) => ResponseError::KafkaStorageError,
             Self::Conflict | Self::Unavailable | Self::ShuttingDown => {
                 ResponseError::RequestTimedOut
@@ -87,6 +89,7 @@ impl fmt::Display for WriteError {
             Self::StateFull => f.write_str(
                 "the broker has no memory for more topics, offsets or producers; raise its --memory",
             ),
+            Self::TransactionTooLarge => f.write_str("the transaction is too large"),
             Self::Unavailable => f.write_str("storage is unavailable; the change may still apply"),
             Self::ShuttingDown => f.write_str("the broker is stopping; the change may still apply"),
         }
@@ -203,6 +206,8 @@ pub struct Broker {
     proposed_cluster_id: String,
     now: Now,
     wall_clock_ms: u64,
+    /// When the broker last started or resumed serving clients, by the clock of `now.time_ms`.
+    serving_since_ms: Option<u64>,
 }
 
 /// Construction.
@@ -281,6 +286,7 @@ impl Broker {
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
         Ok(Self {
+            serving_since_ms: matches!(journal, JournalBackend::Local(_)).then_some(now.time_ms),
             image: MetadataImage::load(journal.engine(), options.super_users.clone())?,
             journal,
             coordinator: GroupCoordinator::new(options.memory.groups_bytes),
@@ -356,6 +362,11 @@ impl Broker {
     /// direction.
     pub fn wall_clock_ms(&self) -> u64 {
         self.wall_clock_ms
+    }
+
+    /// Returns for how long the broker has served clients without interruption, in milliseconds.
+    pub fn serving_ms(&self) -> u64 {
+        self.serving_since_ms.map_or(0, |since_ms| self.now.time_ms.saturating_sub(since_ms))
     }
 
     /// Returns the cluster membership, or `None` for a standalone broker. Request handlers must not
@@ -567,6 +578,9 @@ impl Broker {
         if self.coordinator.is_loading() {
             self.reconcile_shards();
         }
+        let register_bytes = self.engine().state_size().group_register_bytes;
+        let register_bytes = usize::try_from(register_bytes).unwrap_or(usize::MAX);
+        self.coordinator.groups_mut().set_total_register_bytes(register_bytes);
         self.coordinator.tick(&self.image, self.now);
         for (shard, batch) in self.coordinator.take_writes(self.journal.engine()) {
             self.propose(&batch, ProposalRecipient::Coordinator(shard));

@@ -17,7 +17,7 @@ use crate::read::{ColdStorage, ReadPlan};
 use crate::state::committed_offsets::{CommittedOffset, offset_key, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::Log;
-use crate::state::memory::StateSize;
+use crate::state::memory::{StateSize, TransactionGrowth};
 use crate::state::producers::LogProducer;
 use crate::state::topics::StoredTopic;
 use crate::state::transactions::Transaction;
@@ -438,11 +438,16 @@ impl<F: FileSystem> Engine<F> {
         self.state.size()
     }
 
-    /// Estimates by how many bytes a command would grow [`StateSize::bytes`]. The result is 0 for
-    /// hidden logs, and for the usual transactions of known producers: their memory is temporary,
-    /// and proportional to state that already exists.
+    /// Estimates by how many bytes a command would grow [`StateSize::bytes`], apart from hidden logs
+    /// and from [what a transaction frees](Self::transaction_growth) when it ends.
     pub fn growth_bytes(&self, command: &Command<'_>) -> u64 {
         self.state.growth_bytes(command)
+    }
+
+    /// Estimates what a write batch would add to a transaction. Its commands must not belong to
+    /// different transactions.
+    pub fn transaction_growth(&self, write_batch: &WriteBatch) -> TransactionGrowth {
+        self.state.transaction_growth(write_batch)
     }
 
     /// Returns the earliest cutoff at which [`Command::ExpireProducers`] has an effect, in Unix

@@ -10,7 +10,8 @@ use super::producers::ProducerState;
 use super::snapshot_map::Footprint;
 use super::transactions::Transaction;
 use super::{Register, State};
-use crate::command::{Command, TransactionParticipant, TransactionalProducer};
+use crate::command::write_batch::WriteBatch;
+use crate::command::{Append, Command};
 
 // Each of these includes the item's indexes, in B-tree nodes that are little more than half full.
 const LOG_BYTES: u64 = 224;
@@ -19,8 +20,8 @@ const TRANSACTIONAL_ID_BYTES: u64 = 416;
 /// A log that an open transaction has written to.
 const TRANSACTION_LOG_BYTES: u64 = 112;
 
-/// The longest group id that a transaction can add without counting as growth, in bytes.
-const MAX_FREE_GROUP_BYTES: usize = 256;
+/// The prefix of the registers that [`StateSize::group_register_bytes`] counts.
+const GROUP_REGISTER_PREFIX: &str = "groups";
 
 /// How much state an engine holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,11 +39,29 @@ pub struct StateSize {
     pub transactional_id_bytes: u64,
     /// The number of committed offsets.
     pub committed_offsets: u64,
+    /// The part of `bytes` that the contents of open transactions take.
+    pub open_transaction_bytes: u64,
+    /// The part of `bytes` that the registers take whose names start with `groups`.
+    pub group_register_bytes: u64,
+}
+
+/// What a write batch adds to a transaction, until that ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransactionGrowth {
+    /// The producer id and the number of the transaction, if its transactional id is known.
+    pub transaction: Option<(u64, u64)>,
+    /// The estimated memory, in bytes.
+    pub bytes: u64,
+    /// The resulting number of logs, participants or staged offsets: the highest of those that grow.
+    pub item_count: usize,
 }
 
 impl StateSize {
     /// The most that an append [grows](crate::Engine::growth_bytes) the state by, in bytes.
-    pub const MAX_APPEND_GROWTH_BYTES: u64 = PRODUCER_BYTES;
+    pub const MAX_APPEND_GROWTH_BYTES: u64 = PRODUCER_BYTES + TRANSACTION_LOG_BYTES;
+
+    /// The least that an item of an open transaction takes, in bytes.
+    pub const MIN_TRANSACTION_ITEM_BYTES: u64 = TRANSACTION_LOG_BYTES;
 }
 
 /// Returns the size of a heap allocation. Allocators round up by an eighth on average.
@@ -76,6 +95,10 @@ impl Footprint<Box<str>> for Register {
     fn footprint(&self, name: &Box<str>) -> u64 {
         register_bytes(name, self.value.len())
     }
+
+    fn is_in_subtotal(name: &Box<str>) -> bool {
+        name.starts_with(GROUP_REGISTER_PREFIX)
+    }
 }
 
 impl Footprint<(LogId, u64)> for ProducerState {
@@ -101,14 +124,15 @@ impl State {
     pub(crate) fn size(&self) -> StateSize {
         let (producer_bytes, transactional_id_bytes) =
             (self.producers.bytes(), self.transactions.bytes());
+        let open_transaction_bytes =
+            self.topics.transaction_bytes + self.logs.unstable.open_count() * TRANSACTION_LOG_BYTES;
         let bytes = (self.topics.total_partitions + self.logs.other_count) * LOG_BYTES
             + self.committed_offsets.bytes()
             + self.registers.bytes()
             + self.compacted_prefixes.bytes()
             + producer_bytes
             + transactional_id_bytes
-            + self.topics.transaction_bytes
-            + self.logs.unstable.open_count() * TRANSACTION_LOG_BYTES;
+            + open_transaction_bytes;
         StateSize {
             bytes,
             producers: self.producers.len(),
@@ -116,6 +140,8 @@ impl State {
             transactional_ids: self.transactions.len(),
             transactional_id_bytes,
             committed_offsets: self.committed_offsets.len(),
+            open_transaction_bytes,
+            group_register_bytes: self.registers.subtotal_bytes(),
         }
     }
 
@@ -130,20 +156,9 @@ impl State {
                 Some(producer) if !self.has_producer(append.log, producer.id) => PRODUCER_BYTES,
                 _ => 0,
             },
-            Command::CommitOffset { group, log, metadata, .. } => {
+            Command::CommitOffset { group, log, metadata, .. }
+            | Command::StageOffset { group, log, metadata, .. } => {
                 self.offset_growth(&offset_key(group, log), metadata)
-            }
-            Command::StageOffset { issuer, group, log, metadata, .. } => {
-                let key = offset_key(group, log);
-                let is_contended = self
-                    .staged
-                    .get(&*key)
-                    .is_some_and(|ids| ids.len() > 1 || !ids.contains(issuer.transactional_id));
-                let is_free = !is_contended && self.offset_growth(&key, metadata) == 0;
-                if is_free { 0 } else { staged_bytes(key.len(), metadata.len()) }
-            }
-            Command::AddToTransaction { issuer, participant } => {
-                self.participant_growth(issuer, participant)
             }
             Command::InitProducer { transactional_id: id, .. }
                 if self.transaction(id).is_none() =>
@@ -173,20 +188,50 @@ impl State {
         offset_bytes(key.len(), metadata.len()).saturating_sub(old_bytes)
     }
 
-    fn participant_growth(
-        &self,
-        issuer: TransactionalProducer<'_>,
-        participant: TransactionParticipant<'_>,
-    ) -> u64 {
-        let current = self.transaction(issuer.transactional_id);
-        let is_free = match participant {
-            _ if current.is_some_and(|current| current.has_participant(participant)) => true,
-            TransactionParticipant::Log(log) => self.has_producer(log, issuer.producer.id),
-            TransactionParticipant::Group(group) => {
-                let last = current.and_then(|current| current.participants.last());
-                group.len() <= MAX_FREE_GROUP_BYTES && last.is_none_or(|(is_group, _)| !is_group)
-            }
-        };
-        if is_free { 0 } else { participant_bytes(participant.kind_and_name().1) }
+    /// See [`Engine::transaction_growth`](crate::Engine::transaction_growth).
+    pub(crate) fn transaction_growth(&self, batch: &WriteBatch) -> TransactionGrowth {
+        let (mut growth, mut added) = (TransactionGrowth::default(), [0; 3]);
+        let unknown = Transaction::default();
+        for command in batch.commands() {
+            let id = match command {
+                Command::Append(Append { producer: Some(it), transaction: Some(_), .. }) => {
+                    self.transactional_id(it.id)
+                }
+                Command::AddToTransaction { issuer, .. } | Command::StageOffset { issuer, .. } => {
+                    Some(issuer.transactional_id)
+                }
+                _ => continue,
+            };
+            let current = id.and_then(|id| self.transaction(id));
+            growth.transaction = current.map(|current| (current.producer.id, current.number));
+            let open = current.unwrap_or(&unknown);
+            let (kind, count, bytes) = match command {
+                Command::Append(Append { log, .. })
+                    if self.logs.find_slot(log).is_none_or(|it| !open.logs.contains_key(&it)) =>
+                {
+                    (0, open.logs.len(), TRANSACTION_LOG_BYTES)
+                }
+                Command::AddToTransaction { participant, .. }
+                    if !open.has_participant(participant) =>
+                {
+                    (1, open.participants.len(), participant_bytes(participant.kind_and_name().1))
+                }
+                Command::StageOffset { group, log, metadata, .. } => {
+                    let key = offset_key(group, log);
+                    let bytes = staged_bytes(key.len(), metadata.len());
+                    if let Some((_, old)) = open.staged.get(&*key) {
+                        let old_bytes = staged_bytes(key.len(), old.metadata.len());
+                        growth.bytes += bytes.saturating_sub(old_bytes);
+                        continue;
+                    }
+                    (2, open.staged.len(), bytes)
+                }
+                _ => continue,
+            };
+            added[kind] += 1;
+            growth.bytes += bytes;
+            growth.item_count = growth.item_count.max(count + added[kind]);
+        }
+        growth
     }
 }

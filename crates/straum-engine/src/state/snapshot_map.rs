@@ -9,6 +9,11 @@ use std::ops::{Bound, RangeBounds};
 pub(crate) trait Footprint<K> {
     /// Estimates the memory of the entry and of its indexes, in bytes.
     fn footprint(&self, key: &K) -> u64;
+
+    /// Returns whether the entry also counts toward [`SnapshotMap::subtotal_bytes`].
+    fn is_in_subtotal(_key: &K) -> bool {
+        false
+    }
 }
 
 /// A map that keeps changes in an overlay while a snapshot exists.
@@ -24,6 +29,7 @@ pub(crate) struct SnapshotMap<K, V> {
     len: u64,
     /// The total [`Footprint`] of the entries.
     bytes: u64,
+    subtotal_bytes: u64,
 }
 
 impl<K, V> Default for SnapshotMap<K, V> {
@@ -34,6 +40,7 @@ impl<K, V> Default for SnapshotMap<K, V> {
             has_snapshot: false,
             len: 0,
             bytes: 0,
+            subtotal_bytes: 0,
         }
     }
 }
@@ -73,11 +80,9 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        match self.get(&key).map(|old| old.footprint(&key)) {
-            Some(old_bytes) => self.bytes -= old_bytes,
-            None => self.len += 1,
-        }
-        self.bytes += value.footprint(&key);
+        let old_bytes = self.get(&key).map(|old| old.footprint(&key));
+        self.len += u64::from(old_bytes.is_none());
+        self.recharge(&key, old_bytes.unwrap_or(0), value.footprint(&key));
         if self.has_snapshot {
             self.changes.insert(key, Some(value));
         } else {
@@ -94,8 +99,15 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
             self.base.remove(key).map(|old| old.footprint(key))
         };
         self.len -= u64::from(old_bytes.is_some());
-        self.bytes -= old_bytes.unwrap_or(0);
+        self.recharge(key, old_bytes.unwrap_or(0), 0);
         old_bytes.is_some()
+    }
+
+    fn recharge(&mut self, key: &K, old_bytes: u64, new_bytes: u64) {
+        self.bytes = self.bytes - old_bytes + new_bytes;
+        if V::is_in_subtotal(key) {
+            self.subtotal_bytes = self.subtotal_bytes - old_bytes + new_bytes;
+        }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -105,6 +117,11 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
     /// Returns the total footprint of the entries, without the versions that a snapshot retains.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns the part of [`bytes`](Self::bytes) that [`Footprint::is_in_subtotal`] selects.
+    pub(crate) fn subtotal_bytes(&self) -> u64 {
+        self.subtotal_bytes
     }
 
     /// Returns all entries from key `first` on, in order.

@@ -22,6 +22,9 @@ pub(super) async fn propose_transaction_write(
     });
     let ((), written) = proposed.await?;
     let outcomes = written.map_err(|error| {
+        if error == WriteError::TransactionTooLarge {
+            return error.error_code();
+        }
         if error != WriteError::StateFull {
             tracing::warn!(%error, "transaction write failed"); // Admission has its own warning.
         }

@@ -2,14 +2,17 @@
 //! its share of `--memory` is rejected, and one that repeats offset commits is not written. Neither
 //! changes the effect of a command, so brokers with different budgets still agree on the state.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
+use std::mem;
 
 use foldhash::fast::FixedState;
-use straum_engine::{Command, Outcome, RequestToken, StateSize, WriteBatch};
+use straum_engine::{Command, Outcome, RequestToken, StateSize, TransactionGrowth, WriteBatch};
 
 use crate::broker::handle::BrokerError;
 use crate::broker::{Broker, CompletionCallback, JournalBackend, WriteError, WriteResult};
+use crate::metadata::registers::{ACL_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION};
 
 /// The last eighth of the limit is a reserve, which senders can use only in rations.
 const RESERVE_DIVISOR: u64 = 8;
@@ -17,6 +20,20 @@ const RESERVE_DIVISOR: u64 = 8;
 /// A user's ration is a quarter of what is left of the reserve, and that of each of its client ids
 /// a sixteenth. Whoever has filled the rest therefore cannot lock out the others.
 const RATION_DIVISORS: [u64; 2] = [4, 16];
+
+/// The time after which half of a used ration is forgiven, in milliseconds, since what it paid for
+/// may have been deleted.
+const RATION_HALF_LIFE_MS: u64 = 60_000;
+
+/// Open transactions need no rations while together they take at most this fraction of the limit.
+const TRANSACTIONS_DIVISOR: u64 = 16;
+
+/// Quotas and ACLs may take this fraction of the limit beyond any ration: they are how an operator
+/// stops the client that has filled the state.
+const OPERATOR_DIVISOR: u64 = 64;
+
+/// The maximum number of partitions of a transaction, and of its offsets. It ends in one step.
+const MAX_TRANSACTION_ITEMS: usize = 12_000;
 
 /// The minimum interval between warnings, in milliseconds.
 const WARNING_INTERVAL_MS: u64 = 10_000;
@@ -28,14 +45,93 @@ const REFRESH_DIVISOR: u64 = 100;
 /// What admission remembers of earlier write batches.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    /// How much of the reserve each sender has used since it was last untouched, in bytes.
-    rations: HashMap<u64, u64>,
+    reserve: Reserve,
     /// The proposals that a shared journal has yet to apply, each with its growth in bytes.
     in_flight: BTreeMap<RequestToken, u64>,
     in_flight_bytes: u64,
     /// The last proposal that changes offsets, by [`group_bucket`].
     last_offset_writes: HashMap<u16, RequestToken>,
     next_warning_ms: u64,
+}
+
+/// Who has used the reserve since it was last untouched.
+#[derive(Debug, Default)]
+struct Reserve {
+    rations: HashMap<u64, Ration>,
+    /// The number of a producer's latest transaction, and what a sender has paid for it in bytes.
+    deposits: HashMap<(u64, [u64; 2]), (u64, u64)>,
+    operator_bytes: u64,
+    /// The current time, in half-lives since the Unix epoch.
+    period: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Ration {
+    used_bytes: u64,
+    /// Whether the sender has asked for more in this period.
+    was_rejected: bool,
+}
+
+impl Reserve {
+    /// Halves the used rations once per period. A sender that keeps asking for more is not forgiven,
+    /// and nobody is if `is_low`, so that patience does not win the whole reserve.
+    fn decay(&mut self, now_ms: u64, is_low: bool) {
+        let period = now_ms / RATION_HALF_LIFE_MS;
+        let periods = period.saturating_sub(mem::replace(&mut self.period, period)).min(63);
+        if periods == 0 || is_low {
+            return;
+        }
+        self.rations.retain(|_, ration| {
+            ration.used_bytes >>= periods - u64::from(mem::take(&mut ration.was_rejected));
+            ration.used_bytes > 0
+        });
+        self.deposits.retain(|_, (_, bytes)| {
+            *bytes >>= periods;
+            *bytes > 0
+        });
+    }
+
+    /// Charges a sender's rations if they have room. It gets back what it pays for a transaction
+    /// when its next one begins.
+    fn charge(
+        &mut self,
+        sender: [u64; 2],
+        lasting_bytes: u64,
+        temporary: TransactionGrowth,
+        free_bytes: u64,
+    ) -> bool {
+        let deposit = temporary.transaction.map(|(id, number)| ((id, sender), number));
+        let refund_bytes = deposit.and_then(|(key, number)| match self.deposits.entry(key) {
+            Entry::Occupied(ended) if ended.get().0 != number => Some(ended.remove().1),
+            _ => None,
+        });
+        let growth_bytes = lasting_bytes + temporary.bytes;
+        let mut fits = true;
+        for (key, divisor) in sender.into_iter().zip(RATION_DIVISORS) {
+            let mut unused = Ration::default();
+            let ration = self.rations.get_mut(&key).unwrap_or(&mut unused);
+            ration.used_bytes = ration.used_bytes.saturating_sub(refund_bytes.unwrap_or(0));
+            let is_rejected = ration.used_bytes + growth_bytes > free_bytes / divisor;
+            ration.was_rejected |= is_rejected;
+            fits &= !is_rejected;
+        }
+        if fits {
+            for key in sender {
+                self.rations.entry(key).or_default().used_bytes += growth_bytes;
+            }
+            if let Some((key, number)) = deposit {
+                self.deposits.entry(key).or_insert((number, 0)).1 += temporary.bytes;
+            }
+        }
+        fits
+    }
+}
+
+fn changes_only_quotas_or_acls(batch: &WriteBatch) -> bool {
+    batch.commands().all(|command| {
+        matches!(command, Command::SetRegister { name, .. }
+            if name == QUOTAS_VERSION || name.starts_with(QUOTA_PREFIX) || name.starts_with(ACL_PREFIX))
+    })
 }
 
 /// Hashes a group id into a range that bounds memory. A collision only causes a needless write.
@@ -62,35 +158,14 @@ impl Admission {
         let last = self.last_offset_writes.get(&group_bucket(group));
         last.is_some_and(|token| self.in_flight.contains_key(token))
     }
-
-    /// Returns whether a sender may grow a state of `used_bytes`, and if so, charges its rations.
-    fn allows(
-        &mut self,
-        sender: [u64; 2],
-        growth_bytes: u64,
-        used_bytes: u64,
-        limit_bytes: u64,
-    ) -> bool {
-        if used_bytes + growth_bytes <= limit_bytes - limit_bytes / RESERVE_DIVISOR {
-            self.rations = HashMap::new();
-            return true;
-        }
-        let free_bytes = limit_bytes.saturating_sub(used_bytes);
-        let rations = sender.map(|key| self.rations.get(&key).unwrap_or(&0) + growth_bytes);
-        let fits = rations.iter().zip(RATION_DIVISORS).all(|(bytes, it)| *bytes <= free_bytes / it);
-        if fits {
-            self.rations.extend(sender.into_iter().zip(rations));
-        }
-        fits
-    }
 }
 
 impl Broker {
     /// Returns the estimated memory of the engine's state and the metadata image, in bytes. The
-    /// registers of loaded groups count against the groups' share instead.
+    /// registers of groups count against the groups' share instead.
     pub fn state_bytes(&self) -> u64 {
-        let group_bytes = self.coordinator.groups().register_bytes() as u64;
-        self.engine().state_size().bytes.saturating_sub(group_bytes) + self.image.memory_bytes()
+        let size = self.engine().state_size();
+        size.bytes - size.group_register_bytes + self.image.memory_bytes()
     }
 
     /// Returns the limit of [`state_bytes`](Self::state_bytes): the state's share of `--memory`.
@@ -102,19 +177,47 @@ impl Broker {
     pub(super) fn admit_growth(&mut self, batch: &WriteBatch) -> Result<u64, WriteError> {
         let (limit_bytes, used_bytes) =
             (self.state_limit_bytes(), self.state_bytes() + self.admission.in_flight_bytes);
-        // Far from the limit, Produce does not pay for looking up its producers.
+        let transaction_bytes = self.engine().state_size().open_transaction_bytes;
+        // Far from the limits, Produce does not pay for looking up its producers.
         let max_bytes = batch.len() as u64 * StateSize::MAX_APPEND_GROWTH_BYTES;
-        if batch.has_only_appends() && used_bytes + max_bytes <= limit_bytes / 2 {
+        let max_items = transaction_bytes / StateSize::MIN_TRANSACTION_ITEM_BYTES;
+        if batch.has_only_appends()
+            && used_bytes + max_bytes <= limit_bytes / 2
+            && max_items + batch.len() as u64 <= MAX_TRANSACTION_ITEMS as u64
+        {
             return Ok(max_bytes);
         }
         let engine = self.engine();
+        let mut temporary = engine.transaction_growth(batch);
+        if temporary.item_count > MAX_TRANSACTION_ITEMS {
+            return Err(WriteError::TransactionTooLarge);
+        }
         let growth = |command: Command<'_>| {
             engine.growth_bytes(&command) + self.image.growth_bytes(engine, &command)
         };
-        let growth_bytes = batch.commands().map(growth).sum();
-        if growth_bytes == 0
-            || self.admission.allows(batch.sender, growth_bytes, used_bytes, limit_bytes)
+        let lasting_bytes: u64 = batch.commands().map(growth).sum();
+        let growth_bytes = lasting_bytes + temporary.bytes;
+        let (reserve, reserve_bytes) = (&mut self.admission.reserve, limit_bytes / RESERVE_DIVISOR);
+        if used_bytes + growth_bytes <= limit_bytes - reserve_bytes {
+            *reserve = Reserve::default();
+            return Ok(growth_bytes);
+        }
+        if transaction_bytes + self.admission.in_flight_bytes + temporary.bytes
+            <= limit_bytes / TRANSACTIONS_DIVISOR
         {
+            temporary = TransactionGrowth::default();
+        }
+        let free_bytes = limit_bytes.saturating_sub(used_bytes);
+        reserve.decay(self.now.time_ms, free_bytes < reserve_bytes / 4);
+        if lasting_bytes + temporary.bytes == 0
+            || reserve.charge(batch.sender, lasting_bytes, temporary, free_bytes)
+        {
+            return Ok(growth_bytes);
+        }
+        if reserve.operator_bytes + growth_bytes <= limit_bytes / OPERATOR_DIVISOR
+            && changes_only_quotas_or_acls(batch)
+        {
+            reserve.operator_bytes += growth_bytes;
             return Ok(growth_bytes);
         }
         if self.now.elapsed_ms >= self.admission.next_warning_ms {

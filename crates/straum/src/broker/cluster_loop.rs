@@ -303,6 +303,9 @@ impl ClusterLoop {
         }
         self.broker.check_failure()?;
         if self.cluster().is_ready {
+            if !self.cluster().is_stale {
+                self.broker.serving_since_ms.get_or_insert(self.broker.now.time_ms);
+            }
             let fresh_until = Some(self.cluster().journal.fresh_until());
             self.mailbox.publish_image(&self.broker.image, fresh_until);
             run_completions(mem::take(&mut self.broker.completions));
@@ -368,6 +371,7 @@ impl ClusterLoop {
         self.cluster().is_stale = is_stale;
         self.broker.reconcile_shards();
         if is_stale {
+            self.broker.serving_since_ms = None;
             tracing::warn!("lost contact with the storage; rejecting client requests");
             self.broker.delayed_fetches.get_mut().wake_all();
         } else {

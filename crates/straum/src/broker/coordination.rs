@@ -98,8 +98,8 @@ impl GroupContext<'_> {
     /// Proposes a write batch that is fenced by the current coordinator epoch.
     ///
     /// The future fails with `NOT_COORDINATOR` if the epoch has ended, and with
-    /// `INVALID_COMMIT_OFFSET_SIZE` if the state has no room. Any other failure is
-    /// `COORDINATOR_NOT_AVAILABLE`, and the write may or may not be applied.
+    /// `INVALID_COMMIT_OFFSET_SIZE` if the state or the transaction has no room. Any other failure
+    /// is `COORDINATOR_NOT_AVAILABLE`, and the write may or may not be applied.
     pub fn propose(
         &mut self,
         mut batch: WriteBatch,
@@ -110,7 +110,9 @@ impl GroupContext<'_> {
         result.map(|result| match result {
             Ok(Ok(outcomes)) => Ok(outcomes),
             Ok(Err(WriteError::Conflict)) => Err(ResponseError::NotCoordinator),
-            Ok(Err(WriteError::StateFull)) => Err(ResponseError::InvalidCommitOffsetSize),
+            Ok(Err(WriteError::StateFull | WriteError::TransactionTooLarge)) => {
+                Err(ResponseError::InvalidCommitOffsetSize)
+            }
             _ => Err(ResponseError::CoordinatorNotAvailable),
         })
     }

@@ -19,9 +19,9 @@ const MAX_COUNT: u32 = 2_000;
 /// Kafka's `producer.id.expiration.check.interval.ms`.
 const MAX_DELAY_MS: u64 = 600_000;
 
-/// The idle time after which a producer may be evicted, in milliseconds. It is the default of
-/// `delivery.timeout.ms`, after which a producer no longer retries.
-const MIN_PRODUCER_IDLE_MS: u64 = 120_000;
+/// The idle time after which a producer may be evicted, in milliseconds. A later retry is appended
+/// again. By default, Java retries for two minutes and librdkafka for five.
+const MIN_PRODUCER_IDLE_MS: u64 = 900_000;
 
 /// The idle time after which a transactional id may be evicted, in milliseconds. Its producer fails
 /// if it is still running.
@@ -69,7 +69,8 @@ fn plan_slice(broker: &Broker, now_ms: u64, has_started: bool) -> WriteBatch {
     let is_scarce = broker.state_bytes() > limit_bytes / 4 * 3;
     let plan = |oldest_ms: Option<u64>, expiration_ms: u64, min_idle_ms, bytes| {
         // Ids that take little memory do not pay for a shortage that others have caused.
-        let must_evict = is_scarce && bytes > limit_bytes / 8;
+        // During an outage, a producer only seems idle: it is waiting to retry.
+        let must_evict = is_scarce && bytes > limit_bytes / 8 && broker.serving_ms() >= min_idle_ms;
         let idle_ms = if must_evict { expiration_ms.min(min_idle_ms) } else { expiration_ms };
         let delay_ms = if has_started { 0 } else { MAX_DELAY_MS.min(idle_ms / 10) };
         let time_ms = now_ms.checked_sub(idle_ms)?;

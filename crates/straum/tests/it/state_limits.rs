@@ -11,9 +11,15 @@ use straum::api::server::ServerState;
 use straum::broker::{Broker, BrokerOptions, WriteError};
 use straum::cleaner::producers::expire_idle_ids;
 use straum::cleaner::retention::RetentionEnforcer;
+use straum::metadata::acl_binding::{
+    AccessControlEntry, AclBinding, Operation, PatternType, Permission, ResourcePattern,
+    ResourceType,
+};
+use straum::metadata::acls;
 use straum::metadata::registers::{BROKER_CONFIGS, set_register};
 use straum_engine::{
-    Append, Command, Engine, OffsetCommitMode, ProducerSequence, StateSize, WriteBatch,
+    Append, Command, Engine, Now, OffsetCommitMode, ProducerEpoch, ProducerSequence, StateSize,
+    TransactionEnd, TransactionParticipant, TransactionalProducer, WriteBatch,
 };
 
 use crate::common::{
@@ -21,8 +27,11 @@ use crate::common::{
     partition_log_name, start_server, str_bytes,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
+use crate::quotas::alter_request;
 use crate::simulated::Simulation;
-use crate::simulated::requests::{create_topic, delete_topic, init_producer, set_config};
+use crate::simulated::requests::{
+    create_topic, delete_topic, init_producer, join_group, set_config,
+};
 use crate::transactions::{TxnProducer, is_error};
 
 const LIMIT_BYTES: usize = 1 << 20;
@@ -127,9 +136,194 @@ async fn flood_of_producers_is_evicted_once_it_can_no_longer_retry() {
     let propose = async |ids| server.broker.propose(new_producers("k", ids)).await.map(|_| ());
     assert_eq!(propose(0..3_400).await, Ok(()));
     assert_eq!(propose(3_400..4_000).await, Err(WriteError::StateFull));
-    assert_eq!(advance_and_expire(&server, MINUTE_MS).await.producers, 3_400);
-    assert!(advance_and_expire(&server, 2 * MINUTE_MS).await.producers < 3_000);
+    assert_eq!(advance_and_expire(&server, 14 * MINUTE_MS).await.producers, 3_400);
+    assert!(advance_and_expire(&server, 3 * MINUTE_MS).await.producers < 3_000);
     assert_eq!(propose(3_400..4_000).await, Ok(()));
+}
+
+#[tokio::test]
+async fn producers_get_time_to_retry_after_an_outage() {
+    let (mut engine, now) = (Engine::in_memory(), straum_engine::system::now());
+    engine.set_time(Now { time_ms: now.time_ms - 60 * MINUTE_MS, ..now });
+    engine.write(&new_producers("k", 0..3_400)).unwrap();
+    let server = start_server(engine, options_with_limit()).0;
+    assert_eq!(advance_and_expire(&server, 14 * MINUTE_MS).await.producers, 3_400);
+    assert!(advance_and_expire(&server, 2 * MINUTE_MS).await.producers < 3_000);
+}
+
+#[test]
+fn clustered_broker_counts_its_time_in_service_from_the_last_outage() {
+    let mut simulation = Simulation::start_balanced(1);
+    simulation.advance(Duration::from_secs(20));
+    assert!(simulation.read_broker_state(1, Broker::serving_ms) >= 20_000);
+    simulation.set_store_unreachable(1, true);
+    simulation.advance(Duration::from_secs(20));
+    simulation.set_store_unreachable(1, false);
+    simulation.advance(Duration::from_secs(10));
+    assert!((1..=10_000).contains(&simulation.read_broker_state(1, Broker::serving_ms)));
+}
+
+/// Proposes commands on behalf of a user with one client id.
+async fn propose_as<'a>(
+    server: &ServerState,
+    user: u64,
+    commands: impl IntoIterator<Item = Command<'a>>,
+) -> Result<(), WriteError> {
+    let mut batch: WriteBatch = commands.into_iter().collect();
+    batch.sender = [user, !user];
+    server.broker.propose(batch).await.map(drop)
+}
+
+fn commit_command(group: &str) -> Command<'_> {
+    let mode = OffsetCommitMode::Overwrite;
+    Command::CommitOffset { group, log: "k", offset: 0, metadata: b"", mode }
+}
+
+fn stage_command<'a>(issuer: TransactionalProducer<'a>, group: &'a str) -> Command<'a> {
+    Command::StageOffset { issuer, group, log: "k", offset: 1, metadata: b"" }
+}
+
+async fn init_issuer(
+    server: &Arc<ServerState>,
+    id: &'static str,
+) -> TransactionalProducer<'static> {
+    let (producer_id, _) = TxnProducer::new(&mut Client::new(server), id, 1).await.id_and_epoch;
+    let producer = ProducerEpoch { id: producer_id.cast_unsigned(), epoch: 0 };
+    TransactionalProducer { transactional_id: id, producer, transaction: 0 }
+}
+
+/// Commits offsets as user 1 until that fails. Returns their groups.
+async fn fill_with_offsets(server: &ServerState) -> Vec<String> {
+    let mut groups = Vec::new();
+    for step in [100, 10, 1] {
+        loop {
+            let next: Vec<_> = (groups.len()..).take(step).map(|it| it.to_string()).collect();
+            if propose_as(server, 1, next.iter().map(|it| commit_command(it))).await.is_err() {
+                break;
+            }
+            groups.extend(next);
+        }
+    }
+    groups
+}
+
+#[tokio::test]
+async fn open_transaction_of_one_user_does_not_lock_out_others() {
+    let server = start_server(Engine::in_memory(), options_with_limit()).0;
+    let (mallory, alice) = (init_issuer(&server, "m").await, init_issuer(&server, "a").await);
+    let groups = fill_with_offsets(&server).await;
+    for group in &groups[..500] {
+        propose_as(&server, 1, [stage_command(mallory, group)]).await.ok();
+    }
+    assert!(server.broker.read(Broker::state_bytes).await.unwrap() < LIMIT_BYTES as u64);
+    assert_eq!(propose_as(&server, 2, [commit_command("alice")]).await, Ok(()));
+    for _ in 0..50 {
+        assert_eq!(propose_as(&server, 2, [stage_command(alice, "alice")]).await, Ok(()));
+        let end = TransactionEnd {
+            issuer: alice,
+            is_commit: true,
+            bumps_epoch: false,
+            new_producer_id: 0,
+            control_record: b"c",
+        };
+        propose_as(&server, 2, [Command::EndTransaction(end)]).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn transaction_has_a_limit_on_partitions_and_on_offsets() {
+    let server = in_memory_server();
+    let issuer = init_issuer(&server, "a").await;
+    let names: Vec<_> = (0..=12_000).map(|number| number.to_string()).collect();
+    let producer = Some(ProducerSequence { id: issuer.producer.id, epoch: 0, first_sequence: 0 });
+    for kind in 0..3 {
+        let propose = async |range: std::ops::Range<usize>| {
+            let commands = names[range].iter().map(|name| match kind {
+                0 => stage_command(issuer, name),
+                1 => Command::AddToTransaction {
+                    issuer,
+                    participant: TransactionParticipant::Log(name),
+                },
+                _ => Command::Append(Append {
+                    producer,
+                    transaction: Some(0),
+                    ..Append::new(name, b"v")
+                }),
+            });
+            propose_as(&server, 1, commands).await
+        };
+        assert_eq!(propose(0..12_000).await, Ok(()));
+        assert_eq!(propose(12_000..12_001).await, Err(WriteError::TransactionTooLarge));
+        assert_eq!(propose(0..1).await, Ok(()));
+    }
+}
+
+#[tokio::test]
+async fn used_ration_is_forgiven_over_time_but_patience_does_not_win_the_reserve() {
+    let server = start_server(Engine::in_memory(), options_with_limit()).0;
+    fill_with_offsets(&server).await;
+    for _ in 0..100 {
+        assert_eq!(propose_as(&server, 2, [commit_command("job")]).await, Ok(()));
+        propose_as(&server, 2, [Command::DeleteOffset { group: "job", log: "k" }]).await.unwrap();
+        server.broker.advance_time(MINUTE_MS).await.unwrap();
+    }
+    for number in 0..1_000 {
+        propose_as(&server, 1, [commit_command(&format!("slow{number}"))]).await.ok();
+        server.broker.advance_time(10 * MINUTE_MS).await.unwrap();
+    }
+    let used_bytes = server.broker.read(Broker::state_bytes).await.unwrap();
+    assert!(used_bytes < LIMIT_BYTES as u64 / 64 * 63);
+}
+
+#[tokio::test]
+async fn quotas_and_acls_can_be_set_when_the_state_is_beyond_its_limit() {
+    let mut engine = Engine::in_memory();
+    engine.write(&new_producers("k", 0..5_000)).unwrap();
+    let server = start_server(engine, options_with_limit()).0;
+    assert_eq!(propose_as(&server, 1, [commit_command("g")]).await, Err(WriteError::StateFull));
+    let request = alter_request(&[("user", None)], &[("producer_byte_rate", Some(1e6))]);
+    assert_eq!(Client::new(&server).call(&request, 1).await.entries[0].error_code, 0);
+    let mut created = 0;
+    loop {
+        let (resource, pattern) = (ResourceType::Topic, PatternType::Literal);
+        let name = acls::register_name(&AclBinding {
+            resources: ResourcePattern { resource, pattern, name: created.to_string() },
+            entry: AccessControlEntry {
+                principal: "User:mallory".into(),
+                host: "*".into(),
+                operation: Operation::Write,
+                permission: Permission::Deny,
+            },
+        });
+        if created == 100 || propose_as(&server, 1, [set_register(&name, b"")]).await.is_err() {
+            break;
+        }
+        created += 1;
+    }
+    assert!((5..100).contains(&created), "{created}");
+}
+
+#[test]
+fn groups_do_not_count_as_state_at_any_broker() {
+    let mut simulation = Simulation::start_balanced(2);
+    let measure = |simulation: &mut Simulation| {
+        [1, 2].map(|port| {
+            simulation.read_broker_state(port, |broker| {
+                (broker.state_bytes(), broker.engine().state_size().group_register_bytes)
+            })
+        })
+    };
+    let before = measure(&mut simulation);
+    let mut request = join_group("g");
+    request.protocols[0].metadata = vec![0; 1_500_000].into();
+    for port in [1, 2] {
+        simulation.call(port, request.clone(), 3);
+    }
+    for ((before_bytes, _), (state_bytes, group_bytes)) in
+        before.into_iter().zip(measure(&mut simulation))
+    {
+        assert!(state_bytes < before_bytes + 10_000 && group_bytes > 1_500_000);
+    }
 }
 
 #[test]

@@ -79,9 +79,10 @@ fn canceled_error(reason: &'static str) -> io::Error {
 fn to_io_error(error: WriteError) -> io::Error {
     let kind = match error {
         WriteError::Rejected(Rejection::NoCapacity(_)) => ErrorKind::StorageFull,
-        WriteError::Rejected(_) | WriteError::StateFull | WriteError::Unavailable => {
-            ErrorKind::Other
-        }
+        WriteError::Rejected(_)
+        | WriteError::StateFull
+        | WriteError::TransactionTooLarge
+        | WriteError::Unavailable => ErrorKind::Other,
         WriteError::Conflict | WriteError::ShuttingDown => ErrorKind::Interrupted,
     };
     io::Error::new(kind, error)
