@@ -6,7 +6,6 @@ use std::io::{self, Write};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use lz4_flex::frame::FrameEncoder;
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
 use super::batch::rebuild_with_records;
 
@@ -83,7 +82,7 @@ impl Codec {
                 encoder.write_all(records)?;
                 encoder.finish()?
             }
-            Self::Zstd => compress_to_vec(records, CompressionLevel::Fastest),
+            Self::Zstd => zstd::bulk::compress(records, zstd::DEFAULT_COMPRESSION_LEVEL)?,
         };
         rebuild_with_records(batch, self.id(), &compressed)
     }

@@ -9,9 +9,7 @@ use std::io::{self, Read};
 use std::ops::Range;
 
 use flate2::bufread::GzDecoder;
-use ruzstd::decoding::errors::FrameDecoderError;
-use ruzstd::decoding::errors::ReadFrameHeaderError::SkipFrame;
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
+use zstd::zstd_safe::{self, DCtx};
 
 use super::batch::{BatchHeader, HEADER_BYTES};
 use super::lz4;
@@ -167,23 +165,20 @@ fn decompress_lz4(compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>
 
 /// Decompresses concatenated zstd frames, ignoring skippable frames.
 fn decompress_zstd(mut compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
+    let mut context = DCtx::try_create().ok_or(io::ErrorKind::OutOfMemory)?;
     let mut body = Vec::new();
     while !compressed.is_empty() {
-        let mut decoder = FrameDecoder::new();
-        if let Err(error) = decoder.init(&mut compressed) {
-            let FrameDecoderError::ReadFrameHeaderError(SkipFrame { length, .. }) = error else {
-                return Err(io::Error::other(error));
-            };
-            compressed = compressed.get(length as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
-            continue;
+        let declared_bytes =
+            zstd_safe::get_frame_content_size(compressed).or(Err(io::ErrorKind::InvalidData))?;
+        let start = body.len();
+        let mut frame = zstd::Decoder::with_context(&mut compressed, &mut context).single_frame();
+        // Java streams a frame. With room for all of it, libzstd would not enforce the window size.
+        append_output((&mut frame).take(1), &mut body, limit)?;
+        append_output(frame, &mut body, limit)?;
+        // When streaming, libzstd does not check the size of a frame whose last block is empty.
+        if declared_bytes.is_some_and(|bytes| bytes != (body.len() - start) as u64) {
+            return Err(io::ErrorKind::InvalidData.into());
         }
-        // A streaming decoder would first fill a window whose size the client chooses.
-        let strategy = BlockDecodingStrategy::UptoBytes(limit.max_bytes + 1 - body.len());
-        if !decoder.decode_blocks(&mut compressed, strategy).map_err(io::Error::other)? {
-            limit.check_size(usize::MAX)?;
-        }
-        decoder.collect_to_writer(&mut body)?;
-        limit.check_size(body.len())?;
     }
     Ok(body)
 }

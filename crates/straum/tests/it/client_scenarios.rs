@@ -205,7 +205,7 @@ fn lz4(body: &[u8]) -> Vec<u8> {
 }
 
 fn zstd(body: &[u8]) -> Vec<u8> {
-    ruzstd::encoding::compress_to_vec(body, ruzstd::encoding::CompressionLevel::Fastest)
+    zstd::bulk::compress(body, 1).unwrap()
 }
 
 /// The Java consumer reads concatenated frames with every codec except LZ4.

@@ -3,6 +3,7 @@
 
 use std::io::Write;
 
+use flate2::write::DeflateEncoder;
 use flate2::{Compression, GzBuilder};
 use kafka_protocol::error::ResponseError;
 use lz4_flex::frame::{BlockMode, FrameEncoder, FrameInfo};
@@ -142,4 +143,44 @@ async fn unreadable_lz4_is_rejected() {
         ("content checksum", flipped(checked.len() - 1)),
     ];
     assert_validation(3, &[frame(&[&block(5)]), plain.clone(), checked.clone()], &invalid).await;
+}
+
+#[tokio::test]
+async fn deflate_distance_before_the_start_is_rejected() {
+    // The second part refers to the zeros of the first. A decoder's window may begin as zeros too.
+    let record = record_of_zeros(20);
+    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::best());
+    let [start, _] = [&[0; 100][..], &record].map(|part| {
+        encoder.write_all(part).unwrap();
+        encoder.flush().unwrap();
+        encoder.get_ref().len()
+    });
+    let (stream, valid) = (encoder.finish().unwrap(), compress(Codec::Gzip(1), &record));
+    let invalid = [&valid[..10], &stream[start..], &valid[valid.len() - 8..]].concat();
+    assert_validation(1, &[valid], &[("distance", invalid)]).await;
+}
+
+#[tokio::test]
+async fn unreadable_zstd_is_rejected() {
+    // A frame header, the record as a raw block, an empty last block, and a trailer (RFC 8878).
+    let frame = |header: &[u8], zeros, trailer: &[u8]| {
+        let record = record_of_zeros(zeros);
+        let block_header = &(record.len() << 3).to_le_bytes()[..3];
+        [&[0x28, 0xB5, 0x2F, 0xFD], header, block_header, &record, &[1, 0, 0], trailer].concat()
+    };
+    let size = u16::try_from(record_of_zeros(2_000).len() - 256).unwrap().to_le_bytes();
+    let valid = [
+        frame(&[0, 17 << 3], 20, &[]),
+        frame(&[0x20, 27], 20, &[]),
+        frame(&[0x40, 1 << 3, size[0], size[1]], 2_000, &[]),
+    ];
+    let invalid = [
+        ("window of 256 MiB", frame(&[0, 18 << 3], 20, &[])),
+        ("wrong content size", frame(&[0x20, 28], 20, &[])),
+        ("block larger than the window", frame(&[0x40, 0, size[0], size[1]], 2_000, &[])),
+        ("reserved flag", frame(&[0x08, 0], 20, &[])),
+        ("wrong checksum", frame(&[0x04, 0], 20, &[0; 4])),
+        ("dictionary", frame(&[0x01, 0, 7], 20, &[])),
+    ];
+    assert_validation(4, &valid, &invalid).await;
 }
