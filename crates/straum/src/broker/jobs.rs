@@ -90,6 +90,8 @@ pub(super) struct JobQueue {
     ready: BTreeMap<(u64, u64), Job>,
     /// The further jobs of each connection that has a ready one, with their tickets.
     backlogs: HashMap<usize, VecDeque<(u64, Job)>>,
+    /// The only job, which needs no rank.
+    sole: Option<Job>,
     queued: usize,
     last_ticket: u64,
     now: u64,
@@ -103,6 +105,7 @@ impl JobQueue {
             arrivals,
             ready: BTreeMap::new(),
             backlogs: HashMap::default(),
+            sole: None,
             queued: 0,
             last_ticket: 0,
             now: 0,
@@ -124,10 +127,19 @@ impl JobQueue {
     }
 
     pub(super) fn push(&mut self, job: Job) {
-        if self.queued == 0 {
-            self.now = self.latest_finish; // Time that nobody else wanted is not held against anyone.
-        }
         self.queued += 1;
+        if self.queued == 1 {
+            // Time that nobody else wanted is not held against anyone.
+            self.now = self.now.max(self.latest_finish);
+            self.sole = Some(job);
+            return;
+        }
+        for job in [self.sole.take(), Some(job)].into_iter().flatten() {
+            self.rank(job);
+        }
+    }
+
+    fn rank(&mut self, job: Job) {
         self.last_ticket += 1;
         let mut starts_at = self.now;
         if let Some(request) = &job.request {
@@ -144,25 +156,30 @@ impl JobQueue {
 
     /// Runs the job whose turn it is, if there is any.
     pub(super) fn run_next(&mut self, broker: &mut Broker) {
-        let Some(((starts_at, _), job)) = self.ready.pop_first() else { return };
+        let next = self.sole.take().map(|job| ((self.now, 0), job));
+        let Some(((starts_at, _), job)) = next.or_else(|| self.ready.pop_first()) else { return };
         self.queued -= 1;
-        self.now = starts_at;
         let started_at = self.timer.start();
         (job.work)(broker);
+        let elapsed = started_at.elapsed();
+        let elapsed_ns = u64::try_from(elapsed.as_nanos()).unwrap_or(0);
+        // Time must pass even if every job comes from a new connection, which starts at `now`.
+        self.now = starts_at.max(self.now + elapsed_ns / (self.ready.len() as u64 + 2));
         let Some(request) = job.request else {
             self.timer.stop(started_at, queuing_function(job.source));
             return;
         };
-        let elapsed = started_at.elapsed();
         if let Some(cpu_ms) = self.timer.record(elapsed) {
             let (principal, host) = (&*request.client.principal, &request.client.host[1..]);
             let request = api_name(request.api_key);
             tracing::warn!(%request, principal, host, cpu_ms, "job held the broker's thread");
         }
-        let finished_at = starts_at + u64::try_from(elapsed.as_nanos()).unwrap_or(0);
+        let finished_at = starts_at + elapsed_ns;
         request.clock.0.store(finished_at, Ordering::Relaxed);
         self.latest_finish = self.latest_finish.max(finished_at);
-        if let Entry::Occupied(mut backlog) = self.backlogs.entry(connection_id(&request)) {
+        if !self.backlogs.is_empty()
+            && let Entry::Occupied(mut backlog) = self.backlogs.entry(connection_id(&request))
+        {
             match backlog.get_mut().pop_front() {
                 Some((ticket, next)) => _ = self.ready.insert((finished_at, ticket), next),
                 None => _ = backlog.remove(),
@@ -269,5 +286,26 @@ mod tests {
         }
         assert_eq!(order.try_iter().collect::<String>(), "AwxyBzC");
         assert!(queue.backlogs.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_of_new_connections_does_not_starve_an_old_one() {
+        let mut queue = JobQueue::new(crossbeam_channel::never(), Metrics::default());
+        let (ran, old_jobs) = mpsc::channel();
+        let job = |request, ran: Option<mpsc::Sender<()>>| {
+            let work = move |_: &mut Broker| {
+                tokio::time::advance(Duration::from_millis(1)).now_or_never();
+                ran.inspect(|ran| ran.send(()).unwrap());
+            };
+            CURRENT_REQUEST.sync_scope(request, || Job::new(work))
+        };
+        let (old, mut broker) = (connection(), Broker::in_memory(Now::default()));
+        queue.push(job(Arc::clone(&old), Some(ran.clone())));
+        queue.push(job(old, Some(ran)));
+        for _ in 0..20 {
+            queue.push(job(connection(), None));
+            queue.run_next(&mut broker);
+        }
+        assert_eq!(old_jobs.try_iter().count(), 2);
     }
 }
