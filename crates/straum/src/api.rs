@@ -116,7 +116,10 @@ pub struct ApiSpec {
 }
 
 /// The default of [`ApiSpec::element_bytes`]. It covers a partition of a `Produce` or `Fetch`.
-const ELEMENT_BYTES: usize = 768;
+const ELEMENT_BYTES: usize = 640;
+
+/// The maximum number of elements in a request before authentication. Clients send none.
+const MAX_UNAUTHENTICATED_ELEMENTS: usize = 16;
 
 /// The memory of a request without elements, in bytes: its futures, its jobs and a small response.
 const REQUEST_BYTES: usize = 3 * 1024;
@@ -172,8 +175,8 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::Fetch, 4..=16, 12, schemas::FETCH, RequiredPermissions::NONE.topic(Read), |call| Box::pin(fetch::handle(call))),
     api_spec(ApiKey::ListOffsets, 1..=8, 6, schemas::LIST_OFFSETS, RequiredPermissions::NONE.topic(Describe), |call| call.run_on_connection_task(list_offsets::handle)),
     api_spec(ApiKey::Metadata, 0..=12, 9, schemas::METADATA, RequiredPermissions::NONE.topic(Describe).cluster(Describe), |call| call.run_after_earlier_responses(metadata::handle)).with_element_bytes(384),
-    api_spec(ApiKey::OffsetCommit, 2..=9, 8, schemas::OFFSET_COMMIT, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_coordinator_write(offset_commit::handle)),
-    api_spec(ApiKey::OffsetFetch, 1..=9, 6, schemas::OFFSET_FETCH, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(offset_fetch::handle)),
+    api_spec(ApiKey::OffsetCommit, 2..=9, 8, schemas::OFFSET_COMMIT, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_coordinator_write(offset_commit::handle)).with_element_bytes(384),
+    api_spec(ApiKey::OffsetFetch, 1..=9, 6, schemas::OFFSET_FETCH, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(offset_fetch::handle)).with_element_bytes(256),
     api_spec(ApiKey::FindCoordinator, 0..=6, 3, schemas::FIND_COORDINATOR, RequiredPermissions::NONE.group(Describe).transactional_id(Describe), |call| call.run_on_connection_task(find_coordinator::handle)),
     // segmentio/kafka-go supports only up to version 1, and brod only version 0.
     api_spec(ApiKey::JoinGroup, 0..=9, 6, schemas::JOIN_GROUP, RequiredPermissions::NONE.group(Read), |call| call.run_rebalance(join_group::handle)),
@@ -212,7 +215,7 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::DescribeProducers, 0..=0, 0, schemas::DESCRIBE_PRODUCERS, RequiredPermissions::NONE.topic(Read), |call| call.run_on_connection_task(describe_producers::handle)),
     api_spec(ApiKey::DescribeTransactions, 0..=0, 0, schemas::DESCRIBE_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe).topic(Describe), |call| call.run_on_connection_task(describe_transactions::handle)),
     api_spec(ApiKey::ListTransactions, 0..=2, 0, schemas::LIST_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe), |call| call.run_on_connection_task(list_transactions::handle)),
-    api_spec(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0, schemas::CONSUMER_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(consumer_group_heartbeat::handle)),
+    api_spec(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0, schemas::CONSUMER_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(consumer_group_heartbeat::handle)).with_element_bytes(192),
     api_spec(ApiKey::ConsumerGroupDescribe, 0..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(consumer_group_describe::handle)),
     api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_metadata_read(describe_topic_partitions::handle)),
 ];
@@ -270,7 +273,7 @@ async fn start_request(
         return Err(CloseConnection(format!("received {} request {reason}", api_name(key))));
     }
     let client_id = StrBytes::try_from(frame.slice(header.client_id)).unwrap_or_default();
-    let call = ApiCall {
+    let mut call = ApiCall {
         key,
         correlation_id: header.correlation_id,
         context: RequestContext {
@@ -297,6 +300,13 @@ async fn start_request(
         .map_err(|error| {
             CloseConnection(format!("malformed {:?} v{version} request: {error}", api.key))
         })?;
+    if shape.elements > MAX_UNAUTHENTICATED_ELEMENTS && session.authentication_deadline().is_some()
+    {
+        return Err(CloseConnection("too many elements in a request before authentication".into()));
+    }
+    if let Some(position) = shape.tagged_fields_at {
+        call.body = [&call.body[..position], &[0]].concat().into();
+    }
     call.reserve(api.decoding_memory_bytes(shape)).await?;
     call.expect_elements(shape.elements + call.body.len() / in_flight::BYTES_PER_ELEMENT);
     Ok(Some(match api.key {

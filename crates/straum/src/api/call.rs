@@ -24,7 +24,7 @@ use crate::broker::coordination::CoordinatorContext;
 use crate::broker::handle::BrokerError;
 use crate::broker::jobs::RequestScope;
 use crate::groups::{ClientInfo, DelayedResponse, copy_str};
-use crate::limits::memory::RequestTooLarge;
+use crate::limits::memory::{BlockedOn, RequestTooLarge};
 use crate::metadata::clients::Client;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::Node;
@@ -463,7 +463,7 @@ impl ApiCall {
             drop(request);
             let moved_bytes = moved.iter().flatten().map(Response::memory_bytes).sum::<usize>();
             scope.memory.resize(super::frame_memory_bytes(group.len() + moved_bytes));
-            let blocked = scope.memory.account().blocked(); // Later requests wait behind this one.
+            let blocked = scope.memory.account().blocked(BlockedOn::Client); // Later requests wait behind this one.
             let response = tokio::select! {
                 response = pending => response,
                 () = server.wait_for_shutdown() => return Ok(None),

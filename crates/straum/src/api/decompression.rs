@@ -15,7 +15,7 @@ const BUFFERS: usize = 4;
 /// The smallest size limit, in bytes. With [`BUFFERS`], it covers the largest LZ4 block.
 const MIN_LIMIT_BYTES: usize = 1024 * 1024;
 
-/// The factor by which the size limit grows, and the compression ratio that is assumed at first.
+/// The factor by which the size limit grows. At first, a compression ratio of half that is assumed.
 const GROWTH: usize = 4;
 
 /// Runs work that decompresses batches of up to `compressed_bytes` on a blocking thread. It may run
@@ -31,7 +31,7 @@ pub async fn run_decompression<T: Send + 'static>(
     let (work, held_bytes) = (Arc::new(work), memory.bytes());
     let max_bytes =
         (memory.max_growth_bytes() / BUFFERS).clamp(MIN_LIMIT_BYTES, MAX_DECOMPRESSED_BYTES);
-    let mut limit_bytes = compressed_bytes;
+    let mut limit_bytes = compressed_bytes / 2;
     loop {
         limit_bytes = (GROWTH * limit_bytes).clamp(MIN_LIMIT_BYTES, max_bytes);
         memory.grow(BUFFERS * limit_bytes).await?;

@@ -28,11 +28,11 @@ use crate::api::throttle::{self, Quota};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 use crate::broker::delayed_fetches::DelayedFetch;
-use crate::broker::handle::{BrokerError, run_blocking};
+use crate::broker::handle::run_blocking;
 use crate::broker::health::StorageHealth;
 use crate::broker::jobs::RequestScope;
 use crate::convert::lossless_cast;
-use crate::limits::memory::READ_THREAD_BYTES;
+use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES};
 use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
@@ -53,6 +53,9 @@ const MIN_FETCH_BYTES: usize = 16 * 1024;
 
 /// The number of topics and partitions that one job plans.
 const MAX_ELEMENTS_PER_JOB: usize = 1_000;
+
+/// The part of a partition's memory that a waiting request does not need, in bytes.
+const PLANNED_PARTITION_BYTES: usize = 448;
 
 /// The maximum number of partitions that a request reads from object storage at once.
 const MAX_REMOTE_READS: usize = 128;
@@ -127,19 +130,19 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     let deadline = Instant::now() + wait.min(MAX_WAIT);
     let image = call.fresh_image().await?;
     throttle::limit_fetch(call, &image, &mut request);
+    if request.isolation_level == READ_COMMITTED {
+        drop_repeated_partitions(&mut request);
+    }
     let has_quotas = !image.client_quotas().is_empty();
     let moved = find_moved_partitions(call, &image, &request);
     let (context, scope) = (call.context.clone(), Arc::clone(&call.scope));
     let fetch = Arc::new(Fetch { request, context, moved, scope });
-    let first_job = plan_locally(
-        call,
-        FetchPlan::new(&fetch, true, call.scope.memory.fair_share_bytes()),
-        image,
-    );
     let call = call.clone();
+    // Planning waits for the request's turn, because a plan keeps records in memory.
     Ok(Box::pin(async move {
-        let (mut plan, mut may_wait, mut is_linearizable) = (first_job.await?, true, false);
-        let memory = &call.scope.memory;
+        let (memory, mut may_wait, mut is_linearizable) = (&call.scope.memory, true, false);
+        let plan = FetchPlan::new(&fetch, may_wait, memory.fair_share_bytes());
+        let mut plan = plan_next(&call, plan, is_linearizable).await?;
         loop {
             while !plan.is_complete() {
                 plan = plan_next(&call, plan, is_linearizable).await?;
@@ -151,11 +154,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
                 is_linearizable = true;
             } else if let Some(delayed) = plan.delayed.take() {
                 drop(plan);
-                let _blocked = memory.account().blocked();
-                may_wait = tokio::select! {
-                    woken = timeout_at(deadline, delayed.wait()) => woken.is_ok(),
-                    () = call.server.wait_for_shutdown() => false,
-                };
+                may_wait = wait_for_records(&call, &fetch.request, &delayed, deadline).await?;
                 is_linearizable = false;
             } else if plan.needed_bytes > plan.reserved_bytes {
                 (share_bytes, reserved_bytes) = (Some(plan.share_bytes), plan.needed_bytes);
@@ -177,13 +176,36 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     }))
 }
 
-/// Plans the next partitions against the published image, which is durable.
-fn plan_locally(
+/// Keeps one of each partition, as Kafka does. Each would list the same aborted transactions, which
+/// do not count toward `max_bytes`.
+fn drop_repeated_partitions(request: &mut FetchRequest) {
+    let (mut topics, mut seen) = (foldhash::HashMap::default(), foldhash::HashSet::default());
+    for (index, topic) in request.topics.iter_mut().enumerate() {
+        let first = *topics.entry((topic.topic.clone(), topic.topic_id)).or_insert(index);
+        topic.partitions.retain(|partition| seen.insert((first, partition.partition)));
+    }
+}
+
+/// Waits until enough records are durable, without the memory for a plan. Returns `false` if the
+/// request must not wait any longer.
+async fn wait_for_records(
     call: &ApiCall,
-    plan: Box<FetchPlan>,
-    image: Arc<MetadataImage>,
-) -> impl Future<Output = Result<Box<FetchPlan>, BrokerError>> + use<> {
-    call.server.broker.read_local(move |broker| plan.plan_partitions(broker, &image))
+    request: &FetchRequest,
+    delayed: &DelayedFetch,
+    deadline: Instant,
+) -> Result<bool, CloseConnection> {
+    let memory = &call.scope.memory;
+    let partitions: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
+    let unused_bytes = partitions * PLANNED_PARTITION_BYTES;
+    memory.resize(memory.bytes() - unused_bytes);
+    let blocked = memory.account().blocked(BlockedOn::LongPoll);
+    let may_wait = tokio::select! {
+        woken = timeout_at(deadline, delayed.wait()) => woken.is_ok(),
+        () = memory.account().interrupted() => false,
+        () = call.server.wait_for_shutdown() => false,
+    };
+    drop(blocked);
+    call.reserve(unused_bytes).await.map(|()| may_wait)
 }
 
 async fn plan_next(
@@ -196,7 +218,8 @@ async fn plan_next(
             call.server.broker.read_applied(|broker| plan.plan_partitions(broker, broker.image()));
         return Ok(planned.await?);
     }
-    Ok(plan_locally(call, plan, call.fresh_image().await?).await?)
+    let image = call.fresh_image().await?; // The published image is durable.
+    Ok(call.server.broker.read_local(move |broker| plan.plan_partitions(broker, &image)).await?)
 }
 
 /// Returns the partitions that should be read from a new broker. A consumer with a rack chooses by
@@ -215,6 +238,7 @@ fn find_moved_partitions(
     call.context.producer_history.redirector.take_moved(Some(leaders), topics.flatten())
 }
 
+#[expect(clippy::unnecessary_box_returns, reason = "a plan moves between threads")]
 impl FetchPlan {
     /// Starts a plan whose records take about `share_bytes` of memory at most.
     fn new(fetch: &Arc<Fetch>, may_wait: bool, share_bytes: usize) -> Box<Self> {

@@ -45,7 +45,12 @@ impl InFlight {
             Err(runtime) => Box::pin(run_on(runtime, &scope, response)).await,
         };
         if let Ok(Some(response)) = &result {
-            scope.memory.resize(response.memory_bytes());
+            // Batches on disk may be larger than expected, and are not read until this is reserved.
+            let (memory, bytes) = (&scope.memory, response.memory_bytes());
+            memory
+                .grow(bytes.saturating_sub(memory.bytes()).min(memory.max_growth_bytes()))
+                .await?;
+            memory.resize(bytes);
         }
         result
     }

@@ -18,7 +18,6 @@ use crate::api::decompression::run_decompression;
 use crate::api::slices::Owning;
 use crate::broker::Broker;
 use crate::broker::handle::run_blocking;
-use crate::convert::lossless_cast;
 use crate::limits::memory::READ_THREAD_BYTES;
 use crate::protocol::batch;
 use crate::protocol::records::{Decompressor, RecordIter};
@@ -33,6 +32,9 @@ const EARLIEST_LOCAL: i64 = -4;
 /// The read size, in bytes, for scanning forward when the matching records of the first batch were
 /// deleted.
 const SCAN_BYTES: u64 = 1024 * 1024;
+
+/// The memory for a search and the batches that it reads, in bytes.
+const SEARCH_BYTES: usize = 2 * READ_THREAD_BYTES;
 
 /// A timestamp and an offset for the response. Both are -1 if no record matches.
 type TimestampAndOffset = Result<(i64, i64), ResponseError>;
@@ -77,28 +79,28 @@ pub(crate) async fn handle(
     let plan = move |broker: &Broker,
                      context: &RequestContext,
                      topic: &TopicName,
-                     requested: &ListOffsetsPartition| {
-        let (authorizer, index) = (context.authorizer(broker.image()), requested.partition_index);
+                     partition: &ListOffsetsPartition| {
+        let (authorizer, index) = (context.authorizer(broker.image()), partition.partition_index);
         let log = match authorizer.authorize_topic(topic) {
             Ok(()) if duplicates.contains(&(topic.clone(), index)) => {
-                Err(ResponseError::InvalidRequest)
-            } // As in Kafka.
+                Err(ResponseError::InvalidRequest) // As in Kafka.
+            }
             authorized => authorized.and_then(|()| authorizer.log_name(topic, index)),
         };
         let lookup = match log {
-            Ok(_) if requested.current_leader_epoch > 0 => {
+            Ok(_) if partition.current_leader_epoch > 0 => {
                 OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
             }
-            Ok(log) => plan_lookup(broker, log, requested.timestamp, is_read_committed),
+            Ok(log) => plan_lookup(broker, log, partition.timestamp, is_read_committed),
             Err(error) => OffsetOrSearch::Resolved(Err(error)),
         };
         Owning((index, lookup), 0)
     };
     call.read_barrier().await?;
     // Once this read resolves, the records it saw are durable, so local reads can find them.
-    let requested = request.topics.into_iter().map(|topic| (topic.name, topic.partitions));
+    let queries = request.topics.into_iter().map(|topic| (topic.name, topic.partitions));
     let mut topics = Vec::new();
-    for (name, partitions) in call.read_each_partition(requested, plan).await? {
+    for (name, partitions) in call.read_each_partition(queries, plan).await? {
         let mut responses = Vec::new();
         for Owning((index, lookup), _) in partitions {
             let partition = |log| SearchedPartition { topic: &name, index, log };
@@ -169,7 +171,7 @@ async fn find_by_timestamp(
         .broker
         .read_local(move |broker| broker.engine().search(&log, SearchTarget::Time(time_ms)));
     let Some(search) = search.await? else { return Ok(Ok((-1, -1))) };
-    memory.grow(READ_THREAD_BYTES + lossless_cast::<_, usize>(SCAN_BYTES)).await?;
+    memory.grow(SEARCH_BYTES).await?;
     let offset = match run_blocking(|| search.execute()).await? {
         Ok(Some(found)) => found.offset,
         Ok(None) => return Ok(Ok((-1, -1))),
@@ -193,13 +195,23 @@ async fn find_by_timestamp(
             return Ok(Err(ResponseError::KafkaStorageError));
         };
         let bytes: usize = payloads.iter().map(|payload| payload.bytes.len()).sum();
-        memory.resize(READ_THREAD_BYTES + bytes);
-        let scan =
-            move |decompressor: &_| scan_for_timestamp(&payloads, decompressor, time_ms, start);
-        match run_decompression(&call.scope.memory, 0, scan).await? {
+        let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
+        let is_plain = !payloads.iter().any(|payload| is_compressed(payload.bytes));
+        memory.resize(bytes);
+        let scan = move |decompressor: &Decompressor| {
+            scan_for_timestamp(&payloads, decompressor, time_ms, start)
+        };
+        let scanned = if is_plain {
+            run_blocking(move || scan(&Decompressor::new(0))).await?
+        } else {
+            run_decompression(&call.scope.memory, 0, scan).await?
+        };
+        memory.resize(0);
+        match scanned {
             TimestampScanResult::Found(found) => return Ok(Ok(found)),
             // This batch's matching records were deleted.
             TimestampScanResult::NotFoundBefore(end) if end > next => {
+                memory.grow(SEARCH_BYTES).await?;
                 (next, max_bytes) = (end, SCAN_BYTES);
             }
             TimestampScanResult::NotFoundBefore(_) => return Ok(Ok((-1, -1))),

@@ -7,12 +7,13 @@
 //!   hold, the more it must leave (the dynamic thresholds of Choudhury and Hahne, 1998). The
 //!   heaviest client therefore waits first, and light ones still find memory.
 //! - **Eviction.** While a request waits, a connection that holds memory at its client's pace is
-//!   closed if it has stalled, or if it is much heavier than the one that waits.
+//!   closed if it has stalled, or if it is much heavier than the one that waits. A long poll is
+//!   ended instead.
 //!
 //! A client is a principal on a host.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -22,7 +23,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
 
 /// The memory of an idle plaintext connection, in bytes.
-pub const CONNECTION_BYTES: usize = 5 * 1024;
+pub const CONNECTION_BYTES: usize = 7 * 1024;
 
 /// The memory of an idle TLS connection, in bytes.
 pub const TLS_CONNECTION_BYTES: usize = 16 * 1024;
@@ -32,7 +33,7 @@ pub const TLS_CONNECTION_BYTES: usize = 16 * 1024;
 pub const READ_THREAD_BYTES: usize = 1024 * 1024;
 
 /// A connection that holds less than this, in bytes, is never evicted for having stalled, and its
-/// requests need no extra headroom. An idle consumer's fetch is that small.
+/// requests need no extra headroom.
 const SMALL_BYTES: usize = 16 * 1024;
 
 /// A connection has stalled if it transfers less than [`PROGRESS_BYTES`] in this time.
@@ -85,6 +86,9 @@ struct Ledger {
     connections: Slab<ConnectionEntry>,
     waiters: BTreeMap<WaiterKey, Waiter>,
     last_ticket: u64,
+    /// Whether the next waiter is taken from the end of its queue. Taking turns keeps a new request
+    /// from waiting until a whole queue of stalling ones has been evicted.
+    serves_newest: bool,
     /// The connection that was last served from the headroom, until it releases memory.
     overdrawn: Option<usize>,
     reclaimed_at: Instant,
@@ -96,6 +100,8 @@ struct ClientEntry {
     name: String,
     /// Includes the idle memory of its connections.
     bytes: usize,
+    /// The part of `bytes` that was reserved to receive requests.
+    received_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -104,14 +110,35 @@ struct ConnectionEntry {
     idle_bytes: usize,
     /// The memory of its requests.
     bytes: usize,
+    received_bytes: usize,
     /// The [`Blocked`] guards of its reader and its writer.
     blocked: Slab<BlockedEntry>,
-    evicted: Arc<Notify>,
+    signals: Arc<Signals>,
     is_evicted: bool,
+}
+
+#[derive(Debug, Default)]
+struct Signals {
+    evicted: Notify,
+    interrupted: Notify,
+}
+
+/// What a connection waits for while it holds memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockedOn {
+    /// The client, to send the rest of a request or to read a response.
+    Transfer,
+    /// Records, for as long as the client asked. See [`Account::interrupted`].
+    LongPoll,
+    /// Something else that a client can delay at will: a rebalance, or its next request.
+    Client,
+    /// More memory.
+    Memory,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct BlockedEntry {
+    on: BlockedOn,
     since: Instant,
     progress_at: Instant,
 }
@@ -154,6 +181,7 @@ impl MemoryBudget {
             connections: Slab::new(),
             waiters: BTreeMap::new(),
             last_ticket: 0,
+            serves_newest: false,
             overdrawn: None,
             reclaimed_at: Instant::now(),
             evictions: 0,
@@ -199,8 +227,11 @@ impl MemoryBudget {
 
     /// Opens the account of a connection that takes `idle_bytes` by itself. Connections with the
     /// same `client` are weighed together.
+    ///
+    /// # Panics
+    /// Panics if `idle_bytes` is 0.
     pub fn open_account(self: &Arc<Self>, client: String, idle_bytes: usize) -> Arc<Account> {
-        let (mut ledger, evicted) = (self.lock(), Arc::new(Notify::new()));
+        let (mut ledger, signals) = (self.lock(), Arc::<Signals>::default());
         assert!(idle_bytes > 0, "a client exists for as long as it has memory");
         let client = ledger.add_to_client(client, idle_bytes);
         ledger.used_bytes += idle_bytes;
@@ -209,10 +240,11 @@ impl MemoryBudget {
             idle_bytes,
             bytes: 0,
             blocked: Slab::new(),
-            evicted: Arc::clone(&evicted),
+            received_bytes: 0,
+            signals: Arc::clone(&signals),
             is_evicted: false,
         });
-        Arc::new(Account { budget: Arc::clone(self), id, evicted })
+        Arc::new(Account { budget: Arc::clone(self), id, signals })
     }
 
     fn lock(&self) -> MutexGuard<'_, Ledger> {
@@ -222,7 +254,9 @@ impl MemoryBudget {
 
 impl Ledger {
     fn add_to_client(&mut self, name: String, bytes: usize) -> usize {
-        let new = |name: &String| self.clients.insert(ClientEntry { name: name.clone(), bytes: 0 });
+        let new = |name: &String| {
+            self.clients.insert(ClientEntry { name: name.clone(), bytes: 0, received_bytes: 0 })
+        };
         let id = *self.client_ids.entry(name).or_insert_with_key(new);
         self.clients[id].bytes += bytes;
         id
@@ -250,11 +284,14 @@ impl Ledger {
         let (client_bytes, connection_bytes) = self.weights(connection);
         let (client_bytes, connection_bytes) = (client_bytes + bytes, connection_bytes + bytes);
         let unit = self.capacity_bytes / 16;
-        // New requests stop earlier, so that those in progress find the memory to finish.
+        // New requests stop earlier, so that those in progress find the memory to finish. Those of
+        // one client leave room for the largest.
         bytes
             + match purpose {
                 Purpose::Receive if bytes > SMALL_BYTES => {
-                    client_bytes.min(3 * unit) + connection_bytes.min(2 * unit)
+                    let client = &self.clients[self.connections[connection].client];
+                    let received_bytes = (client.received_bytes + bytes).min(8 * unit);
+                    client_bytes.min(3 * unit).max(received_bytes) + connection_bytes.min(2 * unit)
                 }
                 _ => client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit),
             }
@@ -263,13 +300,17 @@ impl Ledger {
     fn try_charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
         let fits = self.required_bytes(connection, purpose, bytes) <= self.free_bytes();
         if fits {
-            self.charge(connection, bytes);
+            self.charge(connection, purpose, bytes);
         }
         fits
     }
 
-    fn charge(&mut self, connection: usize, bytes: usize) {
+    fn charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) {
         let connection = &mut self.connections[connection];
+        if purpose == Purpose::Receive {
+            connection.received_bytes += bytes;
+            self.clients[connection.client].received_bytes += bytes;
+        }
         connection.bytes += bytes;
         self.clients[connection.client].bytes += bytes;
         self.used_bytes += bytes;
@@ -278,6 +319,9 @@ impl Ledger {
     fn release(&mut self, id: usize, bytes: usize) {
         let connection = &mut self.connections[id];
         connection.bytes -= bytes;
+        let received_bytes = connection.received_bytes.saturating_sub(connection.bytes);
+        connection.received_bytes -= received_bytes;
+        self.clients[connection.client].received_bytes -= received_bytes;
         self.clients[connection.client].bytes -= bytes;
         self.used_bytes -= bytes;
         self.overdrawn.take_if(|overdrawn| *overdrawn == id);
@@ -301,11 +345,18 @@ impl Ledger {
             return;
         }
         for head in self.queue_heads() {
-            while let Some((&key, waiter)) = self.waiters.range(head..).next()
-                && (key.client, key.purpose) == (head.client, head.purpose)
-                && self.try_charge(waiter.connection, key.purpose, waiter.bytes)
+            while let Some((&oldest, _)) = self.waiters.range(head..).next()
+                && (oldest.client, oldest.purpose) == (head.client, head.purpose)
             {
+                let mut class =
+                    self.waiters.range(oldest..WaiterKey { ticket: u64::MAX, ..oldest });
+                let next = if self.serves_newest { class.next_back() } else { class.next() };
+                let Some((&key, waiter)) = next else { break };
+                if !self.try_charge(waiter.connection, key.purpose, waiter.bytes) {
+                    break;
+                }
                 self.waiters.remove(&key);
+                self.serves_newest ^= true;
             }
         }
     }
@@ -322,11 +373,10 @@ impl Ledger {
             now >= waiter.since + STARVATION_TIMEOUT && waiter.bytes <= available_bytes
         });
         if self.overdrawn.is_none()
-            && let Some(key) =
-                starving.map(|(key, _)| *key).min_by_key(|key| (key.purpose, key.ticket))
+            && let Some(key) = starving.map(|(key, _)| *key).min_by_key(|key| key.ticket)
             && let Some(waiter) = self.waiters.remove(&key)
         {
-            self.charge(waiter.connection, waiter.bytes);
+            self.charge(waiter.connection, key.purpose, waiter.bytes);
             self.overdrawn = Some(waiter.connection);
         }
         let weigh = |key: &WaiterKey| {
@@ -349,32 +399,59 @@ impl Ledger {
         let Waiter { connection: waiting, bytes, .. } = self.waiters[&key];
         let mut missing_bytes =
             self.required_bytes(waiting, key.purpose, bytes).saturating_sub(self.free_bytes());
-        let mut candidates = Vec::new();
+        let stuck = self.waiters.iter().filter(|(key, _)| key.purpose == Purpose::Continue);
+        let stuck: HashSet<_> = stuck.map(|(_, waiter)| waiter.connection).collect();
+        let (mut candidates, mut stuck_bytes) = (Vec::new(), 0);
         for (id, connection) in &self.connections {
+            stuck_bytes += connection.idle_bytes;
             if connection.is_evicted {
                 missing_bytes = missing_bytes.saturating_sub(connection.bytes);
-            } else if id != waiting && connection.bytes > 0 && !connection.blocked.is_empty() {
-                candidates.push(id);
+            } else if connection.bytes > 0 && !connection.blocked.is_empty() {
+                candidates.extend((id != waiting).then_some(id));
+                stuck_bytes += if stuck.contains(&id) { connection.bytes } else { 0 };
             }
         }
+        // What the waiter would still lack if every request that is not waiting for memory ended.
+        let mut deadlocked_bytes =
+            (stuck_bytes + bytes).saturating_sub(self.capacity_bytes / 16 * 15);
         candidates.sort_by_key(|id| Reverse(self.weights(*id)));
         for id in candidates {
             let weights = self.weights(id);
             let connection = &mut self.connections[id];
-            let must_yield = |(_, blocked): (_, &BlockedEntry)| {
+            let must_yield = |blocked: &&BlockedEntry| {
                 let blocked_for = now.duration_since(blocked.since);
-                let is_heavier = weights.0 > 2 * client_bytes
-                    && blocked_for >= HEAVY_CLIENT_TIMEOUT
-                    || weights.1 > 2 * connection_bytes && blocked_for >= STALL_TIMEOUT;
-                let has_stalled = now >= blocked.progress_at + STALL_TIMEOUT;
-                is_heavier && missing_bytes > 0 || has_stalled && weights.1 > SMALL_BYTES
+                let is_overdue = blocked_for >= STALL_TIMEOUT;
+                let is_heavier_client =
+                    weights.0 > 2 * client_bytes && blocked_for >= HEAVY_CLIENT_TIMEOUT;
+                let is_heavier = is_overdue && weights.1 > 2 * connection_bytes;
+                let is_at_fault = match blocked.on {
+                    BlockedOn::Transfer => {
+                        now >= blocked.progress_at + STALL_TIMEOUT && weights.1 > SMALL_BYTES
+                            || is_heavier && missing_bytes > 0
+                    }
+                    BlockedOn::LongPoll => is_overdue && weights.1 > SMALL_BYTES,
+                    BlockedOn::Client => {
+                        is_overdue
+                            && missing_bytes > 0
+                            && weights.0 + bytes >= client_bytes
+                            && weights.1 > SMALL_BYTES
+                    }
+                    BlockedOn::Memory => is_overdue && deadlocked_bytes > 0 && stuck.contains(&id),
+                };
+                is_at_fault || is_heavier_client && missing_bytes > 0
             };
-            if connection.blocked.iter().any(must_yield) {
+            let Some(blocked) = connection.blocked.iter().map(|(_, it)| it).find(must_yield) else {
+                continue;
+            };
+            if blocked.on == BlockedOn::LongPoll {
+                connection.signals.interrupted.notify_waiters();
+            } else {
                 connection.is_evicted = true;
-                connection.evicted.notify_one();
-                missing_bytes = missing_bytes.saturating_sub(connection.bytes);
+                connection.signals.evicted.notify_one();
                 self.evictions += 1;
             }
+            missing_bytes = missing_bytes.saturating_sub(connection.bytes);
+            deadlocked_bytes = deadlocked_bytes.saturating_sub(connection.bytes);
         }
     }
 }
@@ -384,22 +461,30 @@ impl Ledger {
 pub struct Account {
     budget: Arc<MemoryBudget>,
     id: usize,
-    evicted: Arc<Notify>,
+    signals: Arc<Signals>,
 }
 
 impl Account {
     /// Moves the account to another client, as after authentication.
     pub fn set_client(&self, client: String) {
         let mut ledger = self.budget.lock();
-        let ConnectionEntry { client: previous, idle_bytes, bytes, .. } =
+        let ConnectionEntry { client: previous, idle_bytes, bytes, received_bytes, .. } =
             ledger.connections[self.id];
-        ledger.connections[self.id].client = ledger.add_to_client(client, idle_bytes + bytes);
+        let client = ledger.add_to_client(client, idle_bytes + bytes);
+        ledger.connections[self.id].client = client;
+        ledger.clients[client].received_bytes += received_bytes;
+        ledger.clients[previous].received_bytes -= received_bytes;
         ledger.remove_from_client(previous, idle_bytes + bytes);
     }
 
     /// Resolves when the connection must be closed, because others need its memory.
     pub async fn evicted(&self) {
-        self.evicted.notified().await;
+        self.signals.evicted.notified().await;
+    }
+
+    /// Resolves when a long poll must end early, because others need its memory.
+    pub async fn interrupted(&self) {
+        self.signals.interrupted.notified().await;
     }
 
     /// Returns an empty reservation.
@@ -424,11 +509,11 @@ impl Account {
         Ok(reservation)
     }
 
-    /// Declares that the client decides how long the connection's memory stays in use. The
-    /// connection can be evicted until the guard is dropped.
-    pub fn blocked(&self) -> Blocked<'_> {
+    /// Declares that the connection's memory stays in use for a time that the broker cannot bound.
+    /// The connection can be evicted until the guard is dropped.
+    pub fn blocked(&self, on: BlockedOn) -> Blocked<'_> {
         let now = Instant::now();
-        let entry = BlockedEntry { since: now, progress_at: now };
+        let entry = BlockedEntry { on, since: now, progress_at: now };
         let id = self.budget.lock().connections[self.id].blocked.insert(entry);
         Blocked { account: self, id, transferred_bytes: 0 }
     }
@@ -498,9 +583,8 @@ impl Reservation {
     /// as memory becomes scarce, and does so first for the heaviest client.
     pub fn fair_share_bytes(&self) -> usize {
         let ledger = self.account.budget.lock();
-        let headroom_bytes =
-            ledger.required_bytes(self.account.id, Purpose::Receive, 2 * SMALL_BYTES);
-        let spare_bytes = ledger.free_bytes().saturating_sub(2 * headroom_bytes);
+        let headroom_bytes = ledger.weights(self.account.id).0.min(ledger.capacity_bytes / 16 * 5);
+        let spare_bytes = ledger.free_bytes().saturating_sub(headroom_bytes);
         (spare_bytes / 4).min(self.max_growth_bytes())
     }
 
@@ -522,7 +606,7 @@ impl Reservation {
     pub fn resize(&self, bytes: usize) {
         let previous = self.bytes.swap(bytes, Ordering::Relaxed);
         if bytes > previous {
-            self.account.budget.lock().charge(self.account.id, bytes - previous);
+            self.account.budget.lock().charge(self.account.id, Purpose::Continue, bytes - previous);
         } else if bytes < previous {
             self.account.budget.lock().release(self.account.id, previous - bytes);
         }
@@ -562,7 +646,8 @@ impl Reservation {
             Queued { reservation: self, key, bytes }
         };
         // Requests that hold memory while they wait for more could otherwise deadlock.
-        let _blocked = (purpose == Purpose::Continue).then(|| self.account.blocked());
+        let _blocked =
+            (purpose == Purpose::Continue).then(|| self.account.blocked(BlockedOn::Memory));
         let mut interval = MIN_RECLAIM_INTERVAL;
         while timeout(interval, &mut granted).await.is_err() {
             budget.lock().reclaim(Instant::now());
@@ -621,8 +706,7 @@ mod tests {
         let large = fill(&budget, "heavy", 2 * MB);
         let small = fill(&budget, "heavy", 100_000);
         let light = fill(&budget, "light", MB);
-        assert!(large.len() > 20, "one client can use most of the budget");
-        assert!(small.len() > 10 && light.len() > 3);
+        assert!(large.len() > 12 && small.len() > 10 && light.len() > 10);
         drop((large, small, light));
         assert_eq!(budget.usage().used_bytes, 0);
         assert!(budget.lock().clients.is_empty());
@@ -660,38 +744,68 @@ mod tests {
         }
     }
 
+    /// Opens connections that each hold `bytes`.
+    fn hold(
+        budget: &Arc<MemoryBudget>,
+        client: &str,
+        count: usize,
+        bytes: usize,
+    ) -> Vec<Reservation> {
+        let held = (0..count).map(|_| connect(budget, client).empty_reservation());
+        held.inspect(|held| held.resize(bytes)).collect()
+    }
+
     #[tokio::test(start_paused = true)]
     async fn lighter_client_evicts_only_as_many_connections_as_it_needs() {
         let budget = MemoryBudget::new(64 * MB);
-        let held = fill(&budget, "heavy", 2 * MB);
-        let _blocked: Vec<_> = held.iter().map(|held| held.account.blocked()).collect();
-        timeout(STARVATION_TIMEOUT, connect(&budget, "light").reserve(6 * MB)).await.unwrap_err();
-        assert_eq!(count_evicted(&held), 2);
+        let held = hold(&budget, "heavy", 30, 2 * MB);
+        let _blocked: Vec<_> =
+            held.iter().map(|it| it.account.blocked(BlockedOn::Transfer)).collect();
+        timeout(STARVATION_TIMEOUT, connect(&budget, "light").reserve(3 * MB)).await.unwrap_err();
+        assert_eq!(count_evicted(&held), 3);
     }
 
     #[tokio::test(start_paused = true)]
     async fn equal_connections_are_evicted_only_if_their_client_has_stalled() {
         let budget = MemoryBudget::new(64 * MB);
-        let held = fill(&budget, "a", 12 * MB);
-        let [stalled, slow, at_broker] = &held[..] else { panic!("{}", held.len()) };
-        let (_stalled, mut progress) = (stalled.account.blocked(), slow.account.blocked());
+        let held = hold(&budget, "a", 5, 12 * MB);
+        let kinds =
+            [BlockedOn::Transfer, BlockedOn::Transfer, BlockedOn::LongPoll, BlockedOn::Memory];
+        let mut blocked: Vec<_> =
+            held.iter().zip(kinds).map(|(it, on)| it.account.blocked(on)).collect();
+        let mut interrupted = pin!(held[2].account.interrupted());
+        assert!(interrupted.as_mut().now_or_never().is_none());
         let account = connect(&budget, "a");
-        let mut waiter = pin!(account.reserve(30 * MB));
+        let mut waiter = pin!(account.reserve(12 * MB));
         for _ in 0..10 {
             timeout(STALL_TIMEOUT / 2, &mut waiter).await.unwrap_err();
-            progress.record_progress(PROGRESS_BYTES);
+            blocked[1].record_progress(PROGRESS_BYTES);
         }
-        let is_evicted = |held: &Reservation| held.account.evicted().now_or_never().is_some();
-        assert_eq!([stalled, slow, at_broker].map(is_evicted), [true, false, false]);
+        assert_eq!([count_evicted(&held[..1]), count_evicted(&held[1..])], [1, 0]);
+        assert!(interrupted.now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_all_need_more_memory_finish_one_by_one() {
         let budget = MemoryBudget::new(64 * MB);
         let requests = fill(&budget, "a", MB).into_iter();
-        let finish = |held: Reservation| async move { held.grow(8 * MB).await.unwrap() };
+        let finish = |held: Reservation| async move { held.grow(25 * MB).await.unwrap() };
         futures_util::future::join_all(requests.map(finish)).await;
         assert_eq!(budget.usage().evictions, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deadlock_is_broken_by_as_few_evictions_as_possible() {
+        let budget = MemoryBudget::new(64 * MB);
+        let finish = |held: Reservation| async move {
+            tokio::select! {
+                grown = held.grow(9 * MB) => grown.unwrap(),
+                () = held.account.evicted() => {}
+            }
+        };
+        futures_util::future::join_all(hold(&budget, "a", 6, 10 * MB).into_iter().map(finish))
+            .await;
+        assert_eq!(budget.usage().evictions, 1);
     }
 
     #[tokio::test]

@@ -29,7 +29,7 @@ use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::broker::jobs::RequestScope;
 use crate::limits::memory::{
-    Account, Blocked, CONNECTION_BYTES, Reservation, TLS_CONNECTION_BYTES,
+    Account, Blocked, BlockedOn, CONNECTION_BYTES, Reservation, TLS_CONNECTION_BYTES,
 };
 
 /// The maximum request size, in bytes, as in Kafka (`socket.request.max.bytes`).
@@ -48,7 +48,7 @@ const SCARCE_FIRST_READ_BYTES: usize = 256;
 const MAX_COALESCED_BYTES: usize = 64 * 1024;
 
 /// An idle connection whose producer history is larger than this, in bytes, may be evicted.
-const MAX_IDLE_HISTORY_BYTES: usize = 16 * 1024;
+const MAX_IDLE_HISTORY_BYTES: usize = 32 * 1024;
 
 /// The maximum number of in-flight requests per connection.
 const MAX_IN_FLIGHT: usize = 32;
@@ -262,15 +262,8 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let mut revoked: BoxFuture<'_, ()> = Box::pin(pending());
         loop {
             let deadline = session.authentication_deadline();
-            let next = async {
-                if deadline.is_none() && !self.buffer_at_least(4, server).await? {
-                    return Ok(false);
-                }
-                // Boxed, so that an idle connection does not pay for the size of the future.
-                Box::pin(self.dispatch_next(server, session, queue)).await
-            };
             tokio::select! {
-                is_open = next => if !is_open? { return Ok(()) },
+                is_open = self.dispatch_next(server, session, queue) => if !is_open? { return Ok(()) },
                 () = &mut revoked => return Err(ConnectionError::Revoked),
                 // A client can also stall its own requests by not reading responses.
                 () = wait_for_deadline(deadline) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
@@ -292,7 +285,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let frame = if is_unauthenticated {
             Box::pin(self.read_unauthenticated_frame(server, session)).await?
         } else {
-            Some(self.read_authenticated_frame(server, session).await?)
+            self.read_authenticated_frame(server, session).await?
         };
         let Some((frame, memory)) = frame else { return Ok(false) };
         server.metrics.record_bytes_received(frame.len() + 4);
@@ -354,12 +347,16 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         Ok(frame)
     }
 
-    /// Reads a frame whose length is in the buffer, and reserves its memory.
+    /// Reads the next frame on an authenticated connection, and reserves its memory. Returns `None`
+    /// at end of stream.
     async fn read_authenticated_frame(
         &mut self,
         server: &ServerState,
         session: &Session,
-    ) -> Result<(Bytes, Reservation), ConnectionError> {
+    ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
+        if !self.buffer_at_least(4, server).await? {
+            return Ok(None);
+        }
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
         let mute = &session.producer_history.mute;
         if mute.until().is_some() {
@@ -385,15 +382,15 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
             }
             self.reserve_frame(length).await?
         };
-        Ok((self.read_body(length).await?, memory))
+        Ok(Some((self.read_body(length).await?, memory)))
     }
 
     /// Reads until the buffer has `bytes` bytes. Returns `false` at end of stream.
     async fn buffer_at_least(&mut self, bytes: usize, server: &ServerState) -> io::Result<bool> {
         while self.buffer.len() < bytes {
             self.buffer = BytesMut::from(&self.buffer[..]); // An idle connection keeps no buffer.
-            let _blocked =
-                (self.history.bytes() > MAX_IDLE_HISTORY_BYTES).then(|| self.account.blocked());
+            let _blocked = (self.history.bytes() > MAX_IDLE_HISTORY_BYTES)
+                .then(|| self.account.blocked(BlockedOn::Client));
             let read = poll_fn(|task| {
                 let mut stack = [MaybeUninit::uninit(); FIRST_READ_BYTES];
                 let is_scarce = server.limits.memory.has_waiters();
@@ -421,7 +418,8 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         }
         let mut frame = BytesMut::with_capacity(length);
         frame.put(mem::take(&mut self.buffer));
-        let (deadline, mut blocked) = (Instant::now() + REQUEST_TIMEOUT, self.account.blocked());
+        let (deadline, mut blocked) =
+            (Instant::now() + REQUEST_TIMEOUT, self.account.blocked(BlockedOn::Transfer));
         while frame.len() < length {
             match timeout_at(deadline, self.input.read_buf(&mut frame)).await?? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -461,7 +459,18 @@ async fn write_responses(
         let Some(next) = writer.flush_while_waiting(pin!(in_flight.recv())).await? else {
             break;
         };
-        Box::pin(writer.respond(*next, server)).await?; // Boxed like `dispatch_next`.
+        let PendingRequest { request, received_at, session_expires_at } = *next;
+        if session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
+            return Err(ConnectionError::Revoked); // An expired session's request must not start.
+        }
+        let scope = Arc::clone(&request.scope);
+        let Some(response) = writer.flush_while_waiting(pin!(request.respond(server))).await??
+        else {
+            continue;
+        };
+        server.metrics.record_response(scope.api_key, received_at.elapsed());
+        server.metrics.record_bytes_sent(response.size_bytes);
+        writer.write_response(response, scope, server).await?;
     }
     writer.flush_buffer().await?;
     Ok(writer.output.shutdown().await?)
@@ -489,22 +498,6 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
         }
         self.flush_buffer().await?;
         Ok(future.await)
-    }
-
-    async fn respond(
-        &mut self,
-        PendingRequest { request, received_at, session_expires_at }: PendingRequest,
-        server: &ServerState,
-    ) -> Result<(), ConnectionError> {
-        if session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
-            return Err(ConnectionError::Revoked); // An expired session's request must not start.
-        }
-        let scope = Arc::clone(&request.scope);
-        let response = self.flush_while_waiting(pin!(request.respond(server))).await??;
-        let Some(response) = response else { return Ok(()) };
-        server.metrics.record_response(scope.api_key, received_at.elapsed());
-        server.metrics.record_bytes_sent(response.size_bytes);
-        self.write_response(response, scope, server).await
     }
 
     async fn write_response(
@@ -562,7 +555,7 @@ async fn write_all<'a>(
         let written = if let Some(written) = write.as_mut().now_or_never() {
             written?
         } else {
-            blocked.get_or_insert_with(|| account.blocked());
+            blocked.get_or_insert_with(|| account.blocked(BlockedOn::Transfer));
             timeout(WRITE_TIMEOUT, write).await??
         };
         if let Some(blocked) = blocked {

@@ -143,12 +143,12 @@ fn spawn_connection(
             serve_connection(&server, (stream, peer), &listener, admission).await
         };
         // Pinned in place, or the task would hold two copies of the future.
-        let served = Abortable::new(pin!(serving), registration).await;
+        let result = Abortable::new(pin!(serving), registration).await;
         // A broker has released its lease.
-        if let Some((limit, _)) = exceeded.filter(|(_, lease)| served.is_err() || lease.release()) {
+        if let Some((limit, _)) = exceeded.filter(|(_, lease)| result.is_err() || lease.release()) {
             return report_rejection(&server, connection.host, limit);
         }
-        match served {
+        match result {
             Ok(Ok(())) => tracing::debug!(%peer, "client disconnected"),
             Ok(Err(ConnectionError::Io(error))) => {
                 tracing::debug!(%peer, %error, "client disconnected");
@@ -177,7 +177,7 @@ async fn serve_connection(
     let client = anonymous_client(listener, local_address?, peer);
     let must_be_broker = exceeded.is_some();
     let mut session = if slot.is_some() || must_be_broker {
-        Session { slot, must_be_broker, ..Session::unauthenticated(client) }
+        Session { must_be_broker, slot, ..Session::unauthenticated(client) }
     } else {
         Session::new(client)
     };
@@ -186,7 +186,7 @@ async fn serve_connection(
         sasl.deadline = Instant::now() + BROKER_AUTHENTICATION_TIMEOUT;
     }
     let history = Arc::clone(&session.producer_history);
-    let served = match &listener.tls {
+    let result = match &listener.tls {
         None => connection::serve(server, stream.into_split(), session).await,
         // Boxed, so that plaintext connections do not pay for the size of the TLS future.
         Some(tls) => {
@@ -199,7 +199,7 @@ async fn serve_connection(
         () = history.mute.wait() => {}
         () = server.wait_for_shutdown() => {}
     }
-    served
+    result
 }
 
 async fn serve_tls_connection(
@@ -260,7 +260,7 @@ fn tls_session(
     let client = Client { principal, ..(*unauthenticated.client).clone() };
     if is_accepted && !protocol.has_sasl() {
         let Session { lease, producer_history, .. } = unauthenticated;
-        return Session { channel_binding, lease, producer_history, ..Session::new(client) };
+        return Session { producer_history, channel_binding, lease, ..Session::new(client) };
     }
     Session {
         client: client.into(),

@@ -3,6 +3,8 @@
 //! A batch that one client cannot read blocks that client's consumers for good, so parsing and
 //! decompression are as strict as the strictest client. `clients/java-reader` fuzzes them.
 
+#![expect(clippy::inline_always, reason = "saves a Produce request about 1 % of its instructions")]
+
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -18,6 +20,9 @@ use crate::convert::lossless_cast;
 
 /// The maximum decompressed size of a batch's records, in bytes.
 pub const MAX_DECOMPRESSED_BYTES: usize = 100 * 1024 * 1024;
+
+/// A decompressor stops after this many times its size limit, which bounds the time of a request.
+const MAX_TOTAL_FACTOR: usize = 16;
 
 /// An upper bound on snappy's compression ratio.
 const MAX_SNAPPY_RATIO: usize = 64;
@@ -59,6 +64,8 @@ pub fn decompress<'a>(header: &BatchHeader, batch: &'a [u8]) -> io::Result<Cow<'
 #[derive(Debug)]
 pub struct Decompressor {
     max_bytes: usize,
+    /// The output so far, in bytes. A failed batch counts as the largest.
+    total_bytes: Cell<usize>,
     has_hit_limit: Cell<bool>,
 }
 
@@ -66,7 +73,7 @@ impl Decompressor {
     /// Creates a decompressor for up to `max_bytes` of records per batch. It takes up to three
     /// times that much memory.
     pub fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, has_hit_limit: Cell::new(false) }
+        Self { max_bytes, total_bytes: Cell::new(0), has_hit_limit: Cell::new(false) }
     }
 
     /// Returns whether anything has exceeded the size limit.
@@ -96,14 +103,18 @@ impl Decompressor {
         batch: &'a [u8],
     ) -> io::Result<Cow<'a, [u8]>> {
         let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
-        match header.compression {
-            0 => return Ok(Cow::Borrowed(compressed)),
+        if header.compression == 0 {
+            return Ok(Cow::Borrowed(compressed));
+        }
+        self.check_size(self.total_bytes.get() / MAX_TOTAL_FACTOR)?;
+        let records = match header.compression {
             1 => decompress_gzip(compressed, self),
             2 => decompress_snappy(compressed, self),
             3 => decompress_lz4(compressed, self),
             _ => decompress_zstd(compressed, self),
-        }
-        .map(Cow::Owned)
+        };
+        self.total_bytes.update(|total| total + records.as_ref().map_or(self.max_bytes, Vec::len));
+        records.map(Cow::Owned)
     }
 }
 
@@ -281,7 +292,7 @@ impl<'a> RecordIter<'a> {
 impl<'a> Iterator for RecordIter<'a> {
     type Item = Record<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Record<'a>> {
         let length = read_varint(&mut self.rest)?;
         let (mut record, rest) = self.rest.split_at_checked(usize::try_from(length).ok()?)?;
@@ -317,7 +328,7 @@ impl<'a> Iterator for RecordIter<'a> {
 pub(super) struct MalformedRecord;
 
 /// Reads varint-length-prefixed bytes. Returns `None` if they are null.
-#[inline]
+#[inline(always)]
 pub(super) fn read_nullable_bytes<'a>(
     rest: &mut &'a [u8],
 ) -> Result<Option<&'a [u8]>, MalformedRecord> {
@@ -361,7 +372,7 @@ pub(super) fn put_varint(value: i64, out: &mut Vec<u8>) {
 
 /// Reads a zigzag-encoded signed varint of at most 64 bits, in its shortest encoding. Java rejects
 /// padding beyond 5 bytes, and sarama any padding of a record's length.
-#[inline]
+#[inline(always)]
 pub(super) fn read_varint(rest: &mut &[u8]) -> Option<i64> {
     let value;
     (value, *rest) = match **rest {

@@ -84,6 +84,9 @@ pub struct RequestShape {
     pub elements: usize,
     /// The total length of the strings outside any array, such as a group id, in bytes.
     pub id_bytes: usize,
+    /// Where the request's own tagged fields start, if it has any. They must be cut off before
+    /// decoding: the decoder would parse those that it knows, and their content is not validated.
+    pub tagged_fields_at: Option<usize>,
 }
 
 /// Validates a request body against a schema. From `first_flexible_version`, lengths are varints
@@ -111,8 +114,14 @@ pub fn validate(
             id_bytes += before_bytes - skipper.rest.len();
         }
     }
+    let has_tagged_fields = skipper.is_flexible && skipper.rest.first() != Some(&0);
+    let tagged_fields_at = has_tagged_fields.then_some(body.len() - skipper.rest.len());
     skipper.skip_struct(&[])?; // Like Kafka, ignore trailing bytes: librdkafka 2.16 sends one.
-    Ok(RequestShape { elements: (MAX_ELEMENTS - skipper.remaining_elements) as usize, id_bytes })
+    Ok(RequestShape {
+        elements: (MAX_ELEMENTS - skipper.remaining_elements) as usize,
+        id_bytes,
+        tagged_fields_at,
+    })
 }
 
 /// The header of a request.

@@ -72,7 +72,7 @@ async fn stalled_clients_stay_within_budget_and_make_room_for_others() {
             light.produce("t", batch_of(900_000)).await;
         }
         (0..40).for_each(|_| send_and_stall(&server, "User:heavy", bytes.clone()));
-        wait_until(|| memory.has_waiters()).await;
+        wait_until(|| memory.usage().used_bytes > memory.capacity_bytes() / 3).await;
         assert!(memory.usage().used_bytes <= memory.capacity_bytes(), "{name}");
         let large = produce_request("t", vec![(0, batch_of(900_000)); 5]);
         let produced = timeout(TIMEOUT, light.call(&large, 9)).await.expect(name);
@@ -143,6 +143,32 @@ async fn decompression_takes_more_memory_as_needed_up_to_the_limit() {
             assert_eq!(produced.error_code, error, "{bytes} bytes of {codec:?}");
         }
     }
+}
+
+#[tokio::test]
+async fn request_cannot_multiply_a_bomb_or_a_list_of_aborted_transactions() {
+    let mut client = Client::new(&small_server());
+    let plain = batch_of(900_000);
+    let bomb = Bytes::from(Codec::Zstd.recompress(&plain, &plain[61..]).unwrap());
+    client.create_topic("t", 1, &[]).await;
+    let produced = client.call(&produce_request("t", vec![(0, bomb); 200]), 9).await;
+    let last = &produced.responses[0].partition_responses[199];
+    assert_eq!(last.error_code, ResponseError::MessageTooLarge.code());
+    let fetched = client.call(&fetch_request("t", &[0; 100], 0).with_isolation_level(1), 11).await;
+    assert_eq!(fetched.responses[0].partitions.len(), 1);
+}
+
+/// The decoder would parse tag 1 as a struct, with tagged fields that no limit has counted.
+#[tokio::test]
+async fn tagged_fields_of_a_request_are_not_decoded() {
+    let mut frame = encode_frame(&FetchRequest::default(), 15, 1).to_vec();
+    assert_eq!(frame.pop(), Some(0));
+    frame.extend([1, 1, 1, 0xFF]);
+    let length = u32::try_from(frame.len() - 4).unwrap();
+    frame[..4].copy_from_slice(&length.to_be_bytes());
+    let mut client = Client::new(&small_server());
+    client.send(&frame).await;
+    assert!(client.receive().await.is_some());
 }
 
 /// Each of these requests takes several jobs.
