@@ -40,8 +40,8 @@ const SMALL_BYTES: usize = 16 * 1024;
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 const PROGRESS_BYTES: usize = 64 * 1024;
 
-/// How long a connection of a much heavier client may keep a request waiting.
-const HEAVY_CLIENT_TIMEOUT: Duration = Duration::from_millis(20);
+/// The same timeout for a connection of a client that is much heavier than the one that waits.
+const HEAVY_CLIENT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The shortest and the longest interval at which a waiting request looks for memory to reclaim.
 const MIN_RECLAIM_INTERVAL: Duration = Duration::from_millis(10);
@@ -353,11 +353,29 @@ impl Ledger {
                 let next = if self.serves_newest { class.next_back() } else { class.next() };
                 let Some((&key, waiter)) = next else { break };
                 if !self.try_charge(waiter.connection, key.purpose, waiter.bytes) {
+                    if key.purpose == Purpose::Continue
+                        && self.may_overdraw(&self.waiters[&oldest], Instant::now())
+                    {
+                        self.overdraw(oldest);
+                    }
                     break;
                 }
                 self.waiters.remove(&key);
                 self.serves_newest ^= true;
             }
+        }
+    }
+
+    fn may_overdraw(&self, waiter: &Waiter, now: Instant) -> bool {
+        self.overdrawn.is_none()
+            && now >= waiter.since + STARVATION_TIMEOUT
+            && waiter.bytes + self.capacity_bytes / 16 <= self.free_bytes()
+    }
+
+    fn overdraw(&mut self, key: WaiterKey) {
+        if let Some(waiter) = self.waiters.remove(&key) {
+            self.charge(waiter.connection, key.purpose, waiter.bytes);
+            self.overdrawn = Some(waiter.connection);
         }
     }
 
@@ -368,16 +386,19 @@ impl Ledger {
         }
         self.reclaimed_at = now;
         self.serve_waiters();
-        let available_bytes = self.free_bytes().saturating_sub(self.capacity_bytes / 16);
-        let starving = self.waiters.iter().filter(|(_, waiter)| {
-            now >= waiter.since + STARVATION_TIMEOUT && waiter.bytes <= available_bytes
-        });
-        if self.overdrawn.is_none()
-            && let Some(key) = starving.map(|(key, _)| *key).min_by_key(|key| key.ticket)
-            && let Some(waiter) = self.waiters.remove(&key)
-        {
-            self.charge(waiter.connection, key.purpose, waiter.bytes);
-            self.overdrawn = Some(waiter.connection);
+        let starving =
+            || self.waiters.iter().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
+        // New requests would only add to the memory that those in progress are waiting for.
+        let purpose = starving().map(|(key, _)| key.purpose).min();
+        if starving().any(|(_, waiter)| Some(waiter.connection) == self.overdrawn) {
+            self.overdrawn = None;
+        }
+        let candidates = self
+            .waiters
+            .iter()
+            .filter(|(key, waiter)| Some(key.purpose) == purpose && self.may_overdraw(waiter, now));
+        if let Some(key) = candidates.map(|(key, _)| *key).min_by_key(|key| key.ticket) {
+            self.overdraw(key);
         }
         let weigh = |key: &WaiterKey| {
             let waiter = &self.waiters[key];
@@ -396,10 +417,11 @@ impl Ledger {
         (client_bytes, connection_bytes): (usize, usize),
         now: Instant,
     ) {
-        let Waiter { connection: waiting, bytes, .. } = self.waiters[&key];
+        let Waiter { connection: waiting, bytes, since, .. } = self.waiters[&key];
         let mut missing_bytes =
             self.required_bytes(waiting, key.purpose, bytes).saturating_sub(self.free_bytes());
         let stuck = self.waiters.iter().filter(|(key, _)| key.purpose == Purpose::Continue);
+        let least_bytes = stuck.clone().map(|(_, waiter)| waiter.bytes).min().unwrap_or(0);
         let stuck: HashSet<_> = stuck.map(|(_, waiter)| waiter.connection).collect();
         let (mut candidates, mut stuck_bytes) = (Vec::new(), 0);
         for (id, connection) in &self.connections {
@@ -411,18 +433,19 @@ impl Ledger {
                 stuck_bytes += if stuck.contains(&id) { connection.bytes } else { 0 };
             }
         }
-        // What the waiter would still lack if every request that is not waiting for memory ended.
+        // What any request in progress would still lack if all those that do not wait had ended.
         let mut deadlocked_bytes =
-            (stuck_bytes + bytes).saturating_sub(self.capacity_bytes / 16 * 15);
+            (stuck_bytes + least_bytes).saturating_sub(self.capacity_bytes / 16 * 15);
         candidates.sort_by_key(|id| Reverse(self.weights(*id)));
         for id in candidates {
             let weights = self.weights(id);
             let connection = &mut self.connections[id];
             let must_yield = |blocked: &&BlockedEntry| {
-                let blocked_for = now.duration_since(blocked.since);
-                let is_overdue = blocked_for >= STALL_TIMEOUT;
+                let is_overdue = now >= blocked.since + STALL_TIMEOUT;
+                let is_slow = blocked.on != BlockedOn::Memory
+                    && now >= blocked.progress_at + HEAVY_CLIENT_TIMEOUT;
                 let is_heavier_client =
-                    weights.0 > 2 * client_bytes && blocked_for >= HEAVY_CLIENT_TIMEOUT;
+                    weights.0 > 2 * client_bytes && (is_slow || now >= since + STALL_TIMEOUT);
                 let is_heavier = is_overdue && weights.1 > 2 * connection_bytes;
                 let is_at_fault = match blocked.on {
                     BlockedOn::Transfer => {
@@ -761,7 +784,7 @@ mod tests {
         let held = hold(&budget, "heavy", 30, 2 * MB);
         let _blocked: Vec<_> =
             held.iter().map(|it| it.account.blocked(BlockedOn::Transfer)).collect();
-        timeout(STARVATION_TIMEOUT, connect(&budget, "light").reserve(3 * MB)).await.unwrap_err();
+        timeout(STALL_TIMEOUT / 2, connect(&budget, "light").reserve(3 * MB)).await.unwrap_err();
         assert_eq!(count_evicted(&held), 3);
     }
 
@@ -792,6 +815,26 @@ mod tests {
         let finish = |held: Reservation| async move { held.grow(25 * MB).await.unwrap() };
         futures_util::future::join_all(requests.map(finish)).await;
         assert_eq!(budget.usage().evictions, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_grow_in_steps_finish_beside_a_queue_of_new_ones() {
+        let budget = MemoryBudget::new(64 * MB);
+        let finish = |account: Arc<Account>| async move {
+            let held = account.reserve(2 * MB).await.unwrap();
+            for bytes in [7 * MB, 20 * MB] {
+                held.grow(bytes).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let requests = (0..60).map(|_| async {
+            let account = connect(&budget, "a");
+            tokio::select! {
+                () = finish(Arc::clone(&account)) => {}
+                () = account.evicted() => {}
+            }
+        });
+        timeout(Duration::from_mins(5), futures_util::future::join_all(requests)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
