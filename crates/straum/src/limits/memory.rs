@@ -288,7 +288,7 @@ impl Ledger {
         // one client leave room for the largest.
         bytes
             + match purpose {
-                Purpose::Receive if bytes > SMALL_BYTES => {
+                Purpose::Receive if connection_bytes > SMALL_BYTES => {
                     let client = &self.clients[self.connections[connection].client];
                     let received_bytes = (client.received_bytes + bytes).min(8 * unit);
                     client_bytes.min(3 * unit).max(received_bytes) + connection_bytes.min(2 * unit)
@@ -619,6 +619,17 @@ impl Reservation {
         self.acquire(Purpose::Continue, bytes).await
     }
 
+    /// Like [`grow`](Self::grow), for a request that may have to wait behind others on its
+    /// connection. It must not take the memory that those need in order to finish.
+    ///
+    /// # Errors
+    /// Fails if no request may have that much.
+    pub async fn grow_out_of_turn(&self, bytes: usize) -> Result<(), RequestTooLarge> {
+        let is_behind = bytes > SMALL_BYTES / 4
+            && self.account.budget.lock().weights(self.account.id).1 > self.bytes() + SMALL_BYTES;
+        self.acquire(if is_behind { Purpose::Receive } else { Purpose::Continue }, bytes).await
+    }
+
     /// Reserves `bytes` more if that is possible at once.
     pub fn try_grow(&self, bytes: usize) -> bool {
         self.try_acquire(Purpose::Continue, bytes)
@@ -835,6 +846,18 @@ mod tests {
             }
         });
         timeout(Duration::from_mins(5), futures_util::future::join_all(requests)).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pipelined_requests_leave_memory_for_the_first_to_finish() {
+        let budget = MemoryBudget::new(64 * MB);
+        let first = connect(&budget, "a").reserve(30_000).await.unwrap();
+        let queue_next = || {
+            let next = first.account.reserve(30_000).now_or_never()?.ok()?;
+            next.grow_out_of_turn(500_000).now_or_never().map(|_| next)
+        };
+        let queued: Vec<_> = std::iter::from_fn(queue_next).collect();
+        assert!(queued.len() > 30 && first.try_grow(8 * MB));
     }
 
     #[tokio::test(start_paused = true)]
