@@ -42,6 +42,12 @@ pub async fn run_decompression<T: Send + 'static>(
         });
         let (output, has_hit_limit) = attempt.await?;
         memory.resize(held_bytes);
+        if has_hit_limit && limit_bytes == max_bytes {
+            tracing::warn!(
+                limit_bytes,
+                "records are too large to decompress; raise the broker's --memory"
+            );
+        }
         if !has_hit_limit || limit_bytes == max_bytes {
             return Ok(output);
         }

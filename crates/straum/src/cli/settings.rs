@@ -425,7 +425,7 @@ fn parse_memory(text: &str) -> Result<usize, &'static str> {
     let bytes = parse_size::parse_size(text).ok().and_then(|bytes| usize::try_from(bytes).ok());
     match bytes {
         Some(bytes @ MIN_MEMORY_BYTES..) => Ok(bytes),
-        Some(_) => Err("a broker needs at least 128MB; a number without a unit is in bytes"),
+        Some(_) => Err("a broker needs at least 128MB"),
         None => Err("expected a size, such as 256MB or 4GiB"),
     }
 }

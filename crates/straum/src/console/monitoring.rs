@@ -156,7 +156,7 @@ fn render_group_memory(broker: &Broker) -> String {
     format!(
         "# HELP straum_group_memory_bytes Estimated memory of the members, subscriptions and assignments of the groups that this broker coordinates, in bytes.\n\
          # TYPE straum_group_memory_bytes gauge\nstraum_group_memory_bytes {used_bytes}\n\
-         # HELP straum_group_memory_limit_bytes The share of --memory for groups, in bytes. The heaviest tenant is rejected from about 80 % of it.\n\
+         # HELP straum_group_memory_limit_bytes The share of --memory for groups, in bytes. The heaviest tenant is rejected from about 85 % of it.\n\
          # TYPE straum_group_memory_limit_bytes gauge\nstraum_group_memory_limit_bytes {limit_bytes}\n"
     )
 }
