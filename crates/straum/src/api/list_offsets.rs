@@ -85,7 +85,7 @@ pub(crate) async fn handle(
             Ok(()) if duplicates.contains(&(topic.clone(), index)) => {
                 Err(ResponseError::InvalidRequest) // As in Kafka.
             }
-            authorized => authorized.and_then(|()| authorizer.log_name(topic, index)),
+            result => result.and_then(|()| authorizer.log_name(topic, index)),
         };
         let lookup = match log {
             Ok(_) if partition.current_leader_epoch > 0 => {
