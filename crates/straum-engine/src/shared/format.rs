@@ -335,6 +335,6 @@ mod tests {
         }
         assert!((0..good.len()).all(|length| decode_entry(&good[..length], 5).is_err()));
         assert_eq!(decode_entry(&good, 6), Err(FormatError::Malformed), "wrong position");
-        assert_eq!(decode_entry(b"\x09", 5), Err(FormatError::Version(9)));
+        assert_eq!(decode_entry(b"\x08", 5), Err(FormatError::Version(8)));
     }
 }
