@@ -154,10 +154,13 @@ impl JobQueue {
         self.ready.insert((starts_at, self.last_ticket), job);
     }
 
-    /// Runs the job whose turn it is, if there is any.
-    pub(super) fn run_next(&mut self, broker: &mut Broker) {
+    /// Runs the job whose turn it is, if there is any. Returns its duration if it belongs to a
+    /// request, and otherwise zero.
+    pub(super) fn run_next(&mut self, broker: &mut Broker) -> Duration {
         let next = self.sole.take().map(|job| ((self.now, 0), job));
-        let Some(((starts_at, _), job)) = next.or_else(|| self.ready.pop_first()) else { return };
+        let Some(((starts_at, _), job)) = next.or_else(|| self.ready.pop_first()) else {
+            return Duration::ZERO;
+        };
         self.queued -= 1;
         let started_at = self.timer.start();
         (job.work)(broker);
@@ -167,7 +170,7 @@ impl JobQueue {
         self.now = starts_at.max(self.now + elapsed_ns / (self.ready.len() as u64 + 2));
         let Some(request) = job.request else {
             self.timer.stop(started_at, queuing_function(job.source));
-            return;
+            return Duration::ZERO;
         };
         if let Some(cpu_ms) = self.timer.record(elapsed) {
             let (principal, host) = (&*request.client.principal, &request.client.host[1..]);
@@ -185,6 +188,7 @@ impl JobQueue {
                 None => _ = backlog.remove(),
             }
         }
+        elapsed
     }
 }
 

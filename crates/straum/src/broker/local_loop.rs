@@ -19,7 +19,7 @@ use crate::metrics::Metrics;
 /// The maximum number of jobs per fsync, which bounds the latency of the first one.
 const MAX_JOBS_PER_SYNC: usize = 4_096;
 
-/// The time after which an idle disk takes a commit group, even if more jobs are waiting.
+/// An idle disk takes a commit group once its requests have run this long, even if more wait.
 const MAX_GROUP_TIME: Duration = Duration::from_millis(4);
 
 /// The size at which a commit group is full, in bytes. Larger groups barely improve throughput.
@@ -99,8 +99,8 @@ pub(super) struct LocalLoop {
     metrics: Metrics,
     /// The number of jobs run since the last fsync started.
     unsynced_jobs: usize,
-    /// When the first of those jobs ran.
-    group_started_at: Instant,
+    /// The time that those of clients have taken.
+    unsynced_time: Duration,
     /// The fsyncs in progress. The disk is busy with the first.
     syncs: VecDeque<PendingSync>,
     /// The number of jobs expected to share the next fsync, which waits for them until `deadline`.
@@ -120,7 +120,7 @@ impl LocalLoop {
             disk: DiskThread::start()?,
             metrics,
             unsynced_jobs: 0,
-            group_started_at: Instant::now(),
+            unsynced_time: Duration::ZERO,
             syncs: VecDeque::new(),
             expected_jobs: 0,
             deadline: Instant::now(),
@@ -189,8 +189,7 @@ impl LocalLoop {
             return LoopStep::BeginSync;
         }
         if self.mailbox.jobs.poll() {
-            let is_overdue =
-                self.unsynced_jobs > 0 && self.group_started_at.elapsed() > MAX_GROUP_TIME;
+            let is_overdue = self.unsynced_time > MAX_GROUP_TIME;
             return if is_overdue { LoopStep::BeginSync } else { LoopStep::Run };
         }
         let timeout = if self.unsynced_jobs == 0 {
@@ -230,11 +229,10 @@ impl LocalLoop {
 
     fn run_job(&mut self) {
         if self.unsynced_jobs == 0 {
-            self.group_started_at = Instant::now();
             self.run_timers();
         }
         self.unsynced_jobs += 1;
-        self.mailbox.jobs.run_next(&mut self.broker);
+        self.unsynced_time += self.mailbox.jobs.run_next(&mut self.broker);
     }
 
     fn run_timers(&mut self) {
@@ -250,7 +248,7 @@ impl LocalLoop {
         self.broker.check_failure()?;
         let is_large = self.broker.engine().unsynced_bytes() >= OFFLOAD_SYNC_BYTES;
         let flush = self.broker.local_engine().begin_sync()?;
-        self.unsynced_jobs = 0;
+        (self.unsynced_jobs, self.unsynced_time) = (0, Duration::ZERO);
         let (image, completions) =
             (Arc::clone(&self.broker.image), mem::take(&mut self.broker.completions));
         self.syncs.push_back(PendingSync { image, completions, started_at: Instant::now() });
