@@ -199,13 +199,13 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::DescribeAcls, 1..=3, 2, schemas::DESCRIBE_ACLS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_acls::handle)),
     api_spec(ApiKey::CreateAcls, 1..=3, 2, schemas::CREATE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(create_acls::handle)),
     api_spec(ApiKey::DeleteAcls, 1..=3, 2, schemas::DELETE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(delete_acls::handle)),
-    api_spec(ApiKey::DescribeConfigs, 1..=4, 4, schemas::DESCRIBE_CONFIGS, RequiredPermissions::NONE.topic(DescribeConfigs).cluster(DescribeConfigs), |call| call.run_on_connection_task(describe_configs::handle)).with_element_bytes(1_536),
-    api_spec(ApiKey::AlterConfigs, 0..=2, 2, schemas::ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(alter_configs::handle)),
+    api_spec(ApiKey::DescribeConfigs, 1..=4, 4, schemas::DESCRIBE_CONFIGS, RequiredPermissions::NONE.topic(DescribeConfigs).group(DescribeConfigs).cluster(DescribeConfigs), |call| call.run_on_connection_task(describe_configs::handle)).with_element_bytes(1_536),
+    api_spec(ApiKey::AlterConfigs, 0..=2, 2, schemas::ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).group(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(alter_configs::handle)),
     api_spec(ApiKey::DescribeLogDirs, 1..=4, 2, schemas::DESCRIBE_LOG_DIRS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_on_connection_task(describe_log_dirs::handle)),
     api_spec(ApiKey::SaslAuthenticate, 0..=2, 2, schemas::SASL_AUTHENTICATE, RequiredPermissions::NONE, |call| ready_handler(Ok(sasl_authenticate::reject(call)))),
     api_spec(ApiKey::CreatePartitions, 0..=3, 2, schemas::CREATE_PARTITIONS, RequiredPermissions::NONE.topic(Alter), |call| call.run_on_connection_task(create_partitions::handle)),
     api_spec(ApiKey::DeleteGroups, 0..=2, 2, schemas::DELETE_GROUPS, RequiredPermissions::NONE.group(Delete), |call| call.run_on_connection_task(delete_groups::handle)),
-    api_spec(ApiKey::IncrementalAlterConfigs, 0..=1, 1, schemas::INCREMENTAL_ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(incremental_alter_configs::handle)),
+    api_spec(ApiKey::IncrementalAlterConfigs, 0..=1, 1, schemas::INCREMENTAL_ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).group(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(incremental_alter_configs::handle)),
     api_spec(ApiKey::OffsetDelete, 0..=0, i16::MAX, schemas::OFFSET_DELETE, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_coordinator_write(offset_delete::handle)),
     api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_metadata_read(describe_client_quotas::handle)),
     api_spec(ApiKey::AlterClientQuotas, 0..=1, 1, schemas::ALTER_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(AlterConfigs), |call| call.run_on_connection_task(alter_client_quotas::handle)),
@@ -328,7 +328,7 @@ fn to_error_code<T>(result: &Result<T, ResponseError>) -> i16 {
 fn error_code_and_message(result: Result<(), admin::ApiError>) -> (i16, Option<StrBytes>) {
     match result {
         Ok(()) => (0, None),
-        Err((error, reason)) => (error.code(), Some(to_wire_string(&reason))),
+        Err((error, reason)) => (error.code(), Some(to_wire_message(&reason))),
     }
 }
 
@@ -361,13 +361,17 @@ fn validate_group_id(group: &str) -> Result<(), ResponseError> {
     if group.is_empty() { Err(ResponseError::InvalidGroupId) } else { Ok(()) }
 }
 
-/// The maximum length of a string in a response, in bytes. Error messages may quote the client's
-/// input, and some versions limit strings to 32 KiB.
-const MAX_STRING_BYTES: usize = 1_000;
+/// The maximum length of an error message, in bytes. It may quote the client's input.
+const MAX_MESSAGE_BYTES: usize = 1_000;
 
-/// Converts a string for a response, truncating it to [`MAX_STRING_BYTES`].
+/// Converts a string for a response. Only what exceeds the protocol's 32,767 bytes is truncated.
 fn to_wire_string(string: &str) -> StrBytes {
-    StrBytes::from_string(string[..string.floor_char_boundary(MAX_STRING_BYTES)].to_owned())
+    StrBytes::from_string(string[..string.floor_char_boundary(i16::MAX as usize)].to_owned())
+}
+
+/// Converts an error message for a response, truncating it to [`MAX_MESSAGE_BYTES`].
+fn to_wire_message(message: &str) -> StrBytes {
+    to_wire_string(&message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)])
 }
 
 /// Converts an offset, timestamp or size to Kafka's signed representation.

@@ -33,6 +33,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::metadata::clients::{ANONYMOUS, ClientIdentity};
+use crate::metadata::config_defs::MAX_GROUP_MEMBERS;
 use crate::metadata::image::MetadataImage;
 use crate::protocol::batch::StaticApiError;
 use classic::ClassicGroup;
@@ -44,9 +45,8 @@ use partitions::PartitionId;
 use stored::{StoredGroup, StoredMember};
 pub use table::Groups;
 
-/// The maximum number of members of a group (Kafka's `group.max.size`). A request may visit all of
-/// them.
-pub const MAX_MEMBERS: usize = 2_000;
+/// The maximum number of members of a group under any configs.
+pub const MAX_MEMBERS: usize = MAX_GROUP_MEMBERS as usize;
 
 /// The maximum length of the client-chosen prefix of a member id, in bytes.
 const MAX_ID_PREFIX_BYTES: usize = 100;
@@ -235,19 +235,22 @@ impl Groups {
         };
         let tenant = client.tenant();
         let info = MemberInfo::from_join(request, id, client)?;
+        let settings = image.group_settings(&request.group_id);
         self.update_or_create(&request.group_id, tenant, now, |group, allowance| match group {
             AnyGroup::Classic(group) => {
-                group.join(request, version, info, allowance, now.elapsed_ms)
+                group.join(request, version, info, (&settings, allowance), now.elapsed_ms)
             }
             AnyGroup::Consumer(empty) if empty.member_count() == 0 => {
                 let mut classic = ClassicGroup::empty(empty.generation());
-                let response = classic.join(request, version, info, allowance, now.elapsed_ms)?;
+                let response =
+                    classic.join(request, version, info, (&settings, allowance), now.elapsed_ms)?;
                 *group = AnyGroup::Classic(classic);
                 Ok(response)
             }
-            AnyGroup::Consumer(group) => group
-                .join_classic(request, info, (image, allowance), now.elapsed_ms)
-                .map(ready_response),
+            AnyGroup::Consumer(group) => {
+                let context = (image, allowance.with_max_members(settings.max_consumer_members));
+                group.join_classic(request, info, context, now.elapsed_ms).map(ready_response)
+            }
         })
     }
 

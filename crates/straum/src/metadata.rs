@@ -9,6 +9,7 @@ pub mod cluster_name;
 pub mod config_defs;
 pub mod configs;
 pub mod credentials;
+pub mod group_configs;
 pub mod image;
 pub mod nodes;
 pub mod patterns;

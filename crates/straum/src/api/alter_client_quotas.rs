@@ -11,11 +11,14 @@ use straum_engine::WriteBatch;
 
 use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection};
-use super::{MAX_STRING_BYTES, error_code_and_message, to_api_error};
+use super::{error_code_and_message, to_api_error};
 use crate::metadata::client_quotas::{
     ClientQuotas, EntityName, MAX_QUOTAS_BYTES, QuotaEntity, QuotaKind,
 };
 use crate::metadata::registers::{delete_register, set_register, to_json};
+
+/// The maximum length of a user name or client id, in bytes.
+const MAX_NAME_BYTES: usize = 1_000;
 
 /// The largest byte rate: Java's `Long.MAX_VALUE`, as a double.
 const MAX_BYTE_RATE: f64 = 9_223_372_036_854_775_808.0;
@@ -108,11 +111,11 @@ fn parse_entity(components: &[EntityData]) -> Result<QuotaEntity<'static>, ApiEr
         };
         let name = match entity_name.as_deref() {
             None => EntityName::Default,
-            Some(name) if (1..=MAX_STRING_BYTES).contains(&name.len()) => {
+            Some(name) if (1..=MAX_NAME_BYTES).contains(&name.len()) => {
                 EntityName::Name(name.to_owned().into())
             }
             Some(_) => {
-                return invalid(format!("a {entity_type} must be 1 to {MAX_STRING_BYTES} bytes"));
+                return invalid(format!("a {entity_type} must be 1 to {MAX_NAME_BYTES} bytes"));
             }
         };
         if component.replace(name).is_some() {

@@ -1,12 +1,12 @@
-//! `AlterConfigs`: replaces all configs of a topic, or all cluster-wide broker configs. Configs
-//! that the request omits revert to their defaults.
+//! `AlterConfigs`: replaces all configs of a topic or group, or all cluster-wide broker configs.
+//! Configs that the request omits revert to their defaults.
 
 use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsRequest, AlterConfigsResponse};
 
 use super::call::{ApiCall, CloseConnection};
 use super::error_code_and_message;
-use super::incremental_alter_configs::{ConfigAlteration, alter_configs};
+use super::incremental_alter_configs::{ConfigAlteration, alter_configs, require_value};
 use crate::metadata::configs::ConfigChange;
 
 pub(crate) async fn handle(
@@ -15,10 +15,13 @@ pub(crate) async fn handle(
 ) -> Result<AlterConfigsResponse, CloseConnection> {
     let alterations = request.resources.iter().map(|resource| {
         let changes = resource.configs.iter().map(|config| {
-            (&*config.name, config.value.as_deref().map_or(ConfigChange::Reset, ConfigChange::Set))
+            Ok((
+                &*config.name,
+                ConfigChange::Set(require_value(&config.name, config.value.as_deref())?),
+            ))
         });
         let resource = (resource.resource_type, &*resource.resource_name);
-        ConfigAlteration { resource, resets_others: true, changes: Ok(changes.collect()) }
+        ConfigAlteration { resource, resets_others: true, changes: changes.collect() }
     });
     let alterations: Vec<_> = alterations.collect();
     let results = alter_configs(&call, &alterations, request.validate_only).await?;

@@ -57,7 +57,7 @@ pub(crate) async fn handle(
 
 fn error_result(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTopicResult {
     let result = CreatableTopicResult::default().with_name(name.clone());
-    result.with_error_code(error.code()).with_error_message(Some(to_wire_string(reason)))
+    result.with_error_code(error.code()).with_error_message(Some(super::to_wire_message(reason)))
 }
 
 /// Builds the write batch that creates a topic, and the result to return once it is applied.

@@ -52,7 +52,7 @@ pub(crate) async fn handle(
     });
     let results = deleted.await.unwrap_or_else(|(error, reason)| {
         let result = DeleteAclsFilterResult::default().with_error_code(error.code());
-        vec![result.with_error_message(Some(to_wire_string(&reason))); filters.len()]
+        vec![result.with_error_message(Some(super::to_wire_message(&reason))); filters.len()]
     });
     Ok(DeleteAclsResponse::default().with_filter_results(results))
 }

@@ -1,4 +1,4 @@
-//! `DescribeConfigs`: lists topic and broker configs, with their sources.
+//! `DescribeConfigs`: lists topic, group and broker configs, with their sources.
 
 use std::collections::HashSet;
 use std::mem;
@@ -11,17 +11,20 @@ use kafka_protocol::messages::describe_configs_response::{
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use kafka_protocol::protocol::StrBytes;
 
-use super::{to_api_error, to_wire_string};
+use super::{to_api_error, to_wire_message, to_wire_string};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
 use crate::metadata::configs::{BrokerConfigs, ConfigSource, TopicConfigs};
+use crate::metadata::group_configs::GroupConfigs;
 
 /// Kafka's resource type for topics.
 pub(crate) const TOPIC_RESOURCE: i8 = 2;
 /// Kafka's resource type for brokers. The name is a node id, or empty for all brokers.
 pub(crate) const BROKER_RESOURCE: i8 = 4;
+/// Kafka's resource type for groups.
+pub(crate) const GROUP_RESOURCE: i8 = 32;
 
 /// Kafka's config type for strings.
 const STRING_CONFIG_TYPE: i8 = 2;
@@ -29,6 +32,7 @@ const STRING_CONFIG_TYPE: i8 = 2;
 /// A resource whose configs are described.
 enum ConfigResource<'a> {
     Topic(&'a TopicConfigs),
+    Group(GroupConfigs<'a>),
     /// This broker.
     Broker(&'a BrokerConfigs),
     /// The cluster-wide dynamic broker configs.
@@ -57,7 +61,7 @@ pub(crate) async fn handle(
             Ok(resolved) => resolved,
             Err((error, reason)) => {
                 let result = result.with_error_code(error.code());
-                return result.with_error_message(Some(to_wire_string(&reason)));
+                return result.with_error_message(Some(to_wire_message(&reason)));
             }
         };
         let mut configs: Vec<_> = CONFIG_DEFS
@@ -93,8 +97,24 @@ fn resolve_resource<'a>(
             validate_broker_id(broker.node_id(), name)?;
             Ok(ConfigResource::Broker(broker.image().broker_configs()))
         }
+        GROUP_RESOURCE => {
+            authorize_group_resource(authorizer, name)?;
+            Ok(ConfigResource::Group(broker.image().group_configs(name)))
+        }
         _ => Err(unsupported_resource_error()),
     }
+}
+
+/// Authorizes access to a group's configs, and checks its id.
+pub(super) fn authorize_group_resource(
+    authorizer: &Authorizer<'_>,
+    id: &str,
+) -> Result<(), (ResponseError, String)> {
+    authorizer.authorize_group(id).map_err(to_api_error)?;
+    if id.is_empty() {
+        return Err((ResponseError::InvalidRequest, "the group id must not be empty".into()));
+    }
+    Ok(())
 }
 
 /// Checks that a resource's name is this broker's id.
@@ -108,11 +128,11 @@ pub(super) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), (Respon
     Err((ResponseError::InvalidRequest, reason))
 }
 
-/// Returns the error for a resource that is neither a topic nor a broker.
+/// Returns the error for a resource that has no configs.
 pub(super) fn unsupported_resource_error() -> (ResponseError, String) {
     (
         ResponseError::InvalidRequest,
-        "unsupported resource type: only topics and brokers have configs".into(),
+        "unsupported resource type: only topics, groups and brokers have configs".into(),
     )
 }
 
@@ -123,6 +143,7 @@ pub(super) fn config_source_code(source: ConfigSource) -> i8 {
         ConfigSource::DynamicBroker => 3,
         ConfigSource::StaticBroker => 4,
         ConfigSource::Default => 5,
+        ConfigSource::Group => 8,
     }
 }
 
@@ -135,6 +156,7 @@ fn describe_config(
     let (name, (value, source)) = match resource {
         ConfigResource::Topic(configs) if !configs.is_reported(def) => return None,
         ConfigResource::Topic(configs) => (def.topic?, configs.value(def)),
+        ConfigResource::Group(configs) => (def.group?, configs.value(def)),
         ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
             (def.broker?, configs.value(def))
         }
@@ -158,10 +180,13 @@ fn describe_config(
             let synonym = DescribeConfigsSynonym::default().with_name(to_wire_string(name));
             synonym.with_value(Some(to_wire_string(value))).with_source(source)
         };
-        described.synonyms.push(synonym(name, &value, source_code));
-        let name = def.broker.unwrap_or(name);
+        let is_override = matches!(source, ConfigSource::Topic | ConfigSource::Group);
+        let (own_name, name) = (name, def.broker.unwrap_or(name));
+        let first_name = if is_override { own_name } else { name };
+        described.synonyms.push(synonym(first_name, &value, source_code));
         let static_value = match resource {
             ConfigResource::Topic(configs) => configs.broker_defaults().static_value(def),
+            ConfigResource::Group(configs) => configs.broker_defaults().static_value(def),
             ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
                 configs.static_value(def)
             }

@@ -1,4 +1,4 @@
-//! `IncrementalAlterConfigs`: changes individual topic configs or cluster-wide broker configs. The
+//! `IncrementalAlterConfigs`: changes individual topic, group or cluster-wide broker configs. The
 //! changes to one resource are atomic.
 
 use std::sync::Arc;
@@ -12,12 +12,14 @@ use straum_engine::WriteBatch;
 use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_configs::{
-    BROKER_RESOURCE, TOPIC_RESOURCE, unsupported_resource_error, validate_broker_id,
+    BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE, authorize_group_resource,
+    unsupported_resource_error, validate_broker_id,
 };
 use super::{error_code_and_message, find_duplicates, to_api_error};
 use crate::broker::Broker;
 use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
 use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
+use crate::metadata::group_configs::GroupConfigs;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::registers::{
     BROKER_CONFIGS, CLUSTER_NAME, delete_register, set_register, to_json,
@@ -56,12 +58,12 @@ pub(crate) async fn handle(
 }
 
 fn parse_change(config: &AlterableConfig) -> Result<(&str, ConfigChange<'_>), ApiError> {
-    let value = config.value.as_deref();
+    let value = require_value(&config.name, config.value.as_deref());
     let change = match config.config_operation {
-        SET => value.map_or(ConfigChange::Reset, ConfigChange::Set),
+        SET => ConfigChange::Set(value?),
         DELETE => ConfigChange::Reset,
-        APPEND => ConfigChange::Append(value.unwrap_or_default()),
-        SUBTRACT => ConfigChange::Subtract(value.unwrap_or_default()),
+        APPEND => ConfigChange::Append(value?),
+        SUBTRACT => ConfigChange::Subtract(value?),
         operation => {
             return Err((
                 ResponseError::InvalidRequest,
@@ -70,6 +72,11 @@ fn parse_change(config: &AlterableConfig) -> Result<(&str, ConfigChange<'_>), Ap
         }
     };
     Ok((&config.name, change))
+}
+
+/// Rejects a null value. Only a deletion may have one.
+pub(super) fn require_value<'a>(name: &str, value: Option<&'a str>) -> Result<&'a str, ApiError> {
+    value.ok_or_else(|| (ResponseError::InvalidRequest, format!("the value of {name} is null")))
 }
 
 /// The config changes of one resource.
@@ -100,7 +107,9 @@ pub(super) async fn alter_configs(
                     return Err((ResponseError::InvalidRequest, reason.into()));
                 }
                 let mut batch = plan_alteration(call, image, node_id, alteration)?;
-                batch.allow_reserve(); // A shorter retention empties a full disk.
+                if alteration.resource.0 != GROUP_RESOURCE {
+                    batch.allow_reserve(); // A shorter retention empties a full disk.
+                }
                 Ok((if validate_only { WriteBatch::default() } else { batch }, ()))
             })
         });
@@ -116,6 +125,9 @@ fn plan_alteration(
 ) -> Result<WriteBatch, ApiError> {
     let authorizer = call.context.authorizer(image);
     let changes = alteration.changes.as_ref().map_err(Clone::clone)?;
+    if let Some(name) = find_duplicates(changes.iter().map(|(name, _)| *name)).into_iter().min() {
+        return Err((ResponseError::InvalidRequest, format!("duplicate configuration {name}")));
+    }
     let batch = match alteration.resource {
         (TOPIC_RESOURCE, name) => {
             let topic = authorizer.topic(name).map_err(to_api_error)?;
@@ -127,6 +139,10 @@ fn plan_alteration(
                 validate_broker_id(node_id, name)?;
             }
             plan_broker_configs(image, changes, alteration.resets_others)
+        }
+        (GROUP_RESOURCE, id) => {
+            authorize_group_resource(&authorizer, id)?;
+            plan_group_configs(image, id, changes, alteration.resets_others)
         }
         _ => return Err(unsupported_resource_error()),
     };
@@ -155,6 +171,19 @@ fn plan_topic_configs(
     Ok(batch)
 }
 
+fn plan_group_configs(
+    image: &MetadataImage,
+    id: &str,
+    changes: &[(&str, ConfigChange<'_>)],
+    resets_others: bool,
+) -> Result<WriteBatch, ConfigError> {
+    let defaults = GroupConfigs::new(None, image.broker_configs());
+    let mut configs = if resets_others { defaults } else { image.group_configs(id) };
+    changes.iter().try_for_each(|(name, change)| configs.alter(name, *change))?;
+    configs.validate()?;
+    Ok(image.replace_group_configs(id, &configs))
+}
+
 /// Builds the write batch that alters the cluster-wide dynamic broker configs.
 fn plan_broker_configs(
     image: &MetadataImage,
@@ -177,6 +206,7 @@ fn plan_broker_configs(
             (name, change) => configs.alter(name, change)?,
         }
     }
+    GroupConfigs::new(None, &configs).validate()?;
     batch.push(&set_register(BROKER_CONFIGS, to_json(&configs.dynamic_configs).as_bytes()));
     Ok(batch)
 }

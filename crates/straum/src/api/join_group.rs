@@ -11,17 +11,15 @@ use crate::api::validate_group_id;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::DelayedResponse;
 
-/// The allowed session timeouts, in milliseconds: Kafka's defaults for
-/// `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
-const SESSION_TIMEOUTS_MS: std::ops::RangeInclusive<i32> = 6_000..=1_800_000;
-
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<JoinGroupRequest>,
     context: &RequestContext,
 ) -> Result<DelayedResponse<JoinGroupResponse>, ResponseError> {
     validate_group_id(&request.group_id)?;
-    if !SESSION_TIMEOUTS_MS.contains(&request.session_timeout_ms) {
+    let allowed_ms =
+        coordinator.broker().image().group_settings(&request.group_id).classic_session_timeouts_ms;
+    if !u64::try_from(request.session_timeout_ms).is_ok_and(|ms| allowed_ms.contains(&ms)) {
         return Err(ResponseError::InvalidSessionTimeout);
     }
     let group = coordinator.group(&request.group_id)?;

@@ -15,7 +15,7 @@ use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
 use super::{size_limited_write_batch, to_error_code, validate_group_id};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::OffsetCommitter;
-use crate::groups::offsets::OffsetCommit;
+use crate::groups::offsets::{OffsetCommit, check_metadata};
 
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
@@ -32,6 +32,7 @@ pub(crate) fn handle(
     let mut group = coordinator.group(id)?;
     let authorizer = context.authorizer(group.image);
     let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
+    let max_metadata_len = group.image.group_settings(id).max_offset_metadata_len;
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
     batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
@@ -40,8 +41,9 @@ pub(crate) fn handle(
             let (topic, log) = authorizer.topic_id_and_log_name(&topic.name, index)?;
             validate((topic, index))?;
             let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
-            let commit =
-                OffsetCommit::new(log, offset, epoch, partition.committed_metadata.as_ref())?;
+            let metadata = partition.committed_metadata.as_ref();
+            check_metadata(metadata, max_metadata_len)?;
+            let commit = OffsetCommit::new(log, offset, epoch, metadata);
             batch.push(&commit.commit_command(id));
             Ok(())
         }));

@@ -17,7 +17,7 @@ use super::transactional::{IDENTIFIED_BY_EPOCH, producer_from_wire};
 use super::{size_limited_write_batch, to_error_code, validate_group_id};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::OffsetCommitter;
-use crate::groups::offsets::OffsetCommit;
+use crate::groups::offsets::{OffsetCommit, check_metadata};
 use crate::transactions;
 
 /// The first version that supports `TRANSACTION_ABORTABLE`.
@@ -56,6 +56,7 @@ pub(crate) fn handle(
         || committer.instance_id.is_some();
     let authorizer = context.authorizer(group.image);
     let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
+    let max_metadata_len = group.image.group_settings(id).max_offset_metadata_len;
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
     batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
@@ -71,8 +72,9 @@ pub(crate) fn handle(
                 }
             }
             let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
-            let commit =
-                OffsetCommit::new(log, offset, epoch, partition.committed_metadata.as_ref())?;
+            let metadata = partition.committed_metadata.as_ref();
+            check_metadata(metadata, max_metadata_len)?;
+            let commit = OffsetCommit::new(log, offset, epoch, metadata);
             batch.push(&commit.transactional_commit_command(id, producer));
             Ok(())
         }));

@@ -137,7 +137,7 @@ mod tests {
         let mut broker = Broker::in_memory(Now::default());
         for topic in topics {
             let log = broker.create_topic(topic);
-            let commit = OffsetCommit::new(&log, 5, -1, None).unwrap();
+            let commit = OffsetCommit::new(&log, 5, -1, None);
             broker.write(&groups.iter().map(|group| commit.commit_command(group)).collect());
         }
         broker

@@ -311,8 +311,7 @@ mod tests {
     #[test]
     fn clock_jump_expires_nothing() {
         let (mut broker, mut last_check) = (broker_with_record(0), RetentionCheckResult::default());
-        let commit =
-            OffsetCommit::new(log_name(&broker), 1, -1, None).unwrap().commit_command("g").into();
+        let commit = OffsetCommit::new(log_name(&broker), 1, -1, None).commit_command("g").into();
         broker.write(&commit);
         let mut is_retained_at = |now| {
             broker.advance_to(now);

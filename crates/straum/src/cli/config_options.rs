@@ -1,10 +1,12 @@
 //! Exposes Kafka's broker configs as options: `log.retention.ms` becomes `--log-retention-ms`.
 
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
-use crate::metadata::configs::ConfigMap;
+use crate::metadata::configs::{BrokerConfigs, ConfigMap};
+use crate::metadata::group_configs::GroupConfigs;
 
 /// The broker configs that were set explicitly.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +51,10 @@ impl FromArgMatches for ConfigOptions {
             let value = matches.get_one::<String>(name).filter(|_| is_explicit)?;
             Some((name.to_owned(), value.clone()))
         });
-        Ok(Self(explicit.collect()))
+        let configs = BrokerConfigs { static_configs: explicit.collect(), ..Default::default() };
+        let checked = GroupConfigs::new(None, &configs).validate();
+        checked.map_err(|error| clap::Error::raw(ErrorKind::ArgumentConflict, error))?;
+        Ok(Self(configs.static_configs))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -233,7 +233,7 @@ mod tests {
                 &TopicConfigs::default(),
             );
             for log in (0..1_500).map(|partition| partition_log(id, partition)) {
-                batch.push(&OffsetCommit::new(&log, 0, -1, None).unwrap().commit_command("g\""));
+                batch.push(&OffsetCommit::new(&log, 0, -1, None).commit_command("g\""));
             }
         }
         broker.write(&batch);

@@ -28,6 +28,7 @@ use super::stored::{StoredGroup, StoredMember};
 use super::{
     DelayedResponse, Group, MAX_MEMBERS, OffsetCommitter, copy_str, most_frequent, ready_response,
 };
+use crate::metadata::group_configs::GroupSettings;
 use crate::metadata::image::MetadataImage;
 use member::{ClassicMember, ClassicState, assignment_memory_bytes};
 
@@ -38,9 +39,8 @@ const MAX_ASSIGNMENTS_BYTES: usize = 4 * 1024 * 1024;
 /// The memory of an unused member id, in bytes, if it is the only one in its map.
 const PENDING_MEMBER_BYTES: usize = 700;
 
-/// How long the first rebalance waits after each new member, in milliseconds, so that members that
-/// start together join the same generation.
-const INITIAL_REBALANCE_DELAY_MS: u64 = 200;
+/// The minimum time that members have to join, in milliseconds.
+const MIN_JOIN_TIMEOUT_MS: u64 = 200;
 
 /// The first `JoinGroup` version in which a member gets its id before it joins (KIP-394). A client
 /// that never receives its id then leaves no member behind.
@@ -127,7 +127,7 @@ impl ClassicGroup {
         request: &JoinGroupRequest,
         version: i16,
         info: MemberInfo,
-        allowance: Allowance,
+        (settings, allowance): (&GroupSettings, Allowance),
         now_ms: u64,
     ) -> Result<DelayedResponse<JoinGroupResponse>, ResponseError> {
         let (id, instance) = (info.id.clone(), request.group_instance_id.as_ref());
@@ -139,6 +139,7 @@ impl ClassicGroup {
             self.check_member(&id, instance)?;
         }
         let reserved_bytes = if is_reserved { PENDING_MEMBER_BYTES } else { 0 };
+        let allowance = allowance.with_max_members(settings.max_classic_members);
         self.members.admit(&info, allowance.after_freeing(reserved_bytes))?;
         if request.member_id.is_empty()
             && instance.is_none()
@@ -199,7 +200,7 @@ impl ClassicGroup {
             &mut self.state
             && is_new
         {
-            *until_ms = (now_ms + INITIAL_REBALANCE_DELAY_MS).min(*max_ms);
+            *until_ms = (now_ms + settings.initial_rebalance_delay_ms).min(*max_ms);
         }
         self.try_complete_join(now_ms);
         Ok(response)
@@ -269,16 +270,14 @@ impl ClassicGroup {
                 member.fail_pending_requests(ResponseError::RebalanceInProgress);
             }
         }
-        let deadline_ms = now_ms + self.join_timeout_ms();
-        let is_first = self.state == ClassicGroupState::Empty;
-        let until_ms = if is_first { now_ms + INITIAL_REBALANCE_DELAY_MS } else { deadline_ms };
-        let max_until_ms = is_first.then_some(deadline_ms);
+        let until_ms = now_ms + self.join_timeout_ms();
+        let max_until_ms = (self.state == ClassicGroupState::Empty).then_some(until_ms);
         self.state = ClassicGroupState::PreparingRebalance { until_ms, max_until_ms };
     }
 
     fn join_timeout_ms(&self) -> u64 {
         let timeouts_ms = self.members.iter().map(|member| member.info().rebalance_timeout_ms);
-        timeouts_ms.max().unwrap_or(0).max(INITIAL_REBALANCE_DELAY_MS)
+        timeouts_ms.max().unwrap_or(0).max(MIN_JOIN_TIMEOUT_MS)
     }
 
     /// Starts the next generation if all members have joined or the rebalance timeout has expired.

@@ -34,13 +34,7 @@ use target::TargetState;
 
 /// The heartbeat interval while the background assignor works on a change of members, in
 /// milliseconds.
-const ASSIGNING_HEARTBEAT_INTERVAL_MS: i32 = 500;
-
-/// The heartbeat interval, in milliseconds. This is Kafka's default.
-const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
-
-/// The session timeout, in milliseconds. This is Kafka's default.
-const SESSION_TIMEOUT_MS: u64 = 45_000;
+const ASSIGNING_HEARTBEAT_INTERVAL_MS: u64 = 500;
 
 /// The epoch with which a member joins.
 const JOIN_EPOCH: i32 = 0;
@@ -120,7 +114,9 @@ impl ConsumerGroup {
                 return Err((ResponseError::FencedMemberEpoch, reason));
             }
         }
-        if let Some(info) = self.updated_info(request, id, client)? {
+        let settings = image.group_settings(&request.group_id);
+        if let Some(info) = self.updated_info(request, id, client, settings.session_timeout_ms)? {
+            allowance = allowance.with_max_members(settings.max_consumer_members);
             let reason = "the group has too many members, or its metadata exceeds the memory limit";
             allowance = self.members.admit(&info, allowance).map_err(|error| (error, reason))?;
             self.upsert_member(info, is_joining, now_ms);
@@ -139,12 +135,13 @@ impl ConsumerGroup {
                 TopicPartitions::default().with_topic_id(id).with_partitions(numbers)
             }))
         });
-        let is_assigning = self.target.is_pending();
-        let interval_ms =
-            if is_assigning { ASSIGNING_HEARTBEAT_INTERVAL_MS } else { HEARTBEAT_INTERVAL_MS };
+        let mut interval_ms = settings.heartbeat_interval_ms;
+        if self.target.is_pending() {
+            interval_ms = interval_ms.min(ASSIGNING_HEARTBEAT_INTERVAL_MS);
+        }
         Ok(response
             .with_member_epoch(state.epoch)
-            .with_heartbeat_interval_ms(interval_ms)
+            .with_heartbeat_interval_ms(i32::try_from(interval_ms).unwrap_or(i32::MAX))
             .with_assignment(assignment))
     }
 
@@ -155,6 +152,7 @@ impl ConsumerGroup {
         request: &ConsumerGroupHeartbeatRequest,
         id: &StrBytes,
         client: ClientInfo,
+        session_timeout_ms: u64,
     ) -> Result<Option<MemberInfo>, StaticApiError> {
         let instance = request.instance_id.as_ref();
         let previous = self.members.predecessor(id, instance).map(ConsumerMember::info);
@@ -191,16 +189,22 @@ impl ConsumerGroup {
         if let Ok(timeout_ms) = u64::try_from(request.rebalance_timeout_ms) {
             info.rebalance_timeout_ms = timeout_ms;
         }
-        info.session_timeout_ms = SESSION_TIMEOUT_MS;
+        info.session_timeout_ms = session_timeout_ms;
         let is_resubscribed =
             previous.is_none_or(|previous| !previous.has_same_subscription(&info));
         let has_changed = is_joining || is_resubscribed;
-        // A plain heartbeat changes nothing, so that it can neither be rejected nor rewrite a large
-        // subscription. The member keeps the client details with which it subscribed.
+        // A plain heartbeat changes at most a timeout, so that it cannot be rejected. The member
+        // keeps the client details with which it subscribed.
         let is_plain =
             request.subscribed_topic_names.is_none() && request.subscribed_topic_regex.is_none();
-        info.client = client;
-        Ok((has_changed || !is_plain && previous != Some(&info)).then_some(info))
+        if has_changed || !is_plain {
+            info.client = client;
+        }
+        let is_updated = |previous: &MemberInfo| {
+            let timeouts = |info: &MemberInfo| (info.session_timeout_ms, info.rebalance_timeout_ms);
+            timeouts(previous) != timeouts(&info) || !is_plain && *previous != info
+        };
+        Ok((has_changed || previous.is_some_and(is_updated)).then_some(info))
     }
 
     /// Adds or updates a member. One that joins again has no partitions, but keeps its target

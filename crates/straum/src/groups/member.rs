@@ -17,7 +17,7 @@ use super::stored::{
     ASSIGNMENT_SUFFIX, EMPTY_REGISTER_BYTES, REGISTER_BYTES, Reader, StoredMember, put_bytes,
     put_optional,
 };
-use super::{ClientInfo, MAX_MEMBERS, copy_str};
+use super::{ClientInfo, copy_str};
 use crate::convert::lossless_cast;
 
 /// The maximum size of a member's ids, subscription and metadata, in bytes. Kafka allows about 1 MB
@@ -368,7 +368,9 @@ impl<S: MemberState> Members<S> {
     ) -> Result<Allowance, ResponseError> {
         let (old_bytes, growth) = match self.predecessor(&info.id, info.instance_id.as_ref()) {
             Some(member) => (Self::MEMBER_BYTES + member.info_bytes, Growth::ExistingMember),
-            None if self.len() >= MAX_MEMBERS => return Err(ResponseError::GroupMaxSizeReached),
+            None if self.len() >= allowance.max_members => {
+                return Err(ResponseError::GroupMaxSizeReached);
+            }
             None if self.is_empty() => (0, Growth::NewGroup),
             None => (0, Growth::NewMember),
         };

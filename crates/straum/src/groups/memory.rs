@@ -97,25 +97,26 @@ impl GroupMemory {
             foreign_bytes: self.foreign_bytes,
             tenant_bytes: self.tenants.get(tenant).map_or(0, |tenant| tenant.used_bytes),
             group_bytes,
+            max_members: super::MAX_MEMBERS,
         }
     }
 }
 
 /// How much one group may grow.
 #[derive(Clone, Copy, Debug)]
-#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub(super) struct Allowance {
     limit_bytes: usize,
     used_bytes: usize,
     foreign_bytes: usize,
     tenant_bytes: usize,
     group_bytes: usize,
+    pub(super) max_members: usize,
 }
 
 impl Allowance {
     /// Returns whether something that uses `old_bytes` may use `new_bytes` instead.
     pub(super) fn admits(self, old_bytes: usize, new_bytes: usize, growth: Growth) -> bool {
-        let Self { limit_bytes, used_bytes, foreign_bytes, tenant_bytes, group_bytes } =
+        let Self { limit_bytes, used_bytes, foreign_bytes, tenant_bytes, group_bytes, .. } =
             self.after_adding(new_bytes.saturating_sub(old_bytes));
         let step_bytes = limit_bytes / 64;
         // Other brokers admit their groups without asking, which must not lock out light tenants.
@@ -125,6 +126,11 @@ impl Allowance {
             + step_bytes.min(64 * group_bytes);
         new_bytes <= old_bytes
             || group_bytes <= MAX_GROUP_BYTES && used_bytes + reserve_bytes <= limit_bytes
+    }
+
+    /// Limits the number of members.
+    pub(super) fn with_max_members(self, max_members: usize) -> Self {
+        Self { max_members, ..self }
     }
 
     /// Returns what is left once the group has freed `bytes`.

@@ -11,8 +11,19 @@ use straum_engine::{
 use crate::groups::{AnyGroup, Groups};
 use crate::metadata::image::MetadataImage;
 
-/// The maximum metadata length, in bytes: Kafka's default `offset.metadata.max.bytes`.
-const MAX_METADATA_BYTES: usize = 4_096;
+/// Checks the length of an offset's metadata. Like Kafka, this counts UTF-16 code units.
+///
+/// # Errors
+/// Returns `OFFSET_METADATA_TOO_LARGE` if there are more than `max_len`.
+pub fn check_metadata(metadata: Option<&StrBytes>, max_len: usize) -> Result<(), ResponseError> {
+    let is_too_long =
+        |text: &StrBytes| text.len() > max_len && text.encode_utf16().count() > max_len;
+    if metadata.is_some_and(is_too_long) {
+        Err(ResponseError::OffsetMetadataTooLarge)
+    } else {
+        Ok(())
+    }
+}
 
 /// An offset to commit for a partition.
 #[derive(Debug)]
@@ -25,21 +36,10 @@ pub struct OffsetCommit<'a> {
 impl<'a> OffsetCommit<'a> {
     /// Creates an offset commit with a leader epoch and metadata. Negative offsets are preserved:
     /// some clients commit -1 and -2 for the end and the start of the log, and read them back.
-    ///
-    /// # Errors
-    /// Returns `OFFSET_METADATA_TOO_LARGE` if the metadata exceeds 4,096 bytes.
-    pub fn new(
-        log: &'a str,
-        offset: i64,
-        leader_epoch: i32,
-        metadata: Option<&StrBytes>,
-    ) -> Result<Self, ResponseError> {
+    pub fn new(log: &'a str, offset: i64, leader_epoch: i32, metadata: Option<&StrBytes>) -> Self {
         let metadata = metadata.map_or("", |metadata| &**metadata);
-        if metadata.len() > MAX_METADATA_BYTES {
-            return Err(ResponseError::OffsetMetadataTooLarge);
-        }
         let metadata = [&leader_epoch.to_be_bytes(), metadata.as_bytes()].concat();
-        Ok(Self { log, offset: offset.cast_unsigned(), metadata })
+        Self { log, offset: offset.cast_unsigned(), metadata }
     }
 
     /// Returns the command that commits the offset for a group.
@@ -131,9 +131,7 @@ mod tests {
         engine.apply(&Command::Truncate { log: "t/0", before: 10 }).unwrap();
         engine.sync(Now::default()).unwrap();
         for (offset, expected) in [(-2, 90), (-1, 0), (10, 90), (50, 50), (100, 0), (200, 0)] {
-            engine
-                .apply(&OffsetCommit::new("t/0", offset, -1, None).unwrap().commit_command("g"))
-                .unwrap();
+            engine.apply(&OffsetCommit::new("t/0", offset, -1, None).commit_command("g")).unwrap();
             let bounds = engine.bounds("t/0").unwrap();
             assert_eq!(
                 lag(&bounds, &engine.committed_offset("g", "t/0").unwrap()),

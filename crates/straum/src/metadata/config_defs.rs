@@ -11,10 +11,11 @@ use crate::metadata::topics::MAX_PARTITIONS;
 /// The definition of a config.
 #[derive(Debug)]
 pub struct ConfigDef {
-    /// Kafka's name for the topic config; `None` for a broker-only config.
+    /// Kafka's name for the topic config, if there is one.
     pub topic: Option<&'static str>,
-    /// Kafka's name for the broker config, which is the default for topics; `None` for a topic-only
-    /// config.
+    /// Kafka's name for the group config, if there is one.
+    pub group: Option<&'static str>,
+    /// Kafka's name for the broker config, if there is one. It is the default for topics or groups.
     pub broker: Option<&'static str>,
     /// The default value.
     pub default: &'static str,
@@ -51,6 +52,12 @@ pub enum ValidValues {
     Replicas,
     /// A list of IP address and count pairs, such as `10.0.0.7:200,[::1]:0`.
     HostCounts,
+    /// Any string.
+    Text,
+    /// A comma-separated list of any strings.
+    TextList,
+    /// `earliest`, `latest`, or `by_duration:` and an ISO 8601 duration (KIP-1106).
+    OffsetReset,
 }
 
 /// The effect of a config, with its documentation.
@@ -66,7 +73,8 @@ pub enum ConfigEffect {
 
 use ConfigEffect::{ReadOnly, Supported};
 use ValidValues::{
-    Bool, False, HostCounts, Int, List, Long, MinusOneOr, OneOf, Rate, Ratio, Replicas, Retention,
+    Bool, False, HostCounts, Int, List, Long, MinusOneOr, OffsetReset, OneOf, Rate, Ratio,
+    Replicas, Retention, Text, TextList,
 };
 
 const fn topic_and_broker_def(
@@ -76,7 +84,7 @@ const fn topic_and_broker_def(
     values: ValidValues,
     effect: ConfigEffect,
 ) -> ConfigDef {
-    ConfigDef { topic: Some(topic), broker: Some(broker), default, values, effect }
+    ConfigDef { topic: Some(topic), group: None, broker: Some(broker), default, values, effect }
 }
 
 const fn topic_only_def(
@@ -85,7 +93,7 @@ const fn topic_only_def(
     values: ValidValues,
     effect: ConfigEffect,
 ) -> ConfigDef {
-    ConfigDef { topic: Some(name), broker: None, default, values, effect }
+    ConfigDef { topic: Some(name), group: None, broker: None, default, values, effect }
 }
 
 const fn broker_only_def(
@@ -94,7 +102,26 @@ const fn broker_only_def(
     values: ValidValues,
     effect: ConfigEffect,
 ) -> ConfigDef {
-    ConfigDef { topic: None, broker: Some(name), default, values, effect }
+    ConfigDef { topic: None, group: None, broker: Some(name), default, values, effect }
+}
+
+const fn group_and_broker_def(
+    group: &'static str,
+    broker: &'static str,
+    default: &'static str,
+    values: ValidValues,
+    effect: ConfigEffect,
+) -> ConfigDef {
+    ConfigDef { topic: None, group: Some(group), broker: Some(broker), default, values, effect }
+}
+
+const fn group_only_def(
+    name: &'static str,
+    default: &'static str,
+    values: ValidValues,
+    effect: ConfigEffect,
+) -> ConfigDef {
+    ConfigDef { topic: None, group: Some(name), broker: None, default, values, effect }
 }
 
 const NO_SEGMENT_FILES: ConfigEffect =
@@ -108,17 +135,24 @@ const NO_REPLICATION: ConfigEffect = ConfigEffect::Ignored(
 const NO_TIERED_STORAGE: ConfigEffect = ConfigEffect::Ignored(
     "tiered storage is not supported; use `--store` to keep all data in object storage",
 );
+const NO_SHARE_GROUPS: ConfigEffect = ConfigEffect::Ignored("share groups are not supported");
+const NO_STREAMS_GROUPS: ConfigEffect =
+    ConfigEffect::Ignored("the Streams rebalance protocol is not supported");
 const SINGLE_LEVEL: ConfigEffect =
     ConfigEffect::Ignored("the broker supports only one compression level for this codec");
 
 /// The topic config of KIP-1150.
 pub(super) const DISKLESS_ENABLE: &str = "diskless.enable";
 
+/// The maximum number of members of a group. A request may visit all of them.
+pub const MAX_GROUP_MEMBERS: u16 = 2_000;
+
+const GROUP_SIZES: ValidValues = Int(1..=MAX_GROUP_MEMBERS as i32);
 const LONG_MAX: &str = "9223372036854775807";
 const CODECS: &[&str] = &["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"];
 const TIMESTAMP_TYPES: &[&str] = &["CreateTime", "LogAppendTime"];
 
-/// All configs: topic configs ordered by name, then broker-only configs.
+/// All configs: topic configs ordered by name, then group configs, then broker-only configs.
 #[rustfmt::skip] // Keeps each config on one or two lines.
 pub const CONFIG_DEFS: &[ConfigDef] = &[
     topic_and_broker_def("cleanup.policy", "log.cleanup.policy", "delete", List(&["compact", "delete"]),
@@ -132,7 +166,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         Supported("How long tombstones are retained in a compacted topic, in milliseconds, measured from the first compaction that processes them.")),
     topic_only_def(DISKLESS_ENABLE, "false", Bool,
         Supported("Whether records go straight to object storage, and only references to them through PostgreSQL (KIP-1150). This relieves the database, at the latency of object storage. It has no effect without `--journal`.")),
-    topic_only_def("errors.deadletterqueue.group.enable", "false", Bool, ConfigEffect::Ignored("share groups are not supported")),
+    topic_only_def("errors.deadletterqueue.group.enable", "false", Bool, NO_SHARE_GROUPS),
     topic_and_broker_def("file.delete.delay.ms", "log.segment.delete.delay.ms", "60000", Long(0), NO_SEGMENT_FILES),
     topic_and_broker_def("flush.messages", "log.flush.interval.messages", LONG_MAX, Long(1), ALWAYS_DURABLE),
     topic_and_broker_def("flush.ms", "log.flush.interval.ms", LONG_MAX, Long(0), ALWAYS_DURABLE),
@@ -175,7 +209,40 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         Supported("How long compaction waits if less than 1 MiB of a partition is uncompacted, in milliseconds. The wait starts at the last compaction or at broker startup. Unlike in Kafka, this does not roll segments.")),
     topic_and_broker_def("unclean.leader.election.enable", "unclean.leader.election.enable", "false", Bool, NO_REPLICATION),
 
+    group_only_def("consumer.assignment.interval.ms", "1000", Int(0..=15_000), ConfigEffect::Ignored("the broker computes a new assignment as soon as one is needed")),
+    group_and_broker_def("consumer.heartbeat.interval.ms", "group.consumer.heartbeat.interval.ms", "5000", Int(1..=i32::MAX),
+        Supported("The heartbeat interval for members that use the consumer group protocol (KIP-848), in milliseconds. It must be less than the session timeout.")),
+    group_and_broker_def("consumer.session.timeout.ms", "group.consumer.session.timeout.ms", "45000", Int(1..=i32::MAX),
+        Supported("The session timeout for members that use the consumer group protocol (KIP-848), in milliseconds.")),
+    group_only_def("errors.deadletterqueue.copy.record.enable", "false", Bool, NO_SHARE_GROUPS),
+    group_only_def("errors.deadletterqueue.topic.name", "", Text, NO_SHARE_GROUPS),
+    group_only_def("share.assignment.interval.ms", "1000", Int(0..=15_000), NO_SHARE_GROUPS),
+    group_only_def("share.auto.offset.reset", "latest", OffsetReset, NO_SHARE_GROUPS),
+    group_only_def("share.delivery.count.limit", "5", Int(2..=10), NO_SHARE_GROUPS),
+    group_only_def("share.heartbeat.interval.ms", "5000", Int(5_000..=15_000), NO_SHARE_GROUPS),
+    group_only_def("share.isolation.level", "read_uncommitted", OneOf(&["read_committed", "read_uncommitted"]), NO_SHARE_GROUPS),
+    group_only_def("share.partition.max.record.locks", "2000", Int(100..=4_000), NO_SHARE_GROUPS),
+    group_only_def("share.record.lock.duration.ms", "30000", Int(15_000..=60_000), NO_SHARE_GROUPS),
+    group_only_def("share.renew.acknowledge.enable", "true", Bool, NO_SHARE_GROUPS),
+    group_only_def("share.session.timeout.ms", "45000", Int(45_000..=60_000), NO_SHARE_GROUPS),
+    group_only_def("streams.assignment.interval.ms", "1000", Int(0..=15_000), NO_STREAMS_GROUPS),
+    group_only_def("streams.assignor.name", "sticky", OneOf(&["sticky"]), NO_STREAMS_GROUPS),
+    group_only_def("streams.heartbeat.interval.ms", "5000", Int(5_000..=15_000), NO_STREAMS_GROUPS),
+    group_only_def("streams.initial.rebalance.delay.ms", "3000", Int(0..=i32::MAX), NO_STREAMS_GROUPS),
+    group_only_def("streams.num.standby.replicas", "0", Int(0..=2), NO_STREAMS_GROUPS),
+    group_only_def("streams.rack.aware.assignment.tags", "", TextList, NO_STREAMS_GROUPS),
+    group_only_def("streams.session.timeout.ms", "45000", Int(45_000..=60_000), NO_STREAMS_GROUPS),
+
     broker_only_def("auto.create.topics.enable", "true", Bool, Supported("Whether a topic is created automatically when a `Metadata` request names it.")),
+    broker_only_def("group.consumer.max.heartbeat.interval.ms", "15000", Int(1..=i32::MAX), Supported("The maximum `consumer.heartbeat.interval.ms` that a group may set, in milliseconds.")),
+    broker_only_def("group.consumer.max.session.timeout.ms", "60000", Int(1..=i32::MAX), Supported("The maximum `consumer.session.timeout.ms` that a group may set, in milliseconds.")),
+    broker_only_def("group.consumer.max.size", "2000", GROUP_SIZES, Supported("The maximum number of members of a group that uses the consumer group protocol (KIP-848), up to 2,000. Kafka has no limit by default.")),
+    broker_only_def("group.consumer.min.heartbeat.interval.ms", "5000", Int(1..=i32::MAX), Supported("The minimum `consumer.heartbeat.interval.ms` that a group may set, in milliseconds.")),
+    broker_only_def("group.consumer.min.session.timeout.ms", "45000", Int(1..=i32::MAX), Supported("The minimum `consumer.session.timeout.ms` that a group may set, in milliseconds.")),
+    broker_only_def("group.initial.rebalance.delay.ms", "200", Int(0..=i32::MAX), Supported("How long the first rebalance of a classic group waits for another member to join, in milliseconds. Kafka's default is 3000.")),
+    broker_only_def("group.max.session.timeout.ms", "1800000", Int(0..=i32::MAX), Supported("The maximum session timeout allowed for members of a classic group, in milliseconds.")),
+    broker_only_def("group.max.size", "2000", GROUP_SIZES, Supported("The maximum number of members of a classic group, up to 2,000. Kafka has no limit by default.")),
+    broker_only_def("group.min.session.timeout.ms", "6000", Int(0..=i32::MAX), Supported("The minimum session timeout allowed for members of a classic group, in milliseconds.")),
     broker_only_def("log.cleaner.enable", "true", Bool, Supported("Whether log compaction is enabled. If false, no topic is compacted, regardless of its `cleanup.policy`.")),
     broker_only_def("log.cleaner.io.max.bytes.per.second", "67108864", Rate, Supported("The maximum combined read and write throughput of compaction, in bytes per second. Kafka has no limit by default.")),
     broker_only_def("log.retention.hours", "168", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in hours. Used only if neither `log.retention.ms` nor `log.retention.minutes` is set. If set to -1, no time limit is applied.")),
@@ -185,6 +252,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     broker_only_def("max.connections.per.ip.overrides", "", HostCounts,
         Supported("Exceptions to `max.connections.per.ip`, such as `10.0.0.7:200,10.0.0.8:0`. Unlike in Kafka, hostnames are not accepted.")),
     broker_only_def("num.partitions", "1", Int(1..=MAX_PARTITIONS.cast_signed()), Supported("The default number of partitions for a new topic.")),
+    broker_only_def("offset.metadata.max.bytes", "4096", Int(0..=i32::MAX), Supported("The maximum length of the metadata stored with a committed offset. As in Kafka, it counts characters rather than bytes.")),
     broker_only_def("offsets.retention.minutes", "10080", Int(1..=i32::MAX),
         Supported("How long a group's committed offsets are retained after its last member leaves, in minutes.")),
     broker_only_def("producer.id.expiration.ms", "86400000", Int(1..=i32::MAX),
@@ -194,12 +262,6 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     broker_only_def("connections.max.idle.ms", "600000", Long(0), ReadOnly("The time after which an idle connection is closed, in milliseconds.")),
     broker_only_def("default.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor of new topics. It is always 1: data is stored once, on disk or in object storage.")),
     broker_only_def("delete.topic.enable", "true", Bool, ReadOnly("Whether topics can be deleted. Deletion is always enabled.")),
-    broker_only_def("group.consumer.heartbeat.interval.ms", "5000", Int(1..=i32::MAX), ReadOnly("The heartbeat interval for members that use the consumer group protocol (KIP-848), in milliseconds.")),
-    broker_only_def("group.consumer.session.timeout.ms", "45000", Int(1..=i32::MAX), ReadOnly("The session timeout for members that use the consumer group protocol (KIP-848), in milliseconds.")),
-    broker_only_def("group.initial.rebalance.delay.ms", "200", Int(0..=i32::MAX), ReadOnly("How long the first rebalance of a classic group waits for another member to join, in milliseconds.")),
-    broker_only_def("group.max.session.timeout.ms", "1800000", Int(0..=i32::MAX), ReadOnly("The maximum session timeout allowed for members of a classic group, in milliseconds.")),
-    broker_only_def("group.min.session.timeout.ms", "6000", Int(0..=i32::MAX), ReadOnly("The minimum session timeout allowed for members of a classic group, in milliseconds.")),
-    broker_only_def("offset.metadata.max.bytes", "4096", Int(0..=i32::MAX), ReadOnly("The maximum size of the metadata stored with a committed offset, in bytes.")),
     broker_only_def("offsets.topic.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor for committed offsets. It is always 1: offsets are kept in the same storage as records.")),
     broker_only_def("socket.request.max.bytes", "104857600", Int(1..=i32::MAX), ReadOnly("The maximum size of a request, in bytes.")),
     broker_only_def("transaction.state.log.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor for transaction state. It is always 1: transaction state is kept in the same storage as records.")),
@@ -223,11 +285,11 @@ impl ValidValues {
     pub fn config_type(&self) -> i8 {
         match self {
             Bool | False => 1,
-            OneOf(_) | HostCounts => 2,
+            OneOf(_) | HostCounts | Text | OffsetReset => 2,
             Int(_) | MinusOneOr(_) => 3,
             Long(_) | Retention => 5,
             Ratio | Rate => 6,
-            List(_) | Replicas => 7,
+            List(_) | Replicas | TextList => 7,
         }
     }
 
@@ -251,6 +313,11 @@ impl ValidValues {
             }
             HostCounts => {
                 value.is_empty() || split_list(value).all(|item| parse_host_count(item).is_some())
+            }
+            Text | TextList => true,
+            OffsetReset => {
+                ["earliest", "latest"].contains(&value)
+                    || value.strip_prefix("by_duration:").is_some_and(is_duration)
             }
             Replicas => {
                 ["", "*"].contains(&value) || split_list(value).all(is_partition_broker_pair)
@@ -277,9 +344,30 @@ impl ValidValues {
             OneOf(options) => format!("one of {}", options.join(", ")),
             List(options) => format!("a comma-separated list of {}", options.join(", ")),
             HostCounts => "a list of IP:count pairs, such as 10.0.0.7:200,[::1]:0".into(),
+            Text => "a string".into(),
+            TextList => "a comma-separated list".into(),
+            OffsetReset => "earliest, latest or by_duration:PnDTnHnMn.nS".into(),
             Replicas => "* or a list of partition:broker pairs, such as 0:1,1:1".into(),
         }
     }
+}
+
+/// Returns whether a text is a duration of the form `PnDTnHnMn.nS`, with at least one unit.
+fn is_duration(text: &str) -> bool {
+    let text = text.to_ascii_uppercase();
+    let Some(text) = text.strip_prefix('P') else { return false };
+    let (days, time) = text.split_once('T').unwrap_or((text, ""));
+    let consists_of = |text: &str, units: &str| {
+        let rest = units.chars().try_fold(text, |rest, unit| match rest.split_once(unit) {
+            Some((number, rest)) => {
+                let digits = if unit == 'S' { number.replacen('.', "", 1) } else { number.into() };
+                digits.parse::<u64>().ok().map(|_| rest)
+            }
+            None => Some(rest),
+        });
+        rest == Some("")
+    };
+    text.ends_with(['D', 'H', 'M', 'S']) && consists_of(days, "D") && consists_of(time, "HMS")
 }
 
 fn is_partition_broker_pair(item: &str) -> bool {

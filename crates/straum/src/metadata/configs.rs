@@ -21,6 +21,8 @@ pub type ConfigMap = BTreeMap<String, String>;
 pub enum ConfigSource {
     /// A topic override.
     Topic,
+    /// A group override.
+    Group,
     /// A cluster-wide dynamic broker config.
     DynamicBroker,
     /// A static broker config.
@@ -145,7 +147,7 @@ impl BrokerConfigs {
         def.map_or(Cow::Borrowed(""), |def| self.value(def).0)
     }
 
-    fn parse_u64(&self, name: &str) -> u64 {
+    pub(super) fn parse_u64(&self, name: &str) -> u64 {
         self.value_by_name(name).trim().parse().unwrap_or(0)
     }
 
@@ -248,13 +250,28 @@ pub enum ConfigError {
     /// The minimum compaction lag exceeds the maximum.
     #[error("min.compaction.lag.ms ({0}) must not exceed max.compaction.lag.ms ({1})")]
     InvertedCompactionLag(i64, i64),
+    /// A group config is outside the bounds that the broker configs set.
+    #[error("{name} must be from {} ({}) to {} ({})", min.1, min.0, max.1, max.0)]
+    OutOfBounds {
+        /// The config's name.
+        name: String,
+        /// The name and value of the lower bound.
+        min: (&'static str, u64),
+        /// The name and value of the upper bound.
+        max: (&'static str, u64),
+    },
+    /// Sessions of the consumer group protocol would expire between heartbeats.
+    #[error(
+        "the consumer heartbeat interval ({0} ms) must be less than the session timeout ({1} ms)"
+    )]
+    InfrequentHeartbeats(u64, u64),
 }
 
 /// Finds the definition of a config that can be set.
 ///
 /// # Errors
 /// Fails if the config is unknown or read-only.
-fn find_writable_def(
+pub(super) fn find_writable_def(
     name: &str,
     name_of: impl Fn(&ConfigDef) -> Option<&'static str>,
 ) -> Result<&'static ConfigDef, ConfigError> {
@@ -282,14 +299,15 @@ pub enum ConfigChange<'a> {
 }
 
 /// Applies a change to the config `name`, whose current value is `value`.
-fn apply_change(
+pub(super) fn apply_change(
     configs: &mut ConfigMap,
     def: &ConfigDef,
     name: &str,
     value: &str,
     change: ConfigChange<'_>,
 ) -> Result<(), ConfigError> {
-    let is_list = matches!(def.values, ValidValues::List(_) | ValidValues::Replicas);
+    let is_list =
+        matches!(def.values, ValidValues::List(_) | ValidValues::Replicas | ValidValues::TextList);
     let value: Cow<'_, str> = match change {
         ConfigChange::Set(value) => value.into(),
         ConfigChange::Reset => {
@@ -564,7 +582,9 @@ mod tests {
     #[test]
     fn defaults_are_valid_and_names_are_unique() {
         assert!(CONFIG_DEFS.iter().all(|def| def.values.accepts(def.default)));
-        for name_of in [|def: &ConfigDef| def.topic, |def: &ConfigDef| def.broker] {
+        for name_of in
+            [|def: &ConfigDef| def.topic, |def: &ConfigDef| def.group, |def: &ConfigDef| def.broker]
+        {
             let mut names: Vec<_> = CONFIG_DEFS.iter().filter_map(name_of).collect();
             let count = names.len();
             names.sort_unstable();

@@ -13,12 +13,13 @@ use uuid::Uuid;
 
 use crate::metadata::acls::Acls;
 use crate::metadata::client_quotas::ClientQuotas;
-use crate::metadata::configs::BrokerConfigs;
+use crate::metadata::configs::{BrokerConfigs, ConfigMap};
 use crate::metadata::credentials::ScramUsers;
+use crate::metadata::group_configs::{GroupConfigs, GroupSettings};
 use crate::metadata::registers::{
     ACL_PREFIX, ACLS_ENFORCED, BROKER_CONFIGS, CLUSTER_ID, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
-    QUOTA_PREFIX, QUOTAS_VERSION, STATIC_BROKER_CONFIGS, TOPIC_PREFIX, USER_PREFIX,
-    UnreadableRegister,
+    GROUP_CONFIGS_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, STATIC_BROKER_CONFIGS, TOPIC_PREFIX,
+    USER_PREFIX, UnreadableRegister,
 };
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic};
@@ -42,6 +43,20 @@ fn entry_bytes(register: &str) -> u64 {
     512 + 3 * register.len() as u64
 }
 
+/// Estimates the memory of a group's overrides in the image, in bytes. `json_len` is their size in
+/// JSON.
+fn group_overrides_bytes(register: &str, json_len: usize) -> u64 {
+    entry_bytes(register) + 640 + 3 * json_len as u64
+}
+
+/// The stored overrides of a group.
+#[derive(Clone, Debug)]
+struct GroupOverrides {
+    configs: ConfigMap,
+    version: RegisterVersion,
+    memory_bytes: u64,
+}
+
 /// The cluster's metadata as of one position in the journal.
 #[derive(Clone, Debug)]
 pub struct MetadataImage {
@@ -54,6 +69,8 @@ pub struct MetadataImage {
     broker_configs: Arc<BrokerConfigs>,
     dynamic_configs_version: RegisterVersion,
     static_configs_version: RegisterVersion,
+    group_overrides: RedBlackTreeMapSync<Arc<str>, GroupOverrides>,
+    default_group_settings: GroupSettings,
     acls: Acls,
     users: ScramUsers,
     client_quotas: ClientQuotas,
@@ -80,6 +97,8 @@ impl MetadataImage {
             broker_configs: Arc::default(),
             dynamic_configs_version: 0,
             static_configs_version: 0,
+            group_overrides: RedBlackTreeMapSync::default(),
+            default_group_settings: GroupConfigs::new(None, &BrokerConfigs::default()).settings(),
             acls: Acls::new(super_users),
             users: ScramUsers::default(),
             client_quotas: ClientQuotas::default(),
@@ -143,6 +162,17 @@ impl MetadataImage {
                 (configs.static_configs, image.static_configs_version) = (values, version);
             }
             image.propagate_broker_configs();
+        } else if let Some(id) = register.strip_prefix(GROUP_CONFIGS_PREFIX) {
+            let decode = |(version, value): (_, &[u8])| {
+                let memory_bytes = group_overrides_bytes(register, value.len());
+                Ok(GroupOverrides {
+                    configs: serde_json::from_slice(value)?,
+                    version,
+                    memory_bytes,
+                })
+            };
+            let overrides = stored.map(decode).transpose().map_err(unreadable)?;
+            Arc::make_mut(image).set_group_overrides(id, overrides);
         } else if register == CLUSTER_ID {
             Arc::make_mut(image).cluster_id = value.map(|id| String::from_utf8_lossy(id).into());
         } else if register == CLUSTER_VERSION
@@ -181,6 +211,13 @@ impl MetadataImage {
                 let old = engine.topic(register).map(|old| bytes(old.partitions, old.metadata));
                 bytes(partitions, metadata).saturating_sub(old.unwrap_or(0))
             }
+            Command::SetRegister { name, value: Some(value) }
+                if name.starts_with(GROUP_CONFIGS_PREFIX) =>
+            {
+                let old =
+                    engine.register(name).map(|(_, old)| group_overrides_bytes(name, old.len()));
+                group_overrides_bytes(name, value.len()).saturating_sub(old.unwrap_or(0))
+            }
             Command::SetRegister { name, value: Some(_) } if engine.register(name).is_none() => {
                 entry_bytes(name)
             }
@@ -209,7 +246,17 @@ impl MetadataImage {
         self.topics_version += 1;
     }
 
+    fn set_group_overrides(&mut self, id: &str, overrides: Option<GroupOverrides>) {
+        self.memory_bytes -= self.group_overrides.get(id).map_or(0, |old| old.memory_bytes);
+        self.group_overrides.remove_mut(id);
+        if let Some(overrides) = overrides {
+            self.memory_bytes += overrides.memory_bytes;
+            self.group_overrides.insert_mut(id.into(), overrides);
+        }
+    }
+
     fn propagate_broker_configs(&mut self) {
+        self.default_group_settings = GroupConfigs::new(None, &self.broker_configs).settings();
         for topic in self.topics_by_name.clone().values() {
             let configs = topic.configs.clone().with_broker_defaults(&self.broker_configs);
             self.set_topic(&topic.name, Some(Topic { configs, ..Topic::clone(topic) }));
@@ -267,6 +314,38 @@ impl MetadataImage {
     /// Returns the broker configs, which are also the defaults for topic configs.
     pub fn broker_configs(&self) -> &Arc<BrokerConfigs> {
         &self.broker_configs
+    }
+
+    /// Returns the configs of a group, whether it exists or not.
+    pub fn group_configs(&self, id: &str) -> GroupConfigs<'_> {
+        let overrides = self.group_overrides.get(id).map(|overrides| &overrides.configs);
+        GroupConfigs::new(overrides, &self.broker_configs)
+    }
+
+    /// Returns the parsed configs of a group, whether it exists or not.
+    pub fn group_settings(&self, id: &str) -> GroupSettings {
+        if self.group_overrides.contains_key(id) {
+            self.group_configs(id).settings()
+        } else {
+            self.default_group_settings.clone()
+        }
+    }
+
+    /// Returns the ids of the groups that override a config, in order.
+    pub fn groups_with_configs(&self) -> impl Iterator<Item = &str> {
+        self.group_overrides.keys().map(|id| &**id)
+    }
+
+    /// Returns a write batch that replaces a group's overrides. It applies only if they and the
+    /// broker configs are unchanged since this image.
+    pub fn replace_group_configs(&self, id: &str, configs: &GroupConfigs<'_>) -> WriteBatch {
+        let mut batch = self.require_broker_configs_unchanged();
+        configs.push_write(
+            &mut batch,
+            id,
+            self.group_overrides.get(id).map_or(0, |old| old.version),
+        );
+        batch
     }
 
     /// Returns the ACLs.

@@ -27,6 +27,10 @@ pub const BROKER_CONFIGS: &str = "configs";
 /// standalone broker's latest start.
 pub const STATIC_BROKER_CONFIGS: &str = "configs/static";
 
+/// The prefix of group configs. The group id is the rest of the name, and the value holds its
+/// overrides in JSON.
+pub const GROUP_CONFIGS_PREFIX: &str = "configs/group/";
+
 /// An empty register whose presence enforces ACLs cluster-wide.
 pub const ACLS_ENFORCED: &str = "acls";
 

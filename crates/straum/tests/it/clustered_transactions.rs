@@ -273,7 +273,7 @@ async fn offset_expiry_retains_newly_staged_offset() {
                 producer: producer_epoch,
                 transaction: 0,
             };
-            let offset = OffsetCommit::new(&log, 7, -1, None).unwrap();
+            let offset = OffsetCommit::new(&log, 7, -1, None);
             let staged = coordination
                 .group("g")
                 .unwrap()

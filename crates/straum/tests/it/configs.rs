@@ -47,7 +47,7 @@ async fn create_topic_with_config(
 }
 
 /// Returns the value and the Kafka config source of each of a resource's configs.
-async fn describe_configs(
+pub(crate) async fn describe_configs(
     client: &mut Client,
     resource_type: i8,
     name: &str,

@@ -93,13 +93,14 @@ fn render_options() -> String {
 
 fn render_config_table(heading: &str, is_included: fn(ConfigEffect) -> bool) -> String {
     let mut table = format!(
-        "\n## {heading}\n\n| Topic config | Broker config | Default | Description |\n|---|---|---|---|\n"
+        "\n## {heading}\n\n| Topic or group config | Broker config | Default | Description |\n|---|---|---|---|\n"
     );
     let code = |text: Option<&str>| {
         text.filter(|text| !text.is_empty()).map_or("–".into(), |text| format!("`{text}`"))
     };
     for def @ ConfigDef { effect, .. } in CONFIG_DEFS.iter().filter(|def| is_included(def.effect)) {
         let [topic, broker, default] = [def.topic, def.broker, Some(def.default)].map(code);
+        let topic = def.group.map_or(topic, |name| format!("`{name}` (group)"));
         writeln!(table, "| {topic} | {broker} | {default} | {} |", effect.documentation()).unwrap();
     }
     table

@@ -23,7 +23,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Encodable, StrBytes};
 
 /// Builds a request for a new member to join group `g` with the given subscription.
-fn join_request(subscription: &'static [u8]) -> JoinGroupRequest {
+pub(crate) fn join_request(subscription: &'static [u8]) -> JoinGroupRequest {
     let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
     JoinGroupRequest::default()
         .with_group_id(group_id("g"))
@@ -378,16 +378,24 @@ async fn static_member_with_zero_rebalance_timeout_does_not_block_broker() {
     dynamic_client.create_topic("t", 1, &[]).await;
 }
 
-/// Sends a `ConsumerGroupHeartbeat` to join, remain in or leave a group. Returns the member epoch.
-async fn consumer_heartbeat(client: &mut Client, group: &str, member: &str, epoch: i32) -> i32 {
-    let request = ConsumerGroupHeartbeatRequest::default()
+/// Builds a heartbeat that subscribes to topic `t` and owns no partition.
+pub(crate) fn consumer_heartbeat_request(
+    group: &str,
+    member: &str,
+    epoch: i32,
+) -> ConsumerGroupHeartbeatRequest {
+    ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group_id(group))
         .with_member_id(str_bytes(member))
         .with_member_epoch(epoch)
         .with_rebalance_timeout_ms(10_000)
         .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-        .with_topic_partitions(Some(Vec::new()));
-    let response = client.call(&request, 1).await;
+        .with_topic_partitions(Some(Vec::new()))
+}
+
+/// Sends a `ConsumerGroupHeartbeat` to join, remain in or leave a group. Returns the member epoch.
+async fn consumer_heartbeat(client: &mut Client, group: &str, member: &str, epoch: i32) -> i32 {
+    let response = client.call(&consumer_heartbeat_request(group, member, epoch), 1).await;
     assert_eq!(response.error_code, 0, "{response:?}");
     response.member_epoch
 }

@@ -28,6 +28,7 @@ mod container_image;
 mod docs;
 mod faulty_broker;
 mod faulty_store;
+mod group_configs;
 mod group_scenarios;
 mod groups;
 mod hostile_clients;

@@ -556,7 +556,7 @@ fn writes_are_invisible_between_apply_and_fsync() {
         let mut batch = WriteBatch::default();
         topics::push_upsert_command(&mut batch, "t", id, 1, &TopicConfigs::default());
         let log = partition_log(id.as_u128(), 0);
-        batch.push(&OffsetCommit::new(&log, 7, -1, None).unwrap().commit_command("g"));
+        batch.push(&OffsetCommit::new(&log, 7, -1, None).commit_command("g"));
         let credential =
             ScramCredential::new(ScramMechanism::Sha256, b"salt", 4_096, &[7; 32]).encode();
         batch.push(&registers::set_register(
@@ -754,9 +754,9 @@ fn deleting_large_topic_removes_only_its_offsets() {
         let mut batch = WriteBatch::default();
         for index in 0..500 {
             let log = partition_log(large, 20 * index);
-            batch.push(&OffsetCommit::new(&log, 1, -1, None).unwrap().commit_command("reader"));
+            batch.push(&OffsetCommit::new(&log, 1, -1, None).commit_command("reader"));
             let unrelated = format!("g{index}");
-            batch.push(&OffsetCommit::new(&other, 1, -1, None).unwrap().commit_command(&unrelated));
+            batch.push(&OffsetCommit::new(&other, 1, -1, None).commit_command(&unrelated));
         }
         brokers.handle(0).propose(batch).await.unwrap();
         let count = |broker: &Broker| {

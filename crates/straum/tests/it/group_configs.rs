@@ -1,0 +1,181 @@
+//! Group configs, and the broker configs for groups. The expected responses are Kafka 4.4's.
+
+use kafka_protocol::error::ResponseError::{
+    GroupAuthorizationFailed, GroupMaxSizeReached, InvalidConfig, InvalidRequest,
+    InvalidSessionTimeout, OffsetMetadataTooLarge,
+};
+use kafka_protocol::messages::alter_configs_request::{AlterConfigsResource, AlterableConfig};
+use kafka_protocol::messages::{AlterConfigsRequest, DeleteGroupsRequest};
+
+use crate::common::{
+    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request,
+    server_with_super_user, str_bytes,
+};
+use crate::configs::{BROKER, TOPIC, alter_config, alter_config_request, describe_configs};
+use crate::group_scenarios::{consumer_heartbeat_request, join_request};
+
+const GROUP: (i8, &str) = (32, "g");
+const SESSION: &str = "consumer.session.timeout.ms";
+const INTERVAL: &str = "consumer.heartbeat.interval.ms";
+
+async fn set(client: &mut Client, resource: (i8, &str), name: &str, value: &str) -> i16 {
+    alter_config(client, resource, name, Some(value)).await.0
+}
+
+/// Sends `AlterConfigs`. Returns the error code.
+async fn replace(
+    client: &mut Client,
+    resource: (i8, &str),
+    configs: &[(&str, Option<&str>)],
+) -> i16 {
+    let configs = configs.iter().map(|(name, value)| {
+        AlterableConfig::default().with_name(str_bytes(name)).with_value(value.map(str_bytes))
+    });
+    let resource = AlterConfigsResource::default()
+        .with_resource_type(resource.0)
+        .with_resource_name(str_bytes(resource.1))
+        .with_configs(configs.collect());
+    let request = AlterConfigsRequest::default().with_resources(vec![resource]);
+    client.call(&request, 2).await.responses[0].error_code
+}
+
+#[tokio::test]
+async fn group_configs_precede_and_outlive_group_and_survive_restart() {
+    let mut broker = OnDiskBroker::new();
+    let client = &mut broker.client;
+    assert_eq!(set(client, GROUP, INTERVAL, "7000").await, 0);
+    let joined = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await;
+    let other = client.call(&consumer_heartbeat_request("other", "m", 0), 1).await;
+    assert_eq!((joined.heartbeat_interval_ms, other.heartbeat_interval_ms), (7_000, 5_000));
+    client.call(&consumer_heartbeat_request("g", "m", -1), 1).await;
+    let delete = DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]);
+    assert_eq!(client.call(&delete, 2).await.results[0].error_code, 0);
+
+    broker.restart().await;
+    let described = describe_configs(&mut broker.client, GROUP.0, GROUP.1).await;
+    assert_eq!(described.len(), 21);
+    assert_eq!(described[INTERVAL], ("7000".into(), 8));
+    assert_eq!(described[SESSION], ("45000".into(), 5));
+    let image = broker.server().broker.image();
+    assert!(image.groups_with_configs().eq(["g"]));
+
+    assert_eq!(replace(&mut broker.client, GROUP, &[]).await, 0);
+    let emptied = broker.server().broker.image();
+    assert_eq!(emptied.groups_with_configs().count(), 0);
+    assert!(emptied.memory_bytes() < image.memory_bytes());
+}
+
+#[tokio::test]
+async fn group_configs_are_validated_against_broker_bounds() {
+    let server = in_memory_server();
+    let client = &mut Client::new(&server);
+    let invalid = InvalidConfig.code();
+    for (resource, name, value, expected) in [
+        (GROUP, SESSION, "44999", invalid),
+        (GROUP, SESSION, "60001", invalid),
+        (GROUP, SESSION, "x", invalid),
+        (GROUP, "retention.ms", "1", invalid),
+        (GROUP, "share.auto.offset.reset", "by_duration:P1DT2H3.5S", 0),
+        (GROUP, "share.auto.offset.reset", "by_duration:P1H", invalid),
+        (GROUP, "streams.num.standby.replicas", "1", 0),
+        ((GROUP.0, ""), SESSION, "50000", InvalidRequest.code()),
+        ((BROKER, ""), "group.consumer.session.timeout.ms", "5000", invalid),
+        ((BROKER, ""), "group.consumer.min.session.timeout.ms", "1000", 0),
+        (GROUP, SESSION, "5000", invalid),
+        (GROUP, SESSION, "6000", 0),
+        ((BROKER, ""), "group.consumer.min.session.timeout.ms", "9000", 0),
+    ] {
+        assert_eq!(set(client, resource, name, value).await, expected, "{name}={value}");
+    }
+    assert_eq!(server.broker.image().group_settings("g").session_timeout_ms, 9_000);
+    assert_eq!(alter_config(client, GROUP, "unknown", None).await.0, 0);
+}
+
+#[tokio::test]
+async fn group_configs_need_authorization() {
+    let client = &mut Client::new(&server_with_super_user("User:admin", true));
+    assert_eq!(set(client, GROUP, SESSION, "50000").await, GroupAuthorizationFailed.code());
+}
+
+#[tokio::test]
+async fn changed_session_timeout_applies_from_next_heartbeat() {
+    let client = &mut Client::new(&in_memory_server());
+    let epoch = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await.member_epoch;
+    set(client, (BROKER, ""), "group.consumer.heartbeat.interval.ms", "1").await;
+    set(client, (BROKER, ""), "group.consumer.session.timeout.ms", "2").await;
+    let plain = consumer_heartbeat_request("g", "m", epoch).with_subscribed_topic_names(None);
+    assert_eq!(client.call(&plain, 1).await.heartbeat_interval_ms, 1);
+    let delete = DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]);
+    let expired = async {
+        while client.call(&delete, 2).await.results[0].error_code != 0 {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(30), expired).await.unwrap();
+}
+
+#[tokio::test]
+async fn broker_configs_limit_sessions_members_and_offset_metadata() {
+    let client = &mut Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    for (name, value) in [
+        ("group.max.session.timeout.ms", "2000000"),
+        ("group.min.session.timeout.ms", "2000000"),
+        ("group.initial.rebalance.delay.ms", "0"),
+        ("group.max.size", "1"),
+        ("group.consumer.max.size", "2"),
+        ("offset.metadata.max.bytes", "2"),
+    ] {
+        assert_eq!(set(client, (BROKER, ""), name, value).await, 0);
+    }
+    for (metadata, expected) in [("éé", 0), ("abc", OffsetMetadataTooLarge.code())] {
+        let mut commit = offset_commit_request("g", 1);
+        commit.topics[0].partitions[0].committed_metadata = Some(str_bytes(metadata));
+        assert_eq!(client.call(&commit, 9).await.topics[0].partitions[0].error_code, expected);
+    }
+    let full = GroupMaxSizeReached.code();
+    for (ms, expected) in [(6_000, InvalidSessionTimeout.code()), (2_000_000, 0), (2_000_000, full)]
+    {
+        let join = join_request(b"").with_session_timeout_ms(ms);
+        assert_eq!(client.call(&join, 1).await.error_code, expected);
+    }
+    for (member, expected) in [("a", 0), ("b", 0), ("c", full), ("a", 0)] {
+        let join = consumer_heartbeat_request("new", member, 0);
+        assert_eq!(client.call(&join, 1).await.error_code, expected);
+    }
+}
+
+#[tokio::test]
+async fn null_values_and_duplicates_are_rejected() {
+    let client = &mut Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[("cleanup.policy", "compact")]).await;
+    let (topic, name) = ((TOPIC, "t"), "cleanup.policy");
+    let mut requests = [0, 2, 3]
+        .map(|operation| {
+            let mut request = alter_config_request(topic, name, None);
+            request.resources[0].configs[0].config_operation = operation;
+            request
+        })
+        .to_vec();
+    let [mut same_key, mut same_resource] =
+        [(); 2].map(|()| alter_config_request(topic, name, Some("delete")));
+    same_key.resources[0].configs.extend_from_within(..);
+    same_resource.resources.extend_from_within(..);
+    requests.extend([same_key, same_resource]);
+    for request in requests {
+        let responses = client.call(&request, 1).await.responses;
+        assert!(responses.iter().all(|it| it.error_code == InvalidRequest.code()), "{request:?}");
+    }
+    for configs in [&[(name, None)][..], &[(name, Some("delete")); 2]] {
+        assert_eq!(replace(client, topic, configs).await, InvalidRequest.code());
+    }
+    assert_eq!(describe_configs(client, TOPIC, "t").await[name].0, "compact");
+}
+
+#[tokio::test]
+async fn long_config_value_is_described_whole() {
+    let client = &mut Client::new(&in_memory_server());
+    let (name, replicas) = ("leader.replication.throttled.replicas", ["0:1"; 1_000].join(","));
+    client.create_topic("t", 1, &[(name, &replicas)]).await;
+    assert_eq!(describe_configs(client, TOPIC, "t").await[name].0, replicas);
+}
