@@ -1,5 +1,5 @@
 //! `AlterUserScramCredentials`: upserts and deletes SCRAM credentials. The client salts the
-//! password.
+//! password. The error messages are Kafka's, because tools and tests match on them.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -70,26 +70,24 @@ fn plan_changes<'a>(
         let names: BTreeSet<_> = user_names(request).collect();
         return (batch, names.into_iter().map(|name| (name, Err(to_api_error(error)))).collect());
     }
-    let mut occurrences = HashMap::<&StrBytes, usize>::new();
-    for name in user_names(request) {
-        *occurrences.entry(name).or_default() += 1;
-    }
     let users = image.users();
     let deletions = request.deletions.iter().map(|deletion| validate_deletion(users, deletion));
     let upsertions = request
         .upsertions
         .iter()
         .map(|upsertion| validate_upsertion(upsertion, context.client.is_confidential));
-    let mut results = Vec::new();
+    let mut changes = HashMap::<&StrBytes, Result<CredentialChange, ApiError>>::new();
     for (name, change) in user_names(request).zip(deletions.chain(upsertions)) {
-        let change = match occurrences.remove(name) {
-            Some(1) => change,
-            Some(_) => Err((
-                DuplicateResource,
-                "a user credential cannot be altered twice in the same request".into(),
-            )),
-            None => continue,
+        // As in Kafka, a user's first error is reported, even if the user appears again.
+        let twice = "A user credential cannot be altered twice in the same request";
+        let change = match changes.remove(name) {
+            Some(earlier) => earlier.and(Err((DuplicateResource, twice.into()))),
+            None => change,
         };
+        changes.insert(name, change);
+    }
+    let mut results = Vec::new();
+    for (name, change) in user_names(request).filter_map(|name| changes.remove_entry(name)) {
         let result = change.map(|(scram, credential)| {
             let register = credentials::register_name(scram, name);
             batch.require_version(&register, users.credential_version(scram, name));
@@ -107,10 +105,10 @@ fn plan_changes<'a>(
 
 fn validate_user_and_mechanism(user: &str, mechanism: i8) -> Result<ScramMechanism, ApiError> {
     if user.is_empty() {
-        return Err((UnacceptableCredential, "username must not be empty".into()));
+        return Err((UnacceptableCredential, "Username must not be empty".into()));
     }
     let scram = ScramMechanism::ALL.into_iter().find(|scram| scram.code() == mechanism);
-    scram.ok_or_else(|| (UnsupportedSaslMechanism, format!("unknown SCRAM mechanism {mechanism}")))
+    scram.ok_or_else(|| (UnsupportedSaslMechanism, "Unknown SCRAM mechanism".into()))
 }
 
 fn validate_deletion(
@@ -121,7 +119,7 @@ fn validate_deletion(
     if users.credential(scram, &deletion.name).is_none() {
         return Err((
             ResourceNotFound,
-            "cannot delete a user credential that does not exist".into(),
+            "Attempt to delete a user credential that does not exist".into(),
         ));
     }
     Ok((scram, None))
@@ -132,18 +130,20 @@ fn validate_upsertion(
     is_confidential: bool,
 ) -> Result<CredentialChange, ApiError> {
     let scram = validate_user_and_mechanism(&upsertion.name, upsertion.mechanism)?;
-    let reason = if !(MIN_ITERATIONS..=MAX_ITERATIONS).contains(&upsertion.iterations) {
-        format!("iterations must be between {MIN_ITERATIONS} and {MAX_ITERATIONS}")
-    } else if upsertion.salted_password.len() != scram.hash_len() || upsertion.salt.is_empty() {
-        "the salt is empty or the salted password has the wrong length".into()
+    let reason = if upsertion.iterations < MIN_ITERATIONS {
+        "Too few iterations"
+    } else if upsertion.iterations > MAX_ITERATIONS {
+        "Too many iterations"
+    } else if upsertion.salted_password.is_empty() || upsertion.salt.is_empty() {
+        "The salt and the salted password must not be empty"
     } else if !is_confidential {
         // The salted password alone is enough to authenticate, so it must not be sent in the clear.
-        "SCRAM credentials can only be set over TLS or from localhost".into()
+        "SCRAM credentials can only be set over TLS or from localhost"
     } else {
         let iterations = upsertion.iterations.unsigned_abs();
         let credential =
             ScramCredential::new(scram, &upsertion.salt, iterations, &upsertion.salted_password);
         return Ok((scram, Some(credential)));
     };
-    Err((UnacceptableCredential, reason))
+    Err((UnacceptableCredential, reason.into()))
 }

@@ -53,9 +53,12 @@ fn describe_user(
         })
         .collect();
     let outcome = if occurrences > 1 {
-        Err((DuplicateResource, "cannot describe the same user twice in one request".into()))
+        let reason =
+            "Cannot describe SCRAM credentials for the same user twice in a single request";
+        Err((DuplicateResource, format!("{reason}: {}", &**user)))
     } else if infos.is_empty() {
-        Err((ResourceNotFound, format!("user '{}' has no SCRAM credentials", &**user)))
+        let reason = "Attempt to describe a user credential that does not exist";
+        Err((ResourceNotFound, format!("{reason}: {}", &**user)))
     } else {
         Ok(())
     };

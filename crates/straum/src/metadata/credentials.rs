@@ -68,7 +68,7 @@ impl ScramMechanism {
     }
 
     /// Returns the length of a hash, in bytes.
-    pub fn hash_len(self) -> usize {
+    fn hash_len(self) -> usize {
         self.hmac_algorithm().digest_algorithm().output_len()
     }
 

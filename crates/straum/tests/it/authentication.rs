@@ -309,6 +309,14 @@ async fn scram_credential_apis_match_kafka_error_codes() {
         &[("bob", 2, 4_096), ("x", 1, 4_095), ("y", 1, 16_385), ("z", 3, 4_096)],
     );
     assert_eq!(alter_error_codes(&mut admin, &invalid).await, [91, 92, 93, 93, 93, 33]);
+    let invalid_first =
+        alter_credentials_request(&[("", 1), ("z", 3)], &[("", 1, 4_096), ("z", 1, 4_096)]);
+    assert_eq!(alter_error_codes(&mut admin, &invalid_first).await, [93, 33]);
+    for (salted_password, expected) in [("", 93), ("any length", 0)] {
+        let mut request = alter_credentials_request(&[], &[("bob", 1, 4_096)]);
+        request.upsertions[0].salted_password = salted_password.into();
+        assert_eq!(alter_error_codes(&mut admin, &request).await, [expected]);
+    }
 
     let request = DescribeUserScramCredentialsRequest::default();
     let all = admin.call(&request.clone().with_users(None), 0).await;
