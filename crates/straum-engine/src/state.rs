@@ -385,6 +385,7 @@ impl State {
                 producer,
                 last_sequence,
                 time_ms: producer_state.time_ms,
+                is_transactional: open.is_some(),
                 transaction_start_offset,
             }
         })

@@ -53,6 +53,8 @@ pub struct TransactionState {
     pub timeout_ms: u32,
     /// The start time of the open transaction in Unix milliseconds, or `None` if none is open.
     pub started_at_ms: Option<u64>,
+    /// When the previous transaction ended or the producer was initialized, in Unix milliseconds.
+    pub updated_at_ms: u64,
     /// Whether the previous transaction committed, or `None` if there has been none since the
     /// producer was initialized.
     pub was_committed: Option<bool>,
@@ -66,7 +68,16 @@ impl TransactionState {
             *transaction;
         let Transaction { logs, participants, staged, .. } = transaction;
         let item_count = logs.len() + participants.len() + staged.len();
-        Self { producer, number, timeout_ms, started_at_ms, was_committed, item_count }
+        let updated_at_ms = transaction.updated_at_ms;
+        Self {
+            producer,
+            number,
+            timeout_ms,
+            started_at_ms,
+            updated_at_ms,
+            was_committed,
+            item_count,
+        }
     }
 
     /// Returns the transaction number to put into an end request: the open transaction, or else the

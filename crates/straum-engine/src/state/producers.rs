@@ -25,6 +25,8 @@ pub struct LogProducer {
     pub last_sequence: u32,
     /// The time of its last append, in Unix milliseconds.
     pub time_ms: u64,
+    /// Whether it is the current producer of a transactional id.
+    pub is_transactional: bool,
     /// The first offset of its open transaction in this log, if any.
     pub transaction_start_offset: Option<Offset>,
 }

@@ -51,5 +51,6 @@ fn describe_producer(state: &LogProducer) -> ProducerState {
         .with_producer_epoch(epoch.into())
         .with_last_sequence(state.last_sequence.cast_signed())
         .with_last_timestamp(saturating_i64(state.time_ms))
+        .with_coordinator_epoch(if state.is_transactional { 0 } else { -1 })
         .with_current_txn_start_offset(state.transaction_start_offset.map_or(-1, saturating_i64))
 }

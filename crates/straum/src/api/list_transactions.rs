@@ -57,13 +57,15 @@ pub(crate) async fn handle(
         page.map_err(CloseConnection::from)
     };
     let authorizer = call.context.authorizer(&image);
-    let matches = |id: &str, transaction: &_| {
+    let matches = |id: &str, transaction: &Option<straum_engine::TransactionState>| {
         let Some(transaction) = transaction else { return false };
-        let is_old = |at_ms| now_ms - saturating_i64(at_ms) > request.duration_filter;
+        // Kafka also lists transactions that have ended. Their start time is not stored here.
+        let since_ms = transaction.started_at_ms.unwrap_or(transaction.updated_at_ms);
+        let age_ms = now_ms - saturating_i64(since_ms);
         (states.is_empty() || states.contains(transaction_state_name(transaction)))
             && (producers.is_empty()
                 || producers.contains(&producer_to_wire(transaction.producer).0))
-            && (request.duration_filter < 0 || transaction.started_at_ms.is_some_and(is_old))
+            && (request.duration_filter < 0 || age_ms > request.duration_filter)
             && authorizer.authorize_transactional_id(id).is_ok()
             && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id.as_bytes()))
     };

@@ -8,14 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError::{self, *};
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ApiVersionsRequest,
-    ConsumerGroupHeartbeatRequest, EndTxnRequest, InitProducerIdRequest, ProducerId,
-    TransactionalId, TxnOffsetCommitRequest,
+    ConsumerGroupHeartbeatRequest, DescribeProducersRequest, EndTxnRequest, InitProducerIdRequest,
+    ListTransactionsRequest, ProducerId, TransactionalId, TxnOffsetCommitRequest,
 };
 use straum::api::server::ServerState;
 use straum::transactions::build_timeout_aborts;
@@ -269,6 +270,43 @@ async fn read_committed_sees_records_only_after_commit() {
             "some clients would filter these even with read_uncommitted"
         );
         assert_eq!(iter_batches(&uncommitted.records.unwrap()).count(), 5);
+    }
+}
+
+#[tokio::test]
+async fn only_transactional_producers_have_a_coordinator_epoch() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let request = InitProducerIdRequest::default().with_transactional_id(None);
+    let idempotent = *client.call(&request, 5).await.producer_id;
+    assert_eq!(
+        client.produce("t", batch((idempotent, 0, 0), &[(1, None, "1")])).await.error_code,
+        0
+    );
+    let mut producer = TxnProducer::new(&mut client, "a", 2).await;
+    producer.send(&mut client, "t", "2").await;
+    assert_eq!(producer.end_txn(&mut client, true).await, 0);
+
+    let topic = TopicRequest::default().with_name(topic_name("t")).with_partition_indexes(vec![0]);
+    let response =
+        client.call(&DescribeProducersRequest::default().with_topics(vec![topic]), 0).await;
+    let producers = response.topics[0].partitions[0].active_producers.iter();
+    let epochs: BTreeMap<_, _> =
+        producers.map(|state| (*state.producer_id, state.coordinator_epoch)).collect();
+    assert_eq!(epochs, [(idempotent, -1), (producer.id_and_epoch.0, 0)].into());
+}
+
+#[tokio::test]
+async fn duration_filter_also_lists_ended_transactions() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let mut producer = TxnProducer::new(&mut client, "a", 2).await;
+    producer.send(&mut client, "t", "1").await;
+    assert_eq!(producer.end_txn(&mut client, true).await, 0);
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    for (duration_ms, expected) in [(0, 1), (3_600_000, 0)] {
+        let request = ListTransactionsRequest::default().with_duration_filter(duration_ms);
+        assert_eq!(client.call(&request, 1).await.transaction_states.len(), expected);
     }
 }
 
