@@ -187,6 +187,16 @@ impl ReadPlan {
         !matches!(self.0, ReadSource::Cold { .. })
     }
 
+    /// Returns the offset after the last payload, or `None` if only storage knows it.
+    pub fn next_offset(&self) -> Option<Offset> {
+        match &self.0 {
+            ReadSource::Memory(payloads) | ReadSource::WithObjectRefs(_, payloads) => {
+                payloads.next_offset()
+            }
+            ReadSource::Cold { .. } => None,
+        }
+    }
+
     /// Returns the size of the payloads if it is known, and otherwise the budget's limit. The first
     /// payload charged to a budget may exceed that limit.
     pub fn size_bytes(&self) -> u64 {

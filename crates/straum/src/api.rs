@@ -6,6 +6,8 @@ mod add_partitions_to_txn;
 mod admin;
 mod alter_client_quotas;
 mod alter_configs;
+mod alter_partition_reassignments;
+mod alter_replica_log_dirs;
 mod alter_user_scram_credentials;
 mod api_versions;
 pub mod call;
@@ -15,6 +17,7 @@ mod create_acls;
 mod create_partitions;
 mod create_topics;
 pub mod decompression;
+mod delegation_tokens;
 mod delete_acls;
 mod delete_groups;
 mod delete_records;
@@ -26,9 +29,11 @@ mod describe_configs;
 mod describe_groups;
 mod describe_log_dirs;
 mod describe_producers;
+mod describe_quorum;
 mod describe_topic_partitions;
 mod describe_transactions;
 mod describe_user_scram_credentials;
+mod elect_leaders;
 mod end_txn;
 mod fetch;
 mod find_coordinator;
@@ -40,6 +45,7 @@ mod join_group;
 mod leave_group;
 mod list_groups;
 mod list_offsets;
+mod list_partition_reassignments;
 mod list_transactions;
 mod metadata;
 mod mutation_quota;
@@ -52,6 +58,7 @@ mod peer_message;
 mod produce;
 mod redirect;
 pub mod remote_prefetch;
+mod replicas;
 mod sasl_authenticate;
 mod sasl_handshake;
 pub mod server;
@@ -61,7 +68,10 @@ mod sync_group;
 mod throttle;
 mod transactional;
 mod txn_offset_commit;
+mod unregister_broker;
 mod unsupported;
+mod update_features;
+mod write_txn_markers;
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -171,10 +181,10 @@ const fn api_spec(
 #[rustfmt::skip] // One API per line.
 pub const APIS: &[ApiSpec] = &[
     // librdkafka disables compression unless version 0 is advertised (KAFKA-18659).
-    ApiSpec { min_advertised_version: 0, ..api_spec(ApiKey::Produce, 3..=12, 9, schemas::PRODUCE, RequiredPermissions::NONE.topic(Write).transactional_id(Write), |call| Box::pin(produce::handle(call))) },
-    api_spec(ApiKey::Fetch, 4..=16, 12, schemas::FETCH, RequiredPermissions::NONE.topic(Read), |call| Box::pin(fetch::handle(call))),
+    ApiSpec { min_advertised_version: 0, ..api_spec(ApiKey::Produce, 3..=13, 9, schemas::PRODUCE, RequiredPermissions::NONE.topic(Write).transactional_id(Write), |call| Box::pin(produce::handle(call))) },
+    api_spec(ApiKey::Fetch, 4..=18, 12, schemas::FETCH, RequiredPermissions::NONE.topic(Read), |call| ready_handler(fetch::handle(call))),
     api_spec(ApiKey::ListOffsets, 1..=8, 6, schemas::LIST_OFFSETS, RequiredPermissions::NONE.topic(Describe), |call| call.run_on_connection_task(list_offsets::handle)),
-    api_spec(ApiKey::Metadata, 0..=12, 9, schemas::METADATA, RequiredPermissions::NONE.topic(Describe).cluster(Describe), |call| call.run_after_earlier_responses(metadata::handle)).with_element_bytes(384),
+    api_spec(ApiKey::Metadata, 0..=13, 9, schemas::METADATA, RequiredPermissions::NONE.topic(Describe).cluster(Describe), |call| call.run_after_earlier_responses(metadata::handle)).with_element_bytes(384),
     api_spec(ApiKey::OffsetCommit, 2..=9, 8, schemas::OFFSET_COMMIT, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_coordinator_write(offset_commit::handle)).with_element_bytes(384),
     api_spec(ApiKey::OffsetFetch, 1..=9, 6, schemas::OFFSET_FETCH, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(offset_fetch::handle)).with_element_bytes(256),
     api_spec(ApiKey::FindCoordinator, 0..=6, 3, schemas::FIND_COORDINATOR, RequiredPermissions::NONE.group(Describe).transactional_id(Describe), |call| call.run_on_connection_task(find_coordinator::handle)),
@@ -195,29 +205,41 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::AddPartitionsToTxn, 0..=3, 3, schemas::ADD_PARTITIONS_TO_TXN, RequiredPermissions::NONE.transactional_id(Write).topic(Write), |call| call.run_on_connection_task(add_partitions_to_txn::handle)),
     api_spec(ApiKey::AddOffsetsToTxn, 0..=4, 3, schemas::ADD_OFFSETS_TO_TXN, RequiredPermissions::NONE.transactional_id(Write).group(Read), |call| call.run_on_connection_task(add_offsets_to_txn::handle)),
     api_spec(ApiKey::EndTxn, 0..=5, 3, schemas::END_TXN, RequiredPermissions::NONE.transactional_id(Write), |call| call.run_on_connection_task(end_txn::handle)),
+    api_spec(ApiKey::WriteTxnMarkers, 1..=1, 1, schemas::WRITE_TXN_MARKERS, RequiredPermissions::NONE.cluster(Alter).or_cluster(ClusterAction), |call| call.run_on_connection_task(write_txn_markers::handle)),
     api_spec(ApiKey::TxnOffsetCommit, 0..=5, 3, schemas::TXN_OFFSET_COMMIT, RequiredPermissions::NONE.transactional_id(Write).group(Read).topic(Read), |call| call.run_coordinator_write(txn_offset_commit::handle)),
-    api_spec(ApiKey::DescribeAcls, 1..=3, 2, schemas::DESCRIBE_ACLS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_acls::handle)),
+    api_spec(ApiKey::DescribeAcls, 1..=3, 2, schemas::DESCRIBE_ACLS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_scan(describe_acls::handle)),
     api_spec(ApiKey::CreateAcls, 1..=3, 2, schemas::CREATE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(create_acls::handle)),
     api_spec(ApiKey::DeleteAcls, 1..=3, 2, schemas::DELETE_ACLS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(delete_acls::handle)),
     api_spec(ApiKey::DescribeConfigs, 1..=4, 4, schemas::DESCRIBE_CONFIGS, RequiredPermissions::NONE.topic(DescribeConfigs).group(DescribeConfigs).cluster(DescribeConfigs), |call| call.run_on_connection_task(describe_configs::handle)).with_element_bytes(1_536),
     api_spec(ApiKey::AlterConfigs, 0..=2, 2, schemas::ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).group(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(alter_configs::handle)),
+    api_spec(ApiKey::AlterReplicaLogDirs, 1..=2, 2, schemas::ALTER_REPLICA_LOG_DIRS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(alter_replica_log_dirs::handle)),
     api_spec(ApiKey::DescribeLogDirs, 1..=4, 2, schemas::DESCRIBE_LOG_DIRS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_on_connection_task(describe_log_dirs::handle)),
     api_spec(ApiKey::SaslAuthenticate, 0..=2, 2, schemas::SASL_AUTHENTICATE, RequiredPermissions::NONE, |call| ready_handler(Ok(sasl_authenticate::reject(call)))),
     api_spec(ApiKey::CreatePartitions, 0..=3, 2, schemas::CREATE_PARTITIONS, RequiredPermissions::NONE.topic(Alter), |call| call.run_on_connection_task(create_partitions::handle)),
+    api_spec(ApiKey::CreateDelegationToken, 1..=3, 2, schemas::CREATE_DELEGATION_TOKEN, RequiredPermissions::NONE, |call| call.run_on_connection_task(delegation_tokens::create)),
+    api_spec(ApiKey::RenewDelegationToken, 1..=2, 2, schemas::RENEW_DELEGATION_TOKEN, RequiredPermissions::NONE, |call| call.run_on_connection_task(delegation_tokens::renew)),
+    api_spec(ApiKey::ExpireDelegationToken, 1..=2, 2, schemas::RENEW_DELEGATION_TOKEN, RequiredPermissions::NONE, |call| call.run_on_connection_task(delegation_tokens::expire)),
+    api_spec(ApiKey::DescribeDelegationToken, 1..=3, 2, schemas::DESCRIBE_DELEGATION_TOKEN, RequiredPermissions::NONE, |call| call.run_on_connection_task(delegation_tokens::describe)),
     api_spec(ApiKey::DeleteGroups, 0..=2, 2, schemas::DELETE_GROUPS, RequiredPermissions::NONE.group(Delete), |call| call.run_on_connection_task(delete_groups::handle)),
+    api_spec(ApiKey::ElectLeaders, 0..=2, 2, schemas::ELECT_LEADERS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_metadata_read(elect_leaders::handle)),
     api_spec(ApiKey::IncrementalAlterConfigs, 0..=1, 1, schemas::INCREMENTAL_ALTER_CONFIGS, RequiredPermissions::NONE.topic(AlterConfigs).group(AlterConfigs).cluster(AlterConfigs), |call| call.run_on_connection_task(incremental_alter_configs::handle)),
+    api_spec(ApiKey::AlterPartitionReassignments, 0..=1, 0, schemas::ALTER_PARTITION_REASSIGNMENTS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(alter_partition_reassignments::handle)),
+    api_spec(ApiKey::ListPartitionReassignments, 0..=0, 0, schemas::LIST_PARTITION_REASSIGNMENTS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(list_partition_reassignments::handle)),
     api_spec(ApiKey::OffsetDelete, 0..=0, i16::MAX, schemas::OFFSET_DELETE, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_coordinator_write(offset_delete::handle)),
-    api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_metadata_read(describe_client_quotas::handle)),
+    api_spec(ApiKey::DescribeClientQuotas, 0..=1, 1, schemas::DESCRIBE_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_metadata_scan(describe_client_quotas::handle)),
     api_spec(ApiKey::AlterClientQuotas, 0..=1, 1, schemas::ALTER_CLIENT_QUOTAS, RequiredPermissions::NONE.cluster(AlterConfigs), |call| call.run_on_connection_task(alter_client_quotas::handle)),
-    api_spec(ApiKey::DescribeUserScramCredentials, 0..=0, 0, schemas::DESCRIBE_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_user_scram_credentials::handle)),
+    api_spec(ApiKey::DescribeUserScramCredentials, 0..=0, 0, schemas::DESCRIBE_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_scan(describe_user_scram_credentials::handle)),
     api_spec(ApiKey::AlterUserScramCredentials, 0..=0, 0, schemas::ALTER_USER_SCRAM_CREDENTIALS, RequiredPermissions::NONE.cluster(Alter), |call| call.run_on_connection_task(alter_user_scram_credentials::handle)),
-    api_spec(ApiKey::DescribeCluster, 0..=1, 0, schemas::DESCRIBE_CLUSTER, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_cluster::handle)),
+    api_spec(ApiKey::DescribeQuorum, 0..=2, 0, schemas::DESCRIBE_QUORUM, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_quorum::handle)),
+    api_spec(ApiKey::UpdateFeatures, 0..=2, 0, schemas::UPDATE_FEATURES, RequiredPermissions::NONE.cluster(Alter), |call| call.run_metadata_read(update_features::handle)),
+    api_spec(ApiKey::DescribeCluster, 0..=2, 0, schemas::DESCRIBE_CLUSTER, RequiredPermissions::NONE.cluster(Describe), |call| call.run_metadata_read(describe_cluster::handle)),
     api_spec(ApiKey::DescribeProducers, 0..=0, 0, schemas::DESCRIBE_PRODUCERS, RequiredPermissions::NONE.topic(Read), |call| call.run_on_connection_task(describe_producers::handle)),
+    api_spec(ApiKey::UnregisterBroker, 0..=0, 0, schemas::UNREGISTER_BROKER, RequiredPermissions::NONE.cluster(Alter), |call| call.run_metadata_read(unregister_broker::handle)),
     api_spec(ApiKey::DescribeTransactions, 0..=0, 0, schemas::DESCRIBE_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe).topic(Describe), |call| call.run_on_connection_task(describe_transactions::handle)),
     api_spec(ApiKey::ListTransactions, 0..=2, 0, schemas::LIST_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe), |call| call.run_on_connection_task(list_transactions::handle)),
     api_spec(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0, schemas::CONSUMER_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(consumer_group_heartbeat::handle)).with_element_bytes(192),
     api_spec(ApiKey::ConsumerGroupDescribe, 0..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(consumer_group_describe::handle)),
-    api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_metadata_read(describe_topic_partitions::handle)),
+    api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_metadata_scan(describe_topic_partitions::handle)),
 ];
 
 /// Starts handling a request. `memory` must cover [`frame_memory_bytes`]; everything else that the

@@ -22,6 +22,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kafka_protocol::error::ResponseError;
 use straum_engine::admin::ORIGIN_REGISTER;
 use straum_engine::{Engine, JournalFailure, Now, Outcome, Rejection, WriteBatch};
@@ -210,6 +212,14 @@ pub struct Broker {
     serving_since_ms: Option<u64>,
 }
 
+/// Returns a random cluster id in Kafka's form: a UUID in URL-safe base64. As in Kafka, it never
+/// starts with `-`, which a command line would take for an option.
+fn new_cluster_id() -> String {
+    let mut id = Uuid::new_v4().into_bytes();
+    id[0] &= 0x7F;
+    URL_SAFE_NO_PAD.encode(id)
+}
+
 /// Construction.
 impl Broker {
     /// Creates a standalone broker. A new journal is bootstrapped and fsynced.
@@ -296,7 +306,7 @@ impl Broker {
             failure: None,
             options,
             pending_configs: None,
-            proposed_cluster_id: Uuid::new_v4().simple().to_string(),
+            proposed_cluster_id: new_cluster_id(),
             now,
             wall_clock_ms: now.time_ms,
         })
@@ -398,7 +408,7 @@ impl Broker {
     /// partition; the leader compacts it and reports its size.
     pub fn is_partition_leader(&self, topic: &Topic, partition: i32) -> bool {
         self.membership()
-            .is_none_or(|membership| membership.is_partition_leader(topic.id, partition, self.now))
+            .is_none_or(|membership| membership.is_partition_leader(topic, partition, self.now))
     }
 
     /// Returns the shard of a group or transactional id, if this broker coordinates it.
@@ -625,7 +635,14 @@ impl Broker {
     pub(crate) fn create_topic(&mut self, name: &str) -> String {
         use crate::metadata::{configs::TopicConfigs, topics};
         let (mut batch, id) = (WriteBatch::default(), Uuid::new_v4());
-        topics::push_upsert_command(&mut batch, name, id, 1, &TopicConfigs::default());
+        topics::push_upsert_command(
+            &mut batch,
+            name,
+            id,
+            1,
+            &TopicConfigs::default(),
+            &topics::ReplicaPlacement::default(),
+        );
         self.write(&batch);
         straum_engine::partition_log(id.as_u128(), 0)
     }

@@ -188,6 +188,41 @@ pub fn push_end_transaction(
     }));
 }
 
+/// Builds the write batch with which an administrator aborts a producer's open transaction, if it
+/// includes one of `logs`. Like a timeout, this ends it in all its partitions and fences the
+/// producer. The write batch is empty if there is no such transaction.
+///
+/// Returns `None` if the producer has another epoch.
+pub fn build_forced_abort(
+    broker: &Broker,
+    producer: ProducerEpoch,
+    logs: &[Box<str>],
+) -> Option<WriteBatch> {
+    let (engine, mut batch) = (broker.engine(), WriteBatch::default());
+    let id = engine.transactional_id(producer.id);
+    let Some((id, state)) = id.and_then(|id| Some((id, engine.transaction(id)?))) else {
+        return Some(batch);
+    };
+    let open_logs = engine.transaction_logs(id);
+    if state.started_at_ms.is_some() && logs.iter().any(|log| open_logs.contains(&**log)) {
+        if state.producer != producer {
+            return None;
+        }
+        tracing::info!(
+            transactional_id = id,
+            "aborting a transaction at an administrator's request"
+        );
+        push_end_transaction(
+            &mut batch,
+            transaction_producer(id, &state),
+            false,
+            true,
+            broker.now(),
+        );
+    }
+    Some(batch)
+}
+
 /// Aborts timed-out transactions until the broker stops. The next check retries a failed abort.
 pub async fn enforce_timeouts(broker: BrokerHandle) {
     let mut ticks = interval(TIMEOUT_CHECK_INTERVAL);

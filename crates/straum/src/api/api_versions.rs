@@ -1,5 +1,4 @@
-//! `ApiVersions`: lists the supported APIs and versions, and the `transaction.version` feature. The
-//! client software name is ignored.
+//! `ApiVersions`: lists the supported APIs, their versions, and the features (KIP-584).
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ApiVersionsResponse;
@@ -12,27 +11,26 @@ use super::{APIS, ApiSpec};
 use crate::api::call::{ApiCall, PendingResponse, ResponseResult, ready_response};
 use crate::metadata::image::SUPPORTED_CLUSTER_VERSION;
 
-/// The feature that lets producers bump their epoch with each transaction (KIP-890).
-const TRANSACTION_VERSION_FEATURE: StrBytes = StrBytes::from_static_str("transaction.version");
-
-/// The first version whose response may list supported features. Listing them in earlier versions
-/// would prevent Kafka 3.3 to 3.7 clients from connecting (KAFKA-17492).
-const FIRST_VERSION_WITH_SUPPORTED_FEATURES: i16 = 4;
+/// The features and their levels, which cannot be changed.
+pub(super) const FEATURES: [(&str, i16); 3] = [
+    ("group.version", 1),       // The consumer rebalance protocol (KIP-848).
+    ("metadata.version", 27),   // 4.1-IV1, the release whose API versions are served.
+    ("transaction.version", 2), // Producers bump their epoch with each transaction (KIP-890).
+];
 
 pub(crate) fn handle(call: &ApiCall) -> PendingResponse {
-    let finalized = FinalizedFeatureKey::default()
-        .with_name(TRANSACTION_VERSION_FEATURE)
-        .with_min_version_level(2)
-        .with_max_version_level(2);
-    let mut response = supported_apis_response(0)
+    let finalized = FEATURES.map(|(name, level)| {
+        let feature = FinalizedFeatureKey::default().with_name(StrBytes::from_static_str(name));
+        feature.with_min_version_level(level).with_max_version_level(level)
+    });
+    let supported = FEATURES.map(|(name, level)| {
+        let feature = SupportedFeatureKey::default().with_name(StrBytes::from_static_str(name));
+        feature.with_min_version(level).with_max_version(level)
+    });
+    let response = supported_apis_response(0)
         .with_finalized_features_epoch(SUPPORTED_CLUSTER_VERSION.into())
-        .with_finalized_features(vec![finalized]);
-    if call.context.version >= FIRST_VERSION_WITH_SUPPORTED_FEATURES {
-        let supported = SupportedFeatureKey::default()
-            .with_name(TRANSACTION_VERSION_FEATURE)
-            .with_max_version(2);
-        response.supported_features = vec![supported];
-    }
+        .with_finalized_features(finalized.into())
+        .with_supported_features(supported.into());
     ready_response(call.response_framer().encode(&response))
 }
 

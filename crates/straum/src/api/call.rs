@@ -9,7 +9,7 @@ use std::{future, iter};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::{ApiKey, GroupId};
+use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use straum_engine::StoredPayload;
 use tokio::time::timeout;
@@ -269,9 +269,24 @@ impl ApiCall {
         &self,
         partitions: impl IntoIterator<Item = (&'a str, i32)>,
     ) -> Result<Arc<MetadataImage>, CloseConnection> {
+        let mut partitions = partitions.into_iter();
+        self.image_where(|authorizer| {
+            partitions.all(|(topic, index)| authorizer.log_name(topic, index).is_ok())
+        })
+        .await
+    }
+
+    /// Returns a [fresh image](Self::fresh_image) if it satisfies `is_sufficient`, and otherwise
+    /// takes a [read barrier](Self::read_barrier).
+    ///
+    /// # Errors
+    /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
+    pub async fn image_where(
+        &self,
+        is_sufficient: impl FnOnce(&Authorizer<'_>) -> bool,
+    ) -> Result<Arc<MetadataImage>, CloseConnection> {
         let image = self.fresh_image().await?;
-        let authorizer = self.context.authorizer(&image);
-        if partitions.into_iter().all(|(topic, index)| authorizer.log_name(topic, index).is_ok()) {
+        if is_sufficient(&self.context.authorizer(&image)) {
             return Ok(image);
         }
         Box::pin(self.read_barrier()).await
@@ -353,18 +368,22 @@ impl ApiCall {
         })
     }
 
+    /// Like [`run_metadata_read`](Self::run_metadata_read), for a handler that may visit all
+    /// topics, ACLs or users.
+    pub fn run_metadata_scan<Q: Request<Response: Send> + Send + Sync + 'static>(
+        &self,
+        handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
+    ) -> HandlerFuture<'_> {
+        self.expect_elements(usize::MAX);
+        self.run_metadata_read(handler)
+    }
+
     /// Runs a handler that only reads metadata, as a linearizable read. Its response is kept only
     /// if the request has the memory for it.
     pub fn run_metadata_read<Q: Request<Response: Send> + Send + Sync + 'static>(
         &self,
         handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
-        // The response may list all topics, ACLs or users.
-        self.expect_elements(if self.key == ApiKey::DescribeCluster as i16 {
-            0
-        } else {
-            usize::MAX
-        });
         self.run_after_earlier_responses(move |call, request: Q| async move {
             call.read_barrier().await?;
             let view = call.cluster_view().await?;

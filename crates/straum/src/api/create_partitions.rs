@@ -1,24 +1,19 @@
 //! `CreatePartitions`: adds partitions to a topic.
 
-use std::collections::HashSet;
-use std::sync::Arc;
-
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::create_partitions_request::{
-    CreatePartitionsAssignment, CreatePartitionsTopic,
-};
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
-use kafka_protocol::messages::{
-    BrokerId, CreatePartitionsRequest, CreatePartitionsResponse, TopicName,
-};
+use kafka_protocol::messages::{CreatePartitionsRequest, CreatePartitionsResponse, TopicName};
 use straum_engine::WriteBatch;
 
 use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::mutation_quota::MutationQuota;
+use super::replicas::validate_assignment;
 use super::{error_code_and_message, find_duplicates, to_api_error};
 use crate::metadata::image::MetadataImage;
-use crate::metadata::topics::{self, MAX_PARTITIONS};
+use crate::metadata::nodes::{Node, advertised_replicas};
+use crate::metadata::topics::{self, MAX_PARTITIONS, ReplicaPlacement};
 
 /// The first version that can fail with `THROTTLING_QUOTA_EXCEEDED`.
 const FIRST_VERSION_WITH_QUOTA_ERROR: i16 = 3;
@@ -28,9 +23,7 @@ pub(crate) async fn handle(
     request: CreatePartitionsRequest,
 ) -> Result<CreatePartitionsResponse, CloseConnection> {
     let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
-    let client = Arc::clone(&call.context.client);
-    let nodes = call.server.broker.read_local(move |broker| broker.live_nodes(&client)).await?;
-    let broker_ids = &nodes.iter().map(|node| BrokerId(node.id)).collect::<Vec<_>>();
+    let nodes = &call.cluster_view().await?.nodes;
     let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let (call, validate_only) = (&call, request.validate_only);
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
@@ -43,7 +36,7 @@ pub(crate) async fn handle(
                 &topic.name,
                 admin
                     .propose(|image| {
-                        plan_new_partitions(call, image, topic, broker_ids, validate_only, &charge)
+                        plan_new_partitions(call, image, topic, nodes, validate_only, &charge)
                     })
                     .await,
             )
@@ -69,7 +62,7 @@ fn plan_new_partitions(
     call: &ApiCall,
     image: &MetadataImage,
     requested: &CreatePartitionsTopic,
-    broker_ids: &[BrokerId],
+    nodes: &[Node],
     validate_only: bool,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> Result<(WriteBatch, ()), ApiError> {
@@ -85,24 +78,31 @@ fn plan_new_partitions(
     if !image.has_capacity_for(count - current_count) {
         return Err(partition_limit_error());
     }
-    let is_valid_assignment = |replicas: &CreatePartitionsAssignment| {
-        let mut seen = HashSet::new();
-        !replicas.broker_ids.is_empty()
-            && replicas.broker_ids.iter().all(|id| broker_ids.contains(id) && seen.insert(id))
-    };
-    if let Some(assignments) = &requested.assignments
-        && (assignments.len() != (count - current_count) as usize
-            || !assignments.iter().all(is_valid_assignment))
-    {
-        let reason = format!(
-            "each new partition needs one assignment of distinct brokers from {broker_ids:?}"
-        );
-        return Err((ResponseError::InvalidReplicaAssignment, reason));
+    let mut replicas = ReplicaPlacement::clone(&topic.replicas);
+    if let Some(assignments) = &requested.assignments {
+        let factor = advertised_replicas(nodes, topic, 0).len();
+        if assignments.len() != (count - current_count) as usize
+            || assignments.iter().any(|assigned| assigned.broker_ids.len() != factor)
+        {
+            let reason = format!("each new partition needs one assignment of {factor} replicas");
+            return Err((ResponseError::InvalidReplicaAssignment, reason));
+        }
+        for (partition, assigned) in (current_count.cast_signed()..).zip(assignments) {
+            let ids = validate_assignment(&assigned.broker_ids, nodes, factor)?;
+            replicas.assignments.insert(partition, ids);
+        }
     }
     let mut batch = image.require_topic_unchanged(&topic.name);
     if !validate_only {
         charge(count - current_count)?;
-        topics::push_upsert_command(&mut batch, &topic.name, topic.id, count, &topic.configs);
+        topics::push_upsert_command(
+            &mut batch,
+            &topic.name,
+            topic.id,
+            count,
+            &topic.configs,
+            &replicas,
+        );
     }
     Ok((batch, ()))
 }

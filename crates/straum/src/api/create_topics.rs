@@ -1,5 +1,6 @@
-//! `CreateTopics`: creates topics. Any replication factor is accepted, and is reported as 1.
+//! `CreateTopics`: creates topics.
 
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
@@ -16,6 +17,7 @@ use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurre
 use super::call::{ApiCall, CloseConnection};
 use super::describe_configs::config_source_code;
 use super::mutation_quota::MutationQuota;
+use super::replicas::{validate_assignment, validate_factor};
 use super::{find_duplicates, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acl_binding::Operation;
@@ -23,7 +25,8 @@ use crate::metadata::acls::Resource;
 use crate::metadata::config_defs::CONFIG_DEFS;
 use crate::metadata::configs::{ConfigMap, TopicConfigs};
 use crate::metadata::image::MetadataImage;
-use crate::metadata::topics::{self, MAX_PARTITIONS, is_valid_name};
+use crate::metadata::nodes::Node;
+use crate::metadata::topics::{self, MAX_PARTITIONS, ReplicaPlacement, is_valid_name};
 
 /// The first version that can fail with `THROTTLING_QUOTA_EXCEEDED`.
 const FIRST_VERSION_WITH_QUOTA_ERROR: i16 = 6;
@@ -33,6 +36,7 @@ pub(crate) async fn handle(
     request: CreateTopicsRequest,
 ) -> Result<CreateTopicsResponse, CloseConnection> {
     let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
+    let nodes = &call.cluster_view().await?.nodes;
     let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let (call, validate_only) = (&call, request.validate_only);
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
@@ -42,7 +46,7 @@ pub(crate) async fn handle(
         creations.push(move || async move {
             let charge = quota.for_topic();
             let created = admin
-                .propose(|image| plan_creation(call, image, topic, validate_only, &charge))
+                .propose(|image| plan_creation(call, image, nodes, topic, validate_only, &charge))
                 .await;
             created.unwrap_or_else(|(error, reason)| error_result(&topic.name, error, &reason))
         });
@@ -64,6 +68,7 @@ fn error_result(name: &TopicName, error: ResponseError, reason: &str) -> Creatab
 fn plan_creation(
     call: &ApiCall,
     image: &MetadataImage,
+    nodes: &[Node],
     requested: &CreatableTopic,
     validate_only: bool,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
@@ -73,6 +78,7 @@ fn plan_creation(
         .authorize_topic(&requested.name)
         .map_err(|error| (error, "authorization failed".into()))?;
     let (partitions, configs) = validate_new_topic(&authorizer, image, requested)?;
+    let replicas = validate_replicas(image, nodes, requested)?;
     let mut batch = image.require_topic_unchanged(&requested.name);
     let mut result =
         CreatableTopicResult::default().with_name(requested.name.clone()).with_error_message(None);
@@ -85,6 +91,7 @@ fn plan_creation(
             result.topic_id,
             partitions,
             &configs,
+            &replicas,
         );
     }
     if !authorizer.is_allowed(Operation::DescribeConfigs, Resource::Topic(&requested.name)) {
@@ -94,7 +101,12 @@ fn plan_creation(
     if call.context.version >= 5 {
         result.configs = Some(describe_configs(&configs)); // Kafka's tools fail without them.
     }
-    Ok((batch, result.with_replication_factor(1).with_num_partitions(partitions.cast_signed())))
+    let racks = || nodes.iter().map(|node| &node.rack).collect::<HashSet<_>>().len();
+    let factor = i16::try_from(replicas.count(0).unwrap_or_else(racks)).unwrap_or(i16::MAX);
+    Ok((
+        batch,
+        result.with_replication_factor(factor).with_num_partitions(partitions.cast_signed()),
+    ))
 }
 
 /// Validates a new topic, and returns its partition count and configs.
@@ -113,8 +125,12 @@ fn validate_new_topic(
     }
     let partitions = match (requested.num_partitions, requested.assignments.len()) {
         (-1, 0) => Some(image.broker_configs().default_partition_count()),
-        (-1, assigned) => u32::try_from(assigned).ok(),
-        (partitions, _) => u32::try_from(partitions).ok(),
+        (partitions, 0) => u32::try_from(partitions).ok(),
+        (-1, assigned) if requested.replication_factor == -1 => u32::try_from(assigned).ok(),
+        _ => {
+            let reason = "with a manual assignment, the number of partitions and the replication factor must be -1";
+            return Err((ResponseError::InvalidRequest, reason.into()));
+        }
     };
     let partitions = partitions.filter(|partitions| (1..=MAX_PARTITIONS).contains(partitions));
     let partitions = partitions.ok_or_else(|| {
@@ -131,6 +147,35 @@ fn validate_new_topic(
         return Err(partition_limit_error());
     }
     Ok((partitions, configs))
+}
+
+/// Validates a new topic's replication factor or manual assignment.
+fn validate_replicas(
+    image: &MetadataImage,
+    nodes: &[Node],
+    requested: &CreatableTopic,
+) -> Result<ReplicaPlacement, ApiError> {
+    let Some(first) = requested.assignments.first() else {
+        let factor = match requested.replication_factor {
+            -1 => image.broker_configs().default_replication_factor(),
+            factor => Some(validate_factor(factor, nodes)?),
+        };
+        return Ok(ReplicaPlacement { factor, ..ReplicaPlacement::default() });
+    };
+    let mut assignments = BTreeMap::new();
+    for assigned in &requested.assignments {
+        let ids = validate_assignment(&assigned.broker_ids, nodes, 0)?;
+        let is_in_range = usize::try_from(assigned.partition_index)
+            .is_ok_and(|it| it < requested.assignments.len());
+        if !is_in_range
+            || ids.len() != first.broker_ids.len()
+            || assignments.insert(assigned.partition_index, ids).is_some()
+        {
+            let reason = "a manual assignment must list each partition from 0 up once, all with the same number of replicas";
+            return Err((ResponseError::InvalidReplicaAssignment, reason.into()));
+        }
+    }
+    Ok(ReplicaPlacement { factor: u16::try_from(first.broker_ids.len()).ok(), assignments })
 }
 
 fn describe_configs(configs: &TopicConfigs) -> Vec<CreatableTopicConfigs> {

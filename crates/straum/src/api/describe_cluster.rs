@@ -1,4 +1,4 @@
-//! `DescribeCluster`: lists the brokers in the cluster.
+//! `DescribeCluster`: lists the live brokers. None is ever fenced.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
@@ -7,8 +7,9 @@ use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeCluster
 use super::to_wire_string;
 use crate::api::call::{ClusterView, RequestContext};
 
-/// Kafka's endpoint type for brokers, as opposed to controllers.
+/// Kafka's endpoint types (KIP-919).
 const BROKER_ENDPOINT_TYPE: i8 = 1;
+const CONTROLLER_ENDPOINT_TYPE: i8 = 2;
 
 pub(crate) fn handle(
     view: &ClusterView,
@@ -18,11 +19,13 @@ pub(crate) fn handle(
     let cluster_id = to_wire_string(view.image.cluster_id().unwrap_or_default());
     let response = DescribeClusterResponse::default().with_cluster_id(cluster_id);
     if request.endpoint_type != BROKER_ENDPOINT_TYPE {
-        return response
-            .with_error_code(ResponseError::UnsupportedEndpointType.code())
-            .with_error_message(Some(to_wire_string(
-                "only the broker endpoint type is supported",
-            )));
+        let error = match request.endpoint_type {
+            CONTROLLER_ENDPOINT_TYPE => ResponseError::MismatchedEndpointType,
+            _ => ResponseError::UnsupportedEndpointType,
+        };
+        return response.with_error_code(error.code()).with_error_message(Some(to_wire_string(
+            "this is a broker, and the cluster has no controllers: use --bootstrap-server",
+        )));
     }
     let nodes = view.nodes.iter().cloned().map(|node| {
         let broker = DescribeClusterBroker::default().with_broker_id(BrokerId(node.id));

@@ -6,6 +6,7 @@ use kafka_protocol::messages::describe_topic_partitions_response::{
 };
 use kafka_protocol::messages::{
     BrokerId, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, TopicName,
+    describe_topic_partitions_request,
 };
 
 use super::metadata::replica_ids;
@@ -14,6 +15,7 @@ use crate::api::call::{ClusterView, RequestContext};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::nodes::Node;
+use crate::metadata::topics::is_valid_name;
 
 /// The maximum number of partitions per page, as in Kafka (`max.request.partition.size.limit`).
 const MAX_PARTITIONS_PER_PAGE: usize = 2_000;
@@ -27,6 +29,17 @@ pub(crate) fn handle(
         Some(cursor) => (cursor.topic_name.to_string(), cursor.partition_index),
         None => (String::new(), 0),
     };
+    let lists_cursor = |cursor: &describe_topic_partitions_request::Cursor| {
+        request.topics.is_empty() || request.topics.iter().any(|it| it.name == cursor.topic_name)
+    };
+    if start_partition < 0 || !request.cursor.iter().all(lists_cursor) {
+        let invalid = request.topics.iter().map(|topic| {
+            DescribeTopicPartitionsResponseTopic::default()
+                .with_name(Some(topic.name.clone()))
+                .with_error_code(ResponseError::InvalidRequest.code())
+        });
+        return DescribeTopicPartitionsResponse::default().with_topics(invalid.collect());
+    }
     let authorizer = context.authorizer(&view.image);
     let mut names: Vec<String> = if request.topics.is_empty() {
         // Every topic has a partition, and one more topic becomes the cursor.
@@ -75,13 +88,15 @@ fn describe_topic(
             return described.with_error_code(error.code());
         }
         Err(error) => {
+            let error =
+                if is_valid_name(name) { error } else { ResponseError::InvalidTopicException };
             let described = described.with_error_code(error.code());
             return described.with_topic_authorized_operations(operations());
         }
     };
     let skipped = usize::try_from(first_partition).unwrap_or(0);
     let partition = |(partition, _)| {
-        let replicas = replica_ids(nodes, topic.id, partition);
+        let replicas = replica_ids(nodes, topic, partition);
         DescribeTopicPartitionsResponsePartition::default()
             .with_partition_index(partition)
             .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))

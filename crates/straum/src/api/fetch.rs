@@ -1,10 +1,9 @@
 //! `Fetch`: returns record batches as they are stored. If less than `min_bytes` is available, the
-//! request waits until enough records are durable or it times out.
-//!
-//! Fetch sessions (KIP-227) are not supported: the session id is always 0, so each request names
-//! all its partitions.
+//! request waits until enough records are durable or it times out. It never waits while a partition
+//! has more records than the response can carry.
 
 mod response;
+pub(super) mod sessions;
 
 use std::mem;
 use std::sync::Arc;
@@ -18,10 +17,9 @@ use straum_engine::{AbortedTransaction, Engine, LocatedPayloads, ReadBudget};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-use super::{READ_COMMITTED, saturating_i64};
-use crate::api::call::{
-    ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseResult, ready_response,
-};
+use self::sessions::{FetchSession, NO_SESSION};
+use super::{ELEMENT_BYTES, READ_COMMITTED, saturating_i64};
+use crate::api::call::{ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseResult};
 use crate::api::redirect::MovedPartitions;
 use crate::api::remote_prefetch;
 use crate::api::throttle::{self, Quota};
@@ -37,10 +35,14 @@ use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
 use crate::metadata::topics;
+use crate::protocol::compression::Codec;
 use crate::storage::transactional_read::TransactionalReadPlan;
 
 /// The first version with topic ids instead of names.
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
+
+/// The first version that supports zstd.
+const FIRST_VERSION_WITH_ZSTD: i16 = 10;
 
 /// The upper bound on a request's wait time, so that disconnected clients are noticed.
 const MAX_WAIT: Duration = Duration::from_mins(1);
@@ -80,6 +82,15 @@ struct PartitionFetchResult<R> {
     aborted: Vec<AbortedTransaction>,
 }
 
+impl PartitionFetchResult<TransactionalReadPlan> {
+    /// Returns whether the planned read may leave readable records behind.
+    fn is_truncated(&self, requested: &FetchPartition, is_read_committed: bool) -> bool {
+        let end = if is_read_committed { self.last_stable_offset } else { self.high_watermark };
+        let next_offset = self.records.as_ref().and_then(|read| read.records.next_offset());
+        next_offset.map_or(requested.fetch_offset, saturating_i64) < end
+    }
+}
+
 /// The fetch result for a topic.
 struct TopicFetchResult<R> {
     name: TopicName,
@@ -116,64 +127,78 @@ struct FetchPlan {
     needed_bytes: usize,
 }
 
-pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
-    let mut request: FetchRequest = call.decode()?;
-    if request.session_id != 0 {
-        let error = ResponseError::FetchSessionIdNotFound; // The client retries without a session.
-        return Ok(ready_response(response::encode(
-            call.response_framer(),
-            error.code(),
-            Vec::new(),
-        )));
-    }
+pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
+    let request: FetchRequest = call.decode()?;
     let wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0));
     let deadline = Instant::now() + wait.min(MAX_WAIT);
-    let image = call.fresh_image().await?;
-    throttle::limit_fetch(call, &image, &mut request);
-    if request.isolation_level == READ_COMMITTED {
+    // Planning waits for the request's turn, because a plan keeps records in memory.
+    Ok(Box::pin(respond(call.clone(), request, deadline)))
+}
+
+async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) -> ResponseResult {
+    let mut session = match call.server.fetch_sessions.check_out(&request, &call.context) {
+        Ok(session) => session,
+        Err(error) => {
+            return response::encode(call.response_framer(), error.code(), NO_SESSION, Vec::new());
+        }
+    };
+    if let Some(session) = &mut session {
+        let elements = session.element_count();
+        call.reserve(elements * ELEMENT_BYTES + 2 * session.name_bytes()).await?;
+        if call.expect_elements(elements) {
+            tokio::task::yield_now().await;
+        }
+        session.expand(&mut request);
+    } else if request.isolation_level == READ_COMMITTED {
         drop_repeated_partitions(&mut request);
     }
+    let image = call.fresh_image().await?;
+    throttle::limit_fetch(&call, &image, &mut request);
     let has_quotas = !image.client_quotas().is_empty();
-    let moved = find_moved_partitions(call, &image, &request);
+    let moved = find_moved_partitions(&call, &image, &request);
+    drop(image); // The request may wait long.
     let (context, scope) = (call.context.clone(), Arc::clone(&call.scope));
     let fetch = Arc::new(Fetch { request, context, moved, scope });
-    let call = call.clone();
-    // Planning waits for the request's turn, because a plan keeps records in memory.
-    Ok(Box::pin(async move {
-        let (memory, mut may_wait, mut is_linearizable) = (&call.scope.memory, true, false);
-        let plan = FetchPlan::new(&fetch, may_wait, memory.fair_share_bytes());
-        let mut plan = plan_next(&call, plan, is_linearizable).await?;
-        loop {
-            while !plan.is_complete() {
-                plan = plan_next(&call, plan, is_linearizable).await?;
-            }
-            let (mut share_bytes, mut reserved_bytes) = (None, 0);
-            if plan.has_unconfirmed_error && !is_linearizable {
-                drop(plan);
-                Box::pin(call.read_barrier()).await?;
-                is_linearizable = true;
-            } else if let Some(delayed) = plan.delayed.take() {
-                drop(plan);
-                may_wait = wait_for_records(&call, &fetch.request, &delayed, deadline).await?;
-                is_linearizable = false;
-            } else if plan.needed_bytes > plan.reserved_bytes {
-                (share_bytes, reserved_bytes) = (Some(plan.share_bytes), plan.needed_bytes);
-                drop(plan); // It would keep records in memory.
-                call.reserve(reserved_bytes).await?;
-            } else if has_quotas {
-                return Box::pin(respond_within_quota(&call, plan)).await;
-            } else {
-                return read_and_encode_response(&call, plan).await;
-            }
-            plan = FetchPlan::new(
-                &fetch,
-                may_wait,
-                share_bytes.unwrap_or_else(|| memory.fair_share_bytes()),
-            );
-            plan.reserved_bytes = reserved_bytes;
-            plan = plan_next(&call, plan, is_linearizable).await?;
+    let plan = plan_and_wait(&call, &fetch, deadline).await?;
+    if has_quotas {
+        Box::pin(respond_within_quota(&call, plan, session)).await
+    } else {
+        read_and_encode_response(&call, plan, session).await
+    }
+}
+
+/// Returns a complete plan whose memory is reserved, once it has enough records or time is up.
+async fn plan_and_wait(
+    call: &ApiCall,
+    fetch: &Arc<Fetch>,
+    deadline: Instant,
+) -> Result<Box<FetchPlan>, CloseConnection> {
+    let (memory, mut may_wait, mut is_linearizable) = (&call.scope.memory, true, false);
+    let (mut share_bytes, mut reserved_bytes) = (None, 0);
+    loop {
+        let share = share_bytes.take().unwrap_or_else(|| memory.fair_share_bytes());
+        let mut plan = FetchPlan::new(fetch, may_wait, share);
+        plan.reserved_bytes = mem::take(&mut reserved_bytes);
+        plan = plan_next(call, plan, is_linearizable).await?;
+        while !plan.is_complete() {
+            plan = plan_next(call, plan, is_linearizable).await?;
         }
-    }))
+        if plan.has_unconfirmed_error && !is_linearizable {
+            drop(plan);
+            Box::pin(call.read_barrier()).await?;
+            is_linearizable = true;
+        } else if let Some(delayed) = plan.delayed.take() {
+            drop(plan);
+            may_wait = wait_for_records(call, &fetch.request, &delayed, deadline).await?;
+            is_linearizable = false;
+        } else if plan.needed_bytes > plan.reserved_bytes {
+            (share_bytes, reserved_bytes) = (Some(plan.share_bytes), plan.needed_bytes);
+            drop(plan); // It would keep records in memory.
+            call.reserve(reserved_bytes).await?;
+        } else {
+            return Ok(plan);
+        }
+    }
 }
 
 /// Keeps one of each partition, as Kafka does. Each would list the same aborted transactions, which
@@ -232,8 +257,8 @@ fn find_moved_partitions(
     let leaders = call.server.broker.leaders().filter(|_| request.rack_id.is_empty())?;
     let authorizer = call.context.authorizer(image);
     let topics = request.topics.iter().filter_map(|requested| {
-        let id = find_topic(&authorizer, requested, call.context.version).ok()?.id;
-        Some(requested.partitions.iter().map(move |partition| (id, partition.partition)))
+        let topic = find_topic(&authorizer, requested, call.context.version).ok()?;
+        Some(requested.partitions.iter().map(move |partition| (topic, partition.partition)))
     });
     call.context.producer_history.redirector.take_moved(Some(leaders), topics.flatten())
 }
@@ -317,9 +342,9 @@ impl FetchPlan {
                         .log_name(partition.partition)
                         .ok_or(ResponseError::UnknownTopicOrPartition)
                 });
-                let id = topic.map_or(Uuid::nil(), |topic| topic.id);
-                let replica =
-                    preferred_read_replica(&nodes, &request.rack_id, id, partition.partition);
+                let replica = topic.ok().and_then(|topic| {
+                    preferred_read_replica(&nodes, &request.rack_id, topic, partition.partition)
+                });
                 let planned = plan_partition(
                     broker.engine(),
                     log,
@@ -329,6 +354,9 @@ impl FetchPlan {
                     &mut self.budget,
                 );
                 self.may_wait &= planned.error.is_none() && planned.preferred_replica.is_none();
+                if self.planned_bytes() > 0 && planned.is_truncated(partition, is_read_committed) {
+                    self.may_wait = false;
+                }
                 self.has_unconfirmed_error |= planned.error.is_some_and(may_be_stale);
                 logs.extend(log.ok().filter(|_| self.missing_bytes() > 0));
                 self.topics[index].partitions.push(planned);
@@ -351,8 +379,11 @@ impl FetchPlan {
     fn missing_bytes(&self) -> u64 {
         let min_bytes =
             u64::try_from(self.fetch.request.min_bytes).unwrap_or(0).min(self.max_bytes);
-        let planned_bytes = self.max_bytes - self.budget.remaining_bytes();
-        if self.may_wait { min_bytes.saturating_sub(planned_bytes) } else { 0 }
+        if self.may_wait { min_bytes.saturating_sub(self.planned_bytes()) } else { 0 }
+    }
+
+    fn planned_bytes(&self) -> u64 {
+        self.max_bytes - self.budget.remaining_bytes()
     }
 
     /// Waits for these logs to grow. If an open transaction holds back records, any append wakes
@@ -422,10 +453,14 @@ fn find_topic<'a>(
     requested: &FetchTopic,
     version: i16,
 ) -> Result<&'a topics::Topic, ResponseError> {
-    if version < FIRST_VERSION_WITH_TOPIC_IDS {
-        return authorizer.topic(&requested.topic);
+    if version >= FIRST_VERSION_WITH_TOPIC_IDS {
+        return authorizer.topic_by_id(requested.topic_id);
     }
-    authorizer.topic_by_id(requested.topic_id)
+    let topic = authorizer.topic(&requested.topic)?;
+    if version < FIRST_VERSION_WITH_ZSTD && topic.configs.codec() == Some(Codec::Zstd) {
+        return Err(ResponseError::UnsupportedCompressionType);
+    }
+    Ok(topic)
 }
 
 fn plan_partition(
@@ -491,14 +526,20 @@ fn plan_partition(
 }
 
 /// Responds with the planned records, or with none if the client's quota is exhausted.
-async fn respond_within_quota(call: &ApiCall, plan: Box<FetchPlan>) -> ResponseResult {
+async fn respond_within_quota(
+    call: &ApiCall,
+    plan: Box<FetchPlan>,
+    session: Option<FetchSession>,
+) -> ResponseResult {
     let framer = call.response_framer();
     let quota = Quota::find(call, &call.server.broker.image(), QuotaKind::ConsumerByteRate);
     let bytes = plan.reads().map(|read| read.records.size_bytes()).sum();
     if let Some(Err(throttle_time_ms)) = quota.as_ref().map(|quota| quota.admit_fetch(bytes)) {
-        return framer.encode(&FetchResponse::default().with_throttle_time_ms(throttle_time_ms));
+        let id = session.map_or(NO_SESSION, |it| it.complete_throttled(&plan.fetch.request));
+        let response = FetchResponse::default().with_session_id(id);
+        return framer.encode(&response.with_throttle_time_ms(throttle_time_ms));
     }
-    let response = read_and_encode_response(call, plan).await;
+    let response = read_and_encode_response(call, plan, session).await;
     if let Some(quota) = quota {
         quota.settle_fetch(bytes, &response);
     }
@@ -506,21 +547,25 @@ async fn respond_within_quota(call: &ApiCall, plan: Box<FetchPlan>) -> ResponseR
 }
 
 /// Reads the records, on a blocking thread if they are not in memory, and encodes the response.
-async fn read_and_encode_response(call: &ApiCall, mut plan: Box<FetchPlan>) -> ResponseResult {
+async fn read_and_encode_response(
+    call: &ApiCall,
+    mut plan: Box<FetchPlan>,
+    session: Option<FetchSession>,
+) -> ResponseResult {
     let is_on_disk = plan.reads().any(TransactionalReadPlan::needs_io);
     let is_remote = is_on_disk && plan.reads().any(TransactionalReadPlan::is_remote);
     let (framer, topics) = (call.response_framer(), mem::take(&mut plan.topics));
     plan.reserved_bytes = 0; // The memory passes to the response.
+    let encode = move |mut topics| {
+        let session_id = session.map_or(NO_SESSION, |session| session.complete(&mut topics));
+        response::encode(framer, 0, session_id, topics)
+    };
     if is_remote {
-        return response::encode(
-            framer,
-            0,
-            Box::pin(read_remote(call, topics, plan.remote_reads())).await?,
-        );
+        return encode(Box::pin(read_remote(call, topics, plan.remote_reads())).await?);
     }
     let health = Arc::clone(call.server.broker.health());
-    let encode = move || response::encode(framer, 0, locate_topic_records(&health, topics));
-    if is_on_disk { run_blocking(encode).await? } else { encode() }
+    let read = move || encode(locate_topic_records(&health, topics));
+    if is_on_disk { run_blocking(read).await? } else { read() }
 }
 
 /// Reads up to `concurrency` partitions at once, from object storage if necessary. Then prefetches

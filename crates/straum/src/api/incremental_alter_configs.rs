@@ -167,6 +167,7 @@ fn plan_topic_configs(
         topic.id,
         topic.partition_count(),
         &configs,
+        &topic.replicas,
     );
     Ok(batch)
 }

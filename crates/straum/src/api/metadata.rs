@@ -25,28 +25,43 @@ use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{Node, advertised_replicas};
-use crate::metadata::topics::{self, Topic, is_valid_name};
+use crate::metadata::topics::{self, ReplicaPlacement, Topic, is_valid_name};
 
 /// Kafka's value for authorized operations that were not requested.
 const NOT_REQUESTED: i32 = i32::MIN;
 
-/// The memory of a topic and of a partition in a response, in bytes.
+/// The first version that looks up topics by id. Versions 10 and 11 have the field, but not the
+/// meaning.
+const FIRST_VERSION_WITH_ID_LOOKUP: i16 = 12;
+
+/// The memory of a topic, a partition and a replica in a response, in bytes.
+const REPLICA_BYTES: usize = 16;
 const TOPIC_BYTES: usize = 256;
-const PARTITION_BYTES: usize = 224;
+const PARTITION_BYTES: usize = 208;
 
 pub(crate) async fn handle(call: ApiCall, mut request: MetadataRequest) -> ResponseResult {
     // Before version 1, an empty list means all topics.
     request.topics.take_if(|topics| call.context.version == 0 && topics.is_empty());
     if let Some(topics) = &mut request.topics {
         let mut seen = HashSet::new();
-        topics.retain(|topic| seen.insert(topic.name.clone().ok_or(topic.topic_id)));
+        topics.retain_mut(|topic| {
+            // The id takes precedence. Java sends an empty name with it, and librdkafka none.
+            topic.name.take_if(|_| {
+                call.context.version >= FIRST_VERSION_WITH_ID_LOOKUP && !topic.topic_id.is_nil()
+            });
+            seen.insert(topic.name.clone().ok_or(topic.topic_id))
+        });
     } else {
         call.expect_elements(call.server.broker.image().total_partitions() as usize);
     }
     let errors = auto_create_topics(&call, &request).await?;
     let view = call.cluster_view().await?;
     let authorizer = call.context.authorizer(&view.image);
-    let memory_bytes = |topic: &Topic| 2 * topic.name.len() + topic.logs.len() * PARTITION_BYTES;
+    let memory_bytes = |topic: &Topic| {
+        let count = |partition| topic.replicas.count(partition).unwrap_or(view.nodes.len());
+        let replicas: usize = (0..topic.partition_count().cast_signed()).map(count).sum();
+        2 * topic.name.len() + topic.logs.len() * PARTITION_BYTES + replicas * REPLICA_BYTES
+    };
     let bytes: usize = match &request.topics {
         Some(topics) => {
             topics.iter().flat_map(|topic| find_topic(&authorizer, topic)).map(memory_bytes).sum()
@@ -77,7 +92,9 @@ fn build_response(
                 .unwrap_or(&error);
             let id = if requested.name.is_some() { Uuid::nil() } else { requested.topic_id };
             let failed = MetadataResponseTopic::default().with_error_code(error.code());
-            failed.with_name(requested.name.clone()).with_topic_id(id)
+            let is_nullable = context.version >= FIRST_VERSION_WITH_ID_LOOKUP;
+            let name = requested.name.clone().or_else(|| (!is_nullable).then(TopicName::default));
+            failed.with_name(name).with_topic_id(id)
         }
     };
     let mut topics: Vec<_> = match &request.topics {
@@ -173,6 +190,7 @@ fn plan_topic_auto_creation(
         return Err(partition_limit_error());
     }
     charge(partitions)?;
+    let factor = image.broker_configs().default_replication_factor();
     let mut batch = image.require_topic_unchanged(name);
     topics::push_upsert_command(
         &mut batch,
@@ -180,6 +198,7 @@ fn plan_topic_auto_creation(
         Uuid::new_v4(),
         partitions,
         &TopicConfigs::default(),
+        &ReplicaPlacement { factor, ..ReplicaPlacement::default() },
     );
     Ok((batch, ()))
 }
@@ -195,13 +214,13 @@ fn find_topic<'a>(
 }
 
 /// Returns the broker ids of a partition's replicas, leader first.
-pub(super) fn replica_ids(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<BrokerId> {
+pub(super) fn replica_ids(nodes: &[Node], topic: &Topic, partition: i32) -> Vec<BrokerId> {
     advertised_replicas(nodes, topic, partition).iter().map(|node| BrokerId(node.id)).collect()
 }
 
 fn describe_topic(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
     let partition = |(partition, _)| {
-        let replicas = replica_ids(nodes, topic.id, partition);
+        let replicas = replica_ids(nodes, topic, partition);
         MetadataResponsePartition::default()
             .with_partition_index(partition)
             .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))

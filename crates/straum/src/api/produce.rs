@@ -56,6 +56,9 @@ const FIRST_VERSION_WITH_ABORTABLE: i16 = 11;
 /// (KIP-890).
 const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 12;
 
+/// The first version with topic ids instead of names (KIP-516).
+const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
+
 /// The maximum number of keyless records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
 
@@ -127,8 +130,8 @@ impl From<&WriteError> for PartitionError {
     }
 }
 
-/// A topic name and the appends to its partitions.
-type TopicAppends = (TopicName, Vec<PartitionAppend>);
+/// A topic as the request identifies it, by name or by id, and the appends to its partitions.
+type TopicAppends = ((TopicName, Uuid), Vec<PartitionAppend>);
 
 /// A batch to append to a partition.
 struct PartitionAppend {
@@ -165,19 +168,23 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     let transactional_id = request.transactional_id.as_deref().map(copy_str);
     // If this needs a read barrier, later requests on the connection wait behind it.
     let image =
-        call.image_for_partitions(request.topic_data.iter().flat_map(topic_partitions)).await?;
+        call.image_where(|authorizer| knows_partitions(authorizer, &request, version)).await?;
     let throttle_time_ms = throttle::charge_produce(call, &image);
     let authorizer = call.context.authorizer(&image);
     let converted_bytes = request
         .topic_data
         .iter()
-        .filter_map(|topic| largest_converted_batch(&authorizer, topic))
+        .filter_map(|topic| {
+            largest_converted_batch(find_topic(&authorizer, topic, version).ok()?, topic)
+        })
         .max();
     let mut topics = match converted_bytes {
         None => admit_batches(&image, &call.context, &request, &Decompressor::new(0)),
-        Some(bytes) => Box::pin(admit_converted_batches(call, image, request, bytes)).await?,
+        Some(bytes) => {
+            Box::pin(admit_converted_batches(call, Arc::clone(&image), request, bytes)).await?
+        }
     };
-    redirect_idempotent_batches(call, &mut topics);
+    redirect_idempotent_batches(call, &authorizer, &mut topics);
     let sender = call.context.client.sender(&call.context.client_id);
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
         let transactional_id = transactional_id.clone();
@@ -228,7 +235,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         }
         responses.dedup_by(|part, topic| {
             let merge = || topic.partition_responses.append(&mut part.partition_responses);
-            (part.name == topic.name).then(merge).is_some()
+            (part.name == topic.name && part.topic_id == topic.topic_id).then(merge).is_some()
         });
         let response = ProduceResponse::default().with_responses(responses);
         respond(framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
@@ -279,12 +286,18 @@ fn is_diskless(partitions: &[PartitionAppend]) -> bool {
 
 /// Rejects the batches that should go to a new broker. Without sequence numbers, the retry of such
 /// a batch could be overtaken by the next one.
-fn redirect_idempotent_batches(call: &ApiCall, topics: &mut [TopicAppends]) {
+fn redirect_idempotent_batches(
+    call: &ApiCall,
+    authorizer: &Authorizer<'_>,
+    topics: &mut [TopicAppends],
+) {
     let key = |append: &PartitionAppend| {
         Some((append.admitted.as_ref().ok()?.topic_id, append.partition))
             .filter(|_| append.tracked.is_some())
     };
     let keys = topics.iter().flat_map(|(_, partitions)| partitions).filter_map(key);
+    let keys =
+        keys.filter_map(|(id, partition)| Some((authorizer.topic_by_id(id).ok()?, partition)));
     let redirector = &call.context.producer_history.redirector;
     let Some(moved) = redirector.take_moved(call.server.broker.leaders(), keys) else { return };
     for append in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
@@ -315,15 +328,41 @@ fn topic_responses(
         });
         partition.into_response(offset, unresolved)
     };
-    let topics = topics.into_iter().map(|(name, partitions)| {
+    let topics = topics.into_iter().map(|((name, id), partitions)| {
         let partitions = partitions.into_iter().map(&mut partition_response).collect();
-        TopicProduceResponse::default().with_name(name).with_partition_responses(partitions)
+        TopicProduceResponse::default()
+            .with_name(name)
+            .with_topic_id(id)
+            .with_partition_responses(partitions)
     });
     topics.collect()
 }
 
-fn topic_partitions(topic: &TopicProduceData) -> impl Iterator<Item = (&str, i32)> {
-    topic.partition_data.iter().map(|data| (&**topic.name, data.index))
+/// Looks up a requested topic by name or by id, depending on the request version.
+fn find_topic<'a>(
+    authorizer: &Authorizer<'a>,
+    data: &TopicProduceData,
+    version: i16,
+) -> Result<&'a Topic, ResponseError> {
+    if version < FIRST_VERSION_WITH_TOPIC_IDS {
+        return authorizer.topic(&data.name);
+    }
+    authorizer.topic_by_id(data.topic_id)
+}
+
+/// Returns whether all partitions of a request exist and are authorized.
+fn knows_partitions(authorizer: &Authorizer<'_>, request: &ProduceRequest, version: i16) -> bool {
+    request.topic_data.iter().all(|data| {
+        find_topic(authorizer, data, version).is_ok_and(|topic| {
+            data.partition_data.iter().all(|partition| topic.log_name(partition.index).is_some())
+        })
+    })
+}
+
+fn has_transactional_batch(request: &ProduceRequest) -> bool {
+    let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
+    let mut headers = partitions.filter_map(|data| batch::read_header(data.records.as_deref()?));
+    headers.any(|header| header.is_transactional)
 }
 
 fn respond(framer: ResponseFramer, response: &ProduceResponse, acks: i16) -> ResponseResult {
@@ -342,9 +381,7 @@ fn respond(framer: ResponseFramer, response: &ProduceResponse, acks: i16) -> Res
 }
 
 /// Returns the size of a topic's largest batch that must be decompressed or recompressed, in bytes.
-/// Records for an unauthorized topic are not inspected.
-fn largest_converted_batch(authorizer: &Authorizer<'_>, data: &TopicProduceData) -> Option<usize> {
-    let topic = authorizer.topic(&data.name).ok()?;
+fn largest_converted_batch(topic: &Topic, data: &TopicProduceData) -> Option<usize> {
     let is_converted = |header: BatchHeader| {
         header.compression != 0 || topic.configs.codec().is_some_and(|codec| codec.id() != 0)
     };
@@ -364,8 +401,10 @@ fn admit_batches(
 ) -> Vec<TopicAppends> {
     let authorizer = context.authorizer(image);
     let transactional_id = request.transactional_id.as_ref();
-    let transaction_authorized =
-        transactional_id.map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
+    // As in Kafka, the id of a request without transactional batches is ignored.
+    let transaction_authorized = transactional_id
+        .filter(|_| has_transactional_batch(request))
+        .map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
     let now_ms = system::now().time_ms;
     let (mut recompressed_bytes, mut record_errors) = (0, MAX_RECORD_ERRORS);
     let mut admit = |topic: &Topic, partition, records: &Bytes, keyless: &mut Vec<_>| {
@@ -400,33 +439,33 @@ fn admit_batches(
         })
     };
     let no_records = Bytes::new();
-    let topics =
-        request.topic_data.iter().map(|TopicProduceData { name, partition_data, .. }| {
-            // Produce never auto-creates topics. Otherwise a producer could recreate a deleted
-            // topic.
-            let topic = transaction_authorized.and_then(|()| authorizer.topic(name));
-            let partitions = partition_data.iter().map(|data| {
-                let (partition, records) =
-                    (data.index, data.records.as_ref().unwrap_or(&no_records));
-                let mut keyless = Vec::new();
-                let topic = topic.map_err(PartitionError::from);
-                let admitted =
-                    topic.and_then(|topic| admit(topic, partition, records, &mut keyless));
-                let producer = match &admitted {
-                    Ok(admitted) => admitted.header.producer,
-                    Err(error) if error.0.is_retriable() => {
-                        batch::read_header(records).and_then(|header| header.producer)
-                    }
-                    Err(_) => None,
-                };
-                let tracked = producer.map(|producer| {
-                    context.producer_history.batches.track(producer, name, partition)
-                });
-                PartitionAppend { partition, tracked, keyless, admitted }
+    let topics = request.topic_data.iter().map(|data| {
+        let TopicProduceData { name, topic_id, partition_data, .. } = data;
+        // Produce never auto-creates topics. Otherwise a producer could recreate a deleted
+        // topic.
+        let topic =
+            transaction_authorized.and_then(|()| find_topic(&authorizer, data, context.version));
+        let partitions = partition_data.iter().map(|data| {
+            let (partition, records) = (data.index, data.records.as_ref().unwrap_or(&no_records));
+            let mut keyless = Vec::new();
+            let topic = topic.map_err(PartitionError::from);
+            let admitted = topic.and_then(|topic| admit(topic, partition, records, &mut keyless));
+            let producer = match &admitted {
+                Ok(admitted) => admitted.header.producer,
+                Err(error) if error.0.is_retriable() => {
+                    batch::read_header(records).and_then(|header| header.producer)
+                }
+                Err(_) => None,
+            };
+            let tracked = producer.map(|producer| {
+                context.producer_history.batches.track(producer, (name, *topic_id), partition)
             });
-            let partitions = partitions.collect();
-            (TopicName(copy_str(name)), partitions) // A slice would keep the whole request in memory.
+            PartitionAppend { partition, tracked, keyless, admitted }
         });
+        let partitions = partitions.collect();
+        // A slice would keep the whole request in memory.
+        ((TopicName(copy_str(name)), *topic_id), partitions)
+    });
     topics.collect()
 }
 

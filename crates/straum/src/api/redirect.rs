@@ -12,6 +12,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::metadata::nodes::LeaderHints;
+use crate::metadata::topics::Topic;
 
 /// The time after a membership change during which clients are redirected. Before it, the new
 /// broker may not be listening yet.
@@ -26,10 +27,10 @@ pub(super) struct Redirector(Mutex<Option<Arc<LeaderHints>>>);
 
 impl Redirector {
     /// Returns those of a request's partitions that it should be redirected for.
-    pub(super) fn take_moved(
+    pub(super) fn take_moved<'a>(
         &self,
         current: Option<Arc<LeaderHints>>,
-        partitions: impl Iterator<Item = (Uuid, i32)>,
+        partitions: impl Iterator<Item = (&'a Topic, i32)>,
     ) -> Option<MovedPartitions> {
         let current = current?;
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -41,11 +42,13 @@ impl Redirector {
             current.since.map_or(Duration::MAX, |since| since.elapsed()),
             !current.peer_ids.is_subset(&known.peer_ids),
         );
-        let has_moved = |&(topic, partition): &(Uuid, i32)| {
+        let has_moved = |&(topic, partition): &(&Topic, i32)| {
             known.is_local(topic, partition) && !current.is_local(topic, partition)
         };
         let is_due = has_new_broker && WINDOW.contains(&age);
-        let moved: MovedPartitions = partitions.take_while(|_| is_due).filter(has_moved).collect();
+        let moved = partitions.take_while(|_| is_due).filter(has_moved);
+        let moved: MovedPartitions =
+            moved.map(|(topic, partition)| (topic.id, partition)).collect();
         if !moved.is_empty() || !has_new_broker || age >= WINDOW.end {
             *known = current;
         }
@@ -58,6 +61,7 @@ mod tests {
     use tokio::time::{Instant, advance};
 
     use super::*;
+    use crate::metadata::topics::ReplicaPlacement;
 
     #[tokio::test(start_paused = true)]
     async fn connection_is_redirected_once_and_only_to_a_new_broker() {
@@ -66,7 +70,8 @@ mod tests {
             Arc::new(LeaderHints { own_id: 1, peer_ids, since: Some(Instant::now()) })
         };
         let moved = |redirector: &Redirector, hints: &Arc<LeaderHints>| {
-            let partitions = (0..300).map(|partition| (Uuid::nil(), partition));
+            let topic = Topic::with_replicas(Uuid::nil(), ReplicaPlacement::default());
+            let partitions = (0..300).map(|partition| (&topic, partition));
             redirector.take_moved(Some(Arc::clone(hints)), partitions).unwrap_or_default().len()
         };
         let (redirector, [alone, shrunk, grown]) =

@@ -1,11 +1,13 @@
 //! The broker state that all client connections share.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::api::fetch::sessions::FetchSessionCache;
 use crate::api::remote_prefetch::RemotePrefetcher;
 use crate::auth::Authenticator;
 use crate::broker::handle::BrokerHandle;
@@ -31,6 +33,7 @@ pub struct ServerState {
     pub auth: Authenticator,
     /// The prefetcher for consumers that are catching up from object storage.
     pub remote_prefetcher: RemotePrefetcher,
+    pub(super) fetch_sessions: Arc<FetchSessionCache>,
     is_stopping: watch::Sender<bool>,
     has_left: watch::Sender<bool>,
 }
@@ -38,9 +41,11 @@ pub struct ServerState {
 impl ServerState {
     /// Creates the state for a broker that accepts up to `max_connections` connections.
     pub fn new(broker: BrokerHandle, metrics: Metrics, max_connections: u32) -> Self {
+        let limits = Limits::new(broker.memory().clients_bytes, max_connections);
         Self {
             auth: Authenticator::new(broker.clone(), max_connections),
-            limits: Limits::new(broker.memory().clients_bytes, max_connections),
+            fetch_sessions: FetchSessionCache::new(&limits.memory),
+            limits,
             large_requests: None,
             broker,
             metrics,

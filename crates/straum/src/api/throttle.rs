@@ -111,6 +111,4 @@ pub(super) fn limit_fetch(call: &ApiCall, image: &MetadataImage, request: &mut F
     #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
     let burst_bytes = (quota.limit.rate * BYTE_BURST.as_secs_f64()).ceil() as i32;
     request.max_bytes = request.max_bytes.min(burst_bytes);
-    // Whole batches rarely fill the limit, and the request would always wait for its timeout.
-    request.min_bytes = request.min_bytes.min((burst_bytes / 2).max(1));
 }

@@ -31,11 +31,10 @@ fn is_valid_version(key: ApiKey, version: i16) -> bool {
 fn error_response(call: &ApiCall) -> Option<ResponseResult> {
     unsupported_response!(
         call,
-        Fetch: FetchResponse,
-        SaslHandshake: SaslHandshakeResponse,
-        InitProducerId: InitProducerIdResponse,
-        SaslAuthenticate: SaslAuthenticateResponse,
-        DescribeCluster: DescribeClusterResponse,
+        AddPartitionsToTxn: AddPartitionsToTxnResponse,
+        AddRaftVoter: AddRaftVoterResponse,
+        RemoveRaftVoter: RemoveRaftVoterResponse,
+        ShareGroupHeartbeat: ShareGroupHeartbeatResponse,
         GetTelemetrySubscriptions: GetTelemetrySubscriptionsResponse,
         PushTelemetry: PushTelemetryResponse,
     )

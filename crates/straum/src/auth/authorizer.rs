@@ -204,6 +204,15 @@ impl<'a> Authorizer<'a> {
         self.authorize_cluster().map(|()| self.image.topics_from(""))
     }
 
+    /// Looks up a topic by name, if the client has the cluster permission.
+    ///
+    /// # Errors
+    /// `CLUSTER_AUTHORIZATION_FAILED` or `UNKNOWN_TOPIC_OR_PARTITION`.
+    pub fn topic_as_cluster_admin(&self, name: &str) -> Result<&'a Topic, ResponseError> {
+        self.authorize_cluster()?;
+        self.image.topic(name).ok_or(ResponseError::UnknownTopicOrPartition)
+    }
+
     /// Returns whether a topic exists, without authorization.
     pub fn topic_exists(&self, name: &str) -> bool {
         self.image.topic(name).is_some()

@@ -298,7 +298,14 @@ mod tests {
             if is_topic_config {
                 let mut topic = broker.image().topic("t").unwrap().clone();
                 topic.configs.set("retention.ms", Some("-1")).unwrap();
-                topics::push_upsert_command(&mut disable, "t", topic.id, 1, &topic.configs);
+                topics::push_upsert_command(
+                    &mut disable,
+                    "t",
+                    topic.id,
+                    1,
+                    &topic.configs,
+                    &topic.replicas,
+                );
             } else {
                 disable.push(&set_register(BROKER_CONFIGS, br#"{"log.retention.ms":"-1"}"#));
             }

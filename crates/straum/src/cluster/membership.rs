@@ -27,6 +27,7 @@ use crate::metadata::registers::{
     BROKER_PREFIX, PEER_SECRET, delete_register, set_register, to_json,
 };
 use crate::metadata::shards::Shard;
+use crate::metadata::topics::Topic;
 
 /// The interval between checks of the shard assignment, in milliseconds. Each check hands over at
 /// most one shard.
@@ -460,7 +461,7 @@ impl Membership {
     }
 
     /// Returns whether this broker is advertised as a partition's leader.
-    pub fn is_partition_leader(&self, topic: Uuid, partition: i32, now: Now) -> bool {
+    pub fn is_partition_leader(&self, topic: &Topic, partition: i32, now: Now) -> bool {
         let weight = |address: &BrokerAddress| leader_weight(address.node_id(), topic, partition);
         let own_weight = weight(&self.own_address);
         self.other_live_brokers(now).all(|(_, address)| weight(address) <= own_weight)

@@ -218,7 +218,7 @@ mod tests {
     use crate::broker::handle::BrokerHandle;
     use crate::groups::offsets::OffsetCommit;
     use crate::metadata::configs::TopicConfigs;
-    use crate::metadata::topics::push_upsert_command;
+    use crate::metadata::topics::{ReplicaPlacement, push_upsert_command};
     use crate::metrics::Metrics;
 
     #[tokio::test]
@@ -231,6 +231,7 @@ mod tests {
                 Uuid::from_u128(id),
                 1_500,
                 &TopicConfigs::default(),
+                &ReplicaPlacement::default(),
             );
             for log in (0..1_500).map(|partition| partition_log(id, partition)) {
                 batch.push(&OffsetCommit::new(&log, 0, -1, None).commit_command("g\""));

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
     use crate::groups::work::INLINE_WORK;
     use crate::metadata::configs::TopicConfigs;
-    use crate::metadata::topics::push_upsert_command;
+    use crate::metadata::topics::{ReplicaPlacement, push_upsert_command};
 
     #[test]
     fn scan_agrees_with_regex_and_skips_dead_prefixes() {
@@ -242,7 +242,14 @@ mod tests {
         let names = (0..2_000).map(|n| format!("{}{}", ["a", "ab.", "b-", "orders"][n % 4], n / 4));
         for (id, name) in (1..).zip(names) {
             let configs = TopicConfigs::default();
-            push_upsert_command(&mut batch, &name, Uuid::from_u128(id), 1, &configs);
+            push_upsert_command(
+                &mut batch,
+                &name,
+                Uuid::from_u128(id),
+                1,
+                &configs,
+                &ReplicaPlacement::default(),
+            );
         }
         engine.write(&batch).unwrap();
         let image = MetadataImage::load(&engine, HashSet::new()).unwrap();

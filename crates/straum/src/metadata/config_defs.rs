@@ -260,7 +260,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     broker_only_def("transactional.id.expiration.ms", "604800000", Int(1..=i32::MAX),
         Supported("How long a transactional ID without an open transaction is retained after its last use, in milliseconds.")),
     broker_only_def("connections.max.idle.ms", "600000", Long(0), ReadOnly("The time after which an idle connection is closed, in milliseconds.")),
-    broker_only_def("default.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor of new topics. It is always 1: data is stored once, on disk or in object storage.")),
+    broker_only_def("default.replication.factor", "1", Int(1..=9), Supported("The number of replicas that a new topic reports, unless its creator chooses one. If this is not set, a topic reports one replica per rack. Data is stored once regardless.")),
     broker_only_def("delete.topic.enable", "true", Bool, ReadOnly("Whether topics can be deleted. Deletion is always enabled.")),
     broker_only_def("offsets.topic.replication.factor", "1", Int(1..=1), ReadOnly("The replication factor for committed offsets. It is always 1: offsets are kept in the same storage as records.")),
     broker_only_def("socket.request.max.bytes", "104857600", Int(1..=i32::MAX), ReadOnly("The maximum size of a request, in bytes.")),

@@ -196,6 +196,12 @@ impl BrokerConfigs {
         u32::try_from(self.parse_u64("num.partitions")).unwrap_or(u32::MAX).max(1)
     }
 
+    /// Returns the default replication factor of a new topic, or `None` if it is not set.
+    pub fn default_replication_factor(&self) -> Option<u16> {
+        let name = "default.replication.factor";
+        self.dynamic_configs.get(name).or(self.static_configs.get(name))?.trim().parse().ok()
+    }
+
     /// Returns how long committed offsets are retained after their group becomes empty, in
     /// milliseconds.
     pub fn offsets_retention_ms(&self) -> u64 {

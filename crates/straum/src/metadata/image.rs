@@ -229,7 +229,9 @@ impl MetadataImage {
         let bytes = |topic: &Topic| {
             let overrides = topic.configs.overrides().iter();
             let configs_len = overrides.map(|(name, value)| name.len() + value.len() + 6).sum();
+            let assignments = topic.replicas.assignments.values();
             topic_bytes(name.len(), topic.partition_count(), configs_len)
+                + assignments.map(|ids| 64 + 4 * ids.len() as u64).sum::<u64>()
         };
         if let Some(previous) = self.topics_by_name.get(name).cloned() {
             self.total_partitions -= previous.partition_count();
@@ -417,6 +419,7 @@ mod tests {
             Uuid::from_u128(id),
             partitions,
             &TopicConfigs::default(),
+            &topics::ReplicaPlacement::default(),
         );
         batch
     }

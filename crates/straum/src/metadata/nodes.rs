@@ -8,9 +8,9 @@ use kafka_protocol::protocol::StrBytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
-use uuid::Uuid;
 
 use crate::metadata::security_protocol::SecurityProtocol;
+use crate::metadata::topics::Topic;
 
 /// A broker's advertised addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,11 +156,16 @@ impl Node {
     }
 }
 
-/// Returns the rendezvous hashing weight of a broker for a partition. The broker with the highest
-/// weight is the leader. All builds must compute the same result.
-pub(crate) fn leader_weight(id: i32, topic: Uuid, partition: i32) -> u64 {
+/// Returns the weight of a broker for a partition. The live broker with the highest weight is the
+/// leader: the first of the partition's assignment, or else the one that rendezvous hashing selects.
+/// All builds must compute the same result.
+pub(crate) fn leader_weight(id: i32, topic: &Topic, partition: i32) -> u64 {
+    let assigned = topic.replicas.assignments.get(&partition);
+    if let Some(position) = assigned.and_then(|ids| ids.iter().position(|it| *it == id)) {
+        return u64::MAX - position as u64;
+    }
     let mut key = [0; 24];
-    key[..16].copy_from_slice(topic.as_bytes());
+    key[..16].copy_from_slice(topic.id.as_bytes());
     key[16..20].copy_from_slice(&partition.to_be_bytes());
     key[20..].copy_from_slice(&id.to_be_bytes());
     SipHasher13::new().hash(&key)
@@ -180,29 +185,34 @@ pub struct LeaderHints {
 
 impl LeaderHints {
     /// Returns whether this broker is a partition's leader.
-    pub fn is_local(&self, topic: Uuid, partition: i32) -> bool {
+    pub fn is_local(&self, topic: &Topic, partition: i32) -> bool {
         let own_weight = leader_weight(self.own_id, topic, partition);
         self.peer_ids.iter().all(|id| leader_weight(*id, topic, partition) <= own_weight)
     }
 }
 
-/// Returns the brokers advertised for a partition: its leader, then one in each other rack for the
-/// consumers there. All brokers compute the same result, and few partitions move when a broker
-/// joins or leaves.
-pub fn advertised_replicas(nodes: &[Node], topic: Uuid, partition: i32) -> Vec<&Node> {
-    let mut replicas: Vec<_> = nodes.iter().collect();
-    replicas.sort_by_cached_key(|node| Reverse(leader_weight(node.id, topic, partition)));
+/// Returns the brokers advertised for a partition, leader first. All brokers compute the same
+/// result, and few partitions move when a broker joins or leaves.
+///
+/// The list always has the length that the topic asked for, because tools that reconcile topics
+/// take it for the replication factor. Brokers are repeated if there are too few.
+pub fn advertised_replicas<'a>(nodes: &'a [Node], topic: &Topic, partition: i32) -> Vec<&'a Node> {
+    let mut ranked: Vec<_> = nodes.iter().collect();
+    ranked.sort_by_cached_key(|node| Reverse(leader_weight(node.id, topic, partition)));
+    let is_assigned = topic.replicas.assignments.contains_key(&partition);
     let mut racks = HashSet::new();
-    replicas.retain(|node| racks.insert(&node.rack));
-    replicas
+    let (preferred, others): (Vec<_>, Vec<_>) =
+        ranked.into_iter().partition(|node| is_assigned || racks.insert(&node.rack));
+    let count = topic.replicas.count(partition).unwrap_or(preferred.len());
+    preferred.iter().chain(&others).copied().cycle().take(count).collect()
 }
 
 /// Returns the broker from which consumers in `rack` should read a partition. Returns `None` if the
-/// rack has no broker, or if this broker (the first of `nodes`) is in it.
+/// rack has no replica, or if this broker (the first of `nodes`) is in it.
 pub fn preferred_read_replica(
     nodes: &[Node],
     rack: &StrBytes,
-    topic: Uuid,
+    topic: &Topic,
     partition: i32,
 ) -> Option<i32> {
     let is_in_rack = |node: &&Node| node.rack.as_ref() == Some(rack);
@@ -216,6 +226,12 @@ pub fn preferred_read_replica(
 mod tests {
     use super::SecurityProtocol::{Plaintext, SaslSsl, Ssl};
     use super::*;
+    use crate::metadata::topics::ReplicaPlacement;
+    use uuid::Uuid;
+
+    fn topic(id: u128) -> Topic {
+        Topic::with_replicas(Uuid::from_u128(id), ReplicaPlacement::default())
+    }
 
     fn node(id: i32, rack: Option<&'static str>) -> Node {
         let host = StrBytes::from_static_str("here");
@@ -257,7 +273,7 @@ mod tests {
     /// Otherwise two builds could both, or neither, compact a partition.
     #[test]
     fn leader_weights_are_stable_across_releases() {
-        assert_eq!(leader_weight(2, Uuid::from_u128(7), 1), 0x0c98_8244_0a3e_684a);
+        assert_eq!(leader_weight(2, &topic(7), 1), 0x0c98_8244_0a3e_684a);
     }
 
     #[test]
@@ -282,10 +298,10 @@ mod tests {
     fn replicas_cover_each_rack_once_and_leaders_are_stable() {
         let all = [node(2, Some("a")), node(3, Some("a")), node(4, Some("b")), node(5, None)];
         let leader =
-            |nodes: &[Node], partition| advertised_replicas(nodes, Uuid::nil(), partition)[0].id;
+            |nodes: &[Node], partition| advertised_replicas(nodes, &topic(0), partition)[0].id;
         let mut leader_counts = [0; 6];
         for partition in 0..1_000 {
-            let racks = advertised_replicas(&all, Uuid::nil(), partition);
+            let racks = advertised_replicas(&all, &topic(0), partition);
             let mut racks: Vec<_> = racks.iter().map(|node| node.rack.as_deref()).collect();
             racks.sort_unstable();
             assert_eq!(racks, [None, Some("a"), Some("b")]);
@@ -300,10 +316,26 @@ mod tests {
     }
 
     #[test]
+    fn replicas_follow_factor_and_assignment_and_are_always_live() {
+        let all = [node(2, Some("a")), node(3, Some("a")), node(4, Some("b"))];
+        let ids = |nodes: &[Node], factor, assigned: &[i32]| {
+            let assignments = assigned.first().map(|_| (0, assigned.into())).into_iter().collect();
+            let replicas = ReplicaPlacement { factor: Some(factor), assignments };
+            let topic = Topic::with_replicas(Uuid::nil(), replicas);
+            advertised_replicas(nodes, &topic, 0).iter().map(|node| node.id).collect::<Vec<_>>()
+        };
+        assert_eq!(ids(&all[..1], 3, &[]), [2, 2, 2]);
+        assert!(ids(&all, 2, &[]).contains(&4), "replicas are spread over racks");
+        assert_eq!(BTreeSet::from_iter(ids(&all, 3, &[])).len(), 3);
+        assert_eq!(ids(&all, 1, &[3, 2]), [3, 2]);
+        assert_eq!(ids(&all[..2], 1, &[4, 3]), [3, 2], "a failed broker is replaced");
+    }
+
+    #[test]
     fn preferred_read_replica_is_in_consumer_rack() {
         let all = [node(2, Some("a")), node(3, Some("b")), node(4, None)];
         let choose =
-            |rack| preferred_read_replica(&all, &StrBytes::from_static_str(rack), Uuid::nil(), 0);
+            |rack| preferred_read_replica(&all, &StrBytes::from_static_str(rack), &topic(0), 0);
         assert_eq!(
             [choose("a"), choose("b"), choose("c"), choose("")],
             [None, Some(3), None, None]

@@ -1,12 +1,15 @@
 //! Topics. Each is one register of the journal, and each partition is a log named by the topic id,
 //! so a recreated topic shares nothing with its predecessor.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use straum_engine::{Command, RegisterVersion, StoredTopic, WriteBatch, partition_log};
 use uuid::Uuid;
 
-use crate::metadata::configs::{BrokerConfigs, TopicConfigs};
+use crate::metadata::configs::{BrokerConfigs, ConfigMap, TopicConfigs};
 use crate::metadata::registers::{TOPIC_PREFIX, to_json};
 
 /// The maximum number of partitions of one topic.
@@ -19,6 +22,9 @@ pub const MAX_TOTAL_PARTITIONS: u32 = 200_000;
 pub const INTERNAL_TOPICS: [&str; 3] =
     ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
+/// The name of Kafka's metadata log, which no topic may have.
+pub const METADATA_TOPIC: &str = "__cluster_metadata";
+
 /// A topic, as of one version of its register.
 #[derive(Clone, Debug)]
 pub struct Topic {
@@ -30,8 +36,42 @@ pub struct Topic {
     pub version: RegisterVersion,
     /// The topic's configs, backed by the broker defaults.
     pub configs: TopicConfigs,
+    /// The brokers to advertise for its partitions.
+    pub replicas: Arc<ReplicaPlacement>,
     /// The name of each partition's log, by partition index.
     pub logs: Arc<[Box<str>]>,
+}
+
+/// The replicas that clients have asked for. Records are stored once and every broker serves every
+/// partition, so this only selects the brokers that clients are sent to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaPlacement {
+    /// The replication factor of partitions without an assignment; `None` for one replica per rack.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub factor: Option<u16>,
+    /// The broker ids that were assigned manually, by partition index. No list is empty.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub assignments: BTreeMap<i32, Box<[i32]>>,
+}
+
+impl ReplicaPlacement {
+    /// Returns a partition's number of replicas, or `None` if it has one per rack.
+    pub fn count(&self, partition: i32) -> Option<usize> {
+        self.assignments.get(&partition).map(|ids| ids.len()).or(self.factor.map(usize::from))
+    }
+
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The metadata in a topic's register.
+#[derive(Serialize, Deserialize)]
+struct StoredMetadata<'a> {
+    #[serde(flatten)]
+    overrides: Cow<'a, ConfigMap>,
+    #[serde(default, skip_serializing_if = "ReplicaPlacement::is_default")]
+    replicas: Cow<'a, ReplicaPlacement>,
 }
 
 /// Returns whether Kafka accepts this topic name.
@@ -41,7 +81,7 @@ pub fn is_valid_name(name: &str) -> bool {
         && name.bytes().all(is_legal)
         && name != "."
         && name != ".."
-        && name != "__cluster_metadata" // Kafka's metadata log.
+        && name != METADATA_TOPIC
 }
 
 /// Returns the name of a topic's register.
@@ -58,13 +98,18 @@ pub fn push_upsert_command(
     id: Uuid,
     partitions: u32,
     configs: &TopicConfigs,
+    replicas: &ReplicaPlacement,
 ) {
+    let metadata = StoredMetadata {
+        overrides: Cow::Borrowed(configs.overrides()),
+        replicas: Cow::Borrowed(replicas),
+    };
     batch.push(&Command::PutTopic {
         register: &register_name(name),
         id: id.as_u128(),
         partitions,
         max_total_partitions: MAX_TOTAL_PARTITIONS,
-        metadata: to_json(configs.overrides()).as_bytes(),
+        metadata: to_json(&metadata).as_bytes(),
     });
 }
 
@@ -85,9 +130,16 @@ impl Topic {
                 .map(|partition| partition_log(stored.id, partition).into())
                 .collect(),
         };
-        let configs =
-            TopicConfigs::new(serde_json::from_slice(stored.metadata)?, Arc::clone(defaults));
-        Ok(Self { name: name.into(), id, version: stored.version, configs, logs })
+        let StoredMetadata { overrides, replicas } = serde_json::from_slice(stored.metadata)?;
+        let configs = TopicConfigs::new(overrides.into_owned(), Arc::clone(defaults));
+        let replicas = Arc::new(replicas.into_owned());
+        Ok(Self { name: name.into(), id, version: stored.version, configs, replicas, logs })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn with_replicas(id: Uuid, replicas: ReplicaPlacement) -> Self {
+        let (configs, replicas) = (TopicConfigs::default(), Arc::new(replicas));
+        Self { name: "t".into(), id, version: 1, configs, replicas, logs: Arc::default() }
     }
 
     /// Returns the number of partitions, from 1 to [`MAX_PARTITIONS`].

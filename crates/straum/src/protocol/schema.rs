@@ -41,6 +41,14 @@ pub enum FieldKind {
     StructArray(&'static [Field]),
     /// A nullable struct with these fields.
     NullableStruct(&'static [Field]),
+    /// A tagged field of a nested struct that the decoder knows. The decoder reads `bytes` bytes
+    /// whatever length the field declares, so the two must agree.
+    Tagged {
+        /// The field's tag.
+        tag: u32,
+        /// The size of its value.
+        bytes: usize,
+    },
 }
 
 impl Field {
@@ -164,7 +172,7 @@ pub fn parse_header(
     skipper.skip_string()?;
     let client_id = 10..request.len() - skipper.rest.len();
     if is_flexible(key, version) {
-        skipper.skip_tagged_fields()?;
+        skipper.skip_tagged_fields(&[])?;
     }
     let size_bytes = request.len() - skipper.rest.len();
     Ok(ParsedRequestHeader {
@@ -196,12 +204,13 @@ impl FieldSkipper<'_> {
         for field in fields.iter().filter(|field| field.versions.contains(&version)) {
             self.skip_field(&field.kind)?;
         }
-        if self.is_flexible { self.skip_tagged_fields() } else { Ok(()) }
+        if self.is_flexible { self.skip_tagged_fields(fields) } else { Ok(()) }
     }
 
     fn skip_field(&mut self, kind: &FieldKind) -> Result<(), SchemaError> {
         match kind {
             FieldKind::Fixed(bytes) => self.skip(*bytes),
+            FieldKind::Tagged { .. } => Ok(()),
             FieldKind::String => self.skip_string(),
             FieldKind::Bytes => {
                 let length = self.read_length(4)?;
@@ -264,14 +273,17 @@ impl FieldSkipper<'_> {
         u32::try_from(value).map_err(|_| SchemaError::Truncated)
     }
 
-    fn skip_tagged_fields(&mut self) -> Result<(), SchemaError> {
+    fn skip_tagged_fields(&mut self, fields: &[Field]) -> Result<(), SchemaError> {
         let count = self.read_varint()?;
         self.remaining_elements =
             self.remaining_elements.checked_sub(count).ok_or(SchemaError::LimitExceeded)?;
         for _ in 0..count {
-            self.read_varint()?;
-            let length = self.read_varint()?;
-            self.skip(length as usize)?;
+            let (found, length) = (self.read_varint()?, self.read_varint()? as usize);
+            let has_other_length = |field: &Field| matches!(field.kind, FieldKind::Tagged { tag, bytes } if tag == found && bytes != length);
+            if fields.iter().any(has_other_length) {
+                return Err(SchemaError::Truncated);
+            }
+            self.skip(length)?;
         }
         Ok(())
     }

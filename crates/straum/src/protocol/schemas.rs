@@ -53,7 +53,11 @@ pub const PRODUCE: &[Field] = &[
     STRING.since_version(3),
     I16,
     I32,
-    struct_array(&[STRING, struct_array(&[I32, Field::new(FieldKind::Bytes)])]),
+    struct_array(&[
+        STRING.between_versions(0, 12),
+        UUID.since_version(13),
+        struct_array(&[I32, Field::new(FieldKind::Bytes)]),
+    ]),
 ];
 
 /// Replica id, max wait, min bytes, max bytes, isolation level, session id and epoch, partitions,
@@ -76,6 +80,8 @@ pub const FETCH: &[Field] = &[
             I32.since_version(12),
             I64.since_version(5),
             I32,
+            Field::new(FieldKind::Tagged { tag: 0, bytes: 16 }).since_version(17),
+            Field::new(FieldKind::Tagged { tag: 1, bytes: 8 }).since_version(18),
         ]),
     ]),
     struct_array(&[STRING.between_versions(0, 12), UUID.since_version(13), int_array(4)])
@@ -173,8 +179,8 @@ pub const DESCRIBE_CONFIGS: &[Field] =
 pub const INCREMENTAL_ALTER_CONFIGS: &[Field] =
     &[struct_array(&[I8, STRING, struct_array(&[STRING, I8, STRING])]), I8];
 
-/// Whether to include authorized operations, and endpoint type.
-pub const DESCRIBE_CLUSTER: &[Field] = &[I8, I8.since_version(1)];
+/// Whether to include authorized operations, endpoint type, and whether to include fenced brokers.
+pub const DESCRIBE_CLUSTER: &[Field] = &[I8, I8.since_version(1), I8.since_version(2)];
 
 /// Topics and their partitions.
 pub const DESCRIBE_LOG_DIRS: &[Field] = &[struct_array(&[STRING, int_array(4)])];
@@ -301,3 +307,45 @@ pub const ALTER_CLIENT_QUOTAS: &[Field] =
 /// Resources with configs, and whether to only validate.
 pub const ALTER_CONFIGS: &[Field] =
     &[struct_array(&[I8, STRING, struct_array(&[STRING, STRING])]), I8];
+
+/// Markers: producer id, producer epoch, whether to commit, partitions and coordinator epoch.
+pub const WRITE_TXN_MARKERS: &[Field] =
+    &[struct_array(&[I64, I16, I8, struct_array(&[STRING, int_array(4)]), I32])];
+
+/// Directories, each with the partitions to move there.
+pub const ALTER_REPLICA_LOG_DIRS: &[Field] =
+    &[struct_array(&[STRING, struct_array(&[STRING, int_array(4)])])];
+
+/// The owner's principal type and name, renewers, and maximum lifetime.
+pub const CREATE_DELEGATION_TOKEN: &[Field] =
+    &[STRING.since_version(3), STRING.since_version(3), struct_array(&[STRING, STRING]), I64];
+
+/// The token's HMAC, and a period. `ExpireDelegationToken` has the same fields.
+pub const RENEW_DELEGATION_TOKEN: &[Field] = &[Field::new(FieldKind::Bytes), I64];
+
+/// Owners, each with a principal type and name.
+pub const DESCRIBE_DELEGATION_TOKEN: &[Field] = &[struct_array(&[STRING, STRING])];
+
+/// Election type, partitions and timeout.
+pub const ELECT_LEADERS: &[Field] =
+    &[I8.since_version(1), struct_array(&[STRING, int_array(4)]), I32];
+
+/// Timeout, whether the replication factor may change, and the replicas for each partition.
+pub const ALTER_PARTITION_REASSIGNMENTS: &[Field] =
+    &[I32, I8.since_version(1), struct_array(&[STRING, struct_array(&[I32, int_array(4)])])];
+
+/// Timeout and partitions.
+pub const LIST_PARTITION_REASSIGNMENTS: &[Field] = &[I32, struct_array(&[STRING, int_array(4)])];
+
+/// Topics and their partitions.
+pub const DESCRIBE_QUORUM: &[Field] = &[struct_array(&[STRING, struct_array(&[I32])])];
+
+/// Timeout, updates (feature, level, and whether it may be a downgrade), and whether to only
+/// validate.
+pub const UPDATE_FEATURES: &[Field] = &[I32, struct_array(&[STRING, I16, I8]), I8.since_version(1)];
+
+/// Broker id.
+pub const UNREGISTER_BROKER: &[Field] = &[I32];
+
+/// Resource types.
+pub const LIST_CONFIG_RESOURCES: &[Field] = &[int_array(1).since_version(1)];

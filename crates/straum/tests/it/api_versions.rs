@@ -70,9 +70,9 @@ use kafka_protocol::messages::{
     SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest, TransactionalId,
     TxnOffsetCommitRequest,
 };
-use kafka_protocol::protocol::Request;
+use kafka_protocol::protocol::{Encodable, Request};
 use straum::api::{APIS, ApiSpec};
-use straum::protocol::schema;
+use straum::protocol::{schema, schemas};
 
 /// An API key and the debug-formatted response for each of its versions.
 pub(crate) type ApiResponses = (i16, Vec<String>);
@@ -122,14 +122,15 @@ pub(crate) async fn send_all_apis(client: &mut Client) -> Vec<ApiResponses> {
     send_group_apis(client, &mut results).await;
     send_transaction_apis(client, &mut results).await;
     send_security_apis(client, &mut results).await;
+    send_cluster_apis(client, &mut results).await;
     send_other_apis(client, &mut results).await;
     results
 }
 
 async fn send_record_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
-    send_all_versions(client, results, |_| {
+    send_all_versions(client, results, |version| {
         produce_request(
-            "t",
+            if version < 13 { "t" } else { "" },
             vec![(0, batch(NON_IDEMPOTENT, &[(5, None, "v")])), (7, BytesMut::new().freeze())],
         )
     })
@@ -186,6 +187,7 @@ async fn send_topic_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
         let good = CreatableTopic::default()
             .with_name(topic_name(&format!("new-{version}")))
             .with_num_partitions(2)
+            .with_replication_factor(-1)
             .with_configs(vec![config("retention.ms", "5")]);
         let bad = good.clone().with_name(topic_name(&format!("bad-{version}")));
         let bad = bad.with_configs(vec![config("speed", "9")]);
@@ -382,6 +384,35 @@ async fn send_security_apis(client: &mut Client, results: &mut Vec<ApiResponses>
     .await;
 }
 
+async fn send_cluster_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
+    use kafka_protocol::messages::{
+        AlterReplicaLogDirsRequest, CreateDelegationTokenRequest, DescribeDelegationTokenRequest,
+        ExpireDelegationTokenRequest, ListPartitionReassignmentsRequest,
+        RenewDelegationTokenRequest, UnregisterBrokerRequest, alter_replica_log_dirs_request,
+    };
+
+    use crate::admin::{describe_quorum, elect_leaders, reassign, update_feature, write_marker};
+
+    send_all_versions(client, results, |_| write_marker(ProducerId(7), 0, false)).await;
+    send_all_versions(client, results, |_| {
+        let topic = alter_replica_log_dirs_request::AlterReplicaLogDirTopic::default();
+        let topic = topic.with_name(topic_name("t")).with_partitions(vec![0, 7]);
+        let dir = alter_replica_log_dirs_request::AlterReplicaLogDir::default();
+        AlterReplicaLogDirsRequest::default().with_dirs(vec![dir.with_topics(vec![topic])])
+    })
+    .await;
+    send_all_versions(client, results, |_| CreateDelegationTokenRequest::default()).await;
+    send_all_versions(client, results, |_| RenewDelegationTokenRequest::default()).await;
+    send_all_versions(client, results, |_| ExpireDelegationTokenRequest::default()).await;
+    send_all_versions(client, results, |_| DescribeDelegationTokenRequest::default()).await;
+    send_all_versions(client, results, |_| elect_leaders(&[0, 7])).await;
+    send_all_versions(client, results, |_| reassign(&[(0, Some(&[1])), (7, None)])).await;
+    send_all_versions(client, results, |_| ListPartitionReassignmentsRequest::default()).await;
+    send_all_versions(client, results, |_| describe_quorum("__cluster_metadata")).await;
+    send_all_versions(client, results, |_| update_feature("transaction.version", 2)).await;
+    send_all_versions(client, results, |_| UnregisterBrokerRequest::default()).await;
+}
+
 async fn send_other_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
     send_all_versions(client, results, |_| {
         InitProducerIdRequest::default().with_transactional_id(None)
@@ -486,6 +517,34 @@ fn compatibility_page_lists_supported_api_versions() {
     assert_eq!(rows.collect::<Vec<_>>(), served.collect::<Vec<_>>());
 }
 
+/// Every request that `kafka-protocol` can decode is served up to its newest version, or else the
+/// page says why not.
+#[test]
+fn compatibility_page_explains_unserved_apis() {
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/kafka-compatibility.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let section = page.split("\n## ").find(|it| it.starts_with("Unsupported APIs")).unwrap();
+    for key in ApiKey::iter() {
+        let newest = APIS.iter().find(|api| api.key == key).map(|api| *api.versions.end());
+        let is_served = newest >= Some(key.valid_versions().max);
+        assert_eq!(section.contains(&format!("`{key:?}`")), !is_served, "{key:?}");
+    }
+}
+
+/// The decoder reads a known tagged field regardless of its declared length, and would then take
+/// unvalidated bytes for array lengths.
+#[test]
+fn known_tagged_field_must_have_its_declared_length() {
+    let partition = FetchPartition::default().with_replica_directory_id(uuid::Uuid::from_u128(1));
+    let topic = FetchTopic::default().with_partitions(vec![partition]);
+    let mut body = BytesMut::new();
+    Encodable::encode(&FetchRequest::default().with_topics(vec![topic]), &mut body, 17).unwrap();
+    let length_at = body.windows(3).position(|bytes| bytes == [1, 0, 16]).unwrap() + 2;
+    let emptied = [&body[..length_at], &[0], &body[length_at + 17..]].concat();
+    let is_valid = |body: &[u8]| schema::validate(body, schemas::FETCH, 17, 12).is_ok();
+    assert_eq!([is_valid(&body), is_valid(&emptied)], [true, false]);
+}
+
 #[tokio::test]
 async fn unknown_api_versions_version_returns_supported_versions() {
     let mut client = Client::new(&in_memory_server());
@@ -497,7 +556,7 @@ async fn unknown_api_versions_version_returns_supported_versions() {
     let count = i32::from_be_bytes(response[6..10].try_into().unwrap());
     assert_eq!(count, i32::try_from(APIS.len()).unwrap());
     assert_eq!(response.len(), 10 + 6 * APIS.len());
-    assert_eq!(response[10..16], [0, ApiKey::Produce as u8, 0, 0, 0, 12], "Produce from version 0");
+    assert_eq!(response[10..16], [0, ApiKey::Produce as u8, 0, 0, 0, 13], "Produce from version 0");
 }
 
 #[tokio::test]
@@ -505,7 +564,7 @@ async fn unsupported_request_returns_error_without_closing_connection() {
     let mut client = Client::new(&in_memory_server());
     let response = client.call(&GetTelemetrySubscriptionsRequest::default(), 0).await;
     assert_eq!(response.error_code, ResponseError::UnsupportedVersion.code());
-    let response = client.call(&FetchRequest::default(), 17).await;
+    let response = client.call(&AddPartitionsToTxnRequest::default(), 4).await;
     assert_eq!(response.error_code, ResponseError::UnsupportedVersion.code());
     client.create_topic("t", 1, &[]).await;
 }

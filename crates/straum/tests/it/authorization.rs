@@ -105,14 +105,16 @@ fn expected_denial_codes(key: i16) -> &'static [i16] {
     const TRANSACTIONAL_ID: i16 = 53;
     const UNKNOWN_ID: i16 = 100;
     const ILLEGAL_SASL_STATE: i16 = 34;
+    const DELEGATION_TOKEN_AUTH_DISABLED: i16 = 61;
     match key {
-        0 | 2 | 3 | 19 | 20 | 21 | 23 | 37 | 61 | 75 => &[TOPIC],
-        1 => &[TOPIC, UNKNOWN_ID],
+        2 | 3 | 19 | 20 | 21 | 23 | 37 | 61 | 75 => &[TOPIC],
+        0 | 1 => &[TOPIC, UNKNOWN_ID],
         8 | 9 | 11..=15 | 42 | 47 | 68 | 69 => &[GROUP],
         10 => &[GROUP, TRANSACTIONAL_ID],
-        22 | 29 | 30 | 31 | 35 | 48..=51 => &[CLUSTER],
+        22 | 27 | 29 | 30 | 31 | 34 | 35 | 43 | 45 | 46 | 48..=51 | 55 | 57 | 64 => &[CLUSTER],
         24 | 25 | 26 | 28 | 65 => &[TRANSACTIONAL_ID],
         32 | 33 | 44 => &[TOPIC, CLUSTER],
+        38..=41 => &[DELEGATION_TOKEN_AUTH_DISABLED],
         17 | 36 => &[ILLEGAL_SASL_STATE],
         16 | 18 | 60 | 66 => &[],
         _ => panic!("no expected authorization error is listed for API key {key}"),

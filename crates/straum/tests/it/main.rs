@@ -7,6 +7,7 @@
     reason = "tests panic on failure and print diagnostics"
 )]
 
+mod admin;
 mod api_versions;
 mod authentication;
 mod authorization;
@@ -28,6 +29,7 @@ mod container_image;
 mod docs;
 mod faulty_broker;
 mod faulty_store;
+mod fetch;
 mod group_configs;
 mod group_scenarios;
 mod groups;

@@ -38,7 +38,14 @@ fn apply_step(n: u32, engine: &mut SimulatedEngine) -> Option<()> {
     let mut batch = WriteBatch::default();
     match n % 4 {
         0 | 2 => {
-            topics::push_upsert_command(&mut batch, &name, Uuid::from_u128(id), 2, &configs(n)?);
+            topics::push_upsert_command(
+                &mut batch,
+                &name,
+                Uuid::from_u128(id),
+                2,
+                &configs(n)?,
+                &topics::ReplicaPlacement::default(),
+            );
         }
         1 => _ = engine.append(&partition_log(id, 1), &[n.to_le_bytes()[0]; 50]).ok()?,
         _ if n % 8 == 7 && name != "topic-0" => {

@@ -97,7 +97,7 @@ impl TestDeployment {
         self.client(index).call(&request, version).await
     }
 
-    async fn create_topic(&self, index: usize, topic: &str, partitions: i32) -> Uuid {
+    pub(crate) async fn create_topic(&self, index: usize, topic: &str, partitions: i32) -> Uuid {
         let created =
             self.request(index, create_topic(topic, partitions), 7).await.topics.remove(0);
         assert_eq!(created.error_code, 0);
@@ -554,7 +554,14 @@ fn writes_are_invisible_between_apply_and_fsync() {
     run_standalone(open_engine(dir), |brokers| async move {
         let (broker, id) = (brokers.handle(0), Uuid::new_v4());
         let mut batch = WriteBatch::default();
-        topics::push_upsert_command(&mut batch, "t", id, 1, &TopicConfigs::default());
+        topics::push_upsert_command(
+            &mut batch,
+            "t",
+            id,
+            1,
+            &TopicConfigs::default(),
+            &topics::ReplicaPlacement::default(),
+        );
         let log = partition_log(id.as_u128(), 0);
         batch.push(&OffsetCommit::new(&log, 7, -1, None).commit_command("g"));
         let credential =

@@ -162,10 +162,11 @@ fn located_parts(
     partition.records.iter().flat_map(LocatedPayloads::parts)
 }
 
-/// Encodes a response with these topics and a top-level error code.
+/// Encodes a response with a top-level error code, a session id and these topics.
 pub(crate) fn encode(
     framer: ResponseFramer,
     error_code: i16,
+    session_id: i32,
     topics: Vec<TopicFetchResult<LocatedPayloads>>,
 ) -> ResponseResult {
     let partitions = topics.iter().flat_map(|topic| &topic.partitions);
@@ -177,7 +178,7 @@ pub(crate) fn encode(
     encoder.out.put_i32(0); // The throttle time.
     if framer.version >= 7 {
         encoder.out.put_i16(error_code);
-        encoder.out.put_i32(0); // No session.
+        encoder.out.put_i32(session_id);
     }
     encoder.put_length(topics.len(), 4);
     for topic in topics {

@@ -16,6 +16,7 @@ use foldhash::HashMap;
 use foldhash::quality::RandomState;
 use straum_engine::ProducerSequence;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 /// How long a rejected batch is expected to be retried (the default of `delivery.timeout.ms`).
 const RETRY_WINDOW: Duration = Duration::from_mins(2);
@@ -38,7 +39,7 @@ pub(crate) struct UnresolvedBatches {
 /// An idempotent batch that is being tracked.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TrackedBatch {
-    /// A hash of the producer, its epoch, the topic name and the partition.
+    /// A hash of the producer, its epoch, the topic's name or id, and the partition.
     key: u64,
     first_sequence: u32,
     /// Whether an earlier batch was unresolved when this one arrived.
@@ -74,7 +75,7 @@ impl UnresolvedBatches {
     pub(super) fn track(
         &self,
         producer: ProducerSequence,
-        topic: &str,
+        topic: (&str, Uuid),
         partition: i32,
     ) -> TrackedBatch {
         let ProducerSequence { id, epoch, first_sequence } = producer;

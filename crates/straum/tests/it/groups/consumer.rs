@@ -94,6 +94,7 @@ impl Simulation {
             Uuid::from_u128(id),
             partitions,
             &TopicConfigs::default(),
+            &topics::ReplicaPlacement::default(),
         );
         self.engine.write(&batch).unwrap();
         MetadataImage::update(&mut self.topics, &self.engine, &topics::register_name(name))

@@ -52,7 +52,14 @@ impl Fixture {
     fn create_topics(&mut self, prefix: &str, count: usize, partitions: u32) {
         for name in (0..count).map(|number| format!("{prefix}{number}")) {
             let (mut batch, configs) = (WriteBatch::default(), TopicConfigs::default());
-            topics::push_upsert_command(&mut batch, &name, Uuid::new_v4(), partitions, &configs);
+            topics::push_upsert_command(
+                &mut batch,
+                &name,
+                Uuid::new_v4(),
+                partitions,
+                &configs,
+                &topics::ReplicaPlacement::default(),
+            );
             self.engine.write(&batch).unwrap();
             let register = topics::register_name(&name);
             MetadataImage::update(&mut self.image, &self.engine, &register).unwrap();

@@ -12,7 +12,7 @@ use straum::protocol::schema::FieldKind;
 /// Returns the hints for an API, separated by spaces.
 pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
     Some(match key {
-        ApiKey::Produce => "null -1|0|1 30000 $topic $partition $records",
+        ApiKey::Produce => "null -1|0|1 30000 $topic $topic $partition $records",
         ApiKey::Fetch => {
             "-1 0|500|max 0|1|max max|1|max 0|1 0 -1|0 $topic $topic $partition -1 0|1 -1 -1 \
              max|1|max ?$topic $topic $partition empty"
@@ -66,7 +66,10 @@ pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
         ApiKey::AlterUserScramCredentials => {
             "?$name 1 $name 1 4096 salt|$4kB 0123456789abcdef0123456789abcdef"
         }
-        ApiKey::DescribeCluster => "0|1 1",
+        ApiKey::DescribeCluster => "0|1 1 0",
+        ApiKey::WriteTxnMarkers => "1 0 0 $topic $partition 0",
+        ApiKey::ElectLeaders => "0 $topic $partition 30000",
+        ApiKey::AlterPartitionReassignments => "30000 1 $topic $partition 1",
         ApiKey::DescribeTransactions => "$transaction",
         ApiKey::ListTransactions => "?Ongoing|$name ?$producer -1 null|.*|(.*a){1,100}(.*b){1,100}",
         ApiKey::ConsumerGroupHeartbeat => {

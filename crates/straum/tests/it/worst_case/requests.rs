@@ -264,7 +264,8 @@ impl Layout {
     }
 
     fn resolve(&mut self, fields: &[Field], is_present: bool) -> Vec<Node> {
-        let nodes = fields.iter().filter_map(|field| {
+        let fields = fields.iter().filter(|field| !matches!(field.kind, FieldKind::Tagged { .. }));
+        let nodes = fields.filter_map(|field| {
             let is_present = is_present && field.versions.contains(&self.case.version);
             let node = self.resolve_field(&field.kind, is_present);
             is_present.then_some(node)
@@ -285,6 +286,7 @@ impl Layout {
                 self.strings += usize::from(is_present);
                 return Node::Text { id, is_bytes, hint: self.select_hint(kind) };
             }
+            FieldKind::Tagged { .. } => unreachable!("they are optional, and left out"),
             FieldKind::NullableStruct(fields) => {
                 return Node::Nullable(self.resolve(fields, is_present));
             }

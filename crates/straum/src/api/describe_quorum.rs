@@ -1,0 +1,49 @@
+//! `DescribeQuorum`: describes the brokers as the voters of a metadata quorum (KIP-595). There is no
+//! such quorum, but every live broker can change metadata, and none lags behind what it reports.
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::describe_quorum_response::{
+    Listener, Node, PartitionData, ReplicaState, TopicData,
+};
+use kafka_protocol::messages::{BrokerId, DescribeQuorumRequest, DescribeQuorumResponse};
+use kafka_protocol::protocol::StrBytes;
+
+use super::call::{ClusterView, RequestContext};
+use crate::metadata::topics::METADATA_TOPIC;
+
+/// The first version that lists the voters' addresses.
+const FIRST_VERSION_WITH_NODES: i16 = 2;
+
+pub(crate) fn handle(
+    view: &ClusterView,
+    request: &DescribeQuorumRequest,
+    context: &RequestContext,
+) -> DescribeQuorumResponse {
+    let response = DescribeQuorumResponse::default();
+    if let Err(error) = context.authorizer(&view.image).authorize_cluster() {
+        return response.with_error_code(error.code());
+    }
+    let requested = match &request.topics[..] {
+        [topic] if topic.topic_name.as_str() == METADATA_TOPIC => Some(topic),
+        _ => None,
+    };
+    let Some(requested) =
+        requested.filter(|it| matches!(&it.partitions[..], [only] if only.partition_index == 0))
+    else {
+        return response.with_error_code(ResponseError::UnknownTopicOrPartition.code());
+    };
+    let ids = || view.nodes.iter().map(|node| BrokerId(node.id));
+    let partition = PartitionData::default()
+        .with_leader_id(ids().min().unwrap_or(BrokerId(view.node_id)))
+        .with_current_voters(ids().map(|id| ReplicaState::default().with_replica_id(id)).collect());
+    let topic = TopicData::default().with_topic_name(requested.topic_name.clone());
+    let nodes =
+        view.nodes.iter().filter(|_| context.version >= FIRST_VERSION_WITH_NODES).map(|node| {
+            let listener = Listener::default()
+                .with_name(StrBytes::from_static_str(context.client.protocol.name()))
+                .with_host(node.host.clone())
+                .with_port(node.port.try_into().unwrap_or_default());
+            Node::default().with_node_id(BrokerId(node.id)).with_listeners(vec![listener])
+        });
+    response.with_topics(vec![topic.with_partitions(vec![partition])]).with_nodes(nodes.collect())
+}

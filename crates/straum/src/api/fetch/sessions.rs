@@ -1,0 +1,330 @@
+//! Fetch sessions (KIP-227). The broker remembers a consumer's partitions, so that requests and
+//! responses list only those that have changed.
+//!
+//! A request checks its session out of the cache and returns it with the response. No lock is held
+//! in between, and the session's memory is then part of the request's. Losing a session is
+//! harmless: its client gets `FETCH_SESSION_ID_NOT_FOUND` and lists all its partitions again.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use foldhash::{HashMap, HashSet};
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::{FetchRequest, TopicName};
+use kafka_protocol::protocol::StrBytes;
+use straum_engine::LocatedPayloads;
+use uuid::Uuid;
+
+use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult};
+use crate::api::call::RequestContext;
+use crate::groups::copy_str;
+use crate::limits::memory::{MemoryBudget, Reservation};
+
+/// The session id of a response without a session.
+pub(super) const NO_SESSION: i32 = 0;
+
+/// The epoch of a full request that creates a session.
+const INITIAL_EPOCH: i32 = 0;
+
+/// The epoch of a full request that wants no session.
+const FINAL_EPOCH: i32 = -1;
+
+/// The cache holds at most this fraction of the memory for clients.
+const CAPACITY_DIVISOR: usize = 32;
+
+/// The memory of a session without partitions, in bytes.
+const SESSION_BYTES: usize = 256;
+
+/// The memory of a topic without partitions, in bytes, apart from its name.
+const TOPIC_BYTES: usize = size_of::<CachedTopic>() + 64;
+
+/// The sessions that no request is using. The least recently used ones are evicted.
+#[derive(Debug)]
+pub(crate) struct FetchSessionCache {
+    capacity_bytes: usize,
+    idle: Mutex<IdleSessions>,
+    memory: Reservation,
+}
+
+#[derive(Debug, Default)]
+struct IdleSessions {
+    /// Sessions by id, each with its key in `ids_by_last_use` and its size in bytes.
+    by_id: HashMap<i32, (u64, usize, SessionState)>,
+    ids_by_last_use: BTreeMap<u64, i32>,
+    uses: u64,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct SessionState {
+    /// The only principal that may use the session.
+    principal: StrBytes,
+    next_epoch: i32,
+    uses_topic_ids: bool,
+    /// The topics, in the order in which they get their share of a response.
+    topics: Vec<CachedTopic>,
+}
+
+#[derive(Debug)]
+struct CachedTopic {
+    name: TopicName,
+    id: Uuid,
+    partitions: Vec<CachedPartition>,
+}
+
+#[derive(Debug)]
+struct CachedPartition {
+    index: i32,
+    current_leader_epoch: i32,
+    fetch_offset: i64,
+    max_bytes: i32,
+    /// Whether the last response had records for this partition.
+    was_served: bool,
+    /// The high watermark, last stable offset and log start offset that the client knows.
+    reported_offsets: Option<[i64; 3]>,
+}
+
+/// A session that a request has checked out. Dropping it ends the session.
+pub(super) struct FetchSession {
+    cache: Arc<FetchSessionCache>,
+    id: i32,
+    state: SessionState,
+}
+
+impl FetchSessionCache {
+    /// Creates an empty cache whose sessions count toward `budget`.
+    pub(crate) fn new(budget: &Arc<MemoryBudget>) -> Arc<Self> {
+        let account = budget.open_account("fetch sessions".into(), SESSION_BYTES);
+        Arc::new(Self {
+            capacity_bytes: budget.capacity_bytes() / CAPACITY_DIVISOR,
+            idle: Mutex::default(),
+            memory: account.empty_reservation(),
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, IdleSessions> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the session that a request continues or creates, or `None` if it wants none. A full
+    /// request closes the session that it names, if that exists.
+    ///
+    /// # Errors
+    /// Fails if an incremental request does not match a session.
+    pub(super) fn check_out(
+        self: &Arc<Self>,
+        request: &FetchRequest,
+        context: &RequestContext,
+    ) -> Result<Option<FetchSession>, ResponseError> {
+        let (id, epoch) = (request.session_id, request.session_epoch);
+        if (id, epoch) == (NO_SESSION, FINAL_EPOCH) {
+            return Ok(None);
+        }
+        let principal = &context.client.principal;
+        let uses_topic_ids = context.version >= FIRST_VERSION_WITH_TOPIC_IDS;
+        let mut idle = self.lock();
+        let found = idle.by_id.get(&id).map(|(.., state)| state);
+        let found = found.filter(|state| state.principal == *principal);
+        let is_incremental = ![INITIAL_EPOCH, FINAL_EPOCH].contains(&epoch);
+        match found {
+            _ if !is_incremental => {}
+            None => return Err(ResponseError::FetchSessionIdNotFound),
+            Some(state) if state.next_epoch != epoch => {
+                return Err(ResponseError::InvalidFetchSessionEpoch);
+            }
+            Some(state) if state.uses_topic_ids != uses_topic_ids => {
+                return Err(ResponseError::FetchSessionTopicIdError);
+            }
+            Some(_) => {}
+        }
+        let previous = found.is_some().then(|| idle.remove(id)).flatten();
+        self.memory.resize(idle.bytes);
+        drop(idle);
+        let (id, topics) = match previous {
+            Some(state) if is_incremental => (id, state.topics),
+            _ if epoch == FINAL_EPOCH => return Ok(None),
+            _ => (new_session_id(), Vec::new()),
+        };
+        let next_epoch = epoch.checked_add(1).unwrap_or(1);
+        let state =
+            SessionState { principal: principal.clone(), next_epoch, uses_topic_ids, topics };
+        Ok(Some(FetchSession { cache: Arc::clone(self), id, state }))
+    }
+
+    /// Stores a session and returns its id, or [`NO_SESSION`] if it is not kept.
+    fn store(&self, id: i32, state: SessionState) -> i32 {
+        let bytes = state.memory_bytes();
+        if state.topics.is_empty() || bytes > self.capacity_bytes {
+            return NO_SESSION;
+        }
+        let mut idle = self.lock();
+        if idle.by_id.contains_key(&id) {
+            return NO_SESSION; // Another session has drawn the same id.
+        }
+        while idle.bytes + bytes > self.capacity_bytes
+            && let Some((_, &oldest)) = idle.ids_by_last_use.first_key_value()
+        {
+            idle.remove(oldest);
+        }
+        idle.uses += 1;
+        idle.bytes += bytes;
+        let last_use = idle.uses;
+        idle.ids_by_last_use.insert(last_use, id);
+        idle.by_id.insert(id, (last_use, bytes, state));
+        self.memory.resize(idle.bytes);
+        id
+    }
+}
+
+/// Returns a positive id. It is random, so that a client cannot continue another's session by
+/// accident after a restart.
+fn new_session_id() -> i32 {
+    let [a, b, c, d, ..] = Uuid::new_v4().into_bytes();
+    (i32::from_be_bytes([a, b, c, d]) & i32::MAX).max(1)
+}
+
+impl IdleSessions {
+    fn remove(&mut self, id: i32) -> Option<SessionState> {
+        let (last_use, bytes, state) = self.by_id.remove(&id)?;
+        self.ids_by_last_use.remove(&last_use);
+        self.bytes -= bytes;
+        Some(state)
+    }
+}
+
+impl SessionState {
+    fn memory_bytes(&self) -> usize {
+        let topic_bytes = |topic: &CachedTopic| {
+            topic.name.len() + topic.partitions.capacity() * size_of::<CachedPartition>()
+        };
+        SESSION_BYTES
+            + self.topics.capacity() * TOPIC_BYTES
+            + self.topics.iter().map(topic_bytes).sum::<usize>()
+    }
+}
+
+impl FetchSession {
+    /// Returns the number of topics and partitions in the session.
+    pub(super) fn element_count(&self) -> usize {
+        self.state.topics.iter().map(|topic| 1 + topic.partitions.len()).sum()
+    }
+
+    /// Returns the total length of the topic names, in bytes.
+    pub(super) fn name_bytes(&self) -> usize {
+        self.state.topics.iter().map(|topic| topic.name.len()).sum()
+    }
+
+    /// Applies a request's changes to the session, and turns it into a request for all partitions.
+    pub(super) fn expand(&mut self, request: &mut FetchRequest) {
+        let (changed, forgotten) =
+            (mem::take(&mut request.topics), mem::take(&mut request.forgotten_topics_data));
+        let topics = &mut self.state.topics;
+        let key = |name: &TopicName, id: Uuid| (name.clone(), id);
+        let mut positions: HashMap<_, _> =
+            topics.iter().zip(0..).map(|(topic, at)| (key(&topic.name, topic.id), at)).collect();
+        let (mut updates, mut order) = (HashMap::default(), Vec::new());
+        for FetchTopic { topic: name, topic_id: id, partitions, .. } in &changed {
+            let position: usize = *positions.entry(key(name, *id)).or_insert_with(|| {
+                let name = TopicName(copy_str(name)); // A slice would keep the request in memory.
+                topics.push(CachedTopic { name, id: *id, partitions: Vec::new() });
+                topics.len() - 1
+            });
+            for partition in partitions {
+                updates.insert((position, partition.partition), partition);
+                order.push((position, partition.partition));
+            }
+        }
+        let removals = forgotten.iter().filter_map(|topic| {
+            let position = *positions.get(&key(&topic.topic, topic.topic_id))?;
+            Some(topic.partitions.iter().map(move |index| (position, *index)))
+        });
+        let removals: HashSet<_> = removals.flatten().collect();
+        for (position, topic) in topics.iter_mut().enumerate() {
+            topic.partitions.retain_mut(|cached| {
+                if let Some(update) = updates.remove(&(position, cached.index)) {
+                    *cached = CachedPartition::new(update, cached.reported_offsets);
+                }
+                !removals.contains(&(position, cached.index))
+            });
+        }
+        for added in order.into_iter().filter(|added| !removals.contains(added)) {
+            let partition = updates.remove(&added).map(|it| CachedPartition::new(it, None));
+            topics[added.0].partitions.extend(partition);
+        }
+        topics.retain_mut(|topic| {
+            topic.partitions.shrink_to_fit();
+            !topic.partitions.is_empty()
+        });
+        topics.shrink_to_fit();
+        request.topics = topics.iter().map(CachedTopic::to_request).collect();
+    }
+
+    /// Removes from the results of an [expanded](Self::expand) request what the client already
+    /// knows, and returns the session id for the response.
+    pub(super) fn complete(mut self, results: &mut Vec<TopicFetchResult<LocatedPayloads>>) -> i32 {
+        let topics = &mut self.state.topics;
+        for (topic, results) in topics.iter_mut().zip(&mut *results) {
+            let mut cached = topic.partitions.iter_mut();
+            results.partitions.retain(|result| cached.next().is_none_or(|it| it.record(result)));
+            topic.partitions.sort_by_key(|partition| partition.was_served);
+        }
+        results.retain(|topic| !topic.partitions.is_empty());
+        // Whoever was served goes last, so that a response limit cannot starve a partition.
+        let was_served =
+            |topic: &CachedTopic| topic.partitions.last().is_some_and(|it| it.was_served);
+        if let Some(first) = topics.iter().position(was_served) {
+            topics[first..].rotate_left(1);
+        }
+        self.cache.store(self.id, self.state)
+    }
+
+    /// Returns the session id for a response without any partitions. A full request gets none,
+    /// because its client expects every partition in the response that creates a session.
+    pub(super) fn complete_throttled(self, request: &FetchRequest) -> i32 {
+        if request.session_epoch == INITIAL_EPOCH {
+            return NO_SESSION;
+        }
+        self.cache.store(self.id, self.state)
+    }
+}
+
+impl CachedTopic {
+    fn to_request(&self) -> FetchTopic {
+        let partitions = self.partitions.iter().map(|cached| {
+            FetchPartition::default()
+                .with_partition(cached.index)
+                .with_current_leader_epoch(cached.current_leader_epoch)
+                .with_fetch_offset(cached.fetch_offset)
+                .with_partition_max_bytes(cached.max_bytes)
+        });
+        let topic = FetchTopic::default().with_topic(self.name.clone()).with_topic_id(self.id);
+        topic.with_partitions(partitions.collect())
+    }
+}
+
+impl CachedPartition {
+    fn new(requested: &FetchPartition, reported_offsets: Option<[i64; 3]>) -> Self {
+        Self {
+            index: requested.partition,
+            current_leader_epoch: requested.current_leader_epoch,
+            fetch_offset: requested.fetch_offset,
+            max_bytes: requested.partition_max_bytes,
+            was_served: false,
+            reported_offsets,
+        }
+    }
+
+    /// Records a result, and returns whether the response must include it.
+    fn record(&mut self, result: &PartitionFetchResult<LocatedPayloads>) -> bool {
+        let offsets = [result.high_watermark, result.last_stable_offset, result.log_start_offset];
+        let has_changed = self.reported_offsets != Some(offsets);
+        self.reported_offsets = result.error.is_none().then_some(offsets);
+        self.was_served = result.records.as_ref().is_some_and(|it| it.next_offset().is_some());
+        has_changed
+            || self.was_served
+            || result.error.is_some()
+            || result.preferred_replica.is_some()
+    }
+}
