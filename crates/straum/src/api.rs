@@ -43,6 +43,7 @@ mod incremental_alter_configs;
 mod init_producer_id;
 mod join_group;
 mod leave_group;
+mod list_config_resources;
 mod list_groups;
 mod list_offsets;
 mod list_partition_reassignments;
@@ -239,6 +240,7 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::ListTransactions, 0..=2, 0, schemas::LIST_TRANSACTIONS, RequiredPermissions::NONE.transactional_id(Describe), |call| call.run_on_connection_task(list_transactions::handle)),
     api_spec(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0, schemas::CONSUMER_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(consumer_group_heartbeat::handle)).with_element_bytes(192),
     api_spec(ApiKey::ConsumerGroupDescribe, 0..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(consumer_group_describe::handle)),
+    api_spec(ApiKey::ListConfigResources, 0..=1, 0, schemas::LIST_CONFIG_RESOURCES, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_metadata_scan(list_config_resources::handle)),
     api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_metadata_scan(describe_topic_partitions::handle)),
 ];
 

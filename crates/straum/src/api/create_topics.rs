@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_configs::config_source_code;
+use super::incremental_alter_configs::require_value;
 use super::mutation_quota::MutationQuota;
 use super::replicas::{validate_assignment, validate_factor};
 use super::{find_duplicates, to_wire_string};
@@ -23,7 +24,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::config_defs::CONFIG_DEFS;
-use crate::metadata::configs::{ConfigMap, TopicConfigs};
+use crate::metadata::configs::{ConfigChange, ConfigMap, TopicConfigs};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::Node;
 use crate::metadata::topics::{self, MAX_PARTITIONS, ReplicaPlacement, is_valid_name};
@@ -138,11 +139,14 @@ fn validate_new_topic(
         (ResponseError::InvalidPartitions, reason)
     })?;
     let mut configs = TopicConfigs::new(ConfigMap::new(), Arc::clone(image.broker_configs()));
-    let set_config =
-        |config: &CreatableTopicConfig| configs.set(&config.name, config.value.as_deref());
-    let validated =
-        requested.configs.iter().try_for_each(set_config).and_then(|()| configs.validate());
-    validated.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))?;
+    let invalid = |reason| (ResponseError::InvalidConfig, reason);
+    for CreatableTopicConfig { name, value, .. } in &requested.configs {
+        let value = require_value(name, value.as_deref()).map_err(|(_, reason)| invalid(reason))?;
+        configs
+            .alter(name, ConfigChange::Set(value))
+            .map_err(|error| invalid(error.to_string()))?;
+    }
+    configs.validate().map_err(|error| invalid(error.to_string()))?;
     if !image.has_capacity_for(partitions) {
         return Err(partition_limit_error());
     }

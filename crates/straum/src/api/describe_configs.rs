@@ -10,6 +10,7 @@ use kafka_protocol::messages::describe_configs_response::{
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use kafka_protocol::protocol::StrBytes;
+use tracing::level_filters::LevelFilter;
 
 use super::{to_api_error, to_wire_message, to_wire_string};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
@@ -18,13 +19,21 @@ use crate::broker::Broker;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
 use crate::metadata::configs::{BrokerConfigs, ConfigSource, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
+use crate::metadata::topics::is_valid_name;
 
 /// Kafka's resource type for topics.
 pub(crate) const TOPIC_RESOURCE: i8 = 2;
 /// Kafka's resource type for brokers. The name is a node id, or empty for all brokers.
 pub(crate) const BROKER_RESOURCE: i8 = 4;
+/// Kafka's resource type for a broker's log levels. The name is a node id.
+pub(crate) const BROKER_LOGGER_RESOURCE: i8 = 8;
+/// Kafka's resource type for subscriptions to client telemetry (KIP-714), of which there are none.
+pub(crate) const CLIENT_METRICS_RESOURCE: i8 = 16;
 /// Kafka's resource type for groups.
 pub(crate) const GROUP_RESOURCE: i8 = 32;
+
+/// Kafka's config source for log levels.
+const LOGGER_CONFIG_SOURCE: i8 = 6;
 
 /// Kafka's config type for strings.
 const STRING_CONFIG_TYPE: i8 = 2;
@@ -37,6 +46,8 @@ enum ConfigResource<'a> {
     Broker(&'a BrokerConfigs),
     /// The cluster-wide dynamic broker configs.
     AllBrokers(&'a BrokerConfigs),
+    BrokerLogger,
+    ClientMetrics,
 }
 
 pub(crate) async fn handle(
@@ -68,8 +79,10 @@ pub(crate) async fn handle(
             .iter()
             .filter_map(|def| describe_config(&resolved, def, &request))
             .collect();
-        if let ConfigResource::Broker(_) = resolved {
-            configs.extend(broker_identity_configs(broker, context));
+        match resolved {
+            ConfigResource::Broker(_) => configs.extend(broker_identity_configs(broker, context)),
+            ConfigResource::BrokerLogger => configs.push(root_logger_config()),
+            _ => {}
         }
         if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
             configs.retain(|config| keys.binary_search(&config.name).is_ok());
@@ -87,6 +100,10 @@ fn resolve_resource<'a>(
     let name = &*resource.resource_name;
     match resource.resource_type {
         TOPIC_RESOURCE => {
+            authorizer.authorize_topic(name).map_err(to_api_error)?;
+            if !is_valid_name(name) {
+                return Err(to_api_error(ResponseError::InvalidTopicException));
+            }
             Ok(ConfigResource::Topic(&authorizer.topic(name).map_err(to_api_error)?.configs))
         }
         BROKER_RESOURCE => {
@@ -97,11 +114,19 @@ fn resolve_resource<'a>(
             validate_broker_id(broker.node_id(), name)?;
             Ok(ConfigResource::Broker(broker.image().broker_configs()))
         }
+        BROKER_LOGGER_RESOURCE => {
+            authorizer.authorize_cluster().map_err(to_api_error)?;
+            validate_broker_id(broker.node_id(), name).map(|()| ConfigResource::BrokerLogger)
+        }
+        CLIENT_METRICS_RESOURCE => {
+            authorizer.authorize_cluster().map_err(to_api_error)?;
+            Ok(ConfigResource::ClientMetrics)
+        }
         GROUP_RESOURCE => {
             authorize_group_resource(authorizer, name)?;
             Ok(ConfigResource::Group(broker.image().group_configs(name)))
         }
-        _ => Err(unsupported_resource_error()),
+        other => Err(unsupported_resource_error(other)),
     }
 }
 
@@ -128,12 +153,14 @@ pub(super) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), (Respon
     Err((ResponseError::InvalidRequest, reason))
 }
 
-/// Returns the error for a resource that has no configs.
-pub(super) fn unsupported_resource_error() -> (ResponseError, String) {
-    (
-        ResponseError::InvalidRequest,
-        "unsupported resource type: only topics, groups and brokers have configs".into(),
-    )
+/// Returns the error for a resource type that has no configs to set.
+pub(super) fn unsupported_resource_error(resource_type: i8) -> (ResponseError, String) {
+    let reason = match resource_type {
+        BROKER_LOGGER_RESOURCE => "the log level cannot be changed at runtime: use --log-level",
+        CLIENT_METRICS_RESOURCE => "client telemetry (KIP-714) is not supported",
+        _ => "unknown resource type",
+    };
+    (ResponseError::InvalidRequest, reason.into())
 }
 
 /// Returns Kafka's code for a config source.
@@ -160,6 +187,7 @@ fn describe_config(
         ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
             (def.broker?, configs.value(def))
         }
+        ConfigResource::BrokerLogger | ConfigResource::ClientMetrics => return None,
     };
     let source_code = match (resource, source) {
         // Report these as dynamic configs of this broker, the only kind that Kafka's tools show.
@@ -190,6 +218,7 @@ fn describe_config(
             ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
                 configs.static_value(def)
             }
+            ConfigResource::BrokerLogger | ConfigResource::ClientMetrics => None,
         };
         if let Some(value) = static_value.filter(|_| source != ConfigSource::StaticBroker) {
             let source_code = config_source_code(ConfigSource::StaticBroker);
@@ -206,6 +235,16 @@ fn describe_config(
     described.documentation =
         request.include_documentation.then(|| to_wire_string(&def.effect.documentation()));
     Some(described)
+}
+
+/// Returns the level of the broker's only logger (KIP-412).
+fn root_logger_config() -> DescribeConfigsResourceResult {
+    DescribeConfigsResourceResult::default()
+        .with_name(StrBytes::from_static_str("root"))
+        .with_value(Some(to_wire_string(&LevelFilter::current().to_string().to_uppercase())))
+        .with_read_only(true)
+        .with_config_source(LOGGER_CONFIG_SOURCE)
+        .with_config_type(STRING_CONFIG_TYPE)
 }
 
 /// Returns the read-only configs that identify this broker: its id, listener and data directory.

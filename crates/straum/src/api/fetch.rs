@@ -153,6 +153,8 @@ async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) ->
         drop_repeated_partitions(&mut request);
     }
     let image = call.fresh_image().await?;
+    request.max_bytes =
+        request.max_bytes.min(image.broker_configs().fetch_max_bytes().unwrap_or(i32::MAX));
     throttle::limit_fetch(&call, &image, &mut request);
     let has_quotas = !image.client_quotas().is_empty();
     let moved = find_moved_partitions(&call, &image, &request);

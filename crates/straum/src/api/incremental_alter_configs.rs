@@ -144,9 +144,18 @@ fn plan_alteration(
             authorize_group_resource(&authorizer, id)?;
             plan_group_configs(image, id, changes, alteration.resets_others)
         }
-        _ => return Err(unsupported_resource_error()),
+        (other, _) => return Err(unsupported_resource_error(other)),
     };
-    batch.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))
+    batch.map_err(|error| {
+        let code = match (&error, alteration.resource.0) {
+            // Kafka's error for a config that cannot be updated dynamically.
+            (ConfigError::Unknown(_) | ConfigError::ReadOnly(_), BROKER_RESOURCE) => {
+                ResponseError::InvalidRequest
+            }
+            _ => ResponseError::InvalidConfig,
+        };
+        (code, error.to_string())
+    })
 }
 
 fn plan_topic_configs(

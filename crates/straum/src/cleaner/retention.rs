@@ -297,7 +297,10 @@ mod tests {
             let mut disable = WriteBatch::default();
             if is_topic_config {
                 let mut topic = broker.image().topic("t").unwrap().clone();
-                topic.configs.set("retention.ms", Some("-1")).unwrap();
+                topic
+                    .configs
+                    .alter("retention.ms", crate::metadata::configs::ConfigChange::Set("-1"))
+                    .unwrap();
                 topics::push_upsert_command(
                     &mut disable,
                     "t",

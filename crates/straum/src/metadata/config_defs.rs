@@ -138,6 +138,10 @@ const NO_TIERED_STORAGE: ConfigEffect = ConfigEffect::Ignored(
 const NO_SHARE_GROUPS: ConfigEffect = ConfigEffect::Ignored("share groups are not supported");
 const NO_STREAMS_GROUPS: ConfigEffect =
     ConfigEffect::Ignored("the Streams rebalance protocol is not supported");
+const NO_THREAD_POOLS: ConfigEffect =
+    ConfigEffect::Ignored("the broker chooses its own number of threads");
+const FIXED_CLEANER: ConfigEffect =
+    ConfigEffect::Ignored("the cleaner has a fixed schedule, one thread and fixed buffers");
 const SINGLE_LEVEL: ConfigEffect =
     ConfigEffect::Ignored("the broker supports only one compression level for this codec");
 
@@ -172,6 +176,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     topic_and_broker_def("flush.ms", "log.flush.interval.ms", LONG_MAX, Long(0), ALWAYS_DURABLE),
     topic_only_def("follower.replication.throttled.replicas", "", Replicas, NO_REPLICATION),
     topic_and_broker_def("index.interval.bytes", "log.index.interval.bytes", "4096", Int(0..=i32::MAX), NO_SEGMENT_FILES),
+    topic_only_def("internal.segment.bytes", "1073741824", Int(1..=i32::MAX), NO_SEGMENT_FILES),
     topic_only_def("leader.replication.throttled.replicas", "", Replicas, NO_REPLICATION),
     topic_and_broker_def("local.retention.bytes", "log.local.retention.bytes", "-2", Long(-2), NO_TIERED_STORAGE),
     topic_and_broker_def("local.retention.ms", "log.local.retention.ms", "-2", Long(-2), NO_TIERED_STORAGE),
@@ -243,6 +248,8 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     broker_only_def("group.max.session.timeout.ms", "1800000", Int(0..=i32::MAX), Supported("The maximum session timeout allowed for members of a classic group, in milliseconds.")),
     broker_only_def("group.max.size", "2000", GROUP_SIZES, Supported("The maximum number of members of a classic group, up to 2,000. Kafka has no limit by default.")),
     broker_only_def("group.min.session.timeout.ms", "6000", Int(0..=i32::MAX), Supported("The minimum session timeout allowed for members of a classic group, in milliseconds.")),
+    broker_only_def("fetch.max.bytes", "16777216", Int(1_024..=i32::MAX),
+        Supported("The maximum size of the records in a `Fetch` response, in bytes, unless its first batch is larger. Values above the default have no effect.")),
     broker_only_def("log.cleaner.enable", "true", Bool, Supported("Whether log compaction is enabled. If false, no topic is compacted, regardless of its `cleanup.policy`.")),
     broker_only_def("log.cleaner.io.max.bytes.per.second", "67108864", Rate, Supported("The maximum combined read and write throughput of compaction, in bytes per second. Kafka has no limit by default.")),
     broker_only_def("log.retention.hours", "168", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in hours. Used only if neither `log.retention.ms` nor `log.retention.minutes` is set. If set to -1, no time limit is applied.")),
@@ -259,6 +266,19 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         Supported("How long a partition remembers the sequence numbers of an idle producer, in milliseconds. Keep it above the producers' `delivery.timeout.ms`, or retries can cause duplicates.")),
     broker_only_def("transactional.id.expiration.ms", "604800000", Int(1..=i32::MAX),
         Supported("How long a transactional ID without an open transaction is retained after its last use, in milliseconds.")),
+    broker_only_def("background.threads", "10", Int(1..=i32::MAX), NO_THREAD_POOLS),
+    broker_only_def("follower.replication.throttled.rate", LONG_MAX, Long(0), NO_REPLICATION),
+    broker_only_def("leader.replication.throttled.rate", LONG_MAX, Long(0), NO_REPLICATION),
+    broker_only_def("log.cleaner.backoff.ms", "15000", Long(0), FIXED_CLEANER),
+    broker_only_def("log.cleaner.dedupe.buffer.size", "134217728", Long(1), FIXED_CLEANER),
+    broker_only_def("log.cleaner.io.buffer.load.factor", "0.9", Ratio, FIXED_CLEANER),
+    broker_only_def("log.cleaner.io.buffer.size", "524288", Int(0..=i32::MAX), FIXED_CLEANER),
+    broker_only_def("log.cleaner.threads", "1", Int(1..=i32::MAX), FIXED_CLEANER),
+    broker_only_def("num.io.threads", "8", Int(1..=i32::MAX), NO_THREAD_POOLS),
+    broker_only_def("num.network.threads", "3", Int(1..=i32::MAX), NO_THREAD_POOLS),
+    broker_only_def("num.recovery.threads.per.data.dir", "2", Int(1..=i32::MAX), NO_THREAD_POOLS),
+    broker_only_def("num.replica.fetchers", "1", Int(1..=i32::MAX), NO_REPLICATION),
+    broker_only_def("replica.alter.log.dirs.io.max.bytes.per.second", LONG_MAX, Long(0), NO_REPLICATION),
     broker_only_def("connections.max.idle.ms", "600000", Long(0), ReadOnly("The time after which an idle connection is closed, in milliseconds.")),
     broker_only_def("default.replication.factor", "1", Int(1..=9), Supported("The number of replicas that a new topic reports, unless its creator chooses one. If this is not set, a topic reports one replica per rack. Data is stored once regardless.")),
     broker_only_def("delete.topic.enable", "true", Bool, ReadOnly("Whether topics can be deleted. Deletion is always enabled.")),

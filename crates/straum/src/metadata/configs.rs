@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use super::cluster_name::InvalidClusterName;
@@ -198,7 +199,15 @@ impl BrokerConfigs {
 
     /// Returns the default replication factor of a new topic, or `None` if it is not set.
     pub fn default_replication_factor(&self) -> Option<u16> {
-        let name = "default.replication.factor";
+        self.parse_if_set("default.replication.factor")
+    }
+
+    /// Returns the maximum size of the records in a `Fetch` response, in bytes, if it is set.
+    pub fn fetch_max_bytes(&self) -> Option<i32> {
+        self.parse_if_set("fetch.max.bytes")
+    }
+
+    fn parse_if_set<T: FromStr>(&self, name: &str) -> Option<T> {
         self.dynamic_configs.get(name).or(self.static_configs.get(name))?.trim().parse().ok()
     }
 
@@ -237,18 +246,14 @@ pub enum ConfigError {
     #[error("cannot append to or subtract from configuration {0}: it is not a list")]
     NotAList(String),
     /// The value has the wrong type or is out of range.
-    #[error(
-        "invalid value {value:?} for configuration {name}: expected {expected}. {documentation}"
-    )]
+    #[error("Invalid value {value} for configuration {name}: {reason}")]
     InvalidValue {
         /// The config's name.
         name: String,
         /// The rejected value.
         value: String,
         /// A description of the valid values.
-        expected: String,
-        /// The config's documentation.
-        documentation: String,
+        reason: String,
     },
     /// The value of `cluster.name` is invalid.
     #[error(transparent)]
@@ -273,21 +278,25 @@ pub enum ConfigError {
     InfrequentHeartbeats(u64, u64),
 }
 
-/// Finds the definition of a config that can be set.
+/// Finds the definition of a config that can be changed. Returns `None` for the reset of an unknown
+/// config, which does nothing, as in Kafka.
 ///
 /// # Errors
 /// Fails if the config is unknown or read-only.
 pub(super) fn find_writable_def(
     name: &str,
+    change: ConfigChange<'_>,
     name_of: impl Fn(&ConfigDef) -> Option<&'static str>,
-) -> Result<&'static ConfigDef, ConfigError> {
+) -> Result<Option<&'static ConfigDef>, ConfigError> {
     let def = CONFIG_DEFS.iter().find(|def| name_of(def) == Some(name));
     match def {
         Some(ConfigDef { effect: ConfigEffect::ReadOnly(_), .. }) => {
             Err(ConfigError::ReadOnly(name.to_owned()))
         }
-        Some(def) => Ok(def),
-        None => Err(ConfigError::Unknown(name.to_owned())),
+        None if !matches!(change, ConfigChange::Reset) => {
+            Err(ConfigError::Unknown(name.to_owned()))
+        }
+        def => Ok(def),
     }
 }
 
@@ -337,12 +346,13 @@ pub(super) fn apply_change(
     };
     let values = def.valid_values(name);
     if !values.accepts(&value) {
-        return Err(ConfigError::InvalidValue {
-            name: name.to_owned(),
-            value: value.into_owned(),
-            expected: values.describe(),
-            documentation: def.effect.documentation(),
-        });
+        let reason = match values {
+            // Kafka's wording, which some programs match.
+            ValidValues::OneOf(options) => format!("String must be one of: {}", options.join(", ")),
+            _ => format!("expected {}. {}", values.describe(), def.effect.documentation()),
+        };
+        let (name, value) = (name.to_owned(), value.into_owned());
+        return Err(ConfigError::InvalidValue { name, value, reason });
     }
     configs.insert(name.to_owned(), value.into_owned());
     Ok(())
@@ -354,7 +364,7 @@ impl BrokerConfigs {
     /// # Errors
     /// Fails if the name or the value is invalid. The configs are then unchanged.
     pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
-        let def = find_writable_def(name, |def| def.broker)?;
+        let Some(def) = find_writable_def(name, change, |def| def.broker)? else { return Ok(()) };
         let value = self.value(def).0.into_owned();
         apply_change(&mut self.dynamic_configs, def, name, &value, change)
     }
@@ -479,19 +489,11 @@ impl TopicConfigs {
     /// # Errors
     /// Fails if the name or the value is invalid. The configs are then unchanged.
     pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
-        let def = find_writable_def(name, |def| def.topic)?;
+        let Some(def) = find_writable_def(name, change, |def| def.topic)? else { return Ok(()) };
         let value = self.value(def).0.into_owned();
         apply_change(&mut self.overrides, def, name, &value, change)?;
         self.parsed = ParsedTopicConfigs::parse(&self.overrides, &self.broker);
         Ok(())
-    }
-
-    /// Sets a config, or resets it to its default.
-    ///
-    /// # Errors
-    /// Fails if the name or the value is invalid. The configs are then unchanged.
-    pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), ConfigError> {
-        self.alter(name, value.map_or(ConfigChange::Reset, ConfigChange::Set))
     }
 
     /// Checks that the configs do not conflict.
@@ -541,10 +543,11 @@ impl TopicConfigs {
         self.parsed.is_diskless
     }
 
-    /// Returns whether a config is reported to clients. One that Apache Kafka lacks is reported
-    /// only if it is set, because tools copy configs to other clusters.
+    /// Returns whether a config is reported to clients. One that Apache Kafka lacks or hides is
+    /// reported only if it is set, because tools copy configs to other clusters.
     pub fn is_reported(&self, def: &ConfigDef) -> bool {
-        def.topic != Some(DISKLESS_ENABLE) || self.overrides.contains_key(DISKLESS_ENABLE)
+        let is_hidden = |name: &str| name == DISKLESS_ENABLE || name.starts_with("internal.");
+        def.topic.is_some_and(|name| !is_hidden(name) || self.overrides.contains_key(name))
     }
 
     /// Returns the compaction configs, or `None` if the topic is not compacted.
@@ -602,12 +605,12 @@ mod tests {
     #[test]
     fn compact_only_topic_has_no_retention_limits() {
         let mut configs = TopicConfigs::default();
-        configs.set("retention.bytes", Some("5")).unwrap();
+        configs.alter("retention.bytes", ConfigChange::Set("5")).unwrap();
         assert_eq!(
             (configs.retention_bytes(), configs.retention_ms()),
             (Some(5), Some(604_800_000))
         );
-        configs.set("cleanup.policy", Some("compact")).unwrap();
+        configs.alter("cleanup.policy", ConfigChange::Set("compact")).unwrap();
         assert!(configs.is_compacted());
         assert_eq!((configs.retention_bytes(), configs.retention_ms()), (None, None));
     }
@@ -689,7 +692,7 @@ mod tests {
             configs.alter(name, ConfigChange::Set("-1")).unwrap();
         }
         assert!(configs.alter("log.retention.hours", ConfigChange::Set("3000000000")).is_err());
-        assert!(TopicConfigs::default().set("retention.ms", Some("0")).is_ok());
+        assert!(TopicConfigs::default().alter("retention.ms", ConfigChange::Set("0")).is_ok());
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl<'a> GroupConfigs<'a> {
             self.overrides.to_mut().remove(name);
             return Ok(());
         }
-        let def = find_writable_def(name, |def| def.group)?;
+        let Some(def) = find_writable_def(name, change, |def| def.group)? else { return Ok(()) };
         let value = self.value(def).0.into_owned();
         apply_change(self.overrides.to_mut(), def, name, &value, change)?;
         match (self.bounds(name), self.number(name)) {

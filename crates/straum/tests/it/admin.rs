@@ -8,7 +8,9 @@ use kafka_protocol::messages::alter_partition_reassignments_request::{
     ReassignablePartition, ReassignableTopic,
 };
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsAssignment;
-use kafka_protocol::messages::create_topics_request::CreatableReplicaAssignment;
+use kafka_protocol::messages::create_topics_request::{
+    CreatableReplicaAssignment, CreatableTopicConfig,
+};
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
 use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
@@ -17,8 +19,9 @@ use kafka_protocol::messages::write_txn_markers_request::{
 };
 use kafka_protocol::messages::{
     AlterPartitionReassignmentsRequest, ApiVersionsRequest, BrokerId, CreateTopicsRequest,
-    DescribeQuorumRequest, ElectLeadersRequest, ListPartitionReassignmentsRequest, ProducerId,
-    TransactionalId, UpdateFeaturesRequest, WriteTxnMarkersRequest,
+    DescribeQuorumRequest, ElectLeadersRequest, ListConfigResourcesRequest,
+    ListPartitionReassignmentsRequest, ProducerId, TransactionalId, UpdateFeaturesRequest,
+    WriteTxnMarkersRequest,
 };
 
 use crate::common::{
@@ -26,8 +29,8 @@ use crate::common::{
     str_bytes, topic_name,
 };
 use crate::simulated::requests::{
-    BROKER, TOPIC, commit_transaction, create_partitions, create_topic, init_producer, metadata,
-    set_config,
+    BROKER, TOPIC, commit_transaction, create_partitions, create_topic, describe_configs,
+    init_producer, metadata, set_config,
 };
 use crate::write_path::run_in_every_mode;
 
@@ -217,6 +220,56 @@ fn cluster_describes_itself_as_kafka_does() {
             }
         }
     });
+}
+
+#[test]
+fn every_listed_config_resource_can_be_described() {
+    const GROUP: i8 = 32;
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 1).await;
+        brokers
+            .client(0)
+            .call(&set_config((GROUP, "g"), "consumer.session.timeout.ms", "50000"), 1)
+            .await;
+        let mut client = brokers.client(1);
+        let own_id = live_brokers(&mut client).await[0].to_string();
+        let listed = client.call(&ListConfigResourcesRequest::default(), 1).await.config_resources;
+        let mut types = Vec::new();
+        for resource in listed.iter().filter(|it| ["t", "g", &own_id].contains(&&*it.resource_name))
+        {
+            let mut request = describe_configs(&resource.resource_name);
+            request.resources[0].resource_type = resource.resource_type;
+            assert_ne!(client.call(&request, 4).await.results[0].configs, []);
+            types.push(resource.resource_type);
+        }
+        assert_eq!(types, [TOPIC, BROKER, 8, GROUP]);
+        assert_eq!(
+            client.call(&ListConfigResourcesRequest::default(), 0).await.config_resources,
+            []
+        );
+    });
+}
+
+#[tokio::test]
+async fn config_edge_cases_have_kafka_error_codes() {
+    const DELETE: i8 = 1;
+    let mut client = Client::new(&in_memory_server());
+    let mut request = create_topic("t", 1);
+    let config = CreatableTopicConfig::default().with_name(str_bytes("retention.ms"));
+    request.topics[0].configs.push(config.with_value(None));
+    assert_eq!(client.call(&request, 7).await.topics[0].error_code, InvalidConfig.code());
+    let described = client.call(&describe_configs("(invalid)"), 4).await;
+    assert_eq!(described.results[0].error_code, InvalidTopicException.code());
+
+    let mut delete_unknown = set_config((BROKER, ""), "no.such.config", "");
+    delete_unknown.resources[0].configs[0].config_operation = DELETE;
+    for (request, error_code) in [
+        (delete_unknown, 0),
+        (set_config((BROKER, "1"), "leader.replication.throttled.rate", "1000"), 0),
+        (set_config((BROKER, "1"), "advertised.listeners", "x"), InvalidRequest.code()),
+    ] {
+        assert_eq!(client.call(&request, 1).await.responses[0].error_code, error_code);
+    }
 }
 
 pub(crate) fn write_marker(id: ProducerId, epoch: i16, is_commit: bool) -> WriteTxnMarkersRequest {

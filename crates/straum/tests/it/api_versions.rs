@@ -387,8 +387,9 @@ async fn send_security_apis(client: &mut Client, results: &mut Vec<ApiResponses>
 async fn send_cluster_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
     use kafka_protocol::messages::{
         AlterReplicaLogDirsRequest, CreateDelegationTokenRequest, DescribeDelegationTokenRequest,
-        ExpireDelegationTokenRequest, ListPartitionReassignmentsRequest,
-        RenewDelegationTokenRequest, UnregisterBrokerRequest, alter_replica_log_dirs_request,
+        ExpireDelegationTokenRequest, ListConfigResourcesRequest,
+        ListPartitionReassignmentsRequest, RenewDelegationTokenRequest, UnregisterBrokerRequest,
+        alter_replica_log_dirs_request,
     };
 
     use crate::admin::{describe_quorum, elect_leaders, reassign, update_feature, write_marker};
@@ -410,6 +411,7 @@ async fn send_cluster_apis(client: &mut Client, results: &mut Vec<ApiResponses>)
     send_all_versions(client, results, |_| ListPartitionReassignmentsRequest::default()).await;
     send_all_versions(client, results, |_| describe_quorum("__cluster_metadata")).await;
     send_all_versions(client, results, |_| update_feature("transaction.version", 2)).await;
+    send_all_versions(client, results, |_| ListConfigResourcesRequest::default()).await;
     send_all_versions(client, results, |_| UnregisterBrokerRequest::default()).await;
 }
 

@@ -111,7 +111,7 @@ fn expected_denial_codes(key: i16) -> &'static [i16] {
         0 | 1 => &[TOPIC, UNKNOWN_ID],
         8 | 9 | 11..=15 | 42 | 47 | 68 | 69 => &[GROUP],
         10 => &[GROUP, TRANSACTIONAL_ID],
-        22 | 27 | 29 | 30 | 31 | 34 | 35 | 43 | 45 | 46 | 48..=51 | 55 | 57 | 64 => &[CLUSTER],
+        22 | 27 | 29 | 30 | 31 | 34 | 35 | 43 | 45 | 46 | 48..=51 | 55 | 57 | 64 | 74 => &[CLUSTER],
         24 | 25 | 26 | 28 | 65 => &[TRANSACTIONAL_ID],
         32 | 33 | 44 => &[TOPIC, CLUSTER],
         38..=41 => &[DELEGATION_TOKEN_AUTH_DISABLED],

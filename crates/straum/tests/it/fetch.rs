@@ -11,8 +11,10 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, fetch_request, in_memory_server, produce_request, topic_name,
+    Client, NON_IDEMPOTENT, batch, fetch_request, in_memory_server, iter_batches, produce_request,
+    topic_name,
 };
+use crate::simulated::requests::{BROKER, set_config};
 use crate::write_path::run_in_every_mode;
 
 /// The last version with topic names.
@@ -220,6 +222,17 @@ fn topics_are_found_by_id() {
             );
         }
     });
+}
+
+#[tokio::test]
+async fn broker_limits_the_size_of_a_response() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    for _ in 0..3 {
+        append(&mut client, "t", 0, &"x".repeat(1_000)).await;
+    }
+    client.call(&set_config((BROKER, ""), "fetch.max.bytes", "2500"), 1).await;
+    assert_eq!(iter_batches(&client.fetch("t", 0).await.2).count(), 2);
 }
 
 #[tokio::test]

@@ -30,7 +30,9 @@ fn apply_step(n: u32, engine: &mut SimulatedEngine) -> Option<()> {
     let name = format!("topic-{}", n / 4 % 3);
     let configs = |value: u32| {
         let mut configs = TopicConfigs::default();
-        configs.set("retention.ms", Some(&value.to_string())).ok()?;
+        configs
+            .alter("retention.ms", straum::metadata::configs::ConfigChange::Set(&value.to_string()))
+            .ok()?;
         Some(configs)
     };
     let register = topics::register_name(&name);
