@@ -439,7 +439,9 @@ async fn queued_requests_of_deleted_user_are_dropped() {
     let long_poll = FetchRequest::default().with_max_wait_ms(500).with_min_bytes(1);
     client.send(&encode_frame(&long_poll.with_max_bytes(9), 11, 1)).await;
     for number in 0..60 {
-        let topic = CreatableTopic::default().with_name(topic_name(&format!("late-{number}")));
+        let topic = CreatableTopic::default()
+            .with_replication_factor(1)
+            .with_name(topic_name(&format!("late-{number}")));
         let topic = topic.with_num_partitions(1);
         let create = CreateTopicsRequest::default().with_topics(vec![topic]);
         client.send(&encode_frame(&create, 7, 2)).await;

@@ -577,8 +577,9 @@ async fn duplicates_in_request_are_deduplicated_or_rejected() {
     assert!(found.partitions.iter().all(|partition| partition.error_code == error));
 
     // librdkafka treats a response with duplicate topics as malformed.
-    let [twice, once] =
-        ["twice", "once"].map(|topic| CreatableTopic::default().with_name(topic_name(topic)));
+    let [twice, once] = ["twice", "once"].map(|topic| {
+        CreatableTopic::default().with_replication_factor(1).with_name(topic_name(topic))
+    });
     let twice = twice.with_num_partitions(1);
     let topics = vec![twice.clone(), once.with_num_partitions(1), twice];
     let created = client.call(&CreateTopicsRequest::default().with_topics(topics), 7).await.topics;
@@ -600,7 +601,10 @@ async fn duplicates_in_request_are_deduplicated_or_rejected() {
 #[tokio::test]
 async fn error_message_is_null_on_success() {
     let mut client = Client::new(&in_memory_server());
-    let topic = CreatableTopic::default().with_name(topic_name("t")).with_num_partitions(1);
+    let topic = CreatableTopic::default()
+        .with_replication_factor(1)
+        .with_name(topic_name("t"))
+        .with_num_partitions(1);
     let request = CreateTopicsRequest::default().with_topics(vec![topic]);
     let created = client.call(&request, 7).await.topics.remove(0);
     assert_eq!((created.error_code, created.error_message), (0, None));

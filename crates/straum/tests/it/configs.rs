@@ -123,7 +123,8 @@ async fn topic_configs_mirrored_from_kafka_are_accepted_and_described() {
         );
         let described = describe_configs(&mut client, TOPIC, &topic).await;
         assert_eq!(described[config.0], (config.1.to_owned(), 1));
-        let count = described.len() - usize::from(config.0 == "diskless.enable");
+        let is_hidden = ["diskless.enable", "internal.segment.bytes"].contains(&config.0);
+        let count = described.len() - usize::from(is_hidden);
         assert_eq!(count, 37, "Kafka 4.4 describes 37 configs");
     }
 }
@@ -335,7 +336,7 @@ async fn broker_describes_configs_that_connectors_need() {
         assert_eq!(described[config].0, value, "{config}");
     }
     let invalid = [
-        ("1", "default.replication.factor", "3"),
+        ("1", "offsets.topic.replication.factor", "3"),
         ("2", "num.partitions", "3"),
         ("", "speed", "9"),
     ];

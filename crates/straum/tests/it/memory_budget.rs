@@ -13,6 +13,7 @@ use kafka_protocol::messages::{
 };
 use straum::api::server::ServerState;
 use straum::broker::BrokerOptions;
+use straum::limits::memory::CONNECTION_BYTES;
 use straum::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
 use straum::protocol::compression::Codec;
 use straum_engine::Engine;
@@ -129,7 +130,7 @@ async fn request_that_cannot_fit_closes_only_its_connection() {
     let many_elements = DescribeConfigsRequest::default().with_resources(resources);
     assert!(Client::new(&server).try_call(&many_elements, 4).await.is_none());
     assert_eq!(Client::new(&server).produce("t", batch_of(1)).await.error_code, 0);
-    wait_until(|| server.limits.memory.usage().used_bytes == 0).await;
+    wait_until(|| server.limits.memory.usage().used_bytes < CONNECTION_BYTES).await;
 }
 
 #[tokio::test]

@@ -170,7 +170,10 @@ async fn queued_requests_are_dropped_when_token_expires() {
     );
     let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
     client.send(&encode_frame(&long_poll.with_max_bytes(9), 11, 1)).await;
-    let topic = CreatableTopic::default().with_name(topic_name("late")).with_num_partitions(1);
+    let topic = CreatableTopic::default()
+        .with_replication_factor(1)
+        .with_name(topic_name("late"))
+        .with_num_partitions(1);
     client
         .send(&encode_frame(&CreateTopicsRequest::default().with_topics(vec![topic]), 7, 2))
         .await;

@@ -200,7 +200,9 @@ async fn topic_creation_is_durable_and_atomic_across_kills() {
             break;
         }
         for n in kill * TOPICS_PER_ROUND..(kill + 1) * TOPICS_PER_ROUND {
-            let topic = CreatableTopic::default().with_name(topic_name(&n.to_string()));
+            let topic = CreatableTopic::default()
+                .with_replication_factor(1)
+                .with_name(topic_name(&n.to_string()));
             let topic = topic.with_num_partitions(partitions(n).cast_signed());
             let request = CreateTopicsRequest::default().with_topics(vec![topic]);
             client.send(&encode_frame(&request, 7, 0)).await;

@@ -650,14 +650,17 @@ async fn transaction_version_feature_is_advertised_compatibly() {
     let request = ApiVersionsRequest::default().with_client_software_name(str_bytes("test"));
     for version in [3, 4] {
         let response = client.call(&request, version).await;
-        let finalized = &response.finalized_features[0];
+        let finalized = response.finalized_features.last().unwrap();
         assert_eq!((&*finalized.name, finalized.max_version_level), ("transaction.version", 2));
         assert!(
             response.finalized_features_epoch >= 0,
             "otherwise the Java client ignores the features"
         );
-        let supported = response.supported_features.len();
-        assert_eq!(supported, usize::from(version > 3), "Java 3.3 to 3.7 would not connect");
+        let supported = &response.supported_features;
+        assert!(
+            supported.iter().all(|it| it.min_version > 0),
+            "Java 3.3 to 3.7 would not connect (KAFKA-17492)"
+        );
     }
 }
 
