@@ -7,7 +7,7 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use straum::auth::oauth::{self, OauthValidator};
+use straum::auth::oauth::{self, ExpectedClaims, OauthValidator};
 use straum::auth::plain;
 use straum::auth::scram::ClientFirstMessage;
 use straum::metadata::credentials::{ScramCredential, ScramMechanism};
@@ -16,7 +16,11 @@ use straum::metadata::credentials::{ScramCredential, ScramMechanism};
 const JWKS: &[u8] = br#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}"#;
 
 static OAUTH: LazyLock<OauthValidator> = LazyLock::new(|| {
-    let oauth = OauthValidator::new("idp".into(), "kafka".into());
+    let oauth = OauthValidator::new(ExpectedClaims {
+        issuer: Some("idp".into()),
+        audiences: vec!["kafka".into()],
+        subject_claim: "sub".into(),
+    });
     oauth.set_keys(JWKS).expect("the JWKS is valid");
     oauth
 });

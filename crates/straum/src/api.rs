@@ -290,7 +290,8 @@ async fn start_request(
     let (key, version, api) = (header.key, header.version, find_api(header.key));
     if !session.allows_api(key) {
         let reason = if session.must_be_broker {
-            "without a client certificate: set ssl.keystore.location on the client"
+            "without a client certificate: set ssl.keystore.location on the client. A client also \
+             sends none if --tls-client-ca lacks its issuer, or if its key is DSA, Ed448 or RSA-PSS"
         } else {
             "before SASL authentication: set security.protocol to SASL_SSL or SASL_PLAINTEXT on the client"
         };

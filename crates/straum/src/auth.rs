@@ -5,6 +5,7 @@ pub mod oauth;
 pub mod plain;
 pub mod sasl;
 pub mod scram;
+mod signing_keys;
 pub mod unauthenticated;
 
 use crate::auth::oauth::OauthValidator;

@@ -44,8 +44,9 @@ use crate::metadata::configs::ConfigMap;
 use crate::metadata::image::{MetadataImage, SUPPORTED_CLUSTER_VERSION};
 use crate::metadata::nodes::{BrokerAddress, Node};
 use crate::metadata::registers::{
-    ACLS_ENFORCED, CLUSTER_ID, CLUSTER_NAME, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
-    STATIC_BROKER_CONFIGS, TOPIC_PREFIX, UnreadableRegister, set_register, to_json,
+    ACLS_ENFORCED, ALLOW_IF_NO_ACL_FOUND, CLUSTER_ID, CLUSTER_NAME, CLUSTER_VERSION,
+    FAKE_CREDENTIAL_SECRET, STATIC_BROKER_CONFIGS, TOPIC_PREFIX, UnreadableRegister, set_register,
+    to_json,
 };
 use crate::metadata::shards::{Shard, ShardOwner};
 use crate::metadata::topics::Topic;
@@ -184,6 +185,10 @@ pub struct BrokerOptions {
     pub super_users: HashSet<String>,
     /// Whether to enforce ACLs cluster-wide and permanently, before serving any request.
     pub enforce_acls: bool,
+    /// With `enforce_acls`, the cluster's new value of `allow.everyone.if.no.acl.found`.
+    pub allow_if_no_acl_found: bool,
+    /// The node id; `None` for the default.
+    pub node_id: Option<i32>,
     /// The memory budget.
     pub memory: MemoryShares,
 }
@@ -282,6 +287,7 @@ impl Broker {
         options: BrokerOptions,
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
+        let address = BrokerAddress { id: options.node_id, ..address };
         let membership = Membership::new(address, options.process.clone(), journal.engine(), now);
         Self::new(
             JournalBackend::Cluster(Box::new(ClusterState::new(journal, membership))),
@@ -392,7 +398,12 @@ impl Broker {
 
     /// Returns the broker id that clients see. It is stable across restarts.
     pub fn node_id(&self) -> i32 {
-        self.membership().map_or(Node::STANDALONE_ID, Membership::node_id)
+        let standalone_id = self.options.node_id.unwrap_or(Node::STANDALONE_ID);
+        self.membership().map_or(standalone_id, Membership::node_id)
+    }
+
+    fn standalone_node(&self, client: &Client) -> Node {
+        Node { id: self.node_id(), ..client.broker.clone() }
     }
 
     /// Returns the live brokers, this one first, with the addresses advertised for the client's
@@ -400,7 +411,7 @@ impl Broker {
     pub fn live_nodes(&self, client: &Client) -> Vec<Node> {
         match self.membership() {
             Some(membership) => membership.live_nodes(self.now, client.listener),
-            None => vec![client.broker.clone()],
+            None => vec![self.standalone_node(client)],
         }
     }
 
@@ -423,7 +434,7 @@ impl Broker {
 
     /// Returns the broker that coordinates a shard, or `None` if the shard has no live owner.
     pub fn coordinator_node(&self, client: &Client, shard: Shard) -> Option<Node> {
-        let Some(membership) = self.membership() else { return Some(client.broker.clone()) };
+        let Some(membership) = self.membership() else { return Some(self.standalone_node(client)) };
         membership.node(self.image.shard_owner(shard).broker?, self.now, client.listener)
     }
 
@@ -558,8 +569,10 @@ impl Broker {
             batch.require_version(STATIC_BROKER_CONFIGS, 0);
             batch.push(&set_register(STATIC_BROKER_CONFIGS, configs.as_bytes()));
         }
-        if self.options.enforce_acls && !self.image.acls().are_enforced() {
-            batch.push(&set_register(ACLS_ENFORCED, b""));
+        let mode = if self.options.allow_if_no_acl_found { ALLOW_IF_NO_ACL_FOUND } else { b"" };
+        let stored_mode = self.engine().register(ACLS_ENFORCED).map(|(_, value)| value);
+        if self.options.enforce_acls && stored_mode != Some(mode) {
+            batch.push(&set_register(ACLS_ENFORCED, mode));
         }
         (!batch.is_empty()).then_some(batch)
     }

@@ -1,6 +1,7 @@
 //! The command line of the `straum` binary. Each subcommand has a module.
 
 mod allocator;
+mod client_auth;
 mod config_options;
 mod doctor;
 mod error;

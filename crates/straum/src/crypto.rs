@@ -1,81 +1,61 @@
-//! What all TLS shares: the cryptography provider, and the verification of servers.
+//! What all TLS shares: the cryptography provider, and the verification of peers.
 
+pub(crate) mod p521;
 pub(crate) mod truststore;
+pub(crate) mod verifiers;
 
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, Error, InconsistentKeys};
+
+fn ring_provider() -> CryptoProvider {
+    #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
+    rustls::crypto::ring::default_provider()
+}
 
 /// Returns the crypto provider for TLS.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
-    let provider = rustls::crypto::ring::default_provider();
-    Arc::new(provider)
+    Arc::new(CryptoProvider {
+        signature_verification_algorithms: p521::all_algorithms(),
+        ..ring_provider()
+    })
 }
 
-/// A verifier that ignores the server's name.
-#[derive(Debug)]
-pub(crate) struct AnyNameVerifier {
-    roots: Option<RootCertStore>,
-    algorithms: WebPkiSupportedAlgorithms,
+/// Returns the public key of a certificate. Unlike rustls, this also reads X.509 version 1 and
+/// ignores extensions: whether to trust the certificate is a separate question.
+fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
+    let parsed = webpki::anchor_from_trusted_cert(certificate);
+    Ok(webpki::spki_for_anchor(&parsed.map_err(|_| CertificateError::BadEncoding)?))
 }
 
-impl AnyNameVerifier {
-    /// Accepts the certificates that `roots` have issued, or without `roots` all certificates.
-    pub(crate) fn new(roots: Option<RootCertStore>) -> Arc<Self> {
-        Arc::new(Self { roots, algorithms: provider().signature_verification_algorithms })
-    }
+/// The reason why this process cannot authenticate with a certificate and a key.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// No provider can sign with the key.
+    #[error(
+        "the key is not supported. If it is an EC key from keytool, add its public part with \
+         `openssl ec -in FILE -out NEW.key`. Otherwise reissue the certificate for an RSA key of \
+         2048, 3072 or 4096 bits (not RSA-PSS), an EC key on P-256, P-384 or P-521, or Ed25519"
+    )]
+    UnsupportedKey,
+    /// The first certificate is malformed, or belongs to another key.
+    #[error("the key does not belong to the first certificate in the file ({0})")]
+    Mismatch(#[from] Error),
 }
 
-impl ServerCertVerifier for AnyNameVerifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        if let Some(roots) = &self.roots {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            let algorithms = self.algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                roots,
-                intermediates,
-                now,
-                algorithms,
-            )?;
-        }
-        Ok(ServerCertVerified::assertion())
+/// Pairs a certificate chain with its private key.
+pub(crate) fn identity(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<SingleCertAndKey>, IdentityError> {
+    let on_p521 = p521::load_private_key(&key);
+    let key = ring_provider().key_provider.load_private_key(key).ok().or(on_p521);
+    let pair = CertifiedKey::new(chain, key.ok_or(IdentityError::UnsupportedKey)?);
+    if pair.key.public_key() != Some(public_key(pair.end_entity_cert()?)?) {
+        return Err(Error::from(InconsistentKeys::KeyMismatch).into());
     }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    Ok(Arc::new(pair.into()))
 }

@@ -5,4 +5,5 @@ mod certificates;
 pub mod connection;
 pub(crate) mod frame_reader;
 pub mod listener;
+pub mod principal_mapping;
 pub mod tls;

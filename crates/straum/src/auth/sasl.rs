@@ -200,6 +200,10 @@ impl SaslSession {
         !matches!(self.state, SaslState::Idle | SaslState::Failed)
     }
 
+    pub(crate) fn expects_oauth_token(&self) -> bool {
+        matches!(self.state, SaslState::MechanismSelected(Mechanism::OauthBearer))
+    }
+
     pub(crate) fn expects_raw_token(&self) -> bool {
         self.uses_raw_tokens && self.is_in_progress()
     }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use straum_engine::files::is_out_of_space;
 use straum_engine::{OpenError, Rejection};
 
+use super::client_auth::ClientAuthError;
 use super::jwks::JwksError;
 use super::settings::ListenAddress;
 use super::users::UsersFileError;
@@ -49,6 +50,8 @@ pub(super) enum ServeError {
          with SSL:// or SASL_SSL://"
     )]
     UnusedCertificate,
+    #[error(transparent)]
+    ClientAuth(#[from] ClientAuthError),
     #[error(
         "a clustered broker cannot advertise the wildcard address {0}: add --advertise HOST:PORT \
          for each --listen"
@@ -123,6 +126,7 @@ impl ServeError {
             | Self::Tls(_)
             | Self::MissingCertificate { .. }
             | Self::UnusedCertificate
+            | Self::ClientAuth(_)
             | Self::WildcardAdvertised(_)
             | Self::DuplicateAddress(_)
             | Self::UsersFile { .. }

@@ -13,12 +13,13 @@ use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use tracing::field::display;
 
+use super::client_auth;
 use super::error::ServeError;
 use super::settings::{ListenAddress, Settings};
 use crate::metadata::security_protocol::SecurityProtocol;
 use crate::metrics::Metrics;
 use crate::net::listener::{ListenerConfig, is_loopback};
-use crate::net::tls::TlsAcceptor;
+use crate::net::tls::{ClientAuth, TlsAcceptor};
 
 /// The length of the kernel's queue of connections that have not been accepted yet.
 const BACKLOG: u32 = 1_024;
@@ -53,11 +54,21 @@ pub(super) async fn bind_all(
         let (sockets, port) = bind_host(&resolved, address.port).map_err(failed)?;
         let address = ListenAddress { port, ..address.clone() };
         let advertised = settings.advertised_address(index, &address);
-        let listener = ListenerConfig { index, protocol, tls, advertised };
+        let principal_mapping = settings.ssl_principal_mapping_rules.clone().unwrap_or_default();
+        let client_auth = ClientAuth::None;
+        let listener =
+            ListenerConfig { index, protocol, tls, client_auth, principal_mapping, advertised };
         listeners.push(BoundListener { listener, address, sockets });
     }
     if tls.is_some() && listeners.iter().all(|bound| bound.listener.tls.is_none()) {
         return Err(ServeError::UnusedCertificate);
+    }
+    let ids = listeners.iter().zip(&settings.listen);
+    let ids: Vec<_> = ids.map(|(bound, given)| (bound.listener.protocol, given.port)).collect();
+    let has_truststore = settings.tls_client_ca.is_some();
+    let resolved = client_auth::resolve(&settings.ssl_client_auth, has_truststore, &ids)?;
+    for (bound, client_auth) in listeners.iter_mut().zip(resolved) {
+        bound.listener.client_auth = client_auth;
     }
     Ok(listeners)
 }

@@ -21,7 +21,7 @@ use super::listeners::{self, BoundListener};
 use super::settings::Settings;
 use super::{allocator, jwks, logging, users};
 use crate::api::server::ServerState;
-use crate::auth::oauth::OauthValidator;
+use crate::auth::oauth::{ExpectedClaims, OauthValidator};
 use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use crate::broker::{Broker, BrokerOptions, FatalError};
 use crate::cleaner::{compaction, producers, retention};
@@ -120,8 +120,12 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
     let mut server = ServerState::new(broker, metrics, max_connections);
     server.large_requests = Some(large_requests.handle().clone());
-    if let (Some(issuer), Some(audience)) = (&settings.oauth_issuer, &settings.oauth_audience) {
-        server.auth.oauth = Some(OauthValidator::new(issuer.clone(), audience.clone()));
+    if settings.oauth_keys.is_some() {
+        server.auth.oauth = Some(OauthValidator::new(ExpectedClaims {
+            issuer: settings.oauth_issuer.clone(),
+            audiences: settings.oauth_audience.clone(),
+            subject_claim: settings.sasl_oauthbearer_sub_claim_name.clone(),
+        }));
     }
     let result = runtime.block_on(serve(settings, listeners, Arc::new(server), stopped));
     // The remaining tasks serve clients that are not reading their responses. Let their threads die
@@ -339,6 +343,7 @@ fn advertised_address(
     Ok(BrokerAddress {
         host,
         port,
+        id: None,
         rack: settings.rack.clone(),
         additional_listeners: endpoints.collect(),
         protocols,
@@ -359,6 +364,8 @@ fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOpt
         configs: settings.broker_configs.0.clone(),
         super_users: settings.super_users(),
         enforce_acls: settings.acls,
+        allow_if_no_acl_found: settings.allow_everyone_if_no_acl_found,
+        node_id: settings.node_id,
         memory: settings.memory(),
     }
 }
@@ -425,7 +432,8 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
         info!(cluster_name, %cluster_id, node_id, "recovered an existing single-broker cluster");
     }
     if image.acls().are_enforced() {
-        info!("ACLs are enforced");
+        let allow_everyone_if_no_acl_found = image.acls().allows_if_no_acl_found();
+        info!(allow_everyone_if_no_acl_found, "ACLs are enforced");
     } else {
         info!("ACLs are not enforced; use --acls to enable authorization");
     }

@@ -11,21 +11,29 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
 
+use super::client_auth::ClientAuthSetting;
 use super::config_options::ConfigOptions;
 use crate::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
 use crate::metadata::cluster_name;
 use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
+use crate::net::principal_mapping::PrincipalMapping;
 use crate::net::tls::TlsFilePaths;
 use crate::storage::cluster_storage::{StorageUrls, UrlError, is_memory_url};
 
 const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 
+/// The settings whose single value may contain commas, as a URL with several hosts does.
+const SETTINGS_WITH_COMMAS: [&str; 3] = ["store", "journal", "ssl-principal-mapping-rules"];
+
 const DEFAULT_LINGER_MS: u64 = 100;
 
 /// Pairs of settings of which the first has no effect without the second.
-const DEPENDENCIES: [(&str, &str); 10] = [
+const DEPENDENCIES: [(&str, &str); 13] = [
     ("oauth_issuer", "oauth_keys"),
     ("oauth_audience", "oauth_keys"),
+    ("sasl_oauthbearer_sub_claim_name", "oauth_keys"),
+    ("ssl_principal_mapping_rules", "tls_client_ca"),
+    ("allow_everyone_if_no_acl_found", "acls"),
     ("tls_certificate", "tls_key"),
     ("tls_key", "tls_certificate"),
     ("tls_client_ca", "tls_certificate"),
@@ -56,7 +64,7 @@ Exit codes:
   0  Shut down cleanly after SIGTERM or SIGINT
   1  An address cannot be bound, object storage is unreachable, the disk is full, or a system
      call failed. PostgreSQL is waited for
-  2  A setting is unknown or invalid, or an older broker advertises the same address
+  2  A setting is unknown or invalid, or an older broker has the same address or node id
   3  The storage is locked, corrupt or forked, does not hold the expected cluster, has an
      unsupported format version, rejects the broker, or is not safe to use. To inspect and repair
      corrupt storage, see `straum storage --help`
@@ -166,11 +174,23 @@ pub struct Settings {
     ///
     /// Set this if clients cannot reach the --listen address, for example behind NAT or a
     /// container's port mapping. The first --advertise applies to the first --listen, and so on. By
-    /// default, a standalone broker advertises the local address of each connection, and a
-    /// clustered broker advertises its --listen address. No two brokers may advertise the same
+    /// default, a broker advertises its --listen address. For 0.0.0.0, a standalone broker
+    /// advertises the local address of each connection. No two brokers may advertise the same
     /// address.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_advertised, help_heading = "Network")]
     advertise: Vec<(String, u16)>,
+
+    /// Id by which clients know this broker (Kafka's `node.id`). No two live brokers may share one.
+    ///
+    /// Defaults to 1 for a standalone broker, and to a hash of the advertised address for a
+    /// clustered broker. It is not stored, and may change at a restart.
+    #[arg(
+        long,
+        value_name = "ID",
+        value_parser = clap::value_parser!(i32).range(0..),
+        help_heading = "Network"
+    )]
+    pub(super) node_id: Option<i32>,
 
     /// Rack or availability zone of a clustered broker (Kafka's `broker.rack`).
     ///
@@ -201,9 +221,28 @@ pub struct Settings {
     #[arg(long, value_name = "FILE", help_heading = "Security")]
     tls_key: Option<PathBuf>,
 
-    /// Require TLS clients to present a certificate signed by a CA in this PEM file (mTLS).
+    /// PEM truststore for client certificates (mTLS): CAs, and certificates of individual clients.
+    ///
+    /// SSL listeners then require a certificate, and SASL_SSL listeners do not ask for one. To
+    /// change that, use --ssl-client-auth.
     #[arg(long, value_name = "FILE", help_heading = "Security")]
-    tls_client_ca: Option<PathBuf>,
+    pub(super) tls_client_ca: Option<PathBuf>,
+
+    /// Whether client certificates are `required`, `requested` or `none` (Kafka's
+    /// `ssl.client.auth`). Can be repeated.
+    ///
+    /// LISTENER is SSL (the default), SASL_SSL, or the port of one --listen address, which takes
+    /// precedence. For example, `SASL_SSL=required` demands a certificate in addition to SASL.
+    #[arg(long, value_name = "[LISTENER=]VALUE", help_heading = "Security")]
+    pub(super) ssl_client_auth: Vec<ClientAuthSetting>,
+
+    /// Rules that derive the user name from a client certificate's subject (Kafka's
+    /// `ssl.principal.mapping.rules`).
+    ///
+    /// For example, `RULE:^CN=([^,]*),.*$/$1/L,DEFAULT`. The first rule that matches applies, and a
+    /// client that matches none is rejected. The default is DEFAULT: the whole subject.
+    #[arg(long, value_name = "RULES", help_heading = "Security")]
+    pub(super) ssl_principal_mapping_rules: Option<PrincipalMapping>,
 
     /// File of initial users for SASL authentication, with one `name:password` per line.
     ///
@@ -218,18 +257,27 @@ pub struct Settings {
         long,
         value_name = "FILE|URL",
         value_parser = parse_jwks_location,
-        requires_all = ["oauth_issuer", "oauth_audience"],
         help_heading = "Security"
     )]
     pub(super) oauth_keys: Option<String>,
 
-    /// Required `iss` claim of OAUTHBEARER tokens.
+    /// Required `iss` claim of OAUTHBEARER tokens (Kafka's `sasl.oauthbearer.expected.issuer`).
+    ///
+    /// Without this option, the claim is not checked.
     #[arg(long, value_name = "NAME", help_heading = "Security")]
     pub(super) oauth_issuer: Option<String>,
 
-    /// Required `aud` claim of OAUTHBEARER tokens.
+    /// Accepted `aud` claim of OAUTHBEARER tokens (Kafka's `sasl.oauthbearer.expected.audience`).
+    /// Can be repeated.
+    ///
+    /// Without this option, only tokens without an `aud` claim are accepted.
     #[arg(long, value_name = "NAME", help_heading = "Security")]
-    pub(super) oauth_audience: Option<String>,
+    pub(super) oauth_audience: Vec<String>,
+
+    /// Claim of OAUTHBEARER tokens that holds the user name (Kafka's
+    /// `sasl.oauthbearer.sub.claim.name`).
+    #[arg(long, value_name = "NAME", default_value = "sub", help_heading = "Security")]
+    pub(super) sasl_oauthbearer_sub_claim_name: String,
 
     /// User who bypasses ACLs on this broker (Kafka's `super.users`). Can be repeated.
     #[arg(long, value_name = "NAME", help_heading = "Security")]
@@ -241,6 +289,22 @@ pub struct Settings {
     /// restore open access later, allow all operations for `User:*`.
     #[arg(long, help_heading = "Security")]
     pub(super) acls: bool,
+
+    /// With --acls, allow access to resources that have no ACL at all (Kafka's
+    /// `allow.everyone.if.no.acl.found`).
+    ///
+    /// This applies cluster-wide: the broker that was last started with --acls decides. Until the
+    /// cluster resource has an ACL, every client can also change ACLs and users.
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        default_value_t = false,
+        default_missing_value = "true",
+        help_heading = "Security"
+    )]
+    pub(super) allow_everyone_if_no_acl_found: bool,
 
     /// HTTP address of the web console, /metrics, /livez and /readyz.
     ///
@@ -317,7 +381,9 @@ impl Settings {
         index: usize,
         bound: &ListenAddress,
     ) -> Option<(String, u16)> {
-        let default = || self.store.is_some().then(|| (bound.host.clone(), bound.port));
+        let is_wildcard = bound.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        let default =
+            || (self.store.is_some() || !is_wildcard).then(|| (bound.host.clone(), bound.port));
         self.advertise.get(index).cloned().or_else(default)
     }
 
@@ -538,7 +604,7 @@ fn is_kubernetes_service_variable(name: &str) -> bool {
 fn read_environment(environment: impl IntoIterator<Item = (String, String)>) -> SettingValues {
     let setting = |(name, value): (String, String)| {
         let name = name.strip_prefix(ENVIRONMENT_PREFIX)?.to_lowercase().replace('_', "-");
-        let is_list = !["store", "journal"].contains(&&*name); // A URL may have several hosts.
+        let is_list = !SETTINGS_WITH_COMMAS.contains(&&*name);
         let values = value.split(|character| is_list && character == ',');
         let values = values.map(|value| value.trim().to_owned()).collect();
         (!is_kubernetes_service_variable(&name)).then_some((name, values))
@@ -615,9 +681,11 @@ mod tests {
     #[test]
     fn required_settings_may_come_from_different_sources() {
         let environment =
-            [("STRAUM_SERVER_OAUTH_ISSUER", "i"), ("STRAUM_SERVER_OAUTH_AUDIENCE", "a")];
-        assert!(parse(&["--oauth-keys=keys.json"], &environment).is_ok());
-        assert_rejected(&["--oauth-keys=keys.json"], &[], "--oauth-issuer");
+            [("STRAUM_SERVER_SSL_PRINCIPAL_MAPPING_RULES", "RULE:(.),.*/$1/,DEFAULT")];
+        let files = ["--tls-certificate=a", "--tls-key=b", "--tls-client-ca=c"];
+        let rules = parse(&files, &environment).unwrap().ssl_principal_mapping_rules.unwrap();
+        assert_eq!(rules.user_name("a,b").unwrap(), "a");
+        assert_rejected(&[], &environment, "without --tls-client-ca");
     }
 
     #[test]
@@ -744,7 +812,10 @@ mod tests {
             let advertised = |index| settings.advertised_address(index, &settings.listen[index]);
             [0, 1].map(|index| advertised(index).map(|(_, port)| port))
         };
-        assert_eq!(advertised_ports("--data-dir=d"), [Some(3), None]);
+        assert_eq!(advertised_ports("--data-dir=d"), [Some(3), Some(2)]);
+        let standalone = parse(&["--listen=b:1", "--listen=0.0.0.0:2"], &[]).unwrap();
+        let advertised = |index| standalone.advertised_address(index, &standalone.listen[index]);
+        assert_eq!([0, 1].map(advertised), [Some(("b".into(), 1)), None]);
         assert_eq!(advertised_ports("--store=file:///d"), [Some(3), Some(2)]);
         let too_many = [&listeners[..], &["--advertise=b:4", "--advertise=c:5"]].concat();
         assert_rejected(&too_many, &[], "more --advertise");

@@ -7,9 +7,10 @@
 //! that is only cut off from its peers prevents that: its heartbeat names those that it has lost
 //! contact with.
 //!
-//! A broker that finds its own address registered assumes that it has been restarted, and takes
-//! over at once. If the other broker is in fact alive, that one's next heartbeat names the newer
-//! broker as a duplicate, which then exits. A dead broker's delayed heartbeat cannot do that.
+//! A broker that finds its own address or node id registered assumes that it has been restarted,
+//! and takes over at once. If the other broker is in fact alive, that one's next heartbeat names
+//! the newer broker as a duplicate, which then exits. A dead broker's delayed heartbeat cannot do
+//! that.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::iter;
@@ -72,7 +73,8 @@ struct Registration {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "this broker ({this_broker}) and an older broker ({other_broker}) advertise {conflict}; give \
-     each broker its own --advertise address. A load balancer can only be a bootstrap address"
+     each broker its own --advertise address and --node-id. A load balancer can only be a \
+     bootstrap address"
 )]
 pub struct DuplicateAddress {
     this_broker: String,
@@ -224,7 +226,7 @@ impl Membership {
                     this_broker,
                     other_broker,
                     conflict,
-                    "a newer broker advertises a conflicting address and will exit; give each broker its own --advertise address"
+                    "a newer broker advertises a conflicting address or node id and will exit; give each broker its own --advertise address and --node-id"
                 );
             }
         }
@@ -415,9 +417,11 @@ impl Membership {
     }
 
     /// Returns whether a registration belongs to this broker before a restart: it has the same
-    /// address, and no heartbeat since.
+    /// node id or address, and no heartbeat since.
     fn is_previous_incarnation(&self, (address, last_heartbeat_ms): &(BrokerAddress, u64)) -> bool {
-        address.node_id() == self.node_id()
+        let own = &self.own_address;
+        (address.node_id() == own.node_id()
+            || (&address.host, address.port) == (&own.host, own.port))
             && self.first_heartbeat_ms.is_none_or(|first_ms| *last_heartbeat_ms <= first_ms)
     }
 
@@ -529,7 +533,14 @@ mod tests {
 
     fn address_with_port(port: u16) -> BrokerAddress {
         let (host, additional_listeners) = ("here".to_owned(), Vec::new());
-        BrokerAddress { host, port, rack: None, additional_listeners, protocols: Vec::new() }
+        BrokerAddress {
+            host,
+            port,
+            id: None,
+            rack: None,
+            additional_listeners,
+            protocols: Vec::new(),
+        }
     }
 
     fn join(port: u16, engine: &Engine, now: Now) -> Membership {

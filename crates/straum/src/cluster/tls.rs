@@ -11,7 +11,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::cluster::handshake::ChannelBinding;
-use crate::crypto::{AnyNameVerifier, provider};
+use crate::crypto::provider;
+use crate::crypto::verifiers::ServerVerifier;
 
 /// The exporter label for channel binding (RFC 9266).
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
@@ -31,7 +32,7 @@ pub fn channel_binding<T>(connection: &ConnectionCommon<T>) -> ChannelBinding {
 pub(super) async fn connect(stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let config = ClientConfig::builder_with_provider(provider());
     let config = config.with_protocol_versions(&[&version::TLS13]).map_err(io::Error::other)?;
-    let config = config.dangerous().with_custom_certificate_verifier(AnyNameVerifier::new(None));
+    let config = config.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier::Any));
     let connector = TlsConnector::from(Arc::new(config.with_no_client_auth()));
     let unnamed = ServerName::from(Ipv4Addr::UNSPECIFIED); // An IP address sends no SNI.
     connector.connect(unnamed, stream).await

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::metadata::clients::Client;
 use crate::net::listener::{self, ListenerConfig, is_loopback};
+use crate::net::tls::ClientAuth;
 
 /// A client listener and the socket addresses it is bound to.
 #[derive(Clone, Debug)]
@@ -34,9 +35,7 @@ impl ListenerInfo {
 
     /// Returns whether the listener requires neither SASL nor a client certificate.
     fn allows_anonymous(&self) -> bool {
-        let requires_client_certificate =
-            self.listener.tls.as_ref().is_some_and(|tls| tls.requires_client_certificate());
-        !self.listener.protocol.has_sasl() && !requires_client_certificate
+        !self.listener.protocol.has_sasl() && self.listener.client_auth != ClientAuth::Required
     }
 
     /// Returns the listener's advertised host, if any, and its configured host.

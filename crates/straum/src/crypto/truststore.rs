@@ -1,10 +1,14 @@
-//! The CA certificates that this process trusts when it acts as a TLS client.
+//! The certificates that this process trusts.
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::{env, io};
 
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, DistinguishedName, RootCertStore};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 /// The locations of the system's CA bundle on Debian, on Fedora, and on macOS and Alpine.
 const SYSTEM_BUNDLES: [&str; 3] =
@@ -38,5 +42,67 @@ pub(crate) fn read_certificates(
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Err(pem::Error::Io(source)) => Err(TruststoreError::Io { path: path.to_owned(), source }),
         _ => Err(TruststoreError::NotPem(path.to_owned())),
+    }
+}
+
+/// Trusted certificates: CAs, and the certificates of individual peers.
+#[derive(Debug)]
+pub(crate) struct Truststore {
+    certificates: Vec<CertificateDer<'static>>,
+    /// The CAs among them. rustls would let any trusted certificate issue others, so a pinned
+    /// client could issue itself one for an administrator.
+    pub(super) issuers: Arc<RootCertStore>,
+}
+
+fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    Some(X509Certificate::from_der(certificate).ok()?.1)
+}
+
+/// Version 1 has no extensions. As in OpenSSL, such a certificate is a CA if it is self-issued.
+fn is_ca(certificate: &CertificateDer<'_>) -> bool {
+    parse(certificate).is_some_and(|it| {
+        it.is_ca() || it.version() == X509Version::V1 && it.subject() == it.issuer()
+    })
+}
+
+impl Truststore {
+    /// Ignores malformed certificates, which a system's CA bundle may contain.
+    pub(crate) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
+        let mut issuers = RootCertStore::empty();
+        issuers.add_parsable_certificates(certificates.iter().filter(|it| is_ca(it)).cloned());
+        Self { certificates, issuers: issuers.into() }
+    }
+
+    /// Returns whether this very certificate is trusted.
+    ///
+    /// # Errors
+    /// Fails if it is, but not at this time.
+    pub(super) fn is_pinned(
+        &self,
+        certificate: &CertificateDer<'_>,
+        now: UnixTime,
+    ) -> Result<bool, CertificateError> {
+        if !self.certificates.contains(certificate) {
+            return Ok(false);
+        }
+        let parsed = parse(certificate).ok_or(CertificateError::BadEncoding)?;
+        match now.as_secs().cast_signed() {
+            now_s if now_s < parsed.validity().not_before.timestamp() => {
+                Err(CertificateError::NotValidYet)
+            }
+            now_s if now_s > parsed.validity().not_after.timestamp() => {
+                Err(CertificateError::Expired)
+            }
+            _ => Ok(true),
+        }
+    }
+
+    /// Returns the names that the issuer of a trusted certificate can have.
+    pub(super) fn issuer_names(&self) -> Vec<DistinguishedName> {
+        let pinned =
+            self.certificates.iter().filter_map(parse).map(|it| it.issuer().as_raw().to_vec());
+        let cas = self.issuers.subjects().into_iter().map(|name| name.as_ref().to_vec());
+        let names: BTreeSet<_> = cas.chain(pinned).collect();
+        names.into_iter().map(DistinguishedName::from).collect()
     }
 }

@@ -1,5 +1,6 @@
 //! The authorizer. It follows Kafka's `StandardAuthorizer`: a matching DENY binding wins, then a
-//! matching ALLOW binding, and otherwise access is denied. Super users are always allowed.
+//! matching ALLOW binding, and otherwise access is denied, unless the resource has no binding at
+//! all and `allow.everyone.if.no.acl.found` is set. Super users are always allowed.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::metadata::acl_binding::{
     PatternType, Permission, ResourceType, WILDCARD,
 };
 use crate::metadata::clients::{ANONYMOUS, ClientIdentity};
-use crate::metadata::registers::{ACL_PREFIX, to_json};
+use crate::metadata::registers::{ACL_PREFIX, ALLOW_IF_NO_ACL_FOUND, to_json};
 
 /// A named resource to authorize.
 #[derive(Clone, Copy, Debug)]
@@ -141,6 +142,7 @@ pub fn register_name(binding: &AclBinding) -> String {
 #[derive(Clone, Debug)]
 pub struct Acls {
     are_enforced: bool,
+    allows_if_no_acl_found: bool,
     super_users: Arc<HashSet<String>>,
     /// Each binding with the version of its register.
     bindings: RedBlackTreeMapSync<AclBinding, RegisterVersion>,
@@ -153,6 +155,7 @@ impl Acls {
     pub(super) fn new(super_users: HashSet<String>) -> Self {
         Self {
             are_enforced: false,
+            allows_if_no_acl_found: false,
             super_users: Arc::new(super_users),
             bindings: RedBlackTreeMapSync::default(),
             by_type: BTreeMap::new(),
@@ -160,15 +163,18 @@ impl Acls {
     }
 
     /// Applies a change to a binding's register or to
-    /// [`ACLS_ENFORCED`](super::registers::ACLS_ENFORCED). The version is `None` if the register
-    /// was deleted.
+    /// [`ACLS_ENFORCED`](super::registers::ACLS_ENFORCED). `stored` is `None` if the register was
+    /// deleted.
     pub(super) fn apply_register_change(
         &mut self,
         register: &str,
-        version: Option<RegisterVersion>,
+        stored: Option<(RegisterVersion, &[u8])>,
     ) -> serde_json::Result<()> {
+        let version = stored.map(|(version, _)| version);
         let Some(json) = register.strip_prefix(ACL_PREFIX) else {
             self.are_enforced = version.is_some();
+            self.allows_if_no_acl_found =
+                stored.is_some_and(|(_, value)| value == ALLOW_IF_NO_ACL_FOUND);
             return Ok(());
         };
         let binding: AclBinding = serde_json::from_str(json)?;
@@ -190,6 +196,12 @@ impl Acls {
     /// Returns whether ACLs are enforced. If not, every operation is allowed.
     pub fn are_enforced(&self) -> bool {
         self.are_enforced
+    }
+
+    /// Returns whether everyone may use a resource that no binding applies to
+    /// (`allow.everyone.if.no.acl.found`).
+    pub fn allows_if_no_acl_found(&self) -> bool {
+        self.allows_if_no_acl_found
     }
 
     /// Returns whether permissions can depend on a client's host. Reads all bindings.
@@ -231,9 +243,10 @@ impl Acls {
         resource: Resource<'_>,
     ) -> bool {
         let (resource_type, name) = resource.type_and_name();
-        let Some(index) = self.by_type.get(&resource_type) else { return false };
-        let mut is_allowed = false;
-        for entry in index.matching_entries(name) {
+        let index = self.by_type.get(&resource_type);
+        let mut entries = index.into_iter().flat_map(|it| it.matching_entries(name)).peekable();
+        let mut is_allowed = self.allows_if_no_acl_found && entries.peek().is_none();
+        for entry in entries {
             match entry.permission_for(user, operation) {
                 Some(Permission::Deny) => return false,
                 Some(Permission::Allow) => is_allowed = true,
@@ -252,7 +265,12 @@ impl Acls {
         if !self.are_enforced || self.is_super_user(user) {
             return true;
         }
-        let Some(topics) = self.by_type.get(&ResourceType::Topic) else { return false };
+        let Some(topics) = self.by_type.get(&ResourceType::Topic) else {
+            return self.allows_if_no_acl_found;
+        };
+        if self.allows_if_no_acl_found && !topics.literal.contains_key(WILDCARD) {
+            return true;
+        }
         let has_entry = |entries: &EntriesByName, name: &str, permission| {
             entries.get(name).into_iter().flatten().any(|entry| {
                 let matches_operation = [operation, Operation::All].contains(&entry.operation);
@@ -311,7 +329,7 @@ mod tests {
             .map(|binding| register_name(&binding))
             .chain([ACLS_ENFORCED.into()])
         {
-            acls.apply_register_change(&name, Some(1)).unwrap();
+            acls.apply_register_change(&name, Some((1, b""))).unwrap();
         }
         acls
     }
@@ -363,7 +381,11 @@ mod tests {
                 let binding = random_binding(rng);
                 let is_new = rng.u8(..4) > 0;
                 let chosen = if is_new { binding } else { all.pop_first().unwrap_or(binding) };
-                acls.apply_register_change(&register_name(&chosen), is_new.then_some(1)).unwrap();
+                acls.apply_register_change(
+                    &register_name(&chosen),
+                    is_new.then_some((1, &b""[..])),
+                )
+                .unwrap();
                 if is_new {
                     all.insert(chosen);
                 }
@@ -382,6 +404,39 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn resource_without_any_binding_is_open_if_configured() {
+        let binding = |pattern, name: &str| AclBinding {
+            resources: ResourcePattern {
+                resource: ResourceType::Topic,
+                pattern,
+                name: name.into(),
+            },
+            entry: AccessControlEntry {
+                principal: "User:bob".into(),
+                host: WILDCARD.into(),
+                operation: Operation::Read,
+                permission: Deny,
+            },
+        };
+        let may_write = |bindings: &[AclBinding]| {
+            let mut acls = enforced_acls(bindings.iter().cloned());
+            acls.apply_register_change(ACLS_ENFORCED, Some((2, ALLOW_IF_NO_ACL_FOUND))).unwrap();
+            assert!(acls.is_authorized(ALICE, Operation::Read, Resource::Group("a")));
+            let on_topic =
+                |name| acls.is_authorized(ALICE, Operation::Write, Resource::Topic(name));
+            [
+                on_topic("a"),
+                on_topic("ab"),
+                acls.is_authorized_on_any_topic(ALICE, Operation::Write),
+            ]
+        };
+        assert_eq!(may_write(&[]), [true, true, true]);
+        assert_eq!(may_write(&[binding(Literal, "a")]), [false, true, true]);
+        assert_eq!(may_write(&[binding(Prefixed, "a")]), [false, false, true]);
+        assert_eq!(may_write(&[binding(Literal, "*")]), [false, false, false]);
     }
 
     #[test]

@@ -132,10 +132,7 @@ impl MetadataImage {
         } else if register == ACLS_ENFORCED || register.starts_with(ACL_PREFIX) {
             let image = Arc::make_mut(image);
             let count = image.acls.binding_count();
-            image
-                .acls
-                .apply_register_change(register, stored.map(|(version, _)| version))
-                .map_err(unreadable)?;
+            image.acls.apply_register_change(register, stored).map_err(unreadable)?;
             image.count_entries(register, count, image.acls.binding_count());
             image.topics_version += 1;
         } else if register == FAKE_CREDENTIAL_SECRET || register.starts_with(USER_PREFIX) {

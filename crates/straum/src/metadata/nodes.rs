@@ -19,6 +19,9 @@ pub struct BrokerAddress {
     pub host: String,
     /// The port.
     pub port: u16,
+    /// The node id, if it is configured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<i32>,
     /// The broker's rack or zone, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
@@ -33,12 +36,12 @@ pub struct BrokerAddress {
 
 impl BrokerAddress {
     /// Returns the node id of the broker at this address. It is stable across restarts, because
-    /// some clients cache ids for minutes. It is at least 2, so it never equals a standalone
-    /// broker's id.
+    /// some clients cache ids for minutes. Unless it is configured, it is at least 2, so it
+    /// never equals a standalone broker's default id.
     pub fn node_id(&self) -> i32 {
         let checksum = crc32c::crc32c(self.host.as_bytes());
         let checksum = crc32c::crc32c_append(checksum, &self.port.to_be_bytes());
-        (checksum >> 1).cast_signed().max(2)
+        self.id.unwrap_or((checksum >> 1).cast_signed().max(2))
     }
 
     /// Returns the protocol, host and port of each listener.
@@ -65,7 +68,7 @@ impl BrokerAddress {
         let id = self.node_id();
         (id == other.node_id()).then(|| {
             let [own, other] = [self, other].map(|it| format!("{}:{}", it.host, it.port));
-            format!("{own} and {other}, which hash to the same node id, {id}")
+            format!("{own} and {other} with the same node id, {id}")
         })
     }
 
@@ -131,7 +134,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// The node id of a standalone broker.
+    /// The instance id of a standalone broker, and its default node id.
     pub(crate) const STANDALONE_ID: i32 = 1;
 
     /// Creates the node of a standalone broker.
@@ -254,6 +257,7 @@ mod tests {
     #[test]
     fn listeners_are_matched_by_protocol_not_position() {
         let broker = |host: &str, protocols: &[SecurityProtocol]| BrokerAddress {
+            id: None,
             host: host.to_owned(),
             port: 1,
             rack: None,
@@ -279,6 +283,7 @@ mod tests {
     #[test]
     fn addresses_conflict_on_any_listener_or_by_node_id() {
         let broker = |host: &str, second_port| BrokerAddress {
+            id: None,
             host: host.to_owned(),
             port: 1,
             rack: None,

@@ -35,9 +35,12 @@ use crate::limits::memory::{
 /// The maximum request size, in bytes, as in Kafka (`socket.request.max.bytes`).
 const MAX_FRAME_BYTES: usize = 100 * 1024 * 1024;
 
-/// The maximum request size on an unauthenticated connection, in bytes. It fits all common tokens,
-/// and bounds the memory of clients that never authenticate.
+/// The maximum request size on an unauthenticated connection, in bytes. It bounds the memory of
+/// clients that never authenticate.
 const MAX_UNAUTHENTICATED_FRAME_BYTES: usize = 32 * 1024;
+
+/// The same for the request with an OAuth token, which may list thousands of groups.
+const MAX_OAUTH_FRAME_BYTES: usize = 128 * 1024;
 
 /// The size of the read that starts a request, in bytes. No memory is reserved for it yet, so while
 /// requests wait for memory, it is only large enough for a heartbeat.
@@ -321,6 +324,10 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
     ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
         let deadline = session.authentication_deadline().unwrap_or_else(Instant::now);
         let has_sent_message = session.slot.as_ref().is_none_or(|slot| slot.has_sent_message);
+        let max_bytes = match &session.sasl {
+            Some(sasl) if sasl.expects_oauth_token() => MAX_OAUTH_FRAME_BYTES,
+            _ => MAX_UNAUTHENTICATED_FRAME_BYTES,
+        };
         let read = async {
             while self.buffer.len() < 4 {
                 if self.input.read_buf(&mut self.buffer).await? == 0 {
@@ -328,8 +335,8 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 }
             }
             let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
-            if length > MAX_UNAUTHENTICATED_FRAME_BYTES {
-                return Err(frame_too_large_error(length, MAX_UNAUTHENTICATED_FRAME_BYTES).into());
+            if length > max_bytes {
+                return Err(frame_too_large_error(length, max_bytes).into());
             }
             let memory = self.reserve_frame(length).await?;
             let frame = self.read_body(length).await?;

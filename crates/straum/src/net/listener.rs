@@ -18,12 +18,14 @@ use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::auth::unauthenticated::UnauthenticatedSlot;
 use crate::cluster::tls::channel_binding;
+use crate::crypto::verifiers::explain_rejection;
 use crate::limits::connections::{Connection, ConnectionLease, ConnectionLimit};
 use crate::metadata::clients::{ANONYMOUS, Client};
 use crate::metadata::nodes::Node;
 use crate::metadata::security_protocol::SecurityProtocol;
 use crate::net::connection::{self, ConnectionError};
-use crate::net::tls::{TlsAcceptor, certificate_principal};
+use crate::net::principal_mapping::PrincipalMapping;
+use crate::net::tls::{ClientAuth, TlsAcceptor, client_subject};
 
 /// How long a connection beyond the limits has to authenticate as a broker.
 const BROKER_AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,6 +39,10 @@ pub struct ListenerConfig {
     pub protocol: SecurityProtocol,
     /// The TLS acceptor, if the protocol uses TLS.
     pub tls: Option<Arc<TlsAcceptor>>,
+    /// Whether TLS clients are asked for a certificate.
+    pub client_auth: ClientAuth,
+    /// Derives the principal from a client's certificate, unless the protocol uses SASL.
+    pub principal_mapping: PrincipalMapping,
     /// The advertised host and port; `None` to advertise the connection's local address.
     pub advertised: Option<(String, u16)>,
 }
@@ -189,9 +195,7 @@ async fn serve_connection(
     let result = match &listener.tls {
         None => connection::serve(server, stream.into_split(), session).await,
         // Boxed, so that plaintext connections do not pay for the size of the TLS future.
-        Some(tls) => {
-            Box::pin(serve_tls_connection(server, stream, session, (listener.protocol, tls))).await
-        }
+        Some(tls) => Box::pin(serve_tls_connection(server, stream, session, (listener, tls))).await,
     };
     // As in Kafka, a muted connection counts toward the limits even if its client has closed it.
     // Otherwise reconnecting would evade any quota.
@@ -206,14 +210,14 @@ async fn serve_tls_connection(
     server: &Arc<ServerState>,
     stream: TcpStream,
     session: Session,
-    (protocol, tls): (SecurityProtocol, &TlsAcceptor),
+    (listener, tls): (&ListenerConfig, &TlsAcceptor),
 ) -> Result<(), ConnectionError> {
     let deadline = session.authentication_deadline().unwrap_or_else(Instant::now);
     let handshake =
         with_handshake_timeout(server, deadline, false, tls.read_client_hello(stream)).await?;
-    let stream =
-        with_handshake_timeout(server, deadline, true, tls.complete_handshake(handshake)).await?;
-    let mut session = tls_session(session, &stream, protocol, tls.requires_client_certificate());
+    let stream = tls.complete_handshake(handshake, listener.client_auth);
+    let stream = with_handshake_timeout(server, deadline, true, stream).await?;
+    let mut session = tls_session(session, &stream, listener)?;
     session.record_message_received();
     connection::serve(server, split(stream), session).await
 }
@@ -238,7 +242,14 @@ async fn with_handshake_timeout<T>(
 fn handshake_error(error: io::Error) -> ConnectionError {
     match error.kind() {
         io::ErrorKind::InvalidData => {
-            CloseConnection(format!("TLS handshake failed: {error}")).into()
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+            let reason = cause.and_then(explain_rejection).map_or_else(
+                || error.to_string(),
+                |reason| {
+                    format!("the client's certificate is rejected by --tls-client-ca: {reason}")
+                },
+            );
+            CloseConnection(format!("TLS handshake failed: {reason}")).into()
         }
         _ => error.into(),
     }
@@ -249,25 +260,23 @@ fn handshake_error(error: io::Error) -> ConnectionError {
 fn tls_session(
     unauthenticated: Session,
     stream: &TlsStream<TcpStream>,
-    protocol: SecurityProtocol,
-    requires_certificate: bool,
-) -> Session {
-    let (principal, channel_binding) =
-        (certificate_principal(stream), channel_binding(stream.get_ref().1));
-    let is_accepted =
-        !unauthenticated.must_be_broker && (principal.is_some() || !requires_certificate);
-    let principal = principal.map_or(ANONYMOUS, StrBytes::from_string);
-    let client = Client { principal, ..(*unauthenticated.client).clone() };
-    if is_accepted && !protocol.has_sasl() {
-        let Session { lease, producer_history, .. } = unauthenticated;
-        return Session { producer_history, channel_binding, lease, ..Session::new(client) };
+    listener: &ListenerConfig,
+) -> Result<Session, CloseConnection> {
+    let (subject, channel_binding) = (client_subject(stream), channel_binding(stream.get_ref().1));
+    let must_be_broker = unauthenticated.must_be_broker
+        || subject.is_none() && listener.client_auth == ClientAuth::Required;
+    if must_be_broker || listener.protocol.has_sasl() {
+        return Ok(Session { must_be_broker, channel_binding, ..unauthenticated });
     }
-    Session {
-        client: client.into(),
-        channel_binding,
-        must_be_broker: !is_accepted,
-        ..unauthenticated
+    let mut client = (*unauthenticated.client).clone();
+    if let Some(subject) = subject {
+        let user = listener.principal_mapping.user_name(&subject).ok_or_else(|| {
+            CloseConnection(format!("no rule of --ssl-principal-mapping-rules matches {subject:?}"))
+        })?;
+        client.principal = StrBytes::from_string(format!("User:{user}"));
     }
+    let Session { lease, producer_history, .. } = unauthenticated;
+    Ok(Session { producer_history, channel_binding, lease, ..Session::new(client) })
 }
 
 /// Returns whether `ip` is a loopback address, including an IPv4-mapped one.

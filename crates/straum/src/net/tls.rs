@@ -6,11 +6,10 @@ use std::time::Duration;
 use std::{fs, io};
 
 use ring::digest;
+use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{Acceptor, VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{RootCertStore, ServerConfig};
+use rustls::server::Acceptor;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -19,7 +18,9 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use zeroize::Zeroizing;
 
-use crate::crypto::provider;
+use crate::crypto::truststore::Truststore;
+use crate::crypto::verifiers::ClientVerifier;
+use crate::crypto::{IdentityError, identity, provider};
 use crate::metrics::Metrics;
 use crate::net::certificates;
 
@@ -29,6 +30,19 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The first byte of a TLS connection: the content type of a handshake record.
 const HANDSHAKE_CONTENT_TYPE: u8 = 22;
 
+/// Whether a listener asks clients for a certificate (Kafka's `ssl.client.auth`). A certificate
+/// that is sent must be trusted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum ClientAuth {
+    /// A client without a certificate is rejected.
+    Required,
+    /// A client may send one.
+    Requested,
+    /// It does not ask.
+    #[default]
+    None,
+}
+
 /// The paths of the PEM files that configure TLS.
 #[derive(Clone, Debug)]
 pub struct TlsFilePaths {
@@ -36,7 +50,7 @@ pub struct TlsFilePaths {
     pub certificate: PathBuf,
     /// The private key.
     pub key: PathBuf,
-    /// The CA certificates for verifying clients. If set, clients must present a certificate.
+    /// The certificates that are trusted for clients: CAs, and individual clients.
     pub client_ca: Option<PathBuf>,
 }
 
@@ -45,6 +59,14 @@ struct PemContents {
     certificate: Vec<u8>,
     key: Zeroizing<Vec<u8>>,
     client_ca: Option<Vec<u8>>,
+}
+
+/// The configurations for listeners that ask clients for a certificate, and for the others. Neither
+/// resumes the other's sessions.
+#[derive(Debug)]
+struct ServerConfigs {
+    with_client_auth: Arc<ServerConfig>,
+    without_client_auth: Arc<ServerConfig>,
 }
 
 /// The reason why the TLS files cannot be used.
@@ -58,7 +80,7 @@ pub enum TlsError {
     Content(PathBuf, PemError),
     /// The private key, the second path, is unsupported or does not match the certificate.
     #[error("cannot use certificate {} with private key {}: {}", .0.display(), .1.display(), .2)]
-    KeyPair(PathBuf, PathBuf, rustls::Error),
+    KeyPair(PathBuf, PathBuf, IdentityError),
     /// The cryptography provider supports no TLS version.
     #[error(transparent)]
     Provider(rustls::Error),
@@ -67,21 +89,24 @@ pub enum TlsError {
 /// The reason why the content of a PEM file is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum PemError {
-    /// The PEM encoding is invalid, or the file has no private key.
+    /// The PEM encoding is invalid.
     #[error(transparent)]
     Encoding(#[from] pem::Error),
     /// The file has no certificate.
-    #[error("no PEM certificate found")]
+    #[error(
+        "no PEM certificate found. Convert a PKCS #12 keystore with `openssl pkcs12 -in FILE \
+         -nodes -out NEW.pem`, and DER with `openssl x509 -inform DER -in FILE -out NEW.pem`"
+    )]
     NoCertificate,
-    /// The broker's certificate cannot be parsed.
+    /// The file has no private key, or an encrypted one.
+    #[error(
+        "no unencrypted PEM private key found. Decrypt or convert a key with `openssl pkey -in \
+         FILE -out NEW.key`"
+    )]
+    NoPrivateKey,
+    /// A certificate cannot be parsed.
     #[error("malformed X.509 certificate")]
     MalformedCertificate,
-    /// A client CA certificate is invalid.
-    #[error(transparent)]
-    InvalidRoot(#[from] rustls::Error),
-    /// The client CA certificates cannot be used for verification.
-    #[error(transparent)]
-    Verifier(#[from] VerifierBuilderError),
 }
 
 impl TlsFilePaths {
@@ -94,9 +119,9 @@ impl TlsFilePaths {
         })
     }
 
-    /// Builds the rustls configuration, and returns it with the certificate's expiry time in Unix
-    /// seconds.
-    fn build_config(&self, contents: &PemContents) -> Result<(ServerConfig, i64), TlsError> {
+    /// Builds the rustls configurations, and returns them with the certificate's expiry time in
+    /// Unix seconds.
+    fn build_config(&self, contents: &PemContents) -> Result<(ServerConfigs, i64), TlsError> {
         let invalid = |path: &Path, error| TlsError::Content(path.into(), error);
         let chain = parse_certificates(&contents.certificate)
             .map_err(|error| invalid(&self.certificate, error))?;
@@ -105,37 +130,33 @@ impl TlsFilePaths {
             .and_then(|leaf| certificates::expiry_time_s(leaf))
             .ok_or_else(|| invalid(&self.certificate, PemError::MalformedCertificate))?;
         let key = PrivateKeyDer::from_pem_slice(&contents.key)
-            .map_err(|error| invalid(&self.key, error.into()))?;
+            .map_err(|_| invalid(&self.key, PemError::NoPrivateKey))?;
         let builder = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(TlsError::Provider)?;
-        let builder = match (&self.client_ca, &contents.client_ca) {
-            (Some(path), Some(pem)) => builder.with_client_cert_verifier(
-                client_verifier(pem).map_err(|error| invalid(path, error))?,
-            ),
-            _ => builder.with_no_client_auth(),
+        let trusted = match (&self.client_ca, &contents.client_ca) {
+            (Some(path), Some(pem)) => {
+                parse_certificates(pem).map_err(|error| invalid(path, error))?
+            }
+            _ => Vec::new(),
         };
-        let config = builder.with_single_cert(chain, key).map_err(|error| {
+        let verifier = Arc::new(ClientVerifier::new(Truststore::new(trusted)));
+        let identity = identity(chain, key).map_err(|error| {
             TlsError::KeyPair(self.certificate.clone(), self.key.clone(), error)
         })?;
-        Ok((config, expires_s))
+        let [with_client_auth, without_client_auth] =
+            [builder.clone().with_client_cert_verifier(verifier), builder.with_no_client_auth()]
+                .map(|builder| Arc::new(builder.with_cert_resolver(identity.clone())));
+        Ok((ServerConfigs { with_client_auth, without_client_auth }, expires_s))
     }
 }
 
 fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let parsed: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
-    if parsed.is_empty() { Err(PemError::NoCertificate) } else { Ok(parsed) }
-}
-
-/// Builds the client certificate verifier. It accepts connections without a certificate, because
-/// brokers authenticate to each other differently.
-fn client_verifier(pem: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, PemError> {
-    let mut roots = RootCertStore::empty();
-    for root in parse_certificates(pem)? {
-        roots.add(root)?;
+    if parsed.iter().any(|certificate| certificates::expiry_time_s(certificate).is_none()) {
+        return Err(PemError::MalformedCertificate);
     }
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider());
-    Ok(verifier.allow_unauthenticated().build()?)
+    if parsed.is_empty() { Err(PemError::NoCertificate) } else { Ok(parsed) }
 }
 
 /// A TLS acceptor with a reloadable certificate. Established connections are not affected by a
@@ -149,7 +170,7 @@ pub struct TlsAcceptor {
 
 #[derive(Debug)]
 struct LoadedConfig {
-    config: Arc<ServerConfig>,
+    configs: ServerConfigs,
     /// The hash of the files at the last check, or `None` if they could not be read.
     fingerprint: Option<Vec<u8>>,
 }
@@ -181,16 +202,10 @@ impl TlsAcceptor {
     /// Fails if a file is unreadable or invalid.
     pub fn load(files: TlsFilePaths, metrics: Metrics) -> Result<Self, TlsError> {
         let contents = files.read()?;
-        let (config, expires_s) = files.build_config(&contents)?;
+        let (configs, expires_s) = files.build_config(&contents)?;
         report_certificate_expiry(&metrics, expires_s);
-        let current =
-            LoadedConfig { config: Arc::new(config), fingerprint: Some(hash_contents(&contents)) };
+        let current = LoadedConfig { configs, fingerprint: Some(hash_contents(&contents)) };
         Ok(Self { files, metrics, current: watch::Sender::new(current) })
-    }
-
-    /// Returns whether clients must present a certificate.
-    pub fn requires_client_certificate(&self) -> bool {
-        self.files.client_ca.is_some()
     }
 
     /// Reloads the files. If they have changed and are valid together, new connections use them.
@@ -205,9 +220,9 @@ impl TlsAcceptor {
         let reloaded = contents.and_then(|pem| self.files.build_config(&pem));
         self.current.send_modify(|current| current.fingerprint = fingerprint);
         match reloaded {
-            Ok((config, expires_s)) => {
+            Ok((configs, expires_s)) => {
                 report_certificate_expiry(&self.metrics, expires_s);
-                self.current.send_modify(|current| current.config = Arc::new(config));
+                self.current.send_modify(|current| current.configs = configs);
                 tracing::info!("TLS certificate reloaded");
             }
             Err(error) => tracing::warn!(%error, "TLS reload failed: keeping the old certificate"),
@@ -251,16 +266,18 @@ impl TlsAcceptor {
     pub async fn complete_handshake(
         &self,
         handshake: StartHandshake<TcpStream>,
+        client_auth: ClientAuth,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let config = Arc::clone(&self.current.borrow().config);
+        let config = match client_auth {
+            ClientAuth::None => Arc::clone(&self.current.borrow().configs.without_client_auth),
+            _ => Arc::clone(&self.current.borrow().configs.with_client_auth),
+        };
         handshake.into_stream(config).await
     }
 }
 
-/// Returns the principal from the client's certificate, as in Kafka: `User:CN=alice,O=acme`.
-/// Returns `None` if the client sent no certificate.
-pub fn certificate_principal(stream: &TlsStream<TcpStream>) -> Option<String> {
-    let (_, connection) = stream.get_ref();
-    let subject = certificates::subject(connection.peer_certificates()?.first()?)?;
-    Some(format!("User:{subject}"))
+/// Returns the subject of the client's certificate, such as `CN=alice,O=acme`. Returns `None` if
+/// the client sent no certificate.
+pub fn client_subject(stream: &TlsStream<TcpStream>) -> Option<String> {
+    certificates::subject(stream.get_ref().1.peer_certificates()?.first()?)
 }

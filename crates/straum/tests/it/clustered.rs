@@ -32,7 +32,7 @@ use straum::metadata::nodes::BrokerAddress;
 use straum::metadata::security_protocol::SecurityProtocol;
 use straum::metrics::Metrics;
 use straum::net::listener::{ListenerConfig, accept_connections};
-use straum::net::tls::TlsAcceptor;
+use straum::net::tls::{ClientAuth, TlsAcceptor};
 use straum::storage::Store;
 use straum::storage::cluster_storage::ClusterStorage;
 use straum_engine::system;
@@ -91,6 +91,7 @@ impl ClusteredBroker {
         let open = || SharedJournal::open(ClusterStorage::in_bucket(backend), 5, runtime);
         let journal = block_in_place(open).unwrap();
         let address = BrokerAddress {
+            id: None,
             host: host.clone(),
             port,
             rack: rack.map(str::to_owned),
@@ -102,7 +103,9 @@ impl ClusteredBroker {
         broker.read_barrier().await.unwrap(); // Waits for catch-up and cluster bootstrap.
         let server = Arc::new(ServerState::new(broker, metrics, 100));
         let advertised = Some((host, port));
-        let listener_config = ListenerConfig { index: 0, protocol, tls, advertised };
+        let client_auth = if tls.is_some() { ClientAuth::Required } else { ClientAuth::None };
+        let listener_config =
+            ListenerConfig { protocol, tls, client_auth, advertised, ..ListenerConfig::default() };
         let accepting = accept_connections(Arc::clone(&server), listener, listener_config);
         tokio::spawn(async move { if accepts_peers { accepting.await } else { pending().await } });
         let client = Client::new(&server);

@@ -13,7 +13,7 @@ use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
 use straum::api::server::ServerState;
-use straum::auth::oauth::OauthValidator;
+use straum::auth::oauth::{ExpectedClaims, OauthValidator};
 use tokio::time::sleep;
 
 use crate::authentication::{can_send_requests, handshake_request, sasl_authenticate_request};
@@ -53,7 +53,11 @@ impl TokenIssuer {
 
     /// Starts a broker that trusts this issuer.
     fn start_trusting_server(&self) -> Arc<ServerState> {
-        let oauth = OauthValidator::new("idp".into(), "kafka".into());
+        let oauth = OauthValidator::new(ExpectedClaims {
+            issuer: Some("idp".into()),
+            audiences: vec!["kafka".into()],
+            subject_claim: "sub".into(),
+        });
         assert!(oauth.set_keys(self.jwks().as_bytes()).unwrap());
         assert!(!oauth.set_keys(self.jwks().as_bytes()).unwrap());
         assert!(oauth.set_keys(br#"{"keys": []}"#).is_err());
@@ -98,7 +102,9 @@ async fn only_valid_tokens_from_trusted_issuer_authenticate() {
         issuer.issue_token(&claims)
     };
     let es256 = json!({"alg": "ES256"});
-    for valid in [issuer.issue_token(&claims("alice")), issuer.sign(&es256, &claims("alice"))] {
+    let large = with_claim("groups", json!(vec!["a-group-with-a-long-name"; 3_000]));
+    let usual = issuer.issue_token(&claims("alice"));
+    for valid in [usual, issuer.sign(&es256, &claims("alice")), large] {
         let mut client = Client::unauthenticated(&server);
         let (error, lifetime_ms) = authenticate_with_token(&mut client, &valid).await;
         assert!(error == 0 && (1_000..=300_000).contains(&lifetime_ms), "{lifetime_ms}");
@@ -123,6 +129,8 @@ async fn only_valid_tokens_from_trusted_issuer_authenticate() {
         TokenIssuer::new().issue_token(&claims("alice")),
         issuer.sign(&json!({"alg": "ES256", "kid": "other"}), &claims("alice")),
         issuer.sign(&json!({"alg": "none"}), &claims("alice")),
+        issuer.sign(&json!({"alg": "ES384"}), &claims("alice")),
+        issuer.sign(&json!({"alg": "ES256", "crit": ["a"], "a": 1}), &claims("alice")),
         format!("{}.{}.", base64url(r#"{"alg":"none"}"#), base64url(claims("alice").to_string())),
         sign_with_hmac(json!({"alg": "HS256", "kid": "k"}), issuer.0.public_key().as_ref()),
         sign_with_hmac(json!({"alg": "HS256", "kid": "s"}), b"secret"),

@@ -483,7 +483,8 @@ async fn localhost_is_reachable_over_ipv4_and_ipv6() {
         for ip in local.into_iter().filter(is_available) {
             let mut client = Client::from_stream(TcpStream::connect((ip, port)).await.unwrap());
             let response = client.call(&MetadataRequest::default(), 12).await;
-            assert_eq!(&*response.brokers[0].host, ip.to_string());
+            let expected = if host == "localhost" { host.to_owned() } else { ip.to_string() };
+            assert_eq!(&*response.brokers[0].host, expected);
         }
     }
 }

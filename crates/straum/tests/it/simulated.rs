@@ -188,6 +188,7 @@ impl Simulation {
         }
         let journal = SharedJournal::open(storage, 5, runtime).unwrap();
         let address = BrokerAddress {
+            id: None,
             host: "127.0.0.1".into(),
             port: advertised[0],
             rack: None,

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError::TopicAuthorizationFailed;
-use kafka_protocol::messages::MetadataRequest;
+use kafka_protocol::messages::create_acls_request::AclCreation;
+use kafka_protocol::messages::{ApiVersionsRequest, CreateAclsRequest, MetadataRequest};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair,
     PKCS_ECDSA_P256_SHA256,
@@ -31,7 +32,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::common::{Client, batch, in_memory_server, server_with_super_user};
+use crate::authentication::can_send_requests;
+use crate::common::{Client, batch, in_memory_server};
 use crate::process::{BrokerProcess, free_port, serve_command};
 
 /// A certificate authority that both brokers and clients trust.
@@ -63,15 +65,14 @@ impl CertificateAuthority {
     pub(crate) fn create_server_acceptor(
         &self,
         dir: &Path,
-        require_client_certificate: bool,
+        has_client_ca: bool,
     ) -> Arc<TlsAcceptor> {
         let [certificate, key, ca] = ["certificate", "key", "ca"].map(|name| dir.join(name));
         let signed = self.issue_certificate("server");
         fs::write(&certificate, &signed[0]).unwrap();
         fs::write(&key, &signed[1]).unwrap();
         fs::write(&ca, self.0.pem()).unwrap();
-        let files =
-            TlsFilePaths { certificate, key, client_ca: require_client_certificate.then_some(ca) };
+        let files = TlsFilePaths { certificate, key, client_ca: has_client_ca.then_some(ca) };
         Arc::new(TlsAcceptor::load(files, Metrics::default()).unwrap())
     }
 
@@ -215,24 +216,60 @@ async fn idle_and_slow_clients_do_not_starve_tls_handshakes() {
     );
 }
 
+/// One process covers the options, since starting it takes most of the time.
 #[tokio::test]
-async fn client_certificate_is_required_and_sets_principal() {
+async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
     let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
-    let server = server_with_super_user("User:CN=alice,O=acme", true);
-    let address =
-        start_tls_listener(server, &authority.create_server_acceptor(dir.path(), true)).await;
-    for (user, error) in [("alice", 0), ("bob", TopicAuthorizationFailed.code())] {
-        let mut client = Client::from_stream(
-            authority.connect(address, Some(authority.issue_certificate(user))).await,
-        );
-        let produced = client.produce("t", batch((-1, -1, -1), &[(1, None, "x")])).await;
-        assert_eq!(produced.error_code, error, "{user}");
+    authority.create_server_acceptor(dir.path(), true);
+    let [required, requested, none, sasl] = [(); 4].map(|()| free_port());
+    let mut command = serve_command();
+    command.current_dir(dir.path()).stderr(Stdio::null());
+    command.args([required, requested, none].map(|it| format!("--listen=SSL://localhost:{it}")));
+    command.arg(format!("--listen=SASL_SSL://localhost:{sasl}"));
+    command.arg(format!("--ssl-client-auth={requested}=requested"));
+    command.arg(format!("--ssl-client-auth={none}=none"));
+    command.args(["--tls-certificate=certificate", "--tls-key=key", "--tls-client-ca=ca"]);
+    command.arg("--ssl-principal-mapping-rules=RULE:^CN=([AB].*),O=acme$/$1/L");
+    command.args(["--acls", "--allow-everyone-if-no-acl-found", "--super-user=alice"]);
+    let _broker = BrokerProcess { child: command.arg("--node-id=0").spawn().unwrap(), port: sasl };
+    while TcpStream::connect(("127.0.0.1", sasl)).await.is_err() {
+        sleep(Duration::from_millis(10)).await;
     }
-    let mut anonymous = Client::from_stream(authority.connect(address, None).await);
-    anonymous
-        .send_ignoring_errors(&crate::common::encode_frame(&MetadataRequest::default(), 12, 1))
-        .await;
-    assert_eq!(anonymous.receive().await, None);
+    let connect = async |port, user: Option<&str>| {
+        let certificate = user.map(|user| authority.issue_certificate(user));
+        Client::from_stream(authority.connect(([127, 0, 0, 1], port).into(), certificate).await)
+    };
+
+    let mut alice = connect(required, Some("Alice")).await;
+    let metadata = alice.call(&MetadataRequest::default(), 12).await;
+    assert_eq!((metadata.brokers[0].node_id.0, &*metadata.brokers[0].host), (0, "localhost"));
+    let only_bob_may_write = AclCreation::default()
+        .with_resource_type(2)
+        .with_resource_name("closed".into())
+        .with_principal("User:bob".into())
+        .with_host("*".into())
+        .with_operation(4)
+        .with_permission_type(3);
+    alice.call(&CreateAclsRequest::default().with_creations(vec![only_bob_may_write]), 3).await;
+    let records = || batch((-1, -1, -1), &[(1, None, "x")]);
+    assert_eq!(alice.produce("closed", records()).await.error_code, 0);
+
+    let denied = TopicAuthorizationFailed.code();
+    for (port, user, error) in [
+        (required, Some("Bob"), 0),
+        (required, Some("Ann"), denied),
+        (requested, Some("Bob"), 0),
+        (requested, None, denied),
+        (none, Some("Bob"), denied),
+    ] {
+        let mut client = connect(port, user).await;
+        assert_eq!(client.produce("closed", records()).await.error_code, error, "{port} {user:?}");
+        assert_eq!(client.produce("open", records()).await.error_code, 0);
+    }
+    for user in [None, Some("unmapped")] {
+        assert!(!can_send_requests(&mut connect(required, user).await).await, "{user:?}");
+    }
+    connect(sasl, None).await.call(&ApiVersionsRequest::default(), 0).await;
 }
 
 /// Waits until the metadata lists two brokers, and returns their advertised ports.
@@ -314,6 +351,7 @@ fn insecure_or_invalid_listener_settings_fail_at_startup() {
     let (code, log) = run_to_exit(&data, &[&certificate, &ca, "--listen=SSL://localhost:0"]);
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("cannot load") && log.contains("/ca: "), "{log}");
+    assert!(log.contains("openssl pkey"), "{log}");
 }
 
 #[test]

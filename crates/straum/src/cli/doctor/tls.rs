@@ -7,13 +7,12 @@ use std::sync::Arc;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
-use rustls::{
-    AlertDescription, CertificateError, ClientConfig, ClientConnection, RootCertStore, StreamOwned,
-};
+use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection, StreamOwned};
 
 use super::properties::ClientProperties;
-use crate::crypto::provider;
-use crate::crypto::truststore::{TruststoreError, read_certificates, system_bundle};
+use crate::crypto::truststore::{Truststore, TruststoreError, read_certificates, system_bundle};
+use crate::crypto::verifiers::{ServerVerifier, explain_rejection};
+use crate::crypto::{IdentityError, identity, provider};
 
 /// The reason why a TLS connection could not be established.
 #[derive(Debug, thiserror::Error)]
@@ -24,18 +23,23 @@ pub(super) enum TlsClientError {
     MissingKeystore(String),
     #[error("{0} contains no unencrypted PEM private key")]
     NoPrivateKey(String),
+    #[error("cannot use ssl.keystore.location: {0}")]
+    Keystore(#[from] IdentityError),
     #[error("invalid TLS client configuration: {0}")]
     Config(#[from] rustls::Error),
     #[error("{0} is not a valid hostname")]
     InvalidHostname(String),
-    #[error("the broker's certificate is not valid for {host}: {reason}")]
+    #[error(
+        "the broker's certificate is not valid for {host}, which must be in its subjectAltName: \
+         {reason}"
+    )]
     HostnameMismatch { host: String, reason: CertificateError },
     #[error("the certificate of {host} has expired: {reason}")]
     Expired { host: String, reason: CertificateError },
     #[error("the certificate of {host} is not signed by any CA in {truststore}")]
     Untrusted { host: String, truststore: String },
     #[error("the certificate of {host} is invalid: {reason}")]
-    InvalidCertificate { host: String, reason: CertificateError },
+    InvalidCertificate { host: String, reason: String },
     #[error(
         "the listener on {0} does not use TLS; try security.protocol=PLAINTEXT or SASL_PLAINTEXT"
     )]
@@ -62,16 +66,16 @@ impl TlsClient {
     pub(super) fn new(properties: &ClientProperties) -> Result<Self, TlsClientError> {
         let truststore =
             properties.get("ssl.truststore.location").map_or_else(system_bundle, str::to_owned);
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(read_certificates(&truststore)?);
+        let trusted = Truststore::new(read_certificates(&truststore)?);
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots);
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(ServerVerifier::TrustedForName(trusted)));
         let config = match properties.get("ssl.keystore.location") {
             Some(keystore) if Path::new(keystore).exists() => {
                 let key = PrivateKeyDer::from_pem_file(keystore)
                     .map_err(|_| TlsClientError::NoPrivateKey(keystore.to_owned()))?;
-                builder.with_client_auth_cert(read_certificates(keystore)?, key)?
+                builder.with_client_cert_resolver(identity(read_certificates(keystore)?, key)?)
             }
             Some(keystore) => return Err(TlsClientError::MissingKeystore(keystore.to_owned())),
             None => builder.with_no_client_auth(),
@@ -109,7 +113,11 @@ impl TlsClient {
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                     TlsClientError::Untrusted { host, truststore: self.truststore.clone() }
                 }
-                reason => TlsClientError::InvalidCertificate { host, reason },
+                reason => {
+                    let explanation = explain_rejection(&reason.clone().into());
+                    let reason = explanation.map_or_else(|| reason.to_string(), str::to_owned);
+                    TlsClientError::InvalidCertificate { host, reason }
+                }
             },
             Some(rustls::Error::InvalidMessage(_)) => TlsClientError::NotTls(host),
             Some(rustls::Error::AlertReceived(alert)) => TlsClientError::Rejected { host, alert },

@@ -6,17 +6,19 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
 use percent_encoding::percent_decode_str;
+use rustls::ClientConfig;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
 use tokio_postgres::config::SslMode;
 
-use crate::crypto::truststore::{read_certificates, system_bundle};
-use crate::crypto::{AnyNameVerifier, provider};
+use crate::crypto::truststore::{Truststore, read_certificates, system_bundle};
+use crate::crypto::verifiers::ServerVerifier;
+use crate::crypto::{identity, provider};
 
 /// The parameters that are interpreted here, with their environment variables.
 const OWN_PARAMETERS: [(&str, &str); 13] = [
@@ -295,20 +297,16 @@ impl PostgresConfig {
             }
             path => path.filter(|_| mode != "disable").map(|path| path.display().to_string()),
         };
-        let roots =
-            bundle.map(|bundle| read_certificates(&bundle)).transpose()?.map(|certificates| {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(certificates);
-                roots
-            });
+        let verifier = match bundle.map(|bundle| read_certificates(&bundle)).transpose()? {
+            None => ServerVerifier::Any,
+            Some(trusted) if mode == "verify-full" => {
+                ServerVerifier::TrustedForName(Truststore::new(trusted))
+            }
+            Some(trusted) => ServerVerifier::Trusted(Truststore::new(trusted)),
+        };
         let builder = ClientConfig::builder_with_provider(provider());
         let builder = builder.with_safe_default_protocol_versions()?;
-        let builder = match roots {
-            Some(roots) if mode == "verify-full" => builder.with_root_certificates(roots),
-            roots => {
-                builder.dangerous().with_custom_certificate_verifier(AnyNameVerifier::new(roots))
-            }
-        };
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match self.file("sslcert", ".postgresql/postgresql.crt") {
             None => builder.with_no_client_auth(),
             Some(certificate) => {
@@ -318,7 +316,7 @@ impl PostgresConfig {
                 let key = PrivateKeyDer::from_pem_file(&key)
                     .map_err(|error| format!("cannot read {}: {error}", key.display()))?;
                 let chain = read_certificates(&certificate.display().to_string())?;
-                builder.with_client_auth_cert(chain, key)?
+                builder.with_client_cert_resolver(identity(chain, key)?)
             }
         };
         config.alpn_protocols = vec![b"postgresql".into()];

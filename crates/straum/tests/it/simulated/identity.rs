@@ -142,6 +142,41 @@ fn newer_brokers_with_duplicate_address_exit_and_oldest_keeps_its_groups() {
 }
 
 #[test]
+fn node_id_moves_to_another_address_only_if_its_broker_is_dead() {
+    let mut simulation = empty_simulation();
+    let options = BrokerOptions { node_id: Some(0), ..BrokerOptions::default() };
+    start(&mut simulation, 1, &[1], options.clone());
+    start(&mut simulation, 2, &[2], options.clone());
+    simulation.advance(Duration::from_secs(15));
+    let [(2, error)] = &take_exits(&mut simulation)[..] else { panic!("the newer must exit") };
+    assert!(error.contains("the same node id, 0") && error.contains("--node-id"), "{error}");
+    simulation.kill(1);
+    start(&mut simulation, 3, &[3], options);
+    assert_eq!(simulation.read_broker_state(3, Broker::node_id), 0);
+    assert_eq!((simulation.coordinated_shard_count(3), take_exits(&mut simulation)), (64, vec![]));
+}
+
+#[test]
+fn last_broker_to_start_with_acls_sets_the_default_for_resources_without_any() {
+    let mut simulation = empty_simulation();
+    for (port, enforce_acls, allow_if_no_acl_found, expected) in
+        [(1, true, true, true), (2, false, false, true), (3, true, false, false)]
+    {
+        let options =
+            BrokerOptions { enforce_acls, allow_if_no_acl_found, ..BrokerOptions::default() };
+        start(&mut simulation, port, &[port], options);
+        let version = |broker: &Broker| broker.engine().register("acls").map(|it| it.0);
+        let written = simulation.read_broker_state(port, version);
+        simulation.advance(Duration::from_secs(5));
+        for port in 1..=port {
+            let allows = |broker: &Broker| broker.image().acls().allows_if_no_acl_found();
+            assert_eq!(simulation.read_broker_state(port, allows), expected);
+            assert_eq!(simulation.read_broker_state(port, version), written);
+        }
+    }
+}
+
+#[test]
 fn one_of_several_simultaneous_duplicates_survives() {
     let mut simulation = empty_simulation();
     for port in 1..=3 {

@@ -1,0 +1,121 @@
+//! `--ssl-client-auth`: which listeners ask clients for a certificate.
+
+use std::str::FromStr;
+
+use clap::ValueEnum;
+
+use crate::metadata::security_protocol::SecurityProtocol;
+use crate::net::tls::ClientAuth;
+
+/// A listener's protocol, and its port as given in `--listen`.
+pub(super) type ListenerId = (SecurityProtocol, u16);
+
+/// The listeners that a value applies to. The later variant takes precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Ssl,
+    SaslSsl,
+    Port(u16),
+}
+
+/// A value of `--ssl-client-auth`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClientAuthSetting(Scope, ClientAuth);
+
+/// The reason why client certificates are misconfigured.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ClientAuthError {
+    #[error("expected required, requested or none, optionally after SSL=, SASL_SSL= or PORT=")]
+    Syntax,
+    #[error(
+        "a value of --ssl-client-auth applies to no TLS listener. As in Kafka, a value without a \
+         prefix applies only to SSL listeners; for the others, write SASL_SSL=required"
+    )]
+    NoListener,
+    #[error("--ssl-client-auth needs --tls-client-ca to verify the certificates of clients")]
+    NoTruststore,
+    #[error(
+        "--tls-client-ca has no effect because no listener asks for a client certificate. To \
+         require one in addition to SASL, add --ssl-client-auth SASL_SSL=required"
+    )]
+    UnusedTruststore,
+}
+
+impl FromStr for ClientAuthSetting {
+    type Err = ClientAuthError;
+
+    fn from_str(text: &str) -> Result<Self, ClientAuthError> {
+        let (scope, value) = text.split_once('=').unwrap_or(("SSL", text));
+        let scope = match scope.parse() {
+            Ok(SecurityProtocol::Ssl) => Scope::Ssl,
+            Ok(SecurityProtocol::SaslSsl) => Scope::SaslSsl,
+            _ => Scope::Port(scope.parse().map_err(|_| ClientAuthError::Syntax)?),
+        };
+        Ok(Self(scope, ClientAuth::from_str(value, true).map_err(|_| ClientAuthError::Syntax)?))
+    }
+}
+
+impl ClientAuthSetting {
+    fn applies_to(self, (protocol, port): ListenerId) -> bool {
+        match self.0 {
+            Scope::Ssl => protocol == SecurityProtocol::Ssl,
+            Scope::SaslSsl => protocol == SecurityProtocol::SaslSsl,
+            Scope::Port(scope) => protocol.has_tls() && port == scope,
+        }
+    }
+}
+
+/// Returns whether each listener asks for a certificate.
+pub(super) fn resolve(
+    settings: &[ClientAuthSetting],
+    has_truststore: bool,
+    listeners: &[ListenerId],
+) -> Result<Vec<ClientAuth>, ClientAuthError> {
+    if !settings.iter().all(|setting| listeners.iter().any(|it| setting.applies_to(*it))) {
+        return Err(ClientAuthError::NoListener);
+    }
+    let default = has_truststore.then_some(ClientAuthSetting(Scope::Ssl, ClientAuth::Required));
+    let resolve = |listener: &ListenerId| {
+        let applicable = default.iter().chain(settings).filter(|it| it.applies_to(*listener));
+        applicable.max_by_key(|it| it.0).map_or(ClientAuth::None, |it| it.1)
+    };
+    let resolved: Vec<_> = listeners.iter().map(resolve).collect();
+    let is_used = resolved.iter().any(|it| *it != ClientAuth::None);
+    if is_used && !has_truststore {
+        return Err(ClientAuthError::NoTruststore);
+    }
+    if !is_used && has_truststore && settings.is_empty() {
+        return Err(ClientAuthError::UnusedTruststore);
+    }
+    Ok(resolved)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ClientAuth::{None, Requested, Required};
+    use SecurityProtocol::{Plaintext, SaslSsl, Ssl};
+
+    #[test]
+    fn most_specific_value_applies_and_values_without_effect_are_rejected() {
+        let resolve = |values: &[&str], has_truststore, listeners: &[ListenerId]| {
+            let settings: Result<Vec<_>, _> = values.iter().map(|it| it.parse()).collect();
+            resolve(&settings?, has_truststore, listeners)
+        };
+        let all = [(Ssl, 1), (Ssl, 2), (SaslSsl, 3), (Plaintext, 4)];
+        for (values, expected) in [
+            (&[][..], Ok(vec![Required, Required, None, None])),
+            (&["requested"], Ok(vec![Requested, Requested, None, None])),
+            (&["2=none", "SSL=requested"], Ok(vec![Requested, None, None, None])),
+            (&["sasl_ssl=REQUIRED"], Ok(vec![Required, Required, Required, None])),
+            (&["4=required"], Err(ClientAuthError::NoListener)),
+            (&["PLAINTEXT=required"], Err(ClientAuthError::Syntax)),
+        ] {
+            assert_eq!(resolve(values, true, &all), expected, "{values:?}");
+        }
+        assert_eq!(resolve(&[], false, &all), Ok(vec![None; 4]));
+        assert_eq!(resolve(&["required"], false, &all), Err(ClientAuthError::NoTruststore));
+        assert_eq!(resolve(&[], true, &all[2..]), Err(ClientAuthError::UnusedTruststore));
+        assert_eq!(resolve(&["required"], true, &all[2..]), Err(ClientAuthError::NoListener));
+    }
+}
