@@ -11,7 +11,7 @@ use super::describe_acls::authorize_acl_request;
 use super::{error_code_and_message, size_limited_write_batch};
 use crate::metadata::acl_binding::{
     AccessControlEntry, AclBinding, CLUSTER_RESOURCE_NAME, Operation, PatternType, Permission,
-    ResourcePattern, ResourceType, normalize_host,
+    ResourcePattern, ResourceType, is_valid_host,
 };
 use crate::metadata::{acls, registers};
 
@@ -67,7 +67,10 @@ fn parse_binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {
     if !creation.principal.contains(':') {
         return Err(invalid("principal must have the form type:name, such as User:alice"));
     }
-    let (principal, host) = (creation.principal.to_string(), normalize_host(&creation.host));
+    if !is_valid_host(&creation.host) {
+        return Err(invalid("host must be *, an IP address, or a subnet such as 10.0.0.0/8"));
+    }
+    let (principal, host) = (creation.principal.to_string(), creation.host.to_string());
     Ok(AclBinding {
         resources: ResourcePattern { resource, pattern, name },
         entry: AccessControlEntry { principal, host, operation, permission },

@@ -13,10 +13,10 @@ use super::admin::{AdminOperation, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_acls::authorize_acl_request;
 use super::{size_limited_write_batch, to_wire_string};
-use crate::metadata::acl_binding::{AclBinding, AclBindingFilter, normalize_host};
+use crate::metadata::acl_binding::{AclBinding, AclBindingFilter};
 use crate::metadata::{acls, registers};
 
-/// The maximum number of bindings that a request deletes. Kafka allows 10,000.
+/// The maximum number of bindings that the filters of a request match, in total. Kafka allows 10,000.
 const MAX_DELETED_BINDINGS: usize = 2_000;
 
 pub(crate) async fn handle(
@@ -29,20 +29,29 @@ pub(crate) async fn handle(
         authorize_acl_request(&call.context.authorizer(image))?;
         check_change_count(filters.len())?;
         let (mut batch, mut deleted) = (size_limited_write_batch(), BTreeSet::new());
+        let mut match_count = 0;
         let results = filters.iter().map(|filter| {
-            let matching = image.acls().matching_bindings(filter).filter(|(binding, _)| {
-                deleted.len() <= MAX_DELETED_BINDINGS && deleted.insert(*binding)
-            });
+            let result = DeleteAclsFilterResult::default();
+            if filter.has_unknown_code() {
+                return result
+                    .with_error_code(ResponseError::InvalidRequest.code())
+                    .with_error_message(Some(to_wire_string("the filter has an unknown code")));
+            }
+            let matching = image.acls().matching_bindings(filter);
+            let matching = matching.take(MAX_DELETED_BINDINGS + 1 - match_count);
             let matching = matching.map(|(binding, version)| {
-                let register = acls::register_name(binding);
-                batch.require_version(&register, version);
-                batch.push(&registers::delete_register(&register));
+                match_count += 1;
+                if deleted.insert(binding) {
+                    let register = acls::register_name(binding);
+                    batch.require_version(&register, version);
+                    batch.push(&registers::delete_register(&register));
+                }
                 to_matching_acl(binding)
             });
-            DeleteAclsFilterResult::default().with_matching_acls(matching.collect())
+            result.with_matching_acls(matching.collect())
         });
         let results = results.collect();
-        if deleted.len() > MAX_DELETED_BINDINGS {
+        if match_count > MAX_DELETED_BINDINGS {
             let reason = format!(
                 "the filters match more than {MAX_DELETED_BINDINGS} ACLs: use narrower filters"
             );
@@ -63,7 +72,7 @@ fn to_acl_filter(requested: &DeleteAclsFilter) -> AclBindingFilter {
         pattern_type: requested.pattern_type_filter,
         name: requested.resource_name_filter.clone(),
         principal: requested.principal_filter.clone(),
-        host: requested.host_filter.as_deref().map(|host| normalize_host(host).into()),
+        host: requested.host_filter.clone(),
         operation: requested.operation,
         permission: requested.permission_type,
     }

@@ -9,9 +9,7 @@ use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
 use super::{error_code_and_message, to_api_error, to_wire_string};
 use crate::api::call::{ClusterView, RequestContext};
 use crate::auth::authorizer::Authorizer;
-use crate::metadata::acl_binding::{
-    AccessControlEntry, AclBinding, AclBindingFilter, normalize_host,
-};
+use crate::metadata::acl_binding::{AccessControlEntry, AclBinding, AclBindingFilter};
 
 pub(crate) fn handle(
     view: &ClusterView,
@@ -29,7 +27,7 @@ pub(crate) fn handle(
         pattern_type: request.pattern_type_filter,
         name: request.resource_name_filter.clone(),
         principal: request.principal_filter.clone(),
-        host: request.host_filter.as_deref().map(|host| normalize_host(host).into()),
+        host: request.host_filter.clone(),
         operation: request.operation,
         permission: request.permission_type,
     };

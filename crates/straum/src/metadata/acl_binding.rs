@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use kafka_protocol::protocol::StrBytes;
 use serde::{Deserialize, Serialize};
 
@@ -90,7 +91,7 @@ pub struct ResourcePattern {
 pub struct AccessControlEntry {
     /// A principal, such as `User:alice`, or `User:*` for all users.
     pub principal: String,
-    /// The client's IP address, or [`WILDCARD`].
+    /// The client's IP address, a subnet such as `10.0.0.0/8` (KIP-1276), or [`WILDCARD`].
     pub host: String,
     /// The operation.
     pub operation: Operation,
@@ -123,7 +124,7 @@ impl AccessControlEntry {
     pub fn matches_user(&self, user: ClientIdentity<'_>) -> bool {
         let host = user.host.strip_prefix('/').unwrap_or(user.host);
         (self.principal == user.principal || self.principal == WILDCARD_PRINCIPAL)
-            && (self.host == WILDCARD || self.host == host)
+            && (self.host == WILDCARD || self.host == host || includes_client(&self.host, host))
     }
 }
 
@@ -138,9 +139,20 @@ pub struct AclBinding {
     pub entry: AccessControlEntry,
 }
 
-/// Normalizes an IP address. Java formats IPv6 addresses in a longer form.
-pub fn normalize_host(text: &str) -> String {
-    text.parse().map_or_else(|_| text.to_owned(), |ip: IpAddr| ip.to_canonical().to_string())
+/// Returns whether `text` can be the host of a binding. As in Kafka, only a subnet's syntax is
+/// checked.
+pub fn is_valid_host(text: &str) -> bool {
+    // The address of a client is never IPv4-mapped.
+    let is_subnet = |subnet: IpNet| subnet.addr() == subnet.addr().to_canonical();
+    if text.contains('/') { text.parse().is_ok_and(is_subnet) } else { !text.is_empty() }
+}
+
+/// Returns whether an address or a subnet includes a client. Java formats IPv6 addresses in a
+/// longer form, so comparing the text is not enough.
+fn includes_client(host: &str, client: &str) -> bool {
+    let Ok(client) = client.parse::<IpAddr>() else { return false };
+    host.parse().is_ok_and(|address: IpAddr| address.to_canonical() == client)
+        || host.parse().is_ok_and(|subnet: IpNet| subnet.contains(&client))
 }
 
 /// Kafka's code for any resource type, pattern type, operation or permission.
@@ -160,7 +172,7 @@ pub struct AclBindingFilter {
     pub name: Option<StrBytes>,
     /// The principal; `None` for any.
     pub principal: Option<StrBytes>,
-    /// The [normalized](normalize_host) host; `None` for any.
+    /// The host, as it is written in the binding; `None` for any.
     pub host: Option<StrBytes>,
     /// An [`Operation`], or 1 for any.
     pub operation: i8,
@@ -169,6 +181,15 @@ pub struct AclBindingFilter {
 }
 
 impl AclBindingFilter {
+    /// Returns whether the filter has a code that Kafka does not define.
+    pub fn has_unknown_code(&self) -> bool {
+        let is_known = |code, is_concrete| code == ANY || is_concrete;
+        !(is_known(self.resource_type, ResourceType::from_code(self.resource_type).is_some())
+            && (ANY..=PatternType::Prefixed as i8).contains(&self.pattern_type)
+            && is_known(self.operation, Operation::from_code(self.operation).is_some())
+            && is_known(self.permission, Permission::from_code(self.permission).is_some()))
+    }
+
     /// Returns whether a binding matches the filter.
     pub fn matches(&self, AclBinding { resources, entry }: &AclBinding) -> bool {
         let matches_code = |filter: i8, code: i8| filter == ANY || filter == code;

@@ -96,6 +96,49 @@ async fn visible_topics(client: &mut Client) -> Vec<(String, i32)> {
         .collect()
 }
 
+/// Apache Kafka 4.4 gives the same results.
+#[tokio::test]
+async fn acl_host_may_be_a_subnet_and_is_read_back_unchanged() {
+    let server = server_with_acls();
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut alice = Client::authenticated_as(&server, ALICE);
+    let (invalid, denied) =
+        (ResponseError::InvalidRequest.code(), ResponseError::TopicAuthorizationFailed.code());
+    for (host, creation_error, produce_error) in [
+        ("127.0.0.9/8", 0, 0),
+        ("127.0.0.0/32", 0, denied),
+        ("::/0", 0, denied),
+        ("0:0:0:0:0:0:0:1", 0, denied),
+        ("", invalid, denied),
+        ("127.0.0.0/33", invalid, denied),
+        ("::ffff:127.0.0.0/104", invalid, denied),
+    ] {
+        let binding = acl(Permission::Allow, ALICE, Operation::All, topic_resource("t"));
+        let creations = vec![binding.with_host(str_bytes(host))];
+        let created = admin.call(&CreateAclsRequest::default().with_creations(creations), 3).await;
+        assert_eq!(created.results[0].error_code, creation_error, "{host}");
+        let produced = alice.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x")])).await;
+        assert_eq!(produced.error_code, produce_error, "{host}");
+
+        let any = DeleteAclsFilter::default()
+            .with_resource_type_filter(1)
+            .with_resource_name_filter(None)
+            .with_principal_filter(None)
+            .with_host_filter(None)
+            .with_operation(1)
+            .with_permission_type(1);
+        let by_host = any.clone().with_host_filter(Some(str_bytes(host)));
+        let filters = vec![by_host, any.clone(), any.with_operation(99)];
+        let deleted = admin.call(&DeleteAclsRequest::default().with_filters(filters), 3).await;
+        let results = deleted
+            .filter_results
+            .iter()
+            .map(|result| (result.error_code, result.matching_acls.first().map(|acl| &*acl.host)));
+        let found = (0, Some(host).filter(|_| creation_error == 0));
+        assert_eq!(results.collect::<Vec<_>>(), [found, found, (invalid, None)]);
+    }
+}
+
 /// Returns the error codes that an unauthorized user gets from each API. Apache Kafka 4.4 returns
 /// the same ones. An API without an error either returns empty lists or is open to everyone.
 fn expected_denial_codes(key: i16) -> &'static [i16] {
