@@ -15,7 +15,7 @@ pub(crate) async fn handle(
 ) -> Result<AddOffsetsToTxnResponse, CloseConnection> {
     let image = call.fresh_image().await?;
     let authorizer = call.context.authorizer(&image);
-    let permission = authorizer.authorize_transactional_id(&request.transactional_id);
+    let permission = authorizer.validate_transactional_id(&request.transactional_id);
     if let Err(error) = permission.and_then(|()| authorizer.authorize_group(&request.group_id)) {
         return Ok(AddOffsetsToTxnResponse::default().with_error_code(error.code()));
     }

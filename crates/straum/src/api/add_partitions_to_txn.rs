@@ -22,7 +22,7 @@ pub(crate) async fn handle(
     let image = call.read_barrier().await?;
     let authorizer = call.context.authorizer(&image);
     let transactional_id = request.v3_and_below_transactional_id;
-    let permission = authorizer.authorize_transactional_id(&transactional_id);
+    let permission = authorizer.validate_transactional_id(&transactional_id);
     let resolve_log =
         |topic: &str, partition| permission.and_then(|()| authorizer.log_name(topic, partition));
     let topics = request.v3_and_below_topics;

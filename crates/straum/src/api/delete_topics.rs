@@ -62,8 +62,8 @@ fn plan_deletion(
     requested: &DeleteTopicState,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> (WriteBatch, DeletableTopicResult) {
-    if requested.name.is_some() && !requested.topic_id.is_nil() {
-        // They may be different topics. Kafka rejects this too.
+    if requested.name.is_some() != requested.topic_id.is_nil() {
+        // As in Kafka, a topic needs either a name or an id. Both could be different topics.
         return (WriteBatch::default(), error_result(requested, ResponseError::InvalidRequest));
     }
     let authorizer = call.context.authorizer(image);

@@ -19,7 +19,6 @@ use crate::broker::Broker;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
 use crate::metadata::configs::{BrokerConfigs, ConfigSource, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
-use crate::metadata::topics::is_valid_name;
 
 /// Kafka's resource type for topics.
 pub(crate) const TOPIC_RESOURCE: i8 = 2;
@@ -99,13 +98,9 @@ fn resolve_resource<'a>(
 ) -> Result<ConfigResource<'a>, (ResponseError, String)> {
     let name = &*resource.resource_name;
     match resource.resource_type {
-        TOPIC_RESOURCE => {
-            authorizer.authorize_topic(name).map_err(to_api_error)?;
-            if !is_valid_name(name) {
-                return Err(to_api_error(ResponseError::InvalidTopicException));
-            }
-            Ok(ConfigResource::Topic(&authorizer.topic(name).map_err(to_api_error)?.configs))
-        }
+        TOPIC_RESOURCE => Ok(ConfigResource::Topic(
+            &authorizer.topic_with_valid_name(name).map_err(to_api_error)?.configs,
+        )),
         BROKER_RESOURCE => {
             authorizer.authorize_cluster().map_err(to_api_error)?;
             if name.is_empty() {

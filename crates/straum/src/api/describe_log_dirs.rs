@@ -39,7 +39,8 @@ pub(crate) async fn handle(
         None => Some((topic.clone(), None)),
         Some(requested) => Some((topic.clone(), Some(requested.remove(&*topic.name)?))),
     });
-    let topics = call.read_each(topics.collect(), describe_topic).await?;
+    let mut topics = call.read_each(topics.collect(), describe_topic).await?;
+    topics.retain(|topic| !topic.partitions.is_empty());
     let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let dir = DescribeLogDirsResult::default()
         .with_log_dir(to_wire_string(&data_dir.to_string_lossy()))

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
 };
@@ -26,7 +27,9 @@ pub(crate) async fn handle(
     });
     let describe = |broker: &Broker, context: &RequestContext, topic: &TopicName, index: &i32| {
         let response = PartitionResponse::default().with_partition_index(*index);
-        match context.authorizer(broker.image()).log_name(topic, *index) {
+        let topic = context.authorizer(broker.image()).topic_with_valid_name(topic);
+        match topic.and_then(|it| it.log_name(*index).ok_or(ResponseError::UnknownTopicOrPartition))
+        {
             Ok(log) => response.with_active_producers(
                 broker
                     .engine()

@@ -15,7 +15,6 @@ use crate::api::call::{ClusterView, RequestContext};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::nodes::Node;
-use crate::metadata::topics::is_valid_name;
 
 /// The maximum number of partitions per page, as in Kafka (`max.request.partition.size.limit`).
 const MAX_PARTITIONS_PER_PAGE: usize = 2_000;
@@ -82,14 +81,12 @@ fn describe_topic(
     let described = DescribeTopicPartitionsResponseTopic::default()
         .with_name(Some(TopicName(to_wire_string(name))));
     let operations = || authorizer.authorized_operations(Resource::Topic(name));
-    let topic = match authorizer.topic(name) {
+    let topic = match authorizer.topic_with_valid_name(name) {
         Ok(topic) => topic,
         Err(error @ ResponseError::TopicAuthorizationFailed) => {
             return described.with_error_code(error.code());
         }
         Err(error) => {
-            let error =
-                if is_valid_name(name) { error } else { ResponseError::InvalidTopicException };
             let described = described.with_error_code(error.code());
             return described.with_topic_authorized_operations(operations());
         }

@@ -30,7 +30,7 @@ fn describe_transaction(
 ) -> TransactionState {
     let authorizer = context.authorizer(broker.image());
     let described = TransactionState::default().with_transactional_id(id.clone());
-    if let Err(error) = authorizer.authorize_transactional_id(id) {
+    if let Err(error) = authorizer.validate_transactional_id(id) {
         return described.with_error_code(error.code());
     }
     let Some(transaction) = broker.engine().transaction(id) else {

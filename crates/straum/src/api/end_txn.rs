@@ -21,7 +21,7 @@ pub(crate) async fn handle(
 ) -> Result<EndTxnResponse, CloseConnection> {
     let (image, response) = (call.fresh_image().await?, EndTxnResponse::default());
     if let Err(error) =
-        call.context.authorizer(&image).authorize_transactional_id(&request.transactional_id)
+        call.context.authorizer(&image).validate_transactional_id(&request.transactional_id)
     {
         return Ok(response.with_error_code(error.code()));
     }

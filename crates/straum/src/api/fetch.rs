@@ -78,8 +78,9 @@ struct PartitionFetchResult<R> {
     /// The log name if the records are in object storage; used for prefetching.
     remote_log: Option<Box<str>>,
     records: Option<R>,
-    /// The transactions whose records a `read_committed` consumer must skip.
-    aborted: Vec<AbortedTransaction>,
+    /// The transactions whose records a `read_committed` consumer must skip; `None` for other
+    /// consumers.
+    aborted: Option<Vec<AbortedTransaction>>,
 }
 
 impl PartitionFetchResult<TransactionalReadPlan> {
@@ -482,7 +483,7 @@ fn plan_partition(
         preferred_replica: None,
         remote_log: None,
         records: None,
-        aborted: Vec::new(),
+        aborted: is_read_committed.then(Vec::new),
     };
     let log = match log {
         Ok(_) if requested.current_leader_epoch > 0 => Err(ResponseError::UnknownLeaderEpoch),
@@ -648,6 +649,6 @@ fn locate_partition_records(
         preferred_replica: partition.preferred_replica,
         remote_log: partition.remote_log,
         records,
-        aborted: aborted.unwrap_or_default(),
+        aborted: partition.aborted.map(|_| aborted.unwrap_or_default()),
     }
 }

@@ -130,7 +130,7 @@ fn plan_alteration(
     }
     let batch = match alteration.resource {
         (TOPIC_RESOURCE, name) => {
-            let topic = authorizer.topic(name).map_err(to_api_error)?;
+            let topic = authorizer.topic_with_valid_name(name).map_err(to_api_error)?;
             plan_topic_configs(image, topic, changes, alteration.resets_others)
         }
         (BROKER_RESOURCE, name) => {

@@ -54,15 +54,12 @@ fn validate_request(
     transactional_id: &str,
     request: &InitProducerIdRequest,
 ) -> Result<(u32, Option<ProducerEpoch>), ResponseError> {
-    call.context.authorizer(image).authorize_transactional_id(transactional_id)?;
+    call.context.authorizer(image).validate_transactional_id(transactional_id)?;
     let expected = match (request.producer_id, request.producer_epoch) {
         (ProducerId(-1), -1) => None,
         (id @ ProducerId(0..), epoch @ 0..) => Some(producer_from_wire(id, epoch)),
         _ => return Err(ResponseError::InvalidRequest),
     };
-    if transactional_id.is_empty() {
-        return Err(ResponseError::InvalidRequest);
-    }
     let max_ms = image.broker_configs().max_transaction_timeout_ms();
     let timeout_ms = u32::try_from(request.transaction_timeout_ms).ok();
     let timeout_ms = timeout_ms.filter(|timeout_ms| (1..=max_ms).contains(timeout_ms));

@@ -35,7 +35,7 @@ pub(crate) fn handle(
     let (id, transactional_id) = (&request.group_id, &request.transactional_id);
     let authorizer = context.authorizer(coordinator.broker().image());
     authorizer
-        .authorize_transactional_id(transactional_id)
+        .validate_transactional_id(transactional_id)
         .and_then(|()| authorizer.authorize_group(id))?;
     let mut group = coordinator.group(id)?;
     let committer = OffsetCommitter {

@@ -8,7 +8,7 @@ use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::clients::Client;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::topics::Topic;
+use crate::metadata::topics::{Topic, is_valid_name};
 
 /// The ACL operation that an API requires on each resource type. An API that declares none for a
 /// type cannot use resources of that type.
@@ -169,6 +169,15 @@ impl<'a> Authorizer<'a> {
         self.authorize(self.permissions.transactional_id, Resource::TransactionalId(id))
     }
 
+    /// Authorizes access to a transactional id, and checks that it is not empty.
+    ///
+    /// # Errors
+    /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED` or `INVALID_REQUEST`.
+    pub fn validate_transactional_id(&self, id: &str) -> Result<(), ResponseError> {
+        self.authorize_transactional_id(id)?;
+        if id.is_empty() { Err(ResponseError::InvalidRequest) } else { Ok(()) }
+    }
+
     /// Authorizes access to a topic, whether it exists or not.
     ///
     /// # Errors
@@ -185,6 +194,20 @@ impl<'a> Authorizer<'a> {
     pub fn topic(&self, name: &str) -> Result<&'a Topic, ResponseError> {
         self.authorize_topic(name)?;
         self.image.topic(name).ok_or(ResponseError::UnknownTopicOrPartition)
+    }
+
+    /// Like [`topic`](Self::topic), for the APIs in which Kafka tells an invalid name from an
+    /// unknown one.
+    ///
+    /// # Errors
+    /// Also `INVALID_TOPIC_EXCEPTION`.
+    pub fn topic_with_valid_name(&self, name: &str) -> Result<&'a Topic, ResponseError> {
+        self.topic(name).map_err(|error| match error {
+            ResponseError::UnknownTopicOrPartition if !is_valid_name(name) => {
+                ResponseError::InvalidTopicException
+            }
+            error => error,
+        })
     }
 
     /// Looks up a topic by id and authorizes it.

@@ -68,8 +68,11 @@ fn field_bytes<const N: usize>(batch: &[u8], range: Range<usize>) -> [u8; N] {
 /// # Errors
 /// Returns the error for the client if the batch is truncated, corrupt or otherwise invalid.
 pub fn validate(batch: &[u8]) -> Result<BatchHeader, StaticApiError> {
+    if batch.is_empty() {
+        return Err((ResponseError::InvalidRecord, "the record batch is missing"));
+    }
     if batch.len() <= MAGIC {
-        return Err((ResponseError::CorruptMessage, "the record batch is missing or truncated"));
+        return Err((ResponseError::CorruptMessage, "the record batch is truncated"));
     }
     if batch[MAGIC] != 2 {
         let reason =

@@ -3,6 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use kafka_protocol::error::ResponseError::{self, *};
 use kafka_protocol::messages::alter_partition_reassignments_request::{
     ReassignablePartition, ReassignableTopic,
@@ -11,6 +12,7 @@ use kafka_protocol::messages::create_partitions_request::CreatePartitionsAssignm
 use kafka_protocol::messages::create_topics_request::{
     CreatableReplicaAssignment, CreatableTopicConfig,
 };
+use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
 use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
@@ -19,9 +21,9 @@ use kafka_protocol::messages::write_txn_markers_request::{
 };
 use kafka_protocol::messages::{
     AlterPartitionReassignmentsRequest, ApiVersionsRequest, BrokerId, CreateTopicsRequest,
-    DescribeQuorumRequest, ElectLeadersRequest, ListConfigResourcesRequest,
-    ListPartitionReassignmentsRequest, ProducerId, TransactionalId, UpdateFeaturesRequest,
-    WriteTxnMarkersRequest,
+    DeleteTopicsRequest, DescribeQuorumRequest, ElectLeadersRequest, EndTxnRequest,
+    ListConfigResourcesRequest, ListPartitionReassignmentsRequest, ProducerId, TransactionalId,
+    UpdateFeaturesRequest, WriteTxnMarkersRequest,
 };
 
 use crate::common::{
@@ -208,8 +210,8 @@ fn cluster_describes_itself_as_kafka_does() {
         let partition = &quorum.topics[0].partitions[0];
         assert_eq!([partition.current_voters.len(), quorum.nodes.len()], [ids.len(); 2]);
         assert_eq!(Some(&partition.leader_id.0), ids.iter().min());
-        let error_code = client.call(&describe_quorum("t"), 2).await.error_code;
-        assert_eq!(error_code, UnknownTopicOrPartition.code());
+        let unknown = client.call(&describe_quorum("t"), 2).await;
+        assert_eq!(unknown.topics[0].partitions[0].error_code, UnknownTopicOrPartition.code());
 
         let features = client.call(&ApiVersionsRequest::default(), 3).await.finalized_features;
         assert!(features.iter().any(|feature| feature.name.as_str() == "metadata.version"));
@@ -269,6 +271,26 @@ async fn config_edge_cases_have_kafka_error_codes() {
         (set_config((BROKER, "1"), "advertised.listeners", "x"), InvalidRequest.code()),
     ] {
         assert_eq!(client.call(&request, 1).await.responses[0].error_code, error_code);
+    }
+}
+
+#[tokio::test]
+async fn empty_fields_have_kafka_error_codes() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    assert_eq!(client.produce("t", Bytes::new()).await.error_code, InvalidRecord.code());
+    assert_eq!(client.call(&EndTxnRequest::default(), 5).await.error_code, InvalidRequest.code());
+    let unnamed = DeleteTopicsRequest::default()
+        .with_topics(vec![DeleteTopicState::default().with_name(None)]);
+    assert_eq!(client.call(&unnamed, 6).await.responses[0].error_code, InvalidRequest.code());
+    let altered = client.call(&set_config((TOPIC, "a/b"), "retention.ms", "1"), 1).await;
+    assert_eq!(altered.responses[0].error_code, InvalidTopicException.code());
+    for (isolation_level, aborted) in [(0, None), (1, Some(Vec::new()))] {
+        let request = fetch_request("t", &[0], 0).with_isolation_level(isolation_level);
+        for version in [11, 12] {
+            let response = client.call(&request, version).await;
+            assert_eq!(response.responses[0].partitions[0].aborted_transactions, aborted);
+        }
     }
 }
 

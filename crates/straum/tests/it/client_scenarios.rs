@@ -384,7 +384,7 @@ async fn invalid_batches_are_rejected_without_closing_connection() {
         (with_byte(16, 1), ResponseError::UnsupportedForMessageFormat),
         (good.slice(..good.len() - 1), ResponseError::CorruptMessage),
         (twice, ResponseError::InvalidRecord),
-        (Bytes::new(), ResponseError::CorruptMessage),
+        (Bytes::new(), ResponseError::InvalidRecord),
         (batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 0x10, b""), ResponseError::InvalidRecord),
         (batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 7, b""), ResponseError::InvalidRecord),
     ];

@@ -97,8 +97,12 @@ impl FetchResponseEncoder {
         if self.version >= 5 {
             self.out.put_i64(result.log_start_offset);
         }
-        self.put_length(result.aborted.len(), 4);
-        for aborted in &result.aborted {
+        match &result.aborted {
+            Some(aborted) => self.put_length(aborted.len(), 4),
+            None if self.version < FIRST_FLEXIBLE_VERSION => self.out.put_i32(-1),
+            None => self.out.put_u8(0),
+        }
+        for aborted in result.aborted.iter().flatten() {
             self.out.put_u64(aborted.producer);
             self.out.put_u64(aborted.first_offset);
             self.put_empty_tagged_fields();
@@ -152,7 +156,7 @@ fn max_copied_bytes(partition: &PartitionFetchResult<LocatedPayloads>) -> usize 
         LocatedPart::InFile(_) => 0,
     };
     PARTITION_OVERHEAD_BYTES
-        + ABORTED_TRANSACTION_BYTES * partition.aborted.len()
+        + ABORTED_TRANSACTION_BYTES * partition.aborted.as_ref().map_or(0, Vec::len)
         + located_parts(partition).map(copied).sum::<usize>()
 }
 
