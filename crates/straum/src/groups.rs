@@ -36,7 +36,7 @@ use crate::metadata::clients::{ANONYMOUS, ClientIdentity};
 use crate::metadata::config_defs::MAX_GROUP_MEMBERS;
 use crate::metadata::image::MetadataImage;
 use crate::protocol::batch::StaticApiError;
-use classic::ClassicGroup;
+use classic::{CONSUMER_PROTOCOL_TYPE, ClassicGroup};
 use consumer::ConsumerGroup;
 pub use consumer_protocol::MAX_TOPIC_NAMES;
 use member::MemberInfo;
@@ -177,6 +177,12 @@ impl AnyGroup {
         self.member_count() > 0
     }
 
+    /// Returns whether the group has members that are not consumers, such as Connect workers.
+    pub fn has_non_consumers(&self) -> bool {
+        self.has_members()
+            && matches!(self, Self::Classic(group) if **group.protocol_type() != *CONSUMER_PROTOCOL_TYPE)
+    }
+
     /// Returns whether the group is empty or stable, that is, not rebalancing.
     pub fn is_empty_or_stable(&self) -> bool {
         ["Empty", "Stable"].contains(&self.state())
@@ -249,7 +255,9 @@ impl Groups {
             }
             AnyGroup::Consumer(group) => {
                 let context = (image, allowance.with_max_members(settings.max_consumer_members));
-                group.join_classic(request, info, context, now.elapsed_ms).map(ready_response)
+                group
+                    .join_classic(request, version, info, context, now.elapsed_ms)
+                    .map(ready_response)
             }
         })
     }

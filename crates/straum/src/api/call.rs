@@ -226,6 +226,11 @@ pub trait CoordinatorRequest: Request<Response: Send + Sync> + Send + Sync + 'st
 
     /// Builds the response that fails the whole request with `error`.
     fn error_response(&self, error: ResponseError) -> Self::Response;
+
+    /// Adapts the response to a rebalance request to its version.
+    fn for_version(response: Self::Response, _version: i16) -> Self::Response {
+        response
+    }
 }
 
 /// The handler of a [`CoordinatorRequest`]. It runs on the broker's thread.
@@ -462,7 +467,9 @@ impl ApiCall {
         handler: GroupHandler<Q, DelayedResponse<Q::Response>>,
     ) -> HandlerFuture<'_> {
         self.run_after_earlier_responses(move |call, request: Q| async move {
-            let request = Arc::new(request);
+            let (request, version) = (Arc::new(request), call.context.version);
+            let error_response =
+                |request: &Q, error| Q::for_version(request.error_response(error), version);
             let group = GroupId(request.group().map(|id| copy_str(id)).unwrap_or_default());
             let id = group.clone();
             let with_load_id =
@@ -472,12 +479,12 @@ impl ApiCall {
             let started = with_coordinator_timeout(call.invoke_coordinator(&request, with_load_id));
             let (pending, load_id) = match started.await {
                 Ok(started) => started,
-                Err(error) => return call.encode_response(request.error_response(error)).await,
+                Err(error) => return call.encode_response(error_response(&request, error)).await,
             };
             let framer = call.response_framer();
             let [moved, unavailable] =
                 [ResponseError::NotCoordinator, ResponseError::CoordinatorNotAvailable]
-                    .map(|error| framer.encode(&request.error_response(error)));
+                    .map(|error| framer.encode(&error_response(&request, error)));
             let Self { server, scope, .. } = { call };
             drop(request);
             let moved_bytes = moved.iter().flatten().map(Response::memory_bytes).sum::<usize>();
@@ -488,7 +495,7 @@ impl ApiCall {
                 () = server.wait_for_shutdown() => return Ok(None),
             };
             drop(blocked);
-            let Ok(response) = response else { return moved };
+            let Ok(response) = response.map(|it| Q::for_version(it, version)) else { return moved };
             // The rebalance has completed only in memory. Respond once its write is applied, and
             // only if the shard was not unloaded or reloaded in the meantime.
             let written = server

@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, GroupId,
 };
 
-use super::{distinct, to_wire_string};
+use super::{distinct, to_wire_string, validate_group_id};
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
 use crate::api::slices::Owning;
 use crate::auth::authorizer::Authorizer;
@@ -26,6 +26,7 @@ pub(crate) async fn handle(
                     id: &GroupId|
      -> Result<_, ResponseError> {
         context.authorizer(coordinator.broker().image()).authorize_group(id)?;
+        validate_group_id(id)?;
         match coordinator.group(id)?.groups.get(id) {
             Some(AnyGroup::Consumer(group)) => Ok(Box::new(group.snapshot())),
             _ => Err(ResponseError::GroupIdNotFound), // Clients then fall back to `DescribeGroups`.

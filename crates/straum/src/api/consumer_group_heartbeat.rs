@@ -55,16 +55,19 @@ fn validate_request(
 ) -> Result<(), StaticApiError> {
     let is_joining = request.member_epoch == 0;
     let invalid = |reason| Err((ResponseError::InvalidRequest, reason));
-    if request.group_id.is_empty() {
+    if request.group_id.trim().is_empty() {
         return invalid("GroupId must not be empty");
     }
-    if request.member_id.is_empty()
+    if request.member_id.trim().is_empty()
         && (version >= FIRST_VERSION_WITH_CLIENT_MEMBER_IDS || !is_joining)
     {
         return invalid("MemberId must not be empty");
     }
-    if request.instance_id.as_ref().is_some_and(|instance| instance.is_empty()) {
+    if request.instance_id.as_ref().is_some_and(|instance| instance.trim().is_empty()) {
         return invalid("InstanceId must not be empty");
+    }
+    if request.rack_id.as_ref().is_some_and(|rack| rack.trim().is_empty()) {
+        return invalid("RackId must not be empty");
     }
     if request.member_epoch < -2 || request.member_epoch == -2 && request.instance_id.is_none() {
         return invalid("MemberEpoch must be at least -1, or -2 for a static member");

@@ -1,5 +1,5 @@
-//! `DescribeGroups`: describes groups that use the classic protocol. As in Kafka, an unknown group
-//! is reported as `Dead` instead of as an error.
+//! `DescribeGroups`: describes groups that use the classic protocol. As in Kafka, any other group
+//! is reported as `Dead`, and only from version 6 with an error.
 
 use std::sync::Arc;
 
@@ -7,11 +7,14 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
-use super::{distinct, to_wire_string};
+use super::{distinct, to_wire_message, to_wire_string};
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::metadata::acls::Resource;
+
+/// The first version that reports `GROUP_ID_NOT_FOUND` (KIP-1043).
+const FIRST_VERSION_WITH_NOT_FOUND: i16 = 6;
 
 pub(crate) async fn handle(
     call: ApiCall,
@@ -29,7 +32,17 @@ pub(crate) async fn handle(
             None if group.exists(id) => {
                 DescribedGroup::default().with_group_state(to_wire_string("Empty"))
             }
-            _ => DescribedGroup::default().with_group_state(to_wire_string("Dead")),
+            other => {
+                let dead = DescribedGroup::default().with_group_state(to_wire_string("Dead"));
+                if context.version >= FIRST_VERSION_WITH_NOT_FOUND {
+                    let reason =
+                        if other.is_some() { "is not a classic group" } else { "not found" };
+                    let message = to_wire_message(&format!("Group {} {reason}.", **id));
+                    let dead = dead.with_error_code(ResponseError::GroupIdNotFound.code());
+                    return Ok(dead.with_error_message(Some(message)));
+                }
+                dead
+            }
         };
         if !request.include_authorized_operations {
             return Ok(described);

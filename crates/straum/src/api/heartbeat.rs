@@ -6,6 +6,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, HeartbeatRequest, HeartbeatResponse};
 
 use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::api::validate_group_id;
 use crate::broker::coordination::CoordinatorContext;
 
 pub(crate) fn handle(
@@ -13,6 +14,7 @@ pub(crate) fn handle(
     request: &Arc<HeartbeatRequest>,
     _: &RequestContext,
 ) -> Result<HeartbeatResponse, ResponseError> {
+    validate_group_id(&request.group_id)?;
     let group = coordinator.group(&request.group_id)?;
     group.groups.heartbeat(request, group.image, group.now)?;
     Ok(HeartbeatResponse::default())

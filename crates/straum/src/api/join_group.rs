@@ -11,6 +11,9 @@ use crate::api::validate_group_id;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::DelayedResponse;
 
+/// The first version in which the protocol name is nullable (KIP-559).
+const FIRST_VERSION_WITH_NULL_PROTOCOL: i16 = 7;
+
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<JoinGroupRequest>,
@@ -34,5 +37,12 @@ impl CoordinatorRequest for JoinGroupRequest {
     fn error_response(&self, error: ResponseError) -> JoinGroupResponse {
         let response = JoinGroupResponse::default().with_error_code(error.code());
         response.with_member_id(self.member_id.clone())
+    }
+
+    fn for_version(mut response: JoinGroupResponse, version: i16) -> JoinGroupResponse {
+        if response.error_code != 0 && version >= FIRST_VERSION_WITH_NULL_PROTOCOL {
+            response.protocol_name = None;
+        }
+        response
     }
 }

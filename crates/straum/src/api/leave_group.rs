@@ -8,7 +8,7 @@ use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{GroupId, LeaveGroupRequest, LeaveGroupResponse};
 
-use super::to_error_code;
+use super::{to_error_code, validate_group_id};
 use crate::api::call::{CoordinatorRequest, RequestContext};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::MAX_MEMBERS;
@@ -22,6 +22,7 @@ pub(crate) fn handle(
     context: &RequestContext,
 ) -> Result<LeaveGroupResponse, ResponseError> {
     let id = &request.group_id;
+    validate_group_id(id)?;
     let group = coordinator.group(id)?;
     if context.version < FIRST_BATCHED_VERSION {
         let member = MemberIdentity::default().with_member_id(request.member_id.clone());

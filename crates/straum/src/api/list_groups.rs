@@ -38,7 +38,7 @@ pub(crate) async fn handle(
         groups.extend(call.read_list(read_page, is_visible).await?);
     }
     let [states, types] = [&request.states_filter, &request.types_filter].map(|filter| {
-        filter.iter().map(|value| value.to_ascii_lowercase()).collect::<HashSet<_>>()
+        filter.iter().map(|value| value.trim().to_ascii_lowercase()).collect::<HashSet<_>>()
     });
     let matches = |filter: &HashSet<_>, value: &str| {
         filter.is_empty() || filter.contains(&value.to_ascii_lowercase())

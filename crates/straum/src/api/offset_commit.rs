@@ -12,10 +12,13 @@ use kafka_protocol::messages::{GroupId, OffsetCommitRequest, OffsetCommitRespons
 use straum_engine::Outcome;
 
 use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
-use super::{size_limited_write_batch, to_error_code, validate_group_id};
+use super::{size_limited_write_batch, to_error_code};
 use crate::broker::coordination::CoordinatorContext;
-use crate::groups::OffsetCommitter;
 use crate::groups::offsets::{OffsetCommit, check_metadata};
+use crate::groups::{AnyGroup, OffsetCommitter};
+
+/// The first version that members of the consumer protocol may use (KIP-848).
+const FIRST_CONSUMER_PROTOCOL_VERSION: i16 = 9;
 
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
@@ -28,18 +31,31 @@ pub(crate) fn handle(
         generation: request.generation_id_or_member_epoch,
     };
     let id = &request.group_id;
-    validate_group_id(id)?;
     let mut group = coordinator.group(id)?;
     let authorizer = context.authorizer(group.image);
     let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
     let max_metadata_len = group.image.group_settings(id).max_offset_metadata_len;
+    let rejection = match group.groups.get(id) {
+        None if committer.generation >= 0 => Some(match context.version {
+            _ if group.exists(id) => ResponseError::UnknownMemberId,
+            FIRST_CONSUMER_PROTOCOL_VERSION.. => ResponseError::GroupIdNotFound,
+            _ => ResponseError::IllegalGeneration,
+        }),
+        Some(AnyGroup::Consumer(group))
+            if context.version < FIRST_CONSUMER_PROTOCOL_VERSION
+                && group.has_consumer_protocol_member(committer.member_id) =>
+        {
+            Some(ResponseError::UnsupportedVersion)
+        }
+        _ => None,
+    };
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
     batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
         admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;
             let (topic, log) = authorizer.topic_id_and_log_name(&topic.name, index)?;
-            validate((topic, index))?;
+            rejection.map_or_else(|| validate((topic, index)), Err)?;
             let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
             let metadata = partition.committed_metadata.as_ref();
             check_metadata(metadata, max_metadata_len)?;

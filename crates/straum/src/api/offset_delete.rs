@@ -12,8 +12,9 @@ use straum_engine::Command;
 
 use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
 use super::offset_commit::partition_results;
-use super::{size_limited_write_batch, to_error_code};
+use super::{size_limited_write_batch, to_error_code, validate_group_id};
 use crate::broker::coordination::CoordinatorContext;
+use crate::groups::AnyGroup;
 
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
@@ -21,9 +22,13 @@ pub(crate) fn handle(
     context: &RequestContext,
 ) -> Result<ResponseAfterWrite<OffsetDeleteResponse>, ResponseError> {
     let id = &request.group_id;
+    validate_group_id(id)?;
     let mut group = coordinator.group(id)?;
     if !group.exists(id) {
         return Err(ResponseError::GroupIdNotFound);
+    }
+    if group.groups.get(id).is_some_and(AnyGroup::has_non_consumers) {
+        return Err(ResponseError::NonEmptyGroup);
     }
     let subscribed = group.groups.subscribed_topics(id, group.image);
     let is_consumed =

@@ -124,12 +124,14 @@ fn split(topics: Vec<OffsetFetchRequestTopics>) -> Vec<Vec<OffsetFetchRequestTop
     for OffsetFetchRequestTopics { name, mut partition_indexes, .. } in topics {
         let seen = seen.entry(name.clone()).or_default();
         partition_indexes.retain(|index| seen.insert(*index));
-        for indexes in partition_indexes.chunks(MAX_PARTITIONS_PER_READ) {
-            if partitions + indexes.len() > MAX_PARTITIONS_PER_READ {
+        let none = partition_indexes.is_empty().then_some(&[][..]);
+        for indexes in partition_indexes.chunks(MAX_PARTITIONS_PER_READ).chain(none) {
+            let count = indexes.len().max(1);
+            if partitions + count > MAX_PARTITIONS_PER_READ {
                 reads.push(mem::take(&mut read));
                 partitions = 0;
             }
-            partitions += indexes.len();
+            partitions += count;
             let topic = OffsetFetchRequestTopics::default().with_name(name.clone());
             read.push(topic.with_partition_indexes(indexes.to_vec()));
         }

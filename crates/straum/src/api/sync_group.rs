@@ -6,6 +6,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, SyncGroupRequest, SyncGroupResponse};
 
 use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::api::validate_group_id;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::DelayedResponse;
 
@@ -14,6 +15,7 @@ pub(crate) fn handle(
     request: &Arc<SyncGroupRequest>,
     _: &RequestContext,
 ) -> Result<DelayedResponse<SyncGroupResponse>, ResponseError> {
+    validate_group_id(&request.group_id)?;
     let group = coordinator.group(&request.group_id)?;
     group.groups.sync(request, group.image, group.now)
 }

@@ -57,6 +57,7 @@ pub(crate) fn handle(
     let authorizer = context.authorizer(group.image);
     let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
     let max_metadata_len = group.image.group_settings(id).max_offset_metadata_len;
+    let has_only_offsets = group.groups.get(id).is_none() && group.exists(id);
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
     batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
@@ -66,6 +67,7 @@ pub(crate) fn handle(
             validate_group_id(id)?;
             if has_member {
                 match validate((topic, index)) {
+                    Err(_) if has_only_offsets => Err(ResponseError::UnknownMemberId)?,
                     Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration)?,
                     Ok(()) | Err(ResponseError::RebalanceInProgress) => {}
                     Err(error) => Err(error)?,

@@ -2,6 +2,7 @@
 //! exactly one subscriber of its topic.
 
 use std::collections::BTreeSet;
+use std::iter::repeat_n;
 
 use foldhash::HashMap;
 use uuid::Uuid;
@@ -109,10 +110,12 @@ fn assign_range(
         budget.spend(2 * members.len())?;
         members.sort_unstable();
         for index in indexes {
-            // The remainder is spread over the subscribers, starting with the first.
+            // As in Kafka, the first subscribers get one more partition each.
             let count = usize::from(topics[index].partitions);
+            let share = |rank| count / members.len() + usize::from(rank < count % members.len());
+            let ranks = members.iter().take(count).enumerate();
             owners[index] =
-                (0..count).map(|number| members[number * members.len() / count]).collect();
+                ranks.flat_map(|(rank, member)| repeat_n(*member, share(rank))).collect();
         }
     }
     Ok(owners)
@@ -281,6 +284,14 @@ mod tests {
         let (members, _) = run(Assignor::Range, &[5, 5], &[([0, 1].into(), 2)], &[]);
         assert_eq!(members[0].by_topic(|_, numbers| numbers), [[0, 1, 2]; 2]);
         assert_eq!(members[1].by_topic(|_, numbers| numbers), [[3, 4]; 2]);
+    }
+
+    #[test]
+    fn range_assignor_gives_remainder_to_first_members() {
+        for (partitions, expected) in [(10, [3, 3, 2, 2]), (2, [1, 1, 0, 0])] {
+            let (members, _) = run(Assignor::Range, &[partitions], &[([0].into(), 4)], &[]);
+            assert_eq!(members.iter().map(load).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]

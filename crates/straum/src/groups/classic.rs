@@ -1,8 +1,9 @@
 //! Classic groups, which assign partitions on the client side. In each generation all members join,
 //! the leader computes the assignment, and all members sync to receive theirs.
 //!
-//! States and errors match Apache Kafka, with one exception: a member that disconnects while it
-//! waits for its `JoinGroup` response does not count as joined.
+//! States and errors match Apache Kafka, with two exceptions: a member that disconnects while it
+//! waits for its `JoinGroup` response does not count as joined, and a static member that returns
+//! with other topics causes a rebalance.
 
 mod member;
 pub(super) mod migration;
@@ -44,7 +45,7 @@ const MIN_JOIN_TIMEOUT_MS: u64 = 200;
 
 /// The first `JoinGroup` version in which a member gets its id before it joins (KIP-394). A client
 /// that never receives its id then leaves no member behind.
-const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
+pub(super) const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
 
 /// The first `JoinGroup` version that can tell the leader to skip the assignment (KIP-814).
 const SKIP_ASSIGNMENT_VERSION: i16 = 9;
@@ -162,6 +163,10 @@ impl ClassicGroup {
         let is_static_rejoin = replaced.is_some();
         let has_lost_partitions =
             replaced.is_some_and(|old| old.has_lost_partitions(&self.protocol));
+        let has_other_topics = *self.protocol_type == *CONSUMER_PROTOCOL_TYPE
+            && replaced
+                .is_some_and(|old| !old.info().topic_names.has_same_names(&info.topic_names));
+        let previous_leader = self.leader.clone();
         if replaced.is_some_and(|old| *old.id() == self.leader) {
             self.leader = id.clone();
         }
@@ -178,9 +183,10 @@ impl ClassicGroup {
             ClassicGroupState::Stable
                 if is_static_rejoin
                     && !has_lost_partitions
+                    && !has_other_topics
                     && self.select_protocol() == self.protocol =>
             {
-                return Ok(ready_response(self.rejoin_response(&id, version)));
+                return Ok(ready_response(self.rejoin_response(&id, previous_leader, version)));
             }
             // The leader rejoins to trigger a rebalance when it sees new partitions.
             ClassicGroupState::Stable if !is_static_rejoin && !has_changed && id != self.leader => {
@@ -219,7 +225,9 @@ impl ClassicGroup {
         let own = self.members.get(&request.member_id).map(|member| member.serial);
         let others = self.members.iter().filter(|member| Some(member.serial) != own);
         if others.clone().next().is_none() {
-            return !request.protocol_type.is_empty() && !request.protocols.is_empty();
+            return !request.protocol_type.is_empty()
+                && !request.protocols.is_empty()
+                && (own.is_none() || request.protocol_type == self.protocol_type);
         }
         let is_common = |name| others.clone().all(|member| member.supports_protocol(name));
         request.protocol_type == self.protocol_type
@@ -228,13 +236,18 @@ impl ClassicGroup {
 
     /// Builds the response to a static member that rejoins an unchanged generation. No new
     /// assignment is needed.
-    fn rejoin_response(&self, id: &StrBytes, version: i16) -> JoinGroupResponse {
+    fn rejoin_response(
+        &self,
+        id: &StrBytes,
+        previous_leader: StrBytes,
+        version: i16,
+    ) -> JoinGroupResponse {
         let response = self.join_response(id);
         if *id != self.leader || version >= SKIP_ASSIGNMENT_VERSION {
             return response.with_skip_assignment(*id == self.leader);
         }
         // An old client would compute an assignment if it learned that it is the leader.
-        response.with_leader(StrBytes::default()).with_members(Vec::new())
+        response.with_leader(previous_leader).with_members(Vec::new())
     }
 
     /// Builds the `JoinGroup` response for this generation. Only the leader's response lists the

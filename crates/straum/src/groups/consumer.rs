@@ -165,6 +165,9 @@ impl ConsumerGroup {
         if is_joining {
             info.id = copy_str(id);
             info.instance_id = instance.map(copy_str);
+        }
+        let has_moved = request.rack_id.is_some() && request.rack_id != info.rack_id;
+        if is_joining || has_moved {
             info.rack_id = request.rack_id.as_ref().map(copy_str);
         }
         if let Some(names) = &request.subscribed_topic_names {
@@ -192,7 +195,7 @@ impl ConsumerGroup {
         info.session_timeout_ms = session_timeout_ms;
         let is_resubscribed =
             previous.is_none_or(|previous| !previous.has_same_subscription(&info));
-        let has_changed = is_joining || is_resubscribed;
+        let has_changed = is_joining || is_resubscribed || has_moved;
         // A plain heartbeat changes at most a timeout, so that it cannot be rejected. The member
         // keeps the client details with which it subscribed.
         let is_plain =
@@ -332,6 +335,11 @@ impl ConsumerGroup {
                 Err(ResponseError::StaleMemberEpoch)
             }
         }
+    }
+
+    /// Returns whether the group has a member with this id that is not a classic one.
+    pub fn has_consumer_protocol_member(&self, id: &StrBytes) -> bool {
+        self.members.get(id).is_some_and(|member| !member.info().is_classic())
     }
 
     /// Checks whether a member may fetch committed offsets.

@@ -3,6 +3,7 @@
 //! decoding one could take the broker's thread tens of milliseconds.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use foldhash::HashSet;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::{ConsumerProtocolAssignment, TopicName};
 use kafka_protocol::protocol::{Encodable, StrBytes};
@@ -36,6 +37,11 @@ impl TopicNames {
     /// Compares like `==`, but in constant time if one is a clone of the other.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         std::ptr::eq(&raw const *self.0, &raw const *other.0) || self == other
+    }
+
+    /// Compares the names regardless of their order.
+    pub(super) fn has_same_names(&self, other: &Self) -> bool {
+        self.is_same(other) || self.iter().collect::<HashSet<_>>() == other.iter().collect()
     }
 
     /// Returns the names without copying their text.

@@ -107,6 +107,11 @@ impl MemberInfo {
         !self.protocols.is_empty()
     }
 
+    /// Returns a key that sorts static members by instance id, and before all others.
+    pub(super) fn static_order(&self) -> (bool, Option<&StrBytes>) {
+        (self.instance_id.is_none(), self.instance_id.as_ref())
+    }
+
     /// Returns whether the broker would assign the same partitions to both.
     pub(super) fn has_same_subscription(&self, other: &Self) -> bool {
         self.topic_names.is_same(&other.topic_names)

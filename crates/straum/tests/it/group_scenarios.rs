@@ -1,7 +1,9 @@
 //! Consumer group scenarios at the protocol level. The `groups` module simulates groups with many
 //! members.
 
-use crate::common::{Client, OnDiskBroker, group_id, in_memory_server, str_bytes, topic_name};
+use crate::common::{
+    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
+};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::error::ResponseError::{self, *};
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
@@ -21,6 +23,7 @@ use kafka_protocol::messages::{
     OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest, TopicName,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
+use straum::broker::offset_expiry::ExpirySweep;
 
 /// Builds a request for a new member to join group `g` with the given subscription.
 pub(crate) fn join_request(subscription: &'static [u8]) -> JoinGroupRequest {
@@ -460,4 +463,120 @@ async fn find_coordinator_rejects_unknown_key_type() {
     let response = client.call(&request, 3).await;
     assert_eq!(response.error_code, InvalidRequest.code());
     assert_eq!((response.node_id.0, &*response.host, response.port), (-1, "", -1));
+}
+
+/// Kafka 4.4 sends the same responses.
+#[tokio::test]
+async fn empty_group_id_is_valid_only_for_offsets() {
+    let mut broker = OnDiskBroker::new();
+    let client = &mut broker.client;
+    client.create_topic("t", 1, &[]).await;
+    let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("")]);
+    let codes = [
+        client.call(&HeartbeatRequest::default(), 4).await.error_code,
+        client.call(&SyncGroupRequest::default(), 3).await.error_code,
+        client.call(&LeaveGroupRequest::default(), 5).await.error_code,
+        client.call(&OffsetDeleteRequest::default(), 0).await.error_code,
+        client.call(&describe, 1).await.groups[0].error_code,
+    ];
+    assert_eq!(codes, [code(InvalidGroupId); 5]);
+    let committed = client.call(&offset_commit_request("", 7), 2).await;
+    assert_eq!(committed.topics[0].partitions[0].error_code, 0);
+
+    broker.restart().await;
+    let client = &mut broker.client;
+    let fetched = client.call(&OffsetFetchRequest::default().with_topics(None), 7).await;
+    assert_eq!(fetched.topics[0].partitions[0].committed_offset, 7);
+    assert_eq!(client.call(&ListGroupsRequest::default(), 5).await.groups.len(), 1);
+    let delete = DeleteGroupsRequest::default().with_groups_names(vec![group_id("")]);
+    assert_eq!(client.call(&delete, 2).await.results[0].error_code, 0);
+}
+
+/// Kafka 4.4 sends the same responses.
+#[tokio::test]
+async fn errors_depend_on_request_version() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    assert_eq!(consumer_heartbeat(&mut client, "new", "m", 0).await, 2);
+    client.call(&offset_commit_request("offsets", 1), 9).await;
+    for (group, version, expected) in [
+        ("none", 8, code(IllegalGeneration)),
+        ("none", 9, code(GroupIdNotFound)),
+        ("offsets", 9, code(UnknownMemberId)),
+        ("new", 8, code(UnsupportedVersion)),
+        ("new", 9, 0),
+    ] {
+        let commit = offset_commit_request(group, 1).with_member_id(str_bytes("m"));
+        let committed = client.call(&commit.with_generation_id_or_member_epoch(2), version).await;
+        assert_eq!(committed.topics[0].partitions[0].error_code, expected, "{group} {version}");
+    }
+    let describe =
+        DescribeGroupsRequest::default().with_groups(["none", "new"].map(group_id).into());
+    for (version, expected) in [(5, 0), (6, code(GroupIdNotFound))] {
+        for group in client.call(&describe, version).await.groups {
+            assert_eq!((group.error_code, &*group.group_state), (expected, "Dead"));
+        }
+    }
+    let join = join_request(b"\0\0\0\0\0\0\xff\xff\xff\xff").with_group_id(group_id("new"));
+    for (version, protocol) in [(6, Some("")), (7, None)] {
+        let first = client.call(&join, version).await;
+        assert_eq!(
+            (first.error_code, first.protocol_name.as_deref()),
+            (code(MemberIdRequired), protocol)
+        );
+        let join = join.clone().with_member_id(first.member_id);
+        assert_eq!(client.call(&join, version).await.error_code, 0);
+    }
+}
+
+#[tokio::test]
+async fn offsets_of_connect_group_cannot_be_deleted_while_it_has_members() {
+    let mut client = Client::new(&in_memory_server());
+    client.call(&join_request(b"").with_protocol_type(str_bytes("connect")), 1).await;
+    let delete = OffsetDeleteRequest::default().with_group_id(group_id("g"));
+    assert_eq!(client.call(&delete, 0).await.error_code, code(NonEmptyGroup));
+}
+
+#[tokio::test]
+async fn static_member_that_returns_with_other_topics_causes_rebalance() {
+    let mut client = Client::new(&in_memory_server());
+    let mut generations = Vec::new();
+    for subscription in [
+        &b"\0\0\0\0\0\x01\0\x01a\xff\xff\xff\xff"[..],
+        b"\0\0\0\0\0\x02\0\x01a\0\x01b\xff\xff\xff\xff",
+        b"\0\0\0\0\0\x02\0\x01b\0\x01a\0\0\0\x01?",
+    ] {
+        let join = join_request(subscription).with_group_instance_id(Some(str_bytes("i")));
+        let joined = client.call(&join.with_rebalance_timeout_ms(60_000), 5).await;
+        sync_group(&mut client, &joined, b"").await;
+        generations.push(joined.generation_id);
+    }
+    assert_eq!(generations, [1, 2, 2], "neither the order nor user data counts");
+}
+
+/// Kafka 4.4 sends the same responses.
+#[tokio::test]
+async fn admin_removes_departed_static_member_and_empty_group_keeps_its_type() {
+    let mut broker = OnDiskBroker::new();
+    let client = &mut broker.client;
+    client.create_topic("t", 1, &[]).await;
+    for (epoch, rack) in [(0, "a"), (2, "b"), (-2, "b")] {
+        let request =
+            consumer_heartbeat_request("g", "m", epoch).with_rack_id(Some(str_bytes(rack)));
+        assert_eq!(
+            client.call(&request.with_instance_id(Some(str_bytes("i"))), 1).await.error_code,
+            0
+        );
+    }
+    let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("g")]);
+    let member = client.call(&describe, 1).await.groups.remove(0).members.remove(0);
+    assert_eq!((member.member_epoch, member.rack_id.as_deref()), (-2, Some("b")));
+    let by_instance = MemberIdentity::default().with_group_instance_id(Some(str_bytes("i")));
+    assert_eq!(leave_group(client, by_instance).await, 0);
+    assert_eq!(commit_offset(client, None, 3).await, 0);
+
+    broker.restart().await;
+    ExpirySweep::default().run(&broker.server().broker).await;
+    let listed = broker.client.call(&ListGroupsRequest::default(), 5).await.groups.remove(0);
+    assert_eq!((&*listed.group_state, &*listed.group_type), ("Empty", "consumer"));
 }

@@ -507,7 +507,7 @@ async fn offsets_commit_atomically_with_transaction() {
         assert_eq!(producer.end_txn(&mut client, true).await, 0);
         assert_eq!(offset(&mut client, true).await, (0, 7));
         assert!(
-            is_error(producer.stage_offset(&mut client, 8, 4).await, IllegalGeneration),
+            is_error(producer.stage_offset(&mut client, 8, 4).await, UnknownMemberId),
             "the group has no members"
         );
     }

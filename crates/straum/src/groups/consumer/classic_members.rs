@@ -11,7 +11,7 @@ use kafka_protocol::protocol::StrBytes;
 use super::ConsumerGroup;
 use super::member::{ConsumerMember, ConsumerState, SubscriptionStatus};
 use crate::groups::classic::migration::MAX_RESOLVED_BYTES;
-use crate::groups::classic::{CONSUMER_PROTOCOL_TYPE, ClassicGroup};
+use crate::groups::classic::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, MEMBER_ID_REQUIRED_VERSION};
 use crate::groups::member::MemberInfo;
 use crate::groups::memory::Allowance;
 use crate::groups::partitions::PartitionSet;
@@ -74,6 +74,7 @@ impl ConsumerGroup {
     pub(in crate::groups) fn join_classic(
         &mut self,
         request: &JoinGroupRequest,
+        version: i16,
         mut info: MemberInfo,
         (image, allowance): (&MetadataImage, Allowance),
         now_ms: u64,
@@ -87,7 +88,14 @@ impl ConsumerGroup {
         if owned.encoded_bytes() > MAX_RESOLVED_BYTES {
             return Err(ResponseError::GroupMaxSizeReached);
         }
-        let (id, is_joining) = (info.id.clone(), request.member_id.is_empty());
+        let (id, is_dynamic) = (info.id.clone(), request.group_instance_id.is_none());
+        if request.member_id.is_empty() && is_dynamic && version >= MEMBER_ID_REQUIRED_VERSION {
+            let error = ResponseError::MemberIdRequired.code();
+            return Ok(JoinGroupResponse::default().with_error_code(error).with_member_id(id));
+        }
+        // As in Kafka, issued ids are not remembered: a dynamic member may join with any.
+        let is_joining =
+            request.member_id.is_empty() || is_dynamic && self.members.get(&id).is_none();
         if !is_joining {
             let member = self.classic_member(&id, request.group_instance_id.as_ref())?;
             info.instance_id.clone_from(&member.info().instance_id);

@@ -7,7 +7,7 @@ use kafka_protocol::messages::consumer_group_describe_response::{
 };
 use kafka_protocol::protocol::StrBytes;
 
-use super::ConsumerGroup;
+use super::{ConsumerGroup, STATIC_LEAVE_EPOCH};
 use crate::groups::Group;
 use crate::groups::member::MemberInfo;
 use crate::groups::memory::allocated_bytes;
@@ -37,7 +37,11 @@ impl ConsumerGroup {
     pub fn snapshot(&self) -> GroupSnapshot {
         let members = self.members.iter().map(|member| MemberSnapshot {
             info: member.info().clone(),
-            epoch: member.state.epoch,
+            epoch: if member.state.has_left_temporarily {
+                STATIC_LEAVE_EPOCH
+            } else {
+                member.state.epoch
+            },
             assigned: member.state.assigned.clone(),
             target: member.state.target.clone(),
         });
@@ -95,7 +99,7 @@ impl GroupSnapshot {
                 .with_client_id(info.client.id)
                 .with_client_host(info.client.host)
                 .with_subscribed_topic_names(info.topic_names.to_vec())
-                .with_subscribed_topic_regex(Some(info.pattern).filter(|text| !text.is_empty()))
+                .with_subscribed_topic_regex(Some(info.pattern))
                 .with_assignment(assignment(assigned))
                 .with_target_assignment(assignment(target))
         });

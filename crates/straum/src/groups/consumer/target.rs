@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::ConsumerGroup;
 use super::member::{ConsumerMember, SubscriptionStatus};
+use crate::groups::assignor::Assignor;
 use crate::groups::memory::{Allowance, Growth};
 use crate::groups::most_frequent;
 use crate::groups::partitions::PartitionRange;
@@ -129,7 +130,14 @@ impl ConsumerGroup {
 
     /// Takes a snapshot of the members, from which to compute the target assignment.
     pub(in crate::groups) fn start_job(&mut self, image: &MetadataImage) -> AssignmentJob {
-        let members = self.members.iter_mut().map(|member| {
+        let assignors = self.members.iter().filter_map(|member| member.info().assignor);
+        self.assignor = most_frequent(assignors).unwrap_or_default();
+        let mut members: Vec<_> = self.members.iter_mut().collect();
+        if self.assignor == Assignor::Range {
+            // A static member keeps its range when its member id changes.
+            members.sort_by(|a, b| a.info().static_order().cmp(&b.info().static_order()));
+        }
+        let members = members.into_iter().map(|member| {
             let (serial, status) = (member.serial, &mut member.state.status);
             match status {
                 SubscriptionStatus::Rejected(_) => {
@@ -147,8 +155,6 @@ impl ConsumerGroup {
             }
         });
         let members = members.collect();
-        let assignors = self.members.iter().filter_map(|member| member.info().assignor);
-        self.assignor = most_frequent(assignors).unwrap_or_default();
         let is_stale = mem::take(&mut self.target.is_stale);
         // A group that cannot have all its topics still shares the others among its members.
         let is_restricted = self.target.is_capped && is_stale;
@@ -218,7 +224,7 @@ impl ConsumerGroup {
                 has_changed = true;
             }
         }
-        self.epoch += i32::from(has_changed);
+        self.epoch = self.epoch.max(1) + i32::from(has_changed); // As in Kafka, the first is 2.
         (self.target.topics, self.target.ranges) = (plan.topics, ranges);
         self.target.member_count = member_count;
         self.target.topics_version = Some(plan.topics_version);

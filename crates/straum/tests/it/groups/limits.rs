@@ -195,7 +195,7 @@ fn heaviest_groups_and_tenants_are_rejected_first() {
     assert!(fixture.fill("small", 0) > 0, "small groups of the same host still fit");
 
     fixture.rebalance(&request.with_member_id(member_id), b"a small assignment");
-    fixture.heartbeat(("large0", "m", 1), "orders0", 50_000).unwrap();
+    fixture.heartbeat(("large0", "m", 2), "orders0", 50_000).unwrap();
     fixture.heartbeat(("large0", "m", 0), "orders0", 50_000).unwrap();
     fixture.heartbeat(("small0", "second", 0), "orders0", 0).unwrap();
     for host in ["/10.0.0.2", "/10.0.0.3", "/10.0.0.4", "/10.0.0.5"] {
@@ -274,21 +274,21 @@ fn group_whose_topics_outgrow_its_memory_keeps_its_partitions() {
     fixture.heartbeat(("g", "first", 0), "orders.*", 0).unwrap();
     fixture.heartbeat(("g", "second", 0), "orders.*", 0).unwrap();
     fixture.create_topics("orders-", 1_000, 1);
-    fixture.heartbeat(("g", "first", 1), "orders.*", 0).unwrap();
+    fixture.heartbeat(("g", "first", 2), "orders.*", 0).unwrap();
     fixture.heartbeat(("new", "m", 0), "orders.*", 0).unwrap();
     assert_eq!(fixture.advance(0), 2);
     assert_eq!(fixture.heartbeat(("new", "m", 1), "orders.*", 0), Err(GroupMaxSizeReached));
-    assert_eq!(assigned_count(&fixture.heartbeat(("g", "first", 2), "orders.*", 0).unwrap()), 25);
+    assert_eq!(assigned_count(&fixture.heartbeat(("g", "first", 3), "orders.*", 0).unwrap()), 25);
 
     fixture.heartbeat(("g", "second", -1), "orders.*", 0).unwrap();
     fixture.advance(10_000);
-    assert_eq!(assigned_count(&fixture.heartbeat(("g", "first", 2), "orders.*", 0).unwrap()), 50);
+    assert_eq!(assigned_count(&fixture.heartbeat(("g", "first", 3), "orders.*", 0).unwrap()), 50);
 
     fixture.heartbeat(("g", "restarted", 0), "orders.*", 0).unwrap();
     fixture.advance(10_000);
     fixture.advance(10_000);
-    fixture.heartbeat(("g", "first", 3), "orders.*", 0).unwrap();
-    let restarted = fixture.heartbeat(("g", "restarted", 3), "orders.*", 0).unwrap();
+    fixture.heartbeat(("g", "first", 4), "orders.*", 0).unwrap();
+    let restarted = fixture.heartbeat(("g", "restarted", 4), "orders.*", 0).unwrap();
     assert_eq!(assigned_count(&restarted), 25);
 }
 
