@@ -305,7 +305,12 @@ impl Chunk {
 
     /// Returns the maximum payload timestamp, or 0 if the chunk is empty.
     pub(crate) fn max_time_ms(&self) -> u64 {
-        let (mut cursor, mut max_time_ms) = (self.start_cursor(), 0);
+        self.max_time_ms_from(self.first_offset)
+    }
+
+    /// Like [`max_time_ms`](Self::max_time_ms), starting at the payload that contains `from`.
+    pub(crate) fn max_time_ms_from(&self, from: Offset) -> u64 {
+        let (mut cursor, mut max_time_ms) = (self.seek(from), 0);
         while let Some(payload) = self.next_payload(&mut cursor) {
             max_time_ms = max_time_ms.max(payload.time_ms);
             self.skip_short_frames(&mut cursor, u64::MAX); // These share the timestamp.

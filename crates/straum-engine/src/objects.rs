@@ -181,6 +181,10 @@ impl ColdStorage for ObjectColdStorage {
         self.sorted.search(log, threshold)
     }
 
+    fn max_time_ms(&self, log: &ColdLogId) -> Result<u64, ReadError> {
+        self.sorted.max_time_ms(log)
+    }
+
     fn is_remote(&self) -> bool {
         true
     }

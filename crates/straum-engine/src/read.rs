@@ -35,6 +35,9 @@ pub(crate) trait ColdStorage: fmt::Debug + Send + Sync {
         threshold: SearchThreshold,
     ) -> Result<Option<PayloadMatch>, SearchError>;
 
+    /// Returns the maximum timestamp of a log's retained payloads, or 0 if it has none.
+    fn max_time_ms(&self, log: &ColdLogId) -> Result<u64, ReadError>;
+
     /// Returns whether this is object storage.
     fn is_remote(&self) -> bool {
         false

@@ -250,7 +250,9 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
     ) -> Result<Option<PayloadMatch>, SearchError> {
         let (first, mut from) = self
             .first_segment_matching(log, |summary| match threshold {
-                SearchThreshold::Time(time_ms) => summary.max_time_ms >= time_ms,
+                SearchThreshold::Time(time_ms) => {
+                    summary.max_time_ms >= time_ms && summary.next_offset > log.start_offset
+                }
                 SearchThreshold::CumulativeBytes(bytes) => summary.end_bytes > bytes,
             })
             .map_err(|error| SearchError { error, searched_to: log.start_offset })?;
@@ -266,6 +268,17 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
             }
             from = from.max(row.summary.next_offset);
         }
+    }
+
+    fn max_time_ms(&self, log: &ColdLogId) -> Result<u64, ReadError> {
+        let (first, mut from) =
+            self.first_segment_matching(log, |summary| summary.next_offset > log.start_offset)?;
+        let (mut segments, mut max_time_ms) = (self.segments[first..].iter(), 0);
+        while let Some((reader, row)) = self.open_next(&mut segments, log, from)? {
+            max_time_ms = max_time_ms.max(reader.max_time_ms(&row, from)?);
+            from = from.max(row.summary.next_offset);
+        }
+        Ok(max_time_ms)
     }
 }
 

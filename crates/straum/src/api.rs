@@ -184,7 +184,7 @@ pub const APIS: &[ApiSpec] = &[
     // librdkafka disables compression unless version 0 is advertised (KAFKA-18659).
     ApiSpec { min_advertised_version: 0, ..api_spec(ApiKey::Produce, 3..=13, 9, schemas::PRODUCE, RequiredPermissions::NONE.topic(Write).transactional_id(Write), |call| Box::pin(produce::handle(call))) },
     api_spec(ApiKey::Fetch, 4..=18, 12, schemas::FETCH, RequiredPermissions::NONE.topic(Read), |call| ready_handler(fetch::handle(call))),
-    api_spec(ApiKey::ListOffsets, 1..=8, 6, schemas::LIST_OFFSETS, RequiredPermissions::NONE.topic(Describe), |call| call.run_on_connection_task(list_offsets::handle)),
+    api_spec(ApiKey::ListOffsets, 1..=10, 6, schemas::LIST_OFFSETS, RequiredPermissions::NONE.topic(Describe), |call| call.run_on_connection_task(list_offsets::handle)),
     api_spec(ApiKey::Metadata, 0..=13, 9, schemas::METADATA, RequiredPermissions::NONE.topic(Describe).cluster(Describe), |call| call.run_after_earlier_responses(metadata::handle)).with_element_bytes(384),
     api_spec(ApiKey::OffsetCommit, 2..=9, 8, schemas::OFFSET_COMMIT, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_coordinator_write(offset_commit::handle)).with_element_bytes(384),
     api_spec(ApiKey::OffsetFetch, 1..=9, 6, schemas::OFFSET_FETCH, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(offset_fetch::handle)).with_element_bytes(256),

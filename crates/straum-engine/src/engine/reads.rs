@@ -13,7 +13,7 @@ use crate::files::FileSystem;
 use crate::offset::Offset;
 use crate::read::aborted::{AbortedIndexTrim, AbortedTransactionSearch};
 use crate::read::search::{LogSearch, SearchPlan, SearchTarget};
-use crate::read::{ColdStorage, ReadPlan};
+use crate::read::{ColdLogId, ColdStorage, ReadPlan};
 use crate::state::committed_offsets::{CommittedOffset, offset_key, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::Log;
@@ -221,7 +221,7 @@ impl<F: FileSystem> Engine<F> {
         let (slot, index) = self.state.logs.find(&name)?;
         let entries =
             Some(index.start_offset()..index.high_watermark).filter(|it| !it.is_empty())?;
-        let search = self.search_log(slot, index, SearchTarget::Time(before));
+        let search = self.search_log(slot, index, 0, SearchTarget::Time(before));
         Some(AbortedIndexTrim { before, name, entries, search })
     }
 
@@ -230,34 +230,42 @@ impl<F: FileSystem> Engine<F> {
     ///
     /// Never blocks on I/O. The result is an immutable snapshot that the caller owns.
     pub fn search(&self, log: &str, target: SearchTarget) -> Option<SearchPlan> {
+        self.search_from(log, 0, target)
+    }
+
+    /// Like [`search`](Self::search), but starts at the payload that contains offset `from`.
+    pub fn search_from(&self, log: &str, from: Offset, target: SearchTarget) -> Option<SearchPlan> {
         let (slot, log) = self.state.logs.find(log)?;
-        let in_log = self.search_log(slot, log, target);
+        let in_log = self.search_log(slot, log, from, target);
         let in_prefix = match (target, self.state.compacted_prefix(log.id)) {
             (SearchTarget::BytesFromEnd(bytes), _) if bytes <= log.size_bytes() => None,
             (_, None) => None,
             (SearchTarget::BytesFromEnd(bytes), Some((_, slot, prefix))) => {
                 let target = SearchTarget::BytesFromEnd(bytes - log.size_bytes());
-                Some(self.search_log(slot, prefix, target))
+                Some(self.search_log(slot, prefix, from, target))
             }
-            (SearchTarget::Time(_), Some((_, slot, prefix))) => {
-                Some(self.search_log(slot, prefix, target))
+            (SearchTarget::Time(_) | SearchTarget::MaxTime, Some((_, slot, prefix))) => {
+                Some(self.search_log(slot, prefix, from, target))
             }
         };
-        Some(SearchPlan { in_prefix, in_log })
+        Some(SearchPlan { in_prefix, in_log, finds_max_time: target == SearchTarget::MaxTime })
     }
 
     /// Plans a search of a single log, excluding its compacted prefix.
-    fn search_log(&self, slot: u32, log: &Log, target: SearchTarget) -> LogSearch {
+    fn search_log(&self, slot: u32, log: &Log, from: Offset, target: SearchTarget) -> LogSearch {
         let threshold = match target {
             SearchTarget::Time(time_ms) => SearchThreshold::Time(time_ms),
+            SearchTarget::MaxTime => SearchThreshold::Time(0),
             SearchTarget::BytesFromEnd(bytes) => {
                 SearchThreshold::CumulativeBytes(log.end_bytes().saturating_sub(bytes))
             }
         };
-        let first = log.first_offset_in_memory().max(log.start_offset());
+        let start_offset = from.min(log.next_offset()).max(log.start_offset());
+        let first = log.first_offset_in_memory().max(start_offset);
         let may_match = threshold.is_reached(log.end_bytes(), log.max_time_ms());
-        let cold = self.cold_storage().filter(|_| may_match && log.start_offset() < first);
-        let cold = cold.map(|storage| (storage, log.cold_log_id(slot)));
+        let cold = self.cold_storage().filter(|_| may_match && start_offset < first);
+        let cold =
+            cold.map(|storage| (storage, ColdLogId { start_offset, ..log.cold_log_id(slot) }));
         let recent = log.read(first, &mut LogBudget::unlimited());
         LogSearch { threshold, cold, recent, bytes_before: log.bytes_before(first) }
     }

@@ -13,6 +13,9 @@ pub enum SearchTarget {
     /// The first payload whose timestamp is at least this value, in Unix milliseconds. Timestamps
     /// need not be ordered.
     Time(u64),
+    /// The first payload with the maximum timestamp. This reads the index of each of the log's
+    /// segments.
+    MaxTime,
     /// The last payload that starts at least this many bytes before the end of the log, or the
     /// first payload if the log is smaller.
     BytesFromEnd(u64),
@@ -25,6 +28,8 @@ pub struct SearchPlan {
     /// The search in the compacted prefix, if the log has one.
     pub(crate) in_prefix: Option<LogSearch>,
     pub(crate) in_log: LogSearch,
+    /// Whether the thresholds must first be raised to the maximum timestamp.
+    pub(crate) finds_max_time: bool,
 }
 
 /// A plan to find a payload in a single log.
@@ -64,7 +69,18 @@ impl SearchPlan {
     ///
     /// # Errors
     /// Returns [`SearchError`] if a read fails. A retry may succeed.
-    pub fn execute_with_progress(self) -> Result<Option<PayloadMatch>, SearchError> {
+    pub fn execute_with_progress(mut self) -> Result<Option<PayloadMatch>, SearchError> {
+        if self.finds_max_time {
+            let mut max_time_ms = 0;
+            for search in self.in_prefix.iter().chain([&self.in_log]) {
+                let found =
+                    search.max_time_ms().map_err(|error| SearchError { error, searched_to: 0 });
+                max_time_ms = max_time_ms.max(found?);
+            }
+            for search in self.in_prefix.iter_mut().chain([&mut self.in_log]) {
+                search.threshold = SearchThreshold::Time(max_time_ms);
+            }
+        }
         if let Some(in_prefix) = self.in_prefix
             && let Some(found) = in_prefix.execute()?
         {
@@ -75,6 +91,12 @@ impl SearchPlan {
 }
 
 impl LogSearch {
+    fn max_time_ms(&self) -> Result<u64, ReadError> {
+        let cold_ms =
+            self.cold.as_ref().map_or(Ok(0), |(storage, log)| storage.max_time_ms(log))?;
+        Ok(self.recent.iter().map(|payload| payload.time_ms).fold(cold_ms, u64::max))
+    }
+
     pub(super) fn execute(self) -> Result<Option<PayloadMatch>, SearchError> {
         if let Some((storage, log)) = &self.cold
             && let Some(found) = storage.search(log, self.threshold)?

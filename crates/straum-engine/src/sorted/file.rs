@@ -36,6 +36,9 @@ const MAX_ROW_BLOCK_BYTES: u32 = SLOTS_PER_BLOCK * (1 << 17);
 /// The maximum number of chunks per read.
 const MAX_CHUNKS_PER_READ: u32 = 128;
 
+/// The maximum number of chunk rows that a search reads at once.
+const MAX_ROWS_PER_READ: u32 = 2_048;
+
 /// The metadata of a sorted segment: its header and trailer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SortedSegment {
@@ -498,6 +501,48 @@ impl<T: ReadFile> SegmentReader<T> {
                 break;
             }
             from = chunk.next_offset();
+            if let SearchThreshold::Time(time_ms) = threshold {
+                let reaches = |row: &ChunkLocation| row.own_max_time_ms >= time_ms;
+                let Some(row) = self.find_chunk_row(log, from, reaches)? else { break };
+                from = row.first_offset;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the maximum timestamp of a log's payloads from offset `from` on, or 0 if there are
+    /// none. Reads at most one chunk.
+    pub(crate) fn max_time_ms(&self, log: &LogInSegment, from: Offset) -> Result<u64, ReadError> {
+        if let Some(rows_pos) = log.chunk_rows_pos().filter(|_| from <= log.first_offset) {
+            return Ok(self.read_chunk_location(log, rows_pos, log.chunk_count - 1)?.max_time_ms);
+        }
+        let from = from.max(log.first_offset);
+        let Some(chunk) = self.chunk_at(log, from)? else { return Ok(0) };
+        let mut max_time_ms = chunk.max_time_ms_from(from);
+        self.find_chunk_row(log, chunk.next_offset(), |row| {
+            max_time_ms = max_time_ms.max(row.own_max_time_ms);
+            false
+        })?;
+        Ok(max_time_ms)
+    }
+
+    /// Returns the first row that `predicate` accepts, among the chunks that start at or after
+    /// offset `from`.
+    fn find_chunk_row(
+        &self,
+        log: &LogInSegment,
+        from: Offset,
+        mut predicate: impl FnMut(&ChunkLocation) -> bool,
+    ) -> Result<Option<ChunkLocation>, ReadError> {
+        let Some(rows_pos) = log.chunk_rows_pos() else { return Ok(None) };
+        let mut first = self.find_chunk_index(log, rows_pos, from)?;
+        while first < log.chunk_count {
+            let end = log.chunk_count.min(first + MAX_ROWS_PER_READ);
+            let mut rows = self.read_chunk_locations(log, rows_pos, first..end)?.into_iter();
+            if let Some(row) = rows.find(|row| row.first_offset >= from && predicate(row)) {
+                return Ok(Some(row));
+            }
+            first = end;
         }
         Ok(None)
     }
@@ -530,9 +575,14 @@ impl<T: ReadFile> SegmentReader<T> {
         let bytes = self.read(pos(numbers.start)..pos(numbers.end))?;
         let decode_row = |bytes| {
             let row = ChunkRow::decode(bytes, &self.sorted.header, log.summary.id)?;
-            let ChunkRow { first_offset, max_time_ms, .. } = row;
+            let ChunkRow { first_offset, max_time_ms, own_max_time_ms, .. } = row;
             let pos = log.byte_range.start + u64::from(row.pos);
-            (pos < rows_pos).then_some(ChunkLocation { first_offset, max_time_ms, pos })
+            (pos < rows_pos).then_some(ChunkLocation {
+                first_offset,
+                max_time_ms,
+                own_max_time_ms,
+                pos,
+            })
         };
         let locations = bytes.as_chunks().0.iter().map(decode_row).collect::<Option<_>>();
         locations.ok_or_else(|| self.corruption_error(pos(numbers.start)))
@@ -645,6 +695,7 @@ struct ChunkLocation {
     /// The maximum timestamp in this chunk and the log's earlier chunks in the file, in Unix
     /// milliseconds.
     max_time_ms: u64,
+    own_max_time_ms: u64,
     pos: u64,
 }
 

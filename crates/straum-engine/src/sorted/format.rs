@@ -10,7 +10,7 @@
 //!                  first offset, offsets, payloads, bytes, start bytes: varints
 //!                  base time: signed varint
 //!                  frame+, or if payloads is 0: position in the WAL segment: varint, crc (4)
-//! chunk row      = first offset (8) byte position (4) max time (8) crc (4)
+//! chunk row      = first offset (8) byte position (4) max time (8) own max time (8) crc (4)
 //! row block      = crc (4) row*
 //! row            = skipped slots: varint; id: signed varint; log name;
 //!                  start offset, live offsets, offsets in this segment, start bytes,
@@ -38,7 +38,7 @@ pub(crate) const HEADER_BYTES: usize = SEGMENT_HEADER_BYTES;
 
 pub(crate) const TRAILER_BYTES: usize = 96;
 
-pub(crate) const CHUNK_ROW_BYTES: usize = 24;
+pub(crate) const CHUNK_ROW_BYTES: usize = 32;
 
 pub(crate) const INDEX_ENTRY_BYTES: usize = 12;
 
@@ -351,6 +351,8 @@ pub(crate) struct ChunkRow {
     /// The maximum timestamp in this chunk and the log's earlier chunks in the file, in Unix
     /// milliseconds.
     pub(crate) max_time_ms: u64,
+    /// The maximum timestamp in this chunk alone. It serves searches that start after a higher one.
+    pub(crate) own_max_time_ms: u64,
 }
 
 impl ChunkRow {
@@ -359,6 +361,7 @@ impl ChunkRow {
         out.extend_from_slice(&self.first_offset.to_le_bytes());
         out.extend_from_slice(&self.pos.to_le_bytes());
         out.extend_from_slice(&self.max_time_ms.to_le_bytes());
+        out.extend_from_slice(&self.own_max_time_ms.to_le_bytes());
         let crc = header.journal_id.checksum(&[header.first_position, log_id], &out[start..]);
         out.extend_from_slice(&crc.to_le_bytes());
     }
@@ -369,11 +372,15 @@ impl ChunkRow {
         header: &SortedHeader,
         log_id: u64,
     ) -> Option<Self> {
-        let crc = header.journal_id.checksum(&[header.first_position, log_id], &bytes[..20]);
+        let crc = header.journal_id.checksum(&[header.first_position, log_id], &bytes[..28]);
         let mut reader = ByteReader(bytes);
-        let row =
-            Self { first_offset: reader.u64()?, pos: reader.u32()?, max_time_ms: reader.u64()? };
-        (bytes[20..] == crc.to_le_bytes()).then_some(row)
+        let row = Self {
+            first_offset: reader.u64()?,
+            pos: reader.u32()?,
+            max_time_ms: reader.u64()?,
+            own_max_time_ms: reader.u64()?,
+        };
+        (bytes[28..] == crc.to_le_bytes()).then_some(row)
     }
 }
 

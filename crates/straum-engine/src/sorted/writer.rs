@@ -152,12 +152,14 @@ impl<T> SegmentWriter<T> {
         let retained_location = wal_location.filter(|_| self.header.retained_wal_bytes > 0);
         let pos = self.current_pos();
         let Some(log) = &mut self.log else { return };
-        log.max_time_ms = log.max_time_ms.max(chunk.max_time_ms());
+        let own_max_time_ms = chunk.max_time_ms();
+        log.max_time_ms = log.max_time_ms.max(own_max_time_ms);
         log.chunk_count += 1;
         ChunkRow {
             first_offset: chunk.first_offset(),
             pos: (pos - log.start_pos) as u32,
             max_time_ms: log.max_time_ms,
+            own_max_time_ms,
         }
         .encode(&self.header, log.summary.id, &mut log.chunk_rows);
         if retained_location.is_some() {

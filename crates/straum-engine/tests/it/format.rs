@@ -694,12 +694,12 @@ fn decode_index_rows(
     for (id, log_name, start, end, bytes, chunks) in decoded_rows {
         let log = payloads.take(bytes);
         // Each chunk ends where the next one starts; the last ends where the rows start.
-        let rows = if chunks > 1 { 24 * to_usize(chunks) } else { 0 };
+        let rows = if chunks > 1 { 32 * to_usize(chunks) } else { 0 };
         let (log, mut rows) = log.split_at(bytes - rows);
         let mut starts = vec![0; usize::from(chunks == 1)];
         while !rows.is_empty() {
             starts.push(to_usize(ByteCursor(&rows[8..]).fixed_int(4)));
-            rows = &rows[24..];
+            rows = &rows[32..];
         }
         let ends = starts.iter().skip(1).copied().chain([log.len()]);
         let read = starts

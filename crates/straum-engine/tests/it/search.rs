@@ -22,9 +22,11 @@ fn payload_summaries(engine: &SimulatedEngine, log: &str) -> Vec<(Offset, u64, u
 
 fn linear_search(payloads: &[(Offset, u64, u64)], target: SearchTarget) -> Option<PayloadMatch> {
     let mut remaining_bytes: u64 = payloads.iter().map(|(_, _, bytes)| bytes).sum();
+    let max_time_ms = payloads.iter().map(|(_, time_ms, _)| *time_ms).max();
     for (offset, time_ms, bytes) in payloads {
         let is_match = match target {
             SearchTarget::Time(target_ms) => *time_ms >= target_ms,
+            SearchTarget::MaxTime => Some(*time_ms) == max_time_ms,
             SearchTarget::BytesFromEnd(target_bytes) => remaining_bytes - bytes < target_bytes,
         };
         if is_match {
@@ -73,6 +75,14 @@ fn search_matches_linear_scan() {
                     linear_search(&summaries, target),
                     "{log} {target:?}"
                 );
+            }
+            for _ in 0..10 {
+                let rest = &summaries[rng.usize(..=summaries.len())..];
+                let from = rest.first().map_or(Offset::MAX, |(offset, ..)| *offset);
+                for target in [SearchTarget::MaxTime, SearchTarget::Time(rng.u64(3_000..12_000))] {
+                    let found = engine.search_from(log, from, target).unwrap().execute().unwrap();
+                    assert_eq!(found, linear_search(rest, target), "{log} {from} {target:?}");
+                }
             }
         }
     }

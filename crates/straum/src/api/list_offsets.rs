@@ -1,7 +1,10 @@
 //! `ListOffsets`: returns a partition's earliest or latest offset, or the offset for a timestamp.
-//! Timestamp searches read files, so they run on a blocking thread.
+//! Timestamp searches read files, so they run on a blocking thread. They use the index to find a
+//! batch, and read only a few batches however large the partition is.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::iter;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
@@ -10,7 +13,7 @@ use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
 };
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicName};
-use straum_engine::{LogBounds, Offset, Payloads, ReadBudget, SearchTarget};
+use straum_engine::{LogBounds, Offset, Payload, ReadBudget, SearchTarget};
 
 use super::{READ_COMMITTED, find_duplicates, saturating_i64};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
@@ -28,23 +31,23 @@ const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
 /// The earliest offset that is not in Kafka's tiered storage. Equivalent to `EARLIEST` here.
 const EARLIEST_LOCAL: i64 = -4;
+/// The last offset in Kafka's tiered storage. There is none here.
+const LATEST_TIERED: i64 = -5;
 
-/// The read size, in bytes, for scanning forward when the matching records of the first batch were
-/// deleted.
-const SCAN_BYTES: u64 = 1024 * 1024;
+/// The timestamp and the offset in the response if no record matches.
+const NOT_FOUND: (i64, i64) = (-1, -1);
 
-/// The memory for a search and the batches that it reads, in bytes.
+/// The memory for a search and the batch that it reads, in bytes.
 const SEARCH_BYTES: usize = 2 * READ_THREAD_BYTES;
 
 /// A timestamp and an offset for the response. Both are -1 if no record matches.
 type TimestampAndOffset = Result<(i64, i64), ResponseError>;
 
-/// The result of scanning batches for a timestamp.
-enum TimestampScanResult {
-    /// The timestamp and offset of the matching record.
-    Found((i64, i64)),
-    /// No record before this offset matches.
-    NotFoundBefore(Offset),
+/// The result of scanning a batch.
+struct ScannedBatch {
+    /// The timestamp and offset of the matching record, if it has not been deleted.
+    found: Option<(i64, i64)>,
+    next_offset: Offset,
 }
 
 /// The result for a partition, or the search that will produce it.
@@ -85,11 +88,17 @@ pub(crate) async fn handle(
             Ok(()) if duplicates.contains(&(topic.clone(), index)) => {
                 Err(ResponseError::InvalidRequest) // As in Kafka.
             }
+            Ok(()) if !is_supported(partition.timestamp, version) => {
+                Err(ResponseError::UnsupportedVersion)
+            }
             result => result.and_then(|()| authorizer.log_name(topic, index)),
         };
         let lookup = match log {
             Ok(_) if partition.current_leader_epoch > 0 => {
                 OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
+            }
+            Ok(_) if partition.current_leader_epoch < -1 => {
+                OffsetOrSearch::Resolved(Err(ResponseError::FencedLeaderEpoch))
             }
             Ok(log) => plan_lookup(broker, log, partition.timestamp, is_read_committed),
             Err(error) => OffsetOrSearch::Resolved(Err(error)),
@@ -122,9 +131,20 @@ pub(crate) async fn handle(
     Ok(ListOffsetsResponse::default().with_topics(topics))
 }
 
+/// Returns whether a timestamp is a time, or a sentinel that this version has.
+fn is_supported(timestamp: i64, version: i16) -> bool {
+    match timestamp {
+        EARLIEST.. => true,
+        MAX_TIMESTAMP => version >= 7,
+        EARLIEST_LOCAL => version >= 8,
+        LATEST_TIERED => version >= 9,
+        _ => false,
+    }
+}
+
 /// Hides a match at or after `end`, which the client may not read yet, as Kafka does.
 fn filter_visible_offset(end: Offset, found: TimestampAndOffset) -> TimestampAndOffset {
-    found.map(|found| if found.1 < saturating_i64(end) { found } else { (-1, -1) })
+    found.map(|found| if found.1 < saturating_i64(end) { found } else { NOT_FOUND })
 }
 
 fn plan_lookup(
@@ -152,29 +172,72 @@ fn plan_lookup(
             OffsetOrSearch::Resolved(Ok((-1, saturating_i64(start_offset))))
         }
         MAX_TIMESTAMP => OffsetOrSearch::ByMaxTimestamp(log.into(), max_time_ms, visible_end),
-        _ => u64::try_from(timestamp)
-            .map_or(OffsetOrSearch::Resolved(Err(ResponseError::InvalidRequest)), |time_ms| {
-                OffsetOrSearch::ByTimestamp(log.into(), time_ms, visible_end)
-            }),
+        LATEST_TIERED => OffsetOrSearch::Resolved(Ok(NOT_FOUND)),
+        _ => OffsetOrSearch::ByTimestamp(log.into(), timestamp.cast_unsigned(), visible_end),
     }
 }
 
-/// Finds the first record at or after a timestamp: first its batch, then the record in it.
+/// Finds the first record at or after a timestamp.
 async fn find_by_timestamp(
     call: &ApiCall,
     partition: &SearchedPartition<'_>,
     time_ms: u64,
 ) -> Result<TimestampAndOffset, CloseConnection> {
+    let (mut from, target) = (0, SearchTarget::Time(time_ms));
+    loop {
+        match search_and_scan(call, partition, from, target, Some(time_ms)).await? {
+            // Only the batch at the log start offset, or an empty one, can lack the record.
+            Ok(Some(ScannedBatch { found: None, next_offset })) => from = next_offset,
+            result => {
+                return Ok(result.map(|batch| batch.and_then(|it| it.found).unwrap_or(NOT_FOUND)));
+            }
+        }
+    }
+}
+
+/// Finds the first record with the maximum timestamp. That is `time_ms`, unless its record was
+/// deleted.
+async fn find_max_timestamp(
+    call: &ApiCall,
+    partition: &SearchedPartition<'_>,
+    time_ms: u64,
+) -> Result<TimestampAndOffset, CloseConnection> {
+    let found = find_by_timestamp(call, partition, time_ms).await?;
+    if found != Ok(NOT_FOUND) {
+        return Ok(found);
+    }
+    // The first batch is scanned separately, because its timestamp may be a deleted record's.
+    let (mut latest, mut from) = (NOT_FOUND, 0);
+    for target in [SearchTarget::Time(0), SearchTarget::MaxTime] {
+        match search_and_scan(call, partition, from, target, None).await? {
+            Ok(Some(ScannedBatch { found, next_offset })) => {
+                latest = found.filter(|found| found.0 > latest.0).unwrap_or(latest);
+                from = next_offset;
+            }
+            Ok(None) => break,
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+    Ok(Ok(latest))
+}
+
+/// Searches for a batch from offset `from` on, and [scans](scan_batch) it.
+async fn search_and_scan(
+    call: &ApiCall,
+    partition: &SearchedPartition<'_>,
+    from: Offset,
+    target: SearchTarget,
+    min_time_ms: Option<u64>,
+) -> Result<Result<Option<ScannedBatch>, ResponseError>, CloseConnection> {
     let (server, memory) = (&call.server, call.scope.memory.account().empty_reservation());
     let log = Arc::clone(&partition.log);
-    let search = server
-        .broker
-        .read_local(move |broker| broker.engine().search(&log, SearchTarget::Time(time_ms)));
-    let Some(search) = search.await? else { return Ok(Ok((-1, -1))) };
+    let search =
+        server.broker.read_local(move |broker| broker.engine().search_from(&log, from, target));
+    let Some(search) = search.await? else { return Ok(Ok(None)) };
     memory.grow(SEARCH_BYTES).await?;
     let offset = match run_blocking(|| search.execute()).await? {
-        Ok(Some(found)) => found.offset,
-        Ok(None) => return Ok(Ok((-1, -1))),
+        Ok(Some(found)) => found.offset.max(from),
+        Ok(None) => return Ok(Ok(None)),
         Err(error) => {
             server.broker.health().report_corruption(&error);
             let SearchedPartition { topic, index, .. } = partition;
@@ -182,96 +245,59 @@ async fn find_by_timestamp(
             return Ok(Err(ResponseError::KafkaStorageError));
         }
     };
-    let (mut next, mut max_bytes) = (offset, 0);
-    loop {
-        let log = Arc::clone(&partition.log);
-        let read = server.broker.read_local(move |broker| {
-            let start = broker.engine().bounds(&log)?.start_offset;
-            let budget = &mut ReadBudget::new(max_bytes, 0);
-            Some((broker.engine().read(&log, next, max_bytes, budget)?, start))
-        });
-        let Some((read, start)) = read.await? else { return Ok(Ok((-1, -1))) };
-        let Ok(payloads) = run_blocking(|| read.fetch()).await? else {
-            return Ok(Err(ResponseError::KafkaStorageError));
-        };
-        let bytes: usize = payloads.iter().map(|payload| payload.bytes.len()).sum();
-        let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
-        let is_plain = !payloads.iter().any(|payload| is_compressed(payload.bytes));
-        memory.resize(bytes);
-        let scan = move |decompressor: &Decompressor| {
-            scan_for_timestamp(&payloads, decompressor, time_ms, start)
-        };
-        let scanned = if is_plain {
-            run_blocking(move || scan(&Decompressor::new(0))).await?
-        } else {
-            run_decompression(&call.scope.memory, 0, scan).await?
-        };
-        memory.resize(0);
-        match scanned {
-            TimestampScanResult::Found(found) => return Ok(Ok(found)),
-            // This batch's matching records were deleted.
-            TimestampScanResult::NotFoundBefore(end) if end > next => {
-                memory.grow(SEARCH_BYTES).await?;
-                (next, max_bytes) = (end, SCAN_BYTES);
-            }
-            TimestampScanResult::NotFoundBefore(_) => return Ok(Ok((-1, -1))),
-        }
-    }
+    let log = Arc::clone(&partition.log);
+    let read = server.broker.read_local(move |broker| {
+        let start = broker.engine().bounds(&log)?.start_offset;
+        Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
+    });
+    let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
+    let Ok(payloads) = run_blocking(|| read.fetch()).await? else {
+        return Ok(Err(ResponseError::KafkaStorageError));
+    };
+    let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
+    let is_plain = !payloads.iter().any(|payload| is_compressed(payload.bytes));
+    memory.resize(payloads.iter().map(|payload| payload.bytes.len()).sum());
+    let scan = move |decompressor: &Decompressor| {
+        let stored = payloads.iter().next()?;
+        let found = scan_batch(&stored, decompressor, min_time_ms, saturating_i64(start));
+        Some(ScannedBatch { found, next_offset: stored.offset + u64::from(stored.count) })
+    };
+    Ok(Ok(if is_plain {
+        run_blocking(move || scan(&Decompressor::new(0))).await?
+    } else {
+        run_decompression(&call.scope.memory, 0, scan).await?
+    }))
 }
 
-/// Finds the first record with the maximum timestamp. If the record at `time_ms` was deleted,
-/// binary-searches for the highest remaining timestamp.
-async fn find_max_timestamp(
-    call: &ApiCall,
-    partition: &SearchedPartition<'_>,
-    time_ms: u64,
-) -> Result<TimestampAndOffset, CloseConnection> {
-    let (mut latest, mut from_ms, mut to_ms) = ((-1, -1), 0, time_ms);
-    let mut probe_ms = time_ms;
-    while from_ms <= to_ms {
-        match find_by_timestamp(call, partition, probe_ms).await? {
-            Ok((found_ms, offset)) if offset >= 0 => {
-                latest = (found_ms, offset);
-                from_ms = u64::try_from(found_ms).unwrap_or(0).max(probe_ms) + 1;
-            }
-            Ok(_) if probe_ms == 0 => break,
-            Ok(_) => to_ms = probe_ms - 1,
-            Err(error) => return Ok(Err(error)),
-        }
-        probe_ms = from_ms + to_ms.saturating_sub(from_ms) / 2;
-    }
-    Ok(Ok(latest))
-}
-
-/// Scans batches for the first record with a timestamp of at least `time_ms` and an offset of at
-/// least `start`. If a batch cannot be decompressed, returns its first record so that the client
-/// skips nothing.
-fn scan_for_timestamp(
-    payloads: &Payloads,
+/// Returns the timestamp and offset of a batch's first record from offset `start` on that reaches
+/// `min_time_ms`, or else that has the maximum timestamp.
+///
+/// As in Kafka, a transaction marker counts as a record. A batch without timestamps, or one that
+/// cannot be decompressed, counts as its first record with the timestamp under which it is indexed.
+fn scan_batch(
+    stored: &Payload<'_>,
     decompressor: &Decompressor,
-    time_ms: u64,
-    start: Offset,
-) -> TimestampScanResult {
-    for stored in payloads.iter().filter(|stored| !batch::is_control(stored.bytes)) {
-        let base = saturating_i64(batch::base_offset(&stored));
-        let first = (saturating_i64(stored.time_ms), base.max(saturating_i64(start)));
-        let Some(header) = batch::read_header(stored.bytes) else {
-            return TimestampScanResult::Found(first);
-        };
-        let Ok(body) = decompressor.decompress(&header, stored.bytes) else {
-            return TimestampScanResult::Found(first);
-        };
-        let batch_records = RecordIter::new(header, &body);
-        let mut candidates =
-            batch_records.map(|record| (record.time_ms, base + i64::from(record.offset_delta)));
-        let is_match = |(record_ms, offset): &(i64, i64)| {
-            *record_ms >= saturating_i64(time_ms) && *offset >= saturating_i64(start)
-        };
-        if let Some(found) = candidates.find(is_match) {
-            return TimestampScanResult::Found(found);
-        }
+    min_time_ms: Option<u64>,
+    start: i64,
+) -> Option<(i64, i64)> {
+    if batch::is_gap_placeholder(stored.bytes) {
+        return None;
     }
-    TimestampScanResult::NotFoundBefore(payloads.next_offset().unwrap_or(0))
+    let base = saturating_i64(batch::base_offset(stored));
+    let select = |records: &mut dyn Iterator<Item = (i64, i64)>| {
+        let mut retained = records.filter(|(_, offset)| *offset >= start);
+        match min_time_ms.map(saturating_i64) {
+            Some(min_ms) => retained.find(|(time_ms, _)| *time_ms >= min_ms),
+            None => retained.min_by_key(|(time_ms, _)| Reverse(*time_ms)),
+        }
+    };
+    if let Some(header) = batch::read_header(stored.bytes).filter(|it| it.max_time_ms >= 0)
+        && let Ok(body) = decompressor.decompress(&header, stored.bytes)
+    {
+        let records = RecordIter::new(header, &body);
+        return select(&mut records.map(|it| (it.time_ms, base + i64::from(it.offset_delta))));
+    }
+    select(&mut iter::once((saturating_i64(stored.time_ms), base.max(start))))
 }
 
 fn partition_response(

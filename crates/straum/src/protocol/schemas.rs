@@ -94,6 +94,7 @@ pub const LIST_OFFSETS: &[Field] = &[
     I32,
     I8.since_version(2),
     struct_array(&[STRING, struct_array(&[I32, I32.since_version(4), I64])]),
+    I32.since_version(10),
 ];
 
 /// Transactional id, transaction timeout, producer id and producer epoch.

@@ -37,6 +37,7 @@ mod hostile_clients;
 mod injected_bugs;
 mod known_broker_bugs;
 mod large_responses;
+mod list_offsets;
 mod malformed_requests;
 mod memory_budget;
 mod oauth;
