@@ -29,6 +29,7 @@ use crate::broker::delayed_fetches::DelayedFetch;
 use crate::broker::handle::run_blocking;
 use crate::broker::health::StorageHealth;
 use crate::broker::jobs::RequestScope;
+use crate::cleaner::compaction::checkpoint::skip_trailing_gap;
 use crate::convert::lossless_cast;
 use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES};
 use crate::metadata::client_quotas::QuotaKind;
@@ -517,6 +518,9 @@ fn plan_partition(
         return PartitionFetchResult { preferred_replica, ..partition };
     }
     let max_bytes = u64::try_from(requested.partition_max_bytes).unwrap_or(0);
+    let end =
+        if is_read_committed { partition.last_stable_offset } else { partition.high_watermark };
+    let fetch_offset = skip_trailing_gap(engine, log, fetch_offset, end.cast_unsigned());
     let (records, aborted) = if is_read_committed {
         let records = engine.read_committed(log, fetch_offset, max_bytes, budget);
         (records, engine.aborted_transactions(log, fetch_offset))

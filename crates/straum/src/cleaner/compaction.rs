@@ -183,7 +183,7 @@ impl Compactor {
             Ok(None) => history, // All dirty records are too young.
             Ok(Some((end, outcome))) => {
                 log_pass_stats(&topic, partition, elapsed, &outcome);
-                CompactionHistory { end, time_ms: now_ms, ..history }
+                end.map_or(history, |end| CompactionHistory { end, time_ms: now_ms, ..history })
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => history,
             Err(error) => {
@@ -233,26 +233,29 @@ fn find_orphaned_prefixes(broker: &Broker) -> Vec<(Box<str>, Offset, bool)> {
     with_end.collect()
 }
 
-/// Compacts a log. Returns the end of the scanned range and the statistics, or `None` if too few
-/// dirty records are old enough.
+/// Compacts a log. Returns the end of the scanned dirty range and the statistics, or `None` if too
+/// few dirty records are old enough. A pass that is due only to expired tombstones leaves the dirty
+/// records alone, since their tombstones would cause further passes.
 fn compact_log(
     mut log: LiveLog,
     mut candidate: CompactionCandidate,
     temp_dir: PathBuf,
-) -> io::Result<Option<(Offset, PassOutcome)>> {
+) -> io::Result<Option<(Option<Offset>, PassOutcome)>> {
     let end = candidate.find_end_offset()?;
-    if candidate.dirty_ratio_if_due(end).is_none() {
+    let end = candidate.dirty_ratio_if_due(end).map(|_| end);
+    if end.is_none() && !candidate.has_expired_tombstone() {
         return Ok(None);
     }
     let plan = PassPlan {
-        end,
+        end: end.unwrap_or(candidate.prefix_end),
         prefix_end: candidate.prefix_end,
         tombstone_horizon: candidate.tombstone_horizon(),
+        retention_ms: candidate.configs.retention_ms,
         temp_dir,
     };
     let result = run_pass(&mut log, &plan).and_then(|outcome| {
         if let Some(prefix_end) = outcome.end {
-            log.install_prefix(prefix_end, end)?;
+            log.install_prefix(prefix_end, &outcome, end)?;
         }
         Ok(Some((end, outcome)))
     });
@@ -263,7 +266,7 @@ fn compact_log(
 }
 
 fn log_pass_stats(topic: &str, partition: u32, elapsed: Duration, outcome: &PassOutcome) {
-    let PassOutcome { end, records, retained, keyless, unreadable } = *outcome;
+    let PassOutcome { end, records, retained, keyless, unreadable, .. } = *outcome;
     if end.is_some() {
         tracing::info!(%topic, partition, records, retained, ?elapsed, "compaction finished");
     }

@@ -391,6 +391,8 @@ pub struct CompactionConfigs {
     pub segment_ms: u64,
     /// How long tombstones are retained, in milliseconds.
     pub delete_retention_ms: u64,
+    /// The maximum age of a record, in milliseconds, if the topic has a retention time too.
+    pub retention_ms: Option<u64>,
 }
 
 /// The topic configs used on the hot path, parsed once per change.
@@ -560,6 +562,7 @@ impl TopicConfigs {
             max_lag_ms: number("max.compaction.lag.ms"),
             segment_ms: number("segment.ms"),
             delete_retention_ms: number("delete.retention.ms"),
+            retention_ms: self.retention_ms(),
         })
     }
 

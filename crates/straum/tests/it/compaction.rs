@@ -11,7 +11,7 @@ use straum::broker::Broker;
 use straum::cleaner::compaction::Compactor;
 use straum::cleaner::retention::RetentionEnforcer;
 use straum::protocol::batch::read_header;
-use straum_engine::{COMPACTED_PREFIX, ReadBudget};
+use straum_engine::{COMPACTED_PREFIX, ReadBudget, system};
 
 use crate::client_scenarios::lookup_offset;
 use crate::common::{
@@ -116,17 +116,39 @@ async fn consumer_reaches_log_end_when_last_record_is_expired_tombstone() {
     broker.client.create_topic("t", 1, &configs).await;
     produce_keyed(&mut broker.client, "t", &[("a", Some("1")), ("b", Some("2")), ("b", None)])
         .await;
-    for _ in 0..3 {
-        advance_and_compact(&broker, DAY_MS).await;
-        assert_eq!(
-            read_all(&mut broker.client, "t").await,
-            [keyed_record(0, "a", Some("1")), keyed_record(2, "b", None)]
-        );
-        broker.restart().await;
-    }
-    produce_keyed(&mut broker.client, "t", &[("a", Some("3"))]).await;
     advance_and_compact(&broker, DAY_MS).await;
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(3, "a", Some("3"))]);
+    assert_eq!(read_all(&mut broker.client, "t").await.len(), 2);
+    for _ in 0..2 {
+        broker.restart().await;
+        advance_and_compact(&broker, 2 * DAY_MS).await;
+        assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(0, "a", Some("1"))]);
+    }
+    produce_keyed(&mut broker.client, "t", &[("a", None)]).await;
+    let (_, _, fetched) = broker.client.fetch("t", 1).await;
+    assert_eq!(decode_fetched(&fetched)[0].0, 3, "the empty batch is skipped");
+    for _ in 0..2 {
+        advance_and_compact(&broker, DAY_MS).await;
+    }
+    assert_eq!(read_all(&mut broker.client, "t").await, []);
+    assert_eq!(lookup_offset(&mut broker.client, "t", -3).await, (-1, -1));
+}
+
+#[tokio::test]
+async fn cold_key_expires_although_hot_key_is_written() {
+    let mut broker = OnDiskBroker::new();
+    let configs = [("cleanup.policy", "compact,delete"), COMPACTED[1]];
+    broker.client.create_topic("t", 1, &configs).await;
+    for (age_days, key) in [(8, "cold"), (1, "hot"), (0, "hot")] {
+        let time_ms = (system::now().time_ms - age_days * DAY_MS).cast_signed();
+        broker.client.produce("t", batch(NON_IDEMPOTENT, &[(time_ms, Some(key), "v")])).await;
+    }
+    advance_and_compact(&broker, 1).await;
+    let mut retention = RetentionEnforcer::default();
+    for _ in 0..2 {
+        retention.enforce(&broker.server().broker).await.unwrap();
+    }
+    assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, 1);
+    assert_eq!(read_from(&mut broker.client, "t", 1).await.len(), 1);
 }
 
 /// Covers kafkajs#562, kafkajs#1072, brod#263 and krafka#43.

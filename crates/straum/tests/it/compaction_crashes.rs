@@ -60,7 +60,13 @@ impl SimulatedLog {
         self.prefix_name = format!("l{COMPACTED_PREFIX}{pass}");
         let end = self.engine.bounds("l")?.high_watermark;
         let prefix_end = self.engine.compacted_prefix("l").map_or(0, |prefix| prefix.end);
-        let plan = PassPlan { end, prefix_end, tombstone_horizon: 0, temp_dir: env::temp_dir() };
+        let plan = PassPlan {
+            end,
+            prefix_end,
+            tombstone_horizon: 0,
+            retention_ms: None,
+            temp_dir: env::temp_dir(),
+        };
         let end = run_pass(self, &plan).ok()?.end?;
         loop {
             let id = self.engine.bounds("l").map_or(0, |bounds| bounds.id);

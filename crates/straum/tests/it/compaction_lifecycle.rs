@@ -265,7 +265,10 @@ async fn trailing_tombstone_does_not_trigger_repeated_passes() {
     produce_keyed(&mut broker.client, "t", &[("a", Some("1")), ("b", None), ("c", None)]).await;
     advance_and_compact(&broker, 1).await;
     produce_keyed(&mut broker.client, "t", &[("b", None), ("c", None)]).await;
-    advance_and_compact(&broker, DAY_MS).await;
+    for _ in 0..2 {
+        advance_and_compact(&broker, DAY_MS).await;
+    }
+    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(0, "a", Some("1"))]);
     let read_before = compaction_bytes_read_metric(broker.server());
     for _ in 0..10 {
         advance_and_compact(&broker, DAY_MS).await;

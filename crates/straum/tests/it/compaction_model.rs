@@ -190,8 +190,13 @@ fn check_steps(steps: Vec<Step>) {
                 let end = first.map_or(end, |first| first.iter().next().unwrap().offset);
                 log.truncation = truncation.map(|(reads, before)| (reads, next * before / 100));
                 let tombstone_horizon = checkpoint.tombstone_horizon(now_ms, RETENTION_MS);
-                let plan =
-                    PassPlan { end, prefix_end, tombstone_horizon, temp_dir: env::temp_dir() };
+                let plan = PassPlan {
+                    end,
+                    prefix_end,
+                    tombstone_horizon,
+                    retention_ms: Some(200),
+                    temp_dir: env::temp_dir(),
+                };
                 let before = log.records();
                 log.prefix_name = format!("l{COMPACTED_PREFIX}{now_ms}");
                 let outcome = run_pass(&mut log, &plan).unwrap();
@@ -209,7 +214,7 @@ fn check_steps(steps: Vec<Step>) {
                 expected.retain(|offset| *offset >= start);
                 let difference: Vec<_> = actual.symmetric_difference(&expected).copied().collect();
                 assert!(
-                    difference.is_empty() || difference == [rewritten_end - 1],
+                    difference.is_empty(),
                     "{difference:?} of {actual:?} and {expected:?}, {old_end} {rewritten_end} {plan:?}"
                 );
             }

@@ -32,10 +32,4 @@ impl RecordBitmap {
     pub fn count_in(&self, numbers: Range<u64>) -> u64 {
         numbers.map(|number| u64::from(self.contains(number))).sum()
     }
-
-    /// Returns the highest record number in the set.
-    pub fn last(&self) -> Option<u64> {
-        let word = self.0.iter().rposition(|word| *word != 0)?;
-        Some(word as u64 * 64 + u64::from(self.0[word].ilog2()))
-    }
 }

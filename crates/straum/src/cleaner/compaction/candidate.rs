@@ -55,7 +55,7 @@ pub(super) fn dirty_ratios(
         let Some(configs) = topic.configs.compaction() else { continue };
         due.extend(of_topic.iter().filter_map(|&(partition, history)| {
             let candidate = CompactionCandidate::new(broker, topic, configs, partition, history)?;
-            Some((candidate.dirty_ratio_if_due(candidate.last_stable)?, partition))
+            Some((candidate.priority()?, partition))
         }));
     }
     due
@@ -85,7 +85,7 @@ impl CompactionCandidate {
         let (topic, log) = partition.resolve(broker)?;
         let configs = topic.configs.compaction()?;
         let mut candidate = Self::new(broker, topic, configs, partition, history)?;
-        candidate.dirty_ratio_if_due(candidate.last_stable)?;
+        candidate.priority()?;
         if configs.min_lag_ms > 0 {
             let cutoff_ms = (candidate.now_ms + 1).saturating_sub(configs.min_lag_ms);
             let search = broker.engine().search(log, SearchTarget::Time(cutoff_ms));
@@ -132,6 +132,17 @@ impl CompactionCandidate {
             prefix_bytes: prefix.map_or(0, |prefix| prefix.size_bytes),
             min_lag_search: None,
         })
+    }
+
+    /// Returns the dirty ratio, 0 if only tombstones are due, or `None` if nothing is.
+    fn priority(&self) -> Option<f64> {
+        self.dirty_ratio_if_due(self.last_stable)
+            .or_else(|| self.has_expired_tombstone().then_some(0.0))
+    }
+
+    /// Returns whether the compacted prefix may hold a tombstone that can be deleted.
+    pub(super) fn has_expired_tombstone(&self) -> bool {
+        self.checkpoint.first_tombstone.is_some_and(|offset| offset < self.tombstone_horizon())
     }
 
     /// Returns the end of the range that earlier passes scanned.

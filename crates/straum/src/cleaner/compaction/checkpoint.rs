@@ -2,7 +2,7 @@
 //! expire.
 
 use serde::{Deserialize, Serialize};
-use straum_engine::Offset;
+use straum_engine::{Engine, Offset};
 
 /// The maximum number of horizons. A checkpoint is limited to 1 KiB.
 const MAX_HORIZONS: usize = 16;
@@ -19,6 +19,22 @@ pub struct CleanerCheckpoint {
     /// time, every value superseded by a tombstone below that offset had been removed.
     #[serde(rename = "moments")]
     pub horizons: Vec<(Offset, u64)>,
+    /// The offset of the prefix's first tombstone, or an earlier one. A pass is due when it expires.
+    pub first_tombstone: Option<Offset>,
+    /// The offset after the prefix's last record, if an empty batch follows it.
+    pub trailing_gap: Option<Offset>,
+}
+
+/// Returns the offset to fetch instead of `from`. It skips the empty batch at the end of a compacted
+/// prefix if the log continues before `end`, because some clients never get past a response without
+/// records.
+pub fn skip_trailing_gap(engine: &Engine, log: &str, from: Offset, end: Offset) -> Offset {
+    let prefix = (from < end).then(|| engine.compacted_prefix(log)).flatten();
+    let prefix = prefix.filter(|prefix| from < prefix.end && prefix.end < end);
+    let skipped = prefix.filter(|prefix| {
+        CleanerCheckpoint::from_bytes(prefix.checkpoint).trailing_gap.is_some_and(|gap| gap <= from)
+    });
+    skipped.map_or(from, |prefix| prefix.end)
 }
 
 impl CleanerCheckpoint {
@@ -53,7 +69,7 @@ impl CleanerCheckpoint {
         horizons.pop_if(|(_, last_ms)| time_slot(*last_ms) == time_slot(at_ms));
         horizons.push((end, at_ms));
         horizons.drain(..horizons.len().saturating_sub(MAX_HORIZONS));
-        Self { end, time_ms: now_ms, horizons }
+        Self { end, time_ms: now_ms, horizons, ..*self }
     }
 }
 
@@ -84,6 +100,7 @@ mod tests {
     fn checkpoint_fits_size_limit_in_worst_case() {
         let mut checkpoint = CleanerCheckpoint::default();
         let start = u64::MAX / 2;
+        (checkpoint.first_tombstone, checkpoint.trailing_gap) = (Some(start), Some(start));
         for pass in 0..100 {
             checkpoint =
                 checkpoint.advance(start + pass, start + pass * 1_000, 8_000 + pass * 100_000);

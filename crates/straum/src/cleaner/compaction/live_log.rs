@@ -18,7 +18,7 @@ use super::disk_space::DiskSpaceGuard;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::{Broker, WriteError};
 use crate::cleaner::compaction::checkpoint::CleanerCheckpoint;
-use crate::cleaner::compaction::pass::{CompactableLog, LogSlice};
+use crate::cleaner::compaction::pass::{CompactableLog, LogSlice, PassOutcome};
 use crate::cleaner::compaction::rewrite::CompactedBatch;
 use crate::cleaner::partitions::TopicIdPartition;
 use crate::metadata::configs::CompactionConfigs;
@@ -194,8 +194,16 @@ impl LiveLog {
     }
 
     /// Replaces the records before `end` with the compacted prefix, unless the topic's configs have
-    /// changed since the pass was planned. The log was scanned up to `scanned_to`.
-    pub(super) fn install_prefix(&self, end: Offset, scanned_to: Offset) -> io::Result<()> {
+    /// changed since the pass was planned. Dirty records were scanned up to `scanned_to`, if any.
+    pub(super) fn install_prefix(
+        &self,
+        end: Offset,
+        outcome: &PassOutcome,
+        scanned_to: Option<Offset>,
+    ) -> io::Result<()> {
+        let PassOutcome { first_tombstone, trailing_gap, .. } = *outcome;
+        let checkpoint =
+            CleanerCheckpoint { first_tombstone, trailing_gap, ..self.checkpoint.clone() };
         loop {
             let (target, planned) = (self.target.clone(), self.configs);
             let (mut batch, id, now_ms) = self.read_broker_state(move |broker| {
@@ -213,10 +221,8 @@ impl LiveLog {
                     broker.now().time_ms,
                 ))
             })??;
-            let checkpoint = &self
-                .checkpoint
-                .advance(scanned_to, now_ms, self.configs.delete_retention_ms)
-                .to_bytes();
+            let advance = |end| checkpoint.advance(end, now_ms, self.configs.delete_retention_ms);
+            let checkpoint = &scanned_to.map(advance).as_ref().unwrap_or(&checkpoint).to_bytes();
             batch.push(&Command::Compact {
                 log: &self.log,
                 id,

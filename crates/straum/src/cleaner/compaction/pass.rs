@@ -44,6 +44,8 @@ pub struct PassPlan {
     pub prefix_end: Offset,
     /// Tombstones below this offset are deleted.
     pub tombstone_horizon: Offset,
+    /// The topic's retention time, in milliseconds, if it has one.
+    pub retention_ms: Option<u64>,
     /// The directory for temporary files.
     pub temp_dir: PathBuf,
 }
@@ -51,9 +53,13 @@ pub struct PassPlan {
 /// The outcome of a compaction pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PassOutcome {
-    /// The end of the compacted prefix, which replaces the log before it. `None` if no record is
-    /// retained; then the log is unchanged.
+    /// The end of the compacted prefix, which replaces the log before it. `None` if no record has
+    /// had a key; then the log is unchanged.
     pub end: Option<Offset>,
+    /// The offset after the last retained record, if the prefix ends with deleted ones.
+    pub trailing_gap: Option<Offset>,
+    /// No retained tombstone precedes this offset, unless an unreadable batch keeps it.
+    pub first_tombstone: Option<Offset>,
     /// The number of records before the pass.
     pub records: u64,
     /// The number of retained records.
@@ -73,16 +79,31 @@ type ReadPosition = (Offset, u64);
 /// Fails on an I/O error in the log or a temporary file. The compacted prefix is then incomplete.
 pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<PassOutcome> {
     let (scan, positions) = scan_keys(log, plan)?;
-    let KeyScanResult { retained: mut bitmap, records, keyless, unreadable } = scan;
+    let KeyScanResult {
+        retained: bitmap,
+        first_tombstone,
+        keyed_end,
+        records,
+        keyless,
+        unreadable,
+    } = scan;
     let retained = bitmap.count_in(0..records);
-    let outcome = PassOutcome { end: None, records, retained, keyless, unreadable };
-    let Some(last) = bitmap.last() else { return Ok(outcome) };
-    let mut rewriter = BatchRewriter::default();
+    let outcome = PassOutcome {
+        end: None,
+        trailing_gap: None,
+        first_tombstone,
+        records,
+        retained,
+        keyless,
+        unreadable,
+    };
+    let end = keyed_end.max(plan.prefix_end);
+    if end == 0 {
+        return Ok(outcome);
+    }
+    let mut rewriter = BatchRewriter::new(plan.retention_ms);
     for window in positions.windows(2) {
         let &[(from, first), (to, next)] = window else { continue };
-        if first > last {
-            break;
-        }
         if bitmap.count_in(first..next) == 0 {
             continue;
         }
@@ -92,18 +113,14 @@ pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<Pa
         let count: u64 = batches().map(|payload| header_and_count(&payload).1).sum();
         let mut number = next.checked_sub(count).ok_or(io::ErrorKind::InvalidData)?;
         for payload in batches() {
-            let next = number + header_and_count(&payload).1;
-            if (number..next).contains(&last) {
-                bitmap.insert(next - 1); // The prefix must end at a batch boundary.
-            }
             rewriter.rewrite_batch(&payload, &bitmap, number)?;
-            number = next;
+            number += header_and_count(&payload).1;
         }
         log.append(rewriter.take_batches())?;
     }
-    rewriter.close_batch()?;
+    let trailing_gap = rewriter.finish(end)?;
     log.append(rewriter.take_batches())?;
-    Ok(PassOutcome { end: Some(rewriter.end_offset()), ..outcome })
+    Ok(PassOutcome { end: Some(end), trailing_gap, ..outcome })
 }
 
 /// Runs the first scan. Returns its result, and the start of each read followed by the end
@@ -112,8 +129,7 @@ fn scan_keys(
     log: &mut impl CompactableLog,
     plan: &PassPlan,
 ) -> io::Result<(KeyScanResult, Vec<ReadPosition>)> {
-    let mut scanner =
-        KeyScanner::new(plan.temp_dir.clone(), plan.tombstone_horizon, plan.prefix_end);
+    let mut scanner = KeyScanner::new(plan.temp_dir.clone(), plan.tombstone_horizon);
     let (mut positions, mut next) = (Vec::new(), 0);
     while next < plan.end
         && let Some(LogSlice { mut records, aborted }) = log.read(next)?

@@ -20,6 +20,10 @@ const MAX_BATCH_BYTES: usize = 64 * 1024;
 /// The maximum number of offsets that a batch spans.
 const MAX_OFFSET_SPAN: u32 = 1 << 31;
 
+/// Retention deletes a batch only when its newest record has expired. The timestamps of a batch
+/// therefore rise by at most this fraction of the retention time.
+const RETENTION_DIVISOR: u64 = 8;
+
 /// A batch to append to the compacted prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompactedBatch {
@@ -43,14 +47,28 @@ struct OpenBatch {
 }
 
 /// Builds the compacted prefix, in offset order.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct BatchRewriter {
+    /// How much newer than its first record a batch's records may be, in milliseconds.
+    max_time_span_ms: i64,
     end: Offset,
     open: Option<OpenBatch>,
     finished: Vec<CompactedBatch>,
 }
 
 impl BatchRewriter {
+    /// Creates a rewriter for a topic with this retention time, in milliseconds.
+    pub fn new(retention_ms: Option<u64>) -> Self {
+        let max_time_span_ms =
+            retention_ms.map_or(i64::MAX, |ms| (ms / RETENTION_DIVISOR).cast_signed());
+        Self { max_time_span_ms, end: 0, open: None, finished: Vec::new() }
+    }
+
+    fn exceeds_time_span(&self, header: &BatchHeader, time_ms: i64) -> bool {
+        !header.has_append_time
+            && time_ms.saturating_sub(header.base_time_ms) > self.max_time_span_ms
+    }
+
     /// Rewrites the retained records of a batch. `first` is the number of its first record in the
     /// pass.
     ///
@@ -69,7 +87,9 @@ impl BatchRewriter {
         }
         let body = match header {
             Some(header)
-                if retained_count < count || payload.bytes.len() < MIN_VERBATIM_BATCH_BYTES =>
+                if retained_count < count
+                    || payload.bytes.len() < MIN_VERBATIM_BATCH_BYTES
+                    || self.exceeds_time_span(&header, header.max_time_ms) =>
             {
                 decompress(&header, payload.bytes).ok().map(|body| (header, body))
             }
@@ -101,7 +121,10 @@ impl BatchRewriter {
         offset: Offset,
         record: &records::Record<'_>,
     ) -> io::Result<()> {
-        if self.open.as_ref().is_some_and(|open| !open.can_append(source, offset, record)) {
+        if self.open.as_ref().is_some_and(|open| {
+            !open.can_append(source, offset, record)
+                || self.exceeds_time_span(&open.header, record.time_ms)
+        }) {
             self.close_batch()?;
         }
         let open = self.open.get_or_insert_with(|| OpenBatch {
@@ -126,10 +149,7 @@ impl BatchRewriter {
     }
 
     /// Closes the open batch, if there is one.
-    ///
-    /// # Errors
-    /// Fails if the records cannot be compressed.
-    pub fn close_batch(&mut self) -> io::Result<()> {
+    fn close_batch(&mut self) -> io::Result<()> {
         let Some(open) = self.open.take() else { return Ok(()) };
         let codec = Codec::from_id(open.header.compression).ok_or(io::ErrorKind::Unsupported)?;
         let batch =
@@ -161,9 +181,18 @@ impl BatchRewriter {
         mem::take(&mut self.finished)
     }
 
-    /// Returns the offset after the last record of the last batch.
-    pub fn end_offset(&self) -> Offset {
-        self.end
+    /// Ends the prefix at offset `end`. If deleted records precede it, adds an empty batch, as Kafka
+    /// does, from which consumers learn that they are past them. Returns where that gap begins.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be compressed.
+    pub fn finish(&mut self, end: Offset) -> io::Result<Option<Offset>> {
+        self.close_batch()?;
+        let gap = (self.end < end).then_some(self.end);
+        if gap.is_some() {
+            self.push_batch(batch::empty_batch(), end, 0)?;
+        }
+        Ok(gap)
     }
 }
 

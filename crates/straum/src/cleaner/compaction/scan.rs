@@ -30,9 +30,8 @@ pub struct KeyScanner {
     next_number: u64,
     /// Tombstones below this offset are deleted.
     tombstone_horizon: Offset,
-    /// The end of the previous compacted prefix.
-    prefix_end: Offset,
-    last_prefix_record: Option<u64>,
+    first_tombstone: Option<Offset>,
+    keyed_end: Offset,
     keyless: u64,
     unreadable: u64,
 }
@@ -42,6 +41,10 @@ pub struct KeyScanner {
 pub struct KeyScanResult {
     /// The retained records.
     pub retained: RecordBitmap,
+    /// The offset of the first tombstone that has not expired. It may be superseded.
+    pub first_tombstone: Option<Offset>,
+    /// The end of the last batch with a keyed or unreadable record, or 0 if there is none.
+    pub keyed_end: Offset,
     /// The number of scanned records.
     pub records: u64,
     /// The number of records without a key. They are deleted.
@@ -51,16 +54,15 @@ pub struct KeyScanResult {
 }
 
 impl KeyScanner {
-    /// Starts a scan. `prefix_end` is the end of the previous compacted prefix, or 0. Temporary
-    /// files are created in `temp_dir`.
-    pub fn new(temp_dir: PathBuf, tombstone_horizon: Offset, prefix_end: Offset) -> Self {
+    /// Starts a scan. Temporary files are created in `temp_dir`.
+    pub fn new(temp_dir: PathBuf, tombstone_horizon: Offset) -> Self {
         Self {
             keys: KeyMap::new(temp_dir),
             retained: RecordBitmap::default(),
             next_number: 0,
             tombstone_horizon,
-            prefix_end,
-            last_prefix_record: None,
+            first_tombstone: None,
+            keyed_end: 0,
             keyless: 0,
             unreadable: 0,
         }
@@ -82,6 +84,7 @@ impl KeyScanner {
             self.next_number = end;
             return Ok(());
         }
+        let keyless_before = self.keyless;
         if let Some(header) = header
             && let Ok(body) = decompress(&header, payload.bytes)
         {
@@ -90,8 +93,13 @@ impl KeyScanner {
                 match record.key {
                     Some(key) => {
                         let offset = base + u64::from(record.offset_delta);
+                        let is_expired = offset < self.tombstone_horizon;
+                        if !record.has_value && !is_expired {
+                            self.first_tombstone.get_or_insert(offset);
+                        }
+                        // An unreadable batch may hold an older value for any later tombstone.
                         let is_expired_tombstone =
-                            !record.has_value && offset < self.tombstone_horizon;
+                            !record.has_value && is_expired && self.unreadable == 0;
                         self.keys.insert(key, number, is_expired_tombstone)?;
                     }
                     None => self.keyless += 1,
@@ -100,20 +108,17 @@ impl KeyScanner {
             }
         }
         if number < end {
-            // The unreadable batch may hold an older value for any later tombstone.
-            self.tombstone_horizon = 0;
             self.unreadable += count;
             (self.next_number..end).for_each(|number| self.retained.insert(number));
         }
-        if count > 0 && payload.offset < self.prefix_end {
-            self.last_prefix_record = Some(end - 1);
+        if count > self.keyless - keyless_before {
+            self.keyed_end = payload.offset + u64::from(payload.count);
         }
         self.next_number = end;
         Ok(())
     }
 
-    /// Determines the retained records. The new prefix must not end before the previous one, so the
-    /// last record of the previous prefix is retained if no later record is.
+    /// Determines the retained records.
     ///
     /// # Errors
     /// Fails if the temporary file cannot be read.
@@ -122,15 +127,13 @@ impl KeyScanner {
             keys,
             mut retained,
             next_number: records,
-            last_prefix_record,
+            first_tombstone,
+            keyed_end,
             keyless,
             unreadable,
             ..
         } = self;
         keys.for_each_retained(|number| retained.insert(number))?;
-        if let Some(last) = last_prefix_record.filter(|last| retained.last() < Some(*last)) {
-            retained.insert(last);
-        }
-        Ok(KeyScanResult { retained, records, keyless, unreadable })
+        Ok(KeyScanResult { retained, first_tombstone, keyed_end, records, keyless, unreadable })
     }
 }
