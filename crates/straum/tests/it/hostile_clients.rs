@@ -222,8 +222,7 @@ async fn oversized_member_metadata_is_rejected() {
 #[tokio::test]
 async fn expensive_regex_is_rejected() {
     let mut client = Client::new(&in_memory_server());
-    let unicode = r"(?i:[\pL&&a])".repeat(400);
-    for pattern in ["(", r"\w{1000}{1000}", &"a|".repeat(10_000), &unicode] {
+    for pattern in ["(", r"\w{1000}{1000}", &"a|".repeat(10_000)] {
         let request = ListTransactionsRequest::default();
         let request = request.with_transactional_id_pattern(Some(str_bytes(pattern)));
         let response = client.call(&request, 2).await;

@@ -17,7 +17,7 @@ pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
             "-1 0|500|max 0|1|max max|1|max 0|1 0 -1|0 $topic $topic $partition -1 0|1 -1 -1 \
              max|1|max ?$topic $topic $partition empty"
         }
-        ApiKey::ListOffsets => "-1 0|1 $topic $partition -1 -1|-2|-3|1",
+        ApiKey::ListOffsets => "-1 0|1 $topic $partition -1 -1|-2|-3|1 30000",
         ApiKey::Metadata => "$topic $topic 0|1 0|1 0|1",
         ApiKey::OffsetCommit => {
             "$group|$name $generation|-1 $member|empty null -1 $topic $partition 1|$index -1 \
