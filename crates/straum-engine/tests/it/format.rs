@@ -446,7 +446,7 @@ fn to_usize(number: u64) -> usize {
 /// Decodes the header common to both file types. Returns the first position and the timestamp.
 fn decode_header(file: &[u8], magic: &[u8]) -> (u64, u64) {
     let mut header = ByteCursor(&file[..64]);
-    assert_eq!((header.take(8), header.fixed_int(4)), (magic, 9));
+    assert_eq!((header.take(8), header.fixed_int(4)), (magic, 10));
     header.fixed_int(4);
     assert_eq!(header.take(16), IDENTITY);
     let fields = (header.fixed_int(8), header.fixed_int(8));

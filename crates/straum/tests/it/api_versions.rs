@@ -526,10 +526,11 @@ fn compatibility_page_explains_unserved_apis() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/kafka-compatibility.md");
     let page = std::fs::read_to_string(page).unwrap();
     let section = page.split("\n## ").find(|it| it.starts_with("Unsupported APIs")).unwrap();
+    let table: String = section.lines().filter(|line| line.starts_with('|')).collect();
     for key in ApiKey::iter() {
         let newest = APIS.iter().find(|api| api.key == key).map(|api| *api.versions.end());
         let is_served = newest >= Some(key.valid_versions().max);
-        assert_eq!(section.contains(&format!("`{key:?}`")), !is_served, "{key:?}");
+        assert_eq!(table.contains(&format!("`{key:?}`")), !is_served, "{key:?}");
     }
 }
 
