@@ -1,14 +1,14 @@
 //! `ApiVersions`: lists the supported APIs, their versions, and the features (KIP-584).
 
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::ApiVersionsResponse;
 use kafka_protocol::messages::api_versions_response::{
     ApiVersion, FinalizedFeatureKey, SupportedFeatureKey,
 };
+use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use kafka_protocol::protocol::StrBytes;
 
 use super::{APIS, ApiSpec};
-use crate::api::call::{ApiCall, PendingResponse, ResponseResult, ready_response};
+use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult, ready_response};
 use crate::metadata::image::SUPPORTED_CLUSTER_VERSION;
 
 /// The features and their levels, which cannot be changed.
@@ -18,7 +18,20 @@ pub(super) const FEATURES: [(&str, i16); 3] = [
     ("transaction.version", 2), // Producers bump their epoch with each transaction (KIP-890).
 ];
 
-pub(crate) fn handle(call: &ApiCall) -> PendingResponse {
+/// The first version that names the client's software (KIP-511).
+const FIRST_VERSION_WITH_SOFTWARE: i16 = 3;
+
+pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
+    if call.context.version >= FIRST_VERSION_WITH_SOFTWARE {
+        let request: ApiVersionsRequest = call.decode()?;
+        if !is_valid_software(&request.client_software_name)
+            || !is_valid_software(&request.client_software_version)
+        {
+            let response = ApiVersionsResponse::default()
+                .with_error_code(ResponseError::InvalidRequest.code());
+            return Ok(ready_response(call.response_framer().encode(&response)));
+        }
+    }
     let finalized = FEATURES.map(|(name, level)| {
         let feature = FinalizedFeatureKey::default().with_name(StrBytes::from_static_str(name));
         feature.with_min_version_level(level).with_max_version_level(level)
@@ -31,7 +44,17 @@ pub(crate) fn handle(call: &ApiCall) -> PendingResponse {
         .with_finalized_features_epoch(SUPPORTED_CLUSTER_VERSION.into())
         .with_finalized_features(finalized.into())
         .with_supported_features(supported.into());
-    ready_response(call.response_framer().encode(&response))
+    Ok(ready_response(call.response_framer().encode(&response)))
+}
+
+/// Whether Kafka accepts this name or version, so that a client tested here also works there.
+fn is_valid_software(text: &str) -> bool {
+    let is_alphanumeric = |character: char| character.is_ascii_alphanumeric();
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text
+            .chars()
+            .all(|character| is_alphanumeric(character) || matches!(character, '-' | '.'))
 }
 
 fn supported_apis_response(error_code: i16) -> ApiVersionsResponse {

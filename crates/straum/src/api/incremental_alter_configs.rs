@@ -125,8 +125,8 @@ fn plan_alteration(
 ) -> Result<WriteBatch, ApiError> {
     let authorizer = call.context.authorizer(image);
     let changes = alteration.changes.as_ref().map_err(Clone::clone)?;
-    if let Some(name) = find_duplicates(changes.iter().map(|(name, _)| *name)).into_iter().min() {
-        return Err((ResponseError::InvalidRequest, format!("duplicate configuration {name}")));
+    if !find_duplicates(changes.iter().map(|(name, _)| *name)).is_empty() {
+        return Err((ResponseError::InvalidRequest, "Error due to duplicate config keys".into()));
     }
     let batch = match alteration.resource {
         (TOPIC_RESOURCE, name) => {

@@ -12,7 +12,7 @@ pub(super) mod sequences;
 use std::borrow::Cow;
 use std::io;
 use std::mem;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,7 +40,9 @@ use crate::metadata::topics::Topic;
 use crate::metrics::Metrics;
 use crate::protocol::batch::{self, BatchHeader, StaticApiError};
 use crate::protocol::compression::Codec;
-use crate::protocol::records::{Decompressor, RecordsSummary, is_concatenated, validate_records};
+use crate::protocol::records::{
+    Decompressor, RecordIter, RecordsSummary, is_concatenated, validate_records,
+};
 use crate::transactions::NamedTransaction;
 use sequences::{TrackedBatch, UnresolvedBatches};
 
@@ -59,8 +61,12 @@ const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 12;
 /// The first version with topic ids instead of names (KIP-516).
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
-/// The maximum number of keyless records that a response lists.
+/// The maximum number of invalid records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
+
+/// Kafka's message. The details are in the record errors.
+const INVALID_TIMESTAMP_MESSAGE: &str =
+    "One or more records have been rejected due to invalid timestamp";
 
 /// A request is divided into write batches of about this many partitions and bytes, so that no job
 /// holds the broker's thread for long.
@@ -100,6 +106,8 @@ struct ValidatedBatch {
     min_time_ms: Option<i64>,
     /// The index ranges of the records without a key.
     keyless: Vec<Range<u32>>,
+    /// The indexes of the first records whose timestamps are out of range.
+    mistimed: Vec<u32>,
 }
 
 /// A partition's error code and message. The message may be empty.
@@ -137,8 +145,8 @@ type TopicAppends = ((TopicName, Uuid), Vec<PartitionAppend>);
 struct PartitionAppend {
     partition: i32,
     tracked: Option<TrackedBatch>,
-    /// The indexes of the records that were rejected for having no key.
-    keyless: Vec<u32>,
+    /// The indexes of the records that caused the batch to be rejected.
+    invalid_records: Vec<u32>,
     admitted: Result<AdmittedBatch, PartitionError>,
 }
 
@@ -407,12 +415,12 @@ fn admit_batches(
         .map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
     let now_ms = system::now().time_ms;
     let (mut recompressed_bytes, mut record_errors) = (0, MAX_RECORD_ERRORS);
-    let mut admit = |topic: &Topic, partition, records: &Bytes, keyless: &mut Vec<_>| {
+    let mut admit = |topic: &Topic, partition, records: &Bytes, invalid_records: &mut Vec<_>| {
         topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
         if !(-1..=1).contains(&request.acks) {
             return Err((ResponseError::InvalidRequiredAcks, "acks must be 0, 1 or -1").into());
         }
-        let batch = validate_batch(records, topic.configs.codec(), context.version, decompressor)?;
+        let batch = validate_batch(records, &topic.configs, context.version, now_ms, decompressor)?;
         if batch.header.is_transactional && transactional_id.is_none() {
             return Err(NO_TRANSACTIONAL_ID.into());
         }
@@ -423,10 +431,16 @@ fn admit_batches(
         let validated = validate_against_configs(topic, &batch).map_err(PartitionError::from);
         let validated =
             validated.and_then(|()| validate_timestamps(&topic.configs, &batch, now_ms));
-        if let Err(PartitionError(ResponseError::InvalidRecord, _)) = validated {
-            keyless.extend(batch.keyless.into_iter().flatten().take(record_errors));
-            record_errors -= keyless.len();
+        match validated {
+            Err(PartitionError(ResponseError::InvalidRecord, _)) => {
+                invalid_records.extend(batch.keyless.into_iter().flatten().take(record_errors));
+            }
+            Err(PartitionError(ResponseError::InvalidTimestamp, _)) => {
+                invalid_records.extend(batch.mistimed.into_iter().take(record_errors));
+            }
+            _ => {}
         }
+        record_errors -= invalid_records.len();
         validated.map(|()| AdmittedBatch {
             header: batch.header,
             bytes: batch.bytes,
@@ -447,9 +461,10 @@ fn admit_batches(
             transaction_authorized.and_then(|()| find_topic(&authorizer, data, context.version));
         let partitions = partition_data.iter().map(|data| {
             let (partition, records) = (data.index, data.records.as_ref().unwrap_or(&no_records));
-            let mut keyless = Vec::new();
+            let mut invalid_records = Vec::new();
             let topic = topic.map_err(PartitionError::from);
-            let admitted = topic.and_then(|topic| admit(topic, partition, records, &mut keyless));
+            let admitted =
+                topic.and_then(|topic| admit(topic, partition, records, &mut invalid_records));
             let producer = match &admitted {
                 Ok(admitted) => admitted.header.producer,
                 Err(error) if error.0.is_retriable() => {
@@ -460,7 +475,7 @@ fn admit_batches(
             let tracked = producer.map(|producer| {
                 context.producer_history.batches.track(producer, (name, *topic_id), partition)
             });
-            PartitionAppend { partition, tracked, keyless, admitted }
+            PartitionAppend { partition, tracked, invalid_records, admitted }
         });
         let partitions = partitions.collect();
         // A slice would keep the whole request in memory.
@@ -473,8 +488,9 @@ fn admit_batches(
 /// or if only Java could read it.
 fn validate_batch(
     received: &Bytes,
-    codec: Option<Codec>,
+    configs: &TopicConfigs,
     version: i16,
+    now_ms: u64,
     decompressor: &Decompressor,
 ) -> Result<ValidatedBatch, StaticApiError> {
     let mut header = batch::validate(received)?;
@@ -493,6 +509,22 @@ fn validate_batch(
         })?;
     let RecordsSummary { keyless, min_time_ms, max_time_ms } =
         validate_records(&header, &records).ok_or(invalid_records)?;
+    let max_record_bytes = configs.max_decompressed_message_bytes();
+    let each_record = RecordIter::new(header, &records);
+    if header.compression != 0
+        && records.len() > max_record_bytes
+        && each_record.clone().any(|record| record.content.len() > max_record_bytes)
+    {
+        let reason = "a record is larger than the topic's max.decompressed.message.bytes";
+        return Err((ResponseError::InvalidRecord, reason));
+    }
+    let allowed = allowed_timestamps(configs, now_ms);
+    let is_mistimed = |time_ms| time_ms != -1 && !allowed.contains(&time_ms);
+    let mut mistimed = Vec::new();
+    if min_time_ms.is_some_and(is_mistimed) || is_mistimed(max_time_ms) {
+        let indexes = each_record.filter(|record| is_mistimed(record.time_ms));
+        mistimed.extend(indexes.map(|record| record.offset_delta).take(MAX_RECORD_ERRORS));
+    }
     let mut bytes = received.clone();
     if header.max_time_ms != max_time_ms {
         // Some producers, such as sarama before 2025, omit the max timestamp. Timestamp lookups and
@@ -500,7 +532,7 @@ fn validate_batch(
         header.max_time_ms = max_time_ms;
         bytes = batch::with_max_timestamp(&bytes, max_time_ms).into();
     }
-    let codec = codec.filter(|codec| codec.id() != header.compression).or_else(|| {
+    let codec = configs.codec().filter(|codec| codec.id() != header.compression).or_else(|| {
         Codec::from_id(header.compression)
             .filter(|_| is_concatenated(&header, received, records.len()))
     });
@@ -514,7 +546,7 @@ fn validate_batch(
     let is_recompressed = recompressed.is_some();
     let bytes = recompressed.unwrap_or(bytes);
     let max_bytes = bytes.len().max(received.len());
-    Ok(ValidatedBatch { header, bytes, max_bytes, is_recompressed, min_time_ms, keyless })
+    Ok(ValidatedBatch { header, bytes, max_bytes, is_recompressed, min_time_ms, keyless, mistimed })
 }
 
 impl PartitionAppend {
@@ -583,26 +615,29 @@ impl PartitionAppend {
                 .with_base_offset(saturating_i64(offset))
                 .with_log_append_time_ms(admitted.append_time_ms.map_or(-1, saturating_i64))
                 .with_log_start_offset(saturating_i64(admitted.log_start_offset)),
-            Err(PartitionError(error, reason)) => response
-                .with_error_code(error.code())
-                .with_base_offset(-1)
-                .with_record_errors(keyless_record_errors(self.keyless))
-                .with_error_message((!reason.is_empty()).then(|| to_wire_string(&reason))),
+            Err(PartitionError(error, reason)) => {
+                let message = match error {
+                    ResponseError::InvalidTimestamp => INVALID_TIMESTAMP_MESSAGE,
+                    _ => &reason,
+                };
+                response
+                    .with_error_code(error.code())
+                    .with_base_offset(-1)
+                    .with_record_errors(record_errors(self.invalid_records, &reason))
+                    .with_error_message((!message.is_empty()).then(|| to_wire_string(message)))
+            }
         }
     }
 }
 
-/// Lists the keyless records that caused a batch to be rejected, so that clients can resend the
-/// others.
-fn keyless_record_errors(keyless: Vec<u32>) -> Vec<BatchIndexAndErrorMessage> {
+/// Lists the records that caused a batch to be rejected, so that clients can resend the others.
+fn record_errors(indexes: Vec<u32>, reason: &str) -> Vec<BatchIndexAndErrorMessage> {
     let error = |index: u32| {
         BatchIndexAndErrorMessage::default()
             .with_batch_index(index.cast_signed())
-            .with_batch_index_error_message(Some(to_wire_string(
-                "a compacted topic cannot accept a record without a key",
-            )))
+            .with_batch_index_error_message(Some(to_wire_string(reason)))
     };
-    keyless.into_iter().map(error).collect()
+    indexes.into_iter().map(error).collect()
 }
 
 /// Returns the base offset of an appended batch, or the error that its outcome maps to.
@@ -648,19 +683,23 @@ fn validate_against_configs(topic: &Topic, batch: &ValidatedBatch) -> Result<(),
     Ok(())
 }
 
-/// Checks that record timestamps are close enough to the broker's clock. Skipped for topics with
-/// `LogAppendTime`.
+/// Returns the record timestamps that a topic accepts, in Unix milliseconds.
+fn allowed_timestamps(configs: &TopicConfigs, now_ms: u64) -> RangeInclusive<i64> {
+    if configs.uses_log_append_time() {
+        return i64::MIN..=i64::MAX;
+    }
+    let now_ms = saturating_i64(now_ms);
+    let earliest_ms = now_ms.saturating_sub(saturating_i64(configs.timestamp_before_max_ms()));
+    earliest_ms..=now_ms.saturating_add(saturating_i64(configs.timestamp_after_max_ms()))
+}
+
+/// Checks that record timestamps are close enough to the broker's clock.
 fn validate_timestamps(
     configs: &TopicConfigs,
     batch: &ValidatedBatch,
     now_ms: u64,
 ) -> Result<(), PartitionError> {
-    if configs.uses_log_append_time() {
-        return Ok(());
-    }
-    let now_ms = saturating_i64(now_ms);
-    let latest_ms = now_ms.saturating_add(saturating_i64(configs.timestamp_after_max_ms()));
-    let earliest_ms = now_ms.saturating_sub(saturating_i64(configs.timestamp_before_max_ms()));
+    let (earliest_ms, latest_ms) = allowed_timestamps(configs, now_ms).into_inner();
     let (time_ms, config) = match batch.min_time_ms {
         _ if batch.header.max_time_ms > latest_ms => {
             (batch.header.max_time_ms, "message.timestamp.after.max.ms")
@@ -669,7 +708,7 @@ fn validate_timestamps(
         _ => return Ok(()),
     };
     let reason = format!(
-        "record timestamp {time_ms} differs from the broker's time {now_ms} by more than \
+        "the batch's timestamp {time_ms} differs from the broker's time {now_ms} by more than \
          the topic's {config} allows: check both clocks, or raise the limit"
     );
     Err(PartitionError(ResponseError::InvalidTimestamp, reason.into()))

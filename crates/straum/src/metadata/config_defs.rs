@@ -183,7 +183,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     topic_and_broker_def("max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", LONG_MAX, Long(1),
         Supported("The maximum time between compactions, in milliseconds. After this time, a partition with new records is compacted regardless of its dirty ratio.")),
     topic_and_broker_def("max.decompressed.message.bytes", "max.decompressed.message.bytes", "2147483639", Int(1..=2_147_483_639),
-        ConfigEffect::Ignored("the decompressed size of a record batch is limited by `--memory`, and to 100 MiB")),
+        Supported("The maximum size of a produced record in a compressed batch, in bytes, counting its key, value and headers. A decompressed batch is limited by `--memory`, and to 100 MiB, regardless of this setting.")),
     topic_and_broker_def("max.message.bytes", "message.max.bytes", "1048588", Int(0..=i32::MAX),
         Supported("The maximum size of a record batch, in bytes. Requests are limited by `--memory`, and to 100 MiB, regardless of this setting.")),
     topic_and_broker_def("message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", "3600000", Long(0),

@@ -243,8 +243,13 @@ pub enum ConfigError {
     #[error("configuration {0} is read-only")]
     ReadOnly(String),
     /// A list operation was applied to a scalar config.
-    #[error("cannot append to or subtract from configuration {0}: it is not a list")]
-    NotAList(String),
+    #[error("Can't {operation} to key {name} because its type is not LIST.")]
+    NotAList {
+        /// The config name.
+        name: String,
+        /// `APPEND` or `SUBTRACT`.
+        operation: &'static str,
+    },
     /// The value has the wrong type or is out of range.
     #[error("Invalid value {value} for configuration {name}: {reason}")]
     InvalidValue {
@@ -330,7 +335,9 @@ pub(super) fn apply_change(
             return Ok(());
         }
         _ if !is_list => {
-            return Err(ConfigError::NotAList(name.to_owned()));
+            let operation =
+                if matches!(change, ConfigChange::Append(_)) { "APPEND" } else { "SUBTRACT" };
+            return Err(ConfigError::NotAList { name: name.to_owned(), operation });
         }
         ConfigChange::Append(added) => {
             let mut list: Vec<_> = split_list(value).filter(|item| !item.is_empty()).collect();
@@ -349,6 +356,9 @@ pub(super) fn apply_change(
         let reason = match values {
             // Kafka's wording, which some programs match.
             ValidValues::OneOf(options) => format!("String must be one of: {}", options.join(", ")),
+            ValidValues::Ratio if value.trim().parse().is_ok_and(|ratio: f64| ratio > 1.0) => {
+                "Value must be no more than 1".to_owned()
+            }
             _ => format!("expected {}. {}", values.describe(), def.effect.documentation()),
         };
         let (name, value) = (name.to_owned(), value.into_owned());
@@ -404,6 +414,7 @@ struct ParsedTopicConfigs {
     has_delete_policy: bool,
     codec: Option<Codec>,
     max_message_bytes: usize,
+    max_decompressed_message_bytes: usize,
     uses_log_append_time: bool,
     timestamp_after_max_ms: u64,
     timestamp_before_max_ms: u64,
@@ -434,6 +445,10 @@ impl ParsedTopicConfigs {
                 &value("compression.gzip.level"),
             ),
             max_message_bytes: value("max.message.bytes").trim().parse().unwrap_or(usize::MAX),
+            max_decompressed_message_bytes: value("max.decompressed.message.bytes")
+                .trim()
+                .parse()
+                .unwrap_or(usize::MAX),
             uses_log_append_time: value("message.timestamp.type").trim() == "LogAppendTime",
             timestamp_after_max_ms: number("message.timestamp.after.max.ms").unwrap_or(u64::MAX),
             timestamp_before_max_ms: number("message.timestamp.before.max.ms").unwrap_or(u64::MAX),
@@ -518,6 +533,11 @@ impl TopicConfigs {
     /// Returns the maximum size of a record batch, in bytes.
     pub fn max_message_bytes(&self) -> usize {
         self.parsed.max_message_bytes
+    }
+
+    /// Returns the maximum size of a record in a compressed batch, in bytes.
+    pub fn max_decompressed_message_bytes(&self) -> usize {
+        self.parsed.max_decompressed_message_bytes
     }
 
     /// Returns whether the topic uses `LogAppendTime`.

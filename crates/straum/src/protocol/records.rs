@@ -274,7 +274,7 @@ pub fn validate_records(header: &BatchHeader, body: &[u8]) -> Option<RecordsSumm
 
 /// An iterator over the records of a batch. It stops at the first malformed record. Offsets may
 /// have gaps.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RecordIter<'a> {
     header: BatchHeader,
     rest: &'a [u8],

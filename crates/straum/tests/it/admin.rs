@@ -20,15 +20,15 @@ use kafka_protocol::messages::write_txn_markers_request::{
     WritableTxnMarker, WritableTxnMarkerTopic,
 };
 use kafka_protocol::messages::{
-    AlterPartitionReassignmentsRequest, ApiVersionsRequest, BrokerId, CreateTopicsRequest,
-    DeleteTopicsRequest, DescribeQuorumRequest, ElectLeadersRequest, EndTxnRequest,
-    ListConfigResourcesRequest, ListPartitionReassignmentsRequest, ProducerId, TransactionalId,
-    UpdateFeaturesRequest, WriteTxnMarkersRequest,
+    AlterPartitionReassignmentsRequest, BrokerId, CreateTopicsRequest, DeleteTopicsRequest,
+    DescribeQuorumRequest, ElectLeadersRequest, EndTxnRequest, ListConfigResourcesRequest,
+    ListPartitionReassignmentsRequest, ProducerId, TransactionalId, UpdateFeaturesRequest,
+    WriteTxnMarkersRequest,
 };
 
 use crate::common::{
-    Client, batch_from_body, encode_records, fetch_request, in_memory_server, produce_request,
-    str_bytes, topic_name,
+    Client, api_versions_request, batch_from_body, encode_records, fetch_request, in_memory_server,
+    produce_request, str_bytes, topic_name,
 };
 use crate::simulated::requests::{
     BROKER, TOPIC, commit_transaction, create_partitions, create_topic, describe_configs,
@@ -213,7 +213,7 @@ fn cluster_describes_itself_as_kafka_does() {
         let unknown = client.call(&describe_quorum("t"), 2).await;
         assert_eq!(unknown.topics[0].partitions[0].error_code, UnknownTopicOrPartition.code());
 
-        let features = client.call(&ApiVersionsRequest::default(), 3).await.finalized_features;
+        let features = client.call(&api_versions_request("test", "1"), 3).await.finalized_features;
         assert!(features.iter().any(|feature| feature.name.as_str() == "metadata.version"));
         for feature in features {
             for (step, error_code) in [(0, 0), (1, InvalidUpdateVersion.code())] {

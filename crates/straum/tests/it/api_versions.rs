@@ -4,8 +4,8 @@
 use std::fmt::Debug;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, group_id, in_memory_server, produce_request, str_bytes,
-    topic_name,
+    Client, NON_IDEMPOTENT, api_versions_request, batch, group_id, in_memory_server,
+    produce_request, str_bytes, topic_name,
 };
 use bytes::BytesMut;
 use kafka_protocol::error::ResponseError;
@@ -174,8 +174,7 @@ async fn send_topic_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
     })
     .await;
     send_all_versions(client, results, |version| {
-        let request = ApiVersionsRequest::default();
-        if version < 3 { request } else { request.with_client_software_name(str_bytes("test")) }
+        if version < 3 { ApiVersionsRequest::default() } else { api_versions_request("test", "1") }
     })
     .await;
     send_all_versions(client, results, |version| {
@@ -584,5 +583,22 @@ async fn legacy_message_formats_are_rejected_per_partition() {
         let expected = b"\0\0\0\x09\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\x05\0\x2b\xff\xff\xff\xff\xff\xff\xff\xff";
         assert_eq!(response[..expected.len()], expected[..]);
         assert_eq!(response.len(), expected.len() + trailing_bytes, "version {version}");
+    }
+}
+
+#[tokio::test]
+async fn client_software_is_validated_as_in_kafka() {
+    let mut client = Client::new(&in_memory_server());
+    for (name, version, error_code) in [
+        ("apache-kafka-java", "4.4.0", 0),
+        ("a", "1", 0),
+        ("", "1", 42),
+        ("a", "", 42),
+        ("a b", "1", 42),
+        ("-a", "1", 42),
+        ("a", "1.", 42),
+    ] {
+        let response = client.call(&api_versions_request(name, version), 3).await;
+        assert_eq!(response.error_code, error_code, "{name:?} {version:?}");
     }
 }

@@ -26,9 +26,9 @@ use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::produce_response::PartitionProduceResponse;
 use kafka_protocol::messages::{
-    CreateTopicsRequest, FetchRequest, GroupId, ListOffsetsRequest, MetadataRequest,
-    OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, RequestHeader, ResponseHeader,
-    TopicName,
+    ApiVersionsRequest, CreateTopicsRequest, FetchRequest, GroupId, ListOffsetsRequest,
+    MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, RequestHeader,
+    ResponseHeader, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use straum::api::server::ServerState;
@@ -361,6 +361,12 @@ pub(crate) fn topic_name(name: &str) -> TopicName {
 
 pub(crate) fn group_id(name: &str) -> GroupId {
     GroupId(str_bytes(name))
+}
+
+/// Returns a request for version 3 or later.
+pub(crate) fn api_versions_request(name: &str, version: &str) -> ApiVersionsRequest {
+    let request = ApiVersionsRequest::default().with_client_software_name(str_bytes(name));
+    request.with_client_software_version(str_bytes(version))
 }
 
 pub(crate) fn produce_request(topic: &str, batches: Vec<(i32, Bytes)>) -> ProduceRequest {

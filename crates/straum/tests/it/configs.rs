@@ -141,7 +141,8 @@ async fn invalid_config_values_are_rejected_with_allowed_range() {
         ("compression.type", "ZSTD", "zstd"),
         ("compression.gzip.level", "0", "from 1 to 9"),
         ("cleanup.policy", "compact,", "delete"),
-        ("min.cleanable.dirty.ratio", "1.1", "from 0 to 1"),
+        ("min.cleanable.dirty.ratio", "-0.1", "from 0 to 1"),
+        ("min.cleanable.dirty.ratio", "1.1", "no more than 1"),
         ("preallocate", "yes", "true or false"),
         ("leader.replication.throttled.replicas", "1:2,*", "0:1"),
         ("remote.storage.enable", "true", "--store"),
@@ -259,15 +260,32 @@ async fn out_of_range_timestamp_is_rejected_and_error_names_both_times() {
     ];
     for (topic, time, violated_config) in cases {
         let produced = client.produce(topic, batch_at(time)).await;
-        let message = produced.error_message.unwrap_or_default().to_string();
         let Some(config) = violated_config else {
-            assert_eq!(produced.error_code, 0, "{topic} {time} {message}");
+            assert_eq!(produced.error_code, 0, "{topic} {time}");
             continue;
         };
         assert_eq!(produced.error_code, ResponseError::InvalidTimestamp.code(), "{topic} {time}");
+        let [error] = &produced.record_errors[..] else { panic!("{produced:?}") };
+        assert_eq!(error.batch_index, 1);
+        let message = error.batch_index_error_message.as_deref().unwrap();
         assert!(message.contains(&time.to_string()) && message.contains(config), "{message}");
         assert!(message.contains(&now.to_string()[..7]), "the broker's time: {message}");
     }
+}
+
+#[tokio::test]
+async fn max_decompressed_message_bytes_limits_each_record_of_a_compressed_batch() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[("max.decompressed.message.bytes", "100")]).await;
+    let (small, large) = ("x".repeat(80), "x".repeat(101));
+    let gzip = |value| {
+        crate::common::compressed_batch(1, &[(1, None, Some(&*small)), (1, None, Some(value))])
+    };
+    assert_eq!(client.produce("t", gzip(&small)).await.error_code, 0);
+    let rejected = client.produce("t", gzip(&large)).await;
+    assert_eq!(rejected.error_code, ResponseError::InvalidRecord.code());
+    let uncompressed = batch(NON_IDEMPOTENT, &[(1, None, &large)]);
+    assert_eq!(client.produce("t", uncompressed).await.error_code, 0);
 }
 
 #[tokio::test]

@@ -14,18 +14,19 @@ use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ApiVersionsRequest,
-    ConsumerGroupHeartbeatRequest, DescribeProducersRequest, EndTxnRequest, InitProducerIdRequest,
-    ListTransactionsRequest, ProducerId, TransactionalId, TxnOffsetCommitRequest,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ConsumerGroupHeartbeatRequest,
+    DescribeProducersRequest, EndTxnRequest, InitProducerIdRequest, ListTransactionsRequest,
+    ProducerId, TransactionalId, TxnOffsetCommitRequest,
 };
 use straum::api::server::ServerState;
 use straum::transactions::build_timeout_aborts;
 use straum_engine::{Now, Outcome};
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_records, fetch_request,
-    group_id, in_memory_server, iter_batches, list_offsets_request, offset_commit_request,
-    offset_fetch_request, open_broker, produce_request, str_bytes, topic_name,
+    Client, NON_IDEMPOTENT, OnDiskBroker, api_versions_request, batch, batch_from_body,
+    encode_records, fetch_request, group_id, in_memory_server, iter_batches, list_offsets_request,
+    offset_commit_request, offset_fetch_request, open_broker, produce_request, str_bytes,
+    topic_name,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
 use crate::process::SmallDisk;
@@ -647,7 +648,7 @@ async fn member_that_left_can_commit_transaction_but_not_stage_offsets() {
 #[tokio::test]
 async fn transaction_version_feature_is_advertised_compatibly() {
     let mut client = Client::new(&in_memory_server());
-    let request = ApiVersionsRequest::default().with_client_software_name(str_bytes("test"));
+    let request = api_versions_request("test", "1");
     for version in [3, 4] {
         let response = client.call(&request, version).await;
         let finalized = response.finalized_features.last().unwrap();
