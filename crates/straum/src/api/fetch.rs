@@ -36,14 +36,10 @@ use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
 use crate::metadata::topics;
-use crate::protocol::compression::Codec;
 use crate::storage::transactional_read::TransactionalReadPlan;
 
 /// The first version with topic ids instead of names.
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
-
-/// The first version that supports zstd.
-const FIRST_VERSION_WITH_ZSTD: i16 = 10;
 
 /// The upper bound on a request's wait time, so that disconnected clients are noticed.
 const MAX_WAIT: Duration = Duration::from_mins(1);
@@ -460,11 +456,7 @@ fn find_topic<'a>(
     if version >= FIRST_VERSION_WITH_TOPIC_IDS {
         return authorizer.topic_by_id(requested.topic_id);
     }
-    let topic = authorizer.topic(&requested.topic)?;
-    if version < FIRST_VERSION_WITH_ZSTD && topic.configs.codec() == Some(Codec::Zstd) {
-        return Err(ResponseError::UnsupportedCompressionType);
-    }
-    Ok(topic)
+    authorizer.topic(&requested.topic)
 }
 
 fn plan_partition(

@@ -236,11 +236,9 @@ async fn broker_limits_the_size_of_a_response() {
 }
 
 #[tokio::test]
-async fn old_consumer_cannot_fetch_from_a_zstd_topic() {
+async fn fetch_version_9_is_served_from_a_zstd_topic_as_in_kafka_4_4() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[("compression.type", "zstd")]).await;
-    for (version, error_code) in [(9, UnsupportedCompressionType.code()), (10, 0)] {
-        let response = client.call(&fetch_request("t", &[0], 0), version).await;
-        assert_eq!(response.responses[0].partitions[0].error_code, error_code);
-    }
+    let response = client.call(&fetch_request("t", &[0], 0), 9).await;
+    assert_eq!(response.responses[0].partitions[0].error_code, 0);
 }
