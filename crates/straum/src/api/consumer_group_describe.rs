@@ -7,6 +7,7 @@ use kafka_protocol::messages::consumer_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, GroupId,
 };
+use kafka_protocol::protocol::StrBytes;
 
 use super::{distinct, to_wire_string, validate_group_id};
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
@@ -46,8 +47,8 @@ pub(crate) async fn handle(
         let mut described = match snapshot {
             Ok(snapshot) => authorize_topics(snapshot.describe(&image), &authorizer),
             Err(error) => {
-                let reason = "the group does not exist or is not a consumer group";
-                let message = (error == ResponseError::GroupIdNotFound).then_some(reason.into());
+                let reason = || StrBytes::from_string(format!("Group {} not found.", &**id));
+                let message = (error == ResponseError::GroupIdNotFound).then(reason);
                 DescribedGroup::default().with_error_code(error.code()).with_error_message(message)
             }
         };

@@ -56,7 +56,7 @@ fn validate_request(
     let is_joining = request.member_epoch == 0;
     let invalid = |reason| Err((ResponseError::InvalidRequest, reason));
     if request.group_id.trim().is_empty() {
-        return invalid("GroupId must not be empty");
+        return invalid("GroupId can't be empty.");
     }
     if request.member_id.trim().is_empty()
         && (version >= FIRST_VERSION_WITH_CLIENT_MEMBER_IDS || !is_joining)

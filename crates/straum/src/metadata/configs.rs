@@ -267,14 +267,14 @@ pub enum ConfigError {
     #[error("min.compaction.lag.ms ({0}) must not exceed max.compaction.lag.ms ({1})")]
     InvertedCompactionLag(i64, i64),
     /// A group config is outside the bounds that the broker configs set.
-    #[error("{name} must be from {} ({}) to {} ({})", min.1, min.0, max.1, max.0)]
+    #[error("{name} must be in the range {min} to {max} inclusive.")]
     OutOfBounds {
         /// The config's name.
         name: String,
-        /// The name and value of the lower bound.
-        min: (&'static str, u64),
-        /// The name and value of the upper bound.
-        max: (&'static str, u64),
+        /// The lower bound.
+        min: u64,
+        /// The upper bound.
+        max: u64,
     },
     /// Sessions of the consumer group protocol would expire between heartbeats.
     #[error(

@@ -75,7 +75,7 @@ impl<'a> GroupConfigs<'a> {
         let value = self.value(def).0.into_owned();
         apply_change(self.overrides.to_mut(), def, name, &value, change)?;
         match (self.bounds(name), self.number(name)) {
-            (Some([min, max]), value) if value < min.1 || value > max.1 => {
+            (Some([min, max]), value) if value < min || value > max => {
                 Err(ConfigError::OutOfBounds { name: name.to_owned(), min, max })
             }
             _ => Ok(()),
@@ -93,14 +93,14 @@ impl<'a> GroupConfigs<'a> {
         }
     }
 
-    /// Returns the names and values of the broker configs that bound a config, if there are any.
+    /// Returns the values of the broker configs that bound a config, if there are any.
     /// Those of `PROTOCOL.NAME` are `group.PROTOCOL.min.NAME` and `group.PROTOCOL.max.NAME`.
-    fn bounds(&self, name: &str) -> Option<[(&'static str, u64); 2]> {
+    fn bounds(&self, name: &str) -> Option<[u64; 2]> {
         let (protocol, name) = name.split_once('.')?;
         let bound = |end| {
             let name = format!("group.{protocol}.{end}.{name}");
             let name = CONFIG_DEFS.iter().filter_map(|def| def.broker).find(|it| *it == name)?;
-            Some((name, self.broker.parse_u64(name)))
+            Some(self.broker.parse_u64(name))
         };
         Some([bound("min")?, bound("max")?])
     }
@@ -114,7 +114,7 @@ impl<'a> GroupConfigs<'a> {
     /// was set.
     fn effective_number(&self, name: &str) -> u64 {
         match self.bounds(name).filter(|_| self.overrides.contains_key(name)) {
-            Some([(_, min), (_, max)]) => self.number(name).max(min).min(max),
+            Some([min, max]) => self.number(name).max(min).min(max),
             None => self.number(name),
         }
     }
