@@ -17,7 +17,6 @@ mod local_loop;
 pub mod offset_expiry;
 
 use std::cell::{RefCell, RefMut};
-use std::collections::HashSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,15 +37,15 @@ use crate::cluster::journal::SharedJournal;
 use crate::cluster::membership::{DuplicateAddress, Membership};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
 use crate::limits::shares::MemoryShares;
+use crate::metadata::acls::AclOptions;
 use crate::metadata::clients::Client;
 use crate::metadata::cluster_name::{self, ClusterNameMismatch};
 use crate::metadata::configs::ConfigMap;
 use crate::metadata::image::{MetadataImage, SUPPORTED_CLUSTER_VERSION};
 use crate::metadata::nodes::{BrokerAddress, Node};
 use crate::metadata::registers::{
-    ACLS_ENFORCED, ALLOW_IF_NO_ACL_FOUND, CLUSTER_ID, CLUSTER_NAME, CLUSTER_VERSION,
-    FAKE_CREDENTIAL_SECRET, STATIC_BROKER_CONFIGS, TOPIC_PREFIX, UnreadableRegister, set_register,
-    to_json,
+    ACLS_ENFORCED, CLUSTER_ID, CLUSTER_NAME, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
+    STATIC_BROKER_CONFIGS, TOPIC_PREFIX, UnreadableRegister, set_register, to_json,
 };
 use crate::metadata::shards::{Shard, ShardOwner};
 use crate::metadata::topics::Topic;
@@ -181,12 +180,10 @@ pub struct BrokerOptions {
     /// The static broker configs. They take effect only through the journal: a standalone broker
     /// stores them at every start, and a clustered broker when it creates the cluster.
     pub configs: ConfigMap,
-    /// The principals that bypass ACLs at this broker, such as `User:admin`.
-    pub super_users: HashSet<String>,
+    /// The authorization settings of this broker.
+    pub acl_options: AclOptions,
     /// Whether to enforce ACLs cluster-wide and permanently, before serving any request.
     pub enforce_acls: bool,
-    /// With `enforce_acls`, the cluster's new value of `allow.everyone.if.no.acl.found`.
-    pub allow_if_no_acl_found: bool,
     /// The node id; `None` for the default.
     pub node_id: Option<i32>,
     /// The memory budget.
@@ -303,7 +300,7 @@ impl Broker {
     ) -> Result<Self, UnreadableRegister> {
         Ok(Self {
             serving_since_ms: matches!(journal, JournalBackend::Local(_)).then_some(now.time_ms),
-            image: MetadataImage::load(journal.engine(), options.super_users.clone())?,
+            image: MetadataImage::load(journal.engine(), options.acl_options.clone())?,
             journal,
             coordinator: GroupCoordinator::new(options.memory.groups_bytes),
             admission: Admission::default(),
@@ -569,10 +566,8 @@ impl Broker {
             batch.require_version(STATIC_BROKER_CONFIGS, 0);
             batch.push(&set_register(STATIC_BROKER_CONFIGS, configs.as_bytes()));
         }
-        let mode = if self.options.allow_if_no_acl_found { ALLOW_IF_NO_ACL_FOUND } else { b"" };
-        let stored_mode = self.engine().register(ACLS_ENFORCED).map(|(_, value)| value);
-        if self.options.enforce_acls && stored_mode != Some(mode) {
-            batch.push(&set_register(ACLS_ENFORCED, mode));
+        if self.options.enforce_acls && !self.image.acls().are_enforced() {
+            batch.push(&set_register(ACLS_ENFORCED, b""));
         }
         (!batch.is_empty()).then_some(batch)
     }

@@ -390,7 +390,6 @@ impl ClusterLoop {
             self.cluster().update_peer_connections(now);
             self.broker.delayed_fetches.get_mut().purge_completed();
         }
-        // Only during the start, or brokers with different options would overwrite each other.
         let bootstrap = if self.cluster().is_ready { None } else { self.broker.bootstrap_write() };
         let Broker { journal: JournalBackend::Cluster(cluster), coordinator, image, .. } =
             &mut self.broker

@@ -32,6 +32,7 @@ use crate::limits::memory::{
     CONNECTION_BYTES, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
 };
 use crate::limits::shares::MemoryShares;
+use crate::metadata::acls::AclOptions;
 use crate::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
 use crate::metadata::nodes::BrokerAddress;
 use crate::metadata::registers::to_json;
@@ -362,9 +363,11 @@ fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOpt
         ),
         data_dir: settings.local_data_dir().cloned().unwrap_or_default(),
         configs: settings.broker_configs.0.clone(),
-        super_users: settings.super_users(),
+        acl_options: AclOptions {
+            super_users: settings.super_users(),
+            allows_if_no_acl_found: settings.allow_everyone_if_no_acl_found,
+        },
         enforce_acls: settings.acls,
-        allow_if_no_acl_found: settings.allow_everyone_if_no_acl_found,
         node_id: settings.node_id,
         memory: settings.memory(),
     }

@@ -293,7 +293,7 @@ pub struct Settings {
     /// With --acls, allow access to resources that have no ACL at all (Kafka's
     /// `allow.everyone.if.no.acl.found`).
     ///
-    /// This applies cluster-wide: the broker that was last started with --acls decides. Until the
+    /// This applies to this broker only, so give every broker the same value. Until the
     /// cluster resource has an ACL, every client can also change ACLs and users.
     #[arg(
         long,

@@ -227,12 +227,12 @@ fn run_dfa(dfa: &DFA, cache: &mut Cache, name: &str) -> Option<Verdict> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
 
     use straum_engine::{Engine, WriteBatch};
 
     use super::*;
     use crate::groups::work::INLINE_WORK;
+    use crate::metadata::acls::AclOptions;
     use crate::metadata::configs::TopicConfigs;
     use crate::metadata::topics::{ReplicaPlacement, push_upsert_command};
 
@@ -252,7 +252,7 @@ mod tests {
             );
         }
         engine.write(&batch).unwrap();
-        let image = MetadataImage::load(&engine, HashSet::new()).unwrap();
+        let image = MetadataImage::load(&engine, AclOptions::default()).unwrap();
         let scan = |pattern, work| {
             let topics = matching_topics(pattern, &image, &mut WorkBudget::new(work))?;
             Ok::<Vec<_>, PlanError>(topics.into_iter().map(|topic| topic.id).collect())

@@ -14,7 +14,7 @@ use crate::metadata::acl_binding::{
     PatternType, Permission, ResourceType, WILDCARD,
 };
 use crate::metadata::clients::{ANONYMOUS, ClientIdentity};
-use crate::metadata::registers::{ACL_PREFIX, ALLOW_IF_NO_ACL_FOUND, to_json};
+use crate::metadata::registers::{ACL_PREFIX, to_json};
 
 /// A named resource to authorize.
 #[derive(Clone, Copy, Debug)]
@@ -138,6 +138,17 @@ pub fn register_name(binding: &AclBinding) -> String {
     format!("{ACL_PREFIX}{}", to_json(binding))
 }
 
+/// The authorization settings of one broker. As in Kafka, they are not shared, so a broker that is
+/// started with the wrong ones cannot open the others.
+#[derive(Clone, Debug, Default)]
+pub struct AclOptions {
+    /// The principals that bypass ACLs, such as `User:admin`.
+    pub super_users: HashSet<String>,
+    /// Whether everyone may use a resource that no binding applies to
+    /// (`allow.everyone.if.no.acl.found`).
+    pub allows_if_no_acl_found: bool,
+}
+
 /// All ACL bindings, and whether they are enforced.
 #[derive(Clone, Debug)]
 pub struct Acls {
@@ -150,12 +161,11 @@ pub struct Acls {
 }
 
 impl Acls {
-    /// Creates an empty set of ACLs that is not enforced. Super users are principals such as
-    /// `User:admin`.
-    pub(super) fn new(super_users: HashSet<String>) -> Self {
+    /// Creates an empty set of ACLs that is not enforced.
+    pub(super) fn new(AclOptions { super_users, allows_if_no_acl_found }: AclOptions) -> Self {
         Self {
             are_enforced: false,
-            allows_if_no_acl_found: false,
+            allows_if_no_acl_found,
             super_users: Arc::new(super_users),
             bindings: RedBlackTreeMapSync::default(),
             by_type: BTreeMap::new(),
@@ -163,18 +173,15 @@ impl Acls {
     }
 
     /// Applies a change to a binding's register or to
-    /// [`ACLS_ENFORCED`](super::registers::ACLS_ENFORCED). `stored` is `None` if the register was
+    /// [`ACLS_ENFORCED`](super::registers::ACLS_ENFORCED). `version` is `None` if the register was
     /// deleted.
     pub(super) fn apply_register_change(
         &mut self,
         register: &str,
-        stored: Option<(RegisterVersion, &[u8])>,
+        version: Option<RegisterVersion>,
     ) -> serde_json::Result<()> {
-        let version = stored.map(|(version, _)| version);
         let Some(json) = register.strip_prefix(ACL_PREFIX) else {
             self.are_enforced = version.is_some();
-            self.allows_if_no_acl_found =
-                stored.is_some_and(|(_, value)| value == ALLOW_IF_NO_ACL_FOUND);
             return Ok(());
         };
         let binding: AclBinding = serde_json::from_str(json)?;
@@ -323,13 +330,13 @@ mod tests {
         ClientIdentity { principal: "User:alice", host: "/127.0.0.1" };
 
     fn enforced_acls(bindings: impl IntoIterator<Item = AclBinding>) -> Acls {
-        let mut acls = Acls::new(HashSet::new());
+        let mut acls = Acls::new(AclOptions::default());
         for name in bindings
             .into_iter()
             .map(|binding| register_name(&binding))
             .chain([ACLS_ENFORCED.into()])
         {
-            acls.apply_register_change(&name, Some((1, b""))).unwrap();
+            acls.apply_register_change(&name, Some(1)).unwrap();
         }
         acls
     }
@@ -381,11 +388,7 @@ mod tests {
                 let binding = random_binding(rng);
                 let is_new = rng.u8(..4) > 0;
                 let chosen = if is_new { binding } else { all.pop_first().unwrap_or(binding) };
-                acls.apply_register_change(
-                    &register_name(&chosen),
-                    is_new.then_some((1, &b""[..])),
-                )
-                .unwrap();
+                acls.apply_register_change(&register_name(&chosen), is_new.then_some(1)).unwrap();
                 if is_new {
                     all.insert(chosen);
                 }
@@ -423,7 +426,7 @@ mod tests {
         };
         let may_write = |bindings: &[AclBinding]| {
             let mut acls = enforced_acls(bindings.iter().cloned());
-            acls.apply_register_change(ACLS_ENFORCED, Some((2, ALLOW_IF_NO_ACL_FOUND))).unwrap();
+            acls.allows_if_no_acl_found = true;
             assert!(acls.is_authorized(ALICE, Operation::Read, Resource::Group("a")));
             let on_topic =
                 |name| acls.is_authorized(ALICE, Operation::Write, Resource::Topic(name));

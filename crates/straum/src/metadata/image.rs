@@ -4,14 +4,13 @@
 //! roll back. Broker liveness is not part of it. Cloning is cheap, and an update copies only what
 //! changes.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use straum_engine::{Command, Engine, RegisterVersion, WriteBatch, split_partition_log};
 use uuid::Uuid;
 
-use crate::metadata::acls::Acls;
+use crate::metadata::acls::{AclOptions, Acls};
 use crate::metadata::client_quotas::ClientQuotas;
 use crate::metadata::configs::{BrokerConfigs, ConfigMap};
 use crate::metadata::credentials::ScramUsers;
@@ -78,15 +77,12 @@ pub struct MetadataImage {
 }
 
 impl MetadataImage {
-    /// Builds the image of an engine's state. `super_users` comes from the broker's command line,
-    /// and is the same in every image of one process.
+    /// Builds the image of an engine's state. `acl_options` come from the broker's command line,
+    /// and are the same in every image of one process.
     ///
     /// # Errors
     /// Fails if a register is unreadable or the cluster version is unsupported.
-    pub fn load(
-        engine: &Engine,
-        super_users: HashSet<String>,
-    ) -> Result<Arc<Self>, UnreadableRegister> {
+    pub fn load(engine: &Engine, acl_options: AclOptions) -> Result<Arc<Self>, UnreadableRegister> {
         let mut image = Arc::new(Self {
             cluster_id: None,
             topics_by_name: RedBlackTreeMapSync::default(),
@@ -99,7 +95,7 @@ impl MetadataImage {
             static_configs_version: 0,
             group_overrides: RedBlackTreeMapSync::default(),
             default_group_settings: GroupConfigs::new(None, &BrokerConfigs::default()).settings(),
-            acls: Acls::new(super_users),
+            acls: Acls::new(acl_options),
             users: ScramUsers::default(),
             client_quotas: ClientQuotas::default(),
             shards: Arc::new([ShardOwner::default(); SHARD_COUNT]),
@@ -132,7 +128,8 @@ impl MetadataImage {
         } else if register == ACLS_ENFORCED || register.starts_with(ACL_PREFIX) {
             let image = Arc::make_mut(image);
             let count = image.acls.binding_count();
-            image.acls.apply_register_change(register, stored).map_err(unreadable)?;
+            let version = stored.map(|(version, _)| version);
+            image.acls.apply_register_change(register, version).map_err(unreadable)?;
             image.count_entries(register, count, image.acls.binding_count());
             image.topics_version += 1;
         } else if register == FAKE_CREDENTIAL_SECRET || register.starts_with(USER_PREFIX) {
@@ -397,7 +394,7 @@ mod tests {
     use crate::metadata::registers::set_register;
 
     fn load(engine: &Engine) -> Result<Arc<MetadataImage>, UnreadableRegister> {
-        MetadataImage::load(engine, HashSet::new())
+        MetadataImage::load(engine, AclOptions::default())
     }
 
     fn write(engine: &mut Engine, image: &mut Arc<MetadataImage>, batch: &WriteBatch) -> Outcome {

@@ -34,9 +34,6 @@ pub const GROUP_CONFIGS_PREFIX: &str = "configs/group/";
 /// An empty register whose presence enforces ACLs cluster-wide.
 pub const ACLS_ENFORCED: &str = "acls";
 
-/// The value of [`ACLS_ENFORCED`] if `allow.everyone.if.no.acl.found` is set; otherwise empty.
-pub const ALLOW_IF_NO_ACL_FOUND: &[u8] = b"allow.everyone.if.no.acl.found";
-
 /// The prefix of ACL bindings. The binding is the rest of the name, in JSON; the value is empty.
 pub const ACL_PREFIX: &str = "acl/";
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::authorization::{ADMIN, ALICE, EVE, allow, topic_resource};
 use crate::clustered::{ClusteredBroker, run_scenario};
-use crate::common::{Client, NON_IDEMPOTENT, batch, enforce_acls, str_bytes};
+use crate::common::{Client, NON_IDEMPOTENT, batch, enforce_acls, str_bytes, super_user};
 use crate::faulty_store::FaultyStore;
 use kafka_protocol::messages::AlterUserScramCredentialsRequest;
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
@@ -17,8 +17,7 @@ use tokio::time::sleep;
 /// Starts a broker as if with `--super-user`.
 async fn start_broker(bucket: &Arc<InMemory>) -> ClusteredBroker {
     let store = FaultyStore { inner: Arc::clone(bucket), ..FaultyStore::default() };
-    let options =
-        BrokerOptions { super_users: [ADMIN.to_owned()].into(), ..BrokerOptions::default() };
+    let options = BrokerOptions { acl_options: super_user(ADMIN), ..BrokerOptions::default() };
     ClusteredBroker::start_with_options(store, None, true, None, options).await
 }
 

@@ -36,6 +36,7 @@ use straum::api::session::Session;
 use straum::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use straum::broker::{Broker, BrokerOptions};
 use straum::limits::connections::Connection;
+use straum::metadata::acls::AclOptions;
 use straum::metadata::clients;
 use straum::metadata::registers::{ACLS_ENFORCED, set_register};
 use straum::metrics::Metrics;
@@ -63,10 +64,17 @@ pub(crate) fn in_memory_server() -> Arc<ServerState> {
     start_server(Engine::in_memory(), BrokerOptions::default()).0
 }
 
+pub(crate) fn super_user(principal: &str) -> AclOptions {
+    AclOptions { super_users: [principal.to_owned()].into(), ..AclOptions::default() }
+}
+
 /// Starts a broker as if with `--super-user`, and with `--acls` if `enforce_acls` is set.
 pub(crate) fn server_with_super_user(principal: &str, enforce_acls: bool) -> Arc<ServerState> {
-    let super_users = [principal.to_owned()].into();
-    let options = BrokerOptions { super_users, enforce_acls, ..BrokerOptions::default() };
+    let options = BrokerOptions {
+        acl_options: super_user(principal),
+        enforce_acls,
+        ..BrokerOptions::default()
+    };
     start_server(Engine::in_memory(), options).0
 }
 

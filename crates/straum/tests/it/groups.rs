@@ -8,13 +8,14 @@ mod consumer;
 mod limits;
 mod mixed;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::StrBytes;
 use straum::groups::{ClientInfo, Groups};
+use straum::metadata::acls::AclOptions;
 use straum::metadata::image::MetadataImage;
 use straum::metadata::shards::Shard;
 use straum_engine::{Engine, Now};
@@ -31,7 +32,7 @@ fn seeds_to_run() -> Range<u64> {
 }
 
 fn empty_image() -> Arc<MetadataImage> {
-    MetadataImage::load(&Engine::in_memory(), HashSet::new()).unwrap()
+    MetadataImage::load(&Engine::in_memory(), AclOptions::default()).unwrap()
 }
 
 fn client_info() -> ClientInfo {

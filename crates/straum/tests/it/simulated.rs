@@ -74,7 +74,7 @@ pub(crate) const ADMIN: &str = "User:admin";
 pub(crate) fn broker_options() -> BrokerOptions {
     BrokerOptions {
         configs: [("offsets.retention.minutes".into(), "1".into())].into_iter().collect(),
-        super_users: [ADMIN.into()].into(),
+        acl_options: crate::common::super_user(ADMIN),
         ..BrokerOptions::default()
     }
 }

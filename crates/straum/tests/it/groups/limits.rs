@@ -1,6 +1,5 @@
 //! The limits of groups: memory and its fairness, the size of writes, and the work of one step.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
@@ -13,6 +12,7 @@ use kafka_protocol::messages::{
 };
 use straum::groups::coordinator::GroupCoordinator;
 use straum::groups::{AnyGroup, ClientInfo, Groups};
+use straum::metadata::acls::AclOptions;
 use straum::metadata::clients::ANONYMOUS;
 use straum::metadata::configs::TopicConfigs;
 use straum::metadata::image::MetadataImage;
@@ -37,7 +37,7 @@ struct Fixture {
 impl Fixture {
     fn new(memory_bytes: usize) -> Self {
         let (coordinator, engine) = (GroupCoordinator::new(memory_bytes), Engine::in_memory());
-        let image = MetadataImage::load(&engine, HashSet::new()).unwrap();
+        let image = MetadataImage::load(&engine, AclOptions::default()).unwrap();
         let mut fixture = Self { coordinator, engine, image, now_ms: 0, host: "/10.0.0.1" };
         fixture.create_topics("orders", 1, 50);
         fixture.reconcile(true);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use straum::broker::{Broker, BrokerOptions};
+use straum::metadata::acls::AclOptions;
 
 use super::Simulation;
 use crate::common::str_bytes;
@@ -157,23 +158,16 @@ fn node_id_moves_to_another_address_only_if_its_broker_is_dead() {
 }
 
 #[test]
-fn last_broker_to_start_with_acls_sets_the_default_for_resources_without_any() {
+fn broker_that_allows_everyone_does_not_open_the_others() {
     let mut simulation = empty_simulation();
-    for (port, enforce_acls, allow_if_no_acl_found, expected) in
-        [(1, true, true, true), (2, false, false, true), (3, true, false, false)]
-    {
-        let options =
-            BrokerOptions { enforce_acls, allow_if_no_acl_found, ..BrokerOptions::default() };
+    for (port, allows_if_no_acl_found) in [(1, false), (2, true)] {
+        let acl_options = AclOptions { allows_if_no_acl_found, ..AclOptions::default() };
+        let options = BrokerOptions { enforce_acls: true, acl_options, ..BrokerOptions::default() };
         start(&mut simulation, port, &[port], options);
-        let version = |broker: &Broker| broker.engine().register("acls").map(|it| it.0);
-        let written = simulation.read_broker_state(port, version);
-        simulation.advance(Duration::from_secs(5));
-        for port in 1..=port {
-            let allows = |broker: &Broker| broker.image().acls().allows_if_no_acl_found();
-            assert_eq!(simulation.read_broker_state(port, allows), expected);
-            assert_eq!(simulation.read_broker_state(port, version), written);
-        }
     }
+    simulation.advance(Duration::from_secs(5));
+    let allows = |broker: &Broker| broker.image().acls().allows_if_no_acl_found();
+    assert_eq!([1, 2].map(|port| simulation.read_broker_state(port, allows)), [false, true]);
 }
 
 #[test]
