@@ -42,8 +42,8 @@ pub(crate) fn explain_rejection(error: &Error) -> Option<&'static str> {
         CertificateError::Other(OtherError(cause)) => match cause.downcast_ref()? {
             webpki::Error::UnsupportedCertVersion => {
                 "it, or an intermediate, is X.509 version 1. Reissue it with an extension, as in \
-                 `openssl x509 -req -extfile <(echo basicConstraints=CA:FALSE)`, or add the \
-                 certificate itself to the truststore"
+                 `openssl x509 -req -extfile <(echo basicConstraints=CA:FALSE)`. Adding it to the \
+                 truststore also works, but lets a self-signed one issue certificates"
             }
             webpki::Error::CaUsedAsEndEntity => {
                 "it is a CA certificate (CA:TRUE), and is not in the truststore. Reissue it with \

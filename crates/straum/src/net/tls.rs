@@ -10,6 +10,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::Acceptor;
+use rustls::server::NoServerSessionStorage;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -61,8 +62,7 @@ struct PemContents {
     client_ca: Option<Vec<u8>>,
 }
 
-/// The configurations for listeners that ask clients for a certificate, and for the others. Neither
-/// resumes the other's sessions.
+/// The configurations for listeners that ask clients for a certificate, and for the others.
 #[derive(Debug)]
 struct ServerConfigs {
     with_client_auth: Arc<ServerConfig>,
@@ -144,9 +144,14 @@ impl TlsFilePaths {
         let identity = identity(chain, key).map_err(|error| {
             TlsError::KeyPair(self.certificate.clone(), self.key.clone(), error)
         })?;
-        let [with_client_auth, without_client_auth] =
+        let [mut with_client_auth, without_client_auth] =
             [builder.clone().with_client_cert_verifier(verifier), builder.with_no_client_auth()]
-                .map(|builder| Arc::new(builder.with_cert_resolver(identity.clone())));
+                .map(|builder| builder.with_cert_resolver(identity.clone()));
+        // A resumed session would outlive its certificate.
+        with_client_auth.session_storage = Arc::new(NoServerSessionStorage {});
+        with_client_auth.send_tls13_tickets = 0;
+        let [with_client_auth, without_client_auth] =
+            [with_client_auth, without_client_auth].map(Arc::new);
         Ok((ServerConfigs { with_client_auth, without_client_auth }, expires_s))
     }
 }

@@ -82,6 +82,10 @@ impl CertificateAuthority {
         address: SocketAddr,
         client_identity: Option<[String; 2]>,
     ) -> TlsStream<TcpStream> {
+        connect_with(self.client_config(client_identity), address).await
+    }
+
+    fn client_config(&self, client_identity: Option<[String; 2]>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
         #[expect(deprecated, reason = "the broker uses the same provider")]
@@ -97,10 +101,14 @@ impl CertificateAuthority {
                 config.with_client_auth_cert(vec![certificate], key).unwrap()
             }
         };
-        let stream = TcpStream::connect(address).await.unwrap();
-        let name = ServerName::try_from("localhost").unwrap();
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap()
+        Arc::new(config)
     }
+}
+
+async fn connect_with(config: Arc<ClientConfig>, address: SocketAddr) -> TlsStream<TcpStream> {
+    let stream = TcpStream::connect(address).await.unwrap();
+    let name = ServerName::try_from("localhost").unwrap();
+    TlsConnector::from(config).connect(name, stream).await.unwrap()
 }
 
 async fn start_tls_listener(server: Arc<ServerState>, tls: &Arc<TlsAcceptor>) -> SocketAddr {
@@ -170,6 +178,27 @@ async fn non_atomic_certificate_rotation_does_not_disrupt_clients() {
 }
 
 /// A Kafka client would read the first bytes of a TLS alert as a frame length of 352 MB.
+/// A resumed session would keep authenticating after its certificate has expired.
+#[tokio::test]
+async fn client_certificate_is_verified_in_every_handshake() {
+    let (ca, dir) = (CertificateAuthority::new(), tempfile::tempdir().unwrap());
+    let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = socket.local_addr().unwrap();
+    let listener = ListenerConfig {
+        protocol: SecurityProtocol::Ssl,
+        tls: Some(ca.create_server_acceptor(dir.path(), true)),
+        client_auth: straum::net::tls::ClientAuth::Required,
+        ..ListenerConfig::default()
+    };
+    tokio::spawn(accept_connections(in_memory_server(), socket, listener));
+    let config = ca.client_config(Some(ca.issue_certificate("alice")));
+    for topic in ["first", "second"] {
+        let stream = connect_with(Arc::clone(&config), address).await;
+        assert_eq!(stream.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
+        Client::from_stream(stream).create_topic(topic, 1, &[]).await; // Reads any tickets.
+    }
+}
+
 #[tokio::test]
 async fn plaintext_client_gets_no_response_from_tls_listener() {
     let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
