@@ -29,7 +29,7 @@ use crate::broker::delayed_fetches::DelayedFetch;
 use crate::broker::handle::run_blocking;
 use crate::broker::health::StorageHealth;
 use crate::broker::jobs::RequestScope;
-use crate::cleaner::compaction::checkpoint::skip_trailing_gap;
+use crate::cleaner::compaction::checkpoint::trailing_gap_end;
 use crate::convert::lossless_cast;
 use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES};
 use crate::metadata::client_quotas::QuotaKind;
@@ -512,7 +512,15 @@ fn plan_partition(
     let max_bytes = u64::try_from(requested.partition_max_bytes).unwrap_or(0);
     let end =
         if is_read_committed { partition.last_stable_offset } else { partition.high_watermark };
-    let fetch_offset = skip_trailing_gap(engine, log, fetch_offset, end.cast_unsigned());
+    let end = end.cast_unsigned();
+    let gap_end = (fetch_offset < end).then(|| trailing_gap_end(engine, log, fetch_offset));
+    // Some clients never get past an empty batch. It is skipped if records follow it. Otherwise it
+    // does not count toward `min_bytes`, so that those clients do not fetch it in a busy loop.
+    let (fetch_offset, budget) = match gap_end.flatten() {
+        None => (fetch_offset, budget),
+        Some(gap_end) if gap_end < end => (gap_end, budget),
+        Some(_) => (fetch_offset, &mut ReadBudget::new(0, 0)),
+    };
     let (records, aborted) = if is_read_committed {
         let records = engine.read_committed(log, fetch_offset, max_bytes, budget);
         (records, engine.aborted_transactions(log, fetch_offset))

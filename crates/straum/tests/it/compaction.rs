@@ -1,6 +1,8 @@
 //! Compacted topics as clients see them. The tests trigger compaction passes and advance the clock
 //! explicitly.
 
+use std::time::Duration;
+
 use std::collections::BTreeMap;
 use std::env;
 use std::sync::Arc;
@@ -123,6 +125,10 @@ async fn consumer_reaches_log_end_when_last_record_is_expired_tombstone() {
         advance_and_compact(&broker, 2 * DAY_MS).await;
         assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(0, "a", Some("1"))]);
     }
+    let waiting = fetch_request("t", &[0], 1).with_min_bytes(1).with_max_wait_ms(60_000);
+    let mut consumer = Client::new(broker.server());
+    let response = tokio::time::timeout(Duration::from_millis(50), consumer.call(&waiting, 11));
+    assert!(response.await.is_err(), "the empty batch alone must not end the wait");
     produce_keyed(&mut broker.client, "t", &[("a", None)]).await;
     let (_, _, fetched) = broker.client.fetch("t", 1).await;
     assert_eq!(decode_fetched(&fetched)[0].0, 3, "the empty batch is skipped");

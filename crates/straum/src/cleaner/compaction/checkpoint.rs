@@ -25,16 +25,11 @@ pub struct CleanerCheckpoint {
     pub trailing_gap: Option<Offset>,
 }
 
-/// Returns the offset to fetch instead of `from`. It skips the empty batch at the end of a compacted
-/// prefix if the log continues before `end`, because some clients never get past a response without
-/// records.
-pub fn skip_trailing_gap(engine: &Engine, log: &str, from: Offset, end: Offset) -> Offset {
-    let prefix = (from < end).then(|| engine.compacted_prefix(log)).flatten();
-    let prefix = prefix.filter(|prefix| from < prefix.end && prefix.end < end);
-    let skipped = prefix.filter(|prefix| {
-        CleanerCheckpoint::from_bytes(prefix.checkpoint).trailing_gap.is_some_and(|gap| gap <= from)
-    });
-    skipped.map_or(from, |prefix| prefix.end)
+/// Returns the end of a log's compacted prefix, if only an empty batch lies between `from` and it.
+pub fn trailing_gap_end(engine: &Engine, log: &str, from: Offset) -> Option<Offset> {
+    let prefix = engine.compacted_prefix(log).filter(|prefix| from < prefix.end)?;
+    let gap = CleanerCheckpoint::from_bytes(prefix.checkpoint).trailing_gap?;
+    (gap <= from).then_some(prefix.end)
 }
 
 impl CleanerCheckpoint {
