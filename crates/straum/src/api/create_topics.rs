@@ -24,7 +24,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::config_defs::CONFIG_DEFS;
-use crate::metadata::configs::{ConfigChange, ConfigMap, TopicConfigs};
+use crate::metadata::configs::{ConfigChange, ConfigMap, ConfigSource, TopicConfigs};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::Node;
 use crate::metadata::topics::{self, MAX_PARTITIONS, ReplicaPlacement, is_valid_name};
@@ -183,8 +183,11 @@ fn validate_replicas(
 }
 
 fn describe_configs(configs: &TopicConfigs) -> Vec<CreatableTopicConfigs> {
-    let described = CONFIG_DEFS.iter().filter(|def| configs.is_reported(def)).filter_map(|def| {
+    let described = CONFIG_DEFS.iter().filter_map(|def| {
         let (value, source) = configs.value(def);
+        if source == ConfigSource::Default && def.is_hidden() {
+            return None;
+        }
         let described =
             CreatableTopicConfigs::default().with_name(StrBytes::from_static_str(def.topic?));
         Some(

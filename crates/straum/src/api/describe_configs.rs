@@ -176,7 +176,6 @@ fn describe_config(
     request: &DescribeConfigsRequest,
 ) -> Option<DescribeConfigsResourceResult> {
     let (name, (value, source)) = match resource {
-        ConfigResource::Topic(configs) if !configs.is_reported(def) => return None,
         ConfigResource::Topic(configs) => (def.topic?, configs.value(def)),
         ConfigResource::Group(configs) => (def.group?, configs.value(def)),
         ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
@@ -185,6 +184,7 @@ fn describe_config(
         ConfigResource::BrokerLogger | ConfigResource::ClientMetrics => return None,
     };
     let source_code = match (resource, source) {
+        (_, ConfigSource::Default) if def.is_hidden() => return None,
         // Report these as dynamic configs of this broker, the only kind that Kafka's tools show.
         (ConfigResource::Broker(_), ConfigSource::DynamicBroker) => 2,
         (ConfigResource::AllBrokers(configs), _) if !configs.dynamic_configs.contains_key(name) => {

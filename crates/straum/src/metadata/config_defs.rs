@@ -290,6 +290,19 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
 ];
 
 impl ConfigDef {
+    /// Returns whether the config is reported only if it is set, because Apache Kafka lacks it or
+    /// hides it. Tools copy the reported configs to other clusters.
+    pub fn is_hidden(&self) -> bool {
+        const HIDDEN: [&str; 5] = [
+            DISKLESS_ENABLE,
+            "internal.segment.bytes",
+            "follower.replication.throttled.rate",
+            "leader.replication.throttled.rate",
+            "replica.alter.log.dirs.io.max.bytes.per.second",
+        ];
+        self.topic.or(self.broker).is_some_and(|name| HIDDEN.contains(&name))
+    }
+
     /// Returns the valid values under one of the config's names. A topic's retention may be zero,
     /// but the broker default may not.
     pub fn valid_values(&self, name: &str) -> ValidValues {

@@ -565,13 +565,6 @@ impl TopicConfigs {
         self.parsed.is_diskless
     }
 
-    /// Returns whether a config is reported to clients. One that Apache Kafka lacks or hides is
-    /// reported only if it is set, because tools copy configs to other clusters.
-    pub fn is_reported(&self, def: &ConfigDef) -> bool {
-        let is_hidden = |name: &str| name == DISKLESS_ENABLE || name.starts_with("internal.");
-        def.topic.is_some_and(|name| !is_hidden(name) || self.overrides.contains_key(name))
-    }
-
     /// Returns the compaction configs, or `None` if the topic is not compacted.
     pub fn compaction(&self) -> Option<CompactionConfigs> {
         let value = |name| effective_value(&self.overrides, &self.broker, name);
