@@ -180,7 +180,7 @@ pub struct Settings {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_advertised, help_heading = "Network")]
     advertise: Vec<(String, u16)>,
 
-    /// Id by which clients know this broker (Kafka's `node.id`). No two live brokers may share one.
+    /// Broker id that is reported to clients (Kafka's `node.id`). No two live brokers may share one.
     ///
     /// Defaults to 1 for a standalone broker, and to a hash of the advertised address for a
     /// clustered broker. It is not stored, and may change at a restart.
@@ -280,7 +280,10 @@ pub struct Settings {
     pub(super) sasl_oauthbearer_sub_claim_name: String,
 
     /// User who bypasses ACLs on this broker (Kafka's `super.users`). Can be repeated.
-    #[arg(long, value_name = "NAME", help_heading = "Security")]
+    ///
+    /// The prefix `User:` is optional, and semicolons separate several users. In the environment
+    /// variable, so do commas, unless it contains a certificate subject such as `CN=alice,O=acme`.
+    #[arg(long, value_name = "NAME", value_delimiter = ';', help_heading = "Security")]
     super_user: Vec<String>,
 
     /// Enforce ACLs cluster-wide. Requires --super-user, and cannot be undone.
@@ -369,9 +372,8 @@ impl Settings {
 
     /// Returns the super users' principals. The `User:` prefix is optional in the setting.
     pub(super) fn super_users(&self) -> HashSet<String> {
-        let principal =
-            |name: &String| format!("User:{}", name.strip_prefix("User:").unwrap_or(name));
-        self.super_user.iter().map(principal).collect()
+        let names = self.super_user.iter().map(|name| name.trim()).filter(|name| !name.is_empty());
+        names.map(|name| format!("User:{}", name.strip_prefix("User:").unwrap_or(name))).collect()
     }
 
     /// Returns the advertised address of the listener at `index`, which is bound to `bound`. `None`
@@ -566,7 +568,7 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
     if settings.linger.is_some() && settings.uses_only_postgres() {
         return Err(usage_error("--linger has no effect without object storage"));
     }
-    if settings.acls && settings.super_user.is_empty() {
+    if settings.acls && settings.super_users().is_empty() {
         return Err(usage_error("--acls requires a --super-user, who can manage the ACLs"));
     }
     for (id, required) in DEPENDENCIES {
@@ -604,7 +606,8 @@ fn is_kubernetes_service_variable(name: &str) -> bool {
 fn read_environment(environment: impl IntoIterator<Item = (String, String)>) -> SettingValues {
     let setting = |(name, value): (String, String)| {
         let name = name.strip_prefix(ENVIRONMENT_PREFIX)?.to_lowercase().replace('_', "-");
-        let is_list = !SETTINGS_WITH_COMMAS.contains(&&*name);
+        let is_subject = name == "super-user" && value.contains('=');
+        let is_list = !SETTINGS_WITH_COMMAS.contains(&&*name) && !is_subject;
         let values = value.split(|character| is_list && character == ',');
         let values = values.map(|value| value.trim().to_owned()).collect();
         (!is_kubernetes_service_variable(&name)).then_some((name, values))
@@ -686,6 +689,18 @@ mod tests {
         let rules = parse(&files, &environment).unwrap().ssl_principal_mapping_rules.unwrap();
         assert_eq!(rules.user_name("a,b").unwrap(), "a");
         assert_rejected(&[], &environment, "without --tls-client-ca");
+    }
+
+    #[test]
+    fn super_users_are_separated_as_in_kafka() {
+        for (value, expected) in [
+            ("User:ann; User:bob;", &["User:ann", "User:bob"][..]),
+            ("ann,bob", &["User:ann", "User:bob"]),
+            ("CN=ann,O=acme;bob", &["User:CN=ann,O=acme", "User:bob"]),
+        ] {
+            let users = parse(&[], &[("STRAUM_SERVER_SUPER_USER", value)]).unwrap().super_users();
+            assert_eq!(users, expected.iter().map(ToString::to_string).collect(), "{value}");
+        }
     }
 
     #[test]
