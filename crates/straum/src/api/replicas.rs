@@ -17,7 +17,7 @@ pub(super) fn validate_factor(factor: i16, nodes: &[Node]) -> Result<u16, ApiErr
     let max = nodes.len().max(ALWAYS_ACCEPTED_FACTOR);
     u16::try_from(factor).ok().filter(|it| (1..=max).contains(&usize::from(*it))).ok_or_else(|| {
         let reason = format!(
-            "replication factor {factor} is not between 1 and {max}: use -1 for the default"
+            "replication factor {factor} is not between 1 and {max}, the greater of the number of brokers and {ALWAYS_ACCEPTED_FACTOR}"
         );
         (ResponseError::InvalidReplicationFactor, reason)
     })

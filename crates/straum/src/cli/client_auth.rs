@@ -28,11 +28,12 @@ pub(super) enum ClientAuthError {
     #[error("expected required, requested or none, optionally after SSL=, SASL_SSL= or PORT=")]
     Syntax,
     #[error(
-        "a value of --ssl-client-auth applies to no TLS listener. As in Kafka, a value without a \
-         prefix applies only to SSL listeners; for the others, write SASL_SSL=required"
+        "a value of --ssl-client-auth matches no --listen. A value applies to the SSL listeners, \
+         to the SASL_SSL listeners if it starts with SASL_SSL=, or to the TLS listener on PORT if \
+         it starts with PORT="
     )]
     NoListener,
-    #[error("--ssl-client-auth needs --tls-client-ca to verify the certificates of clients")]
+    #[error("--ssl-client-auth needs --tls-client-ca to verify client certificates")]
     NoTruststore,
     #[error(
         "--tls-client-ca has no effect because no listener asks for a client certificate. To \

@@ -32,6 +32,9 @@ const WRONG_PROTOCOL_HINT: &str = "Check that this port belongs to a Kafka broke
     uses TLS, set security.protocol to SSL or SASL_SSL in --command-config. A broker that has lost \
     its storage also closes connections: check its log.";
 
+const CLIENT_CERTIFICATE_HINT: &str = "The broker may require a client certificate, or may have \
+    rejected this one or its subject. Its log says why.";
+
 const AUTHENTICATION_HINT: &str = "The listener may require SASL authentication. Pass the client's \
     properties with --command-config FILE.";
 
@@ -225,8 +228,8 @@ fn check_broker(
         None => Box::new(stream),
     };
 
-    let versions =
-        send_request(&mut *transport, &ApiVersionsRequest::default(), 0, WRONG_PROTOCOL_HINT)?;
+    let hint = if tls.is_some() { CLIENT_CERTIFICATE_HINT } else { WRONG_PROTOCOL_HINT };
+    let versions = send_request(&mut *transport, &ApiVersionsRequest::default(), 0, hint)?;
     writeln!(out, "✓ the broker supports {} Kafka APIs", versions.api_keys.len())?;
 
     let uses_sasl = protocol.starts_with("SASL");

@@ -237,7 +237,7 @@ impl BrokerConfigs {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// No config has this name.
-    #[error("unknown configuration {0}; use DescribeConfigs to list the valid names")]
+    #[error("unknown configuration {0}; `kafka-configs --describe --all` lists the valid names")]
     Unknown(String),
     /// The config cannot be changed.
     #[error("configuration {0} is read-only")]
