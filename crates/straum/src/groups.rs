@@ -253,11 +253,21 @@ impl Groups {
                 *group = AnyGroup::Classic(classic);
                 Ok(response)
             }
-            AnyGroup::Consumer(group) => {
+            AnyGroup::Consumer(mixed) => {
                 let context = (image, allowance.with_max_members(settings.max_consumer_members));
-                group
-                    .join_classic(request, version, info, context, now.elapsed_ms)
-                    .map(ready_response)
+                let is_new_static = request.member_id.is_empty() && info.instance_id.is_some();
+                let mut response =
+                    mixed.join_classic(request, version, info, context, now.elapsed_ms)?;
+                // It may have replaced the last member that used the consumer protocol.
+                if is_new_static && response.error_code == 0 && mixed.state() == "Stable" {
+                    group.downgrade_if_all_classic(image, allowance, now.elapsed_ms);
+                    if let AnyGroup::Classic(classic) = group {
+                        response = classic
+                            .skip_rebalance(&response.member_id, version)
+                            .unwrap_or(response);
+                    }
+                }
+                Ok(ready_response(response))
             }
         })
     }

@@ -7,8 +7,9 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, GroupId,
 };
+use kafka_protocol::protocol::StrBytes;
 
-use super::to_wire_string;
+use super::to_wire_message;
 use crate::api::call::{CoordinatorRequest, RequestContext};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::MAX_TOPIC_NAMES;
@@ -34,8 +35,29 @@ pub(crate) fn handle(
         group.groups.consumer_heartbeat(request, context.client_info(), group.image, group.now)
     });
     Ok(response.unwrap_or_else(|(error, reason)| {
-        request.error_response(error).with_error_message(Some(to_wire_string(reason)))
+        request
+            .error_response(error)
+            .with_error_message(Some(error_message(request, error, reason)))
     }))
+}
+
+/// Adds the name that an error is about to its reason, in Kafka's wording.
+fn error_message(
+    request: &ConsumerGroupHeartbeatRequest,
+    error: ResponseError,
+    reason: &str,
+) -> StrBytes {
+    let (group, assignor) =
+        (&*request.group_id, request.server_assignor.as_deref().unwrap_or_default());
+    to_wire_message(&match error {
+        ResponseError::GroupIdNotFound => {
+            format!("Cannot upgrade classic group {group} to consumer group because {reason}")
+        }
+        ResponseError::UnsupportedAssignor => {
+            format!("ServerAssignor {assignor} is not supported. {reason}")
+        }
+        _ => reason.to_owned(),
+    })
 }
 
 impl CoordinatorRequest for ConsumerGroupHeartbeatRequest {
@@ -88,7 +110,7 @@ fn validate_request(
     }
     match &request.server_assignor {
         Some(name) if Assignor::from_name(name).is_none() => {
-            Err((ResponseError::UnsupportedAssignor, "ServerAssignor must be uniform or range"))
+            Err((ResponseError::UnsupportedAssignor, "Supported assignors: uniform, range."))
         }
         _ => Ok(()),
     }

@@ -109,7 +109,7 @@ impl ConsumerGroup {
                 request.member_epoch == state.previous_epoch
                     && owned.clone().is_some_and(|mut owned| owned.all(is_assigned))
             };
-            if request.member_epoch != state.epoch && !is_behind() {
+            if state.has_left_temporarily || request.member_epoch != state.epoch && !is_behind() {
                 let reason = "the member epoch is fenced; the member must abandon all its partitions and rejoin";
                 return Err((ResponseError::FencedMemberEpoch, reason));
             }
@@ -232,9 +232,13 @@ impl ConsumerGroup {
     ) -> Result<(), StaticApiError> {
         let Some(instance) = &request.instance_id else { return Ok(()) };
         let is_joining = request.member_epoch == JOIN_EPOCH;
+        // A classic static member stops without leaving the group.
+        let is_replaceable = |member: &ConsumerMember| {
+            member.state.has_left_temporarily || member.info().is_classic()
+        };
         match self.members.get_static(instance, id) {
             Some(member) if member.id() == id => Ok(()),
-            Some(member) if is_joining && member.state.has_left_temporarily => Ok(()),
+            Some(member) if is_joining && is_replaceable(member) => Ok(()),
             Some(_) if is_joining => Err((
                 ResponseError::UnreleasedInstanceId,
                 "the instance id is still in use by another member",
@@ -325,9 +329,9 @@ impl ConsumerGroup {
             let member = member.ok_or(ResponseError::UnknownMemberId)?;
             let ConsumerState { epoch, assigned, pending_revocation, .. } = &member.state;
             let since = || assigned.epoch_of(partition).or(pending_revocation.epoch_of(partition));
-            if *epoch == generation
-                || since().is_some_and(|since| (since..*epoch).contains(&generation))
-            {
+            let is_current = *epoch == generation
+                || since().is_some_and(|since| (since..*epoch).contains(&generation));
+            if is_current && !member.state.has_left_temporarily {
                 Ok(())
             } else if member.info().is_classic() {
                 Err(ResponseError::IllegalGeneration)
@@ -352,7 +356,8 @@ impl ConsumerGroup {
         epoch: i32,
     ) -> Result<(), ResponseError> {
         let member = self.members.get(member_id).ok_or(ResponseError::UnknownMemberId)?;
-        if member.state.epoch == epoch { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
+        let is_current = member.state.epoch == epoch && !member.state.has_left_temporarily;
+        if is_current { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
     }
 
     /// Removes members whose sessions have expired, or that failed to revoke partitions in time.

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use foldhash::HashSet;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::{ConsumerProtocolAssignment, TopicName};
-use kafka_protocol::protocol::{Encodable, StrBytes};
+use kafka_protocol::protocol::{Encodable, Message, StrBytes};
 
 use super::partitions::{PartitionRange, PartitionSet};
 use super::stored::to_str_bytes;
@@ -150,15 +150,20 @@ fn read_user_data<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..length)
 }
 
-/// Encodes an assignment as a group leader would.
-pub(super) fn encode_assignment(partitions: &PartitionSet, image: &MetadataImage) -> Bytes {
+/// Encodes an assignment as a group leader would, in the version of the member's subscription.
+pub(super) fn encode_assignment(
+    partitions: &PartitionSet,
+    mut subscription: &[u8],
+    image: &MetadataImage,
+) -> Bytes {
+    let version = subscription.try_get_i16().unwrap_or(0);
     let partitions = partitions.by_topic(|topic, numbers| {
         let name = image.topic_by_id(topic).map_or("", |topic| &topic.name);
         TopicPartition::default().with_topic(TopicName(to_str_bytes(name))).with_partitions(numbers)
     });
     let mut bytes = BytesMut::new();
-    bytes.put_i16(0);
+    bytes.put_i16(version.clamp(0, ConsumerProtocolAssignment::VERSIONS.max));
     let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(partitions);
-    assignment.encode(&mut bytes, 0).ok(); // Version 0 has all these fields.
+    assignment.encode(&mut bytes, 0).ok(); // All versions have the same layout.
     bytes.freeze()
 }

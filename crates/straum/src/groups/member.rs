@@ -246,6 +246,10 @@ impl<S: MemberState> Member<S> {
         &self.info.id
     }
 
+    pub(super) fn supports_protocol(&self, protocol: &StrBytes) -> bool {
+        self.info.protocols.iter().any(|supported| supported.name == *protocol)
+    }
+
     /// Notes that the stored part of `state` may have changed.
     pub(super) fn mark_assignment_unsaved(&mut self) {
         self.saved_assignment.may_have_changed = true;

@@ -580,3 +580,93 @@ async fn admin_removes_departed_static_member_and_empty_group_keeps_its_type() {
     let listed = broker.client.call(&ListGroupsRequest::default(), 5).await.groups.remove(0);
     assert_eq!((&*listed.group_state, &*listed.group_type), ("Empty", "consumer"));
 }
+
+/// A subscription to topic `t` in version 3.
+const SUBSCRIPTION: &[u8] =
+    b"\0\x03\0\0\0\x01\0\x01t\xff\xff\xff\xff\0\0\0\0\xff\xff\xff\xff\xff\xff";
+
+/// An assignment of partition 0 of topic `t` in version 3.
+const ASSIGNMENT: &[u8] = b"\0\x03\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\0\xff\xff\xff\xff";
+
+#[tokio::test]
+async fn static_member_restarts_with_other_protocol_and_keeps_its_partition() {
+    let mut broker = OnDiskBroker::new();
+    let client = &mut broker.client;
+    client.create_topic("t", 1, &[]).await;
+    let instance = Some(str_bytes("i"));
+    let join = join_request(SUBSCRIPTION).with_group_instance_id(instance.clone());
+    let old = client.call(&join, 9).await;
+    sync_group(client, &old, ASSIGNMENT).await;
+
+    let upgrade = consumer_heartbeat_request("g", "m", 0).with_instance_id(instance);
+    let upgraded = client.call(&upgrade, 1).await;
+    assert_eq!(upgraded.error_code, 0);
+    assert_eq!(upgraded.assignment.unwrap().topic_partitions[0].partitions, [0]);
+    assert_eq!(heartbeat(client, &old, Some("i")).await, code(FencedInstanceId));
+    assert_eq!(commit_offset(client, Some(&old), 1).await, code(UnknownMemberId));
+    let second = client.call(&upgrade.clone().with_member_id(str_bytes("other")), 1).await;
+    assert_eq!(second.error_code, code(UnreleasedInstanceId));
+
+    let downgraded = client.call(&join, 9).await;
+    assert!(downgraded.skip_assignment && downgraded.leader == downgraded.member_id);
+    broker.restart().await;
+    let client = &mut broker.client;
+    assert_eq!(sync_group(client, &downgraded, b"").await, ASSIGNMENT);
+    assert_eq!(heartbeat(client, &downgraded, Some("i")).await, 0);
+    let listed = client.call(&ListGroupsRequest::default(), 5).await.groups.remove(0);
+    assert_eq!((&*listed.group_state, &*listed.group_type), ("Stable", "classic"));
+    let replaced = client.call(&upgrade.with_member_epoch(upgraded.member_epoch), 1).await;
+    assert_eq!(replaced.error_code, code(UnknownMemberId));
+}
+
+/// Kafka 4.4 sends the same responses.
+#[tokio::test]
+async fn static_member_that_has_left_is_fenced_until_it_rejoins() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let request =
+        |epoch| consumer_heartbeat_request("g", "m", epoch).with_instance_id(Some(str_bytes("i")));
+    let epoch = client.call(&request(0), 1).await.member_epoch;
+    let commit = offset_commit_request("g", 1)
+        .with_member_id(str_bytes("m"))
+        .with_generation_id_or_member_epoch(epoch);
+    let fetch = OffsetFetchRequestGroup::default()
+        .with_group_id(group_id("g"))
+        .with_member_id(Some(str_bytes("m")))
+        .with_member_epoch(epoch);
+    let fetch = OffsetFetchRequest::default().with_groups(vec![fetch]);
+    let fenced = [StaleMemberEpoch, StaleMemberEpoch, FencedMemberEpoch].map(code);
+    for (leave_or_join, expected) in [(-2, fenced), (0, [0; 3])] {
+        assert_eq!(client.call(&request(leave_or_join), 1).await.error_code, 0);
+        let codes = [
+            client.call(&commit, 9).await.topics[0].partitions[0].error_code,
+            client.call(&fetch, 9).await.groups[0].error_code,
+            client.call(&request(epoch), 1).await.error_code,
+        ];
+        assert_eq!(codes, expected);
+    }
+}
+
+#[tokio::test]
+async fn consumer_group_checks_protocols_of_classic_members() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let mut join = join_request(SUBSCRIPTION);
+    let joined = client.call(&join, 1).await;
+    sync_group(&mut client, &joined, ASSIGNMENT).await;
+    let epoch = consumer_heartbeat(&mut client, "g", "m", 0).await;
+    let not_classic = joined.clone().with_member_id(str_bytes("m")).with_generation_id(epoch);
+    assert_eq!(heartbeat(&mut client, &not_classic, None).await, code(UnknownMemberId));
+    join.protocols[0].name = str_bytes("other");
+    assert_eq!(client.call(&join, 1).await.error_code, code(InconsistentGroupProtocol));
+    for (protocol_type, name) in [("connect", "range"), ("consumer", "other")] {
+        let sync = SyncGroupRequest::default()
+            .with_group_id(group_id("g"))
+            .with_generation_id(joined.generation_id)
+            .with_member_id(joined.member_id.clone())
+            .with_protocol_type(Some(str_bytes(protocol_type)))
+            .with_protocol_name(Some(str_bytes(name)));
+        assert_eq!(client.call(&sync, 5).await.error_code, code(InconsistentGroupProtocol));
+    }
+    assert_eq!(sync_group(&mut client, &joined, b"").await, ASSIGNMENT);
+}

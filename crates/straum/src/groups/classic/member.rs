@@ -96,8 +96,4 @@ impl ClassicMember {
         owned.encoded_bytes() + assigned.encoded_bytes() > MAX_COMPARED_BYTES
             || !owned.is_subset(assigned)
     }
-
-    pub(super) fn supports_protocol(&self, protocol: &StrBytes) -> bool {
-        self.info().protocols.iter().any(|supported| supported.name == *protocol)
-    }
 }

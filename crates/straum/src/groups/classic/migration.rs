@@ -3,11 +3,13 @@
 
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::JoinGroupResponse;
 use kafka_protocol::protocol::StrBytes;
 
 use super::member::{ClassicMember, ClassicState};
 use super::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, ClassicGroupState};
 use crate::groups::consumer_protocol::{NamedPartitions, read_assignment, read_subscription};
+use crate::groups::copy_str;
 use crate::groups::member::{Member, MemberState, Members};
 use crate::protocol::batch::StaticApiError;
 
@@ -26,11 +28,11 @@ impl ClassicGroup {
         generation: i32,
         group_epoch: i32,
         members: &Members<S>,
-        assignment: impl Fn(&S) -> Bytes,
+        assignment: impl Fn(&Member<S>) -> Bytes,
         now_ms: u64,
     ) -> Self {
         let state = |member: &Member<S>| {
-            let assignment = assignment(&member.state);
+            let assignment = assignment(member);
             Some(ClassicState { assignment, had_generation: true, ..ClassicState::default() })
         };
         let mut group = Self {
@@ -44,12 +46,31 @@ impl ClassicGroup {
         group
     }
 
+    /// Cancels the rebalance after the downgrade of a stable group, if all members prefer the same
+    /// protocol. The static member `id`, which has just joined, becomes the leader, so that a client
+    /// watches for new partitions. Returns its `JoinGroup` response.
+    pub(in crate::groups) fn skip_rebalance(
+        &mut self,
+        id: &StrBytes,
+        version: i16,
+    ) -> Option<JoinGroupResponse> {
+        let preferred =
+            |member: &ClassicMember| Some(member.info().protocols.first()?.name.clone());
+        let protocol = preferred(self.members.get(id)?)?;
+        if self.members.iter().any(|member| preferred(member).as_ref() != Some(&protocol)) {
+            return None;
+        }
+        (self.state, self.protocol, self.leader) =
+            (ClassicGroupState::Stable, protocol, copy_str(id));
+        Some(self.rejoin_response(id, StrBytes::default(), version))
+    }
+
     /// Returns the members for an upgrade to a consumer group. `state` builds each one's state from
     /// the partitions that it may consume now.
     ///
     /// # Errors
     /// Fails if the members are not consumers, their assignments carry user data, or there is too
-    /// much to convert in one step.
+    /// much to convert in one step. The reason completes a sentence that ends with "because".
     pub(in crate::groups) fn migrating_members<S>(
         &self,
         state: impl Fn(NamedPartitions<'_>) -> S,
@@ -57,20 +78,24 @@ impl ClassicGroup {
     ) -> Result<Members<S>, StaticApiError> {
         let is_consumer = *self.protocol_type == *CONSUMER_PROTOCOL_TYPE;
         let (mut subscription_bytes, mut owned_bytes) = (0, 0);
+        let mut reason = "its members are not consumers, or have too many topics.";
         let migrate = |member: &ClassicMember| {
             let subscription = read_subscription(&member.info().protocols.first()?.metadata)?;
             let (assigned, user_data) = read_assignment(&member.state.assignment);
+            if is_consumer && !user_data.is_empty() {
+                // The broker can only assign partitions. The wording is Kafka's.
+                reason = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade.";
+                return None;
+            }
             let is_completing = self.state == ClassicGroupState::CompletingRebalance;
             let owned = if is_completing { subscription.owned } else { assigned };
             subscription_bytes += subscription.topics.0.len() + subscription.owned.encoded_bytes();
             owned_bytes += owned.encoded_bytes().max(assigned.encoded_bytes());
             let is_convertible = is_consumer
-                && user_data.is_empty() // The broker can only assign partitions.
                 && subscription_bytes <= MAX_UPGRADED_SUBSCRIPTION_BYTES
                 && owned_bytes <= MAX_RESOLVED_BYTES;
             is_convertible.then(|| state(owned))
         };
-        let reason = "cannot upgrade the classic group: its members are not consumers, use a custom assignor with user data, or have too many topics";
         self.members.migrate(migrate, now_ms).ok_or((ResponseError::GroupIdNotFound, reason))
     }
 

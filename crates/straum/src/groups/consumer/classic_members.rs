@@ -2,6 +2,7 @@
 //! new protocol, as in Kafka. A classic member rejoins whenever its assignment changes, and the
 //! group has no leader.
 
+use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{
     HeartbeatRequest, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse,
@@ -18,6 +19,13 @@ use crate::groups::partitions::PartitionSet;
 use crate::groups::{Group, consumer_protocol};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::batch::StaticApiError;
+
+impl ConsumerMember {
+    fn encode_assignment(&self, partitions: &PartitionSet, image: &MetadataImage) -> Bytes {
+        let subscription = self.info().protocols.first().map(|protocol| &*protocol.metadata);
+        consumer_protocol::encode_assignment(partitions, subscription.unwrap_or_default(), image)
+    }
+}
 
 impl ConsumerGroup {
     /// Creates the consumer group that replaces a classic group, with all its members.
@@ -55,10 +63,10 @@ impl ConsumerGroup {
                 left_bytes.checked_sub(6 + name_bytes + 4 * usize::from(range.end - range.start))
             },
         )?;
-        let assignment = |state: &ConsumerState| {
-            let mut owned = state.assigned.clone();
-            owned.extend(&state.pending_revocation, 0);
-            consumer_protocol::encode_assignment(&owned, image)
+        let assignment = |member: &ConsumerMember| {
+            let mut owned = member.state.assigned.clone();
+            owned.extend(&member.state.pending_revocation, 0);
+            member.encode_assignment(&owned, image)
         };
         let generation = self.max_member_epoch();
         Some(ClassicGroup::from_consumer_group(
@@ -79,12 +87,14 @@ impl ConsumerGroup {
         (image, allowance): (&MetadataImage, Allowance),
         now_ms: u64,
     ) -> Result<JoinGroupResponse, ResponseError> {
-        let consumer =
-            request.protocols.first().filter(|_| *request.protocol_type == *CONSUMER_PROTOCOL_TYPE);
+        let consumer = request.protocols.first().filter(|_| self.has_common_protocol(request));
         let parsed = consumer.and_then(|protocol| {
             Some((protocol, consumer_protocol::read_subscription(&protocol.metadata)?.owned))
         });
-        let (protocol, owned) = parsed.ok_or(ResponseError::InconsistentGroupProtocol)?;
+        let Some((protocol, owned)) = parsed else {
+            let error = ResponseError::InconsistentGroupProtocol.code();
+            return Ok(JoinGroupResponse::default().with_error_code(error));
+        };
         if owned.encoded_bytes() > MAX_RESOLVED_BYTES {
             return Err(ResponseError::GroupMaxSizeReached);
         }
@@ -113,6 +123,18 @@ impl ConsumerGroup {
             .with_member_id(id))
     }
 
+    /// Returns whether the request is a consumer's, and all other classic members support one of
+    /// its protocols. They will need one after a downgrade.
+    fn has_common_protocol(&self, request: &JoinGroupRequest) -> bool {
+        let own = self.members.predecessor(&request.member_id, request.group_instance_id.as_ref());
+        let own = own.map(|member| member.serial);
+        let classic = self.members.iter().filter(|member| member.info().is_classic());
+        let others = classic.filter(|member| Some(member.serial) != own);
+        let is_common = |name| others.clone().all(|member| member.supports_protocol(name));
+        *request.protocol_type == *CONSUMER_PROTOCOL_TYPE
+            && request.protocols.iter().any(|protocol| is_common(&protocol.name))
+    }
+
     /// Handles `SyncGroup`, which returns the member's assignment.
     pub(in crate::groups) fn sync_classic(
         &mut self,
@@ -124,13 +146,19 @@ impl ConsumerGroup {
         if member.state.epoch != request.generation_id {
             return Err(ResponseError::IllegalGeneration);
         }
+        // A member that joined before the upgrade may name any of its protocols.
+        let first = member.info().protocols.first().map(|protocol| protocol.name.clone());
+        let protocol = request.protocol_name.clone().or(first);
+        if request.protocol_type.as_deref().is_some_and(|name| name != CONSUMER_PROTOCOL_TYPE)
+            || protocol.as_ref().is_some_and(|name| !member.supports_protocol(name))
+        {
+            return Err(ResponseError::InconsistentGroupProtocol);
+        }
         member.last_seen_ms = now_ms;
         Ok(SyncGroupResponse::default()
             .with_protocol_type(Some(StrBytes::from_static_str(CONSUMER_PROTOCOL_TYPE)))
-            .with_protocol_name(
-                member.info().protocols.first().map(|protocol| protocol.name.clone()),
-            )
-            .with_assignment(consumer_protocol::encode_assignment(&member.state.assigned, image)))
+            .with_protocol_name(protocol)
+            .with_assignment(member.encode_assignment(&member.state.assigned, image)))
     }
 
     /// Handles `Heartbeat`.
@@ -159,7 +187,8 @@ impl ConsumerGroup {
         if holder.is_some_and(|holder| holder.id() != id) {
             return Err(ResponseError::FencedInstanceId);
         }
-        self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)
+        let member = self.members.get_mut(id).filter(|member| member.info().is_classic());
+        member.ok_or(ResponseError::UnknownMemberId)
     }
 
     /// Returns whether a member would gain or lose partitions by rejoining.
