@@ -14,7 +14,7 @@ use super::saturating_i64;
 use super::transactional::{producer_to_wire, transaction_state_name};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::slices::take_page;
-use crate::metadata::patterns;
+use crate::metadata::patterns::Matcher;
 
 /// Kafka's transaction state names. The `Prepare` states never occur here, because a transaction
 /// ends atomically.
@@ -40,7 +40,7 @@ pub(crate) async fn handle(
     let (image, response) = (call.read_barrier().await?, ListTransactionsResponse::default());
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
     call.reserve(pattern.map_or(0, |_| PATTERN_BYTES)).await?;
-    let Ok(pattern) = pattern.map(patterns::compile).transpose() else {
+    let Ok(mut matcher) = pattern.map(Matcher::new).transpose() else {
         return Ok(response.with_error_code(ResponseError::InvalidRegularExpression.code()));
     };
     let states: HashSet<&str> = request.state_filters.iter().map(|state| &**state).collect();
@@ -57,6 +57,7 @@ pub(crate) async fn handle(
         page.map_err(CloseConnection::from)
     };
     let authorizer = call.context.authorizer(&image);
+    let mut is_too_expensive = false;
     let matches = |id: &str, transaction: &Option<straum_engine::TransactionState>| {
         let Some(transaction) = transaction else { return false };
         // Kafka also lists transactions that have ended. Their start time is not stored here.
@@ -67,16 +68,23 @@ pub(crate) async fn handle(
                 || producers.contains(&producer_to_wire(transaction.producer).0))
             && (request.duration_filter < 0 || age_ms > request.duration_filter)
             && authorizer.authorize_transactional_id(id).is_ok()
-            && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id.as_bytes()))
+            && matcher.as_mut().is_none_or(|matcher| {
+                let is_match = matcher.is_match(id);
+                is_too_expensive |= is_match.is_none();
+                is_match == Some(true)
+            })
     };
-    let listed =
-        call.read_list(read_page, matches).await?.into_iter().filter_map(|(id, transaction)| {
-            let listed = TransactionState::default()
-                .with_transactional_id(TransactionalId(id.into()))
-                .with_producer_id(producer_to_wire(transaction?.producer).0)
-                .with_transaction_state(transaction_state_name(&transaction?).into());
-            Some(listed)
-        });
+    let matching = call.read_list(read_page, matches).await?;
+    if is_too_expensive {
+        return Ok(response.with_error_code(ResponseError::InvalidRegularExpression.code()));
+    }
+    let listed = matching.into_iter().filter_map(|(id, transaction)| {
+        let listed = TransactionState::default()
+            .with_transactional_id(TransactionalId(id.into()))
+            .with_producer_id(producer_to_wire(transaction?.producer).0)
+            .with_transaction_state(transaction_state_name(&transaction?).into());
+        Some(listed)
+    });
     let unknown = request.state_filters.iter().filter(|state| !STATES.contains(&&***state));
     Ok(response
         .with_unknown_state_filters(unknown.cloned().collect())

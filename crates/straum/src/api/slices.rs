@@ -121,7 +121,7 @@ impl ApiCall {
     >(
         &self,
         read_page: impl Fn(Option<String>) -> F,
-        keep: impl Fn(&str, &T) -> bool,
+        mut keep: impl FnMut(&str, &T) -> bool,
     ) -> Result<Vec<(String, T)>, E> {
         self.expect_elements(usize::MAX);
         self.reserve(PAGE_BYTES).await?;

@@ -258,8 +258,8 @@ mod tests {
             Ok::<Vec<_>, PlanError>(topics.into_iter().map(|topic| topic.id).collect())
         };
         for pattern in ["a.*", r"a\d", ".*7", "(?i)ORDERS1|b-4.?", "a|a1|a12", r".*\b4", "x"] {
-            let regex = patterns::compile(pattern).unwrap();
-            let all = image.topics_from("").filter(|topic| regex.is_match(topic.name.as_bytes()));
+            let mut matcher = patterns::Matcher::new(pattern).unwrap();
+            let all = image.topics_from("").filter(|topic| matcher.is_match(&topic.name).unwrap());
             let expected = all.map(|topic| topic.id).collect();
             assert_eq!(scan(pattern, BACKGROUND_WORK), Ok(expected), "{pattern}");
         }

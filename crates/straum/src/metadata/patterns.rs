@@ -3,8 +3,10 @@
 
 mod re2;
 
-use regex_automata::meta::Regex;
+use regex_automata::Anchored;
+use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::{NFA, WhichCaptures};
+use regex_automata::util::start;
 use regex_syntax::hir::{Hir, Look};
 
 /// The maximum length of a pattern, in bytes.
@@ -15,34 +17,70 @@ const MAX_COMPILED_BYTES: usize = 512 * 1024;
 
 const INVALID: &str = "the pattern is not a valid RE2/J regular expression, or is too complex";
 
-/// Compiles a pattern in the syntax of RE2/J that matches whole names.
-///
-/// # Errors
-/// Fails if the pattern is invalid, too long or too complex.
-pub fn compile(text: &str) -> Result<Regex, &'static str> {
-    let config = Regex::config().nfa_size_limit(Some(MAX_COMPILED_BYTES));
-    Regex::builder().configure(config).build_from_hir(&parse(text, char::MAX)?).map_err(|_| INVALID)
+/// The number of NFA states that one [`Matcher`] may visit. That takes a fraction of a second.
+const MAX_VISITED_STATES: usize = 20_000_000;
+
+/// Matches whole names against a pattern, within a limit on the work for all names together.
+#[derive(Debug)]
+pub struct Matcher {
+    dfa: DFA,
+    cache: Cache,
+    /// How many more transitions may be computed. Following a known one is not counted.
+    transitions_left: usize,
 }
 
-/// Compiles a pattern like [`compile`], but only for topic names, which are ASCII. The caller runs
-/// the automaton itself.
+impl Matcher {
+    /// Compiles a pattern in the syntax of RE2/J.
+    ///
+    /// # Errors
+    /// Fails if the pattern is invalid, too long or too complex.
+    pub fn new(text: &str) -> Result<Self, &'static str> {
+        let nfa = compile(text, char::MAX, usize::MAX)?;
+        let transitions_left = MAX_VISITED_STATES / nfa.states().len();
+        let config = DFA::config().skip_cache_capacity_check(true);
+        let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|_| INVALID)?;
+        Ok(Self { cache: dfa.create_cache(), dfa, transitions_left })
+    }
+
+    /// Returns whether a name matches, or `None` if finding out would exceed the limit.
+    pub fn is_match(&mut self, name: &str) -> Option<bool> {
+        let Self { dfa, cache, transitions_left } = self;
+        let mut state =
+            dfa.start_state(cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
+        for byte in name.bytes() {
+            // Patterns are anchored at the end, so only the dead state can be tagged here.
+            if state.is_tagged() {
+                return Some(false);
+            }
+            if dfa.next_state_untagged(cache, state, byte).is_unknown() {
+                *transitions_left = transitions_left.checked_sub(1)?;
+            }
+            state = dfa.next_state(cache, state, byte).ok()?;
+        }
+        Some(dfa.next_eoi_state(cache, state).ok()?.is_match())
+    }
+}
+
+/// Compiles a pattern like [`Matcher::new`], but only for topic names, which are ASCII. The caller
+/// runs the automaton itself.
 ///
 /// # Errors
 /// Also fails if the automaton exceeds `max_bytes`.
 pub fn compile_nfa(text: &str, max_bytes: usize) -> Result<NFA, &'static str> {
-    let config = NFA::config()
-        .utf8(false)
-        .which_captures(WhichCaptures::None)
-        .nfa_size_limit(Some(max_bytes.min(MAX_COMPILED_BYTES)));
-    NFA::compiler().configure(config).build_from_hir(&parse(text, '\x7f')?).map_err(|_| INVALID)
+    compile(text, '\x7f', max_bytes)
 }
 
-fn parse(text: &str, max_char: char) -> Result<Hir, &'static str> {
+fn compile(text: &str, max_char: char, max_bytes: usize) -> Result<NFA, &'static str> {
     if text.len() > MAX_PATTERN_BYTES {
         return Err("the pattern is longer than 16 KiB");
     }
     let pattern = re2::parse(text, max_char).ok_or(INVALID)?;
-    Ok(Hir::concat(vec![Hir::look(Look::Start), pattern, Hir::look(Look::End)]))
+    let whole = Hir::concat(vec![Hir::look(Look::Start), pattern, Hir::look(Look::End)]);
+    let config = NFA::config()
+        .utf8(false)
+        .which_captures(WhichCaptures::None)
+        .nfa_size_limit(Some(max_bytes.min(MAX_COMPILED_BYTES)));
+    NFA::compiler().configure(config).build_from_hir(&whole).map_err(|_| INVALID)
 }
 
 #[cfg(test)]
@@ -70,8 +108,9 @@ mod tests {
             (r"\w\s", "a ", "é "),
             ("caf.[^a]", "caféé", "café"),
         ] {
-            let regex = compile(pattern).unwrap();
-            assert!(regex.is_match(matching) && !regex.is_match(other), "{pattern}");
+            let mut matcher = Matcher::new(pattern).unwrap();
+            let results = [matching, other].map(|name| matcher.is_match(name));
+            assert_eq!(results, [Some(true), Some(false)], "{pattern}");
         }
     }
 
@@ -80,16 +119,19 @@ mod tests {
         let invalid = r"a)(b ( [a [] [b-a] [a-\d] * a** a*+ a{2}{3} a{1001} a{2,1} (?=a) (?<!a)b (?x)a
             (?i-) (?P<a>x)(?P<a>y) \1 \8 \Z \h \u0041 \xG \p{Alpha} [[:word2:]] [\b] \";
         for pattern in invalid.split_whitespace() {
-            assert!(compile(pattern).is_err(), "{pattern}");
+            assert!(Matcher::new(pattern).is_err(), "{pattern}");
         }
     }
 
     #[test]
     fn expensive_patterns_are_rejected() {
         let nested = |depth| "(a|b".repeat(depth) + &")*".repeat(depth);
-        assert!(compile(&nested(64)).is_ok());
-        for slow in [&nested(65), &"a".repeat(16_385), "(((a{99}){99}){99})"] {
-            assert!(compile(slow).is_err() && compile_nfa(slow, usize::MAX).is_err());
+        assert!(Matcher::new(&nested(64)).is_ok());
+        let long_and_deep = "(a".repeat(60) + &"b".repeat(2_000) + &")".repeat(60);
+        for slow in [&nested(65), &"a".repeat(16_385), "(((a{99}){99}){99})", &long_and_deep] {
+            assert!(Matcher::new(slow).is_err() && compile_nfa(slow, usize::MAX).is_err());
         }
+        let scattered: String = ('\u{100}'..'\u{500}').step_by(2).collect();
+        assert!(Matcher::new(&format!("[{scattered}]")).is_err());
     }
 }

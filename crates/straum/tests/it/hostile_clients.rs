@@ -12,8 +12,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, FetchRequest, JoinGroupRequest, ListTransactionsRequest,
-    MetadataRequest,
+    ConsumerGroupHeartbeatRequest, FetchRequest, InitProducerIdRequest, JoinGroupRequest,
+    ListTransactionsRequest, MetadataRequest,
 };
 use straum::api::APIS;
 use straum::broker::Broker;
@@ -235,6 +235,25 @@ async fn expensive_regex_is_rejected() {
             .with_topic_partitions(Some(Vec::new()));
         let response = client.call(&request, 1).await;
         assert_eq!(response.error_code, ResponseError::InvalidRegularExpression.code());
+    }
+}
+
+#[tokio::test]
+async fn regex_that_is_expensive_to_match_is_rejected() {
+    let mut client = Client::new(&in_memory_server());
+    let mut rng = fastrand::Rng::with_seed(1);
+    let id: String = (0..32_000).map(|_| if rng.bool() { 'a' } else { 'b' }).collect();
+    let init = InitProducerIdRequest::default().with_transaction_timeout_ms(60_000);
+    let init = init.with_transactional_id(Some(str_bytes(&id).into()));
+    assert_eq!(client.call(&init, 5).await.error_code, 0);
+    let rejected = (ResponseError::InvalidRegularExpression.code(), 0);
+    for (pattern, expected) in
+        [("[ab]*a[ab]{30}(c{1000}){5}", rejected), ("[ab]*|(c{1000}){5}", (0, 1))]
+    {
+        let request = ListTransactionsRequest::default();
+        let request = request.with_transactional_id_pattern(Some(str_bytes(pattern)));
+        let response = client.call(&request, 2).await;
+        assert_eq!((response.error_code, response.transaction_states.len()), expected);
     }
 }
 

@@ -12,6 +12,12 @@ use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, Look, Repet
 /// The maximum depth of groups. Parsing and compiling are recursive.
 const MAX_DEPTH: usize = 64;
 
+/// The maximum total length of all groups, in bytes. Each group copies the ones nested in it.
+const MAX_GROUP_BYTES: usize = 64 * 1024;
+
+/// The maximum number of ranges in a class. Each repetition compiles them again.
+const MAX_CLASS_RANGES: usize = 128;
+
 /// RE2's maximum count in `{n,m}`.
 const MAX_REPETITIONS: u32 = 1_000;
 
@@ -46,6 +52,7 @@ struct Parser<'a> {
     rest: &'a str,
     flags: Flags,
     group_names: HashSet<&'a str>,
+    group_bytes: usize,
     /// The characters that classes are limited to.
     alphabet: ClassUnicode,
 }
@@ -54,8 +61,13 @@ struct Parser<'a> {
 /// invalid.
 pub(super) fn parse(pattern: &str, max_char: char) -> Option<Hir> {
     let alphabet = range('\0', max_char);
-    let mut parser =
-        Parser { rest: pattern, flags: Flags::default(), group_names: HashSet::new(), alphabet };
+    let mut parser = Parser {
+        rest: pattern,
+        flags: Flags::default(),
+        group_names: HashSet::new(),
+        group_bytes: 0,
+        alphabet,
+    };
     parser.alternation(0).filter(|_| parser.rest.is_empty())
 }
 
@@ -203,7 +215,10 @@ impl<'a> Parser<'a> {
             self.skip(":").then_some(())?;
         }
         (depth < MAX_DEPTH).then_some(())?;
+        let start_len = self.rest.len();
         items.push(self.alternation(depth + 1)?);
+        self.group_bytes += start_len - self.rest.len();
+        (self.group_bytes <= MAX_GROUP_BYTES).then_some(())?;
         self.flags = outer_flags;
         self.skip(")").then_some(())
     }
@@ -247,7 +262,7 @@ impl<'a> Parser<'a> {
             return Some(self.literal(literal));
         };
         class.intersect(&self.alphabet);
-        Some(Hir::class(Class::Unicode(class)))
+        (class.ranges().len() <= MAX_CLASS_RANGES).then(|| Hir::class(Class::Unicode(class)))
     }
 
     fn literal(&self, literal: char) -> Hir {
