@@ -215,6 +215,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     topic_and_broker_def("unclean.leader.election.enable", "unclean.leader.election.enable", "false", Bool, NO_REPLICATION),
 
     group_only_def("consumer.assignment.interval.ms", "1000", Int(0..=15_000), ConfigEffect::Ignored("the broker computes a new assignment as soon as one is needed")),
+    group_only_def("consumer.assignor.offload.enable", "true", Bool, ConfigEffect::Ignored("the broker computes only expensive assignments in the background")),
     group_and_broker_def("consumer.heartbeat.interval.ms", "group.consumer.heartbeat.interval.ms", "5000", Int(1..=i32::MAX),
         Supported("The heartbeat interval for members that use the consumer group protocol (KIP-848), in milliseconds. It must be less than the session timeout.")),
     group_and_broker_def("consumer.session.timeout.ms", "group.consumer.session.timeout.ms", "45000", Int(1..=i32::MAX),
@@ -222,6 +223,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     group_only_def("errors.deadletterqueue.copy.record.enable", "false", Bool, NO_SHARE_GROUPS),
     group_only_def("errors.deadletterqueue.topic.name", "", Text, NO_SHARE_GROUPS),
     group_only_def("share.assignment.interval.ms", "1000", Int(0..=15_000), NO_SHARE_GROUPS),
+    group_only_def("share.assignor.offload.enable", "true", Bool, NO_SHARE_GROUPS),
     group_only_def("share.auto.offset.reset", "latest", OffsetReset, NO_SHARE_GROUPS),
     group_only_def("share.delivery.count.limit", "5", Int(2..=10), NO_SHARE_GROUPS),
     group_only_def("share.heartbeat.interval.ms", "5000", Int(5_000..=15_000), NO_SHARE_GROUPS),
@@ -232,6 +234,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     group_only_def("share.session.timeout.ms", "45000", Int(45_000..=60_000), NO_SHARE_GROUPS),
     group_only_def("streams.assignment.interval.ms", "1000", Int(0..=15_000), NO_STREAMS_GROUPS),
     group_only_def("streams.assignor.name", "sticky", OneOf(&["sticky"]), NO_STREAMS_GROUPS),
+    group_only_def("streams.assignor.offload.enable", "true", Bool, NO_STREAMS_GROUPS),
     group_only_def("streams.heartbeat.interval.ms", "5000", Int(5_000..=15_000), NO_STREAMS_GROUPS),
     group_only_def("streams.initial.rebalance.delay.ms", "3000", Int(0..=i32::MAX), NO_STREAMS_GROUPS),
     group_only_def("streams.num.standby.replicas", "0", Int(0..=2), NO_STREAMS_GROUPS),
@@ -293,14 +296,17 @@ impl ConfigDef {
     /// Returns whether the config is reported only if it is set, because Apache Kafka lacks it or
     /// hides it. Tools copy the reported configs to other clusters.
     pub fn is_hidden(&self) -> bool {
-        const HIDDEN: [&str; 5] = [
+        const HIDDEN: [&str; 8] = [
             DISKLESS_ENABLE,
+            "consumer.assignor.offload.enable",
+            "share.assignor.offload.enable",
+            "streams.assignor.offload.enable",
             "internal.segment.bytes",
             "follower.replication.throttled.rate",
             "leader.replication.throttled.rate",
             "replica.alter.log.dirs.io.max.bytes.per.second",
         ];
-        self.topic.or(self.broker).is_some_and(|name| HIDDEN.contains(&name))
+        self.topic.or(self.broker).or(self.group).is_some_and(|name| HIDDEN.contains(&name))
     }
 
     /// Returns the valid values under one of the config's names. A topic's retention may be zero,

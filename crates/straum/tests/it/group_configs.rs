@@ -77,6 +77,7 @@ async fn group_configs_are_validated_against_broker_bounds() {
         (GROUP, "retention.ms", "1", invalid),
         (GROUP, "share.auto.offset.reset", "by_duration:P1DT2H3.5S", 0),
         (GROUP, "share.auto.offset.reset", "by_duration:P1H", invalid),
+        (GROUP, "consumer.assignor.offload.enable", "false", 0),
         (GROUP, "streams.num.standby.replicas", "1", 0),
         ((GROUP.0, ""), SESSION, "50000", InvalidRequest.code()),
         ((BROKER, ""), "group.consumer.session.timeout.ms", "5000", invalid),
