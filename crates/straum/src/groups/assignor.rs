@@ -199,7 +199,8 @@ fn balance(
     for (topic, owners) in topics.iter().zip(owners) {
         budget.spend(owners.len() / 8)?;
         let (mut least_count, mut least_loaded) = loads.least_loaded(topic, budget)?;
-        for owner in owners {
+        // As in Kafka, a member keeps its first partitions.
+        for owner in owners.iter_mut().rev() {
             if loads.counts[usize::from(*owner)] > floor.max(least_count + 1) {
                 loads.adjust(*owner, -1);
                 loads.adjust(least_loaded, 1);
@@ -305,6 +306,7 @@ mod tests {
             let after = assign(members + 1, &before);
             assert!(after.iter().all(|new| load(new).abs_diff(load(&after[members])) <= 1));
             assert!(after.iter().zip(&before).all(|(new, old)| new.split(old).1.is_empty()));
+            assert_eq!(after[0].ranges()[0].start, before[0].ranges()[0].start);
         }
     }
 

@@ -657,6 +657,8 @@ async fn consumer_group_checks_protocols_of_classic_members() {
     let epoch = consumer_heartbeat(&mut client, "g", "m", 0).await;
     let not_classic = joined.clone().with_member_id(str_bytes("m")).with_generation_id(epoch);
     assert_eq!(heartbeat(&mut client, &not_classic, None).await, code(UnknownMemberId));
+    let stolen = client.call(&join.clone().with_member_id(str_bytes("m")), 1).await;
+    assert_eq!(stolen.error_code, code(UnknownMemberId));
     join.protocols[0].name = str_bytes("other");
     assert_eq!(client.call(&join, 1).await.error_code, code(InconsistentGroupProtocol));
     for (protocol_type, name) in [("connect", "range"), ("consumer", "other")] {
