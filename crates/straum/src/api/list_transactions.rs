@@ -58,7 +58,7 @@ pub(crate) async fn handle(
     };
     let authorizer = call.context.authorizer(&image);
     let mut is_too_expensive = false;
-    let matches = |id: &str, transaction: &Option<straum_engine::TransactionState>| {
+    let is_listed = |id: &str, transaction: &Option<straum_engine::TransactionState>| {
         let Some(transaction) = transaction else { return false };
         // Kafka also lists transactions that have ended. Their start time is not stored here.
         let since_ms = transaction.started_at_ms.unwrap_or(transaction.updated_at_ms);
@@ -74,7 +74,7 @@ pub(crate) async fn handle(
                 is_match == Some(true)
             })
     };
-    let matching = call.read_list(read_page, matches).await?;
+    let matching = call.read_list(read_page, is_listed).await?;
     if is_too_expensive {
         return Ok(response.with_error_code(ResponseError::InvalidRegularExpression.code()));
     }
