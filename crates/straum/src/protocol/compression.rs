@@ -1,10 +1,10 @@
 //! Compresses the records of a batch in the same formats as Kafka's Java client, which all other
 //! clients can read.
 
+use std::cell::RefCell;
 use std::io::{self, Write};
 
-use flate2::Compression;
-use flate2::write::GzEncoder;
+use flate2::{Compress, Compression, FlushCompress, Status};
 use lz4_flex::frame::FrameEncoder;
 
 use super::batch::rebuild_with_records;
@@ -16,6 +16,9 @@ const SNAPPY_HEADER: &[u8] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 
 /// The uncompressed size of a block in a snappy-java stream, in bytes.
 const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
+
+/// The base-2 logarithm of the gzip window size, in bytes: the default, and the maximum.
+const GZIP_WINDOW_BITS: u8 = 15;
 
 /// A compression codec for record batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,11 +74,7 @@ impl Codec {
     pub fn recompress(self, batch: &[u8], records: &[u8]) -> io::Result<Vec<u8>> {
         let compressed = match self {
             Self::Uncompressed => return rebuild_with_records(batch, self.id(), records),
-            Self::Gzip(level) => {
-                let mut encoder = GzEncoder::new(Vec::new(), Compression::new(level));
-                encoder.write_all(records)?;
-                encoder.finish()?
-            }
+            Self::Gzip(level) => compress_gzip(records, Compression::new(level))?,
             Self::Snappy => compress_snappy(records)?,
             Self::Lz4 => {
                 let mut encoder = FrameEncoder::new(Vec::new());
@@ -86,6 +85,29 @@ impl Codec {
         };
         rebuild_with_records(batch, self.id(), &compressed)
     }
+}
+
+thread_local! {
+    /// Reused so that it does not fragment the heap, like the decoder in `records.rs`.
+    static GZIP_ENCODER: RefCell<Compress> =
+        RefCell::new(Compress::new_gzip(Compression::default(), GZIP_WINDOW_BITS));
+}
+
+fn compress_gzip(records: &[u8], level: Compression) -> io::Result<Vec<u8>> {
+    GZIP_ENCODER.with_borrow_mut(|encoder| {
+        encoder.reset();
+        encoder.set_level(level)?;
+        let mut compressed = Vec::new();
+        loop {
+            compressed.reserve(64 + records.len() / 8);
+            let rest = &records[lossless_cast(encoder.total_in())..];
+            if encoder.compress_vec(rest, &mut compressed, FlushCompress::Finish)?
+                == Status::StreamEnd
+            {
+                return Ok(compressed);
+            }
+        }
+    })
 }
 
 fn compress_snappy(records: &[u8]) -> io::Result<Vec<u8>> {

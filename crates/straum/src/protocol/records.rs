@@ -6,8 +6,9 @@
 #![expect(clippy::inline_always, reason = "saves a Produce request about 1 % of its instructions")]
 
 use std::borrow::Cow;
-use std::cell::Cell;
-use std::io::{self, Read};
+use std::cell::{Cell, RefCell};
+use std::io::{self, Cursor, Read};
+use std::mem;
 use std::ops::Range;
 
 use flate2::bufread::GzDecoder;
@@ -148,20 +149,32 @@ fn append_output(
     limit.check_size(body.len()).map(|()| bytes)
 }
 
+thread_local! {
+    /// Reused because of its aligned allocation: glibc does not reuse the memory of such a block if
+    /// smaller ones were allocated beside it, so a decoder per batch can grow the heap by gigabytes.
+    static GZIP_DECODER: RefCell<GzDecoder<Cursor<Vec<u8>>>> =
+        RefCell::new(GzDecoder::new(Cursor::default()));
+}
+
 /// Decompresses concatenated gzip members.
-fn decompress_gzip(mut compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
-    let mut body = Vec::new();
-    while !compressed.is_empty() {
-        let mut member = GzDecoder::new(&mut compressed);
-        let bytes = append_output(&mut member, &mut body, limit)?;
-        let texts =
-            member.header().into_iter().flat_map(|header| [header.filename(), header.comment()]);
-        // Java recurses for each empty member, until its stack overflows.
-        if bytes == 0 || texts.flatten().any(|text| text.len() > MAX_GZIP_TEXT_BYTES) {
-            return Err(io::ErrorKind::InvalidData.into());
+fn decompress_gzip(compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
+    let (mut input, mut body) = (Cursor::new(compressed.to_vec()), Vec::new());
+    GZIP_DECODER.with_borrow_mut(|member| {
+        while input.position() < compressed.len() as u64 {
+            member.reset(input);
+            let bytes = append_output(&mut *member, &mut body, limit);
+            input = mem::take(member.get_mut());
+            let texts = member
+                .header()
+                .into_iter()
+                .flat_map(|header| [header.filename(), header.comment()]);
+            // Java recurses for each empty member, until its stack overflows.
+            if bytes? == 0 || texts.flatten().any(|text| text.len() > MAX_GZIP_TEXT_BYTES) {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
         }
-    }
-    Ok(body)
+        Ok(body)
+    })
 }
 
 fn decompress_lz4(compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
