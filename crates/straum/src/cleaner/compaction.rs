@@ -246,11 +246,12 @@ fn compact_log(
     if end.is_none() && !candidate.has_expired_tombstone() {
         return Ok(None);
     }
+    let now_ms = candidate.now_ms;
     let plan = PassPlan {
         end: end.unwrap_or(candidate.prefix_end),
         prefix_end: candidate.prefix_end,
         tombstone_horizon: candidate.tombstone_horizon(),
-        retention_ms: candidate.configs.retention_ms,
+        retained_times: candidate.configs.retention_ms.map(|ms| now_ms.saturating_sub(ms)..=now_ms),
         temp_dir,
     };
     let result = run_pass(&mut log, &plan).and_then(|outcome| {

@@ -157,6 +157,34 @@ async fn cold_key_expires_although_hot_key_is_written() {
     assert_eq!(read_from(&mut broker.client, "t", 1).await.len(), 1);
 }
 
+#[tokio::test]
+async fn timestamps_cannot_make_compaction_write_a_batch_per_record() {
+    let mut broker = OnDiskBroker::new();
+    let configs = [("cleanup.policy", "compact,delete"), COMPACTED[1]];
+    broker.client.create_topic("t", 1, &configs).await;
+    let keys: Vec<_> = (0..200_u64).map(|days| (200 - days, days.to_string())).collect();
+    let time_ms = |age_days: &u64| (system::now().time_ms - age_days * DAY_MS).cast_signed();
+    let records: Vec<_> = keys.iter().map(|(age, key)| (time_ms(age), Some(&**key), "v")).collect();
+    broker.client.produce("t", batch(NON_IDEMPOTENT, &records)).await;
+    advance_and_compact(&broker, 1).await;
+    let (_, _, fetched) = broker.client.fetch("t", 0).await;
+    assert_eq!(decode_fetched(&fetched).len(), 200);
+    assert!((2..=10).contains(&iter_batches(&fetched).count()));
+}
+
+#[tokio::test]
+async fn merged_record_without_timestamp_keeps_its_append_time() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
+    broker.client.produce("t", batch(NON_IDEMPOTENT, &[(-1, Some("old"), "v")])).await;
+    advance_and_compact(&broker, DAY_MS).await;
+    let appended_ms = broker.server().broker.read(|broker| broker.now().time_ms).await.unwrap();
+    broker.client.produce("t", batch(NON_IDEMPOTENT, &[(-1, Some("young"), "v")])).await;
+    advance_and_compact(&broker, DAY_MS).await;
+    assert_eq!(iter_batches(&broker.client.fetch("t", 0).await.2).count(), 1);
+    assert_ne!(lookup_offset(&mut broker.client, "t", appended_ms.cast_signed()).await.1, -1);
+}
+
 /// Covers kafkajs#562, kafkajs#1072, brod#263 and krafka#43.
 #[tokio::test]
 async fn fetch_from_compacted_offset_returns_next_record() {

@@ -64,7 +64,7 @@ impl SimulatedLog {
             end,
             prefix_end,
             tombstone_horizon: 0,
-            retention_ms: None,
+            retained_times: None,
             temp_dir: env::temp_dir(),
         };
         let end = run_pass(self, &plan).ok()?.end?;

@@ -194,7 +194,7 @@ fn check_steps(steps: Vec<Step>) {
                     end,
                     prefix_end,
                     tombstone_horizon,
-                    retention_ms: Some(200),
+                    retained_times: Some(100..=300),
                     temp_dir: env::temp_dir(),
                 };
                 let before = log.records();

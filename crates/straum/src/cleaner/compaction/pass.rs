@@ -2,6 +2,7 @@
 //! the I/O.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use straum_engine::{AbortedTransaction, Offset, Payloads};
@@ -44,8 +45,9 @@ pub struct PassPlan {
     pub prefix_end: Offset,
     /// Tombstones below this offset are deleted.
     pub tombstone_horizon: Offset,
-    /// The topic's retention time, in milliseconds, if it has one.
-    pub retention_ms: Option<u64>,
+    /// The times from the start of the topic's retention until now, in Unix milliseconds; `None` if
+    /// it has no retention time.
+    pub retained_times: Option<RangeInclusive<u64>>,
     /// The directory for temporary files.
     pub temp_dir: PathBuf,
 }
@@ -101,7 +103,7 @@ pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<Pa
     if end == 0 {
         return Ok(outcome);
     }
-    let mut rewriter = BatchRewriter::new(plan.retention_ms);
+    let mut rewriter = BatchRewriter::new(plan.retained_times.clone());
     for window in positions.windows(2) {
         let &[(from, first), (to, next)] = window else { continue };
         if bitmap.count_in(first..next) == 0 {

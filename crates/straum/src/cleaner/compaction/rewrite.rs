@@ -1,6 +1,7 @@
 //! The second scan of a compaction pass. It rewrites the retained records, keeping their original
 //! batches or merging them into new ones.
 
+use std::ops::RangeInclusive;
 use std::{io, mem};
 
 use straum_engine::{Offset, Payload};
@@ -41,32 +42,38 @@ struct OpenBatch {
     header: BatchHeader,
     /// The offsets of the first and last records.
     offsets: [Offset; 2],
-    /// The log's timestamp for records without one.
-    fallback_time_ms: u64,
+    /// The time of the first record and the maximum time, in Unix milliseconds. A record without a
+    /// timestamp has its append time.
+    times_ms: [u64; 2],
     body: Vec<u8>,
 }
 
 /// Builds the compacted prefix, in offset order.
 #[derive(Debug)]
 pub struct BatchRewriter {
-    /// How much newer than its first record a batch's records may be, in milliseconds.
-    max_time_span_ms: i64,
+    /// The times within the topic's retention, in Unix milliseconds; `None` without a retention time.
+    retained_times: Option<RangeInclusive<u64>>,
     end: Offset,
     open: Option<OpenBatch>,
     finished: Vec<CompactedBatch>,
 }
 
 impl BatchRewriter {
-    /// Creates a rewriter for a topic with this retention time, in milliseconds.
-    pub fn new(retention_ms: Option<u64>) -> Self {
-        let max_time_span_ms =
-            retention_ms.map_or(i64::MAX, |ms| (ms / RETENTION_DIVISOR).cast_signed());
-        Self { max_time_span_ms, end: 0, open: None, finished: Vec::new() }
+    /// Creates a rewriter for a topic that retains records with these times, in Unix milliseconds.
+    pub fn new(retained_times: Option<RangeInclusive<u64>>) -> Self {
+        Self { retained_times, end: 0, open: None, finished: Vec::new() }
     }
 
-    fn exceeds_time_span(&self, header: &BatchHeader, time_ms: i64) -> bool {
-        !header.has_append_time
-            && time_ms.saturating_sub(header.base_time_ms) > self.max_time_span_ms
+    /// Returns whether a record at `later_ms` would keep one at `first_ms` beyond its retention.
+    /// Expired records all count as equal, and so do future ones. Timestamps can therefore split a
+    /// batch only about [`RETENTION_DIVISOR`] times.
+    fn delays_expiry(&self, first_ms: u64, later_ms: u64) -> bool {
+        let Some(times) = &self.retained_times else { return false };
+        let (oldest_ms, now_ms) = (*times.start(), *times.end());
+        if first_ms < oldest_ms {
+            return later_ms >= oldest_ms;
+        }
+        later_ms.min(now_ms).saturating_sub(first_ms) > (now_ms - oldest_ms) / RETENTION_DIVISOR
     }
 
     /// Rewrites the retained records of a batch. `first` is the number of its first record in the
@@ -85,11 +92,15 @@ impl BatchRewriter {
         if retained_count == 0 {
             return Ok(());
         }
+        let first_ms = |header: &BatchHeader| match header.base_time_ms.try_into() {
+            Ok(time_ms) if !header.has_append_time => time_ms,
+            _ => payload.time_ms,
+        };
         let body = match header {
             Some(header)
                 if retained_count < count
                     || payload.bytes.len() < MIN_VERBATIM_BATCH_BYTES
-                    || self.exceeds_time_span(&header, header.max_time_ms) =>
+                    || self.delays_expiry(first_ms(&header), payload.time_ms) =>
             {
                 decompress(&header, payload.bytes).ok().map(|body| (header, body))
             }
@@ -121,9 +132,10 @@ impl BatchRewriter {
         offset: Offset,
         record: &records::Record<'_>,
     ) -> io::Result<()> {
+        let time_ms = record.time_ms.try_into().unwrap_or(fallback_time_ms);
         if self.open.as_ref().is_some_and(|open| {
             !open.can_append(source, offset, record)
-                || self.exceeds_time_span(&open.header, record.time_ms)
+                || self.delays_expiry(open.times_ms[0], time_ms)
         }) {
             self.close_batch()?;
         }
@@ -136,10 +148,11 @@ impl BatchRewriter {
                 ..*source
             },
             offsets: [offset; 2],
-            fallback_time_ms,
+            times_ms: [time_ms; 2],
             body: Vec::new(),
         });
-        let OpenBatch { header, offsets, .. } = open;
+        let OpenBatch { header, offsets, times_ms, .. } = open;
+        times_ms[1] = times_ms[1].max(time_ms);
         header.count += 1;
         header.max_time_ms = header.max_time_ms.max(record.time_ms);
         offsets[1] = offset;
@@ -154,8 +167,7 @@ impl BatchRewriter {
         let codec = Codec::from_id(open.header.compression).ok_or(io::ErrorKind::Unsupported)?;
         let batch =
             codec.recompress(&encode_header(&open.header, open.last_offset_delta()), &open.body)?;
-        let time_ms = open.header.max_time_ms.try_into().unwrap_or(open.fallback_time_ms);
-        self.push_batch(batch, open.offsets[1] + 1, time_ms)
+        self.push_batch(batch, open.offsets[1] + 1, open.times_ms[1])
     }
 
     /// Appends a batch that also covers the offset gap before it. A gap that is too long is filled
