@@ -134,18 +134,18 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
 }
 
 async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) -> ResponseResult {
-    let mut session = match call.server.fetch_sessions.check_out(&request, &call.context) {
+    let size = call.server.fetch_sessions.size(&request);
+    call.reserve(size.elements * ELEMENT_BYTES + size.bytes).await?;
+    if call.expect_elements(size.elements) {
+        tokio::task::yield_now().await;
+    }
+    let mut session = match call.server.fetch_sessions.check_out(&request, &call.context, size) {
         Ok(session) => session,
         Err(error) => {
             return response::encode(call.response_framer(), error.code(), NO_SESSION, Vec::new());
         }
     };
     if let Some(session) = &mut session {
-        let elements = session.element_count();
-        call.reserve(elements * ELEMENT_BYTES + 2 * session.name_bytes()).await?;
-        if call.expect_elements(elements) {
-            tokio::task::yield_now().await;
-        }
         session.expand(&mut request);
     } else if request.isolation_level == READ_COMMITTED {
         drop_repeated_partitions(&mut request);

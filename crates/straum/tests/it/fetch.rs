@@ -164,6 +164,27 @@ async fn least_recently_used_sessions_are_evicted_to_bound_memory() {
     assert!(memory.usage().used_bytes < memory.capacity_bytes() / 30);
 }
 
+/// Otherwise every waiting request could hold a session that nothing accounts for.
+#[tokio::test]
+async fn session_stays_in_the_cache_while_its_request_waits_for_memory() {
+    let server = in_memory_server();
+    let (mut client, memory) = (Client::new(&server), &server.limits.memory);
+    client.create_topic("t", 1, &[]).await;
+    let id = open_session(&mut client, &Vec::from_iter(0..10_000)).await;
+    let others = memory.open_account("others".into(), 1).empty_reservation();
+    others.resize(memory.capacity_bytes() - (4 << 20));
+    let request = incremental(id, 1);
+    let close_meanwhile = async {
+        while !memory.has_waiters() {
+            tokio::task::yield_now().await;
+        }
+        Client::new(&server).call(&incremental(id, -1), VERSION).await;
+        others.resize(0);
+    };
+    let (response, ()) = tokio::join!(client.call(&request, VERSION), close_meanwhile);
+    assert_eq!(response.error_code, FetchSessionIdNotFound.code());
+}
+
 /// Whole batches never add up to a limit exactly, so such a request used to wait for its timeout.
 #[test]
 fn lagging_consumer_does_not_wait_for_min_bytes() {

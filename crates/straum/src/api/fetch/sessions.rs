@@ -50,11 +50,26 @@ pub(crate) struct FetchSessionCache {
 
 #[derive(Debug, Default)]
 struct IdleSessions {
-    /// Sessions by id, each with its key in `ids_by_last_use` and its size in bytes.
-    by_id: HashMap<i32, (u64, usize, SessionState)>,
+    by_id: HashMap<i32, IdleSession>,
     ids_by_last_use: BTreeMap<u64, i32>,
     uses: u64,
     bytes: usize,
+}
+
+#[derive(Debug)]
+struct IdleSession {
+    last_use: u64,
+    size: SessionSize,
+    state: SessionState,
+}
+
+/// The size of a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SessionSize {
+    /// The number of topics and partitions.
+    pub(super) elements: usize,
+    /// The memory, in bytes.
+    pub(super) bytes: usize,
 }
 
 #[derive(Debug)]
@@ -108,8 +123,16 @@ impl FetchSessionCache {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the size of the session that a request continues, or zero. The request must reserve
+    /// that before it checks the session out, because the cache no longer counts it afterward.
+    pub(super) fn size(&self, request: &FetchRequest) -> SessionSize {
+        let size = || self.lock().by_id.get(&request.session_id).map(|found| found.size);
+        is_incremental(request).then(size).flatten().unwrap_or_default()
+    }
+
     /// Returns the session that a request continues or creates, or `None` if it wants none. A full
-    /// request closes the session that it names, if that exists.
+    /// request closes the session that it names, if that exists. The request has the memory for a
+    /// session of size `reserved`.
     ///
     /// # Errors
     /// Fails if an incremental request does not match a session.
@@ -117,6 +140,7 @@ impl FetchSessionCache {
         self: &Arc<Self>,
         request: &FetchRequest,
         context: &RequestContext,
+        reserved: SessionSize,
     ) -> Result<Option<FetchSession>, ResponseError> {
         let (id, epoch) = (request.session_id, request.session_epoch);
         if (id, epoch) == (NO_SESSION, FINAL_EPOCH) {
@@ -125,9 +149,9 @@ impl FetchSessionCache {
         let principal = &context.client.principal;
         let uses_topic_ids = context.version >= FIRST_VERSION_WITH_TOPIC_IDS;
         let mut idle = self.lock();
-        let found = idle.by_id.get(&id).map(|(.., state)| state);
-        let found = found.filter(|state| state.principal == *principal);
-        let is_incremental = ![INITIAL_EPOCH, FINAL_EPOCH].contains(&epoch);
+        let is_incremental = is_incremental(request);
+        let found = idle.by_id.get(&id).filter(|found| !is_incremental || found.size == reserved);
+        let found = found.map(|found| &found.state).filter(|state| state.principal == *principal);
         match found {
             _ if !is_incremental => {}
             None => return Err(ResponseError::FetchSessionIdNotFound),
@@ -155,7 +179,7 @@ impl FetchSessionCache {
 
     /// Stores a session and returns its id, or [`NO_SESSION`] if it is not kept.
     fn store(&self, id: i32, state: SessionState) -> i32 {
-        let bytes = state.memory_bytes();
+        let size @ SessionSize { bytes, .. } = state.size();
         if state.topics.is_empty() || bytes > self.capacity_bytes {
             return NO_SESSION;
         }
@@ -172,10 +196,14 @@ impl FetchSessionCache {
         idle.bytes += bytes;
         let last_use = idle.uses;
         idle.ids_by_last_use.insert(last_use, id);
-        idle.by_id.insert(id, (last_use, bytes, state));
+        idle.by_id.insert(id, IdleSession { last_use, size, state });
         self.memory.resize(idle.bytes);
         id
     }
+}
+
+fn is_incremental(request: &FetchRequest) -> bool {
+    ![INITIAL_EPOCH, FINAL_EPOCH].contains(&request.session_epoch)
 }
 
 /// Returns a positive id. It is random, so that a client cannot continue another's session by
@@ -187,35 +215,28 @@ fn new_session_id() -> i32 {
 
 impl IdleSessions {
     fn remove(&mut self, id: i32) -> Option<SessionState> {
-        let (last_use, bytes, state) = self.by_id.remove(&id)?;
+        let IdleSession { last_use, size, state } = self.by_id.remove(&id)?;
         self.ids_by_last_use.remove(&last_use);
-        self.bytes -= bytes;
+        self.bytes -= size.bytes;
         Some(state)
     }
 }
 
 impl SessionState {
-    fn memory_bytes(&self) -> usize {
+    fn size(&self) -> SessionSize {
         let topic_bytes = |topic: &CachedTopic| {
             topic.name.len() + topic.partitions.capacity() * size_of::<CachedPartition>()
         };
-        SESSION_BYTES
-            + self.topics.capacity() * TOPIC_BYTES
-            + self.topics.iter().map(topic_bytes).sum::<usize>()
+        SessionSize {
+            elements: self.topics.iter().map(|topic| 1 + topic.partitions.len()).sum(),
+            bytes: SESSION_BYTES
+                + self.topics.capacity() * TOPIC_BYTES
+                + self.topics.iter().map(topic_bytes).sum::<usize>(),
+        }
     }
 }
 
 impl FetchSession {
-    /// Returns the number of topics and partitions in the session.
-    pub(super) fn element_count(&self) -> usize {
-        self.state.topics.iter().map(|topic| 1 + topic.partitions.len()).sum()
-    }
-
-    /// Returns the total length of the topic names, in bytes.
-    pub(super) fn name_bytes(&self) -> usize {
-        self.state.topics.iter().map(|topic| topic.name.len()).sum()
-    }
-
     /// Applies a request's changes to the session, and turns it into a request for all partitions.
     pub(super) fn expand(&mut self, request: &mut FetchRequest) {
         let (changed, forgotten) =
