@@ -1,6 +1,8 @@
 //! `AlterPartitionReassignments`: changes the brokers that are advertised for partitions (KIP-455).
 //! No records move, so a reassignment is complete when it is acknowledged.
 
+use std::collections::BTreeMap;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::alter_partition_reassignments_request::{
     ReassignablePartition, ReassignableTopic,
@@ -34,8 +36,14 @@ pub(crate) async fn handle(
         return Ok(response.with_error_code(error.code()));
     }
     let nodes = call.cluster_view().await?.nodes;
+    // A topic may be listed more than once, but is written once.
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    for topic in request.topics {
+        topics.entry(topic.name).or_default().extend(topic.partitions);
+    }
     // One topic at a time, because each write repeats all of its topic's assignments.
-    for topic in &request.topics {
+    for (name, partitions) in topics {
+        let topic = &ReassignableTopic::default().with_name(name).with_partitions(partitions);
         let plan = |image: &_| plan_reassignment(&call, image, &nodes, topic, may_resize);
         let results = admin.propose(plan).await;
         let results = results.unwrap_or_else(|error| vec![Err(error); topic.partitions.len()]);

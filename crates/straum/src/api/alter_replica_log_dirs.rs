@@ -18,15 +18,16 @@ pub(crate) async fn handle(
     let image = call.read_barrier().await?;
     let authorizer = call.context.authorizer(&image);
     let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
-    let topics = request.dirs.iter().flat_map(|dir| dir.topics.iter().map(move |it| (dir, it)));
-    let results = topics.map(|(dir, requested)| {
+    let topics = request.dirs.iter().flat_map(|dir| {
+        let is_data_dir = Path::new(dir.path.as_str()) == data_dir;
+        dir.topics.iter().map(move |requested| (is_data_dir, requested))
+    });
+    let results = topics.map(|(is_data_dir, requested)| {
         let topic = authorizer.topic_as_cluster_admin(&requested.name);
         let partitions = requested.partitions.iter().map(|partition| {
             let error_code = match topic {
                 Err(error @ ResponseError::ClusterAuthorizationFailed) => error.code(),
-                _ if Path::new(dir.path.as_str()) != data_dir => {
-                    ResponseError::LogDirNotFound.code()
-                }
+                _ if !is_data_dir => ResponseError::LogDirNotFound.code(),
                 Ok(topic) if topic.log_name(*partition).is_some() => 0,
                 _ => ResponseError::ReplicaNotAvailable.code(),
             };

@@ -175,6 +175,15 @@ async fn invalid_replicas_are_rejected() {
     );
 }
 
+#[tokio::test]
+async fn repeated_topic_is_reassigned_once() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 2, &[]).await;
+    let mut request = reassign(&[(0, Some(&[1]))]);
+    request.topics.extend(reassign(&[(1, Some(&[1]))]).topics);
+    assert_eq!(reassignment_errors(&mut client, request).await, [None; 2]);
+}
+
 pub(crate) fn elect_leaders(partitions: &[i32]) -> ElectLeadersRequest {
     let topic = TopicPartitions::default().with_topic(topic_name("t"));
     ElectLeadersRequest::default()
