@@ -19,6 +19,14 @@ use super::p521::all_algorithms;
 use super::truststore::Truststore;
 use super::{provider, public_key};
 
+/// The number of a client's intermediate certificates that are considered, as in Java. Each can cost
+/// a signature verification before the client is authenticated.
+const MAX_INTERMEDIATES: usize = 10;
+
+/// The maximum size of the issuer names in a certificate request, in bytes. Java rejects a handshake
+/// message above 32 KiB.
+const MAX_HINTS_BYTES: usize = 30_000;
+
 /// Says what is wrong with a peer's certificate, and how to correct it. Returns `None` for other
 /// errors, and for those whose own message suffices.
 pub(crate) fn explain_rejection(error: &Error) -> Option<&'static str> {
@@ -163,7 +171,11 @@ impl ClientVerifier {
     pub(crate) fn new(truststore: Truststore) -> Self {
         let issuers = Arc::clone(&truststore.issuers);
         let chains = WebPkiClientVerifier::builder_with_provider(issuers, provider()).build().ok();
-        Self { hints: truststore.issuer_names(), truststore, chains }
+        let mut hints = truststore.issuer_names();
+        if hints.iter().map(|name| 2 + name.as_ref().len()).sum::<usize>() > MAX_HINTS_BYTES {
+            hints.clear(); // Any issuer.
+        }
+        Self { truststore, chains, hints }
     }
 }
 
@@ -185,6 +197,7 @@ impl ClientCertVerifier for ClientVerifier {
         if self.truststore.is_pinned(certificate, now)? {
             return Ok(ClientCertVerified::assertion());
         }
+        let intermediates = &intermediates[..intermediates.len().min(MAX_INTERMEDIATES)];
         let chains = self.chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         chains.verify_client_cert(certificate, intermediates, now)
     }
@@ -338,5 +351,19 @@ mod tests {
         assert!(connect("ca", ServerVerifier::Trusted(truststore(&["ca"]))));
         assert!(!connect("ca", ServerVerifier::TrustedForName(truststore(&["ca"]))));
         assert!(!connect("ca", ServerVerifier::Trusted(truststore(&["v1-ca"]))));
+    }
+
+    #[test]
+    fn too_many_issuer_names_are_not_sent() {
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let pinned = |number: usize| {
+            let mut params = rcgen::CertificateParams::default();
+            params.distinguished_name.push(rcgen::DnType::CommonName, format!("{number:01000}"));
+            params.self_signed(&key).unwrap().der().clone()
+        };
+        for (clients, hints) in [(10, 10), (70, 0)] {
+            let verifier = ClientVerifier::new(Truststore::new((0..clients).map(pinned).collect()));
+            assert_eq!(verifier.root_hint_subjects().len(), hints);
+        }
     }
 }
