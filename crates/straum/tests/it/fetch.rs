@@ -170,7 +170,7 @@ async fn session_stays_in_the_cache_while_its_request_waits_for_memory() {
     let server = in_memory_server();
     let (mut client, memory) = (Client::new(&server), &server.limits.memory);
     client.create_topic("t", 1, &[]).await;
-    let id = open_session(&mut client, &Vec::from_iter(0..10_000)).await;
+    let id = open_session(&mut client, &(0..10_000).collect::<Vec<_>>()).await;
     let others = memory.open_account("others".into(), 1).empty_reservation();
     others.resize(memory.capacity_bytes() - (4 << 20));
     let request = incremental(id, 1);
