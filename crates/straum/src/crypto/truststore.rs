@@ -54,7 +54,7 @@ pub(crate) struct Truststore {
     pub(super) issuers: Arc<RootCertStore>,
 }
 
-fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+pub(super) fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     Some(X509Certificate::from_der(certificate).ok()?.1)
 }
 

@@ -2,6 +2,7 @@
 //! truststore (pinned), or if a CA in the truststore has issued it. Chains and signatures are
 //! verified by `webpki`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -16,7 +17,7 @@ use rustls::{
 use webpki::RawPublicKeyEntity;
 
 use super::p521::all_algorithms;
-use super::truststore::Truststore;
+use super::truststore::{Truststore, parse};
 use super::{provider, public_key};
 
 /// The number of a client's intermediate certificates that are considered, as in Java. Each can cost
@@ -156,6 +157,16 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
+/// Returns the first [`MAX_INTERMEDIATES`], with one for each subject. `webpki` would try every
+/// order of certificates that have the same.
+fn limit_chain<'a>(intermediates: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
+    let mut subjects = HashSet::new();
+    let has_new_subject = |certificate: &&CertificateDer<'_>| {
+        parse(certificate).is_some_and(|it| subjects.insert(it.subject().as_raw().to_vec()))
+    };
+    intermediates.iter().take(MAX_INTERMEDIATES).filter(has_new_subject).cloned().collect()
+}
+
 /// Verifies the certificate of a client that sends one. Whether it must send one is decided after
 /// the handshake, because brokers authenticate to each other differently.
 #[derive(Debug)]
@@ -197,9 +208,8 @@ impl ClientCertVerifier for ClientVerifier {
         if self.truststore.is_pinned(certificate, now)? {
             return Ok(ClientCertVerified::assertion());
         }
-        let intermediates = &intermediates[..intermediates.len().min(MAX_INTERMEDIATES)];
         let chains = self.chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-        chains.verify_client_cert(certificate, intermediates, now)
+        chains.verify_client_cert(certificate, &limit_chain(intermediates), now)
     }
 
     fn verify_tls12_signature(
@@ -351,6 +361,12 @@ mod tests {
         assert!(connect("ca", ServerVerifier::Trusted(truststore(&["ca"]))));
         assert!(!connect("ca", ServerVerifier::TrustedForName(truststore(&["ca"]))));
         assert!(!connect("ca", ServerVerifier::Trusted(truststore(&["v1-ca"]))));
+    }
+
+    #[test]
+    fn chain_has_one_intermediate_per_subject() {
+        let [ca, other] = ["ca", "p521-ca"].map(load::<CertificateDer<'_>>);
+        assert_eq!(limit_chain(&[ca.clone(), ca.clone(), other.clone()]), [ca, other]);
     }
 
     #[test]
