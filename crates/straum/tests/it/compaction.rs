@@ -183,6 +183,11 @@ async fn merged_record_without_timestamp_keeps_its_append_time() {
     advance_and_compact(&broker, DAY_MS).await;
     assert_eq!(iter_batches(&broker.client.fetch("t", 0).await.2).count(), 1);
     assert_ne!(lookup_offset(&mut broker.client, "t", appended_ms.cast_signed()).await.1, -1);
+
+    broker.client.produce("t", batch(NON_IDEMPOTENT, &[(9, Some("timed"), "v")])).await;
+    advance_and_compact(&broker, 2 * DAY_MS).await;
+    let (_, _, fetched) = broker.client.fetch("t", 0).await;
+    assert_eq!(iter_batches(&fetched).count(), 2, "a batch is indexed by one kind of time");
 }
 
 /// Covers kafkajs#562, kafkajs#1072, brod#263 and krafka#43.

@@ -45,6 +45,8 @@ struct OpenBatch {
     /// The time of the first record and the maximum time, in Unix milliseconds. A record without a
     /// timestamp has its append time.
     times_ms: [u64; 2],
+    /// Whether the records come from batches with timestamps.
+    has_timestamps: bool,
     body: Vec<u8>,
 }
 
@@ -149,6 +151,7 @@ impl BatchRewriter {
             },
             offsets: [offset; 2],
             times_ms: [time_ms; 2],
+            has_timestamps: source.max_time_ms >= 0,
             body: Vec::new(),
         });
         let OpenBatch { header, offsets, times_ms, .. } = open;
@@ -167,7 +170,8 @@ impl BatchRewriter {
         let codec = Codec::from_id(open.header.compression).ok_or(io::ErrorKind::Unsupported)?;
         let batch =
             codec.recompress(&encode_header(&open.header, open.last_offset_delta()), &open.body)?;
-        self.push_batch(batch, open.offsets[1] + 1, open.times_ms[1])
+        let time_ms = open.header.max_time_ms.try_into().unwrap_or(open.times_ms[1]);
+        self.push_batch(batch, open.offsets[1] + 1, time_ms)
     }
 
     /// Appends a batch that also covers the offset gap before it. A gap that is too long is filled
@@ -219,6 +223,7 @@ impl OpenBatch {
         let Self { header, offsets, body, .. } = self;
         let is_same_time = !source.has_append_time || source.max_time_ms == header.max_time_ms;
         is_same_time
+            && (source.max_time_ms >= 0) == self.has_timestamps
             && source.has_append_time == header.has_append_time
             && source.compression == header.compression
             && offset - offsets[0] < MAX_OFFSET_SPAN.into()
