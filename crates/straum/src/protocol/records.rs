@@ -25,6 +25,9 @@ pub const MAX_DECOMPRESSED_BYTES: usize = 100 * 1024 * 1024;
 /// A decompressor stops after this many times its size limit, which bounds the time of a request.
 const MAX_TOTAL_FACTOR: usize = 16;
 
+/// The output that a decoder may have produced in the block at which it failed, in bytes.
+const FAILED_BLOCK_BYTES: usize = 128 * 1024;
+
 /// An upper bound on snappy's compression ratio.
 const MAX_SNAPPY_RATIO: usize = 64;
 
@@ -65,8 +68,10 @@ pub fn decompress<'a>(header: &BatchHeader, batch: &'a [u8]) -> io::Result<Cow<'
 #[derive(Debug)]
 pub struct Decompressor {
     max_bytes: usize,
-    /// The output so far, in bytes. A failed batch counts as the largest.
+    /// The output so far, in bytes, including that of failed batches.
     total_bytes: Cell<usize>,
+    /// The size that was checked last, in bytes: how far a failed batch got.
+    checked_bytes: Cell<usize>,
     has_hit_limit: Cell<bool>,
 }
 
@@ -74,7 +79,12 @@ impl Decompressor {
     /// Creates a decompressor for up to `max_bytes` of records per batch. It takes up to three
     /// times that much memory.
     pub fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, total_bytes: Cell::new(0), has_hit_limit: Cell::new(false) }
+        Self {
+            max_bytes,
+            total_bytes: Cell::new(0),
+            checked_bytes: Cell::new(0),
+            has_hit_limit: Cell::new(false),
+        }
     }
 
     /// Returns whether anything has exceeded the size limit.
@@ -87,6 +97,7 @@ impl Decompressor {
     /// # Errors
     /// Fails with [`io::ErrorKind::FileTooLarge`] if it exceeds the limit.
     pub fn check_size(&self, bytes: usize) -> io::Result<()> {
+        self.checked_bytes.set(bytes);
         if bytes <= self.max_bytes {
             return Ok(());
         }
@@ -108,13 +119,15 @@ impl Decompressor {
             return Ok(Cow::Borrowed(compressed));
         }
         self.check_size(self.total_bytes.get() / MAX_TOTAL_FACTOR)?;
+        self.checked_bytes.set(0);
         let records = match header.compression {
             1 => decompress_gzip(compressed, self),
             2 => decompress_snappy(compressed, self),
             3 => decompress_lz4(compressed, self),
             _ => decompress_zstd(compressed, self),
         };
-        self.total_bytes.update(|total| total + records.as_ref().map_or(self.max_bytes, Vec::len));
+        let failed_bytes = (self.checked_bytes.get() + FAILED_BLOCK_BYTES).min(self.max_bytes);
+        self.total_bytes.update(|total| total + records.as_ref().map_or(failed_bytes, Vec::len));
         records.map(Cow::Owned)
     }
 }
@@ -145,8 +158,8 @@ fn append_output(
     limit: &Decompressor,
 ) -> io::Result<usize> {
     let room = limit.max_bytes.saturating_sub(body.len());
-    let bytes = decoder.take(room as u64 + 1).read_to_end(body)?;
-    limit.check_size(body.len()).map(|()| bytes)
+    let bytes = decoder.take(room as u64 + 1).read_to_end(body);
+    limit.check_size(body.len()).and(bytes)
 }
 
 thread_local! {

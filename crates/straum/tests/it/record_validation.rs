@@ -184,3 +184,14 @@ async fn unreadable_zstd_is_rejected() {
     ];
     assert_validation(4, &valid, &invalid).await;
 }
+
+#[tokio::test]
+async fn malformed_batches_do_not_fail_a_valid_one_in_the_same_request() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let gzip = |payload: &[u8]| (0, batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 1, payload));
+    let mut batches = vec![gzip(b"not gzip"); 100];
+    batches.push(gzip(&compress(Codec::Gzip(6), &record_of_zeros(20))));
+    let response = client.call(&crate::common::produce_request("t", batches), 9).await;
+    assert_eq!(response.responses[0].partition_responses[100].error_code, 0);
+}
