@@ -264,25 +264,9 @@ impl ApiCall {
         self.check_user_exists(self.server.broker.read_barrier().await?)
     }
 
-    /// Returns a [fresh image](Self::fresh_image) for a request that uses `partitions`. If any of
-    /// them is unknown or unauthorized, takes a [read barrier](Self::read_barrier) first: another
-    /// broker may have just created the partition or granted access.
-    ///
-    /// # Errors
-    /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
-    pub async fn image_for_partitions<'a>(
-        &self,
-        partitions: impl IntoIterator<Item = (&'a str, i32)>,
-    ) -> Result<Arc<MetadataImage>, CloseConnection> {
-        let mut partitions = partitions.into_iter();
-        self.image_where(|authorizer| {
-            partitions.all(|(topic, index)| authorizer.log_name(topic, index).is_ok())
-        })
-        .await
-    }
-
     /// Returns a [fresh image](Self::fresh_image) if it satisfies `is_sufficient`, and otherwise
-    /// takes a [read barrier](Self::read_barrier).
+    /// takes a [read barrier](Self::read_barrier): another broker may have just created a partition
+    /// or granted access.
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
