@@ -113,7 +113,7 @@ impl<'a> GroupConfigs<'a> {
     /// Returns a number, limited to the bounds if it is an override. They may have changed since it
     /// was set.
     fn effective_number(&self, name: &str) -> u64 {
-        match self.bounds(name).filter(|_| self.overrides.contains_key(name)) {
+        match self.overrides.get(name).and_then(|_| self.bounds(name)) {
             Some([min, max]) => self.number(name).max(min).min(max),
             None => self.number(name),
         }
