@@ -22,6 +22,7 @@ pub mod metadata;
 pub mod metrics;
 pub mod net;
 pub mod protocol;
+pub mod schema_registry;
 pub mod storage;
 pub mod testing;
 pub mod transactions;

@@ -1,0 +1,209 @@
+//! Converts Protobuf messages to JSON for people to read. Unlike in Protobuf's own JSON mapping,
+//! fields keep the names that the schema gives them, default values are shown, 64-bit integers are
+//! numbers, and an `Any` stays packed, because its type is rarely among the schema's imports.
+
+use std::collections::{BTreeMap, HashMap};
+
+use prost_reflect::prost::encoding::{WireType, decode_key, decode_varint};
+use prost_reflect::{
+    DynamicMessage, FileDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage,
+    SerializeOptions, Value,
+};
+use protox::Compiler;
+use protox::file::{File, FileResolver, GoogleFileResolver};
+use serde::ser::SerializeMap;
+use serde::{Serialize, Serializer};
+
+use super::client::Sources;
+use super::{MAX_DECODED_BYTES, MAX_DEPTH, PayloadError, json};
+
+/// The file name of the schema itself, which the registry does not store.
+const ROOT_FILE: &str = "(schema)";
+
+/// Upper estimates of the memory of a decoded message without its fields, and of a decoded field.
+const MESSAGE_BYTES: usize = 1024;
+const VALUE_BYTES: usize = 128;
+
+pub(super) struct Decoder(FileDescriptor);
+
+impl Decoder {
+    pub(super) fn new(sources: Sources) -> Result<Self, protox::Error> {
+        let mut files = HashMap::from_iter(sources.references);
+        files.insert(ROOT_FILE.to_owned(), sources.schema);
+        let pool =
+            Compiler::with_file_resolver(Files(files)).open_file(ROOT_FILE)?.descriptor_pool();
+        let root = pool.get_file_by_name(ROOT_FILE);
+        root.map(Self).ok_or_else(|| protox::Error::file_not_found(ROOT_FILE))
+    }
+
+    pub(super) fn decode(&self, mut payload: &[u8]) -> Result<String, PayloadError> {
+        let descriptor = self.read_message_type(&mut payload).ok_or(PayloadError::Mismatch)?;
+        Budget(MAX_DECODED_BYTES).charge_message(Some(&descriptor), &mut { payload }, 0)?;
+        let message = DynamicMessage::decode(descriptor, payload);
+        json::to_string(&Message(&message.map_err(|_| PayloadError::Mismatch)?))
+    }
+
+    /// Reads the message indexes: a count, and then the path to a possibly nested message type.
+    /// An empty path means the first type in the file.
+    fn read_message_type(&self, payload: &mut &[u8]) -> Option<MessageDescriptor> {
+        let count = read_index(payload)?;
+        let first = if count == 0 { 0 } else { read_index(payload)? };
+        let mut descriptor = self.0.messages().nth(first)?;
+        for _ in 1..count {
+            let child = descriptor.child_messages().nth(read_index(payload)?)?;
+            descriptor = child;
+        }
+        Some(descriptor)
+    }
+}
+
+/// Reads a zigzag varint that must not be negative.
+fn read_index(payload: &mut &[u8]) -> Option<usize> {
+    let zigzag = usize::try_from(decode_varint(payload).ok()?).ok()?;
+    zigzag.is_multiple_of(2).then_some(zigzag / 2)
+}
+
+/// The sources that a schema can import, by name.
+struct Files(HashMap<String, String>);
+
+impl FileResolver for Files {
+    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
+        GoogleFileResolver::new()
+            .open_file(name)
+            .or_else(|not_found| File::from_source(name, self.0.get(name).ok_or(not_found)?))
+    }
+}
+
+/// The bytes of memory that remain for a message. `prost_reflect` has no such limit, and four
+/// bytes of input can make it allocate a kilobyte, so the input is measured before it is decoded.
+struct Budget(usize);
+
+impl Budget {
+    fn charge(&mut self, bytes: usize) -> Result<(), PayloadError> {
+        self.0 = self.0.checked_sub(bytes).ok_or(PayloadError::TooLarge)?;
+        Ok(())
+    }
+
+    /// Consumes `input` up to its end, or to the end of the current group.
+    fn charge_message(
+        &mut self,
+        descriptor: Option<&MessageDescriptor>,
+        input: &mut &[u8],
+        depth: usize,
+    ) -> Result<(), PayloadError> {
+        if depth >= MAX_DEPTH {
+            return Err(PayloadError::TooLarge);
+        }
+        self.charge(MESSAGE_BYTES)?;
+        while !input.is_empty() {
+            self.charge(VALUE_BYTES)?;
+            let (number, wire_type) = decode_key(input).map_err(|_| PayloadError::Mismatch)?;
+            let kind = descriptor.and_then(|descriptor| field_kind(descriptor, number));
+            let mut value = read_value(wire_type, input).ok_or(PayloadError::Mismatch)?;
+            let child = kind.as_ref().and_then(Kind::as_message);
+            match (wire_type, &kind) {
+                (WireType::EndGroup, _) if depth > 0 => break,
+                (WireType::StartGroup, _) => self.charge_message(child, input, depth + 1)?,
+                (WireType::LengthDelimited, Some(Kind::Message(_))) => {
+                    self.charge_message(child, &mut value, depth + 1)?;
+                }
+                (_, None | Some(Kind::String | Kind::Bytes)) => self.charge(value.len())?,
+                // A packed field holds up to one value per byte.
+                _ => self.charge(value.len().saturating_mul(size_of::<Value>()))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn field_kind(message: &MessageDescriptor, number: u32) -> Option<Kind> {
+    let field = message.get_field(number).map(|field| field.kind());
+    field.or_else(|| Some(message.get_extension(number)?.kind()))
+}
+
+/// Consumes a field's value, and returns its bytes unless it is a varint or a group.
+fn read_value<'a>(wire_type: WireType, input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = match wire_type {
+        WireType::Varint => decode_varint(input).ok().map(|_| 0)?,
+        WireType::ThirtyTwoBit => 4,
+        WireType::SixtyFourBit => 8,
+        WireType::LengthDelimited => usize::try_from(decode_varint(input).ok()?).ok()?,
+        WireType::StartGroup | WireType::EndGroup => 0,
+    };
+    input.split_off(..length)
+}
+
+struct Message<'a>(&'a DynamicMessage);
+
+impl Serialize for Message<'_> {
+    fn serialize<S: Serializer>(&self, json: S) -> Result<S::Ok, S::Error> {
+        let descriptor = self.0.descriptor();
+        if has_json_form(&descriptor) {
+            let options = SerializeOptions::new().stringify_64_bit_integers(false);
+            return self.0.serialize_with_options(json, &options);
+        }
+        let mut object = json.serialize_map(None)?;
+        for field in descriptor.fields() {
+            if self.0.has_field(&field) || !field.supports_presence() {
+                let value = self.0.get_field(&field);
+                object.serialize_entry(field.name(), &Field(&value, &field.kind()))?;
+            }
+        }
+        for (extension, value) in self.0.extensions() {
+            object.serialize_entry(extension.json_name(), &Field(value, &extension.kind()))?;
+        }
+        object.end()
+    }
+}
+
+/// Whether a message is a well-known type with a special JSON form, such as `Timestamp`.
+fn has_json_form(descriptor: &MessageDescriptor) -> bool {
+    let file = descriptor.parent_file();
+    let name =
+        file.name().strip_prefix("google/protobuf/").and_then(|it| it.strip_suffix(".proto"));
+    matches!(name, Some("timestamp" | "duration" | "struct" | "wrappers" | "field_mask"))
+}
+
+struct Field<'a>(&'a Value, &'a Kind);
+
+impl Serialize for Field<'_> {
+    fn serialize<S: Serializer>(&self, json: S) -> Result<S::Ok, S::Error> {
+        let Self(value, kind) = *self;
+        match value {
+            Value::Bool(boolean) => boolean.serialize(json),
+            Value::I32(number) => number.serialize(json),
+            Value::I64(number) => number.serialize(json),
+            Value::U32(number) => number.serialize(json),
+            Value::U64(number) => number.serialize(json),
+            Value::F32(number) => json::serialize_float(*number, json),
+            Value::F64(number) => json::serialize_float(*number, json),
+            Value::String(text) => text.serialize(json),
+            Value::Bytes(bytes) => json::serialize_bytes(bytes, json),
+            Value::EnumNumber(number) => {
+                match kind.as_enum().and_then(|it| it.get_value(*number)) {
+                    Some(symbol) => symbol.name().serialize(json),
+                    None => number.serialize(json),
+                }
+            }
+            Value::Message(message) => Message(message).serialize(json),
+            Value::List(items) => json.collect_seq(items.iter().map(|item| Field(item, kind))),
+            Value::Map(entries) => {
+                let value_kind = kind.as_message().map(|it| it.map_entry_value_field().kind());
+                let kind = value_kind.as_ref().unwrap_or(kind);
+                let sorted: BTreeMap<_, _> = entries.iter().collect();
+                json.collect_map(sorted.iter().map(|(key, it)| (key_text(key), Field(it, kind))))
+            }
+        }
+    }
+}
+
+fn key_text(key: &MapKey) -> String {
+    match key {
+        MapKey::Bool(key) => key.to_string(),
+        MapKey::I32(key) => key.to_string(),
+        MapKey::I64(key) => key.to_string(),
+        MapKey::U32(key) => key.to_string(),
+        MapKey::U64(key) => key.to_string(),
+        MapKey::String(key) => key.clone(),
+    }
+}
