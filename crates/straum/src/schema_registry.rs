@@ -26,9 +26,6 @@ use client::{Client, Format, Sources};
 /// The memory that a decoded record may occupy before it is converted to JSON.
 const MAX_DECODED_BYTES: usize = 32 << 20;
 
-/// The nesting that a record may have, as in Protobuf's own parsers.
-const MAX_DEPTH: usize = 100;
-
 /// The total size of the sources of the cached schemas.
 const MAX_CACHED_BYTES: usize = 8 << 20;
 

@@ -14,7 +14,7 @@ use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 
 use super::client::Sources;
-use super::{MAX_DECODED_BYTES, MAX_DEPTH, PayloadError, json};
+use super::{MAX_DECODED_BYTES, PayloadError, json};
 
 // Units of time, in nanoseconds.
 const MICRO: i128 = 1_000;
@@ -24,6 +24,10 @@ const DAY: i128 = 86_400 * SECOND;
 
 /// The period after which the Gregorian calendar repeats.
 const FOUR_CENTURIES: i128 = 146_097 * DAY;
+
+/// The nesting of values, where a union and a reference to a named type count too. Each level takes
+/// 35 KiB of a thread's 2 MiB stack in a debug build.
+const MAX_DEPTH: usize = 40;
 
 /// About 1,200 digits. Converting a number to decimal takes quadratic time.
 const MAX_DECIMAL_BITS: u64 = 4096;

@@ -15,10 +15,13 @@ use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
 use super::client::Sources;
-use super::{MAX_DECODED_BYTES, MAX_DEPTH, PayloadError, json};
+use super::{MAX_DECODED_BYTES, PayloadError, json};
 
 /// The file name of the schema itself, which the registry does not store.
 const ROOT_FILE: &str = "(schema)";
+
+/// The nesting of messages, as in Protobuf's own parsers.
+pub(super) const MAX_DEPTH: usize = 100;
 
 /// Upper estimates of the memory of a decoded message without its fields, and of a decoded field.
 const MESSAGE_BYTES: usize = 1024;

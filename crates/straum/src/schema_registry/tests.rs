@@ -191,7 +191,7 @@ fn hostile_protobuf_is_refused() {
         (0..depth).fold(Vec::new(), wrap)
     };
     let decode = |message: Vec<u8>| registry.decode(&[vec![0], message].concat());
-    assert!(decode(nested(MAX_DEPTH - 1)).is_ok());
+    assert!(decode(nested(protobuf::MAX_DEPTH - 1)).is_ok());
     assert_eq!(decode(nested(1000)), Err(DecodeError::TooLarge(1)));
     assert_eq!(decode([10, 0].repeat(100_000)), Err(DecodeError::TooLarge(1)));
     let unknown_groups = vec![19; 100_000];
