@@ -10,6 +10,7 @@ mod listeners;
 mod logging;
 mod serve;
 mod settings;
+mod signals;
 mod storage;
 mod users;
 

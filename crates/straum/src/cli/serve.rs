@@ -12,13 +12,13 @@ use straum_engine::shared::JournalProfile;
 use straum_engine::{Now, OpenError, system};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
 use super::error::ServeError;
 use super::listeners::{self, BoundListener};
 use super::settings::Settings;
+use super::signals::StopSignal;
 use super::{allocator, jwks, logging, users};
 use crate::api::server::ServerState;
 use crate::auth::oauth::{ExpectedClaims, OauthValidator};
@@ -101,6 +101,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
         .enable_all()
         .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES + SPARE_BLOCKING_THREADS)
         .build()?;
+    let stop = runtime.block_on(async { StopSignal::exit_during_startup() })?;
     let large_requests = tokio::runtime::Builder::new_multi_thread()
         .enable_time()
         .thread_name("large-requests")
@@ -128,7 +129,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
             subject_claim: settings.sasl_oauthbearer_sub_claim_name.clone(),
         }));
     }
-    let result = runtime.block_on(serve(settings, listeners, Arc::new(server), stopped));
+    let result = runtime.block_on(serve(settings, listeners, Arc::new(server), stop, stopped));
     // The remaining tasks serve clients that are not reading their responses. Let their threads die
     // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
     // 19951).
@@ -377,6 +378,7 @@ async fn serve(
     settings: &Settings,
     listeners: Vec<BoundListener>,
     server: Arc<ServerState>,
+    stop: StopSignal,
     mut stopped: BrokerExitReceiver,
 ) -> Result<(), ServeError> {
     // A clustered broker runs this read only once it has caught up with the journal.
@@ -395,16 +397,14 @@ async fn serve(
         let loaded = jwks::load_and_watch(location.clone(), Arc::clone(&server)).await;
         loaded.map_err(|source| ServeError::Jwks { location, source })?;
     }
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let stop = stop.into_graceful();
     start_listeners(settings, listeners, &server).await?;
     start_maintenance(settings, &server);
     info!("broker is ready");
 
     tokio::select! {
         biased;
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        _ = stop => {}
         result = &mut stopped => return Err(to_fatal_error(result)),
     }
     info!("shutting down after in-flight requests complete");

@@ -231,6 +231,20 @@ async fn sigterm_shuts_down_cleanly() {
     assert_eq!(broker.child.wait().unwrap().code(), Some(0));
 }
 
+/// Death by the signal's default action would not do: process 1 of a container has none.
+#[test]
+fn sigterm_is_handled_while_waiting_for_postgres() {
+    let mut command = serve_command();
+    command.arg(format!("--store=postgres://straum@127.0.0.1:{}/straum", free_port()));
+    let child = command.arg("--listen=127.0.0.1:0").stderr(Stdio::piped()).spawn().unwrap();
+    let mut broker = BrokerProcess { child, port: 0 };
+    let mut log = BufReader::new(broker.child.stderr.take().unwrap()).lines();
+    assert!(log.any(|line| line.unwrap().contains("waiting for PostgreSQL")));
+    let pid = rustix::process::Pid::from_child(&broker.child);
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    assert_eq!(broker.child.wait().unwrap().code(), Some(0));
+}
+
 #[tokio::test]
 async fn startup_errors_have_distinct_exit_codes() {
     let dir = TempDir::new().unwrap();
