@@ -12,9 +12,9 @@ const ENGINE_LAYERS: &str = "admin options shared engine disk objects sorted sta
                              lock platform";
 
 /// The broker's modules, from the top layer down.
-const BROKER_LAYERS: &str = "cli testing console net api auth cleaner transactions broker cluster \
-                             groups storage metadata limits protocol metrics schema_registry \
-                             crypto convert";
+const BROKER_LAYERS: &str = "cli testing console client net api auth cleaner transactions broker \
+                             cluster groups storage metadata limits protocol metrics \
+                             schema_registry crypto convert";
 
 fn crates_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()

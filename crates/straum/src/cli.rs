@@ -1,7 +1,9 @@
 //! The command line of the `straum` binary. Each subcommand has a module.
 
+mod admin;
 mod allocator;
 mod client_auth;
+mod client_options;
 mod config_options;
 mod doctor;
 mod error;
@@ -21,6 +23,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use clap_complete::Shell;
 
+use admin::{AdminArgs, acl, cluster, group, manual, quota, topic, user};
+
 pub use doctor::DoctorArgs;
 pub use settings::Settings;
 pub use storage::StorageArgs;
@@ -32,6 +36,10 @@ Examples:
 
   # In another terminal, check that clients can use it
   straum doctor localhost:9092
+
+  # Create a topic, and list all topics
+  straum topic create events
+  straum topic list
 
 Run `straum <COMMAND> --help` for the options of a command.";
 
@@ -48,11 +56,36 @@ pub enum Command {
     /// storage.
     Serve(Box<Settings>),
 
+    /// Manage topics, and produce and consume records.
+    #[command(after_help = manual(topic::EXAMPLES))]
+    Topic(AdminArgs<topic::TopicAction>),
+
+    /// Show consumer groups and their lag, and reset their offsets.
+    #[command(after_help = manual(group::EXAMPLES))]
+    Group(AdminArgs<group::GroupAction>),
+
+    /// Manage users and their passwords.
+    #[command(after_help = manual(user::EXAMPLES))]
+    User(AdminArgs<user::UserAction>),
+
+    /// Manage access control lists (ACLs).
+    #[command(after_help = manual(acl::EXAMPLES))]
+    Acl(AdminArgs<acl::AclAction>),
+
+    /// Manage client quotas.
+    #[command(after_help = manual(quota::EXAMPLES))]
+    Quota(AdminArgs<quota::QuotaAction>),
+
+    /// Show the brokers, and manage their configs.
+    #[command(after_help = manual(cluster::EXAMPLES))]
+    Cluster(AdminArgs<cluster::ClusterAction>),
+
     /// Diagnose a client's connection to a broker, or check a cluster's storage.
     Doctor(DoctorArgs),
 
     /// Back up, restore, move, verify or repair a data directory or a cluster's storage.
     Storage(StorageArgs),
+
     /// Print a shell completion script to stdout.
     #[command(after_help = COMPLETIONS_EXAMPLES)]
     Completions {
@@ -112,6 +145,12 @@ impl Command {
         let succeeded = match self {
             Self::Serve(settings) => return serve::run(&settings),
             Self::Storage(args) => return storage::run(&args),
+            Self::Topic(args) => return admin::run(args),
+            Self::Group(args) => return admin::run(args),
+            Self::User(args) => return admin::run(args),
+            Self::Acl(args) => return admin::run(args),
+            Self::Quota(args) => return admin::run(args),
+            Self::Cluster(args) => return admin::run(args),
             Self::Doctor(args) => doctor::run(&args, &mut io::stdout().lock()),
             Self::Completions { shell } => {
                 // `generate` panics on a write error, such as a closed pipe.

@@ -5,7 +5,7 @@
 pub mod assignor;
 pub mod classic;
 pub mod consumer;
-mod consumer_protocol;
+pub(crate) mod consumer_protocol;
 pub mod coordinator;
 mod member;
 pub mod memory;

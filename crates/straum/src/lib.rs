@@ -12,6 +12,7 @@ pub mod auth;
 pub mod broker;
 pub mod cleaner;
 pub mod cli;
+pub mod client;
 pub mod cluster;
 pub mod console;
 pub mod convert;

@@ -11,6 +11,7 @@ use kafka_protocol::protocol::{Encodable, Message, StrBytes};
 use super::partitions::{PartitionRange, PartitionSet};
 use super::stored::to_str_bytes;
 use crate::metadata::image::MetadataImage;
+use crate::metadata::topics::MAX_TOPIC_NAME_BYTES;
 
 /// The maximum number of topics that a member subscribes to by name, or reports as owned in the
 /// classic protocol.
@@ -122,6 +123,15 @@ pub(super) fn read_assignment(bytes: &[u8]) -> (NamedPartitions<'_>, &[u8]) {
         Some((NamedPartitions(read_list(&mut rest, read_partitions)?), read_user_data(&mut rest)?))
     };
     bytes.get(2..).and_then(read).unwrap_or_default()
+}
+
+/// Returns the topic and index of each partition in an assignment, which any member may have written.
+pub(crate) fn assigned_partitions(assignment: &[u8]) -> impl Iterator<Item = (&str, i32)> {
+    read_assignment(assignment).0.iter().filter_map(|(index, topic)| {
+        let topic =
+            str::from_utf8(topic).ok().filter(|topic| topic.len() <= MAX_TOPIC_NAME_BYTES)?;
+        Some((topic, i32::from_be_bytes(index)))
+    })
 }
 
 /// Returns the encoded elements of a list.

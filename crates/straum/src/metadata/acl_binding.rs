@@ -156,7 +156,7 @@ fn includes_client(host: &str, client: &str) -> bool {
 }
 
 /// Kafka's code for any resource type, pattern type, operation or permission.
-const ANY: i8 = 1;
+pub const ANY: i8 = 1;
 
 /// Kafka's code for all patterns that match a resource name.
 const MATCH: i8 = 2;

@@ -216,7 +216,13 @@ impl ScramUsers {
 }
 
 /// Derives SCRAM's `SaltedPassword` with PBKDF2.
-fn salt_password(
+/// Returns a new salt, or `None` if the system's random number generator fails.
+pub fn random_salt() -> Option<Vec<u8>> {
+    secure_random().map(encode_salt)
+}
+
+/// Computes SCRAM's `SaltedPassword`, which takes a few milliseconds.
+pub fn salt_password(
     mechanism: ScramMechanism,
     salt: &[u8],
     iterations: u32,
@@ -254,7 +260,7 @@ impl ScramCredential {
     /// Derives a credential from a password with a random salt, which takes a few milliseconds.
     /// Returns `None` if no salt can be generated.
     pub fn from_password(mechanism: ScramMechanism, password: &[u8]) -> Option<Self> {
-        let salt = encode_salt(secure_random()?);
+        let salt = random_salt()?;
         Some(Self::from_password_and_salt(
             mechanism,
             &salt,
@@ -308,17 +314,19 @@ impl ScramCredential {
         other.stored_key.ct_eq(&self.stored_key).into()
     }
 
-    /// Computes SCRAM's `ClientProof` for an `AuthMessage`, which takes a few milliseconds.
-    pub fn client_proof(
+    /// Computes SCRAM's `ClientProof` for an `AuthMessage`, and the `ServerSignature` to expect in
+    /// return, which takes a few milliseconds.
+    pub fn prove(
         mechanism: ScramMechanism,
         password: &[u8],
         (salt, iterations): (&[u8], u32),
         auth_message: &[u8],
-    ) -> Vec<u8> {
+    ) -> (Vec<u8>, hmac::Tag) {
         let salted = salt_password(mechanism, salt, iterations, password);
         let credential = Self::new(mechanism, salt, iterations, &salted);
         let signature = mechanism.sign(&credential.stored_key, auth_message);
-        xor(mechanism.sign(&salted, b"Client Key").as_ref(), signature.as_ref())
+        let proof = xor(mechanism.sign(&salted, b"Client Key").as_ref(), signature.as_ref());
+        (proof, mechanism.sign(&credential.server_key, auth_message))
     }
 
     /// Verifies a client's proof. Returns the server's signature, or `None` if the proof is wrong.

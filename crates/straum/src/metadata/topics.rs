@@ -12,6 +12,9 @@ use uuid::Uuid;
 use crate::metadata::configs::{BrokerConfigs, ConfigMap, TopicConfigs};
 use crate::metadata::registers::{TOPIC_PREFIX, to_json};
 
+/// The maximum length of a topic's name.
+pub const MAX_TOPIC_NAME_BYTES: usize = 249;
+
 /// The maximum number of partitions of one topic.
 pub const MAX_PARTITIONS: u32 = 10_000;
 
@@ -77,7 +80,7 @@ struct StoredMetadata<'a> {
 /// Returns whether Kafka accepts this topic name.
 pub fn is_valid_name(name: &str) -> bool {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    (1..=249).contains(&name.len())
+    (1..=MAX_TOPIC_NAME_BYTES).contains(&name.len())
         && name.bytes().all(is_legal)
         && name != "."
         && name != ".."

@@ -91,7 +91,7 @@ pub fn validate(batch: &[u8]) -> Result<BatchHeader, StaticApiError> {
             "a request must contain exactly one record batch per partition",
         ));
     }
-    if crc32c::crc32c(&batch[ATTRIBUTES.start..]) != u32::from_be_bytes(field_bytes(batch, CRC)) {
+    if !has_valid_checksum(batch) {
         return Err((ResponseError::CorruptMessage, "the record batch is corrupt: CRC mismatch"));
     }
     let attributes = i16::from_be_bytes(field_bytes(batch, ATTRIBUTES));
@@ -113,6 +113,12 @@ pub fn validate(batch: &[u8]) -> Result<BatchHeader, StaticApiError> {
         ));
     }
     Ok(header)
+}
+
+/// Returns whether a batch's checksum matches its contents.
+pub fn has_valid_checksum(batch: &[u8]) -> bool {
+    let checksum = batch.get(ATTRIBUTES.start..).map(crc32c::crc32c);
+    checksum == Some(u32::from_be_bytes(field_bytes(batch, CRC)))
 }
 
 /// Returns the producer id of a stored batch, or `None` if the batch is not transactional.
@@ -221,6 +227,22 @@ pub fn rebuild_with_records(batch: &[u8], compression: i16, records: &[u8]) -> i
     batch[ATTRIBUTES].copy_from_slice(&(attributes | compression).to_be_bytes());
     write_checksum(&mut batch);
     Ok(batch)
+}
+
+/// Builds an idempotent producer's batch from uncompressed records with consecutive offsets.
+///
+/// # Errors
+/// Fails if the batch would exceed 2 GiB.
+pub fn encode_producer_batch(
+    header: &BatchHeader,
+    producer: ProducerSequence,
+    records: &[u8],
+) -> io::Result<Vec<u8>> {
+    let mut bytes = encode_header(header, header.count.saturating_sub(1));
+    bytes[PRODUCER_ID].copy_from_slice(&producer.id.to_be_bytes());
+    bytes[PRODUCER_EPOCH].copy_from_slice(&producer.epoch.to_be_bytes());
+    bytes[BASE_SEQUENCE].copy_from_slice(&producer.first_sequence.to_be_bytes());
+    rebuild_with_records(&bytes, 0, records)
 }
 
 /// Builds a batch without records. Consumers advance to the offset after it.

@@ -97,7 +97,7 @@ impl ScramClient<'_> {
         let signed = format!("c=biws,r={}{nonce}", self.nonce_prefix);
         let auth_message = format!("{},{server_first},{signed}", &self.client_first_message()[3..]);
         let salt = (&STANDARD.decode(salt).unwrap()[..], iterations.parse().unwrap());
-        let proof = ScramCredential::client_proof(
+        let (proof, _) = ScramCredential::prove(
             self.mechanism,
             self.password.as_bytes(),
             salt,

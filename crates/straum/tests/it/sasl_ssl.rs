@@ -176,7 +176,7 @@ async fn doctor_reports_each_client_misconfiguration_in_one_line() {
             "is not signed by any CA",
         ),
         ("localhost", "SASL_SSL", "SASL_PLAINTEXT", "SSL or SASL_SSL"),
-        ("localhost", "username", "user", "sasl.jaas.config has no username"),
+        ("localhost", "username", "user", "set username in sasl.jaas.config"),
         ("127.0.0.1", "", "", "certificate is not valid for 127.0.0.1"),
     ];
     for (host, from, to, reason) in misconfigurations {

@@ -9,7 +9,7 @@ use crate::metadata::secret::Secret;
 
 /// A client's properties, such as `security.protocol`. Any value may be a password.
 #[derive(Debug, Default)]
-pub(super) struct ClientProperties(HashMap<String, Secret>);
+pub(crate) struct ClientProperties(HashMap<String, Secret>);
 
 /// Decodes the escape sequence that follows a backslash.
 fn unescape(text: &mut Chars<'_>) -> Option<char> {
@@ -54,7 +54,7 @@ fn parse_jaas_options(config: &str) -> HashMap<String, String> {
 }
 
 impl ClientProperties {
-    pub(super) fn read(path: &Path) -> io::Result<Self> {
+    pub(crate) fn read(path: &Path) -> io::Result<Self> {
         let bytes = fs::read(path)?;
         // Java reads properties files as ISO 8859-1.
         Ok(Self::parse(&bytes.iter().copied().map(char::from).collect::<String>()))
@@ -86,18 +86,18 @@ impl ClientProperties {
     }
 
     /// Returns the value of a property, or `None` if it is missing or empty.
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let value = str::from_utf8(self.0.get(name)?).ok()?.trim();
         (!value.is_empty()).then_some(value)
     }
 
-    /// Returns `security.protocol` in upper case, such as `SASL_SSL`.
-    pub(super) fn security_protocol(&self) -> String {
-        self.get("security.protocol").unwrap_or("PLAINTEXT").to_uppercase()
+    /// Returns whether a property is present with an empty value, which switches some features off.
+    pub(crate) fn is_empty(&self, name: &str) -> bool {
+        self.0.contains_key(name) && self.get(name).is_none()
     }
 
     /// Returns an option of `sasl.jaas.config`, such as `username`.
-    pub(super) fn jaas_option(&self, name: &str) -> Option<String> {
+    pub(crate) fn jaas_option(&self, name: &str) -> Option<String> {
         parse_jaas_options(self.get("sasl.jaas.config")?).remove(name)
     }
 }
@@ -112,10 +112,10 @@ mod tests {
             "# comment\n  security.protocol = sasl_ssl\nsasl.mechanism:PLAIN\nssl.truststore.location=C\\:\\\\ca.pem\n\
              empty=\nsasl.jaas.config=org.apache.Plain required \\\n   username=\"a\\\\\"b\" password=\"p=;\\u00e9 \" \\\n  other=x;\n",
         );
-        assert_eq!(properties.security_protocol(), "SASL_SSL");
+        assert_eq!(properties.get("security.protocol"), Some("sasl_ssl"));
         assert_eq!(properties.get("sasl.mechanism"), Some("PLAIN"));
         assert_eq!(properties.get("ssl.truststore.location"), Some("C:\\ca.pem"));
-        assert!(properties.get("empty").is_none());
+        assert!(properties.is_empty("empty") && !properties.is_empty("missing"));
         let options =
             ["username", "password", "other", "none"].map(|name| properties.jaas_option(name));
         assert_eq!(options.map(Option::unwrap_or_default), ["a\"b", "p=;é ", "x", ""]);

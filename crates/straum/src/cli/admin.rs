@@ -1,0 +1,163 @@
+//! What the admin commands share: their options, errors and exit codes. Each command has a module,
+//! and does its work through [`Client`].
+
+pub(super) mod acl;
+pub(super) mod cluster;
+mod consume;
+pub(super) mod group;
+mod output;
+mod produce;
+pub(super) mod quota;
+mod record_format;
+pub(super) mod topic;
+pub(super) mod user;
+mod values;
+
+use std::io;
+use std::process::ExitCode;
+
+use kafka_protocol::error::ResponseError;
+
+use super::client_options::{ClientOptions, OptionsError, variable};
+use crate::client::Client;
+use crate::client::error::ClientError;
+use output::Output;
+
+const DEFAULT_BOOTSTRAP_SERVER: &str = "localhost:9092";
+
+/// The end of each admin command's help.
+const REFERENCE: &str = "\
+Connection options can also be set in the environment: --bootstrap-server as
+STRAUM_BOOTSTRAP_SERVER, --sasl-user as STRAUM_SASL_USER, and so on. STRAUM_SASL_PASSWORD holds the
+password.
+
+Exit codes:
+  0  Success
+  1  The request was rejected, or was not confirmed
+  2  Usage error
+  3  A broker is unreachable
+  4  Authentication or authorization failed
+  5  The topic, group, user, ACL or quota does not exist";
+
+/// Returns the help that follows an admin command's options.
+pub(super) fn manual(examples: &str) -> String {
+    format!("Examples:\n{}\n\n{REFERENCE}", examples.trim_matches('\n'))
+}
+
+/// The arguments of an admin command whose subcommands are `A`.
+#[derive(Debug, clap::Args)]
+pub struct AdminArgs<A: clap::Subcommand> {
+    #[command(subcommand)]
+    action: A,
+
+    /// Print JSON instead of text.
+    #[arg(long, global = true, display_order = 100)]
+    json: bool,
+
+    /// Brokers to connect to first, separated by commas. The default is localhost:9092.
+    #[arg(short, long, global = true, value_name = "HOST:PORT", help_heading = "Connection")]
+    #[arg(alias = "brokers")]
+    bootstrap_server: Option<String>,
+
+    #[command(flatten)]
+    options: ClientOptions,
+}
+
+/// The option of commands that destroy something.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Confirmation {
+    /// Do not ask for confirmation. This is required if stdin is not a terminal.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+/// The reason why an admin command failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AdminError {
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error(transparent)]
+    Options(#[from] OptionsError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Usage(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Failed(String),
+    /// An error, with advice or context to print after it.
+    #[error("{0}. {1}")]
+    WithNote(Box<Self>, String),
+}
+
+type Result<T = ()> = std::result::Result<T, AdminError>;
+
+impl AdminError {
+    fn with_note(self, note: impl Into<String>) -> Self {
+        Self::WithNote(Box::new(self), note.into())
+    }
+
+    fn exit_code(&self) -> u8 {
+        match self {
+            Self::Usage(_) | Self::Options(_) => 2,
+            Self::Client(ClientError::Unreachable(_)) => 3,
+            Self::Client(ClientError::Authentication(_)) => 4,
+            Self::Client(error) if error.is_denied() => 4,
+            Self::Client(error) if error.is_not_found() => 5,
+            Self::NotFound(_) => 5,
+            Self::WithNote(error, _) => error.exit_code(),
+            Self::Client(_) | Self::Io(_) | Self::Failed(_) => 1,
+        }
+    }
+
+    /// Returns whether the reader of stdout has exited, as `head` does. That is no failure.
+    fn is_broken_pipe(&self) -> bool {
+        matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::BrokenPipe)
+    }
+
+    fn has_code(&self, code: ResponseError) -> bool {
+        matches!(self, Self::Client(error) if error.code() == Some(code))
+    }
+}
+
+/// The subcommands of an admin command.
+pub(super) trait Action {
+    /// Runs the subcommand. A failure that affects only a part of the work goes to
+    /// [`Output::fail`], and the rest goes on.
+    async fn run(self, client: &Client, output: &mut Output) -> Result;
+}
+
+/// Runs an admin command, and returns the exit code of its first failure.
+pub(super) fn run<A: Action + clap::Subcommand>(args: AdminArgs<A>) -> ExitCode {
+    let mut output = Output::new(args.json);
+    let result = args.client().and_then(|client| {
+        // The worker receives the next fetch response while this thread prints the last one.
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(1).enable_all().build()?;
+        let result = runtime.block_on(args.action.run(&client, &mut output));
+        runtime.shutdown_background(); // A hostname lookup that has timed out may still be running.
+        result
+    });
+    output.finish(result)
+}
+
+impl<A: clap::Subcommand> AdminArgs<A> {
+    fn client(&self) -> Result<Client> {
+        let properties = self.options.properties()?;
+        let servers = self.bootstrap_server.clone().or_else(|| variable("BOOTSTRAP_SERVER"));
+        let servers = servers.as_deref().or(properties.get("bootstrap.servers"));
+        let servers = servers.unwrap_or(DEFAULT_BOOTSTRAP_SERVER).split(',');
+        let servers = servers.map(parse_server).collect::<Result<Vec<_>>>()?;
+        Ok(Client::new(self.options.connector(&properties)?, &servers, self.options.timeout))
+    }
+}
+
+/// Checks a bootstrap address, and strips the protocol that Kafka's clients ignore too.
+fn parse_server(server: &str) -> Result<String> {
+    let address = server.split_once("://").map_or(server, |(_, address)| address).trim();
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(address.into()),
+        _ => Err(AdminError::Usage(format!("the bootstrap server {address:?} is not HOST:PORT"))),
+    }
+}

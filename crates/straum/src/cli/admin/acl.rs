@@ -1,0 +1,267 @@
+//! `straum acl`: lists, creates and deletes ACL bindings.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::output::{Output, Table, count};
+use super::values::Expected;
+use super::{Action, AdminError, Confirmation, Result};
+use crate::client::Client;
+use crate::metadata::acl_binding::{
+    AccessControlEntry, AclBinding, CLUSTER_RESOURCE_NAME, Operation, PatternType, Permission,
+    ResourcePattern, ResourceType, WILDCARD,
+};
+
+pub(in crate::cli) const EXAMPLES: &str = "
+  # Let bob consume the topic fruit in the group shop, and nothing else
+  straum acl create --principal bob --consumer --topic fruit --group shop
+
+  # Let carol produce to every topic whose name starts with orders-
+  straum acl create --principal carol --producer --topic orders- --prefixed
+
+  straum acl create --principal carol --operation write --topic orders-archive --deny
+  straum acl list --principal carol
+  straum acl delete --principal carol --yes
+";
+
+/// The subcommands of `straum acl`.
+#[derive(Debug, clap::Subcommand)]
+pub enum AclAction {
+    /// List the ACL bindings that match all options.
+    List(Selection),
+
+    /// Create a binding for each combination of principal, resource, operation and host.
+    #[command(alias = "add")]
+    Create {
+        #[command(flatten)]
+        selection: Selection,
+        /// Instead of --operation: the operations that a consumer needs on --topic and --group.
+        #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
+        consumer: bool,
+        /// Instead of --operation: the operations that a producer needs on --topic and
+        /// --transactional-id.
+        #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
+        producer: bool,
+    },
+
+    /// Delete the ACL bindings that match all options.
+    #[command(alias = "remove")]
+    Delete {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+/// The options that describe bindings. Each may be repeated.
+#[derive(Debug, clap::Args)]
+pub struct Selection {
+    /// A principal such as User:bob, or only its name. * is every user.
+    #[arg(long, value_name = "NAME", value_parser = parse_principal)]
+    principal: Vec<String>,
+
+    /// Operations, separated by commas: read, write, create, delete, alter, describe,
+    /// describe-configs, alter-configs, cluster-action, idempotent-write or all.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_operation)]
+    operation: Vec<Operation>,
+
+    /// A topic. * is every topic.
+    #[arg(long, value_name = "NAME")]
+    topic: Vec<String>,
+
+    /// A group. * is every group.
+    #[arg(long, value_name = "NAME")]
+    group: Vec<String>,
+
+    /// A transactional id. * is every id.
+    #[arg(long, value_name = "ID")]
+    transactional_id: Vec<String>,
+
+    /// The cluster.
+    #[arg(long)]
+    cluster: bool,
+
+    /// The names of topics, groups and transactional ids are prefixes.
+    #[arg(long)]
+    prefixed: bool,
+
+    /// The client's IP address or subnet. New bindings apply to every host by default.
+    #[arg(long, value_name = "ADDRESS")]
+    host: Vec<String>,
+
+    /// The bindings deny their operations. A denial overrides any permission.
+    #[arg(long)]
+    deny: bool,
+}
+
+fn parse_principal(text: &str) -> std::result::Result<String, Expected> {
+    match text {
+        "" => Err(Expected("a name")),
+        _ if text.contains(':') => Ok(text.to_owned()),
+        _ => Ok(format!("User:{text}")),
+    }
+}
+
+/// Returns the name of a constant in Kafka's protocol, such as `DESCRIBE_CONFIGS`.
+fn kafka_name(constant: impl Serialize) -> String {
+    json!(constant).as_str().unwrap_or_default().to_owned()
+}
+
+fn parse_operation(text: &str) -> std::result::Result<Operation, Expected> {
+    let normalize = |name: &str| name.replace(['-', '_'], "").to_uppercase();
+    let mut operations = (0..=i8::MAX).filter_map(Operation::from_code);
+    let operation =
+        operations.find(|operation| normalize(&kafka_name(operation)) == normalize(text));
+    operation.ok_or(Expected("an operation, such as read, write or describe-configs"))
+}
+
+impl Selection {
+    fn resources(&self) -> Vec<ResourcePattern> {
+        let pattern = if self.prefixed { PatternType::Prefixed } else { PatternType::Literal };
+        let named = [
+            (ResourceType::Topic, &self.topic),
+            (ResourceType::Group, &self.group),
+            (ResourceType::TransactionalId, &self.transactional_id),
+        ];
+        let named = named.into_iter().flat_map(|(resource, names)| {
+            names.iter().map(move |name| ResourcePattern { resource, pattern, name: name.clone() })
+        });
+        let cluster = self.cluster.then(|| ResourcePattern {
+            resource: ResourceType::Cluster,
+            pattern: PatternType::Literal,
+            name: CLUSTER_RESOURCE_NAME.to_owned(),
+        });
+        named.chain(cluster).collect()
+    }
+
+    /// Returns the bindings that match every option that was passed. A resource name matches a
+    /// literal pattern, or with `--prefixed` a prefixed one, but no pattern that merely covers it.
+    async fn find(&self, client: &Client) -> Result<Vec<AclBinding>> {
+        fn admits<T: PartialEq>(options: &[T], value: &T) -> bool {
+            options.is_empty() || options.contains(value)
+        }
+        let (mut bindings, selected) = (client.list_acls().await?, self.resources());
+        bindings.retain(|AclBinding { resources, entry }| {
+            admits(&selected, resources)
+                && admits(&self.principal, &entry.principal)
+                && admits(&self.operation, &entry.operation)
+                && admits(&self.host, &entry.host)
+                && (!self.deny || entry.permission == Permission::Deny)
+                && (!self.prefixed
+                    || !selected.is_empty()
+                    || resources.pattern == PatternType::Prefixed)
+        });
+        Ok(bindings)
+    }
+
+    /// Returns the bindings to create. `operations` selects those of a type of resource.
+    fn expand(
+        &self,
+        operations: impl Fn(ResourceType) -> Vec<Operation>,
+    ) -> Result<Vec<AclBinding>> {
+        let usage = |text: &str| Err(AdminError::Usage(text.to_owned()));
+        let all_resources = self.resources();
+        if self.principal.is_empty() {
+            return usage("pass --principal");
+        } else if all_resources.is_empty() {
+            return usage("pass --topic, --group, --transactional-id or --cluster");
+        }
+        let permission = if self.deny { Permission::Deny } else { Permission::Allow };
+        let hosts = if self.host.is_empty() { &[WILDCARD.to_owned()][..] } else { &self.host };
+        let mut bindings = Vec::new();
+        for resources in all_resources {
+            let operations = operations(resources.resource);
+            if operations.is_empty() {
+                return usage(
+                    "pass --operation, or --consumer for topics and groups, or --producer for topics \
+                     and transactional ids",
+                );
+            }
+            for principal in &self.principal {
+                for (host, &operation) in
+                    hosts.iter().flat_map(|host| operations.iter().map(move |it| (host, it)))
+                {
+                    let (principal, host) = (principal.clone(), host.clone());
+                    let entry = AccessControlEntry { principal, host, operation, permission };
+                    bindings.push(AclBinding { resources: resources.clone(), entry });
+                }
+            }
+        }
+        Ok(bindings)
+    }
+}
+
+fn render(bindings: &[AclBinding]) -> (Vec<Value>, Table) {
+    let mut json = Vec::new();
+    let mut table =
+        Table::new(["PRINCIPAL", "PERMISSION", "OPERATION", "RESOURCE", "NAME", "PATTERN", "HOST"]);
+    for AclBinding { resources, entry } in bindings {
+        table.row(&[
+            &entry.principal,
+            &kafka_name(entry.permission),
+            &kafka_name(entry.operation),
+            &kafka_name(resources.resource),
+            &resources.name,
+            &kafka_name(resources.pattern),
+            &entry.host,
+        ]);
+        json.push(json!({
+            "principal": entry.principal,
+            "permission": entry.permission,
+            "operation": entry.operation,
+            "resource_type": resources.resource,
+            "resource_name": resources.name,
+            "pattern_type": resources.pattern,
+            "host": entry.host,
+        }));
+    }
+    (json, table)
+}
+
+impl Action for AclAction {
+    async fn run(self, client: &Client, output: &mut Output) -> Result {
+        match self {
+            Self::List(selection) => {
+                let (json, table) = render(&selection.find(client).await?);
+                output.print(&json, &table)
+            }
+            Self::Create { selection, consumer, producer } => {
+                // Reading and writing imply describing.
+                let bindings = selection.expand(|resource| {
+                    use ResourceType::{Group, Topic, TransactionalId};
+                    let read =
+                        (consumer && matches!(resource, Topic | Group)).then_some(Operation::Read);
+                    let write = (producer && matches!(resource, Topic | TransactionalId))
+                        .then_some(Operation::Write);
+                    selection.operation.iter().copied().chain(read).chain(write).collect()
+                })?;
+                client.create_acls(&bindings).await?;
+                let (json, table) = render(&bindings);
+                output.print(&json, &table)
+            }
+            Self::Delete { selection, confirmation } => {
+                delete(client, output, &selection, confirmation).await
+            }
+        }
+    }
+}
+
+async fn delete(
+    client: &Client,
+    output: &Output,
+    selection: &Selection,
+    confirmation: Confirmation,
+) -> Result {
+    if selection.principal.is_empty() && selection.resources().is_empty() {
+        return Err(AdminError::Usage("pass --principal or a resource, such as --topic".into()));
+    }
+    let bindings = selection.find(client).await?;
+    if bindings.is_empty() {
+        return Err(AdminError::NotFound("no ACL binding matches; see `straum acl list`".into()));
+    }
+    let ((json, table), number) = (render(&bindings), count(bindings.len(), "ACL binding"));
+    confirmation.ask(&table, &format!("Delete {number}?"))?;
+    client.delete_acls(&bindings).await?;
+    output.report(&json, [format!("Deleted {number}.")])
+}

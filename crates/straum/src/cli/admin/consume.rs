@@ -1,0 +1,321 @@
+//! `straum topic consume`: prints records, alone or as a member of a consumer group.
+//!
+//! A group's offsets are committed only for records that have been written to stdout, so a record
+//! may be printed twice but is never skipped.
+
+use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use clap::builder::NonEmptyStringValueParser;
+use kafka_protocol::error::ResponseError;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, timeout_at};
+
+use super::output::Output;
+use super::record_format::RecordFormat;
+use super::{AdminError, Result, values};
+use crate::cli::client_options::variable;
+use crate::client::consumer::{Consumer, Fetched};
+use crate::client::groups::Offsets;
+use crate::client::membership::Membership;
+use crate::client::offsets::{IsolationLevel, OffsetSpec};
+use crate::client::{Client, TopicPartition, require_all};
+use crate::protocol::records::MAX_DECOMPRESSED_BYTES;
+
+/// The size of the buffer for stdout, in bytes.
+const OUTPUT_BUFFER_BYTES: usize = 64 * 1024;
+
+/// How often a consumer outside a group looks for new partitions.
+const METADATA_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The arguments of `straum topic consume`.
+#[derive(Debug, clap::Args)]
+pub struct ConsumeArgs {
+    /// The topic.
+    topic: String,
+
+    /// Join this consumer group, start at its committed offsets, and commit what is printed.
+    #[arg(short, long, value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
+
+    /// Read only this partition.
+    #[arg(short, long, value_name = "N", conflicts_with = "group")]
+    partition: Option<i32>,
+
+    /// Where to start in each partition that has no committed offset: earliest, latest, an offset,
+    /// -N for N before the end, an age such as 15m, or a UTC time such as 2026-01-31T12:00:00Z.
+    #[arg(
+        short = 'o',
+        long,
+        alias = "offset",
+        value_name = "POSITION",
+        default_value = "earliest"
+    )]
+    #[arg(allow_negative_numbers = true, value_parser = values::position)]
+    from: OffsetSpec,
+
+    /// Exit at the end of the topic, as it was when the command started.
+    #[arg(short = 'e', long)]
+    until_end: bool,
+
+    /// Exit after this many records.
+    #[arg(short = 'n', long, alias = "max-messages", value_name = "N")]
+    count: Option<u64>,
+
+    /// Print each key, and this text, before its value. --json prints all fields.
+    #[arg(short = 'K', long, value_name = "TEXT")]
+    key_separator: Option<String>,
+
+    /// Decode Avro, Protobuf and JSON Schema records with the registry at this URL. Without it, they
+    /// are shown as their schema id and readable text. If the URL has a password, set it in the
+    /// environment instead.
+    #[arg(long, value_name = "URL", conflicts_with = "raw")]
+    schema_registry: Option<String>,
+
+    /// Print keys and values unchanged, even if they have a schema id or control characters.
+    #[arg(long)]
+    raw: bool,
+
+    /// Whether to skip the records of aborted transactions, and to wait for open ones.
+    #[arg(long, value_name = "LEVEL", default_value = "read_committed")]
+    isolation_level: IsolationLevel,
+}
+
+/// The state of a running command.
+struct Session<'a> {
+    args: &'a ConsumeArgs,
+    client: &'a Client,
+    output: &'a mut Output,
+    format: RecordFormat,
+    out: BufWriter<StdoutLock<'static>>,
+    membership: Option<Membership>,
+    consumer: Consumer,
+    /// Where each partition starts if it has no committed offset.
+    starts: Offsets,
+    /// Where each partition ends, with `--until-end`.
+    ends: Option<Offsets>,
+    /// The offset after the last record that was printed, for each partition that is being read.
+    positions: Offsets,
+    /// The group's committed offsets, as far as they are known.
+    committed: Offsets,
+    /// The number of records still to print.
+    remaining: u64,
+}
+
+impl ConsumeArgs {
+    pub(super) async fn run(self, client: &Client, output: &mut Output) -> Result {
+        let format = self.record_format()?;
+        let topic = client.describe_topic(&self.topic).await?;
+        let partitions = topic.select_partitions(self.partition)?;
+        let end = match self.isolation_level {
+            IsolationLevel::ReadCommitted => OffsetSpec::Stable,
+            IsolationLevel::ReadUncommitted => OffsetSpec::Latest,
+        };
+        let resolve = async |spec| require_all(client.resolve_offsets(&partitions, spec).await);
+        let mut session = Session {
+            args: &self,
+            client,
+            output,
+            format,
+            out: BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock()),
+            membership: self.group.as_ref().map(|group| Membership::new(client, group, &topic)),
+            consumer: Consumer::new(client, Offsets::new(), self.isolation_level),
+            starts: resolve(if self.from == OffsetSpec::Latest { end } else { self.from }).await?,
+            ends: if self.until_end { Some(resolve(end).await?) } else { None },
+            positions: Offsets::new(),
+            committed: Offsets::new(),
+            remaining: self.count.unwrap_or(u64::MAX),
+        };
+        if self.group.is_none() {
+            return session.consume().await;
+        }
+        let result = tokio::select! {
+            result = session.consume() => result,
+            result = wait_for_signal() => result,
+        };
+        // Another signal abandons a broker that does not respond.
+        tokio::select! {
+            left = session.leave_group() => result.and(left),
+            _ = wait_for_signal() => Err(AdminError::Failed("interrupted before the last commit".into())),
+        }
+    }
+
+    fn record_format(&self) -> Result<RecordFormat> {
+        let url = self.schema_registry.clone().or_else(|| variable("SCHEMA_REGISTRY"));
+        let registry = url.map(|url| url.parse()).transpose();
+        Ok(RecordFormat {
+            key_separator: self.key_separator.clone(),
+            is_raw: self.raw,
+            is_terminal: io::stdout().is_terminal(),
+            registry: registry
+                .map_err(|error| AdminError::Usage(format!("--schema-registry: {error}")))?,
+        })
+    }
+}
+
+async fn wait_for_signal() -> Result {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = interrupt.recv() => Ok(()),
+        _ = terminate.recv() => Ok(()),
+    }
+}
+
+impl Session<'_> {
+    /// Prints records until the work is done. Outages are waited out, except that `--until-end`
+    /// gives up after the timeout without progress.
+    async fn consume(&mut self) -> Result {
+        let (mut refresh_at, mut progressed_at) = (Instant::now(), Instant::now());
+        while self.remaining > 0 {
+            let step = if Instant::now() >= refresh_at {
+                self.refresh_assignment().await.map(|next| refresh_at = next)
+            } else if self.has_reached_end() {
+                break;
+            } else {
+                match timeout_at(refresh_at, self.consumer.poll()).await {
+                    Ok(Ok(fetched)) if fetched.is_empty() => Ok(()),
+                    Ok(Ok(fetched)) => {
+                        self.print(&fetched).map(|()| progressed_at = Instant::now())
+                    }
+                    Ok(Err(error)) => Err(error.into()),
+                    Err(_) => Ok(()),
+                }
+            };
+            let may_wait = !self.args.until_end || progressed_at.elapsed() < self.client.timeout();
+            match step {
+                Err(error) if error.has_code(ResponseError::OffsetOutOfRange) => {
+                    self.skip_deleted().await?;
+                }
+                Err(AdminError::Client(error)) if self.client.is_transient(&error) && may_wait => {
+                    self.output.warn(&format!("{error}. Retrying"));
+                }
+                step => step?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether this consumer, or its group, has read everything before the end offsets.
+    fn has_reached_end(&self) -> bool {
+        let position = |partition| {
+            [&self.positions, &self.committed, &self.starts]
+                .into_iter()
+                .find_map(|it| it.get(partition))
+        };
+        let mut ends = self.ends.iter().flatten();
+        self.ends.is_some() && ends.all(|(partition, end)| position(partition) >= Some(end))
+    }
+
+    /// Finds out which partitions to read, and returns when to do so again.
+    async fn refresh_assignment(&mut self) -> Result<Instant> {
+        self.commit().await?;
+        let Some(membership) = &mut self.membership else {
+            let topic = self.client.describe_topic(&self.args.topic).await?;
+            self.assign(&topic.select_partitions(self.args.partition)?).await?;
+            return Ok(Instant::now() + METADATA_INTERVAL);
+        };
+        membership.heartbeat().await?;
+        let (assignment, next_at) = (membership.assignment(), membership.next_heartbeat_at());
+        if assignment.is_empty() {
+            self.client.describe_topic(&self.args.topic).await?; // It may have been deleted.
+        }
+        if self.ends.is_some() || !assignment.iter().eq(self.positions.keys()) {
+            self.committed = self.client.committed_offsets(membership.group()).await?;
+        }
+        self.assign(&assignment).await?;
+        Ok(next_at)
+    }
+
+    /// Reads exactly these partitions from now on.
+    async fn assign(&mut self, partitions: &[TopicPartition]) -> Result {
+        if partitions.iter().eq(self.positions.keys()) {
+            return Ok(());
+        }
+        let added = partitions.iter().filter(|partition| !self.starts.contains_key(partition));
+        let added: Vec<_> = added.cloned().collect();
+        self.starts
+            .extend(require_all(self.client.resolve_offsets(&added, OffsetSpec::Earliest).await)?);
+        let position = |partition: &TopicPartition| {
+            let sources = [&self.positions, &self.committed, &self.starts];
+            Some((partition.clone(), *sources.into_iter().find_map(|it| it.get(partition))?))
+        };
+        self.positions = partitions.iter().filter_map(position).collect();
+        self.restart_consumer();
+        Ok(())
+    }
+
+    fn restart_consumer(&mut self) {
+        self.consumer =
+            Consumer::new(self.client, self.positions.clone(), self.args.isolation_level);
+    }
+
+    /// Moves positions that are outside their logs, usually because of retention, to the nearest end.
+    async fn skip_deleted(&mut self) -> Result {
+        let partitions: Vec<_> = self.positions.keys().cloned().collect();
+        let logs = require_all(self.client.log_ranges(&partitions).await)?;
+        for ((partition, position), log) in self.positions.iter_mut().zip(logs.into_values()) {
+            let valid = (*position).clamp(log.start, log.end);
+            if valid != *position {
+                self.output
+                    .warn(&format!("{partition} has no offset {position}; continuing at {valid}"));
+                *position = valid;
+            }
+        }
+        self.restart_consumer();
+        Ok(())
+    }
+
+    fn print(&mut self, fetched: &[Fetched]) -> Result {
+        for data in fetched {
+            let end = match &self.ends {
+                Some(ends) => ends.get(&data.partition).copied().unwrap_or(0),
+                None => i64::MAX,
+            };
+            let mut written = Ok(());
+            let next_offset = data.visit_records(MAX_DECOMPRESSED_BYTES, |record| {
+                if self.remaining == 0 || record.offset >= end {
+                    return ControlFlow::Break(());
+                }
+                self.remaining -= 1;
+                written = self.format.write(&mut self.out, self.output, &data.partition, record);
+                if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            written.and_then(|()| self.out.flush())?;
+            // The consumer is ahead of what was printed once a partition has reached its end.
+            let position = self.positions.entry(data.partition.clone()).or_default();
+            if *position == data.fetch_offset {
+                *position = next_offset?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits the positions that have changed. Returns `false` if the member's epoch is outdated.
+    async fn commit(&mut self) -> Result<bool> {
+        let mut changed = self.positions.clone();
+        changed.retain(|partition, offset| self.committed.get(partition) != Some(offset));
+        let Some(membership) = self.membership.as_ref().filter(|_| !changed.is_empty()) else {
+            return Ok(true);
+        };
+        let is_committed = membership.commit(&changed).await?;
+        if is_committed {
+            self.committed.extend(changed);
+        }
+        Ok(is_committed)
+    }
+
+    async fn leave_group(&mut self) -> Result {
+        let committed = self.commit().await;
+        if let Some(membership) = self.membership.take() {
+            membership.leave().await?;
+        }
+        if committed? {
+            return Ok(());
+        }
+        let reason =
+            "the group has removed this member, so the last records will be delivered again";
+        Err(AdminError::Failed(reason.into()))
+    }
+}
