@@ -249,8 +249,10 @@ fn broker_identity_configs(
 ) -> Vec<DescribeConfigsResourceResult> {
     let (node, protocol) = (&context.client.broker, context.client.protocol);
     let id = broker.node_id().to_string();
+    let authorizer = if broker.image().acls().are_enforced() { "built-in" } else { "" };
     let configs = [
         ("advertised.listeners", format!("{protocol}://{}:{}", &*node.host, node.port)),
+        ("authorizer.class.name", authorizer.to_owned()),
         ("broker.id", id.clone()),
         ("log.dirs", broker.data_dir().display().to_string()),
         ("node.id", id),

@@ -4,6 +4,7 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest};
 
+use super::configs::ConfigResource;
 use super::error::{Result, Subject, check};
 use super::{Client, wire_string};
 use crate::metadata::acl_binding::{
@@ -17,8 +18,17 @@ fn subject() -> Subject {
 
 #[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
 impl Client {
-    /// Returns all bindings, sorted by resource. Fails with `SECURITY_DISABLED` if the cluster does
-    /// not enforce ACLs.
+    /// Returns whether the cluster enforces ACLs. This needs the `DescribeConfigs` permission on the
+    /// cluster.
+    pub async fn enforces_acls(&self) -> Result<bool> {
+        let Some(broker) = self.describe_cluster().await?.brokers.pop() else { return Ok(true) };
+        let configs = self.describe_configs(ConfigResource::Broker(&broker)).await?;
+        let authorizer = configs.into_iter().find(|config| config.name == "authorizer.class.name");
+        Ok(authorizer.is_none_or(|config| config.value.as_deref() != Some("")))
+    }
+
+    /// Returns all bindings, sorted by resource. Kafka fails with `SECURITY_DISABLED` if it has no
+    /// authorizer.
     pub async fn list_acls(&self) -> Result<Vec<AclBinding>> {
         let request = DescribeAclsRequest::default()
             .with_resource_type_filter(ANY)

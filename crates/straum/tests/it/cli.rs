@@ -133,6 +133,7 @@ fn every_example_in_the_help_runs() {
         let mut shell = isolated_command("sh");
         shell.args(["-c", &format!("exec \"$0\" {}", line.trim_end_matches('&')), BINARY]);
         shell.current_dir(&dir).env("STRAUM_SERVER_LISTEN", format!("localhost:{}", ports[0].1));
+        shell.env("STRAUM_BOOTSTRAP_SERVER", format!("localhost:{}", ports[0].1));
         if example.starts_with("serve") {
             brokers.push(start_and_capture_log(shell).unwrap());
         } else {

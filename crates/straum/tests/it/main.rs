@@ -8,6 +8,7 @@
 )]
 
 mod admin;
+mod admin_commands;
 mod api_versions;
 mod authentication;
 mod authorization;

@@ -33,11 +33,11 @@ pub(crate) struct BrokerProcess {
     pub(crate) port: u16,
 }
 
-/// Returns a command that does not inherit the developer's broker settings, such as a real bucket.
+/// Returns a command that does not inherit the developer's settings, such as a real bucket or cluster.
 pub(crate) fn isolated_command(program: &str) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"STRAUM_SERVER_") {
+        if name.as_encoded_bytes().starts_with(b"STRAUM_") {
             command.env_remove(name);
         }
     }

@@ -224,6 +224,7 @@ impl Action for AclAction {
         match self {
             Self::List(selection) => {
                 let (json, table) = render(&selection.find(client).await?);
+                warn_unless_enforced(client, output).await;
                 output.print(&json, &table)
             }
             Self::Create { selection, consumer, producer } => {
@@ -237,6 +238,7 @@ impl Action for AclAction {
                     selection.operation.iter().copied().chain(read).chain(write).collect()
                 })?;
                 client.create_acls(&bindings).await?;
+                warn_unless_enforced(client, output).await;
                 let (json, table) = render(&bindings);
                 output.print(&json, &table)
             }
@@ -244,6 +246,12 @@ impl Action for AclAction {
                 delete(client, output, &selection, confirmation).await
             }
         }
+    }
+}
+
+async fn warn_unless_enforced(client: &Client, output: &mut Output) {
+    if client.enforces_acls().await == Ok(false) {
+        output.warn(&"ACLs have no effect until a broker is started with --acls");
     }
 }
 

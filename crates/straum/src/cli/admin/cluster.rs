@@ -98,6 +98,13 @@ async fn show_configs(
     })?;
     let mut configs = client.describe_configs(ConfigResource::Broker(broker)).await?;
     configs.retain(|config| shows_all || config.source != ConfigSource::Default);
+    // Straum reports cluster-wide configs as each broker's own, because Kafka's tools show no others.
+    let cluster_wide = client.describe_configs(ConfigResource::Cluster).await?;
+    for config in configs.iter_mut().filter(|config| config.source == ConfigSource::Broker) {
+        if cluster_wide.iter().any(|it| it.name == config.name && it.value == config.value) {
+            config.source = ConfigSource::Cluster;
+        }
+    }
     output.print(&configs, &Table::of_configs(&configs))
 }
 

@@ -64,7 +64,7 @@ pub struct ConsumeArgs {
     count: Option<u64>,
 
     /// Print each key, and this text, before its value. --json prints all fields.
-    #[arg(short = 'K', long, value_name = "TEXT")]
+    #[arg(short = 'K', long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
 
     /// Decode Avro, Protobuf and JSON Schema records with the registry at this URL. Without it, they
