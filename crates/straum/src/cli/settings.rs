@@ -99,7 +99,7 @@ pub struct Settings {
     ///
     /// A new cluster gets this name. A broker starts on an existing cluster only if both have the
     /// same name, or neither has one. To name or rename an existing cluster, set the broker config
-    /// `cluster.name` with `kafka-configs`.
+    /// `cluster.name` with `straum cluster config set`.
     #[arg(long, value_name = "NAME", value_parser = cluster_name::parse, help_heading = "Storage")]
     pub(super) cluster_name: Option<String>,
 
@@ -246,7 +246,7 @@ pub struct Settings {
 
     /// File of initial users for SASL authentication, with one `name:password` per line.
     ///
-    /// A cluster imports the file only once. After that, manage users with `kafka-configs`.
+    /// A cluster imports the file only once. After that, manage users with `straum user`.
     #[arg(long, value_name = "FILE", help_heading = "Security")]
     pub(super) users: Option<PathBuf>,
 
@@ -288,7 +288,7 @@ pub struct Settings {
 
     /// Enforce ACLs cluster-wide. Requires --super-user, and cannot be undone.
     ///
-    /// Operations that no ACL allows are denied, so create the ACLs first with `kafka-acls`. To
+    /// Operations that no ACL allows are denied, so create the ACLs first with `straum acl`. To
     /// restore open access later, allow all operations for `User:*`.
     #[arg(long, help_heading = "Security")]
     pub(super) acls: bool,

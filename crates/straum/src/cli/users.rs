@@ -40,7 +40,7 @@ pub(super) async fn import(path: &Path, server: &ServerState) -> Result<(), User
     {
         tracing::info!(
             path = %path.display(),
-            "ignoring --users because users were already imported; use kafka-configs to change them"
+            "ignoring --users because users were already imported; use `straum user` to change them"
         );
         return Ok(());
     }

@@ -75,12 +75,10 @@ fn normalize(value: &str) -> BTreeSet<String> {
 
 /// Returns the shell command that sets a broker config for the whole cluster.
 pub fn alter_command(name: &str, value: &str) -> String {
-    let is_list = value.contains(',') || value.is_empty();
-    let config = if is_list { format!("'{name}=[{value}]'") } else { format!("{name}={value}") };
-    format!(
-        "kafka-configs --bootstrap-server HOST:PORT --alter --entity-type brokers \
-         --entity-default --add-config {config}"
-    )
+    let needs_quotes =
+        value.contains(|it: char| !it.is_ascii_alphanumeric() && !".,:_-".contains(it));
+    let quote = if needs_quotes { "'" } else { "" };
+    format!("straum cluster config set {quote}{name}={value}{quote}")
 }
 
 /// An option of a broker that has no effect, because the cluster has a different value.
@@ -237,7 +235,9 @@ impl BrokerConfigs {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// No config has this name.
-    #[error("unknown configuration {0}; `kafka-configs --describe --all` lists the valid names")]
+    #[error(
+        "unknown configuration {0}; `straum topic describe --all` and `straum cluster config --all` list the valid names"
+    )]
     Unknown(String),
     /// The config cannot be changed.
     #[error("configuration {0} is read-only")]

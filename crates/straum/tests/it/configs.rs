@@ -133,7 +133,7 @@ async fn topic_configs_mirrored_from_kafka_are_accepted_and_described() {
 async fn invalid_config_values_are_rejected_with_allowed_range() {
     let mut client = Client::new(&in_memory_server());
     let invalid = [
-        ("speed", "9", "kafka-configs"),
+        ("speed", "9", "--all"),
         ("retention.ms", "soon", "at least -1"),
         ("retention.ms", "-2", "at least -1"),
         ("segment.bytes", "1048575", "1048576"),
