@@ -13,6 +13,7 @@ pub mod delayed_fetches;
 pub mod handle;
 pub mod health;
 pub mod jobs;
+mod lag;
 mod local_loop;
 pub mod offset_expiry;
 
@@ -410,6 +411,12 @@ impl Broker {
             Some(membership) => membership.live_nodes(self.now, client.listener),
             None => vec![self.standalone_node(client)],
         }
+    }
+
+    /// Returns the number of live brokers, including this one.
+    pub fn live_broker_count(&self) -> usize {
+        let peers = self.membership().map(|membership| membership.peer_node_ids(self.now));
+        1 + peers.into_iter().flatten().filter(|id| *id != self.node_id()).count()
     }
 
     /// Returns whether this broker is advertised as a partition's leader. Any broker can serve any

@@ -10,7 +10,7 @@ mod groups;
 pub mod http;
 pub mod listeners;
 mod messages;
-mod monitoring;
+pub mod monitoring;
 mod offsets;
 mod partition_metrics;
 mod produce;

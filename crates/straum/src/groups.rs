@@ -7,6 +7,7 @@ pub mod classic;
 pub mod consumer;
 pub(crate) mod consumer_protocol;
 pub mod coordinator;
+pub mod lag;
 mod member;
 pub mod memory;
 mod multipart_values;

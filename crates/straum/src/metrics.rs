@@ -1,16 +1,20 @@
 //! The broker's counters, gauges and histograms. Reading them never waits for the event loop.
 
+pub mod process;
+
 use std::fmt::Write;
+use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ApiKey;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 use straum_engine::StateSize;
@@ -35,6 +39,77 @@ pub fn api_name(key: i16) -> String {
     ApiKey::try_from(key).map_or_else(|()| key.to_string(), |key| format!("{key:?}"))
 }
 
+/// Returns Kafka's name of an error, such as `UNKNOWN_TOPIC_OR_PARTITION`.
+pub fn error_name(error: ResponseError) -> String {
+    let mut name = String::new();
+    for character in format!("{error:?}").chars() {
+        if character.is_ascii_uppercase() && !name.is_empty() {
+            name.push('_');
+        }
+        name.push(character.to_ascii_uppercase());
+    }
+    name
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct ErrorNameLabel(i16);
+
+impl EncodeLabelValue for ErrorNameLabel {
+    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> std::fmt::Result {
+        encoder.write_str(&ResponseError::try_from_code(self.0).map(error_name).unwrap_or_default())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RequestErrorLabels {
+    request: ApiNameLabel,
+    error: ErrorNameLabel,
+}
+
+/// The errors of `Produce` and `Fetch` that have a series from the start. There are too many pairs
+/// of an API and an error to export them all.
+const COMMON_ERRORS: [ResponseError; 5] = [
+    ResponseError::KafkaStorageError,
+    ResponseError::NotLeaderOrFollower,
+    ResponseError::TopicAuthorizationFailed,
+    ResponseError::UnknownTopicId,
+    ResponseError::UnknownTopicOrPartition,
+];
+
+/// The bytes and records that have passed in one direction.
+#[derive(Debug, Default)]
+pub struct Throughput {
+    bytes: AtomicU64,
+    records: AtomicU64,
+}
+
+impl Throughput {
+    /// Counts record batches of this total size.
+    pub fn add(&self, bytes: usize, records: u64) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.records.fetch_add(records, Ordering::Relaxed);
+    }
+
+    /// Returns the size of the record batches so far, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of records so far.
+    pub fn records(&self) -> u64 {
+        self.records.load(Ordering::Relaxed)
+    }
+}
+
+/// What clients have written to a topic and read from it through this process.
+#[derive(Debug, Default)]
+pub struct TopicTraffic {
+    /// The appended record batches, without retries of batches that were appended before.
+    pub produced: Throughput,
+    /// The record batches in `Fetch` responses.
+    pub fetched: Throughput,
+}
+
 /// A type of object storage request, as providers bill them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum StoreRequestKind {
@@ -49,6 +124,8 @@ pub enum StoreRequestKind {
 }
 
 impl StoreRequestKind {
+    const ALL: [Self; 4] = [Self::Put, Self::Get, Self::List, Self::Delete];
+
     /// Returns the price of one request in US dollars, for S3 Standard in `us-east-1`.
     fn price_dollars(self) -> f64 {
         match self {
@@ -99,6 +176,8 @@ pub struct Metrics(Arc<Instruments>);
 #[derive(Debug)]
 struct Instruments {
     requests: Family<RequestLabels, Histogram>,
+    errors: Family<[(&'static str, ErrorNameLabel); 1], Counter>,
+    request_errors: Family<RequestErrorLabels, Counter>,
     received_bytes: Counter,
     sent_bytes: Counter,
     connections: Gauge,
@@ -123,6 +202,7 @@ struct Instruments {
     compaction_read_bytes: Counter,
     compaction_written_bytes: Counter,
     store_requests: Family<StoreRequestLabels, Counter>,
+    store_seconds: Family<StoreRequestLabels, Histogram>,
     store_failures: Family<StoreRequestLabels, Counter>,
     store_throttled: Family<StoreRequestLabels, Counter>,
     store_hedges: Family<StoreRequestLabels, Counter>,
@@ -158,16 +238,72 @@ fn register<M: Metric + Clone>(
     metric
 }
 
+fn latency_histograms<Labels: Clone + Eq + Hash>() -> Family<Labels, Histogram> {
+    Family::new_with_constructor(latency_histogram)
+}
+
+/// Returns a registry with the metrics that never change.
+fn registry_with_constants() -> Registry {
+    let mut registry = Registry::default();
+    let now = ConstGauge::new(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64());
+    let help = "Start time of the process, in seconds since the Unix epoch";
+    registry.register("process_start_time_seconds", help, now);
+    let build = Family::<_, Gauge>::default();
+    build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
+    registry.register("straum_build_info", "Always 1, with the broker's `version`", build);
+    registry
+}
+
+impl Instruments {
+    /// Exports the series whose labels are known in advance. Prometheus cannot see the first
+    /// increase of a counter that was absent before.
+    fn create_series(&self) {
+        let errors = (-1..).filter_map(ResponseError::try_from_code);
+        for error in errors.take_while(|error| !matches!(error, ResponseError::Unknown(_))) {
+            _ = self.errors.get_or_create(&[("error", ErrorNameLabel(error.code()))]);
+        }
+        for request in [ApiKey::Produce, ApiKey::Fetch].map(|key| ApiNameLabel(key as i16)) {
+            _ = self.requests.get_or_create(&RequestLabels { request });
+            for error in COMMON_ERRORS.map(|error| ErrorNameLabel(error.code())) {
+                _ = self.request_errors.get_or_create(&RequestErrorLabels { request, error });
+            }
+        }
+        for reason in ["max.connections", "max.connections.per.ip", "displaced"] {
+            _ = self.rejected_connections.get_or_create(&[("reason", reason)]);
+        }
+        for quota in ["producer_byte_rate", "consumer_byte_rate", "controller_mutation_rate"] {
+            let labels = ThrottleLabels { quota, user: String::new(), client_id: String::new() };
+            _ = self.throttled_requests.get_or_create(&labels);
+            _ = self.throttle_seconds.get_or_create(&labels);
+        }
+        for outcome in [AuthenticationOutcome::Succeeded, AuthenticationOutcome::Failed] {
+            _ = self.authentications.get_or_create(&AuthenticationLabels { outcome });
+        }
+        for labels in StoreRequestKind::ALL.map(|kind| StoreRequestLabels { kind }) {
+            _ = self.store_requests.get_or_create(&labels);
+            _ = self.store_seconds.get_or_create(&labels);
+            _ = self.store_failures.get_or_create(&labels);
+            _ = self.store_throttled.get_or_create(&labels);
+            _ = self.store_hedges.get_or_create(&labels);
+            _ = self.store_bytes.get_or_create(&labels);
+        }
+        for kind in ["Append", "ReadJournal", "Maintenance", "WriteObject", "ReadObject"] {
+            _ = self.postgres_seconds.get_or_create(&[("kind", kind)]);
+            _ = self.postgres_failures.get_or_create(&[("kind", kind)]);
+        }
+    }
+}
+
 impl Default for Metrics {
     fn default() -> Self {
-        let mut registry = Registry::with_prefix("straum");
-        let metrics = &mut registry;
-        let by_request = Family::new_with_constructor(latency_histogram as fn() -> Histogram);
-        let by_statement = Family::new_with_constructor(latency_histogram as fn() -> Histogram);
+        let mut registry = registry_with_constants();
+        let metrics = registry.sub_registry_with_prefix("straum");
         let per_fsync = Histogram::new(exponential_buckets(1.0, 2.0, 13));
         #[rustfmt::skip] // One metric per line.
         let instruments = Instruments {
-            requests: register(metrics, ("request", Some(Unit::Seconds)), "Time from receiving a request to completing its response, by `request` type", by_request),
+            requests: register(metrics, ("request", Some(Unit::Seconds)), "Time from receiving a request to completing its response, by `request` type", latency_histograms()),
+            errors: register(metrics, ("errors", None), "Responses that contain an `error`, for the request or for any of its topics, partitions or groups", Family::default()),
+            request_errors: register(metrics, ("request_errors", None), "Responses that contain an `error`, by `request` type", Family::default()),
             received_bytes: register(metrics, ("received", Some(Unit::Bytes)), "Bytes received from clients", Counter::default()),
             sent_bytes: register(metrics, ("sent", Some(Unit::Bytes)), "Bytes sent to clients", Counter::default()),
             connections: register(metrics, ("connections", None), "Open client connections", Gauge::default()),
@@ -176,7 +312,7 @@ impl Default for Metrics {
             throttle_seconds: register(metrics, ("throttle", Some(Unit::Seconds)), "Throttle time imposed on clients, by `quota`, `user` and `client_id`", Family::default()),
             throttled_clients: AtomicUsize::new(0),
             certificate_expiry: register(metrics, ("tls_certificate_expires", Some(Unit::Seconds)), "Expiry time of the TLS certificate, in seconds since the Unix epoch", Family::default()),
-            authentications: register(metrics, ("authentications", None), "SASL authentication attempts, by `outcome`", Family::default()),
+            authentications: register(metrics, ("authentications", None), "Authentication attempts with SASL or a TLS client certificate, by `outcome`", Family::default()),
             fsync_seconds: register(metrics, ("fsync", Some(Unit::Seconds)), "Time to write and fsync one commit group on a standalone broker", latency_histogram()),
             responses_per_fsync: register(metrics, ("responses_per_fsync", None), "Responses released by one fsync", per_fsync),
             queued_requests: register(metrics, ("queued_requests", None), "Requests that queued up during the last fsync", Gauge::default()),
@@ -191,12 +327,13 @@ impl Default for Metrics {
             compaction_read_bytes: register(metrics, ("compaction_read", Some(Unit::Bytes)), "Bytes read by log compaction", Counter::default()),
             compaction_written_bytes: register(metrics, ("compaction_written", Some(Unit::Bytes)), "Bytes written by log compaction", Counter::default()),
             store_requests: register(metrics, ("store_requests", None), "Object storage requests, including retries and hedges, by `kind`", Family::default()),
+            store_seconds: register(metrics, ("store_request", Some(Unit::Seconds)), "Duration of object storage requests, including failed ones, by `kind`", latency_histograms()),
             store_failures: register(metrics, ("store_failures", None), "Object storage requests that failed or timed out, even if a retry succeeded, by `kind`", Family::default()),
             store_throttled: register(metrics, ("store_throttled", None), "Object storage requests that failed with HTTP status 429 or 503, by `kind`", Family::default()),
             store_hedges: register(metrics, ("store_hedges", None), "Object storage requests that duplicated a slow request, by `kind`", Family::default()),
             store_bytes: register(metrics, ("store", Some(Unit::Bytes)), "Bytes transferred to and from object storage, by `kind`", Family::default()),
             store_dollars: register(metrics, ("store_dollars", None), "Estimated cost of object storage requests in US dollars, at the prices of S3 Standard in us-east-1", Counter::default()),
-            postgres_seconds: register(metrics, ("postgres_statement", Some(Unit::Seconds)), "Duration of PostgreSQL statements, including the wait for the standby, by `kind`", by_statement),
+            postgres_seconds: register(metrics, ("postgres_statement", Some(Unit::Seconds)), "Duration of PostgreSQL statements, including the wait for the standby, by `kind`", latency_histograms()),
             postgres_failures: register(metrics, ("postgres_failures", None), "PostgreSQL statements that failed or timed out, even if a retry succeeded, by `kind`", Family::default()),
             postgres_fsync: register(metrics, ("postgres_fsync", None), "1 if PostgreSQL's `fsync` is on, and otherwise 0", Family::default()),
             postgres_is_synchronous: register(metrics, ("postgres_synchronous_replication", None), "1 if PostgreSQL's `synchronous_standby_names` is set, and otherwise 0", Family::default()),
@@ -204,6 +341,7 @@ impl Default for Metrics {
             postgres_timeline: register(metrics, ("postgres_timeline", None), "Timeline of the PostgreSQL primary, which changes with every failover", Family::default()),
             registry,
         };
+        instruments.create_series();
         Self(Arc::new(instruments))
     }
 }
@@ -223,6 +361,13 @@ impl Metrics {
     pub fn record_response(&self, api_key: i16, elapsed: Duration) {
         let labels = RequestLabels { request: ApiNameLabel(api_key) };
         self.0.requests.get_or_create(&labels).observe(elapsed.as_secs_f64());
+    }
+
+    /// Counts a response that contains an error.
+    pub fn record_error(&self, api_key: i16, error: ResponseError) {
+        let (request, error) = (ApiNameLabel(api_key), ErrorNameLabel(error.code()));
+        self.0.errors.get_or_create(&[("error", error)]).inc();
+        self.0.request_errors.get_or_create(&RequestErrorLabels { request, error }).inc();
     }
 
     /// Counts bytes received from a client.
@@ -338,6 +483,12 @@ impl Metrics {
         self.0.store_requests.get_or_create(&StoreRequestLabels { kind }).inc();
         self.record_store_bytes(kind, bytes);
         self.0.store_dollars.inc_by(kind.price_dollars());
+    }
+
+    /// Records how long an object storage request took to succeed or fail.
+    pub fn record_store_latency(&self, kind: StoreRequestKind, elapsed: Duration) {
+        let labels = StoreRequestLabels { kind };
+        self.0.store_seconds.get_or_create(&labels).observe(elapsed.as_secs_f64());
     }
 
     /// Counts more bytes of an object storage request that is already counted.

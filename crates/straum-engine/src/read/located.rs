@@ -57,6 +57,11 @@ impl StoredPayload {
         self.first_offset + u64::from(self.count)
     }
 
+    /// Returns the number of offsets that the payload occupies, at least 1.
+    pub fn count(&self) -> u32 {
+        self.count
+    }
+
     /// Returns the payload's size.
     pub fn size_bytes(&self) -> usize {
         self.size_bytes as usize

@@ -10,10 +10,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
-use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
+use kafka_protocol::protocol::{Decodable, Request, StrBytes};
 use straum_engine::StoredPayload;
 use tokio::time::timeout;
 
+use crate::api::error_codes::{ResponseBody, ResponseErrors};
 use crate::api::in_flight::MAX_SMALL_ELEMENTS;
 use crate::api::offset_slices::{OffsetsRequest, write_in_slices};
 use crate::api::server::ServerState;
@@ -168,6 +169,8 @@ pub struct Response {
     pub frame: Vec<FramePart>,
     /// The size of the frame, in bytes.
     pub size_bytes: usize,
+    /// The errors that the response contains.
+    pub errors: ResponseErrors,
 }
 
 impl Response {
@@ -210,7 +213,7 @@ pub fn ready_handler(result: Result<PendingResponse, CloseConnection>) -> Handle
 }
 
 /// A request that only a group coordinator can serve.
-pub trait CoordinatorRequest: Request<Response: Send + Sync> + Send + Sync + 'static {
+pub trait CoordinatorRequest: Request<Response: ResponseBody> + Send + Sync + 'static {
     /// Whether the request reads committed offsets or lists groups, and so needs a read barrier.
     const IS_LINEARIZABLE: bool = false;
 
@@ -348,7 +351,7 @@ impl ApiCall {
     pub fn run_on_connection_task<Q, A, F>(&self, handler: fn(Self, Q) -> F) -> HandlerFuture<'_>
     where
         Q: Decodable + Send + 'static,
-        A: Encodable + HeaderVersion + Send + Sync,
+        A: ResponseBody,
         F: Future<Output = Result<A, CloseConnection>> + Send + 'static,
     {
         self.run_after_earlier_responses(move |call, request| async move {
@@ -359,7 +362,7 @@ impl ApiCall {
 
     /// Like [`run_metadata_read`](Self::run_metadata_read), for a handler that may visit all
     /// topics, ACLs or users.
-    pub fn run_metadata_scan<Q: Request<Response: Send> + Send + Sync + 'static>(
+    pub fn run_metadata_scan<Q: Request<Response: ResponseBody> + Send + Sync + 'static>(
         &self,
         handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
@@ -369,7 +372,7 @@ impl ApiCall {
 
     /// Runs a handler that only reads metadata, as a linearizable read. Its response is kept only
     /// if the request has the memory for it.
-    pub fn run_metadata_read<Q: Request<Response: Send> + Send + Sync + 'static>(
+    pub fn run_metadata_read<Q: Request<Response: ResponseBody> + Send + Sync + 'static>(
         &self,
         handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
@@ -565,10 +568,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the response is too large or cannot be encoded.
-    pub async fn encode_response<A: Encodable + HeaderVersion + Send + Sync>(
-        &self,
-        body: A,
-    ) -> ResponseResult {
+    pub async fn encode_response<A: ResponseBody>(&self, body: A) -> ResponseResult {
         self.response_framer().reserve_and_encode(&self.scope, &body).await
     }
 }
@@ -595,17 +595,17 @@ impl ResponseFramer {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the body has a value that this version cannot encode.
-    pub fn encode<A: Encodable + HeaderVersion>(self, body: &A) -> ResponseResult {
+    pub fn encode<A: ResponseBody>(self, body: &A) -> ResponseResult {
         let body_bytes = body.compute_size(self.version).unwrap_or(0);
         let mut out = self.write_header(A::header_version(self.version) > 0, body_bytes);
         body.encode(&mut out, self.version)
             .map_err(|error| CloseConnection(format!("cannot encode response: {error}")))?;
-        Self::finish(out, Vec::new())
+        Self::finish(out, Vec::new(), body.errors())
     }
 
     /// Encodes a response. Half of the request's memory is meant for that; a larger response waits
     /// for the rest.
-    async fn reserve_and_encode<A: Encodable + HeaderVersion>(
+    async fn reserve_and_encode<A: ResponseBody>(
         self,
         scope: &RequestScope,
         body: &A,
@@ -630,12 +630,16 @@ impl ResponseFramer {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the frame exceeds 2 GiB.
-    pub fn finish(mut head: BytesMut, rest: Vec<FramePart>) -> ResponseResult {
+    pub fn finish(
+        mut head: BytesMut,
+        rest: Vec<FramePart>,
+        errors: ResponseErrors,
+    ) -> ResponseResult {
         let size_bytes = head.len() + rest.iter().map(FramePart::size_bytes).sum::<usize>();
         let length = i32::try_from(size_bytes - 4)
             .map_err(|_| CloseConnection("response size exceeds 2 GiB".into()))?;
         head[..4].copy_from_slice(&length.to_be_bytes());
         let frame = iter::once(FramePart::Bytes(head.freeze())).chain(rest).collect();
-        Ok(Some(Response { frame, size_bytes }))
+        Ok(Some(Response { frame, size_bytes, errors }))
     }
 }

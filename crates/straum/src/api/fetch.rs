@@ -36,6 +36,7 @@ use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
 use crate::metadata::topics;
+use crate::metrics::TopicTraffic;
 use crate::storage::transactional_read::TransactionalReadPlan;
 
 /// The first version with topic ids instead of names.
@@ -93,6 +94,8 @@ impl PartitionFetchResult<TransactionalReadPlan> {
 struct TopicFetchResult<R> {
     name: TopicName,
     id: Uuid,
+    /// The topic's counters; `None` if it is unknown or the client is not authorized.
+    traffic: Option<Arc<TopicTraffic>>,
     partitions: Vec<PartitionFetchResult<R>>,
 }
 
@@ -322,12 +325,13 @@ impl FetchPlan {
         while remaining > 0 && !self.is_complete() {
             let (index, first) = self.position();
             let requested = &request.topics[index];
+            let topic = find_topic(&authorizer, requested, context.version);
             if first == 0 {
                 let (name, id) = (requested.topic.clone(), requested.topic_id);
                 let partitions = Vec::with_capacity(requested.partitions.len());
-                self.topics.push(TopicFetchResult { name, id, partitions });
+                let traffic = topic.ok().map(|topic| Arc::clone(&topic.traffic));
+                self.topics.push(TopicFetchResult { name, id, traffic, partitions });
             }
-            let topic = find_topic(&authorizer, requested, context.version);
             let batch_bytes = topic.map_or(0, |topic| topic.configs.max_message_bytes());
             self.max_batch_bytes = self.max_batch_bytes.max(batch_bytes);
             for partition in requested.partitions[first..].iter().take(remaining) {
@@ -596,10 +600,14 @@ async fn read_remote(
     let mut located: Vec<_> = reads.buffer_unordered(concurrency).try_collect().await?;
     located.sort_unstable_by_key(|(index, _)| *index);
     let mut located = located.into_iter().map(|(_, partition)| partition);
-    let topics =
-        topics.into_iter().zip(counts).map(|(TopicFetchResult { name, id, .. }, count)| {
-            TopicFetchResult { name, id, partitions: located.by_ref().take(count).collect() }
-        });
+    let topics = topics.into_iter().zip(counts).map(
+        |(TopicFetchResult { name, id, traffic, .. }, count)| TopicFetchResult {
+            name,
+            id,
+            traffic,
+            partitions: located.by_ref().take(count).collect(),
+        },
+    );
     let topics: Vec<_> = topics.collect();
     for partition in topics.iter().flat_map(|topic| &topic.partitions) {
         let next = partition.records.as_ref().and_then(LocatedPayloads::next_offset);
@@ -616,14 +624,14 @@ fn locate_topic_records(
     health: &StorageHealth,
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
 ) -> Vec<TopicFetchResult<LocatedPayloads>> {
-    let read =
-        |TopicFetchResult { name, id, partitions }: TopicFetchResult<TransactionalReadPlan>| {
-            let partitions = partitions
-                .into_iter()
-                .map(|partition| locate_partition_records(health, &name, partition))
-                .collect();
-            TopicFetchResult { name, id, partitions }
-        };
+    let read = |topic: TopicFetchResult<TransactionalReadPlan>| {
+        let TopicFetchResult { name, id, traffic, partitions } = topic;
+        let partitions = partitions
+            .into_iter()
+            .map(|partition| locate_partition_records(health, &name, partition))
+            .collect();
+        TopicFetchResult { name, id, traffic, partitions }
+    };
     topics.into_iter().map(read).collect()
 }
 

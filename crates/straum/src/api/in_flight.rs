@@ -45,6 +45,7 @@ impl InFlight {
             Err(runtime) => Box::pin(run_on(runtime, &scope, response)).await,
         };
         if let Ok(Some(response)) = &result {
+            server.report_errors(&scope, &response.errors);
             // Batches on disk may be larger than expected, and are not read until this is reserved.
             let (memory, bytes) = (&scope.memory, response.memory_bytes());
             memory

@@ -3,6 +3,7 @@
 use bytes::BufMut;
 
 use crate::api::call::{ApiCall, PendingResponse, ResponseFramer, ready_response};
+use crate::api::error_codes::ResponseErrors;
 use crate::api::session::Session;
 use crate::cluster::handshake;
 use crate::cluster::peer_connections;
@@ -23,7 +24,11 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
         session.peer = Some(accepted);
         let mut response = call.response_framer().write_header(false, handshake_response.len());
         response.put_slice(&handshake_response);
-        return Some(ready_response(ResponseFramer::finish(response, Vec::new())));
+        return Some(ready_response(ResponseFramer::finish(
+            response,
+            Vec::new(),
+            ResponseErrors::default(),
+        )));
     };
     let is_introduction = connection.is_first_message();
     let message = connection.verify(&call.body)?;

@@ -29,15 +29,18 @@ use super::call::{
     ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseFramer, ResponseResult,
 };
 use super::decompression::run_decompression;
+use super::error_codes::ResponseBody;
+use super::server::ServerState;
 use super::transactional::IDENTIFIED_BY_EPOCH;
 use super::{saturating_i64, throttle, to_wire_string};
 use crate::auth::authorizer::Authorizer;
+use crate::broker::jobs::RequestScope;
 use crate::broker::{Broker, WriteError, WriteResult};
 use crate::groups::copy_str;
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, TopicTraffic};
 use crate::protocol::batch::{self, BatchHeader, StaticApiError};
 use crate::protocol::compression::Codec;
 use crate::protocol::records::{
@@ -155,8 +158,10 @@ struct AdmittedBatch {
     header: BatchHeader,
     /// The encoded batch. Empty once it has been moved into the write batch.
     bytes: Bytes,
+    size_bytes: usize,
     /// The log names of the topic's partitions.
     logs: Arc<[Box<str>]>,
+    traffic: Arc<TopicTraffic>,
     topic_id: Uuid,
     is_diskless: bool,
     /// Whether the topic uses `LogAppendTime`.
@@ -228,7 +233,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             Vec::from_iter((!diskless.is_empty()).then(|| propose(diskless, true, None))),
         )
     };
-    let (framer, metrics) = (call.response_framer(), call.server.metrics.clone());
+    let (framer, server) = (call.response_framer(), Arc::clone(&call.server));
     Ok(Box::pin(async move {
         let mut responses = Vec::new();
         for proposed in proposed.into_iter().chain(further) {
@@ -238,7 +243,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
                 &written,
                 version,
                 &history.batches,
-                &metrics,
+                &server.metrics,
             ));
         }
         responses.dedup_by(|part, topic| {
@@ -246,7 +251,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             (part.name == topic.name && part.topic_id == topic.topic_id).then(merge).is_some()
         });
         let response = ProduceResponse::default().with_responses(responses);
-        respond(framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
+        respond(&server, framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
     }))
 }
 
@@ -331,7 +336,10 @@ fn topic_responses(
         let offset = partition.admitted.as_ref().map_err(Clone::clone).and_then(|admitted| {
             let outcome = outcomes.as_mut().map_err(|error| PartitionError::from(*error))?.next();
             let offset = outcome_to_base_offset(outcome.copied(), version)?;
-            metrics.record_append(admitted.header.count);
+            if matches!(outcome, Some(Outcome::Appended(_))) {
+                metrics.record_append(admitted.header.count);
+                admitted.traffic.produced.add(admitted.size_bytes, admitted.header.count.into());
+            }
             Ok(offset)
         });
         partition.into_response(offset, unresolved)
@@ -373,19 +381,21 @@ fn has_transactional_batch(request: &ProduceRequest) -> bool {
     headers.any(|header| header.is_transactional)
 }
 
-fn respond(framer: ResponseFramer, response: &ProduceResponse, acks: i16) -> ResponseResult {
+fn respond(
+    server: &ServerState,
+    framer: ResponseFramer,
+    response: &ProduceResponse,
+    acks: i16,
+) -> ResponseResult {
     if acks != 0 {
         return framer.encode(response);
     }
-    let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
-    match partitions.find(|partition| partition.error_code != 0) {
-        Some(rejected) => {
-            let error = ResponseError::try_from_code(rejected.error_code);
-            let error = error.unwrap_or(ResponseError::UnknownServerError);
-            Err(CloseConnection(format!("produce request with acks=0 failed: {error:?}")))
-        }
-        None => Ok(None),
+    let errors = response.errors();
+    let Some(error) = errors.as_slice().first() else { return Ok(None) };
+    if let Some(request) = RequestScope::current() {
+        server.report_errors(&request, &errors);
     }
+    Err(CloseConnection(format!("produce request with acks=0 failed: {error:?}")))
 }
 
 /// Returns the size of a topic's largest batch that must be decompressed or recompressed, in bytes.
@@ -443,7 +453,9 @@ fn admit_batches(
         record_errors -= invalid_records.len();
         validated.map(|()| AdmittedBatch {
             header: batch.header,
+            size_bytes: batch.bytes.len(),
             bytes: batch.bytes,
+            traffic: Arc::clone(&topic.traffic),
             logs: Arc::clone(&topic.logs),
             topic_id: topic.id,
             is_diskless: topic.configs.is_diskless(),
@@ -551,7 +563,7 @@ fn validate_batch(
 
 impl PartitionAppend {
     fn size_bytes(&self) -> usize {
-        self.admitted.as_ref().map_or(0, |admitted| admitted.bytes.len())
+        self.admitted.as_ref().map_or(0, |admitted| admitted.size_bytes)
     }
 
     /// Adds the append to the write batch, unless the batch was not admitted.

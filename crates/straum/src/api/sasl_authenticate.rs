@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::to_wire_string;
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseFramer, ready_response};
+use crate::api::error_codes::ResponseErrors;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::auth::sasl::SaslOutcome;
@@ -70,7 +71,7 @@ pub(crate) async fn handle_raw_token(
             let mut frame = BytesMut::with_capacity(4 + server_token.len());
             frame.put_i32(0);
             frame.put_slice(&server_token);
-            ready_response(ResponseFramer::finish(frame, Vec::new()))
+            ready_response(ResponseFramer::finish(frame, Vec::new(), ResponseErrors::default()))
         }
         None => Box::pin(async {
             sleep(FAILURE_DELAY).await;

@@ -7,10 +7,12 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::api::error_codes::ResponseErrors;
 use crate::api::fetch::sessions::FetchSessionCache;
 use crate::api::remote_prefetch::RemotePrefetcher;
 use crate::auth::Authenticator;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::jobs::RequestScope;
 use crate::limits::Limits;
 use crate::metrics::Metrics;
 
@@ -24,6 +26,8 @@ pub struct ServerState {
     pub broker: BrokerHandle,
     /// Counters and histograms.
     pub metrics: Metrics,
+    /// Whether `/metrics` has series per partition.
+    pub has_partition_metrics: bool,
     /// The limits on memory and connections.
     pub limits: Limits,
     /// The runtime for large requests. Without one, they run on their connection's task, and delay
@@ -49,9 +53,17 @@ impl ServerState {
             large_requests: None,
             broker,
             metrics,
+            has_partition_metrics: true,
             remote_prefetcher: RemotePrefetcher::default(),
             is_stopping: watch::Sender::new(false),
             has_left: watch::Sender::new(false),
+        }
+    }
+
+    /// Counts the errors in the response to a request.
+    pub(super) fn report_errors(&self, request: &RequestScope, errors: &ResponseErrors) {
+        for error in errors.as_slice() {
+            self.metrics.record_error(request.api_key, *error);
         }
     }
 

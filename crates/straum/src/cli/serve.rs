@@ -121,6 +121,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     };
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
     let mut server = ServerState::new(broker, metrics, max_connections);
+    server.has_partition_metrics = settings.partition_metrics;
     server.large_requests = Some(large_requests.handle().clone());
     if settings.oauth_keys.is_some() {
         server.auth.oauth = Some(OauthValidator::new(ExpectedClaims {
@@ -433,6 +434,11 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
         info!(cluster_name, %cluster_id, node_id, "joined an existing cluster");
     } else {
         info!(cluster_name, %cluster_id, node_id, "recovered an existing single-broker cluster");
+    }
+    let mut super_users = Vec::from_iter(settings.super_users());
+    if !super_users.is_empty() {
+        super_users.sort_unstable();
+        info!(principals = super_users.join(";"), "super users bypass all ACLs");
     }
     if image.acls().are_enforced() {
         let allow_everyone_if_no_acl_found = image.acls().allows_if_no_acl_found();

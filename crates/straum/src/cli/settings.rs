@@ -74,6 +74,7 @@ Exit codes:
 #[derive(Clone, Debug, Args)]
 #[command(after_long_help = MANUAL)]
 #[allow(clippy::doc_markdown, reason = "the doc comments are printed as help")]
+#[expect(clippy::struct_excessive_bools, reason = "each is an option")]
 pub struct Settings {
     /// Read settings from a TOML file. Keys are option names: `listen = ["localhost:9092"]`.
     #[arg(long, value_name = "FILE")]
@@ -314,6 +315,21 @@ pub struct Settings {
     /// Defaults to 127.0.0.1:8092, or to a free port if that one is in use. The address is logged.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port, help_heading = "Monitoring")]
     pub(super) monitor: Option<(String, u16)>,
+
+    /// Export metrics for each partition.
+    ///
+    /// Each partition has four or five series, and one more for each group that consumes it. With
+    /// false, only the sums by topic remain.
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        default_value_t = true,
+        default_missing_value = "true",
+        help_heading = "Monitoring"
+    )]
+    pub(super) partition_metrics: bool,
 
     /// Minimum log level. Logs go to stderr.
     #[arg(

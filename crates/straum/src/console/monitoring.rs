@@ -1,28 +1,32 @@
 //! The monitoring endpoints: `/metrics`, `/livez` and `/readyz`.
 
 use std::convert::Infallible;
+use std::fmt::{Display, Write as _};
+use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
-use std::vec;
+use std::{mem, vec};
 
 use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use futures_util::{StreamExt, stream};
-use straum_engine::platform;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures_util::{Stream, StreamExt, stream};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::api::server::ServerState;
 use crate::broker::Broker;
-use crate::broker::health::StorageHealth;
+use crate::broker::handle::run_blocking;
 use crate::console::client::ConsoleError;
 use crate::console::csrf::check_host;
 use crate::console::listeners::ListenerInfo;
-use crate::console::partition_metrics::{Cursor, PARTITION_GAUGES, Sample};
-use crate::limits::memory::{MemoryBudget, MemoryUsage};
+use crate::console::partition_metrics::{MetricScan, Sample};
+use crate::limits::memory::MemoryUsage;
+use crate::metrics::process::ProcessUsage;
 
 /// The timeout for a read on the broker thread. A slower broker is replaying the shared journal or
 /// is unhealthy.
@@ -43,7 +47,8 @@ pub(super) fn routes(server: &Arc<ServerState>, listeners: Option<Vec<ListenerIn
         if let Some(listeners) = listeners.filter(|_| headers.contains_key(header::HOST)) {
             check_host(&headers, &listeners)?;
         }
-        Ok::<_, ConsoleError>(handle_metrics(metrics_server, turn).await)
+        let text = render_metrics(metrics_server, turn).await;
+        Ok::<_, ConsoleError>(metrics_response(text, accepts_gzip(&headers)))
     };
     Router::new()
         .route("/livez", get(|| async { "ok\n" }))
@@ -73,97 +78,176 @@ async fn handle_readyz(server: Arc<ServerState>) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, reason).into_response()
 }
 
-/// Streams the metrics. All scrapes share `turn`, so that together they have one job at a time.
-async fn handle_metrics(server: Arc<ServerState>, turn: Arc<Mutex<()>>) -> Response {
-    let broker_gauges = match server.broker.fresh_image() {
-        Some(_) => {
-            let _turn = turn.lock().await;
-            let transactions = render_transaction_gauges(&server).await;
-            let groups = read_local(&server, render_group_memory).await;
-            transactions.zip(groups).map(|(transactions, groups)| transactions + &groups)
-        }
-        None => None, // Other brokers report the same partitions, with current values.
-    };
-    let head = server.metrics.to_open_metrics().replace("# EOF\n", "")
-        + broker_gauges.as_deref().unwrap_or_default()
-        + &render_storage_health(server.broker.health())
-        + &render_client_memory(&server.limits.memory)
-        + &render_memory_gauge();
-    let gauges = if broker_gauges.is_some() { &PARTITION_GAUGES[..] } else { &[] };
-    let partitions = stream::iter(0..gauges.len()).flat_map(move |index| {
-        let (server, turn, samples) =
-            (Arc::clone(&server), Arc::clone(&turn), Vec::new().into_iter());
-        let scrape = GaugeScrape { server, turn, index, samples, next: Some(Cursor::default()) };
-        stream::iter([gauges[index].render_header()])
-            .chain(stream::unfold(scrape, GaugeScrape::next_chunk))
-    });
-    let body = stream::iter([head]).chain(partitions).chain(stream::iter(["# EOF\n".to_owned()]));
-    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let body = Body::from_stream(body.map(Ok::<_, Infallible>));
-    ([(header::CONTENT_TYPE, content_type)], body).into_response()
+/// Returns whether `Accept-Encoding` lists gzip with a weight above zero (RFC 9110, 12.5.3).
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let values = headers.get_all(header::ACCEPT_ENCODING).iter().flat_map(|value| value.to_str());
+    values.flat_map(|value| value.split(',')).any(|coding| {
+        let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
+        let weight = weight.trim().strip_prefix("q=").and_then(|weight| weight.parse().ok());
+        name.trim().eq_ignore_ascii_case("gzip") && weight.unwrap_or(1.0_f32) > 0.0
+    })
 }
 
-/// The progress of one scrape through one of [`PARTITION_GAUGES`].
-struct GaugeScrape {
+/// Renders the metrics in the `OpenMetrics` text format, in chunks. All scrapes share `turn`, so
+/// that together they have one job at a time.
+pub async fn render_metrics(
     server: Arc<ServerState>,
     turn: Arc<Mutex<()>>,
-    index: usize,
-    samples: vec::IntoIter<Sample>,
-    next: Option<Cursor>,
+) -> impl Stream<Item = String> {
+    let (head, is_ready) = {
+        let _turn = turn.lock().await;
+        render_head(&server).await
+    };
+    // If this broker is stale, others report the same partitions and groups, with current values.
+    let scans = if is_ready { MetricScan::all(server.has_partition_metrics) } else { Vec::new() };
+    let paged = stream::iter(scans).flat_map(move |scan| {
+        let header = render_header(scan.metric.name, scan.metric.help);
+        let (server, turn) = (Arc::clone(&server), Arc::clone(&turn));
+        let scrape = PagedScrape { server, turn, scan, samples: Vec::new().into_iter() };
+        stream::iter([header]).chain(stream::unfold(scrape, PagedScrape::next_chunk))
+    });
+    stream::iter([head]).chain(paged).chain(stream::iter(["# EOF\n".to_owned()]))
 }
 
-impl GaugeScrape {
-    /// Renders the next series. The gauge ends early if the broker stops responding.
+fn metrics_response(
+    text: impl Stream<Item = String> + Send + 'static,
+    is_compressed: bool,
+) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8"),
+        (header::VARY, "accept-encoding"),
+    ];
+    if is_compressed {
+        let body = Body::from_stream(gzip(text));
+        (headers, [(header::CONTENT_ENCODING, "gzip")], body).into_response()
+    } else {
+        (headers, Body::from_stream(text.map(Ok::<_, Infallible>))).into_response()
+    }
+}
+
+/// Compresses text one chunk at a time.
+fn gzip(text: impl Stream<Item = String>) -> impl Stream<Item = std::io::Result<Vec<u8>>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    text.map(Some).chain(stream::iter([None])).map(move |chunk| {
+        match chunk {
+            Some(chunk) => encoder.write_all(chunk.as_bytes())?,
+            None => encoder.try_finish()?,
+        }
+        Ok(mem::take(encoder.get_mut()))
+    })
+}
+
+/// The progress of one scrape through a metric with a series per topic or partition.
+struct PagedScrape {
+    server: Arc<ServerState>,
+    turn: Arc<Mutex<()>>,
+    scan: MetricScan,
+    samples: vec::IntoIter<Sample>,
+}
+
+impl PagedScrape {
+    /// Renders the next series. The metric ends early if the broker stops responding.
     async fn next_chunk(mut self) -> Option<(String, Self)> {
-        let gauge = PARTITION_GAUGES[self.index];
         while self.samples.len() == 0 {
-            let cursor = self.next.take()?;
             let _turn = self.turn.lock().await;
-            let page = read_local(&self.server, move |broker| gauge.read_page(broker, &cursor));
-            let (samples, next) = page.await?;
-            (self.samples, self.next) = (samples.into_iter(), next);
+            let page = timeout(READ_TIMEOUT, self.scan.read_page(&self.server.broker)).await;
+            self.samples = page.ok()??.into_iter();
         }
         let mut text = String::with_capacity(CHUNK_BYTES + 512);
         while text.len() < CHUNK_BYTES
             && let Some(sample) = self.samples.next()
         {
-            gauge.render_sample(&sample, &mut text);
+            sample.render(self.scan.metric.name, &mut text);
         }
         Some((text, self))
     }
 }
 
-/// Renders the memory of connections, requests and responses, and what its scarcity causes.
-fn render_client_memory(budget: &MemoryBudget) -> String {
+/// Renders a metric's description. It is a counter if its name ends with `_total`, or else a gauge.
+fn render_header(name: &str, help: &str) -> String {
+    let (family, kind) = name.strip_suffix("_total").map_or((name, "gauge"), |it| (it, "counter"));
+    format!("# HELP {family} {help}.\n# TYPE {family} {kind}\n")
+}
+
+/// The text of the metrics without labels that are measured during a scrape.
+struct Measurements(String);
+
+impl Measurements {
+    fn add(&mut self, name: &str, value: impl Display, help: &str) {
+        self.add_if_known(name, Some(value), help);
+    }
+
+    fn add_if_known(&mut self, name: &str, value: Option<impl Display>, help: &str) {
+        self.0 += &render_header(name, help);
+        if let Some(value) = value {
+            writeln!(self.0, "{name} {value}").ok();
+        }
+    }
+}
+
+/// Renders the metrics whose number is fixed, and returns whether the broker is ready.
+async fn render_head(server: &ServerState) -> (String, bool) {
+    let mut out = Measurements(server.metrics.to_open_metrics().replace("# EOF\n", ""));
+    let coordinator = measure_coordinator(server).await;
+    let is_ready = coordinator.is_some();
+    out.0.extend(coordinator);
+    out.add("straum_ready", u8::from(is_ready), "1 if `/readyz` returns 200, and otherwise 0");
+    measure_server(server, &mut out);
+    measure_process(&run_blocking(ProcessUsage::measure).await.unwrap_or_default(), &mut out);
+    (out.0, is_ready)
+}
+
+/// Measures what only the broker's thread knows. Returns `None` if the broker is not ready.
+async fn measure_coordinator(server: &ServerState) -> Option<String> {
+    server.broker.fresh_image()?;
+    let mut out = read_local(server, measure_broker).await?;
+    let (count, oldest_ms) = count_open_transactions(server).await?;
+    out.add("straum_open_transactions", count, "Open transactions that this broker coordinates");
+    let help = "Age of the oldest open transaction that this broker coordinates, in seconds, or 0 if none is open";
+    out.add("straum_oldest_transaction_seconds", oldest_ms / 1_000, help);
+    Some(out.0)
+}
+
+#[rustfmt::skip] // One metric per line.
+fn measure_broker(broker: &Broker) -> Measurements {
+    let mut out = Measurements(String::new());
+    let groups = broker.coordinator().groups();
+    out.add("straum_live_brokers", broker.live_broker_count(), "Brokers that this one considers alive, including itself");
+    out.add("straum_partitions", broker.image().total_partitions(), "Partitions in the cluster");
+    out.add("straum_rebalances_total", groups.rebalance_count(), "Rebalances of the groups that this broker coordinates: new generations of classic groups, and new epochs of consumer groups");
+    out.add("straum_rebalancing_groups", groups.rebalancing_count(), "Groups that this broker coordinates and that are rebalancing");
+    out.add("straum_group_memory_bytes", groups.memory().used_bytes(), "Estimated memory of the members, subscriptions and assignments of the groups that this broker coordinates, in bytes");
+    out.add("straum_group_memory_limit_bytes", groups.memory().limit_bytes(), "The share of `--memory` for groups, in bytes. The heaviest tenant is rejected from about 85 % of it");
+    out
+}
+
+#[rustfmt::skip] // One metric per line.
+fn measure_server(server: &ServerState, out: &mut Measurements) {
+    let (health, budget) = (server.broker.health(), &server.limits.memory);
     let MemoryUsage { used_bytes, waiting_requests, evictions } = budget.usage();
-    let limit_bytes = budget.capacity_bytes();
-    format!(
-        "# HELP straum_client_memory_bytes Memory reserved for connections, requests and responses, in bytes.\n\
-         # TYPE straum_client_memory_bytes gauge\nstraum_client_memory_bytes {used_bytes}\n\
-         # HELP straum_client_memory_limit_bytes The share of --memory for connections, requests and responses, in bytes.\n\
-         # TYPE straum_client_memory_limit_bytes gauge\nstraum_client_memory_limit_bytes {limit_bytes}\n\
-         # HELP straum_requests_waiting_for_memory Requests that wait for memory.\n\
-         # TYPE straum_requests_waiting_for_memory gauge\nstraum_requests_waiting_for_memory {waiting_requests}\n\
-         # HELP straum_memory_evictions Connections that were closed because other clients needed their memory.\n\
-         # TYPE straum_memory_evictions counter\nstraum_memory_evictions_total {evictions}\n"
-    )
+    out.add("straum_writes_blocked", u8::from(health.write_failure().is_some()), "1 while the broker cannot append records because its disk is full or its storage does not accept writes, and otherwise 0");
+    out.add("straum_corrupt_reads_total", health.corrupt_reads(), "Reads by clients and by background maintenance that met a corrupt, truncated or missing file or object");
+    out.add("straum_client_memory_bytes", used_bytes, "Memory reserved for connections, requests and responses, in bytes");
+    out.add("straum_client_memory_limit_bytes", budget.capacity_bytes(), "The share of `--memory` for connections, requests and responses, in bytes");
+    out.add("straum_requests_waiting_for_memory", waiting_requests, "Requests that wait for memory");
+    out.add("straum_memory_evictions_total", evictions, "Connections that were closed because other clients needed their memory");
 }
 
-/// Renders the memory of the groups that this broker coordinates, and its limit.
-fn render_group_memory(broker: &Broker) -> String {
-    let memory = broker.coordinator().groups().memory();
-    let (used_bytes, limit_bytes) = (memory.used_bytes(), memory.limit_bytes());
-    format!(
-        "# HELP straum_group_memory_bytes Estimated memory of the members, subscriptions and assignments of the groups that this broker coordinates, in bytes.\n\
-         # TYPE straum_group_memory_bytes gauge\nstraum_group_memory_bytes {used_bytes}\n\
-         # HELP straum_group_memory_limit_bytes The share of --memory for groups, in bytes. The heaviest tenant is rejected from about 85 % of it.\n\
-         # TYPE straum_group_memory_limit_bytes gauge\nstraum_group_memory_limit_bytes {limit_bytes}\n"
-    )
+#[rustfmt::skip] // One metric per line.
+fn measure_process(usage: &ProcessUsage, out: &mut Measurements) {
+    out.add_if_known("process_cpu_seconds_total", usage.cpu_time.map(|time| time.as_secs_f64()), "User and system CPU time, in seconds");
+    out.add_if_known("process_resident_memory_bytes", usage.resident_bytes, "Resident memory, in bytes (Linux only)");
+    out.add_if_known("process_virtual_memory_bytes", usage.virtual_bytes, "Virtual memory, in bytes (Linux only)");
+    out.add_if_known("process_threads", usage.threads, "Threads (Linux only)");
+    out.add_if_known("process_open_fds", usage.open_fds, "Open file descriptors");
+    out.add_if_known("process_max_fds", usage.max_fds, "The limit on open file descriptors");
+    out.add_if_known("straum_resident_memory_bytes", usage.resident_bytes, "The same as `process_resident_memory_bytes`");
 }
 
-/// Renders the count and maximum age of the open transactions that this broker coordinates.
-async fn render_transaction_gauges(server: &ServerState) -> Option<String> {
-    let (mut count, mut seconds, mut next) = (0, 0, Some(String::new()));
+/// Returns the number of open transactions that this broker coordinates, and the age of the oldest
+/// in milliseconds.
+async fn count_open_transactions(server: &ServerState) -> Option<(usize, u64)> {
+    let (mut count, mut oldest_ms, mut next) = (0, 0, Some(String::new()));
     while let Some(first) = next {
         let page = read_local(server, move |broker| {
             let mut open = broker.engine().open_transactions_from(&first);
@@ -176,33 +260,9 @@ async fn render_transaction_gauges(server: &ServerState) -> Option<String> {
         });
         let (ages_ms, rest) = page.await?;
         (count, next) = (count + ages_ms.len(), rest);
-        seconds = ages_ms.iter().map(|age_ms| age_ms / 1_000).fold(seconds, u64::max);
+        oldest_ms = ages_ms.into_iter().fold(oldest_ms, u64::max);
     }
-    Some(format!(
-        "# HELP straum_open_transactions Number of open transactions that this broker coordinates.\n\
-         # TYPE straum_open_transactions gauge\nstraum_open_transactions {count}\n\
-         # HELP straum_oldest_transaction_seconds Age of the oldest open transaction that this broker coordinates, in seconds, or 0 if none is open.\n\
-         # TYPE straum_oldest_transaction_seconds gauge\nstraum_oldest_transaction_seconds {seconds}\n"
-    ))
-}
-
-/// Renders whether the broker can write, and how often it has met corruption.
-fn render_storage_health(health: &StorageHealth) -> String {
-    let (blocked, reads) = (u8::from(health.write_failure().is_some()), health.corrupt_reads());
-    format!(
-        "# HELP straum_writes_blocked 1 while the broker cannot append records because its disk is full or its storage does not accept writes, and otherwise 0.\n\
-         # TYPE straum_writes_blocked gauge\nstraum_writes_blocked {blocked}\n\
-         # HELP straum_corrupt_reads Reads by clients and by background maintenance that met a corrupt, truncated or missing file or object.\n\
-         # TYPE straum_corrupt_reads counter\nstraum_corrupt_reads_total {reads}\n"
-    )
-}
-
-/// Renders the resident memory of the process.
-fn render_memory_gauge() -> String {
-    let name = "straum_resident_memory_bytes";
-    let help = "Resident memory of the broker process, in bytes (Linux only)";
-    let sample = platform::resident_memory_bytes().map(|bytes| format!("{name} {bytes}\n"));
-    format!("# HELP {name} {help}.\n# TYPE {name} gauge\n{}", sample.unwrap_or_default())
+    Some((count, oldest_ms))
 }
 
 #[cfg(test)]
@@ -240,15 +300,25 @@ mod tests {
         broker.write(&batch);
         let (broker, _) = BrokerHandle::start(broker, Metrics::default()).unwrap();
         let server = Arc::new(ServerState::new(broker, Metrics::default(), 1));
-        let body = handle_metrics(server, Arc::default()).await.into_body().into_data_stream();
-        let chunks: Vec<_> = body.map(Result::unwrap).collect().await;
+        let chunks: Vec<_> = render_metrics(server, Arc::default()).await.collect().await;
         assert!(chunks.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES));
-        let text = String::from_utf8(chunks.concat()).unwrap();
+        let text = chunks.concat();
         for prefix in ["straum_high_watermark{topic=", r#"straum_group_lag{group="g\"",topic="#] {
             let series: Vec<_> = text.lines().filter(|line| line.starts_with(prefix)).collect();
             assert_eq!([series.len(), HashSet::<_>::from_iter(series).len()], [3_000; 2]);
         }
+        assert_eq!(text.matches("\nstraum_topic_size_bytes{").count(), 2);
+        assert_eq!(text.matches("\nstraum_group_topic_lag{").count(), 2);
         assert!(text.ends_with("\n# EOF\n"));
+    }
+
+    #[test]
+    fn gzip_is_used_only_if_accepted() {
+        let accepts = |value: &str| {
+            accepts_gzip(&HeaderMap::from_iter([(header::ACCEPT_ENCODING, value.parse().unwrap())]))
+        };
+        assert!(["gzip", "zstd, GZIP", "br;q=1, gzip; q=0.5"].into_iter().all(accepts));
+        assert!(!["", "identity", "gzip;q=0", "gzip; q=0.0, br"].into_iter().any(accepts));
     }
 
     #[tokio::test]

@@ -1,163 +1,296 @@
-//! The gauges of `/metrics` that have a series per partition. There can be millions, so they are
+//! The metrics that have a series per topic or per partition. There can be millions, so they are
 //! read from the broker's thread in pages, and rendered only as fast as the client reads.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::mem;
 use std::sync::Arc;
 
 use straum_engine::LogBounds;
 
 use crate::broker::Broker;
+use crate::broker::handle::{BrokerError, BrokerHandle};
 use crate::cleaner::compaction::dirty_bytes;
-use crate::groups::offsets::lag;
+use crate::groups::lag::{LagScan, PartitionLag};
 use crate::metadata::topics::Topic;
+use crate::metrics::TopicTraffic;
 
-/// The number of partitions or committed offsets that one job visits.
-const PAGE_SERIES: usize = 2_000;
+/// The number of partitions that one job visits.
+const PAGE_PARTITIONS: usize = 2_000;
 
-/// A committed offset counts once more for each this many bytes of its group id.
-const GROUP_ID_BYTES_PER_SERIES: usize = 256;
-
-/// How a gauge gets its values.
+/// Where a metric gets its values.
 #[derive(Clone, Copy)]
 enum Source {
-    /// From the log of each partition that this broker leads.
-    Log(fn(&LogBounds) -> u64),
-    /// From each partition that this broker compacts.
-    DirtyBytes,
-    /// From the committed offsets of each group that this broker coordinates.
-    Lag,
+    /// From each partition, or `None` if another broker reports it.
+    Partition(fn(&Broker, &Topic, u32) -> Option<u64>),
+    /// From the counters of each topic.
+    Traffic(fn(&TopicTraffic) -> u64),
+    /// From the lag of each group that this broker coordinates.
+    Lag(fn(&PartitionLag) -> u64),
 }
 
-/// A gauge with a series per partition.
+/// A metric with a series per topic or per partition.
 #[derive(Clone, Copy)]
-pub(super) struct PartitionGauge {
-    name: &'static str,
-    help: &'static str,
+pub(super) struct PagedMetric {
+    pub(super) name: &'static str,
+    pub(super) help: &'static str,
     source: Source,
 }
 
-pub(super) const PARTITION_GAUGES: [PartitionGauge; 6] = [
-    PartitionGauge {
-        name: "log_start_offset",
-        help: "Log start offset of the partition: the earliest offset that can be fetched",
-        source: Source::Log(|log| log.start_offset),
+/// The metrics whose values are summed over the partitions of each topic.
+const TOPIC_METRICS: [PagedMetric; 8] = [
+    PagedMetric {
+        name: "straum_topic_produced_bytes_total",
+        help: "Bytes of the record batches that were appended to the `topic` through this broker",
+        source: Source::Traffic(|traffic| traffic.produced.bytes()),
     },
-    PartitionGauge {
-        name: "high_watermark",
-        help: "High watermark of the partition: the offset after the last record that consumers can read",
-        source: Source::Log(|log| log.high_watermark),
+    PagedMetric {
+        name: "straum_topic_produced_records_total",
+        help: "Records that were appended to the `topic` through this broker",
+        source: Source::Traffic(|traffic| traffic.produced.records()),
     },
-    PartitionGauge {
-        name: "last_stable_offset",
-        help: "Last stable offset of the partition: the first offset of its oldest open transaction, or the high watermark if none is open",
-        source: Source::Log(|log| log.last_stable_offset),
+    PagedMetric {
+        name: "straum_topic_fetched_bytes_total",
+        help: "Bytes of the record batches that were fetched from the `topic` through this broker",
+        source: Source::Traffic(|traffic| traffic.fetched.bytes()),
     },
-    PartitionGauge {
-        name: "log_size_bytes",
-        help: "Approximate size of the records in the partition, in bytes",
-        source: Source::Log(|log| log.size_bytes),
+    PagedMetric {
+        name: "straum_topic_fetched_records_total",
+        help: "Offsets that the fetched record batches of the `topic` span, including transaction markers and records that compaction has removed",
+        source: Source::Traffic(|traffic| traffic.fetched.records()),
     },
-    PartitionGauge {
-        name: "compaction_dirty_bytes",
-        help: "Approximate size of the records in the partition that have not been compacted yet, in bytes",
-        source: Source::DirtyBytes,
+    PagedMetric {
+        name: "straum_topic_size_bytes",
+        help: "Approximate size of the records in the partitions of the `topic` that this broker leads, in bytes",
+        source: Source::Partition(size_bytes),
     },
-    PartitionGauge {
-        name: "group_lag",
-        help: "Consumer group lag in the partition: the high watermark minus the committed offset",
-        source: Source::Lag,
+    PagedMetric {
+        name: "straum_topic_compaction_dirty_bytes",
+        help: "The part of `straum_topic_size_bytes` that has not been compacted yet, if the `topic` is compacted",
+        source: Source::Partition(dirty_bytes),
+    },
+    PagedMetric {
+        name: "straum_group_topic_lag",
+        help: "Lag of the `group` in all partitions of the `topic`",
+        source: Source::Lag(|partition| partition.lag),
+    },
+    PagedMetric {
+        name: "straum_group_topic_uncommitted_lag",
+        help: "The part of `straum_group_topic_lag` in partitions for which the `group` has committed no offset",
+        source: Source::Lag(|partition| if partition.has_commit { 0 } else { partition.lag }),
     },
 ];
 
-/// Where a page starts: at a topic and partition, or at a group and log.
-#[derive(Debug, Default)]
-pub(super) struct Cursor {
-    name: String,
+const PARTITION_METRICS: [PagedMetric; 6] = [
+    PagedMetric {
+        name: "straum_log_start_offset",
+        help: "Log start offset of the partition: the earliest offset that can be fetched",
+        source: Source::Partition(|broker, topic, partition| {
+            read_led_log(broker, topic, partition, |log| log.start_offset)
+        }),
+    },
+    PagedMetric {
+        name: "straum_high_watermark",
+        help: "High watermark of the partition: the offset after the last record that consumers can read",
+        source: Source::Partition(|broker, topic, partition| {
+            read_led_log(broker, topic, partition, |log| log.high_watermark)
+        }),
+    },
+    PagedMetric {
+        name: "straum_last_stable_offset",
+        help: "Last stable offset of the partition: the first offset of its oldest open transaction, or the high watermark if none is open",
+        source: Source::Partition(|broker, topic, partition| {
+            read_led_log(broker, topic, partition, |log| log.last_stable_offset)
+        }),
+    },
+    PagedMetric {
+        name: "straum_log_size_bytes",
+        help: "Approximate size of the records in the partition, in bytes",
+        source: Source::Partition(size_bytes),
+    },
+    PagedMetric {
+        name: "straum_compaction_dirty_bytes",
+        help: "Approximate size of the records in the partition that have not been compacted yet, in bytes",
+        source: Source::Partition(dirty_bytes),
+    },
+    PagedMetric {
+        name: "straum_group_lag",
+        help: "Lag of the `group` in the partition: the high watermark minus the committed offset, or minus the log start offset if that is greater or an assigned partition has no commit",
+        source: Source::Lag(|partition| partition.lag),
+    },
+];
+
+/// Reads a value from a partition's log, if this broker leads the partition.
+fn read_led_log(
+    broker: &Broker,
+    topic: &Topic,
     partition: u32,
-    log: String,
+    value: fn(LogBounds) -> u64,
+) -> Option<u64> {
+    let partition = partition.cast_signed();
+    let log = topic.log_name(partition)?;
+    let is_leader = broker.is_partition_leader(topic, partition);
+    is_leader.then(|| broker.engine().bounds(log).map_or(0, value))
+}
+
+fn size_bytes(broker: &Broker, topic: &Topic, partition: u32) -> Option<u64> {
+    read_led_log(broker, topic, partition, |log| log.size_bytes)
 }
 
 /// One series and its value.
 pub(super) struct Sample {
     group: Option<Arc<str>>,
     topic: Arc<str>,
-    partition: i32,
+    partition: Option<i32>,
     value: u64,
 }
 
-/// Some samples, and where the next page starts.
-pub(super) type Page = (Vec<Sample>, Option<Cursor>);
-
-impl PartitionGauge {
-    pub(super) fn render_header(self) -> String {
-        let Self { name, help, .. } = self;
-        format!("# HELP straum_{name} {help}.\n# TYPE straum_{name} gauge\n")
+impl Sample {
+    fn new(topic: &Topic, partition: Option<i32>, value: u64) -> Self {
+        Self { group: None, topic: Arc::clone(&topic.name), partition, value }
     }
 
-    pub(super) fn render_sample(self, sample: &Sample, text: &mut String) {
-        let Sample { group, topic, partition, value } = sample;
-        write!(text, "straum_{}{{", self.name).ok();
-        if let Some(group) = group {
+    pub(super) fn render(&self, name: &str, text: &mut String) {
+        write!(text, "{name}{{").ok();
+        if let Some(group) = &self.group {
             let group = group.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
             write!(text, "group=\"{group}\",").ok();
         }
-        writeln!(text, "topic=\"{topic}\",partition=\"{partition}\"}} {value}").ok();
+        write!(text, "topic=\"{}\"", self.topic).ok();
+        if let Some(partition) = self.partition {
+            write!(text, ",partition=\"{partition}\"").ok();
+        }
+        writeln!(text, "}} {}", self.value).ok();
+    }
+}
+
+/// Sums samples by topic. The samples of a group must be adjacent, and so must those of a topic if
+/// they have no group.
+#[derive(Default)]
+struct TopicSums {
+    group: Option<Arc<str>>,
+    by_topic: BTreeMap<Arc<str>, u64>,
+}
+
+impl TopicSums {
+    /// Adds a page, and returns the sums that are complete.
+    fn add_page(&mut self, page: Vec<Sample>, is_last: bool) -> Vec<Sample> {
+        let mut complete = Vec::new();
+        for Sample { group, topic, value, .. } in page {
+            if group != self.group || group.is_none() && !self.by_topic.contains_key(&topic) {
+                complete.extend(self.take());
+                self.group = group;
+            }
+            *self.by_topic.entry(topic).or_default() += value;
+        }
+        if is_last {
+            complete.extend(self.take());
+        }
+        complete
     }
 
-    pub(super) fn read_page(self, broker: &Broker, cursor: &Cursor) -> Page {
-        match self.source {
-            Source::Log(value) => read_partitions(broker, cursor, |topic, partition| {
-                let partition = partition.cast_signed();
-                let log = topic.log_name(partition)?;
-                let is_leader = broker.is_partition_leader(topic, partition);
-                is_leader.then(|| broker.engine().bounds(log).map_or(0, |bounds| value(&bounds)))
-            }),
-            Source::DirtyBytes => read_partitions(broker, cursor, |topic, partition| {
-                dirty_bytes(broker, topic, partition)
-            }),
-            Source::Lag => read_lag(broker, cursor),
+    fn take(&mut self) -> impl Iterator<Item = Sample> {
+        let sums = mem::take(&mut self.by_topic).into_iter();
+        sums.map(|(topic, value)| Sample {
+            group: self.group.clone(),
+            topic,
+            partition: None,
+            value,
+        })
+    }
+}
+
+/// Where a page starts. A source uses either the topic and partition, or the lag scan.
+#[derive(Default)]
+struct Cursor {
+    topic: String,
+    partition: u32,
+    lag: LagScan,
+}
+
+/// Some samples, and where the next page starts.
+type Page = (Vec<Sample>, Option<Cursor>);
+
+/// The progress of one scrape through one metric.
+pub(super) struct MetricScan {
+    pub(super) metric: PagedMetric,
+    next: Option<Cursor>,
+    /// `None` if the metric has a series per partition.
+    sums: Option<TopicSums>,
+}
+
+impl MetricScan {
+    /// Returns a scan for each metric.
+    pub(super) fn all(includes_partitions: bool) -> Vec<Self> {
+        let scan = |metric, sums| Self { metric, next: Some(Cursor::default()), sums };
+        let mut scans = Vec::from(TOPIC_METRICS.map(|it| scan(it, Some(TopicSums::default()))));
+        if includes_partitions {
+            scans.extend(PARTITION_METRICS.map(|it| scan(it, None)));
         }
+        scans
+    }
+
+    /// Reads the next samples in one job. Returns `None` after the last, or if the broker has
+    /// stopped.
+    pub(super) async fn read_page(&mut self, broker: &BrokerHandle) -> Option<Vec<Sample>> {
+        let cursor = self.next.take()?;
+        let page = match self.metric.source {
+            Source::Partition(value) => {
+                broker.read_local(move |broker| read_partitions(broker, &cursor, value)).await
+            }
+            Source::Traffic(value) => Ok(read_traffic(broker, &cursor, value)),
+            Source::Lag(value) => read_lag(broker, cursor, value).await,
+        };
+        let (samples, next) = page.ok()?;
+        self.next = next;
+        Some(match &mut self.sums {
+            Some(sums) => sums.add_page(samples, self.next.is_none()),
+            None => samples,
+        })
     }
 }
 
 fn read_partitions(
     broker: &Broker,
     cursor: &Cursor,
-    value: impl Fn(&Topic, u32) -> Option<u64>,
+    value: fn(&Broker, &Topic, u32) -> Option<u64>,
 ) -> Page {
-    let mut partitions = broker.image().topics_from(&cursor.name).flat_map(|topic| {
-        let first = if *topic.name == cursor.name { cursor.partition } else { 0 };
+    let mut partitions = broker.image().topics_from(&cursor.topic).flat_map(|topic| {
+        let first = if *topic.name == cursor.topic { cursor.partition } else { 0 };
         (first..topic.partition_count()).map(move |partition| (topic, partition))
     });
-    let samples = partitions.by_ref().take(PAGE_SERIES).filter_map(|(topic, partition)| {
-        let (value, partition) = (value(topic, partition)?, partition.cast_signed());
-        Some(Sample { group: None, topic: Arc::clone(&topic.name), partition, value })
+    let samples = partitions.by_ref().take(PAGE_PARTITIONS).filter_map(|(topic, partition)| {
+        Some(Sample::new(topic, Some(partition.cast_signed()), value(broker, topic, partition)?))
     });
     let samples = samples.collect();
     let next = partitions.next().map(|(topic, partition)| Cursor {
-        name: topic.name.to_string(),
+        topic: topic.name.to_string(),
         partition,
         ..Cursor::default()
     });
     (samples, next)
 }
 
-fn read_lag(broker: &Broker, cursor: &Cursor) -> Page {
-    let (mut samples, mut visited, mut name) = (Vec::new(), 0, Arc::<str>::default());
-    for (group, log, committed) in broker.engine().committed_offsets_from(&cursor.name, &cursor.log)
-    {
-        if visited >= PAGE_SERIES {
-            return (samples, Some(Cursor { name: group.into(), partition: 0, log: log.into() }));
-        }
-        visited += 1 + group.len() / GROUP_ID_BYTES_PER_SERIES;
-        let partition = broker.coordinated_shard(group).and(broker.image().partition_for_log(log));
-        let Some((topic, partition)) = partition else { continue };
-        if *name != *group {
-            name = group.into();
-        }
-        let value = broker.engine().bounds(log).map_or(0, |bounds| lag(&bounds, &committed));
-        let (group, topic) = (Some(Arc::clone(&name)), Arc::clone(&topic.name));
-        samples.push(Sample { group, topic, partition, value });
-    }
-    (samples, None)
+fn read_traffic(broker: &BrokerHandle, cursor: &Cursor, value: fn(&TopicTraffic) -> u64) -> Page {
+    let image = broker.image();
+    let mut topics = image.topics_from(&cursor.topic);
+    let page = topics.by_ref().take(PAGE_PARTITIONS);
+    let samples = page.map(|topic| Sample::new(topic, None, value(&topic.traffic))).collect();
+    let next = topics.next().map(|topic| topic.name.to_string());
+    (samples, next.map(|topic| Cursor { topic, ..Cursor::default() }))
+}
+
+async fn read_lag(
+    broker: &BrokerHandle,
+    cursor: Cursor,
+    value: fn(&PartitionLag) -> u64,
+) -> Result<Page, BrokerError> {
+    let (lags, next) = broker.read_lag_page(cursor.lag).await?;
+    let samples = lags.into_iter().map(|lag| Sample {
+        value: value(&lag),
+        group: Some(lag.group),
+        topic: lag.topic,
+        partition: Some(lag.partition),
+    });
+    Ok((samples.collect(), next.map(|lag| Cursor { lag, ..Cursor::default() })))
 }

@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::consumer_protocol::{MAX_TOPIC_NAMES, read_subscription};
+use super::lag::Assignments;
 use super::member::{MemberInfo, Members};
 use super::memory::{Allowance, Growth};
 use super::stored::{StoredGroup, StoredMember};
@@ -551,6 +552,12 @@ impl ClassicGroup {
     /// Returns the protocol type, such as `consumer` or `connect`.
     pub fn protocol_type(&self) -> &StrBytes {
         &self.protocol_type
+    }
+
+    /// Returns the latest assignments. During a rebalance, they are those of an earlier generation.
+    pub(super) fn assignments(&self) -> Assignments {
+        let encoded = self.members.iter().map(|member| member.state.assignment.clone());
+        Assignments { encoded: encoded.collect(), ..Assignments::default() }
     }
 
     /// Returns the sorted ids of the subscribed topics. Returns `None` if a subscription cannot be

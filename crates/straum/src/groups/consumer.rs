@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use super::assignor::Assignor;
 use super::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames};
+use super::lag::Assignments;
 use super::member::{MemberInfo, Members};
 use super::memory::{Allowance, allocated_bytes};
 use super::partitions::{PartitionId, PartitionSet};
@@ -62,6 +63,16 @@ impl ConsumerGroup {
     /// Creates a group whose members' targets are what they have, until a heartbeat arrives.
     fn with_members(epoch: i32, members: Members<ConsumerState>) -> Self {
         Self { epoch, target: TargetState::settled(members.iter()), members, ..Self::default() }
+    }
+
+    /// Returns the partitions that the members may consume, or have yet to revoke.
+    pub(super) fn assignments(&self) -> Assignments {
+        let mut assignments = Assignments::default();
+        for member in self.members.iter() {
+            assignments.ranges.extend(member.state.assigned.ranges());
+            assignments.ranges.extend(member.state.pending_revocation.ranges());
+        }
+        assignments
     }
 
     /// Restores a group from its registers.

@@ -5,7 +5,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{
-    Command, CommittedOffset, Engine, LogBounds, Offset, OffsetCommitMode, TransactionalProducer,
+    Command, CommittedOffset, Engine, Offset, OffsetCommitMode, TransactionalProducer,
 };
 
 use crate::groups::{AnyGroup, Groups};
@@ -72,17 +72,6 @@ pub fn decode_epoch_and_metadata(committed: &CommittedOffset<'_>) -> (i32, StrBy
     (i32::from_be_bytes(*epoch), StrBytes::from_string(metadata))
 }
 
-/// Returns a group's lag in a log, in records. Offset -1 means the end of the log, and any other
-/// negative offset means its start; see [`OffsetCommit::new`].
-pub fn lag(bounds: &LogBounds, committed: &CommittedOffset<'_>) -> u64 {
-    let next = match committed.offset.cast_signed() {
-        -1 => bounds.high_watermark,
-        ..0 => bounds.start_offset,
-        _ => committed.offset,
-    };
-    bounds.high_watermark.saturating_sub(next)
-}
-
 /// Returns the commands that delete a group's expired offsets among those of `logs`. An offset
 /// expires if the group has been empty for the retention period, or if it is that old and the group
 /// no longer subscribes to its topic.
@@ -114,30 +103,4 @@ pub fn expiration_commands<'a>(
     expired
         .map(|(log, committed)| Command::ExpireOffset { group, log, time_ms: committed.time_ms })
         .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use straum_engine::Now;
-
-    use super::*;
-
-    #[test]
-    fn lag_handles_sentinel_offsets() {
-        let mut engine = Engine::in_memory();
-        for _ in 0..100 {
-            engine.append("t/0", b"m").unwrap();
-        }
-        engine.apply(&Command::Truncate { log: "t/0", before: 10 }).unwrap();
-        engine.sync(Now::default()).unwrap();
-        for (offset, expected) in [(-2, 90), (-1, 0), (10, 90), (50, 50), (100, 0), (200, 0)] {
-            engine.apply(&OffsetCommit::new("t/0", offset, -1, None).commit_command("g")).unwrap();
-            let bounds = engine.bounds("t/0").unwrap();
-            assert_eq!(
-                lag(&bounds, &engine.committed_offset("g", "t/0").unwrap()),
-                expected,
-                "at {offset}"
-            );
-        }
-    }
 }

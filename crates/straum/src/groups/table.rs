@@ -57,6 +57,8 @@ struct TrackedGroup {
     /// When the group became empty, in milliseconds since the Unix epoch.
     empty_since_ms: Option<u64>,
     is_rebalancing: bool,
+    /// The generation or epoch after the previous change.
+    generation: i32,
 }
 
 impl TrackedGroup {
@@ -131,6 +133,7 @@ pub struct Groups {
     /// The changes that are not in the journal yet.
     unsaved: BTreeMap<Shard, RegisterChanges>,
     last_serial: u64,
+    rebalance_count: u64,
     /// The id of the newest member.
     pub(super) last_member_id: u128,
 }
@@ -150,6 +153,7 @@ impl Groups {
             assigning: None,
             unsaved: BTreeMap::new(),
             last_serial: 0,
+            rebalance_count: 0,
             last_member_id: first_id.as_u128(),
         }
     }
@@ -222,6 +226,7 @@ impl Groups {
         let tracked = TrackedGroup {
             id: id.clone(),
             serial: self.last_serial,
+            generation: group.generation(),
             group,
             tenant,
             memory_bytes: 0,
@@ -316,6 +321,10 @@ impl Groups {
         groups.rebalancing_groups -= usize::from(tracked.is_rebalancing);
         tracked.is_rebalancing = !tracked.group.is_empty_or_stable();
         groups.rebalancing_groups += usize::from(tracked.is_rebalancing);
+        let previous = mem::replace(&mut tracked.generation, tracked.group.generation());
+        if tracked.generation > previous && tracked.group.has_members() {
+            self.rebalance_count += 1;
+        }
     }
 
     /// Releases the memory charge, deadline and turn of a group that is dropped.
@@ -460,6 +469,16 @@ impl Groups {
             heads.extend(shards[index].peek().map(|(next, _)| Reverse((*next, index))));
             Some((id, &tracked.group))
         })
+    }
+
+    /// Returns how often a group with members has begun a new generation or epoch.
+    pub fn rebalance_count(&self) -> u64 {
+        self.rebalance_count
+    }
+
+    /// Returns the number of groups that are rebalancing.
+    pub fn rebalancing_count(&self) -> usize {
+        self.shards.iter().map(|groups| groups.rebalancing_groups).sum()
     }
 
     /// Returns whether any group of a shard is rebalancing.

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use crate::metadata::configs::{BrokerConfigs, ConfigMap, TopicConfigs};
 use crate::metadata::registers::{TOPIC_PREFIX, to_json};
+use crate::metrics::TopicTraffic;
 
 /// The maximum length of a topic's name.
 pub const MAX_TOPIC_NAME_BYTES: usize = 249;
@@ -43,6 +44,9 @@ pub struct Topic {
     pub replicas: Arc<ReplicaPlacement>,
     /// The name of each partition's log, by partition index.
     pub logs: Arc<[Box<str>]>,
+    /// This process's counters, which all versions of the topic share. They are not part of the
+    /// state, and are kept here so that they need no lookup and are deleted with the topic.
+    pub traffic: Arc<TopicTraffic>,
 }
 
 /// The replicas that clients have asked for. Records are stored once and every broker serves every
@@ -125,10 +129,10 @@ impl Topic {
         previous: Option<&Self>,
     ) -> serde_json::Result<Self> {
         let id = Uuid::from_u128(stored.id);
+        let previous = previous.filter(|topic| topic.id == id);
+        let traffic = previous.map(|topic| Arc::clone(&topic.traffic)).unwrap_or_default();
         let logs = match previous {
-            Some(topic) if topic.id == id && topic.partition_count() == stored.partitions => {
-                Arc::clone(&topic.logs)
-            }
+            Some(topic) if topic.partition_count() == stored.partitions => Arc::clone(&topic.logs),
             _ => (0..stored.partitions)
                 .map(|partition| partition_log(stored.id, partition).into())
                 .collect(),
@@ -136,13 +140,22 @@ impl Topic {
         let StoredMetadata { overrides, replicas } = serde_json::from_slice(stored.metadata)?;
         let configs = TopicConfigs::new(overrides.into_owned(), Arc::clone(defaults));
         let replicas = Arc::new(replicas.into_owned());
-        Ok(Self { name: name.into(), id, version: stored.version, configs, replicas, logs })
+        Ok(Self {
+            name: name.into(),
+            id,
+            version: stored.version,
+            configs,
+            replicas,
+            logs,
+            traffic,
+        })
     }
 
     #[cfg(test)]
     pub(crate) fn with_replicas(id: Uuid, replicas: ReplicaPlacement) -> Self {
         let (configs, replicas) = (TopicConfigs::default(), Arc::new(replicas));
-        Self { name: "t".into(), id, version: 1, configs, replicas, logs: Arc::default() }
+        let (logs, traffic) = Default::default();
+        Self { name: "t".into(), id, version: 1, configs, replicas, logs, traffic }
     }
 
     /// Returns the number of partitions, from 1 to [`MAX_PARTITIONS`].

@@ -471,11 +471,9 @@ async fn write_responses(
             return Err(ConnectionError::Revoked); // An expired session's request must not start.
         }
         let scope = Arc::clone(&request.scope);
-        let Some(response) = writer.flush_while_waiting(pin!(request.respond(server))).await??
-        else {
-            continue;
-        };
+        let response = writer.flush_while_waiting(pin!(request.respond(server))).await??;
         server.metrics.record_response(scope.api_key, received_at.elapsed());
+        let Some(response) = response else { continue };
         server.metrics.record_bytes_sent(response.size_bytes);
         writer.write_response(response, scope, server).await?;
     }
@@ -509,7 +507,7 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
 
     async fn write_response(
         &mut self,
-        Response { frame, size_bytes }: Response,
+        Response { frame, size_bytes, .. }: Response,
         scope: Arc<RequestScope>,
         server: &ServerState,
     ) -> Result<(), ConnectionError> {

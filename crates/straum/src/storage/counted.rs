@@ -1,7 +1,9 @@
 //! Request metrics for a local directory and for memory, which have no HTTP requests to count. Each
-//! call counts as the requests that it would take on S3, and a listing as one.
+//! call counts as the requests that it would take on S3, and a listing as one. Streamed listings and
+//! deletions are not timed.
 
 use std::fmt;
+use std::time::Instant;
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
@@ -46,6 +48,14 @@ fn count<T>(
     result
 }
 
+/// Runs a request, and records its duration.
+async fn time<T>(metrics: &Metrics, kind: StoreRequestKind, request: impl Future<Output = T>) -> T {
+    let started_at = Instant::now();
+    let result = request.await;
+    metrics.record_store_latency(kind, started_at.elapsed());
+    result
+}
+
 impl<T: fmt::Display> fmt::Display for CountedStore<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.inner.fmt(f)
@@ -61,7 +71,8 @@ impl<T: ObjectStore> ObjectStore for CountedStore<T> {
         options: PutOptions,
     ) -> Result<PutResult> {
         let bytes = payload.content_length();
-        count(&self.metrics, Put, bytes, self.inner.put_opts(path, payload, options).await)
+        let result = time(&self.metrics, Put, self.inner.put_opts(path, payload, options)).await;
+        count(&self.metrics, Put, bytes, result)
     }
 
     async fn put_multipart_opts(
@@ -76,7 +87,7 @@ impl<T: ObjectStore> ObjectStore for CountedStore<T> {
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
         let has_body = !options.head;
-        let result = self.inner.get_opts(path, options).await;
+        let result = time(&self.metrics, Get, self.inner.get_opts(path, options)).await;
         let bytes = match &result {
             Ok(found) if has_body => found.range.end - found.range.start,
             _ => 0,
@@ -99,7 +110,8 @@ impl<T: ObjectStore> ObjectStore for CountedStore<T> {
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        count(&self.metrics, List, 0, self.inner.list_with_delimiter(prefix).await)
+        let result = time(&self.metrics, List, self.inner.list_with_delimiter(prefix)).await;
+        count(&self.metrics, List, 0, result)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
@@ -111,7 +123,8 @@ impl<T: ObjectStore> ObjectStore for CountedStore<T> {
 impl MultipartUpload for CountedStore<Box<dyn MultipartUpload>> {
     fn put_part(&mut self, part: PutPayload) -> UploadPart {
         let (metrics, bytes) = (self.metrics.clone(), part.content_length());
-        self.inner.put_part(part).map(move |result| count(&metrics, Put, bytes, result)).boxed()
+        let upload = self.inner.put_part(part);
+        async move { count(&metrics, Put, bytes, time(&metrics, Put, upload).await) }.boxed()
     }
 
     async fn complete(&mut self) -> Result<PutResult> {

@@ -193,6 +193,7 @@ impl RetryingClient {
         self.metrics.record_store_request(request.kind, request.http.body().content_length());
         let sent_at = Instant::now();
         let result = self.send(request).await;
+        self.metrics.record_store_latency(request.kind, sent_at.elapsed());
         if let Err(error) = &result {
             self.metrics.record_store_failure(request.kind);
             if error.is_throttling() {

@@ -8,14 +8,13 @@ use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use std::{env, fs};
 
 use clap::CommandFactory;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use straum::cli::Command;
 use straum::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
-use straum::metrics::{Metrics, StoreRequestKind};
+use straum::metrics::Metrics;
 use tempfile::TempDir;
 
 use crate::cli::{log_field, serve_in};
@@ -128,22 +127,13 @@ fn metrics_reference_is_up_to_date() {
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
-    // A metric with labels is exported only after its first sample.
+    // These gauges are exported only with TLS or PostgreSQL.
     let metrics = Metrics::default();
-    metrics.record_response(0, Duration::ZERO);
     metrics.set_certificate_expiry(0);
-    metrics.record_authentication(true);
-    metrics.record_rejected_connection("");
-    metrics.record_throttle("", "", "", Duration::ZERO);
-    metrics.record_store_request(StoreRequestKind::Get, 0);
-    metrics.record_store_failure(StoreRequestKind::Get);
-    metrics.record_store_throttling(StoreRequestKind::Get);
-    metrics.record_store_hedge(StoreRequestKind::Get);
-    metrics.record_postgres_statement("Append", Duration::ZERO, true);
     metrics.set_postgres_durability(true, true, None, 1);
     let sampled = metrics.to_open_metrics();
     let registered = include_str!("../../src/metrics.rs").matches("register(metrics,").count();
-    assert_eq!(sampled.matches("# HELP").count(), registered, "record a sample above");
+    assert_eq!(sampled.matches("# HELP straum_").count(), registered + 1, "record a sample above");
     response += &sampled;
     let metadata = |prefix| -> BTreeMap<_, _> {
         response.lines().filter_map(|line| line.strip_prefix(prefix)?.split_once(' ')).collect()

@@ -41,6 +41,7 @@ mod large_responses;
 mod list_offsets;
 mod malformed_requests;
 mod memory_budget;
+mod metrics;
 mod oauth;
 mod object_storage;
 mod peer_connections;

@@ -177,11 +177,13 @@ fn failure_metric_counts_failed_puts_but_not_conflicts() {
             runtime.block_on(put_entry(&store, 0, entry));
         }
         let text = metrics.to_open_metrics();
-        let count = text.lines().find_map(|line| line.strip_prefix("straum_store_failures_total"));
+        let count = text
+            .lines()
+            .find_map(|line| line.strip_prefix(r#"straum_store_failures_total{kind="Put"} "#));
         count.map(str::to_owned)
     };
-    assert_eq!(failures(FaultyStore::default()), None);
-    assert_eq!(failures(full).unwrap(), r#"{kind="Put"} 2"#);
+    assert_eq!(failures(FaultyStore::default()).unwrap(), "0");
+    assert_eq!(failures(full).unwrap(), "2");
 }
 
 #[test]

@@ -73,7 +73,7 @@ impl BrokerProcess {
         Self { child, port }
     }
 
-    async fn client(&mut self) -> Client {
+    pub(crate) async fn client(&mut self) -> Client {
         loop {
             if let Ok(stream) = TcpStream::connect(("127.0.0.1", self.port)).await {
                 return Client::from_stream(stream);

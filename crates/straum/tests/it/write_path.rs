@@ -89,6 +89,10 @@ impl TestDeployment {
         &self.0[index % self.0.len()]
     }
 
+    pub(crate) fn servers(&self) -> &[Arc<ServerState>] {
+        &self.0
+    }
+
     pub(crate) fn client(&self, index: usize) -> Client {
         Client::authenticated_as(self.server(index), ADMIN)
     }
@@ -128,7 +132,7 @@ fn open_engine(dir: &Path) -> Engine {
     straum_engine::Options::default().create(true).segment_bytes(1 << 20).open(dir).unwrap().0
 }
 
-fn run_standalone<F: Future<Output = ()>>(
+pub(crate) fn run_standalone<F: Future<Output = ()>>(
     engine: Engine,
     scenario: impl FnOnce(TestDeployment) -> F,
 ) {

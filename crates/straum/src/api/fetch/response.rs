@@ -8,6 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult};
 use crate::api::call::{FramePart, ResponseFramer, ResponseResult};
+use crate::api::error_codes::ResponseErrors;
+use crate::metrics::TopicTraffic;
 use crate::protocol::batch;
 use straum_engine::{LocatedPart, LocatedPayloads, Payload, PayloadsIter, SharedBytes};
 
@@ -32,6 +34,7 @@ struct FetchResponseEncoder {
     /// The bytes before the first shared batch, and the parts after them. `None` until a batch is
     /// shared.
     parts: Option<(BytesMut, Vec<FramePart>)>,
+    errors: ResponseErrors,
 }
 
 impl FetchResponseEncoder {
@@ -49,9 +52,9 @@ impl FetchResponseEncoder {
         match self.parts {
             Some((first, mut parts)) => {
                 parts.push(FramePart::Bytes(self.out.freeze()));
-                ResponseFramer::finish(first, parts)
+                ResponseFramer::finish(first, parts, self.errors)
             }
-            None => ResponseFramer::finish(self.out, Vec::new()),
+            None => ResponseFramer::finish(self.out, Vec::new(), self.errors),
         }
     }
 
@@ -84,14 +87,20 @@ impl FetchResponseEncoder {
         }
         self.put_length(result.partitions.len(), 4);
         for partition in result.partitions {
-            self.put_partition(partition);
+            self.put_partition(partition, result.traffic.as_deref());
         }
         self.put_empty_tagged_fields();
     }
 
-    fn put_partition(&mut self, result: PartitionFetchResult<LocatedPayloads>) {
+    fn put_partition(
+        &mut self,
+        result: PartitionFetchResult<LocatedPayloads>,
+        traffic: Option<&TopicTraffic>,
+    ) {
+        let error_code = result.error.map_or(0, |error| error.code());
+        self.errors.insert(error_code);
         self.out.put_i32(result.index);
-        self.out.put_i16(result.error.map_or(0, |error| error.code()));
+        self.out.put_i16(error_code);
         self.out.put_i64(result.high_watermark);
         self.out.put_i64(result.last_stable_offset);
         if self.version >= 5 {
@@ -110,7 +119,11 @@ impl FetchResponseEncoder {
         if self.version >= 11 {
             self.out.put_i32(result.preferred_replica.unwrap_or(-1));
         }
-        self.put_length(located_parts(&result).map(part_bytes).sum(), 4);
+        let (bytes, records) = measure_batches(&result);
+        if let Some(traffic) = traffic.filter(|_| bytes > 0) {
+            traffic.fetched.add(bytes, records);
+        }
+        self.put_length(bytes, 4);
         for part in result.records.into_iter().flat_map(LocatedPayloads::into_parts) {
             match part {
                 LocatedPart::InFile(batch) => self.push_shared(FramePart::OnDisk(batch)),
@@ -138,11 +151,22 @@ impl FetchResponseEncoder {
     }
 }
 
-fn part_bytes(part: &LocatedPart) -> usize {
-    match part {
-        LocatedPart::InMemory(payloads) => payloads.iter().map(|payload| payload.bytes.len()).sum(),
-        LocatedPart::InFile(batch) => batch.size_bytes(),
+/// Returns the size of a partition's batches in bytes, and the number of offsets that they span.
+fn measure_batches(partition: &PartitionFetchResult<LocatedPayloads>) -> (usize, u64) {
+    let (mut bytes, mut offsets) = (0, 0);
+    let mut add = |size_bytes: usize, count: u32| {
+        bytes += size_bytes;
+        offsets += u64::from(count);
+    };
+    for part in located_parts(partition) {
+        match part {
+            LocatedPart::InMemory(payloads) => {
+                payloads.iter().for_each(|payload| add(payload.bytes.len(), payload.count));
+            }
+            LocatedPart::InFile(batch) => add(batch.size_bytes(), batch.count()),
+        }
     }
+    (bytes, offsets)
 }
 
 /// Returns an upper bound on the bytes that are copied for a partition.
@@ -178,7 +202,9 @@ pub(crate) fn encode(
         framer.version >= FIRST_FLEXIBLE_VERSION,
         partitions.map(max_copied_bytes).sum(),
     );
-    let mut encoder = FetchResponseEncoder { version: framer.version, out, parts: None };
+    let mut errors = ResponseErrors::default();
+    errors.insert(error_code);
+    let mut encoder = FetchResponseEncoder { version: framer.version, out, parts: None, errors };
     encoder.out.put_i32(0); // The throttle time.
     if framer.version >= 7 {
         encoder.out.put_i16(error_code);

@@ -6,6 +6,7 @@ use bytes::BufMut;
 use kafka_protocol::error::ResponseError;
 
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseFramer, ready_response};
+use crate::api::error_codes::ResponseErrors;
 use crate::protocol::schema;
 use crate::protocol::schemas::PRODUCE;
 
@@ -62,8 +63,10 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     if version >= 1 {
         out.put_i32(0); // The throttle time.
     }
+    let mut errors = ResponseErrors::default();
+    errors.insert(ResponseError::UnsupportedForMessageFormat.code());
     Ok(ready_response(if has_response {
-        ResponseFramer::finish(out, Vec::new())
+        ResponseFramer::finish(out, Vec::new(), errors)
     } else {
         Ok(None)
     }))

@@ -1,0 +1,42 @@
+//! Reads consumer lag from the broker's thread, in short jobs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::broker::handle::{BrokerError, BrokerHandle};
+use crate::groups::lag::{LagScan, PartitionLag};
+
+impl BrokerHandle {
+    /// Reads the next page of a scan. Returns it with the scan, unless that is complete.
+    ///
+    /// # Errors
+    /// Fails if the broker has stopped.
+    pub async fn read_lag_page(
+        &self,
+        mut scan: LagScan,
+    ) -> Result<(Vec<PartitionLag>, Option<LagScan>), BrokerError> {
+        scan.prepare_page(&self.image());
+        let page = self.read_local(|broker| {
+            let lags = scan.read_page(broker.coordinator(), broker.engine(), broker.image());
+            (lags, (!scan.is_complete()).then_some(scan))
+        });
+        page.await
+    }
+
+    /// Returns the total lag of each group that this broker coordinates, in records, by group id.
+    /// Nothing is authorized.
+    ///
+    /// # Errors
+    /// Fails if the broker has stopped.
+    pub async fn group_lags(&self) -> Result<BTreeMap<Arc<str>, u64>, BrokerError> {
+        let (mut totals, mut next) = (BTreeMap::new(), Some(LagScan::default()));
+        while let Some(scan) = next {
+            let (lags, rest) = self.read_lag_page(scan).await?;
+            for PartitionLag { group, lag, .. } in lags {
+                *totals.entry(group).or_default() += lag;
+            }
+            next = rest;
+        }
+        Ok(totals)
+    }
+}

@@ -1,0 +1,293 @@
+//! Consumer lag. A group has a lag in each partition that is assigned to one of its members, and in
+//! each for which it has committed an offset. There can be millions, so they are read in pages.
+
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kafka_protocol::messages::GroupId;
+use straum_engine::{CommittedOffset, Engine, LogBounds};
+
+use super::AnyGroup;
+use super::consumer_protocol::read_assignment;
+use super::coordinator::GroupCoordinator;
+use super::partitions::{PartitionId, PartitionRange, PartitionSet};
+use super::stored::to_str_bytes;
+use crate::metadata::image::MetadataImage;
+use crate::metadata::shards::Shard;
+use crate::metadata::topics::Topic;
+
+/// The work of one page. The unit is the visit of one partition.
+const PAGE_WORK: usize = 2_000;
+
+/// A visit counts once more for each this many bytes of its group id.
+const GROUP_ID_BYTES_PER_VISIT: usize = 256;
+
+/// The work of finding the next group, which looks into every shard.
+const GROUP_WORK: usize = 8;
+
+/// Returns a group's lag in a log, in records. Without a committed offset, or with one below the
+/// log start offset, that is the whole log. Offset -1 means the end of the log, and any other
+/// negative offset its start.
+fn lag(bounds: &LogBounds, committed: Option<&CommittedOffset<'_>>) -> u64 {
+    let next = match committed.map(|committed| committed.offset.cast_signed()) {
+        Some(-1) => bounds.high_watermark,
+        None | Some(..0) => bounds.start_offset,
+        Some(offset) => offset.cast_unsigned().max(bounds.start_offset),
+    };
+    bounds.high_watermark.saturating_sub(next)
+}
+
+/// The lag of a group in a partition.
+#[derive(Debug)]
+pub struct PartitionLag {
+    /// The group id.
+    pub group: Arc<str>,
+    /// The topic name.
+    pub topic: Arc<str>,
+    /// The partition index.
+    pub partition: i32,
+    /// The number of offsets that the group has yet to consume.
+    pub lag: u64,
+    /// Whether the group has committed an offset for the partition.
+    pub has_commit: bool,
+}
+
+/// The assignments of a group's members, in the forms that are cheap to copy.
+#[derive(Debug, Default)]
+pub(super) struct Assignments {
+    /// The assignments that a classic group's leader has sent.
+    pub(super) encoded: Vec<Bytes>,
+    pub(super) ranges: Vec<PartitionRange>,
+}
+
+impl Assignments {
+    fn of(group: &AnyGroup) -> Self {
+        match group {
+            _ if group.has_non_consumers() => Self::default(),
+            AnyGroup::Classic(group) => group.assignments(),
+            AnyGroup::Consumer(group) => group.assignments(),
+        }
+    }
+
+    /// Returns the work of [`resolve`](Self::resolve).
+    fn work(&self) -> usize {
+        let encoded = self.encoded.iter().map(|bytes| 1 + bytes.len() / 16);
+        encoded.sum::<usize>() + self.ranges.len()
+    }
+
+    fn resolve(mut self, image: &MetadataImage) -> PartitionSet {
+        for bytes in &self.encoded {
+            self.ranges.extend(read_assignment(bytes).0.resolve(image).ranges());
+        }
+        PartitionSet::new(self.ranges)
+    }
+}
+
+/// The progress through one group: first its assigned partitions, then its other committed offsets.
+#[derive(Debug)]
+struct GroupScan {
+    id: Arc<str>,
+    unresolved: Option<Assignments>,
+    assigned: PartitionSet,
+    /// The index of the next range of `assigned`, and how many of its partitions were visited.
+    next_assigned: (usize, u16),
+    next_log: String,
+}
+
+impl GroupScan {
+    fn new(id: &str, assignments: Assignments) -> Self {
+        Self {
+            id: id.into(),
+            unresolved: Some(assignments),
+            assigned: PartitionSet::default(),
+            next_assigned: (0, 0),
+            next_log: String::new(),
+        }
+    }
+
+    fn resolve_assignments(&mut self, image: &MetadataImage) {
+        if let Some(assignments) = self.unresolved.take() {
+            self.assigned = assignments.resolve(image);
+        }
+    }
+
+    fn next_assigned(&mut self) -> Option<PartitionId> {
+        let (index, visited) = self.next_assigned;
+        let range = self.assigned.ranges().get(index)?;
+        let number = range.start + visited;
+        self.next_assigned =
+            if number + 1 < range.end { (index, visited + 1) } else { (index + 1, 0) };
+        Some((range.topic, number.into()))
+    }
+
+    /// Adds the group's next partitions to the page. Returns whether they were its last.
+    fn read(&mut self, page: &mut Page<'_>) -> bool {
+        let (engine, image) = (page.engine, page.image);
+        if !page.charge(self.unresolved.as_ref().map_or(0, Assignments::work)) {
+            return false;
+        }
+        self.resolve_assignments(image);
+        let visit_work = 1 + self.id.len() / GROUP_ID_BYTES_PER_VISIT;
+        while page.charge(visit_work)
+            && let Some((topic_id, partition)) = self.next_assigned()
+        {
+            let Some(topic) = image.topic_by_id(topic_id) else { continue };
+            let Some(log) = topic.log_name(partition) else { continue };
+            page.push(&self.id, topic, partition, engine.committed_offset(&self.id, log).as_ref());
+        }
+        if page.is_full() {
+            return false;
+        }
+        let offsets = engine.committed_offsets_from(&self.id, &self.next_log);
+        for (_, log, committed) in offsets.take_while(|(group, ..)| **group == *self.id) {
+            if !page.charge(visit_work) {
+                log.clone_into(&mut self.next_log);
+                return false;
+            }
+            if let Some((topic, partition)) = image.partition_for_log(log)
+                && !self.assigned.contains((topic.id, partition))
+            {
+                page.push(&self.id, topic, partition, Some(&committed));
+            }
+        }
+        true
+    }
+}
+
+/// A page that is being read.
+struct Page<'a> {
+    engine: &'a Engine,
+    image: &'a MetadataImage,
+    lags: Vec<PartitionLag>,
+    work: usize,
+}
+
+impl Page<'_> {
+    fn is_full(&self) -> bool {
+        self.work > PAGE_WORK
+    }
+
+    /// Adds work, and returns whether it fits in the page.
+    fn charge(&mut self, work: usize) -> bool {
+        self.work += work;
+        !self.is_full()
+    }
+
+    fn push(
+        &mut self,
+        group: &Arc<str>,
+        topic: &Topic,
+        partition: i32,
+        committed: Option<&CommittedOffset<'_>>,
+    ) {
+        let bounds = topic.log_name(partition).and_then(|log| self.engine.bounds(log));
+        self.lags.push(PartitionLag {
+            group: Arc::clone(group),
+            topic: Arc::clone(&topic.name),
+            partition,
+            lag: bounds.map_or(0, |bounds| lag(&bounds, committed)),
+            has_commit: committed.is_some(),
+        });
+    }
+}
+
+/// Which groups a scan is visiting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// Those that have or had members.
+    #[default]
+    WithMembers,
+    /// Those that have only committed offsets.
+    WithoutMembers,
+    Complete,
+}
+
+/// A scan of the lag of all groups that a broker coordinates. The partitions of a group are
+/// adjacent, but may span pages.
+#[derive(Debug, Default)]
+pub struct LagScan {
+    phase: Phase,
+    /// The latest group of this phase.
+    last_id: Option<String>,
+    current: Option<GroupScan>,
+}
+
+impl LagScan {
+    /// Returns whether all pages have been read.
+    pub fn is_complete(&self) -> bool {
+        self.phase == Phase::Complete
+    }
+
+    /// Decodes the assignments that were too large for the previous page. Call this before each
+    /// [`read_page`](Self::read_page), and not on the broker's thread.
+    pub fn prepare_page(&mut self, image: &MetadataImage) {
+        if let Some(group) = &mut self.current {
+            group.resolve_assignments(image);
+        }
+    }
+
+    /// Reads the next page, which takes about a millisecond and may be empty.
+    pub fn read_page(
+        &mut self,
+        coordinator: &GroupCoordinator,
+        engine: &Engine,
+        image: &MetadataImage,
+    ) -> Vec<PartitionLag> {
+        let mut page = Page { engine, image, lags: Vec::new(), work: 0 };
+        while !self.is_complete() && page.charge(GROUP_WORK) {
+            let group = self.current.take().or_else(|| self.next_group(coordinator, engine));
+            let Some(mut group) = group else { continue };
+            if !group.read(&mut page) {
+                self.current = Some(group);
+            }
+        }
+        page.lags
+    }
+
+    /// Moves to the next group or phase. Returns the group, unless it is to be skipped.
+    fn next_group(&mut self, coordinator: &GroupCoordinator, engine: &Engine) -> Option<GroupScan> {
+        let (groups, after) = (coordinator.groups(), mem::take(&mut self.last_id));
+        if self.phase == Phase::WithMembers {
+            let Some((id, group)) = groups.iter_after(after.as_deref()).next() else {
+                self.phase = Phase::WithoutMembers;
+                return None;
+            };
+            self.last_id = Some(id.to_string());
+            return Some(GroupScan::new(id, Assignments::of(group)));
+        }
+        let Some(id) = engine.groups_after(after.as_deref()).next() else {
+            self.phase = Phase::Complete;
+            return None;
+        };
+        self.last_id = Some(id.to_owned());
+        coordinator.loaded_shard(Shard::for_id(id))?;
+        let was_visited = groups.get(&GroupId(to_str_bytes(id))).is_some();
+        (!was_visited).then(|| GroupScan::new(id, Assignments::default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use straum_engine::{Command, Now};
+
+    use super::*;
+    use crate::groups::offsets::OffsetCommit;
+
+    #[test]
+    fn lag_is_limited_to_the_log() {
+        let mut engine = Engine::in_memory();
+        for _ in 0..100 {
+            engine.append("t/0", b"m").unwrap();
+        }
+        engine.apply(&Command::Truncate { log: "t/0", before: 10 }).unwrap();
+        engine.sync(Now::default()).unwrap();
+        let bounds = engine.bounds("t/0").unwrap();
+        assert_eq!(lag(&bounds, None), 90);
+        for (offset, expected) in [(-2, 90), (-1, 0), (3, 90), (50, 50), (100, 0), (200, 0)] {
+            engine.apply(&OffsetCommit::new("t/0", offset, -1, None).commit_command("g")).unwrap();
+            let committed = engine.committed_offset("g", "t/0");
+            assert_eq!(lag(&bounds, committed.as_ref()), expected, "at {offset}");
+        }
+    }
+}

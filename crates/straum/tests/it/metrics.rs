@@ -1,0 +1,221 @@
+//! The metrics, summed over all brokers, agree with what clients have done.
+
+use std::io::{Read, Write};
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+use flate2::read::GzDecoder;
+use futures_util::StreamExt;
+use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{
+    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, SyncGroupRequest,
+};
+use kafka_protocol::protocol::Encodable;
+use straum::console::monitoring::render_metrics;
+use straum_engine::Engine;
+use tempfile::TempDir;
+
+use crate::cli::{log_field, serve_in};
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, fetch_request, group_id, offset_commit_request, produce_request,
+    str_bytes, topic_name,
+};
+use crate::simulated::requests::{create_partitions, delete_topic, join_group};
+use crate::transactions::TxnProducer;
+use crate::write_path::{TestDeployment, run_in_every_mode, run_standalone};
+
+/// The metrics of all brokers.
+struct Scrape(String);
+
+impl Scrape {
+    async fn new(brokers: &TestDeployment) -> Self {
+        let mut text = String::new();
+        for server in brokers.servers() {
+            server.broker.read_barrier().await.unwrap();
+            let chunks = render_metrics(Arc::clone(server), Arc::default()).await;
+            text += &chunks.collect::<String>().await;
+        }
+        Self(text)
+    }
+
+    /// Returns the values of the series that start with `prefix`.
+    fn values(&self, prefix: &str) -> Vec<usize> {
+        let lines = self.0.lines().filter(|line| line.starts_with(prefix));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect()
+    }
+
+    #[track_caller]
+    fn sum(&self, prefix: &str) -> usize {
+        let values = self.values(prefix);
+        assert!(!values.is_empty(), "no series starts with {prefix}");
+        values.into_iter().sum()
+    }
+}
+
+/// Connects to the coordinator of a group.
+async fn coordinator(brokers: &TestDeployment, group: &'static str) -> Client {
+    for (index, server) in brokers.servers().iter().enumerate() {
+        let shard = server.broker.read(move |broker| broker.coordinated_shard(group));
+        if shard.await.unwrap().is_some() {
+            return brokers.client(index);
+        }
+    }
+    panic!("{group} has no coordinator")
+}
+
+/// Joins a classic group as its leader, and assigns itself the partitions of topic `t`.
+async fn join_classic(client: &mut Client, group: &str, partitions: i32) {
+    let joined = client.call(&join_group(group).with_protocol_type(str_bytes("consumer")), 1).await;
+    let assigned = TopicPartition::default().with_topic(topic_name("t"));
+    let assigned = assigned.with_partitions((0..partitions).collect());
+    let mut bytes = BytesMut::new();
+    bytes.put_i16(0);
+    let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(vec![assigned]);
+    assignment.encode(&mut bytes, 0).unwrap();
+    let assignment = SyncGroupRequestAssignment::default().with_member_id(joined.member_id.clone());
+    let sync = SyncGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id)
+        .with_assignments(vec![assignment.with_assignment(bytes.freeze())]);
+    assert_eq!(client.call(&sync, 1).await.error_code, 0);
+}
+
+async fn join_consumer(client: &mut Client, group: &str) {
+    let join = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id(group))
+        .with_member_id(str_bytes("m"))
+        .with_rebalance_timeout_ms(60_000)
+        .with_topic_partitions(Some(Vec::new()))
+        .with_subscribed_topic_names(Some(vec![topic_name("t")]));
+    assert!(client.call(&join, 1).await.assignment.is_some());
+}
+
+#[test]
+fn lag_includes_assigned_partitions_without_a_commit() {
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 3).await;
+        let records = |count| batch(NON_IDEMPOTENT, &vec![(1, None, "x"); count]);
+        let request = produce_request("t", vec![(0, records(5)), (2, records(10))]);
+        brokers.client(0).call(&request, 9).await;
+        for group in ["classic", "manual"] {
+            coordinator(&brokers, group).await.call(&offset_commit_request(group, 2), 8).await;
+        }
+        join_classic(&mut coordinator(&brokers, "classic").await, "classic", 3).await;
+        join_consumer(&mut coordinator(&brokers, "consumer").await, "consumer").await;
+
+        let scrape = Scrape::new(&brokers).await;
+        let expected: [(_, &[_], _); 3] =
+            [("classic", &[3, 0, 10], 10), ("consumer", &[5, 0, 10], 15), ("manual", &[3], 0)];
+        for (group, lags, uncommitted) in expected {
+            let values = |name| scrape.values(&format!("{name}{{group=\"{group}\",topic=\"t\""));
+            assert_eq!(values("straum_group_lag"), lags, "{group}");
+            assert_eq!(values("straum_group_topic_lag"), [lags.iter().sum::<usize>()], "{group}");
+            assert_eq!(values("straum_group_topic_uncommitted_lag"), [uncommitted], "{group}");
+        }
+        assert_eq!(scrape.sum("straum_rebalances_total"), 2);
+        let mut totals = Vec::new();
+        for server in brokers.servers() {
+            totals.extend(server.broker.group_lags().await.unwrap());
+        }
+        totals.sort();
+        assert_eq!(totals, [("classic".into(), 13), ("consumer".into(), 15), ("manual".into(), 3)]);
+    });
+}
+
+#[test]
+fn assignment_larger_than_a_page_has_each_series_once() {
+    run_standalone(Engine::in_memory(), |brokers| async move {
+        brokers.create_topic(0, "t", 9_000).await;
+        brokers.client(0).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x")])).await;
+        join_classic(&mut brokers.client(0), "g", 9_000).await;
+        let scrape = Scrape::new(&brokers).await;
+        assert_eq!(scrape.values("straum_group_lag{").len(), 9_000);
+        assert_eq!(scrape.values("straum_group_topic_lag{"), [1]);
+    });
+}
+
+#[test]
+fn traffic_and_errors_count_from_zero_until_the_topic_is_deleted() {
+    run_in_every_mode(|brokers| async move {
+        let traffic = |scrape: &Scrape| {
+            ["produced_bytes", "produced_records", "fetched_bytes", "fetched_records"]
+                .map(|name| scrape.sum(&format!("straum_topic_{name}_total{{topic=\"t\"}}")))
+        };
+        let errors = |scrape: &Scrape| {
+            let error = "error=\"UNKNOWN_TOPIC_OR_PARTITION\"";
+            let by_request =
+                |api| format!("straum_request_errors_total{{request=\"{api}\",{error}");
+            [by_request("Produce"), by_request("Fetch"), format!("straum_errors_total{{{error}")]
+                .map(|series| scrape.sum(&series))
+        };
+        brokers.create_topic(0, "t", 1).await;
+        let scrape = Scrape::new(&brokers).await;
+        assert_eq!((traffic(&scrape), errors(&scrape)), ([0; 4], [0; 3]));
+
+        let (mut client, records) =
+            (brokers.client(1), batch(NON_IDEMPOTENT, &[(1, None, "x"); 3]));
+        let batches = [0, 7, 8].map(|partition| (partition, records.clone()));
+        client.call(&produce_request("t", batches.into()), 9).await;
+        for _ in 0..2 {
+            client.call(&fetch_request("t", &[0, 7], 0), 11).await;
+        }
+        let unacknowledged = produce_request("unknown", vec![(0, records.clone())]).with_acks(0);
+        assert!(brokers.client(1).try_call(&unacknowledged, 9).await.is_none());
+        client.call(&create_partitions("t", 2), 3).await;
+        let scrape = Scrape::new(&brokers).await;
+        assert_eq!(traffic(&scrape), [records.len(), 3, 2 * records.len(), 6]);
+        assert_eq!(errors(&scrape), [2, 2, 4]);
+
+        client.call(&delete_topic("t"), 5).await;
+        assert!(!Scrape::new(&brokers).await.0.contains("topic=\"t\""));
+        brokers.create_topic(0, "t", 1).await;
+        assert_eq!(traffic(&Scrape::new(&brokers).await), [0; 4]);
+    });
+}
+
+#[test]
+fn each_open_transaction_is_reported_by_one_broker() {
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 1).await;
+        let (mut client, mut producers) = (brokers.client(0), Vec::new());
+        for id in ["a", "b", "c", "d", "e"] {
+            let mut producer = TxnProducer::new(&mut client, id, 2).await;
+            producer.send(&mut client, "t", "x").await;
+            producers.push(producer);
+        }
+        TxnProducer::new(&mut client, "idle", 2).await;
+        assert_eq!(producers[0].end_txn(&mut client, true).await, 0);
+        let (scrape, count) = (Scrape::new(&brokers).await, brokers.servers().len());
+        assert_eq!(scrape.sum("straum_open_transactions"), 4);
+        assert_eq!(scrape.values("straum_live_brokers"), vec![count; count]);
+    });
+}
+
+/// Returns the decompressed metrics of the broker that has written this startup log.
+fn scrape_with_gzip(log: &[serde_json::Value]) -> String {
+    let url = log_field(log, "serving the console", "url");
+    let address = url.trim_start_matches("http://").trim_end_matches('/');
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\nAccept-Encoding: gzip\r\n\r\n").unwrap();
+    let (mut response, mut text) = (Vec::new(), String::new());
+    stream.read_to_end(&mut response).unwrap();
+    let body_at = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
+    assert!(String::from_utf8_lossy(&response[..body_at]).contains("content-encoding: gzip"));
+    GzDecoder::new(&response[body_at..]).read_to_string(&mut text).unwrap();
+    text
+}
+
+#[tokio::test]
+async fn without_partition_metrics_the_sums_by_topic_remain() {
+    let dir = TempDir::new().unwrap();
+    let (mut broker, log) = serve_in(dir.path(), &["--partition-metrics=false"]);
+    let mut client = broker.client().await;
+    client.produce("t", batch(NON_IDEMPOTENT, &[(-1, None, "x"); 5])).await;
+    client.call(&offset_commit_request("g", 2), 8).await;
+    let scrape = Scrape(scrape_with_gzip(&log));
+    assert!(!scrape.0.contains("partition=") && scrape.0.ends_with("\n# EOF\n"));
+    assert_eq!(scrape.values("straum_group_topic_lag{"), [3]);
+    assert!(scrape.sum("straum_topic_size_bytes{") > 0 && scrape.sum("process_open_fds") > 0);
+}
