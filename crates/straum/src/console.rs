@@ -36,7 +36,7 @@ use crate::api::call::CloseConnection;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::console::client::{ConsoleError, ConsoleSession};
-use crate::console::http::ConnectionAddresses;
+use crate::console::http::ConnectionInfo;
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
 use crate::console::sessions::{SessionStore, random_token};
 
@@ -103,20 +103,22 @@ pub(super) fn routes(server: Arc<ServerState>, listeners: Vec<ListenerInfo>) -> 
 
 async fn serve_index(
     State(console): State<Arc<ConsoleState>>,
-    ConnectInfo(addresses): ConnectInfo<ConnectionAddresses>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     headers: HeaderMap,
 ) -> Response {
-    if let Err(error) = csrf::check_host(&headers, &console.listeners) {
+    if !connection.has_tls
+        && let Err(error) = csrf::check_host(&headers, &console.listeners)
+    {
         return error.into_response();
     }
-    if admit_client(&console.listeners, addresses.local, addresses.remote).is_some() {
+    if admit_client(&console.listeners, connection).is_some() {
         return build_response(
             StatusCode::OK,
             "text/html",
             INDEX_HTML.replace(TOKEN_PLACEHOLDER, &console.csrf_token),
         );
     }
-    let port = addresses.local.port().to_string();
+    let port = connection.local.port().to_string();
     build_response(StatusCode::FORBIDDEN, "text/plain", LOCAL_ONLY_MESSAGE.replace("PORT", &port))
 }
 
@@ -151,17 +153,19 @@ impl IntoResponse for ConsoleError {
 /// Handles an API call, after checking its origin and that a listener admits the client.
 async fn handle_api_call(
     State(console): State<Arc<ConsoleState>>,
-    ConnectInfo(addresses): ConnectInfo<ConnectionAddresses>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     Path(endpoint): Path<String>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
     let result = async {
-        csrf::check_origin_and_token(&headers, &console.listeners, &console.csrf_token)?;
+        if !connection.has_tls {
+            csrf::check_host(&headers, &console.listeners)?;
+        }
+        csrf::check_origin_and_token(&headers, connection, &console.csrf_token)?;
         let local_only = || ConsoleError(StatusCode::FORBIDDEN, LOCAL_ONLY_MESSAGE.into());
-        let admitted = admit_client(&console.listeners, addresses.local, addresses.remote)
-            .ok_or_else(local_only)?;
-        console.handle_admitted_call(addresses, admitted, (&endpoint, &body), &headers).await
+        let admitted = admit_client(&console.listeners, connection).ok_or_else(local_only)?;
+        console.handle_admitted_call(connection, admitted, (&endpoint, &body), &headers).await
     };
     result.await.unwrap_or_else(ConsoleError::into_response)
 }
@@ -173,17 +177,18 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ConsoleError> {
 impl ConsoleState {
     async fn handle_admitted_call(
         &self,
-        addresses: ConnectionAddresses,
+        connection: ConnectionInfo,
         admitted: AdmittedClient,
         (endpoint, body): (&str, &[u8]),
         headers: &HeaderMap,
     ) -> Result<Response, ConsoleError> {
         // Browsers share cookies across all ports of a host, so the name includes the port.
-        let cookie_name = format!("straum-{}", addresses.local.port());
+        let cookie_name = format!("straum-{}", connection.local.port());
         let cookie = csrf::cookie_value(headers, &cookie_name);
         let set_cookie = |value: &str| {
+            let secure = if connection.has_tls { "; Secure" } else { "" };
             let cookie =
-                format!("{cookie_name}={value}; Path=/console/; HttpOnly; SameSite=Strict");
+                format!("{cookie_name}={value}; Path=/console/; HttpOnly; SameSite=Strict{secure}");
             (
                 [(header::SET_COOKIE, cookie)],
                 build_response(StatusCode::OK, "application/json", "{}".into()),

@@ -47,9 +47,11 @@ pub(super) enum ServeError {
     MissingCertificate { address: ListenAddress, protocol: SecurityProtocol },
     #[error(
         "--tls-certificate has no effect because no listener uses TLS: prefix a --listen address \
-         with SSL:// or SASL_SSL://"
+         with SSL:// or SASL_SSL://, or --monitor with https://"
     )]
     UnusedCertificate,
+    #[error("--monitor with https:// requires --tls-certificate and --tls-key")]
+    MissingMonitorCertificate,
     #[error(transparent)]
     ClientAuth(#[from] ClientAuthError),
     #[error(
@@ -126,6 +128,7 @@ impl ServeError {
             | Self::Tls(_)
             | Self::MissingCertificate { .. }
             | Self::UnusedCertificate
+            | Self::MissingMonitorCertificate
             | Self::ClientAuth(_)
             | Self::WildcardAdvertised(_)
             | Self::DuplicateAddress(_)

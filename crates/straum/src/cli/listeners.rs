@@ -35,19 +35,29 @@ pub(super) struct BoundListener {
     sockets: Vec<TcpSocket>,
 }
 
-/// Loads the TLS certificate and binds every listener.
-pub(super) async fn bind_all(
+/// Loads the TLS certificate, which the listeners and the console share.
+pub(super) fn load_certificate(
     settings: &Settings,
     metrics: &Metrics,
+) -> Result<Option<Arc<TlsAcceptor>>, ServeError> {
+    match settings.certificate_files() {
+        Some(files) => Ok(Some(Arc::new(TlsAcceptor::load(files, metrics.clone())?))),
+        None if settings.monitor_has_tls() => Err(ServeError::MissingMonitorCertificate),
+        None => Ok(None),
+    }
+}
+
+/// Binds every listener.
+pub(super) async fn bind_all(
+    settings: &Settings,
+    tls: Option<&Arc<TlsAcceptor>>,
 ) -> Result<Vec<BoundListener>, ServeError> {
-    let tls = settings.certificate_files().map(|files| TlsAcceptor::load(files, metrics.clone()));
-    let tls = tls.transpose()?.map(Arc::new);
     let mut listeners = Vec::new();
     for (index, address) in settings.listen.iter().enumerate() {
         let failed = |error| ServeError::listen(address, error);
         let resolved = resolve_host(&address.host).await.map_err(failed)?;
         let protocol = address.protocol.unwrap_or_else(|| default_protocol(&resolved));
-        let tls = tls.clone().filter(|_| protocol.has_tls());
+        let tls = tls.cloned().filter(|_| protocol.has_tls());
         if protocol.has_tls() && tls.is_none() {
             return Err(ServeError::MissingCertificate { address: address.clone(), protocol });
         }
@@ -60,7 +70,8 @@ pub(super) async fn bind_all(
             ListenerConfig { index, protocol, tls, client_auth, principal_mapping, advertised };
         listeners.push(BoundListener { listener, address, sockets });
     }
-    if tls.is_some() && listeners.iter().all(|bound| bound.listener.tls.is_none()) {
+    let has_tls_listener = listeners.iter().any(|bound| bound.listener.tls.is_some());
+    if tls.is_some() && !has_tls_listener && !settings.monitor_has_tls() {
         return Err(ServeError::UnusedCertificate);
     }
     let ids = listeners.iter().zip(&settings.listen);

@@ -17,7 +17,7 @@ use tracing::{error, info, warn};
 
 use super::error::ServeError;
 use super::listeners::{self, BoundListener};
-use super::settings::Settings;
+use super::settings::{MonitorAddress, Settings};
 use super::signals::StopSignal;
 use super::{allocator, jwks, logging, users};
 use crate::api::server::ServerState;
@@ -26,7 +26,7 @@ use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use crate::broker::{Broker, BrokerOptions, FatalError};
 use crate::cleaner::{compaction, producers, retention};
 use crate::cluster::journal::SharedJournal;
-use crate::console::http;
+use crate::console::http::{self, ConsoleOptions};
 use crate::console::listeners::ListenerInfo;
 use crate::limits::memory::{
     CONNECTION_BYTES, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
@@ -38,6 +38,7 @@ use crate::metadata::nodes::BrokerAddress;
 use crate::metadata::registers::to_json;
 use crate::metrics::Metrics;
 use crate::net::listener::accept_connections;
+use crate::net::tls::TlsAcceptor;
 use crate::storage::StoreOpenError;
 use crate::storage::cluster_storage::{ClusterStorage, IfEmpty, StorageOpenError, StorageUrls};
 use crate::storage::location;
@@ -109,7 +110,8 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
         .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES)
         .build()?;
     let metrics = Metrics::default();
-    let listeners = runtime.block_on(listeners::bind_all(settings, &metrics))?;
+    let tls = listeners::load_certificate(settings, &metrics)?;
+    let listeners = runtime.block_on(listeners::bind_all(settings, tls.as_ref()))?;
     let max_connections = fit_connections_to_memory(settings.max_connections, memory, &listeners);
     let max_connections = fit_connections_to_file_limit(max_connections);
     let urls = settings.storage_urls()?;
@@ -130,7 +132,7 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
             subject_claim: settings.sasl_oauthbearer_sub_claim_name.clone(),
         }));
     }
-    let result = runtime.block_on(serve(settings, listeners, Arc::new(server), stop, stopped));
+    let result = runtime.block_on(serve(settings, listeners, tls, Arc::new(server), stop, stopped));
     // The remaining tasks serve clients that are not reading their responses. Let their threads die
     // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
     // 19951).
@@ -378,6 +380,7 @@ fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOpt
 async fn serve(
     settings: &Settings,
     listeners: Vec<BoundListener>,
+    tls: Option<Arc<TlsAcceptor>>,
     server: Arc<ServerState>,
     stop: StopSignal,
     mut stopped: BrokerExitReceiver,
@@ -399,7 +402,7 @@ async fn serve(
         loaded.map_err(|source| ServeError::Jwks { location, source })?;
     }
     let stop = stop.into_graceful();
-    start_listeners(settings, listeners, &server).await?;
+    start_listeners(settings, listeners, tls, &server).await?;
     start_maintenance(settings, &server);
     info!("broker is ready");
 
@@ -469,9 +472,10 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
 async fn start_listeners(
     settings: &Settings,
     listeners: Vec<BoundListener>,
+    tls: Option<Arc<TlsAcceptor>>,
     server: &Arc<ServerState>,
 ) -> Result<(), ServeError> {
-    if let Some(tls) = listeners.iter().find_map(|bound| bound.listener.tls.clone()) {
+    if let Some(tls) = tls.clone() {
         tokio::spawn(tls.reload_periodically());
     }
     let mut endpoints = Vec::new();
@@ -485,7 +489,9 @@ async fn start_listeners(
         endpoints.push(ListenerInfo { listener, host, addresses });
     }
     if let Some(socket) = bind_console(settings.monitor.as_ref()).await? {
-        tokio::spawn(http::serve(socket, Arc::clone(server), endpoints));
+        let tls = tls.filter(|_| settings.monitor_has_tls());
+        let options = ConsoleOptions { listeners: endpoints, tls };
+        tokio::spawn(http::serve(socket, Arc::clone(server), options));
     }
     Ok(())
 }
@@ -505,10 +511,11 @@ fn start_maintenance(settings: &Settings, server: &ServerState) {
 
 /// Binds the HTTP listener for the console and monitoring. Without `--monitor` it falls back to a
 /// free port, and failing to bind is not fatal.
-async fn bind_console(address: Option<&(String, u16)>) -> Result<Option<TcpListener>, ServeError> {
+async fn bind_console(address: Option<&MonitorAddress>) -> Result<Option<TcpListener>, ServeError> {
+    let scheme = if address.is_some_and(|address| address.has_tls) { "https" } else { "http" };
     let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let socket = match address {
-        Some((host, port)) => TcpListener::bind((&**host, *port))
+        Some(MonitorAddress { host, port, .. }) => TcpListener::bind((&**host, *port))
             .await
             .map_err(|error| ServeError::listen(&format_args!("{host}:{port}"), error))?,
         None => match TcpListener::bind([loopback(CONSOLE_PORT), loopback(0)].as_slice()).await {
@@ -523,7 +530,7 @@ async fn bind_console(address: Option<&(String, u16)>) -> Result<Option<TcpListe
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-    info!(url = %format_args!("http://{address}/"), "serving the console and metrics");
+    info!(url = %format_args!("{scheme}://{address}/"), "serving the console and metrics");
     Ok(Some(socket))
 }
 

@@ -313,8 +313,11 @@ pub struct Settings {
     /// HTTP address of the web console, /metrics, /livez and /readyz.
     ///
     /// Defaults to 127.0.0.1:8092, or to a free port if that one is in use. The address is logged.
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port, help_heading = "Monitoring")]
-    pub(super) monitor: Option<(String, u16)>,
+    ///
+    /// With the prefix `https://`, they are served over TLS with --tls-certificate. Users of a
+    /// SASL_SSL listener can then sign in to the console from other hosts.
+    #[arg(long, value_name = "[https://]HOST:PORT", help_heading = "Monitoring")]
+    pub(super) monitor: Option<MonitorAddress>,
 
     /// Export metrics for each partition.
     ///
@@ -356,6 +359,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns whether the console and the monitoring endpoints are served over TLS.
+    pub(super) fn monitor_has_tls(&self) -> bool {
+        self.monitor.as_ref().is_some_and(|address| address.has_tls)
+    }
+
     /// Returns where the cluster is stored, or `None` for a standalone broker.
     pub(super) fn storage_urls(&self) -> Result<Option<StorageUrls>, UrlError> {
         self.store
@@ -451,6 +459,30 @@ impl fmt::Display for ListenAddress {
     }
 }
 
+/// A value of `--monitor`.
+#[derive(Clone, Debug)]
+pub(super) struct MonitorAddress {
+    pub(super) has_tls: bool,
+    /// A hostname, or an IP address without brackets.
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl FromStr for MonitorAddress {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        let (has_tls, address) = match text.split_once("://") {
+            Some(("https", address)) => (true, address),
+            Some(("http", address)) => (false, address),
+            Some(_) => return Err(AddressError::UnknownScheme),
+            None => (false, text),
+        };
+        let (host, port) = parse_host_port(address.trim_end_matches('/'))?;
+        Ok(Self { has_tls, host, port })
+    }
+}
+
 /// The reason why an address in a setting is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AddressError {
@@ -458,6 +490,8 @@ pub(super) enum AddressError {
     UnknownProtocol(#[from] UnknownSecurityProtocol),
     #[error("this option takes no protocol; use {0}")]
     UnexpectedProtocol(String),
+    #[error("expected HOST:PORT or https://HOST:PORT")]
+    UnknownScheme,
     #[error("expected HOST:PORT")]
     Incomplete,
     #[error("'{0}' is not a port number")]

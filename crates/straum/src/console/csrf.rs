@@ -6,6 +6,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use subtle::ConstantTimeEq;
 
 use crate::console::client::ConsoleError;
+use crate::console::http::ConnectionInfo;
 use crate::console::listeners::ListenerInfo;
 
 /// The header that carries the CSRF token. Another site cannot set it: a custom header triggers a
@@ -22,7 +23,7 @@ fn header_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 
 /// Checks that the `Host` header is an IP address, `localhost` or a listener's host name. Without
 /// this check, another site could point its own name at this host (DNS rebinding) and pass as
-/// same-origin.
+/// same-origin. Over TLS this is not needed, because the browser checks the certificate's names.
 pub(super) fn check_host(
     headers: &HeaderMap,
     listeners: &[ListenerInfo],
@@ -44,13 +45,16 @@ pub(super) fn check_host(
 /// Checks that an API call comes from a page that this process served.
 pub(super) fn check_origin_and_token(
     headers: &HeaderMap,
-    listeners: &[ListenerInfo],
+    connection: ConnectionInfo,
     token: &str,
 ) -> Result<(), ConsoleError> {
-    check_host(headers, listeners)?;
     let site = header_value(headers, "sec-fetch-site").unwrap_or("same-origin");
     let host = header_value(headers, header::HOST.as_str());
-    let is_same_origin = |origin: &str| origin.split_once("://").map(|(_, host)| host) == host;
+    let is_same_origin = |origin: &str| match origin.split_once("://") {
+        Some(("https", authority)) => Some(authority) == host, // A proxy may terminate TLS.
+        Some(("http", authority)) => Some(authority) == host && !connection.has_tls,
+        _ => false,
+    };
     if site != "same-origin"
         || !header_value(headers, header::ORIGIN.as_str()).is_none_or(is_same_origin)
     {

@@ -1,21 +1,27 @@
 //! The HTTP server for the console and the monitoring endpoints.
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::Extension;
 use axum::extract::ConnectInfo;
+use axum::http::StatusCode;
 use axum::serve::Listener;
+use axum::{Extension, Router};
 use hyper::server::conn::http1::Builder;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::net::TcpListener;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
+use tokio::time::timeout;
 
 use crate::api::server::ServerState;
 use crate::console::listeners::ListenerInfo;
 use crate::net::listener::is_loopback;
+use crate::net::tls::{ClientAuth, TlsAcceptor};
 
 /// The maximum number of HTTP connections, which leaves file descriptors for Kafka clients and the
 /// journal. A browser opens up to six.
@@ -25,42 +31,72 @@ const MAX_CONNECTIONS: usize = 32;
 /// rendered ahead of a slow client.
 const MAX_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The local and remote addresses of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ConnectionAddresses {
-    pub(super) local: SocketAddr,
-    pub(super) remote: SocketAddr,
+/// The time allowed for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The settings of the HTTP server.
+#[derive(Debug, Default)]
+pub struct ConsoleOptions {
+    /// The broker's client listeners, from which the console's access rules follow.
+    pub listeners: Vec<ListenerInfo>,
+    /// The acceptor for HTTPS, or `None` for plain HTTP.
+    pub tls: Option<Arc<TlsAcceptor>>,
 }
 
-/// Serves HTTP until the process exits. Call this only after recovery has finished. `listeners` are
-/// the broker's client listeners.
+/// The properties of an HTTP connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ConnectionInfo {
+    pub(super) local: SocketAddr,
+    pub(super) remote: SocketAddr,
+    pub(super) has_tls: bool,
+}
+
+/// Serves HTTP until the process exits. Call this only after recovery has finished.
 ///
 /// At the connection limit, a new connection closes the oldest one. Slow clients therefore cannot
 /// starve monitoring, and responses need no timeout.
-pub async fn serve(
-    mut listener: TcpListener,
-    server: Arc<ServerState>,
-    listeners: Vec<ListenerInfo>,
-) {
+pub async fn serve(mut listener: TcpListener, server: Arc<ServerState>, options: ConsoleOptions) {
+    let ConsoleOptions { listeners, tls } = options;
     let is_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
-    let host_check_listeners = is_loopback.then(|| listeners.clone());
+    let host_check_listeners = (is_loopback && tls.is_none()).then(|| listeners.clone());
     let router = super::monitoring::routes(&server, host_check_listeners)
         .merge(super::routes(server, listeners));
     let mut connections = VecDeque::<AbortHandle>::new();
     loop {
         let (stream, remote) = Listener::accept(&mut listener).await;
-        let addresses =
-            ConnectionAddresses { local: stream.local_addr().unwrap_or(remote), remote };
-        let service =
-            TowerToHyperService::new(router.clone().layer(Extension(ConnectInfo(addresses))));
+        stream.set_nodelay(true).ok();
+        let local = stream.local_addr().unwrap_or(remote);
+        let info = ConnectionInfo { local, remote, has_tls: tls.is_some() };
+        let router = router.clone().layer(Extension(ConnectInfo(info)));
         connections.retain(|connection| !connection.is_finished());
         if connections.len() >= MAX_CONNECTIONS {
             connections.pop_front().inspect(AbortHandle::abort);
         }
-        // With a timer, hyper also closes connections that send no complete request within 30 s.
-        let http = Builder::new().timer(TokioTimer::new()).max_buf_size(MAX_BUFFER_BYTES).clone();
-        connections.push_back(
-            tokio::spawn(http.serve_connection(TokioIo::new(stream), service)).abort_handle(),
-        );
+        let task = match tls.clone() {
+            Some(tls) => tokio::spawn(serve_https(stream, tls, router)),
+            None => tokio::spawn(serve_http(stream, router)),
+        };
+        connections.push_back(task.abort_handle());
     }
+}
+
+async fn serve_https(stream: TcpStream, tls: Arc<TlsAcceptor>, router: Router) -> io::Result<()> {
+    let mut first = [0];
+    timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
+    if first[0].is_ascii_uppercase() {
+        let hint = async || (StatusCode::BAD_REQUEST, "This port uses TLS. Use an https:// URL.\n");
+        return serve_http(stream, Router::new().fallback(hint)).await;
+    }
+    let handshake = async {
+        let hello = tls.read_client_hello(stream).await?;
+        tls.complete_handshake(hello, ClientAuth::None).await
+    };
+    serve_http(timeout(HANDSHAKE_TIMEOUT, handshake).await??, router).await
+}
+
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, router: Router) -> io::Result<()> {
+    // With a timer, hyper also closes connections that send no complete request within 30 s.
+    let http = Builder::new().timer(TokioTimer::new()).max_buf_size(MAX_BUFFER_BYTES).clone();
+    let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    connection.await.map_err(io::Error::other)
 }

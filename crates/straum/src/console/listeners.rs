@@ -1,10 +1,12 @@
 //! Console access control, derived from the broker's client listeners.
 //!
 //! A remote client is admitted under the rules of a listener that accepts remote connections
-//! without TLS. A local client may be admitted under the rules of any listener.
+//! and asks for no more protection than the HTTP connection has. A local client may be admitted
+//! under the rules of any listener.
 
 use std::net::{IpAddr, SocketAddr};
 
+use crate::console::http::ConnectionInfo;
 use crate::metadata::clients::Client;
 use crate::net::listener::{self, ListenerConfig, is_loopback};
 use crate::net::tls::ClientAuth;
@@ -33,6 +35,14 @@ impl ListenerInfo {
         self.addresses.iter().any(|address| !is_loopback(address.ip()))
     }
 
+    /// Returns whether the listener would accept a remote client with or without TLS. The console
+    /// asks for no certificate, and a password must not replace one.
+    fn admits_remote_client(&self, has_tls: bool) -> bool {
+        self.accepts_remote_clients()
+            && (has_tls || !self.listener.protocol.has_tls())
+            && self.listener.client_auth != ClientAuth::Required
+    }
+
     /// Returns whether the listener requires neither SASL nor a client certificate.
     fn allows_anonymous(&self) -> bool {
         !self.listener.protocol.has_sasl() && self.listener.client_auth != ClientAuth::Required
@@ -58,13 +68,10 @@ impl ListenerInfo {
 /// access. Returns `None` if no listener admits clients from `remote`.
 pub(super) fn admit_client(
     listeners: &[ListenerInfo],
-    local: SocketAddr,
-    remote: SocketAddr,
+    ConnectionInfo { local, remote, has_tls }: ConnectionInfo,
 ) -> Option<AdmittedClient> {
     let is_local = is_loopback(remote.ip());
-    let usable = |info: &&ListenerInfo| {
-        is_local || info.accepts_remote_clients() && !info.listener.protocol.has_tls()
-    };
+    let usable = |info: &&ListenerInfo| is_local || info.admits_remote_client(has_tls);
     let anonymous = listeners.iter().filter(usable).find(|info| info.allows_anonymous());
     let info = anonymous.or_else(|| listeners.iter().find(usable))?;
     let advertised = Some(info.advertised_address(local.ip()));
@@ -73,6 +80,7 @@ pub(super) fn admit_client(
         local,
         remote,
     );
+    let client = Client { is_confidential: is_local || has_tls, ..client };
     Some(AdmittedClient { client, must_sign_in: anonymous.is_none() })
 }
 
@@ -88,10 +96,25 @@ mod tests {
         ListenerInfo { listener, host: String::new(), addresses: vec![address.parse().unwrap()] }
     }
 
+    fn connection_from(remote: &str, has_tls: bool) -> ConnectionInfo {
+        let local = "127.0.0.1:8092".parse().unwrap();
+        ConnectionInfo { local, remote: remote.parse().unwrap(), has_tls }
+    }
+
     /// Returns whether a client from `remote` must sign in, or `None` if it is not admitted.
     fn must_sign_in(listeners: &[ListenerInfo], remote: &str) -> Option<bool> {
-        let local = "192.0.2.1:8092".parse().unwrap();
-        Some(admit_client(listeners, local, remote.parse().unwrap())?.must_sign_in)
+        Some(admit_client(listeners, connection_from(remote, false))?.must_sign_in)
+    }
+
+    #[test]
+    fn tls_admits_remote_clients_unless_they_need_a_certificate() {
+        let connection = connection_from("192.0.2.2:5", true);
+        let mut listeners = [bound_listener(SaslSsl, "0.0.0.0:1")];
+        let admitted = admit_client(&listeners, connection).unwrap();
+        assert!(admitted.must_sign_in && admitted.client.is_confidential);
+        listeners[0].listener.client_auth = ClientAuth::Required;
+        assert!(admit_client(&listeners, connection).is_none());
+        assert!(admit_client(&[bound_listener(Plaintext, "127.0.0.1:1")], connection).is_none());
     }
 
     #[test]
@@ -123,10 +146,9 @@ mod tests {
 
     #[test]
     fn advertises_listener_port_not_console_port() {
-        let addresses = ["127.0.0.1:8092", "127.0.0.1:5"].map(|address| address.parse().unwrap());
+        let connection = connection_from("127.0.0.1:5", false);
         let admitted =
-            admit_client(&[bound_listener(Plaintext, "0.0.0.0:9092")], addresses[0], addresses[1])
-                .unwrap();
+            admit_client(&[bound_listener(Plaintext, "0.0.0.0:9092")], connection).unwrap();
         assert_eq!(
             (&*admitted.client.broker.host, admitted.client.broker.port),
             ("127.0.0.1", 9092)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
 use serde_json::{Value, json};
 use straum::api::server::ServerState;
-use straum::console::http;
+use straum::console::http::{self, ConsoleOptions};
 use straum::console::listeners::ListenerInfo;
 use straum::metadata::acl_binding::Operation;
 use straum::metadata::security_protocol::SecurityProtocol::{self, Plaintext, SaslPlaintext};
@@ -48,7 +48,8 @@ impl BrowserTab {
             host: "localhost".into(),
             addresses: vec!["127.0.0.1:9092".parse().unwrap()],
         };
-        tokio::spawn(http::serve(listener, Arc::clone(server), vec![info]));
+        let options = ConsoleOptions { listeners: vec![info], ..ConsoleOptions::default() };
+        tokio::spawn(http::serve(listener, Arc::clone(server), options));
         let mut tab = Self { address, headers: vec![("Host", address.to_string())] };
         let html = tab.send("GET / HTTP/1.0", "").await;
         let token = html.split_once("name=\"token\" content=\"").unwrap().1;
