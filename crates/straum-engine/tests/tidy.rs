@@ -13,7 +13,7 @@ const ENGINE_LAYERS: &str = "admin options shared engine disk objects sorted sta
 
 /// The broker's modules, from the top layer down.
 const BROKER_LAYERS: &str = "cli testing console client net api auth cleaner transactions broker \
-                             cluster groups storage metadata limits protocol metrics \
+                             cluster groups storage audit metadata limits protocol metrics \
                              schema_registry crypto convert";
 
 fn crates_dir() -> PathBuf {

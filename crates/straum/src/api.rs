@@ -93,6 +93,7 @@ use crate::api::call::{
 use crate::api::in_flight::InFlight;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
+use crate::audit::MissingPermissions;
 use crate::auth::authorizer::RequiredPermissions;
 use crate::broker::jobs::{CURRENT_REQUEST, RequestScope};
 use crate::cluster::peer_connections;
@@ -264,7 +265,14 @@ pub async fn dispatch(
         _ => ApiKey::SaslAuthenticate as i16,
     };
     let (client, clock) = (Arc::clone(&session.client), Arc::clone(&session.clock));
-    let scope = Arc::new(RequestScope { api_key, client, clock, memory, is_large: false.into() });
+    let scope = Arc::new(RequestScope {
+        api_key,
+        client,
+        clock,
+        memory,
+        is_large: false.into(),
+        missing_permissions: MissingPermissions::default(),
+    });
     let response = {
         let started = pin!(start_request(frame, &scope, server, session));
         CURRENT_REQUEST.scope(Arc::clone(&scope), started).await?
@@ -310,6 +318,7 @@ async fn start_request(
             permissions: api.map_or(&RequiredPermissions::NONE, |api| &api.permissions),
             has_credential: session.used_scram_credential(),
             producer_history: Arc::clone(&session.producer_history),
+            scope: Arc::clone(scope),
         },
         body: frame.slice(header.size_bytes..),
         server: Arc::clone(server),

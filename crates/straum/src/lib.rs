@@ -8,6 +8,7 @@
 //! this library serves the `straum` binary, its tests and its fuzzers, and is not a stable API.
 
 pub mod api;
+pub mod audit;
 pub mod auth;
 pub mod broker;
 pub mod cleaner;

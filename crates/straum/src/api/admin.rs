@@ -35,6 +35,11 @@ pub(super) const MAX_CHANGES_PER_WRITE: usize = 1_000;
 /// An error code and its message.
 pub(super) type ApiError = (ResponseError, String);
 
+/// Returns the Kafka error code of a result, which is 0 for success.
+pub(super) fn error_code<T>(result: &Result<T, ApiError>) -> i16 {
+    result.as_ref().err().map_or(0, |(error, _)| error.code())
+}
+
 /// An admin request that has passed its read barrier. The barrier keeps errors and no-ops, which
 /// propose nothing, from being based on a stale image.
 pub(super) struct AdminOperation<'a> {

@@ -9,9 +9,11 @@ use kafka_protocol::messages::{
 };
 use straum_engine::WriteBatch;
 
+use super::admin::MAX_CHANGES_PER_WRITE;
 use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection};
 use super::{error_code_and_message, to_api_error};
+use crate::audit::{self, AuditedChange};
 use crate::metadata::client_quotas::{
     ClientQuotas, EntityName, MAX_QUOTAS_BYTES, QuotaEntity, QuotaKind,
 };
@@ -31,6 +33,9 @@ pub(crate) async fn handle(
     request: AlterClientQuotasRequest,
 ) -> Result<AlterClientQuotasResponse, CloseConnection> {
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
+    let audited = request.entries.iter().take(MAX_CHANGES_PER_WRITE);
+    let audits = audited.map(|entry| start_audit(&call, entry).unless(request.validate_only));
+    let mut audits = audits.collect::<Vec<_>>().into_iter();
     let results = admin.propose(|image| {
         call.context.authorizer(image).authorize_cluster().map_err(to_api_error)?;
         check_change_count(request.entries.len())?;
@@ -44,6 +49,9 @@ pub(crate) async fn handle(
             Ok(results) => results.next().unwrap_or_default(),
             Err(error) => error.clone(),
         };
+        if let Some(audit) = audits.next() {
+            audit.finish(error_code);
+        }
         let entity = entry.entity.into_iter().map(|component| {
             let echoed = response::EntityData::default().with_entity_type(component.entity_type);
             echoed.with_entity_name(component.entity_name)
@@ -52,6 +60,16 @@ pub(crate) async fn handle(
         entry.with_error_code(error_code).with_error_message(message)
     });
     Ok(AlterClientQuotasResponse::default().with_entries(entries.collect()))
+}
+
+fn start_audit(call: &ApiCall, entry: &EntryData) -> AuditedChange {
+    let entity = entry.entity.iter().map(|EntityData { entity_type, entity_name, .. }| {
+        format!("{entity_type}={}", entity_name.as_deref().unwrap_or("(default)"))
+    });
+    let changes = entry.ops.iter().map(|OpData { key, value, remove, .. }| {
+        if *remove { format!("{key}=(removed)") } else { format!("{key}={value}") }
+    });
+    call.context.audit(format_args!("Quota:{}", audit::list(entity)), audit::list(changes))
 }
 
 /// Returns the write batch for the valid entries, and the result of each entry.

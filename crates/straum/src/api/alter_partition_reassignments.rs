@@ -15,10 +15,12 @@ use kafka_protocol::messages::{
 };
 use straum_engine::WriteBatch;
 
-use super::admin::{AdminOperation, ApiError};
+use super::admin::{self, AdminOperation, ApiError};
 use super::call::{ApiCall, CloseConnection};
 use super::replicas::validate_assignment;
 use super::{error_code_and_message, to_api_error};
+use crate::audit::{self, AuditedChange};
+use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{Node, advertised_replicas};
 use crate::metadata::topics::{self, ReplicaPlacement, Topic};
@@ -45,8 +47,12 @@ pub(crate) async fn handle(
     for (name, partitions) in topics {
         let topic = &ReassignableTopic::default().with_name(name).with_partitions(partitions);
         let plan = |image: &_| plan_reassignment(&call, image, &nodes, topic, may_resize);
+        let audit = start_audit(&call, topic);
         let results = admin.propose(plan).await;
         let results = results.unwrap_or_else(|error| vec![Err(error); topic.partitions.len()]);
+        // The topic has changed if any of its partitions has.
+        let outcome = results.iter().find(|result| result.is_ok()).or(results.first());
+        audit.unless(outcome.is_none()).finish(outcome.map_or(0, admin::error_code));
         let partitions = topic.partitions.iter().zip(results).map(|(partition, result)| {
             let (error_code, message) = error_code_and_message(result);
             ReassignablePartitionResponse::default()
@@ -58,6 +64,14 @@ pub(crate) async fn handle(
         response.responses.push(result.with_partitions(partitions.collect()));
     }
     Ok(response)
+}
+
+fn start_audit(call: &ApiCall, topic: &ReassignableTopic) -> AuditedChange {
+    let partitions = topic.partitions.iter().map(|partition| {
+        let ids = partition.replicas.iter().flatten().map(|id| id.0);
+        format!("{}=[{}]", partition.partition_index, audit::list(ids))
+    });
+    call.context.audit(Resource::Topic(&topic.name), audit::list(partitions))
 }
 
 /// Builds the write batch for a topic's valid reassignments, and the result for each partition.

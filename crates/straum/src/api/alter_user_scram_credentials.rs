@@ -16,9 +16,11 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
 
+use super::admin::MAX_CHANGES_PER_WRITE;
 use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection, RequestContext};
 use super::{error_code_and_message, to_api_error};
+use crate::audit::AuditedChange;
 use crate::metadata::credentials::{
     self, MAX_ITERATIONS, MIN_ITERATIONS, ScramCredential, ScramMechanism, ScramUsers,
 };
@@ -36,6 +38,7 @@ pub(crate) async fn handle(
     request: AlterUserScramCredentialsRequest,
 ) -> Result<AlterUserScramCredentialsResponse, CloseConnection> {
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
+    let mut audits = start_audits(&call, &request);
     let changed = admin.propose(|image| {
         check_change_count(user_names(&request).count())?;
         Ok(plan_changes(image, &request, &call.context))
@@ -47,10 +50,32 @@ pub(crate) async fn handle(
     });
     let results = outcomes.into_iter().map(|(name, outcome)| {
         let (error_code, message) = error_code_and_message(outcome);
+        if let Some(audit) = audits.remove(name) {
+            audit.finish(error_code);
+        }
         let result = AlterUserScramCredentialsResult::default().with_user(name.clone());
         result.with_error_code(error_code).with_error_message(message)
     });
     Ok(AlterUserScramCredentialsResponse::default().with_results(results.collect()))
+}
+
+/// Starts an audit event for each user. A user with several changes is rejected.
+fn start_audits<'a>(
+    call: &ApiCall,
+    request: &'a AlterUserScramCredentialsRequest,
+) -> HashMap<&'a StrBytes, AuditedChange> {
+    let deletions = request.deletions.iter().map(|it| (&it.name, "delete", it.mechanism));
+    let upsertions = request.upsertions.iter().map(|it| (&it.name, "set", it.mechanism));
+    let mut audits = HashMap::new();
+    for (name, action, code) in deletions.chain(upsertions).take(MAX_CHANGES_PER_WRITE) {
+        let scram = ScramMechanism::ALL.into_iter().find(|scram| scram.code() == code);
+        let details =
+            format!("{action} {}", scram.map_or("unknown mechanism", ScramMechanism::name));
+        audits
+            .entry(name)
+            .or_insert_with(|| call.context.audit(format_args!("User:{name}"), details));
+    }
+    audits
 }
 
 /// Returns the user names in a request, including duplicates.

@@ -1,5 +1,6 @@
 //! A received request and the framing of its response, independent of any particular API.
 
+use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +21,7 @@ use crate::api::offset_slices::{OffsetsRequest, write_in_slices};
 use crate::api::server::ServerState;
 use crate::api::session::ProducerHistory;
 use crate::api::slices::Weighed;
+use crate::audit::AuditedChange;
 use crate::auth::authorizer::{Authorizer, RequiredPermissions};
 use crate::broker::coordination::CoordinatorContext;
 use crate::broker::handle::BrokerError;
@@ -51,12 +53,20 @@ pub struct RequestContext {
     pub permissions: &'static RequiredPermissions,
     /// The producer history of the connection.
     pub producer_history: Arc<ProducerHistory>,
+    /// The request in progress.
+    pub scope: Arc<RequestScope>,
 }
 
 impl RequestContext {
     /// Returns an authorizer for this request's topics, groups and transactional ids.
     pub fn authorizer<'a>(&'a self, image: &'a MetadataImage) -> Authorizer<'a> {
         Authorizer::new(image, &self.client, self.permissions)
+            .audited(&self.scope.missing_permissions)
+    }
+
+    /// Starts the audit event for a change that this request makes.
+    pub(super) fn audit(&self, resource: impl Display, details: impl Display) -> AuditedChange {
+        AuditedChange::start(&self.client, self.scope.api_key, resource, details)
     }
 
     /// Returns the client details that the group coordinator stores for a member.

@@ -5,10 +5,11 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::{CreateAclsRequest, CreateAclsResponse};
 
-use super::admin::{AdminOperation, ApiError, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS};
+use super::admin::{self, AdminOperation, ApiError, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_acls::authorize_acl_request;
 use super::{error_code_and_message, size_limited_write_batch};
+use crate::audit::AuditedChange;
 use crate::metadata::acl_binding::{
     AccessControlEntry, AclBinding, CLUSTER_RESOURCE_NAME, Operation, PatternType, Permission,
     ResourcePattern, ResourceType, is_valid_host,
@@ -30,6 +31,7 @@ pub(crate) async fn handle(
     // unconditional.
     let mut results = Vec::new();
     for bindings in bindings.chunks(MAX_CHANGES_PER_WRITE) {
+        let audits: Vec<_> = bindings.iter().flatten().map(|it| audit_binding(&call, it)).collect();
         let created = admin.propose(|_| {
             let mut batch = size_limited_write_batch();
             for binding in bindings.iter().flatten() {
@@ -38,6 +40,9 @@ pub(crate) async fn handle(
             Ok((batch, ()))
         });
         let created = created.await;
+        for audit in audits {
+            audit.finish(admin::error_code(&created));
+        }
         results.extend(bindings.iter().map(|binding| {
             let result = binding.as_ref().and(created.as_ref()).copied().map_err(Clone::clone);
             let (error_code, message) = error_code_and_message(result);
@@ -45,6 +50,12 @@ pub(crate) async fn handle(
         }));
     }
     Ok(CreateAclsResponse::default().with_results(results))
+}
+
+/// Starts the audit event for the creation or deletion of a binding.
+pub(super) fn audit_binding(call: &ApiCall, binding: &AclBinding) -> AuditedChange {
+    let ResourcePattern { resource, name, .. } = &binding.resources;
+    call.context.audit(format_args!("{resource:?}:{name}"), binding.describe_entry())
 }
 
 fn parse_binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {

@@ -11,6 +11,7 @@ use super::call::{ApiCall, CloseConnection};
 use super::mutation_quota::MutationQuota;
 use super::replicas::validate_assignment;
 use super::{error_code_and_message, find_duplicates, to_api_error};
+use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{Node, advertised_replicas};
 use crate::metadata::topics::{self, MAX_PARTITIONS, ReplicaPlacement};
@@ -32,14 +33,15 @@ pub(crate) async fn handle(
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         changes.push(move || async move {
             let charge = quota.for_topic();
-            topic_result(
-                &topic.name,
-                admin
-                    .propose(|image| {
-                        plan_new_partitions(call, image, topic, nodes, validate_only, &charge)
-                    })
-                    .await,
-            )
+            let audit = call
+                .context
+                .audit(Resource::Topic(&topic.name), format_args!("partitions={}", topic.count));
+            let audit = audit.unless(validate_only);
+            let plan =
+                |image: &_| plan_new_partitions(call, image, topic, nodes, validate_only, &charge);
+            let result = topic_result(&topic.name, admin.propose(plan).await);
+            audit.finish(result.error_code);
+            result
         });
     }
     let mut results = run_concurrently(call, changes).await?;

@@ -16,10 +16,11 @@ use uuid::Uuid;
 use super::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_configs::config_source_code;
-use super::incremental_alter_configs::require_value;
+use super::incremental_alter_configs::{describe_change, require_value};
 use super::mutation_quota::MutationQuota;
 use super::replicas::{validate_assignment, validate_factor};
 use super::{find_duplicates, to_wire_string};
+use crate::audit;
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
@@ -46,10 +47,16 @@ pub(crate) async fn handle(
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         creations.push(move || async move {
             let charge = quota.for_topic();
+            let details = describe_for_audit(topic);
+            let audit =
+                call.context.audit(Resource::Topic(&topic.name), details).unless(validate_only);
             let created = admin
                 .propose(|image| plan_creation(call, image, nodes, topic, validate_only, &charge))
                 .await;
-            created.unwrap_or_else(|(error, reason)| error_result(&topic.name, error, &reason))
+            let result =
+                created.unwrap_or_else(|(error, reason)| error_result(&topic.name, error, &reason));
+            audit.finish(result.error_code);
+            result
         });
     }
     let mut results = run_concurrently(call, creations).await?;
@@ -58,6 +65,21 @@ pub(crate) async fn handle(
         duplicates.iter().map(|name| error_result(name, ResponseError::InvalidRequest, reason)),
     );
     Ok(CreateTopicsResponse::default().with_topics(results).with_throttle_time_ms(quota.throttle()))
+}
+
+fn describe_for_audit(topic: &CreatableTopic) -> String {
+    let partitions = match (topic.num_partitions, topic.assignments.len()) {
+        (-1, 0) => None,
+        (count, 0) => Some(format!("partitions={count}")),
+        (_, count) => Some(format!("partitions={count}")),
+    };
+    let configs = topic.configs.iter().map(|config| {
+        describe_change(
+            &config.name,
+            ConfigChange::Set(config.value.as_deref().unwrap_or_default()),
+        )
+    });
+    audit::list(partitions.into_iter().chain(configs))
 }
 
 fn error_result(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTopicResult {

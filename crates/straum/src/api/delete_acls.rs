@@ -1,6 +1,7 @@
 //! `DeleteAcls`: atomically deletes the ACL bindings that match the filters.
 
 use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
@@ -9,10 +10,12 @@ use kafka_protocol::messages::delete_acls_response::{
 };
 use kafka_protocol::messages::{DeleteAclsRequest, DeleteAclsResponse};
 
-use super::admin::{AdminOperation, MAX_TIMEOUT_MS, check_change_count};
+use super::admin::{self, AdminOperation, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection};
+use super::create_acls::audit_binding;
 use super::describe_acls::authorize_acl_request;
 use super::{size_limited_write_batch, to_wire_string};
+use crate::audit::AuditedChange;
 use crate::metadata::acl_binding::{AclBinding, AclBindingFilter};
 use crate::metadata::{acls, registers};
 
@@ -25,7 +28,11 @@ pub(crate) async fn handle(
 ) -> Result<DeleteAclsResponse, CloseConnection> {
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
     let filters: Vec<_> = request.filters.iter().map(to_acl_filter).collect();
+    let audits = Mutex::new(Vec::new());
     let deleted = admin.propose(|image| {
+        // An earlier attempt has met a conflict, and deleted nothing.
+        let mut audits = audits.lock().unwrap_or_else(PoisonError::into_inner);
+        audits.drain(..).for_each(AuditedChange::cancel);
         authorize_acl_request(&call.context.authorizer(image))?;
         check_change_count(filters.len())?;
         let (mut batch, mut deleted) = (size_limited_write_batch(), BTreeSet::new());
@@ -57,9 +64,14 @@ pub(crate) async fn handle(
             );
             return Err((ResponseError::InvalidRequest, reason));
         }
+        audits.extend(deleted.into_iter().map(|binding| audit_binding(&call, binding)));
         Ok((batch, results))
     });
-    let results = deleted.await.unwrap_or_else(|(error, reason)| {
+    let deleted = deleted.await;
+    for audit in audits.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        audit.finish(admin::error_code(&deleted));
+    }
+    let results = deleted.unwrap_or_else(|(error, reason)| {
         let result = DeleteAclsFilterResult::default().with_error_code(error.code());
         vec![result.with_error_message(Some(super::to_wire_message(&reason))); filters.len()]
     });

@@ -1,6 +1,6 @@
 //! `DeleteGroups`: deletes empty groups and their committed offsets, in as many jobs as that takes.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -12,8 +12,10 @@ use straum_engine::Command;
 
 use super::call::{ApiCall, CloseConnection, with_coordinator_timeout};
 use super::to_error_code;
+use crate::audit::AuditedChange;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
+use crate::metadata::acls::Resource;
 
 /// The number of groups and offsets that one job deletes.
 const STEP_ITEMS: usize = 1_000;
@@ -39,8 +41,14 @@ pub(crate) async fn handle(
     };
     let mut results: Vec<_> = ids.iter().map(authorize).collect();
     let mut pending: VecDeque<_> = (0..ids.len()).filter(|index| results[*index].is_ok()).collect();
+    let mut audits: HashMap<usize, AuditedChange> = HashMap::new();
     while !pending.is_empty() {
         let indexes: Vec<_> = pending.iter().copied().take(STEP_ITEMS).collect();
+        for &index in &indexes {
+            audits
+                .entry(index)
+                .or_insert_with(|| call.context.audit(Resource::Group(&ids[index]), ""));
+        }
         let ids = Arc::clone(&ids);
         let step = call.server.broker.run_in_coordinator(move |coordinator| {
             let mut items = 0;
@@ -62,6 +70,9 @@ pub(crate) async fn handle(
                 for result in finished.into_iter().filter(|result| *result != Ok(false)) {
                     let Some(index) = pending.pop_front() else { break };
                     results[index] = result.map(drop);
+                    if let Some(audit) = audits.remove(&index) {
+                        audit.finish(to_error_code(&result));
+                    }
                 }
             }
             Err(error) => pending.drain(..).for_each(|index| results[index] = Err(error)),

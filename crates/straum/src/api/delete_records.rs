@@ -9,9 +9,10 @@ use kafka_protocol::messages::delete_records_response::{
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use straum_engine::{Command, Offset, Outcome, WriteBatch};
 
-use super::admin::{AdminOperation, ApiError, run_concurrently};
+use super::admin::{self, AdminOperation, ApiError, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::{saturating_i64, to_api_error};
+use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 
 /// Kafka's sentinel for the high watermark.
@@ -25,7 +26,16 @@ pub(crate) async fn handle(
     let mut truncations = Vec::new();
     for topic in &request.topics {
         for partition in &topic.partitions {
-            truncations.push(move || truncate_partition(call, admin, &topic.name, partition));
+            truncations.push(move || async move {
+                let (index, offset) = (partition.partition_index, partition.offset);
+                let audit = call.context.audit(
+                    Resource::Topic(&topic.name),
+                    format_args!("partition={index}, offset={offset}"),
+                );
+                let start = truncate_partition(call, admin, &topic.name, partition).await;
+                audit.finish(admin::error_code(&start));
+                start
+            });
         }
     }
     let mut results = run_concurrently(call, truncations).await?.into_iter();

@@ -10,6 +10,7 @@ use super::admin::{AdminOperation, ApiError, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::mutation_quota::MutationQuota;
 use super::{find_duplicates, to_wire_string};
+use crate::audit::AuditedChange;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
@@ -34,9 +35,12 @@ pub(crate) async fn handle(
     for topic in requested.iter().filter(|topic| !topic.name.as_ref().is_some_and(is_duplicate)) {
         deletions.push(move || async move {
             let charge = quota.for_topic();
+            let audit = start_audit(call, admin.image(), topic);
             let deleted =
                 admin.propose(|image| Ok(plan_deletion(call, image, topic, &charge))).await;
-            deleted.unwrap_or_else(|(error, _)| error_result(topic, error))
+            let result = deleted.unwrap_or_else(|(error, _)| error_result(topic, error));
+            audit.finish(result.error_code);
+            result
         });
     }
     let mut results = run_concurrently(call, deletions).await?;
@@ -47,6 +51,14 @@ pub(crate) async fn handle(
     Ok(DeleteTopicsResponse::default()
         .with_responses(results)
         .with_throttle_time_ms(quota.throttle()))
+}
+
+fn start_audit(call: &ApiCall, image: &MetadataImage, topic: &DeleteTopicState) -> AuditedChange {
+    let by_id = || call.context.authorizer(image).topic_name_by_id(topic.topic_id);
+    match topic.name.as_ref().map(|name| name.as_str()).or_else(by_id) {
+        Some(name) => call.context.audit(Resource::Topic(name), ""),
+        None => call.context.audit(format_args!("TopicId:{}", topic.topic_id), ""),
+    }
 }
 
 fn error_result(topic: &DeleteTopicState, error: ResponseError) -> DeletableTopicResult {

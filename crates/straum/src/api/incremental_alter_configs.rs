@@ -9,15 +9,18 @@ use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsRe
 use kafka_protocol::messages::{IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse};
 use straum_engine::WriteBatch;
 
-use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, run_concurrently};
+use super::admin::{self, AdminOperation, ApiError, MAX_TIMEOUT_MS, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::describe_configs::{
     BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE, authorize_group_resource,
     unsupported_resource_error, validate_broker_id,
 };
 use super::{error_code_and_message, find_duplicates, to_api_error};
+use crate::audit::{self, AuditedChange};
 use crate::broker::Broker;
+use crate::metadata::acls::Resource;
 use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
+use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
 use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
 use crate::metadata::image::MetadataImage;
@@ -100,21 +103,51 @@ pub(super) async fn alter_configs(
     let duplicates = &find_duplicates(alterations.iter().map(|alteration| alteration.resource));
     let mut changes = Vec::new();
     for alteration in alterations {
-        changes.push(move || {
-            admin.propose(move |image| {
-                if duplicates.contains(&alteration.resource) {
-                    let reason = "duplicate resource in request";
-                    return Err((ResponseError::InvalidRequest, reason.into()));
-                }
-                let mut batch = plan_alteration(call, image, node_id, alteration)?;
-                if alteration.resource.0 != GROUP_RESOURCE {
-                    batch.allow_reserve(); // A shorter retention empties a full disk.
-                }
-                Ok((if validate_only { WriteBatch::default() } else { batch }, ()))
-            })
+        let plan = move |image: &_| {
+            if duplicates.contains(&alteration.resource) {
+                let reason = "duplicate resource in request";
+                return Err((ResponseError::InvalidRequest, reason.into()));
+            }
+            let mut batch = plan_alteration(call, image, node_id, alteration)?;
+            if alteration.resource.0 != GROUP_RESOURCE {
+                batch.allow_reserve(); // A shorter retention empties a full disk.
+            }
+            Ok((if validate_only { WriteBatch::default() } else { batch }, ()))
+        };
+        changes.push(move || async move {
+            let audit = start_audit(call, alteration).unless(validate_only);
+            let altered = admin.propose(plan).await;
+            audit.finish(admin::error_code(&altered));
+            altered
         });
     }
     run_concurrently(call, changes).await
+}
+
+fn start_audit(call: &ApiCall, alteration: &ConfigAlteration<'_>) -> AuditedChange {
+    let resource = match alteration.resource {
+        (TOPIC_RESOURCE, name) => Resource::Topic(name),
+        (GROUP_RESOURCE, id) => Resource::Group(id),
+        _ => Resource::Cluster,
+    };
+    let changes = alteration.changes.iter().flatten();
+    call.context
+        .audit(resource, audit::list(changes.map(|(name, change)| describe_change(name, *change))))
+}
+
+/// Describes a config change for the audit log. No known config is a secret, but an unknown one,
+/// such as `ssl.keystore.password`, may be.
+pub(super) fn describe_change(name: &str, change: ConfigChange<'_>) -> String {
+    let is_known = |def: &ConfigDef| [def.topic, def.group, def.broker].contains(&Some(name));
+    match change {
+        ConfigChange::Reset => format!("{name}=(default)"),
+        _ if name != CLUSTER_NAME_CONFIG && !CONFIG_DEFS.iter().any(is_known) => {
+            format!("{name}=(hidden)")
+        }
+        ConfigChange::Set(value) => format!("{name}={value}"),
+        ConfigChange::Append(items) => format!("{name}+={items}"),
+        ConfigChange::Subtract(items) => format!("{name}-={items}"),
+    }
 }
 
 fn plan_alteration(

@@ -3,7 +3,6 @@
 
 use std::collections::{HashMap, HashSet};
 
-use futures_util::FutureExt;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::{
@@ -14,7 +13,7 @@ use straum_engine::WriteBatch;
 use uuid::Uuid;
 
 use super::admin::{
-    AdminOperation, ApiError, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
+    self, AdminOperation, ApiError, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
 };
 use super::call::{ApiCall, CloseConnection, ClusterView, RequestContext, ResponseResult};
 use super::mutation_quota::MutationQuota;
@@ -144,7 +143,14 @@ async fn auto_create_topics(
             let plan = move |image: &_| {
                 plan_topic_auto_creation(call, image, name, allows_creation, &charge)
             };
-            creations.push(move || admin.propose(plan).map(move |result| (name.clone(), result)));
+            let may_create = allows_creation && admin.image().allows_auto_creation(name);
+            creations.push(move || async move {
+                let audit =
+                    call.context.audit(Resource::Topic(name), "auto-creation").unless(!may_create);
+                let created = admin.propose(plan).await;
+                audit.unless(created == Ok(false)).finish(admin::error_code(&created));
+                (name.clone(), created)
+            });
         }
     }
     let results = run_concurrently(call, creations).await?.into_iter();
@@ -159,16 +165,17 @@ async fn auto_create_topics(
     Ok(errors.collect())
 }
 
+/// Builds the write batch that creates a topic, and returns whether that is still necessary.
 fn plan_topic_auto_creation(
     call: &ApiCall,
     image: &MetadataImage,
     name: &str,
     allows_creation: bool,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
-) -> Result<(WriteBatch, ()), ApiError> {
+) -> Result<(WriteBatch, bool), ApiError> {
     let authorizer = call.context.authorizer(image);
     if authorizer.topic(name).is_ok() {
-        return Ok(Default::default()); // Another client created it first.
+        return Ok((WriteBatch::default(), false)); // Another client created it first.
     }
     let should_create = allows_creation && image.allows_auto_creation(name);
     let may_create = || {
@@ -200,7 +207,7 @@ fn plan_topic_auto_creation(
         &TopicConfigs::default(),
         &ReplicaPlacement { factor, ..ReplicaPlacement::default() },
     );
-    Ok((batch, ()))
+    Ok((batch, true))
 }
 
 fn find_topic<'a>(

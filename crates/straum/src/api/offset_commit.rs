@@ -13,9 +13,11 @@ use straum_engine::Outcome;
 
 use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
 use super::{size_limited_write_batch, to_error_code};
-use crate::broker::coordination::CoordinatorContext;
+use crate::audit::{self, AuditedChange};
+use crate::broker::coordination::{CoordinatorContext, GroupContext};
 use crate::groups::offsets::{OffsetCommit, check_metadata};
 use crate::groups::{AnyGroup, OffsetCommitter};
+use crate::metadata::acls::Resource;
 
 /// The first version that members of the consumer protocol may use (KIP-848).
 const FIRST_CONSUMER_PROTOCOL_VERSION: i16 = 9;
@@ -65,10 +67,52 @@ pub(crate) fn handle(
         }));
     }
     drop(validate);
+    let audit = if committer.generation < 0 {
+        audit_offset_reset(&group, request, &admitted, context)
+    } else {
+        AuditedChange::default()
+    };
     let (written, request) = (group.propose(batch), Arc::clone(request));
     Ok(Box::pin(async move {
-        Ok(build_response(&request, partition_results(admitted, written.await, |_| Ok(()))))
+        let written = written.await;
+        audit.finish(to_error_code(&written));
+        Ok(build_response(&request, partition_results(admitted, written, |_| Ok(()))))
     }))
+}
+
+/// Starts the audit event for a commit from outside the group. Consumers that assign partitions
+/// themselves commit in the same way as an administrator, so this ignores what only they do: moving
+/// the offsets of a group forward that has never had members.
+fn audit_offset_reset(
+    group: &GroupContext<'_>,
+    request: &OffsetCommitRequest,
+    admitted: &[Result<(), ResponseError>],
+    context: &RequestContext,
+) -> AuditedChange {
+    let (id, authorizer) = (&request.group_id, context.authorizer(group.image));
+    let had_members = group.groups.get(id).is_some();
+    let requested = request.topics.iter().flat_map(|topic| {
+        topic
+            .partitions
+            .iter()
+            .map(|it| (topic.name.as_str(), it.partition_index, it.committed_offset))
+    });
+    let (mut resets, mut moves_back) = (Vec::new(), false);
+    for ((topic, index, offset), _) in requested.zip(admitted).filter(|(_, result)| result.is_ok())
+    {
+        let Ok(log) = authorizer.log_name(topic, index) else { continue };
+        let previous = group.engine.committed_offset(id, log).map(|it| it.offset.cast_signed());
+        let is_backward = previous.is_some_and(|previous| offset < previous);
+        moves_back |= is_backward;
+        if is_backward || previous.is_none_or(|previous| had_members && offset > previous) {
+            resets.push((topic, index, offset));
+        }
+    }
+    if resets.is_empty() {
+        return AuditedChange::default();
+    }
+    let resets = resets.iter().map(|(topic, index, offset)| format!("{topic}-{index}={offset}"));
+    context.audit(Resource::Group(id), audit::list(resets)).rate_limited_if(!moves_back)
 }
 
 /// Returns the result for each partition of a request. Each admitted partition must have exactly

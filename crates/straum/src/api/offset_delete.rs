@@ -13,8 +13,10 @@ use straum_engine::Command;
 use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
 use super::offset_commit::partition_results;
 use super::{size_limited_write_batch, to_error_code, validate_group_id};
+use crate::audit;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
+use crate::metadata::acls::Resource;
 
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
@@ -35,18 +37,24 @@ pub(crate) fn handle(
         |topic| subscribed.as_ref().is_none_or(|ids| ids.binary_search(&topic).is_ok());
     let authorizer = context.authorizer(group.image);
     let mut batch = size_limited_write_batch();
-    let admitted = request.partitions().map(|(topic, index)| {
-        let (topic, log) = authorizer.topic_id_and_log_name(topic, index)?;
+    let mut deleted = Vec::new();
+    let admitted = request.partitions().map(|(name, index)| {
+        let (topic, log) = authorizer.topic_id_and_log_name(name, index)?;
         if is_consumed(topic) {
             return Err(ResponseError::GroupSubscribedToTopic);
         }
         batch.push(&Command::DeleteOffset { group: id, log });
+        deleted.push((name, index));
         Ok(())
     });
     let admitted = admitted.collect();
+    let details = audit::list(deleted.iter().map(|(topic, index)| format!("{topic}-{index}")));
+    let audit = context.audit(Resource::Group(id), details).unless(deleted.is_empty());
     let (written, request) = (group.propose(batch), Arc::clone(request));
     Ok(Box::pin(async move {
-        let mut results = partition_results(admitted, Ok(written.await?), |_| Ok(()));
+        let written = written.await;
+        audit.finish(to_error_code(&written));
+        let mut results = partition_results(admitted, Ok(written?), |_| Ok(()));
         let topics = request.topics.iter().map(|topic| {
             let partitions =
                 topic.partitions.iter().zip(&mut results).map(|(partition, result)| {

@@ -6,6 +6,7 @@ use kafka_protocol::messages::{SaslHandshakeRequest, SaslHandshakeResponse};
 use super::to_wire_string;
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ready_response};
 use crate::api::session::Session;
+use crate::audit;
 use crate::auth::sasl::Mechanism;
 
 /// Rejects the request of a client that needs no authentication, or that is authenticated with a
@@ -27,6 +28,11 @@ pub(crate) fn handle(
     };
     let request: SaslHandshakeRequest = call.decode()?;
     let is_supported = sasl.start(&request.mechanism, call.context.version == 0, &call.server.auth);
+    if !is_supported {
+        let reason = "the mechanism is not enabled, or differs from that of the session";
+        call.server.metrics.record_authentication(false);
+        audit::log_authentication_failure(&call.context.client, &request.mechanism, None, reason);
+    }
     let error_code = if is_supported { 0 } else { ResponseError::UnsupportedSaslMechanism.code() };
     let mechanisms = Mechanism::enabled(&call.server.auth)
         .into_iter()

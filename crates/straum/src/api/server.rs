@@ -60,11 +60,16 @@ impl ServerState {
         }
     }
 
-    /// Counts the errors in the response to a request.
+    /// Counts the errors in the response to a request, and logs those that are denials.
     pub(super) fn report_errors(&self, request: &RequestScope, errors: &ResponseErrors) {
-        for error in errors.as_slice() {
+        let errors = errors.as_slice();
+        if errors.is_empty() {
+            return;
+        }
+        for error in errors {
             self.metrics.record_error(request.api_key, *error);
         }
+        request.missing_permissions.log_denials(&request.client, request.api_key, errors);
     }
 
     /// Resolves when shutdown starts.

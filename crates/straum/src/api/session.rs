@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use crate::api::produce::sequences::UnresolvedBatches;
 use crate::api::redirect::Redirector;
 use crate::api::server::ServerState;
-use crate::auth::sasl::{AuthenticatedUser, SaslOutcome, SaslSession};
+use crate::audit;
+use crate::auth::sasl::{AuthenticatedUser, Mechanism, SaslOutcome, SaslSession};
 use crate::auth::unauthenticated::UnauthenticatedSlot;
 use crate::broker::jobs::ConnectionClock;
 use crate::cluster::handshake::{ChannelBinding, PeerSession};
@@ -157,6 +158,7 @@ impl Session {
         server: &ServerState,
     ) -> Option<SaslOutcome> {
         let sasl = self.sasl.as_mut()?;
+        let mechanism = sasl.mechanism().map_or("", Mechanism::name);
         let outcome = sasl.process_token(token, &server.auth).await;
         if !matches!(outcome, Ok(SaslOutcome::Continue(_))) {
             server.metrics.record_authentication(outcome.is_ok());
@@ -167,9 +169,9 @@ impl Session {
                 self.client = Arc::new(Client { principal, ..(*self.client).clone() });
             }
         }
-        let host = &self.client.host[1..];
-        outcome
-            .inspect_err(|error| tracing::warn!(peer = %host, %error, "authentication failed"))
-            .ok()
+        if let Err(error) = &outcome {
+            audit::log_authentication_failure(&self.client, mechanism, error.user(), error);
+        }
+        outcome.ok()
     }
 }

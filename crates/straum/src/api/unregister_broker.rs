@@ -22,5 +22,6 @@ pub(crate) fn handle(
         Ok(()) => (ResponseError::BrokerIdNotRegistered, format!("broker {id} is not registered")),
     };
     let (error_code, message) = error_code_and_message(Err(error));
+    context.audit(format_args!("Broker:{id}"), "").finish(error_code);
     UnregisterBrokerResponse::default().with_error_code(error_code).with_error_message(message)
 }

@@ -59,6 +59,13 @@ async fn abort(
     Ok(match call.server.broker.read_applied(build).await? {
         None => Err(ResponseError::InvalidProducerEpoch),
         Some(batch) if batch.is_empty() => Ok(()),
-        Some(batch) => propose_transaction_write(call, false, |_| batch).await?.map(drop),
+        Some(batch) => {
+            let audit = call
+                .context
+                .audit(format_args!("ProducerId:{}", marker.producer_id.0), "abort transaction");
+            let aborted = propose_transaction_write(call, false, |_| batch).await?.map(drop);
+            audit.finish(to_error_code(&aborted));
+            aborted
+        }
     })
 }

@@ -4,6 +4,7 @@
 use kafka_protocol::error::ResponseError;
 use uuid::Uuid;
 
+use crate::audit::MissingPermissions;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::clients::Client;
@@ -72,6 +73,8 @@ pub struct Authorizer<'a> {
     image: &'a MetadataImage,
     client: &'a Client,
     permissions: &'a RequiredPermissions,
+    /// Where failed checks are noted for the audit log.
+    missing: Option<&'a MissingPermissions>,
 }
 
 impl<'a> Authorizer<'a> {
@@ -81,16 +84,36 @@ impl<'a> Authorizer<'a> {
         client: &'a Client,
         permissions: &'a RequiredPermissions,
     ) -> Self {
-        Self { image, client, permissions }
+        Self { image, client, permissions, missing: None }
+    }
+
+    /// Notes each failed check in `missing`.
+    #[must_use]
+    pub fn audited(self, missing: &'a MissingPermissions) -> Self {
+        Self { missing: Some(missing), ..self }
+    }
+
+    /// Returns an authorizer for filtering, whose failed checks are not denials.
+    fn unaudited(self) -> Self {
+        Self { missing: None, ..self }
+    }
+
+    #[cold]
+    fn note_missing(&self, operation: Option<Operation>, resource: Resource<'_>) {
+        if let Some((missing, operation)) = self.missing.zip(operation) {
+            missing.insert(operation, resource);
+        }
+    }
+
+    fn has_permission(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        self.image.acls().is_authorized(self.client.identity(), operation, resource)
     }
 
     /// Returns whether the client may perform `operation`, regardless of what the API declares.
     pub fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        let is_allowed =
-            self.image.acls().is_authorized(self.client.identity(), operation, resource);
+        let is_allowed = self.has_permission(operation, resource);
         if !is_allowed {
-            let principal = &*self.client.principal;
-            tracing::debug!(%principal, ?operation, ?resource, "authorization denied");
+            self.note_missing(Some(operation), resource);
         }
         is_allowed
     }
@@ -101,15 +124,15 @@ impl<'a> Authorizer<'a> {
         resource: Resource<'_>,
     ) -> Result<(), ResponseError> {
         let is_allowed = |required: Option<Operation>, resource| {
-            required.is_some_and(|operation| self.is_allowed(operation, resource))
+            required.is_some_and(|operation| self.has_permission(operation, resource))
         };
         if is_allowed(required, resource)
             || is_allowed(self.permissions.cluster_alternative, Resource::Cluster)
         {
-            Ok(())
-        } else {
-            Err(resource.authorization_error())
+            return Ok(());
         }
+        self.note_missing(required, resource);
+        Err(resource.authorization_error())
     }
 
     /// Authorizes access to the cluster.
@@ -149,8 +172,11 @@ impl<'a> Authorizer<'a> {
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
     pub fn authorize_user_changes(&self) -> Result<(), ResponseError> {
-        let is_allowed = self.image.acls().can_administer(self.client.identity());
-        if is_allowed { Ok(()) } else { Err(ResponseError::ClusterAuthorizationFailed) }
+        if self.image.acls().can_administer(self.client.identity()) {
+            return Ok(());
+        }
+        self.note_missing(Some(Operation::Alter), Resource::Cluster);
+        Err(ResponseError::ClusterAuthorizationFailed)
     }
 
     /// Authorizes access to a consumer group, whether it exists or not.
@@ -250,7 +276,7 @@ impl<'a> Authorizer<'a> {
     pub fn partition_of_log(&self, log: &str) -> Option<(&'a Topic, i32)> {
         self.image
             .partition_for_log(log)
-            .filter(|(topic, _)| self.authorize_topic(&topic.name).is_ok())
+            .filter(|(topic, _)| self.unaudited().authorize_topic(&topic.name).is_ok())
     }
 
     /// Authorizes a partition and returns its log name.
@@ -277,7 +303,9 @@ impl<'a> Authorizer<'a> {
 
     /// Returns the authorized topics in name order, starting at `name`.
     pub fn topics_from(self, name: &str) -> impl Iterator<Item = &'a Topic> + use<'a> {
-        self.image.topics_from(name).filter(move |topic| self.authorize_topic(&topic.name).is_ok())
+        self.image
+            .topics_from(name)
+            .filter(move |topic| self.unaudited().authorize_topic(&topic.name).is_ok())
     }
 
     /// Returns the authorized operations on the cluster as a bit set, which is empty without the

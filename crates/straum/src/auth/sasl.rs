@@ -41,6 +41,14 @@ pub(crate) enum AuthenticationError {
 }
 
 impl AuthenticationError {
+    /// Returns who the client has claimed to be, if that is known.
+    pub(crate) fn user(&self) -> Option<&str> {
+        match self {
+            Self::InvalidCredentials(user) => Some(user),
+            _ => None,
+        }
+    }
+
     /// Truncates the username, so that a client cannot flood the log.
     fn invalid_credentials(user: &str) -> Self {
         Self::InvalidCredentials(user[..user.floor_char_boundary(100)].to_owned())
@@ -198,6 +206,16 @@ impl SaslSession {
     /// Returns whether the client has selected a mechanism and must send a token next.
     pub fn is_in_progress(&self) -> bool {
         !matches!(self.state, SaslState::Idle | SaslState::Failed)
+    }
+
+    /// Returns the mechanism of the authentication that is in progress.
+    pub(crate) fn mechanism(&self) -> Option<Mechanism> {
+        match &self.state {
+            SaslState::MechanismSelected(mechanism) => Some(*mechanism),
+            SaslState::AwaitingScramProof(_, user) => Some(user.mechanism),
+            SaslState::TokenRejected(_) => Some(Mechanism::OauthBearer),
+            SaslState::Idle | SaslState::Failed => None,
+        }
     }
 
     pub(crate) fn expects_oauth_token(&self) -> bool {

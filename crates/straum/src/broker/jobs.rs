@@ -16,6 +16,7 @@ use foldhash::HashMap;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
+use crate::audit::MissingPermissions;
 use crate::broker::Broker;
 use crate::limits::memory::Reservation;
 use crate::metadata::clients::Client;
@@ -47,6 +48,8 @@ pub struct RequestScope {
     /// Whether the request or its response has so many elements that it would delay the other
     /// connections of its thread.
     pub is_large: AtomicBool,
+    /// The permissions that the request was found to lack.
+    pub missing_permissions: MissingPermissions,
 }
 
 impl RequestScope {
@@ -261,6 +264,7 @@ mod tests {
         });
         let memory = MemoryBudget::new(1).open_account(String::new(), 1).empty_reservation();
         Arc::new(RequestScope {
+            missing_permissions: MissingPermissions::default(),
             api_key: 0,
             client,
             clock: Arc::default(),

@@ -21,6 +21,7 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::settings::Settings;
+use crate::audit;
 use crate::console::warnings::RecentWarningsLayer;
 
 /// The maximum number of events logged per call site in one [`WINDOW`].
@@ -95,6 +96,9 @@ impl<S: Subscriber> Layer<S> for RateLimitLayer {
             // object_store logs each of its own retries at INFO.
             return !event.metadata().target().starts_with("object_store")
                 || LevelFilter::current() > LevelFilter::INFO;
+        }
+        if event.metadata().target() == audit::TARGET {
+            return true; // It is limited per client.
         }
         let now = Instant::now();
         let (is_enabled, suppressed) = {

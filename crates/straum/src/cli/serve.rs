@@ -21,6 +21,7 @@ use super::settings::{MonitorAddress, Settings};
 use super::signals::StopSignal;
 use super::{allocator, jwks, logging, users};
 use crate::api::server::ServerState;
+use crate::audit;
 use crate::auth::oauth::{ExpectedClaims, OauthValidator};
 use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use crate::broker::{Broker, BrokerOptions, FatalError};
@@ -411,6 +412,7 @@ async fn serve(
         _ = stop => {}
         result = &mut stopped => return Err(to_fatal_error(result)),
     }
+    audit::report_suppressed();
     info!("shutting down after in-flight requests complete");
     let exit = tokio::select! {
         // Acknowledged writes are already durable. This waits for the rest (`acks=0`).
@@ -499,6 +501,7 @@ async fn start_listeners(
 fn start_maintenance(settings: &Settings, server: &ServerState) {
     let scratch_dir: Option<&PathBuf> = settings.local_data_dir().or(settings.cache_dir.as_ref());
     let scratch_dir = scratch_dir.cloned().unwrap_or_else(env::temp_dir);
+    tokio::spawn(audit::report_suppressed_periodically());
     tokio::spawn(retention::run_retention(server.broker.clone()));
     tokio::spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
     tokio::spawn(transactions::enforce_timeouts(server.broker.clone()));

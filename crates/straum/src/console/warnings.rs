@@ -13,6 +13,9 @@ use tracing_subscriber::layer::Context;
 
 const MAX_LINES: usize = 50;
 
+/// Anyone who can connect can cause audit events, so they must not displace the other lines.
+const MAX_AUDIT_LINES: usize = 10;
+
 /// The most recent distinct lines: when each last occurred (milliseconds since the Unix epoch), how
 /// often, and its text. This is global because the log is.
 static RECENT: Mutex<VecDeque<(u64, u64, String)>> = Mutex::new(VecDeque::new());
@@ -46,6 +49,12 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
         let count = index.and_then(|index| recent.remove(index)).map_or(0, |(_, count, _)| count);
         recent.truncate(MAX_LINES - 1);
         recent.push_front((system::now().time_ms, count + 1, line.0));
+        let mut audit_lines = 0;
+        recent.retain(|(_, _, text)| {
+            let is_audit_line = text.contains(" audit=");
+            audit_lines += usize::from(is_audit_line);
+            !is_audit_line || audit_lines <= MAX_AUDIT_LINES
+        });
     }
 }
 

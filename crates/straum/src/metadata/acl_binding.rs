@@ -139,6 +139,15 @@ pub struct AclBinding {
     pub entry: AccessControlEntry,
 }
 
+impl AclBinding {
+    /// Describes the binding without its resource, as in `Allow User:alice Read from * (Literal)`.
+    pub fn describe_entry(&self) -> String {
+        let AccessControlEntry { principal, host, operation, permission } = &self.entry;
+        let pattern = self.resources.pattern;
+        format!("{permission:?} {principal} {operation:?} from {host} ({pattern:?})")
+    }
+}
+
 /// Returns whether `text` can be the host of a binding. As in Kafka, only a subnet's syntax is
 /// checked.
 pub fn is_valid_host(text: &str) -> bool {

@@ -3,6 +3,7 @@
 //! all and `allow.everyone.if.no.acl.found` is set. Super users are always allowed.
 
 use std::collections::{BTreeMap, HashSet};
+use std::fmt;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
@@ -27,6 +28,13 @@ pub enum Resource<'a> {
     TransactionalId(&'a str),
     /// The cluster as a whole.
     Cluster,
+}
+
+impl fmt::Display for Resource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (resource_type, name) = self.type_and_name();
+        write!(f, "{resource_type:?}:{name}")
+    }
 }
 
 impl<'a> Resource<'a> {

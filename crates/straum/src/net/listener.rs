@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use futures_util::future::{Abortable, Aborted};
 use kafka_protocol::protocol::StrBytes;
 use tokio::io::split;
@@ -16,6 +17,7 @@ use tokio_rustls::server::TlsStream;
 use crate::api::call::CloseConnection;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
+use crate::audit;
 use crate::auth::unauthenticated::UnauthenticatedSlot;
 use crate::cluster::tls::channel_binding;
 use crate::crypto::verifiers::explain_rejection;
@@ -216,10 +218,38 @@ async fn serve_tls_connection(
     let handshake =
         with_handshake_timeout(server, deadline, false, tls.read_client_hello(stream)).await?;
     let stream = tls.complete_handshake(handshake, listener.client_auth);
+    let client = Arc::clone(&session.client);
+    let report_failure = |reason: &str| {
+        server.metrics.record_authentication(false);
+        audit::log_authentication_failure(&client, "TLS", None, reason);
+    };
+    let stream = stream.inspect_err(|error| {
+        if let Some(reason) = certificate_rejection(error) {
+            report_failure(&reason);
+        }
+    });
     let stream = with_handshake_timeout(server, deadline, true, stream).await?;
-    let mut session = tls_session(session, &stream, listener)?;
+    let exceeds_limit = session.must_be_broker;
+    let mut session = tls_session(session, &stream, listener)
+        .inspect_err(|CloseConnection(reason)| report_failure(reason))?;
+    let lacks_certificate = session.must_be_broker && !exceeds_limit;
+    if session.client.principal != client.principal {
+        server.metrics.record_authentication(true);
+    }
     session.record_message_received();
-    connection::serve(server, split(stream), session).await
+    let result = connection::serve(server, split(stream), session).await;
+    // Only its first request tells a client from a broker, which needs no certificate.
+    if lacks_certificate && matches!(result, Err(ConnectionError::CloseConnection(_))) {
+        report_failure("the client has sent no certificate");
+    }
+    result
+}
+
+/// Returns why a handshake has failed, if the client's certificate is the cause.
+fn certificate_rejection(error: &io::Error) -> Option<String> {
+    let cause = error.get_ref()?.downcast_ref()?;
+    let is_rejection = matches!(cause, rustls::Error::InvalidCertificate(_));
+    is_rejection.then(|| explain_rejection(cause).map_or_else(|| cause.to_string(), str::to_owned))
 }
 
 /// Runs one step of the TLS handshake, subject to the timeouts for unauthenticated connections.
@@ -242,8 +272,7 @@ async fn with_handshake_timeout<T>(
 fn handshake_error(error: io::Error) -> ConnectionError {
     match error.kind() {
         io::ErrorKind::InvalidData => {
-            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            let reason = cause.and_then(explain_rejection).map_or_else(
+            let reason = certificate_rejection(&error).map_or_else(
                 || error.to_string(),
                 |reason| {
                     format!("the client's certificate is rejected by --tls-client-ca: {reason}")

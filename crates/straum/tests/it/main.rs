@@ -10,6 +10,7 @@
 mod admin;
 mod admin_commands;
 mod api_versions;
+mod audit;
 mod authentication;
 mod authorization;
 mod checker;

@@ -133,7 +133,8 @@ async fn secrets_never_appear_in_log_or_metrics() {
     monitor.read_to_string(&mut output).await.unwrap();
     assert!(output.contains(r#"straum_authentications_total{outcome="Failed"} 4"#), "{output}");
     output += &fs::read_to_string(broker.dir.path().join("log")).unwrap();
-    assert!(output.contains(r#"unknown user or wrong password for "alice""#), "{output}");
+    let failure = r#"principal="User:alice" host="127.0.0.1" operation="Authenticate" resource="Mechanism:PLAIN" outcome="FAILED" details="unknown user or wrong password for \"alice\"""#;
+    assert!(output.contains(failure), "{output}");
     let key = fs::read_to_string(broker.dir.path().join("key")).unwrap();
     let signature = |jwt: &str| jwt.rsplit_once('.').unwrap().1.to_owned();
     let secrets =

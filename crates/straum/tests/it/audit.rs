@@ -1,0 +1,117 @@
+//! The audit events in the log of a broker process.
+
+use std::io::Read;
+
+use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
+use kafka_protocol::messages::{DeleteAclsRequest, DeleteGroupsRequest, MetadataRequest};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use straum::metadata::acl_binding::Operation;
+use tempfile::TempDir;
+
+use crate::authentication::alter_credentials_request;
+use crate::authorization::{allow, topic_resource};
+use crate::cli::serve_in;
+use crate::common::{NON_IDEMPOTENT, batch, group_id, offset_commit_request, produce_request};
+use crate::process::BrokerProcess;
+use crate::quotas::alter_request;
+use crate::simulated::requests::{
+    BROKER, TOPIC, create_partitions, create_topic, delete_topic, metadata, set_config,
+};
+
+/// Stops a broker, and returns its audit events as lines.
+fn stop_and_read_events(mut broker: BrokerProcess) -> Vec<String> {
+    kill_process(Pid::from_child(&broker.child), Signal::TERM).unwrap();
+    let mut log = String::new();
+    broker.child.stderr.take().unwrap().read_to_string(&mut log).unwrap();
+    let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let events = lines.filter_map(|line| {
+        let fields = &line["fields"];
+        fields.get("audit")?;
+        assert_eq!(fields["principal"], "User:ANONYMOUS");
+        assert_eq!(fields["host"], "127.0.0.1");
+        if let Some(count) = fields.get("count") {
+            return Some(format!("{count} suppressed"));
+        }
+        let names = ["operation", "resource", "outcome", "details"];
+        let values: Vec<_> = names.iter().filter_map(|name| fields[name].as_str()).collect();
+        Some(values.join(" "))
+    });
+    events.collect()
+}
+
+#[tokio::test]
+async fn admin_changes_are_logged_without_secrets() {
+    let dir = TempDir::new().unwrap();
+    let (mut broker, _) = serve_in(dir.path(), &["--acls", "--super-user=ANONYMOUS"]);
+    let mut client = broker.client().await;
+    client.call(&create_topic("dry-run", 1).with_validate_only(true), 7).await;
+    for _ in 0..2 {
+        client.call(&create_topic("t", 1), 7).await;
+        client.call(&metadata("auto", true), 9).await;
+    }
+    client.call(&metadata("unknown", false), 9).await;
+    client.call(&create_partitions("t", 2), 3).await;
+    client.call(&set_config((TOPIC, "t"), "retention.ms", "5000"), 1).await;
+    client.call(&set_config((BROKER, ""), "ssl.keystore.password", "secret"), 1).await;
+    allow(&mut client, "User:bob", Operation::Read, topic_resource("t")).await;
+    let any = DeleteAclsFilter::default().with_resource_type_filter(1).with_pattern_type_filter(1);
+    let any =
+        any.with_resource_name_filter(None).with_principal_filter(None).with_host_filter(None);
+    let any = any.with_operation(1).with_permission_type(1);
+    client.call(&DeleteAclsRequest::default().with_filters(vec![any]), 3).await;
+    let rates = [("producer_byte_rate", Some(1024.0))];
+    client.call(&alter_request(&[("user", Some("bob"))], &rates), 1).await;
+    client.call(&alter_credentials_request(&[], &[("alice", 1, 4_096)]), 0).await;
+    for offset in [5, 6, 7, 1] {
+        client.call(&offset_commit_request("g", offset), 8).await;
+    }
+    client.call(&DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]), 2).await;
+    client.call(&delete_topic("t"), 5).await;
+    drop(client);
+    let expected = [
+        "CreateTopics Topic:t SUCCESS partitions=1",
+        "Metadata Topic:auto SUCCESS auto-creation",
+        "CreateTopics Topic:t TOPIC_ALREADY_EXISTS partitions=1",
+        "CreatePartitions Topic:t SUCCESS partitions=2",
+        "IncrementalAlterConfigs Topic:t SUCCESS retention.ms=5000",
+        "IncrementalAlterConfigs Cluster:kafka-cluster INVALID_REQUEST ssl.keystore.password=(hidden)",
+        "CreateAcls Topic:t SUCCESS Allow User:bob Read from * (Literal)",
+        "DeleteAcls Topic:t SUCCESS Allow User:bob Read from * (Literal)",
+        "AlterClientQuotas Quota:user=bob SUCCESS producer_byte_rate=1024",
+        "AlterUserScramCredentials User:alice SUCCESS set SCRAM-SHA-256",
+        "OffsetCommit Group:g SUCCESS t-0=5",
+        "OffsetCommit Group:g SUCCESS t-0=1",
+        "DeleteGroups Group:g SUCCESS",
+        "DeleteTopics Topic:t SUCCESS",
+    ];
+    assert_eq!(stop_and_read_events(broker), expected);
+}
+
+#[tokio::test]
+async fn denials_are_rate_limited_and_listings_are_not_denials() {
+    let dir = TempDir::new().unwrap();
+    let (mut broker, _) = serve_in(dir.path(), &[]);
+    broker.client().await.create_topic("t", 1, &[]).await;
+    drop(broker);
+    let (mut broker, _) = serve_in(dir.path(), &["--acls", "--super-user=admin"]);
+    let mut client = broker.client().await;
+    assert!(client.call(&MetadataRequest::default().with_topics(None), 9).await.topics.is_empty());
+    for _ in 0..20 {
+        client.fetch("t", 0).await;
+    }
+    client.call(&delete_topic("t"), 5).await;
+    client.call(&offset_commit_request("g", 0), 8).await;
+    let records = batch(NON_IDEMPOTENT, &[(1, None, "x")]);
+    let unacknowledged = produce_request("t", vec![(0, records)]).with_acks(0);
+    assert!(client.try_call(&unacknowledged, 9).await.is_none());
+    let mut expected = vec!["Fetch Topic:t TOPIC_AUTHORIZATION_FAILED requires Read"; 5];
+    expected.extend([
+        "DeleteTopics Topic:t TOPIC_AUTHORIZATION_FAILED requires Describe",
+        "DeleteTopics Topic:t TOPIC_AUTHORIZATION_FAILED requires Delete",
+        "OffsetCommit Group:g GROUP_AUTHORIZATION_FAILED requires Read",
+        "Produce Topic:t TOPIC_AUTHORIZATION_FAILED requires Write",
+        "15 suppressed",
+    ]);
+    assert_eq!(stop_and_read_events(broker), expected);
+}
