@@ -148,14 +148,19 @@ fn metrics_reference_is_up_to_date() {
 }
 
 #[test]
-fn pages_mention_only_existing_metrics() {
-    let reference =
-        fs::read_to_string(repository_root().join("docs/reference/metrics.md")).unwrap();
-    for (path, text) in
-        read_markdown_pages().iter().filter(|(path, _)| !path.ends_with("CHANGELOG.md"))
-    {
+fn pages_dashboard_and_alerts_mention_only_existing_metrics() {
+    let reference = read_repository_file("docs/reference/metrics.md");
+    let mut texts = read_markdown_pages();
+    for path in ["contrib/monitoring/alerts.yml", "contrib/monitoring/dashboard.json"] {
+        texts.insert(path.into(), read_repository_file(path));
+    }
+    for (path, text) in texts.iter().filter(|(path, _)| !path.ends_with("CHANGELOG.md")) {
         let words = text.split(|character: char| !character.is_alphanumeric() && character != '_');
-        for word in words.filter(|word| word.starts_with("straum_") && *word != "straum_engine") {
+        let is_metric = |word: &&str| {
+            word.starts_with("straum_") && *word != "straum_engine"
+                || word.starts_with("process_") && path.is_relative()
+        };
+        for word in words.filter(is_metric) {
             let metric = ["_bucket", "_count", "_sum"]
                 .iter()
                 .fold(word, |word, suffix| word.trim_end_matches(suffix));
@@ -168,6 +173,22 @@ fn pages_mention_only_existing_metrics() {
             );
         }
     }
+}
+
+fn read_repository_file(path: &str) -> String {
+    fs::read_to_string(repository_root().join(path)).unwrap()
+}
+
+#[test]
+fn each_alert_has_a_paragraph_and_a_test() {
+    let names = |path, prefix| -> BTreeSet<String> {
+        let text = read_repository_file(path);
+        text.lines().filter_map(|line| line.trim().strip_prefix(prefix)).map(Into::into).collect()
+    };
+    let alerts = names("contrib/monitoring/alerts.yml", "- alert: Straum");
+    assert!(alerts.len() > 10);
+    assert_eq!(alerts, names("docs/operations/monitoring.md", "### Straum"));
+    assert_eq!(alerts, names("contrib/monitoring/alerts.test.yml", "alertname: Straum"));
 }
 
 #[test]
