@@ -225,7 +225,7 @@ async fn serve_tls_connection(
     };
     let stream = stream.inspect_err(|error| {
         if let Some(reason) = certificate_rejection(error) {
-            report_failure(&reason);
+            report_failure(&format!("the certificate is rejected: {reason}"));
         }
     });
     let stream = with_handshake_timeout(server, deadline, true, stream).await?;
