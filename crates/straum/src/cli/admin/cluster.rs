@@ -3,8 +3,10 @@
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::output::{Output, Table, comma_separated, count, or_none, or_unknown, size};
-use super::{Action, AdminError, Result, values};
+use super::output::{
+    Output, Table, comma_separated, count, is_interactive, or_none, or_unknown, size,
+};
+use super::{Action, AdminError, Confirmation, Result, values};
 use crate::client::Client;
 use crate::client::configs::{ConfigResource, ConfigSource};
 
@@ -35,6 +37,9 @@ pub enum ClusterAction {
         /// The id of the broker to show. The default is the lowest.
         #[arg(long, value_name = "ID")]
         broker: Option<i32>,
+        /// Do not ask for confirmation if a change affects retention. Only a terminal is asked.
+        #[arg(short, long, global = true)]
+        yes: bool,
     },
 }
 
@@ -58,9 +63,10 @@ pub enum ConfigChange {
 
 impl Action for ClusterAction {
     async fn run(self, client: &Client, output: &mut Output) -> Result {
+        let is_confirmed = matches!(self, Self::Config { yes: true, .. }) || !is_interactive();
         let changes: Vec<_> = match self {
             Self::Status => return status(client, output).await,
-            Self::Config { change: None, all, broker } => {
+            Self::Config { change: None, all, broker, .. } => {
                 return show_configs(client, output, broker, all).await;
             }
             Self::Config { broker: Some(_), .. } => {
@@ -75,6 +81,10 @@ impl Action for ClusterAction {
                 names.into_iter().map(|name| (name, None)).collect()
             }
         };
+        if changes.iter().any(|(name, _)| affects_retention(name)) {
+            let question = "Change the retention of all topics that do not set their own, which may delete records?";
+            Confirmation { yes: is_confirmed }.ask(&Table::default(), question)?;
+        }
         client.alter_configs(ConfigResource::Cluster, &changes).await?;
         let json = changes.iter().map(|(name, value)| json!({ "name": name, "value": value }));
         let sentences = changes.iter().map(|(name, value)| match value {
@@ -83,6 +93,10 @@ impl Action for ClusterAction {
         });
         output.report(&json.collect::<Vec<_>>(), sentences)
     }
+}
+
+fn affects_retention(config: &str) -> bool {
+    ["log.cleanup.policy", "log.retention.bytes", "log.retention.ms"].contains(&config)
 }
 
 async fn show_configs(

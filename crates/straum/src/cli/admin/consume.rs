@@ -142,6 +142,10 @@ impl ConsumeArgs {
     }
 
     fn record_format(&self) -> Result<RecordFormat> {
+        if self.schema_registry.as_ref().is_some_and(|url| url.contains('@')) {
+            let advice = "other users can read a command line; set STRAUM_SCHEMA_REGISTRY to a URL with a password";
+            return Err(AdminError::Usage(advice.into()));
+        }
         let url = self.schema_registry.clone().or_else(|| variable("SCHEMA_REGISTRY"));
         let registry = url.map(|url| url.parse()).transpose();
         Ok(RecordFormat {
