@@ -27,12 +27,15 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{FindCoordinatorRequest, GroupId, TopicName};
 use kafka_protocol::protocol::{Request, StrBytes};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use uuid::Uuid;
 
 use connection::{Connection, Connector, Endpoint};
 use error::{ClientError, Result, Subject, check};
@@ -40,6 +43,9 @@ use error::{ClientError, Result, Subject, check};
 /// The first and the longest interval between attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+/// The head start of each broker over the next, when any of them will do.
+const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 
 /// A partition of a topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -77,8 +83,8 @@ pub fn require_all<K: Ord, V>(results: Results<K, V>) -> Result<BTreeMap<K, V>> 
 
 /// A client of one cluster. Clones share their connections and cached routes.
 ///
-/// Every operation can fail with a [`ClientError`] if a broker is unreachable or rejects it. All are
-/// cancel safe, although a canceled write may still take effect.
+/// Every operation can fail with a [`ClientError`] if a broker is unreachable or rejects it. All
+/// are cancel safe, although a canceled write may still take effect.
 #[derive(Clone)]
 pub struct Client(Arc<Shared>);
 
@@ -86,6 +92,7 @@ struct Shared {
     connector: Box<dyn Connector>,
     bootstrap: Vec<Endpoint>,
     timeout: Duration,
+    request_timeout: Duration,
     state: Mutex<State>,
 }
 
@@ -95,8 +102,8 @@ struct State {
     /// address or protocol is more likely than an outage.
     has_connected: bool,
     brokers: Vec<Endpoint>,
-    /// The leader of each partition, by topic and index.
-    leaders: HashMap<String, Vec<Option<Endpoint>>>,
+    /// The id of each topic, and the leader of each of its partitions.
+    topics: HashMap<String, (Uuid, Vec<Option<Endpoint>>)>,
     coordinators: HashMap<String, Endpoint>,
     /// The connections without a request in flight, by address.
     idle: HashMap<String, Vec<Connection>>,
@@ -104,8 +111,16 @@ struct State {
 
 impl State {
     fn leader(&self, partition: &TopicPartition) -> Option<Endpoint> {
-        let leaders = self.leaders.get(&partition.topic)?;
+        let (_, leaders) = self.topics.get(&partition.topic)?;
         leaders.get(usize::try_from(partition.partition).ok()?)?.clone()
+    }
+
+    /// Drops the connections and routes to a broker that has failed to respond.
+    fn forget_broker(&mut self, address: &str) {
+        self.idle.remove(address);
+        self.coordinators.retain(|_, coordinator| coordinator.address != address);
+        self.topics
+            .retain(|_, (_, leaders)| leaders.iter().flatten().all(|it| it.address != address));
     }
 }
 
@@ -141,9 +156,26 @@ impl Client {
         bootstrap: &[String],
         timeout: Duration,
     ) -> Self {
+        Self::with_request_timeout(connector, bootstrap, timeout, timeout)
+    }
+
+    /// Like [`new`](Self::new), with a shorter limit on the wait for each connection and response.
+    /// An operation then has time to move on from a broker that hangs.
+    pub fn with_request_timeout(
+        connector: impl Connector + 'static,
+        bootstrap: &[String],
+        timeout: Duration,
+        request_timeout: Duration,
+    ) -> Self {
         let bootstrap = bootstrap.iter().map(|address| Endpoint::bootstrap(address)).collect();
         let connector = Box::new(connector);
-        Self(Arc::new(Shared { connector, bootstrap, timeout, state: Mutex::default() }))
+        Self(Arc::new(Shared {
+            connector,
+            bootstrap,
+            timeout,
+            request_timeout,
+            state: Mutex::default(),
+        }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -179,18 +211,28 @@ impl Client {
     async fn connect(&self, endpoint: &Endpoint) -> Result<Connection> {
         match self.take_idle(endpoint) {
             Some(connection) => Ok(connection),
-            None => self.0.connector.connect(endpoint, self.0.timeout).await,
+            None => self.0.connector.connect(endpoint, self.0.request_timeout).await,
         }
     }
 
     async fn connect_to_any(&self) -> Result<Connection> {
-        let endpoints = [&self.0.bootstrap[..], &self.state().brokers].concat();
+        let mut endpoints = self.0.bootstrap.clone();
+        let is_new =
+            |broker: &&Endpoint| self.0.bootstrap.iter().all(|it| it.address != broker.address);
+        endpoints.extend(self.state().brokers.iter().filter(is_new).cloned());
         if let Some(connection) = endpoints.iter().find_map(|endpoint| self.take_idle(endpoint)) {
             return Ok(connection);
         }
         let mut first_error = None;
-        for endpoint in &endpoints {
-            match self.connect(endpoint).await {
+        let attempts = (0..).zip(endpoints).map(|(index, endpoint)| async move {
+            if index > 0 {
+                sleep(index * CONNECT_STAGGER).await;
+            }
+            self.connect(&endpoint).await
+        });
+        let mut attempts: FuturesUnordered<_> = attempts.collect();
+        while let Some(result) = attempts.next().await {
+            match result {
                 Err(error) if error.is_retriable() => first_error = first_error.or(Some(error)),
                 result => return result,
             }
@@ -203,8 +245,13 @@ impl Client {
         mut connection: Connection,
         request: &R,
     ) -> Result<R::Response> {
-        let response = connection.send(request).await?;
+        let response = connection.send(request).await;
         let mut state = self.state();
+        if let Err(ClientError::Unreachable(_)) = response {
+            state.forget_broker(connection.address());
+        }
+        let response = response?;
+        connection.set_timeout(self.0.request_timeout);
         state.has_connected = true;
         state.idle.entry(connection.address().to_owned()).or_default().push(connection);
         Ok(response)
@@ -217,7 +264,9 @@ impl Client {
 
     /// Sends a request to any broker once. This is for requests that are not idempotent.
     async fn send_once<R: Request>(&self, request: &R) -> Result<R::Response> {
-        self.send_on(self.retry(|| self.connect_to_any()).await?, request).await
+        let mut connection = self.retry(|| self.connect_to_any()).await?;
+        connection.set_timeout(self.0.timeout);
+        self.send_on(connection, request).await
     }
 
     /// Sends an idempotent request to any broker, until one responds.
@@ -337,7 +386,7 @@ impl Routed for TopicPartition {
     }
 
     fn forget(&self, state: &mut State) {
-        state.leaders.remove(&self.topic);
+        state.topics.remove(&self.topic);
     }
 
     fn moved(&self) -> ClientError {

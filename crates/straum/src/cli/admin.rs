@@ -9,6 +9,7 @@ mod output;
 mod produce;
 pub(super) mod quota;
 mod record_format;
+mod retention;
 pub(super) mod topic;
 pub(super) mod user;
 mod values;
@@ -102,6 +103,7 @@ impl AdminError {
         match self {
             Self::Usage(_) | Self::Options(_) => 2,
             Self::Client(ClientError::Unreachable(_)) => 3,
+            _ if self.has_code(ResponseError::RequestTimedOut) => 3,
             Self::Client(ClientError::Authentication(_)) => 4,
             Self::Client(error) if error.is_denied() => 4,
             Self::Client(error) if error.is_not_found() => 5,
@@ -147,13 +149,15 @@ impl<A: clap::Subcommand> AdminArgs<A> {
         let properties = self.options.properties()?;
         let servers = self.bootstrap_server.clone().or_else(|| variable("BOOTSTRAP_SERVER"));
         let servers = servers.as_deref().or(properties.get("bootstrap.servers"));
-        let servers = servers.unwrap_or(DEFAULT_BOOTSTRAP_SERVER).split(',');
-        let servers = servers.map(parse_server).collect::<Result<Vec<_>>>()?;
-        Ok(Client::new(self.options.connector(&properties)?, &servers, self.options.timeout))
+        let servers = servers.unwrap_or(DEFAULT_BOOTSTRAP_SERVER);
+        let addresses = servers.split(',').map(parse_server).collect::<Result<Vec<_>>>()?;
+        let (connector, timeout) =
+            (self.options.connector(&properties, servers)?, self.options.timeout);
+        Ok(Client::with_request_timeout(connector, &addresses, timeout, timeout / 3))
     }
 }
 
-/// Checks a bootstrap address, and strips the protocol that Kafka's clients ignore too.
+/// Checks a bootstrap address, and strips its protocol.
 fn parse_server(server: &str) -> Result<String> {
     let address = server.split_once("://").map_or(server, |(_, address)| address).trim();
     match address.rsplit_once(':') {

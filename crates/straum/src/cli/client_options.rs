@@ -53,7 +53,7 @@ pub(super) struct ClientOptions {
     #[arg(long, global = true, value_name = "NAME")]
     sasl_mechanism: Option<String>,
 
-    /// How long to wait for a response, and to retry a request that fails temporarily.
+    /// How long to try an operation. A broker that does not respond is given a third of this.
     #[arg(long, global = true, value_name = "DURATION", default_value = "15s")]
     #[arg(value_parser = parse_timeout)]
     pub(super) timeout: Duration,
@@ -68,6 +68,8 @@ pub(super) enum OptionsError {
     Protocol(#[from] UnknownSecurityProtocol),
     #[error(transparent)]
     Tls(#[from] TlsSettingsError),
+    #[error("{0} is not supported; put it in a PEM file, and set the store's location instead")]
+    InlinePem(&'static str),
     #[error("--tls-key needs --tls-certificate")]
     KeyWithoutCertificate,
     #[error("SASL needs a user: pass --sasl-user, or set username in sasl.jaas.config")]
@@ -120,23 +122,27 @@ impl ClientOptions {
         }
     }
 
-    /// Loads the certificates and the password, prompting for the latter if necessary.
+    /// Loads the certificates and the password, prompting for the latter if necessary. `servers`
+    /// are the bootstrap addresses: a prefix such as `SSL://` adds to the security that is
+    /// configured.
     pub(super) fn connector(
         &self,
         properties: &ClientProperties,
+        servers: &str,
     ) -> Result<NetworkConnector, OptionsError> {
-        let protocol = properties.get("security.protocol").map(str::parse).transpose()?;
-        let protocol: SecurityProtocol = protocol.unwrap_or_default();
+        let prefixes = servers.split(',').filter_map(|it| Some(it.trim().split_once("://")?.0));
+        let protocols = prefixes.chain(properties.get("security.protocol")).map(str::parse);
+        let protocols: Vec<SecurityProtocol> = protocols.collect::<Result<_, _>>()?;
         Ok(NetworkConnector {
-            tls: self.tls_client(properties, protocol)?,
-            sasl: self.sasl_credentials(properties, protocol)?,
+            tls: self.tls_client(properties, protocols.iter().any(|it| it.has_tls()))?,
+            sasl: self.sasl_credentials(properties, protocols.iter().any(|it| it.has_sasl()))?,
         })
     }
 
     fn tls_client(
         &self,
         properties: &ClientProperties,
-        protocol: SecurityProtocol,
+        has_tls: bool,
     ) -> Result<Option<TlsClient>, OptionsError> {
         let is_requested = match variable("TLS").as_deref() {
             None | Some("false" | "0") => self.tls,
@@ -149,8 +155,12 @@ impl ClientOptions {
         if key.is_some() && certificate.is_none() {
             return Err(OptionsError::KeyWithoutCertificate);
         }
-        if !is_requested && !protocol.has_tls() && ca.is_none() && certificate.is_none() {
+        if !is_requested && !has_tls && ca.is_none() && certificate.is_none() {
             return Ok(None);
+        }
+        let inline = ["ssl.truststore.certificates", "ssl.keystore.key"];
+        if let Some(name) = inline.into_iter().find(|name| properties.get(name).is_some()) {
+            return Err(OptionsError::InlinePem(name));
         }
         let certificate = certificate.as_deref().or(properties.get("ssl.keystore.location"));
         let settings = TlsSettings {
@@ -164,12 +174,12 @@ impl ClientOptions {
     fn sasl_credentials(
         &self,
         properties: &ClientProperties,
-        protocol: SecurityProtocol,
+        has_sasl: bool,
     ) -> Result<Option<SaslCredentials>, OptionsError> {
         let user = flag_or_variable(self.sasl_user.as_ref(), "SASL_USER");
         let mechanism = flag_or_variable(self.sasl_mechanism.as_ref(), "SASL_MECHANISM");
         let has_flag = self.sasl_password_file.is_some();
-        if !protocol.has_sasl() && user.is_none() && mechanism.is_none() && !has_flag {
+        if !has_sasl && user.is_none() && mechanism.is_none() && !has_flag {
             return Ok(None);
         }
         let mechanism = mechanism.as_deref().or(properties.get("sasl.mechanism"));

@@ -58,16 +58,16 @@ enum DoctorError {
 
 /// Runs the checks, writes a line for each to `out`, and returns whether all of them passed.
 pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
-    let DoctorArgs { target, options, .. } = args;
+    let target = &args.target;
     let result = match target.parse::<ListenAddress>() {
         _ if args.journal.is_some() => check_storage(args, out),
-        Ok(address) => check_broker(&address.host_and_port(), options, out),
+        Ok(address) => check_broker(&address.host_and_port(), args, out),
         Err(_)
             if target.contains("://") || is_memory_url(target) || target.contains(['=', '@']) =>
         {
             check_storage(args, out)
         }
-        Err(_) => check_broker(target, options, out),
+        Err(_) => check_broker(target, args, out),
     };
     result.unwrap_or_else(|error| {
         writeln!(out, "✗ {error}").ok();
@@ -134,15 +134,15 @@ fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<bool, Doctor
 /// Returns whether every advertised address is usable.
 fn check_broker(
     address: &str,
-    options: &ClientOptions,
+    DoctorArgs { target, options, .. }: &DoctorArgs,
     out: &mut impl Write,
 ) -> Result<bool, DoctorError> {
-    let connector = options.connector(&options.properties()?)?;
+    let connector = options.connector(&options.properties()?, target)?;
+    let timeout = options.timeout / 3;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (bootstrap, mut steps) = (Endpoint::bootstrap(address), Vec::new());
     let report = |step: std::fmt::Arguments<'_>| steps.push(step.to_string());
-    let connection =
-        runtime.block_on(connector.connect_with_report(&bootstrap, options.timeout, report));
+    let connection = runtime.block_on(connector.connect_with_report(&bootstrap, timeout, report));
     for step in steps {
         writeln!(out, "✓ {step}")?;
     }
@@ -155,7 +155,7 @@ fn check_broker(
     let mut all_usable = brokers > 0;
     for broker in &metadata.brokers {
         let endpoint = Endpoint::broker(*broker.node_id, &broker.host, broker.port);
-        match runtime.block_on(connector.connect(&endpoint, options.timeout)) {
+        match runtime.block_on(connector.connect(&endpoint, timeout)) {
             Ok(_) => writeln!(out, "✓ the advertised address {} is reachable", endpoint.address)?,
             Err(error) => {
                 all_usable = false;

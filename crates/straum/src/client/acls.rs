@@ -18,8 +18,8 @@ fn subject() -> Subject {
 
 #[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
 impl Client {
-    /// Returns whether the cluster enforces ACLs. This needs the `DescribeConfigs` permission on the
-    /// cluster.
+    /// Returns whether the cluster enforces ACLs. This needs the `DescribeConfigs` permission on
+    /// the cluster.
     pub async fn enforces_acls(&self) -> Result<bool> {
         let Some(broker) = self.describe_cluster().await?.brokers.pop() else { return Ok(true) };
         let configs = self.describe_configs(ConfigResource::Broker(&broker)).await?;

@@ -81,7 +81,8 @@ impl Client {
     }
 
     /// Runs an idempotent operation at every live broker, and returns the results by node id. A
-    /// broker that leaves the cluster meanwhile hands its work to the others, so all are asked again.
+    /// broker that leaves the cluster meanwhile hands its work to the others, so all are asked
+    /// again.
     pub(super) async fn at_each_broker<V, F: Future<Output = Result<V>>>(
         &self,
         request: impl Fn(Endpoint) -> F,

@@ -81,7 +81,8 @@ impl fmt::Debug for Connection {
 fn usable_versions<R: Request>() -> RangeInclusive<i16> {
     match ApiKey::try_from(R::KEY) {
         Ok(ApiKey::Produce) => 3..=12, // Later versions identify topics only by id.
-        Ok(ApiKey::Fetch | ApiKey::Metadata) => 4..=12,
+        Ok(ApiKey::Fetch) => 4..=13,
+        Ok(ApiKey::Metadata) => 4..=12,
         Ok(ApiKey::OffsetCommit | ApiKey::ListOffsets) => 2..=9,
         Ok(ApiKey::OffsetFetch) => 8..=9, // Batches groups (KIP-709).
         Ok(ApiKey::DeleteTopics) => 1..=5,
@@ -94,8 +95,9 @@ fn usable_versions<R: Request>() -> RangeInclusive<i16> {
 }
 
 impl Connection {
-    /// Starts a connection on a stream by asking for the broker's API versions. `timeout` applies to
-    /// each request. `hint` is the likely cause if the broker does not respond, and may be empty.
+    /// Starts a connection on a stream by asking for the broker's API versions. `timeout` applies
+    /// to each request. `hint` is the likely cause if the broker does not respond, and may be
+    /// empty.
     ///
     /// # Errors
     /// Fails if the broker does not respond.
@@ -128,6 +130,10 @@ impl Connection {
     /// Returns the number of APIs that the broker supports.
     pub(super) fn api_count(&self) -> usize {
         self.versions.len()
+    }
+
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
     }
 
     /// Sets the likely cause to report if the next request gets no response.

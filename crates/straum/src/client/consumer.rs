@@ -5,21 +5,27 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kafka_protocol::error::ResponseError;
+use kafka_protocol::error::ResponseError::{
+    NotLeaderOrFollower, UnknownTopicId, UnknownTopicOrPartition,
+};
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use straum_engine::{AbortedTransaction, Payload};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+use uuid::Uuid;
 
 use super::connection::Endpoint;
 use super::error::{ClientError, Result, Subject, check};
 use super::groups::Offsets;
 use super::offsets::IsolationLevel;
+use super::topics::Topic;
 use super::{Client, MAX_BACKOFF, Results, Routed, TopicPartition, by_topic};
 use crate::cleaner::compaction::aborted::AbortedBatchFilter;
-use crate::protocol::batch::{has_valid_checksum, is_control, read_header, split_batches};
+use crate::protocol::batch::{
+    has_valid_checksum, is_control, is_empty, read_header, split_batches,
+};
 use crate::protocol::record_content::RecordContent;
 use crate::protocol::records::{Decompressor, RecordIter};
 
@@ -28,6 +34,10 @@ const MAX_FETCH_BYTES: i32 = 4 * 1024 * 1024;
 
 /// The time that a consumer's fetch waits for records, as in Kafka (`fetch.max.wait.ms`).
 const MAX_WAIT: Duration = Duration::from_millis(500);
+
+/// Topic ids by name. Newer brokers are asked by id, and never mistake a recreated topic for the
+/// deleted one (KIP-516).
+type TopicIds = BTreeMap<String, Uuid>;
 
 /// The record batches that one fetch returned for a partition.
 #[derive(Clone, Debug)]
@@ -72,9 +82,9 @@ impl Fetched {
         ends.fold(self.fetch_offset, i64::max)
     }
 
-    /// Calls `visit` for each record from the fetch offset on, except those of aborted transactions.
-    /// Returns the offset of the record at which it breaks, or else the
-    /// [next offset](Self::next_offset).
+    /// Calls `visit` for each record from the fetch offset on, except those of aborted
+    /// transactions. Returns the offset of the record at which it breaks, or else the [next
+    /// offset](Self::next_offset).
     ///
     /// # Errors
     /// Fails at a batch that is corrupt, or decompresses to more than `max_batch_bytes`.
@@ -94,14 +104,17 @@ impl Fetched {
             }
             let count = u32::try_from(offsets.end - offsets.start).unwrap_or(u32::MAX);
             let payload = Payload { offset: offsets.start, count, time_ms: 0, bytes };
-            let is_skipped = aborted.is_aborted(&payload) || is_control(bytes);
-            // Compaction may leave a batch without records, which has no valid header.
-            let Some(header) = read_header(bytes).filter(|_| !is_skipped) else { continue };
+            if aborted.is_aborted(&payload) || is_control(bytes) || is_empty(bytes) {
+                continue;
+            }
+            let header = read_header(bytes).ok_or_else(|| unreadable("has an invalid header"))?;
             let body = Decompressor::new(max_batch_bytes)
                 .decompress(&header, bytes)
                 .map_err(|error| unreadable(&format!("cannot be decompressed: {error}")))?;
             let producer_id = header.producer.map(|producer| producer.id);
-            for record in RecordIter::new(header, &body) {
+            let mut records = RecordIter::new(header, &body);
+            for _ in 0..header.count {
+                let record = records.next().ok_or_else(|| unreadable("has a malformed record"))?;
                 let offset = offsets.start.cast_signed().saturating_add(record.offset_delta.into());
                 if let Some(content) = RecordContent::parse(record.content)
                     && offset >= self.fetch_offset
@@ -128,7 +141,15 @@ impl Client {
         self.route(partitions, |leader, partitions| async move {
             let offsets: Vec<_> =
                 partitions.into_iter().map(|it| (it.clone(), offsets[&it])).collect();
-            self.fetch_from(&leader, &offsets, isolation, Duration::ZERO).await
+            let ids: TopicIds = {
+                let state = self.state();
+                let id = |name| Some(state.topics.get(name)?.0);
+                offsets
+                    .iter()
+                    .map(|(it, _)| (it.topic.clone(), id(&it.topic).unwrap_or_default()))
+                    .collect()
+            };
+            self.fetch_from(&leader, &offsets, &ids, isolation, Duration::ZERO).await
         })
         .await
     }
@@ -137,6 +158,7 @@ impl Client {
         &self,
         leader: &Endpoint,
         offsets: &[(TopicPartition, i64)],
+        ids: &TopicIds,
         isolation: IsolationLevel,
         max_wait: Duration,
     ) -> Result<Results<TopicPartition, Fetched>> {
@@ -144,8 +166,10 @@ impl Client {
             let entry = FetchPartition::default().with_partition(it.partition);
             (it, entry.with_fetch_offset(*offset).with_partition_max_bytes(MAX_FETCH_BYTES))
         });
-        let topics = by_topic(entries)
-            .map(|(name, entries)| FetchTopic::default().with_topic(name).with_partitions(entries));
+        let topics = by_topic(entries).map(|(name, entries)| {
+            let id = ids.get(&**name).copied().unwrap_or_default();
+            FetchTopic::default().with_topic(name).with_topic_id(id).with_partitions(entries)
+        });
         let request = FetchRequest::default()
             .with_max_wait_ms(i32::try_from(max_wait.as_millis()).unwrap_or(i32::MAX))
             .with_min_bytes(1)
@@ -161,8 +185,10 @@ impl Client {
         let (offsets, mut results): (Offsets, _) =
             (offsets.iter().cloned().collect(), Results::new());
         for topic in response.responses {
+            let by_id = ids.iter().find(|(_, id)| topic.topic.is_empty() && **id == topic.topic_id);
+            let name = by_id.map_or(&**topic.topic, |(name, _)| name);
             for data in topic.partitions {
-                let partition = TopicPartition::new(&topic.topic, data.partition_index);
+                let partition = TopicPartition::new(name, data.partition_index);
                 if let Some(offset) = offsets.get(&partition) {
                     results.insert(partition.clone(), Fetched::new(partition, *offset, data));
                 }
@@ -175,10 +201,11 @@ impl Client {
 /// A completed fetch: the leader, the partitions that were asked for, and the response.
 type Completion = (Endpoint, Vec<TopicPartition>, Result<Results<TopicPartition, Fetched>>);
 
-/// A consumer of explicitly assigned partitions.
+/// A consumer of explicitly assigned partitions of one topic.
 #[derive(Debug)]
 pub struct Consumer {
     client: Client,
+    topic: Topic,
     isolation: IsolationLevel,
     /// The offset to fetch next in each partition.
     positions: Offsets,
@@ -191,9 +218,15 @@ pub struct Consumer {
 
 impl Consumer {
     /// Creates a consumer that reads each partition from its offset on.
-    pub fn new(client: &Client, positions: Offsets, isolation: IsolationLevel) -> Self {
+    pub fn new(
+        client: &Client,
+        topic: &Topic,
+        positions: Offsets,
+        isolation: IsolationLevel,
+    ) -> Self {
         Self {
             client: client.clone(),
+            topic: topic.clone(),
             isolation,
             positions,
             fetches: JoinSet::new(),
@@ -210,13 +243,16 @@ impl Consumer {
     /// consumer can be polled again. After `OFFSET_OUT_OF_RANGE`, it must be replaced.
     pub async fn poll(&mut self) -> Result<Vec<Fetched>> {
         let unlocated = self.locate().await;
+        if let Some((id, _)) = self.client.state().topics.get(&self.topic.name) {
+            self.topic.check_id(*id)?;
+        }
         self.start_fetches();
-        let (leader, partitions, response) = match (self.fetches.join_next().await, unlocated) {
+        let (leader, partitions, response) = match (self.fetches.join_next().await, &unlocated) {
             (Some(Ok(completion)), _) => completion,
             (Some(Err(error)), _) => return Err(ClientError::Invalid(error.to_string())),
             (None, Some(error)) => {
                 sleep(MAX_BACKOFF).await;
-                return Err(error);
+                return Err(error.clone());
             }
             (None, None) => return std::future::pending().await,
         };
@@ -238,11 +274,16 @@ impl Consumer {
                 partition.forget(&mut self.client.state());
             }
             // A leader change needs no report, and metadata tells whether a topic was deleted.
-            let is_routine =
-                error.is_not_found() || error.code() == Some(ResponseError::NotLeaderOrFollower);
+            let is_routine = matches!(
+                error.code(),
+                Some(NotLeaderOrFollower | UnknownTopicId | UnknownTopicOrPartition)
+            );
             if !is_routine && (fetched.is_empty() || !error.is_retriable()) {
                 return Err(error);
             }
+        }
+        if let Some(error) = unlocated.filter(|_| fetched.is_empty()) {
+            return Err(error);
         }
         self.positions.extend(fetched.iter().map(|it| (it.partition.clone(), it.next_offset())));
         self.start_fetches();
@@ -273,12 +314,14 @@ impl Consumer {
             self.in_flight.insert(leader.clone(), partitions.clone());
             let (client, isolation, has_failed) =
                 (self.client.clone(), self.isolation, self.has_failed);
+            let ids = TopicIds::from([(self.topic.name.clone(), self.topic.id)]);
             self.fetches.spawn(async move {
                 if has_failed {
                     sleep(MAX_BACKOFF / 5).await;
                 }
-                let max_wait = MAX_WAIT.min(client.0.timeout / 2);
-                let response = client.fetch_from(&leader, &offsets, isolation, max_wait).await;
+                let max_wait = MAX_WAIT.min(client.0.request_timeout / 2);
+                let response =
+                    client.fetch_from(&leader, &offsets, &ids, isolation, max_wait).await;
                 (leader, partitions, response)
             });
         }

@@ -1,5 +1,5 @@
-//! Membership of a consumer group, in the protocol of KIP-848. The broker assigns the partitions, so
-//! a member only sends heartbeats.
+//! Membership of a consumer group, in the protocol of KIP-848. The broker assigns the partitions,
+//! so a member only sends heartbeats.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

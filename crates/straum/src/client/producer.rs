@@ -1,12 +1,14 @@
 //! An idempotent producer for one topic (KIP-98). A retry cannot duplicate or reorder records.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{InitProducerIdRequest, ProduceRequest};
 use straum_engine::{ProducerSequence, system};
+use tokio::time::sleep;
 
 use super::connection::Endpoint;
 use super::error::{ClientError, Result, Subject, check};
@@ -195,7 +197,10 @@ async fn send_batches(
         .with_timeout_ms(client.broker_timeout_ms())
         .with_topic_data(topics.collect());
     let mut results = Results::new();
-    for topic in client.send_to(&leader, &request).await?.responses {
+    let response = client.send_to(&leader, &request).await?;
+    // The broker reads no request meanwhile, and the next one would time out (KIP-219).
+    sleep(Duration::from_millis(response.throttle_time_ms.max(0).unsigned_abs().into())).await;
+    for topic in response.responses {
         for result in topic.partition_responses {
             let first_record = result.record_errors.first();
             let message = first_record.and_then(|it| it.batch_index_error_message.as_ref());

@@ -43,9 +43,9 @@ fn parse_jaas_options(config: &str) -> HashMap<String, String> {
         let (name, value) = rest.split_once('=')?;
         let name = name.split_whitespace().next_back()?.to_owned();
         let value = value.trim_start();
-        let (value, after) = match value.strip_prefix('"') {
-            Some(quoted) => take_until(quoted, |character| character == '"'),
-            None => take_until(value, |character| character.is_whitespace() || character == ';'),
+        let (value, after) = match value.chars().next() {
+            Some(quote @ ('"' | '\'')) => take_until(&value[1..], |character| character == quote),
+            _ => take_until(value, |character| character.is_whitespace() || character == ';'),
         };
         rest = after;
         Some((name, value))
@@ -110,15 +110,15 @@ mod tests {
     fn parsing_matches_java_properties() {
         let properties = ClientProperties::parse(
             "# comment\n  security.protocol = sasl_ssl\nsasl.mechanism:PLAIN\nssl.truststore.location=C\\:\\\\ca.pem\n\
-             empty=\nsasl.jaas.config=org.apache.Plain required \\\n   username=\"a\\\\\"b\" password=\"p=;\\u00e9 \" \\\n  other=x;\n",
+             empty=\nsasl.jaas.config=org.apache.Plain required \\\n   username=\"a\\\\\"b\" password=\"p=;\\u00e9 \" \\\n  other=x single='y z';\n",
         );
         assert_eq!(properties.get("security.protocol"), Some("sasl_ssl"));
         assert_eq!(properties.get("sasl.mechanism"), Some("PLAIN"));
         assert_eq!(properties.get("ssl.truststore.location"), Some("C:\\ca.pem"));
         assert!(properties.is_empty("empty") && !properties.is_empty("missing"));
-        let options =
-            ["username", "password", "other", "none"].map(|name| properties.jaas_option(name));
-        assert_eq!(options.map(Option::unwrap_or_default), ["a\"b", "p=;é ", "x", ""]);
+        let options = ["username", "password", "other", "single", "none"]
+            .map(|name| properties.jaas_option(name));
+        assert_eq!(options.map(Option::unwrap_or_default), ["a\"b", "p=;é ", "x", "y z", ""]);
         assert!(!format!("{properties:?}").contains("p=;"));
     }
 }

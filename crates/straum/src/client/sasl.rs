@@ -91,8 +91,8 @@ async fn authenticate_with_scram(
     Ok(())
 }
 
-/// Returns the nonce, salt and iteration count of a `server-first-message`. A low count would let an
-/// impostor crack the password from the proof.
+/// Returns the nonce, salt and iteration count of a `server-first-message`. A low count would let
+/// an impostor crack the password from the proof.
 fn parse_challenge<'a>(message: &'a str, client_nonce: &str) -> Option<(&'a str, Vec<u8>, u32)> {
     let (nonce, rest) = message.strip_prefix("r=")?.split_once(",s=")?;
     let (salt, iterations) = rest.split_once(",i=")?;

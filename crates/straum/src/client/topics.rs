@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::cluster::{BrokerInfo, Cluster};
 use super::connection::Endpoint;
-use super::error::{Result, Subject, check};
+use super::error::{ClientError, Result, Subject, check};
 use super::{Client, Results, TopicPartition, by_topic, topic_name, wire_string};
 
 /// The offset in `DeleteRecords` that stands for the high watermark.
@@ -81,6 +81,17 @@ impl Topic {
         Err(Subject::partition(&partition).error(ResponseError::UnknownTopicOrPartition))
     }
 
+    pub(super) fn check_id(&self, current_id: Uuid) -> Result<()> {
+        if current_id == self.id {
+            return Ok(());
+        }
+        Err(ClientError::Rejected {
+            subject: Subject::topic(&self.name),
+            code: ResponseError::UnknownTopicOrPartition,
+            reason: "was deleted, and a new topic has taken its name".into(),
+        })
+    }
+
     /// Returns the number of replicas of the first partition.
     pub fn replication_factor(&self) -> usize {
         self.placements.first().map_or(0, |placement| placement.replicas.len())
@@ -135,7 +146,7 @@ impl Client {
                 state.brokers.iter().find(|broker| broker.id == placement.leader).cloned()
             };
             let leaders = topic.placements.iter().map(leader).collect();
-            state.leaders.insert(topic.name.clone(), leaders);
+            state.topics.insert(topic.name.clone(), (topic.id, leaders));
         }
         let id = response.cluster_id.unwrap_or_default().to_string();
         Ok((Cluster { id, brokers }, topics))
@@ -163,6 +174,13 @@ impl Client {
     pub async fn describe_topic(&self, name: &str) -> Result<Topic> {
         let mut topics = self.metadata(Some(&[name.to_owned()])).await?.1;
         topics.remove(name).unwrap_or_else(|| unknown_topic(name))
+    }
+
+    /// Returns a topic's current metadata. Fails if it has been deleted, even if another topic now
+    /// has its name, because that one's offsets mean something else.
+    pub async fn refresh_topic(&self, topic: &Topic) -> Result<Topic> {
+        let current = self.describe_topic(&topic.name).await?;
+        topic.check_id(current.id).map(|()| current)
     }
 
     /// Returns the size of each partition at its leader, in bytes. This needs the `Describe`

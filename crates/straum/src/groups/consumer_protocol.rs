@@ -125,7 +125,8 @@ pub(super) fn read_assignment(bytes: &[u8]) -> (NamedPartitions<'_>, &[u8]) {
     bytes.get(2..).and_then(read).unwrap_or_default()
 }
 
-/// Returns the topic and index of each partition in an assignment, which any member may have written.
+/// Returns the topic and index of each partition in an assignment, which any member may have
+/// written.
 pub(crate) fn assigned_partitions(assignment: &[u8]) -> impl Iterator<Item = (&str, i32)> {
     read_assignment(assignment).0.iter().filter_map(|(index, topic)| {
         let topic =

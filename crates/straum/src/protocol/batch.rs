@@ -121,6 +121,11 @@ pub fn has_valid_checksum(batch: &[u8]) -> bool {
     checksum == Some(u32::from_be_bytes(field_bytes(batch, CRC)))
 }
 
+/// Returns whether a batch has no records, as compaction may leave it.
+pub fn is_empty(batch: &[u8]) -> bool {
+    field_bytes(batch, RECORD_COUNT) == [0; 4]
+}
+
 /// Returns the producer id of a stored batch, or `None` if the batch is not transactional.
 pub fn transactional_producer_id(batch: &[u8]) -> Option<u64> {
     let attributes = i16::from_be_bytes(field_bytes(batch, ATTRIBUTES));

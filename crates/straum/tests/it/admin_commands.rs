@@ -112,8 +112,12 @@ impl Process {
         line
     }
 
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).unwrap();
+    }
+
     fn terminate(&mut self) -> Option<i32> {
-        kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
+        self.signal(Signal::TERM);
         self.0.wait().unwrap().code()
     }
 }
@@ -174,8 +178,8 @@ async fn stuck_consumer_is_found_and_reset() {
         let first = cluster.run("straum topic consume t --group g1 --count 30");
         assert_eq!(cluster.json("group describe g1")["lag"], 69);
         let skipped = cluster.run("straum topic consume t --partition 0 --count 1");
-        let rest = cluster.run("straum topic consume t --group g1 --until-end");
-        assert_eq!(sorted_numbers(&(skipped + &first + &rest)), Vec::from_iter(1..=100));
+        let remaining = cluster.run("straum topic consume t --group g1 --until-end");
+        assert_eq!(sorted_numbers(&(skipped + &first + &remaining)), (1..=100).collect::<Vec<_>>());
         assert_eq!(cluster.run("straum topic consume t --group g1 --until-end"), "");
     }
 }
@@ -208,7 +212,7 @@ fn bad_input_gets_one_line_and_an_exit_code() {
     );
     cluster.run("straum group reset-offsets g --topic t --to 0 --yes");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let silent = format!("straum topic list -b {} --timeout 50ms", silent.local_addr().unwrap());
+    let silent = format!("straum topic list -b {} --timeout 150ms", silent.local_addr().unwrap());
     for (script, code, reason) in [
         (&*format!("straum topic list -b 127.0.0.1:{}", free_port()), 3, "connection refused"),
         (&silent, 3, "timed out after 50ms"),
@@ -223,6 +227,11 @@ fn bad_input_gets_one_line_and_an_exit_code() {
         ("seq -s- 100 | straum topic produce t", 1, "MESSAGE_TOO_LARGE"),
         ("straum topic create t", 1, "TOPIC_ALREADY_EXISTS"),
         ("straum topic alter t --partitions 2 --config retention.ms=soon", 1, "INVALID_CONFIG"),
+        ("straum topic alter t --config retention.ms=0", 2, "may delete records in 1 partition"),
+        ("straum topic alter t --config cleanup.policy=compact", 2, "--yes"),
+        ("straum cluster config set log.retention.bytes=1", 2, "--yes"),
+        (&format!("straum topic list -b SSL://{}", cluster.address()), 3, "TLS handshake"),
+        ("straum topic consume t --schema-registry http://u:p@h", 2, "STRAUM_SCHEMA_REGISTRY"),
         ("straum topic delete t", 2, "--yes"),
         ("straum group describe x", 5, "does not exist"),
         ("straum group reset-offsets g --to latest", 2, "--yes"),
@@ -239,6 +248,8 @@ fn bad_input_gets_one_line_and_an_exit_code() {
     assert_eq!(cluster.json("topic list").as_array().unwrap().len(), 1);
     assert_eq!(cluster.json("topic list")[0]["partitions"], 1);
     assert_eq!(cluster.run("straum topic consume t -e -K/"), "k/v\n");
+
+    cluster.run("straum topic alter t --config retention.ms=3600000"); // No record is that old.
 
     // One failure does not stop the rest.
     cluster.assert_fails("straum topic delete x t --yes", 5, "does not exist");
@@ -409,6 +420,51 @@ fn members_of_a_group_share_the_partitions_without_gaps_or_duplicates() {
     while owners().len() < 2 {}
     cluster.run("echo 2 | straum topic produce t -p 0; echo 3 | straum topic produce t -p 1");
     assert_eq!(sorted_numbers(&(members[0].read_line() + &members[1].read_line())), [2, 3]);
+}
+
+#[test]
+fn consumer_neither_reads_nor_commits_to_a_recreated_topic() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.run("straum topic create t; echo old | straum topic produce t");
+    let mut consumer = cluster.spawn("topic consume t --group g");
+    assert_eq!(consumer.read_line(), "old\n");
+    consumer.signal(Signal::STOP);
+    cluster
+        .run("straum topic delete t --yes; straum topic create t; seq 3 | straum topic produce t");
+    consumer.signal(Signal::CONT);
+    assert_eq!((consumer.read_line(), consumer.0.wait().unwrap().code()), (String::new(), Some(5)));
+    assert_eq!(cluster.run("straum topic consume t --group g --until-end"), "1\n2\n3\n");
+}
+
+#[test]
+fn consumer_that_is_blocked_on_stdout_can_be_terminated() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.run("straum topic create t; seq -f %01000.0f 2000 | straum topic produce t");
+    let mut consumer = cluster.spawn("topic consume t --group g");
+    consumer.read_line();
+    consumer.signal(Signal::INT);
+    assert_eq!(consumer.terminate(), Some(1));
+}
+
+#[test]
+fn hanging_bootstrap_server_is_passed_over() {
+    let (cluster, silent) = (Cluster::start(1, &[]), TcpListener::bind("127.0.0.1:0").unwrap());
+    let servers = format!("{},{}", silent.local_addr().unwrap(), cluster.address());
+    cluster.run(&format!("straum topic create t -b {servers} --timeout 1h"));
+}
+
+#[test]
+fn revoking_a_permission_keeps_denials_and_listing_shows_what_applies() {
+    let cluster = Cluster::start(1, &["--super-user=ANONYMOUS"]);
+    let bob = "--principal bob --operation read --topic";
+    cluster.run(&format!(
+        "straum acl create {bob} '*' --topic y --topic z; straum acl create {bob} y --deny
+         straum acl delete {bob} y --yes"
+    ));
+    let listed = cluster.json("acl list --topic y");
+    let listed =
+        listed.as_array().unwrap().iter().map(|it| [&it["resource_name"], &it["permission"]]);
+    assert_eq!(listed.collect::<Vec<_>>(), [["*", "ALLOW"], ["y", "DENY"]]);
 }
 
 /// Connects through a proxy that swallows the first response to a `Produce` request.

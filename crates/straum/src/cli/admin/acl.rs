@@ -1,5 +1,8 @@
 //! `straum acl`: lists, creates and deletes ACL bindings.
 
+use std::net::IpAddr;
+
+use ipnet::IpNet;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -22,12 +25,13 @@ pub(in crate::cli) const EXAMPLES: &str = "
   straum acl create --principal carol --operation write --topic orders-archive --deny
   straum acl list --principal carol
   straum acl delete --principal carol --yes
+  straum acl delete --principal carol --deny --yes
 ";
 
 /// The subcommands of `straum acl`.
 #[derive(Debug, clap::Subcommand)]
 pub enum AclAction {
-    /// List the ACL bindings that match all options.
+    /// List the ACL bindings that apply to the given principals and resources.
     List(Selection),
 
     /// Create a binding for each combination of principal, resource, operation and host.
@@ -44,7 +48,7 @@ pub enum AclAction {
         producer: bool,
     },
 
-    /// Delete the ACL bindings that match all options.
+    /// Delete the bindings that match all options exactly. Denials are deleted only with --deny.
     #[command(alias = "remove")]
     Delete {
         #[command(flatten)]
@@ -87,7 +91,7 @@ pub struct Selection {
     prefixed: bool,
 
     /// The client's IP address or subnet. New bindings apply to every host by default.
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_host)]
     host: Vec<String>,
 
     /// The bindings deny their operations. A denial overrides any permission.
@@ -98,9 +102,32 @@ pub struct Selection {
 fn parse_principal(text: &str) -> std::result::Result<String, Expected> {
     match text {
         "" => Err(Expected("a name")),
+        _ if text.starts_with("user:") => Err(Expected("User:, in upper case")),
         _ if text.contains(':') => Ok(text.to_owned()),
         _ => Ok(format!("User:{text}")),
     }
+}
+
+fn parse_host(text: &str) -> std::result::Result<String, Expected> {
+    let is_valid =
+        text == WILDCARD || text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok();
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or(Expected("an IP address or a subnet; ACLs match no hostnames"))
+}
+
+/// Returns whether an option that may be repeated is absent, or has a value that passes a test.
+fn admits<T>(values: &[T], test: impl Fn(&T) -> bool) -> bool {
+    values.is_empty() || values.iter().any(test)
+}
+
+/// Returns whether a binding's pattern includes the resources of another pattern.
+fn covers(binding: &ResourcePattern, other: &ResourcePattern) -> bool {
+    let is_covered = match binding.pattern {
+        PatternType::Literal => binding == other || binding.name == WILDCARD,
+        PatternType::Prefixed => other.name.starts_with(&binding.name),
+    };
+    binding.resource == other.resource && is_covered
 }
 
 /// Returns the name of a constant in Kafka's protocol, such as `DESCRIBE_CONFIGS`.
@@ -135,24 +162,24 @@ impl Selection {
         named.chain(cluster).collect()
     }
 
-    /// Returns the bindings that match every option that was passed. A resource name matches a
-    /// literal pattern, or with `--prefixed` a prefixed one, but no pattern that merely covers it.
-    async fn find(&self, client: &Client) -> Result<Vec<AclBinding>> {
-        fn admits<T: PartialEq>(options: &[T], value: &T) -> bool {
-            options.is_empty() || options.contains(value)
-        }
-        let (mut bindings, selected) = (client.list_acls().await?, self.resources());
-        bindings.retain(|AclBinding { resources, entry }| {
-            admits(&selected, resources)
-                && admits(&self.principal, &entry.principal)
-                && admits(&self.operation, &entry.operation)
-                && admits(&self.host, &entry.host)
-                && (!self.deny || entry.permission == Permission::Deny)
-                && (!self.prefixed
-                    || !selected.is_empty()
-                    || resources.pattern == PatternType::Prefixed)
-        });
-        Ok(bindings)
+    /// Returns whether a binding has exactly the values of every option that was passed.
+    fn matches(&self, AclBinding { resources, entry }: &AclBinding) -> bool {
+        admits(&self.resources(), |it| it == resources)
+            && admits(&self.principal, |it| *it == entry.principal)
+            && admits(&self.operation, |it| *it == entry.operation)
+            && admits(&self.host, |it| *it == entry.host)
+            && self.deny == (entry.permission == Permission::Deny)
+            && (!self.prefixed || resources.pattern == PatternType::Prefixed)
+    }
+
+    /// Like [`matches`](Self::matches), but includes denials, wildcards and covering prefixes.
+    fn is_affected_by(&self, AclBinding { resources, entry }: &AclBinding) -> bool {
+        admits(&self.resources(), |it| covers(resources, it))
+            && admits(&self.principal, |it| *it == entry.principal || entry.principal == "User:*")
+            && admits(&self.operation, |it| [*it, Operation::All].contains(&entry.operation))
+            && admits(&self.host, |it| *it == entry.host || entry.host == WILDCARD)
+            && (!self.deny || entry.permission == Permission::Deny)
+            && (!self.prefixed || resources.pattern == PatternType::Prefixed)
     }
 
     /// Returns the bindings to create. `operations` selects those of a type of resource.
@@ -166,6 +193,8 @@ impl Selection {
             return usage("pass --principal");
         } else if all_resources.is_empty() {
             return usage("pass --topic, --group, --transactional-id or --cluster");
+        } else if self.prefixed && all_resources.iter().any(|it| it.name.ends_with(WILDCARD)) {
+            return usage("a prefix is matched literally, so omit the *");
         }
         let permission = if self.deny { Permission::Deny } else { Permission::Allow };
         let hosts = if self.host.is_empty() { &[WILDCARD.to_owned()][..] } else { &self.host };
@@ -223,7 +252,9 @@ impl Action for AclAction {
     async fn run(self, client: &Client, output: &mut Output) -> Result {
         match self {
             Self::List(selection) => {
-                let (json, table) = render(&selection.find(client).await?);
+                let mut bindings = client.list_acls().await?;
+                bindings.retain(|binding| selection.is_affected_by(binding));
+                let (json, table) = render(&bindings);
                 warn_unless_enforced(client, output).await;
                 output.print(&json, &table)
             }
@@ -264,12 +295,18 @@ async fn delete(
     if selection.principal.is_empty() && selection.resources().is_empty() {
         return Err(AdminError::Usage("pass --principal or a resource, such as --topic".into()));
     }
-    let bindings = selection.find(client).await?;
+    let mut bindings = client.list_acls().await?;
+    bindings.retain(|binding| selection.matches(binding));
     if bindings.is_empty() {
-        return Err(AdminError::NotFound("no ACL binding matches; see `straum acl list`".into()));
+        return Err(AdminError::NotFound(
+            "no ACL binding matches exactly; see `straum acl list`".into(),
+        ));
     }
     let ((json, table), number) = (render(&bindings), count(bindings.len(), "ACL binding"));
     confirmation.ask(&table, &format!("Delete {number}?"))?;
     client.delete_acls(&bindings).await?;
-    output.report(&json, [format!("Deleted {number}.")])
+    let mut report = Table::default();
+    report.row(&[&format!("Deleted {number}:")]);
+    report.append(&table);
+    output.print(&json, &report)
 }

@@ -3,10 +3,8 @@
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::output::{
-    Output, Table, comma_separated, count, is_interactive, or_none, or_unknown, size,
-};
-use super::{Action, AdminError, Confirmation, Result, values};
+use super::output::{Output, Table, comma_separated, count, or_none, or_unknown, size};
+use super::{Action, AdminError, Confirmation, Result, retention, values};
 use crate::client::Client;
 use crate::client::configs::{ConfigResource, ConfigSource};
 
@@ -16,7 +14,7 @@ pub(in crate::cli) const EXAMPLES: &str = "
   # Show the configs that differ from their defaults, and change one for all brokers
   straum cluster config
   straum cluster config set log.retention.ms=1209600000
-  straum cluster config unset log.retention.ms
+  straum cluster config unset log.retention.ms --yes
 ";
 
 /// The subcommands of `straum cluster`.
@@ -30,27 +28,28 @@ pub enum ClusterAction {
     Config {
         /// The change to make.
         #[command(subcommand)]
-        change: Option<ConfigChange>,
+        change: Option<ConfigAction>,
         /// Also show the configs that have their default values.
         #[arg(long)]
         all: bool,
         /// The id of the broker to show. The default is the lowest.
         #[arg(long, value_name = "ID")]
         broker: Option<i32>,
-        /// Do not ask for confirmation if a change affects retention. Only a terminal is asked.
-        #[arg(short, long, global = true)]
-        yes: bool,
     },
 }
 
 /// The subcommands of `straum cluster config`.
 #[derive(Debug, clap::Subcommand)]
-pub enum ConfigChange {
+pub enum ConfigAction {
     /// Set dynamic configs for all brokers.
+    ///
+    /// A retention change that would delete existing records needs confirmation.
     Set {
         /// The configs and their new values.
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = values::assignment)]
         configs: Vec<(String, String)>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 
     /// Reset dynamic configs to each broker's static value or the default.
@@ -58,33 +57,31 @@ pub enum ConfigChange {
         /// The configs.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
 impl Action for ClusterAction {
     async fn run(self, client: &Client, output: &mut Output) -> Result {
-        let is_confirmed = matches!(self, Self::Config { yes: true, .. }) || !is_interactive();
-        let changes: Vec<_> = match self {
+        let (changes, confirmation): (Vec<_>, _) = match self {
             Self::Status => return status(client, output).await,
-            Self::Config { change: None, all, broker, .. } => {
+            Self::Config { change: None, all, broker } => {
                 return show_configs(client, output, broker, all).await;
             }
             Self::Config { broker: Some(_), .. } => {
-                return Err(AdminError::Usage(
-                    "configs are changed for all brokers; omit --broker".into(),
-                ));
+                let advice = "configs are changed for all brokers; omit --broker";
+                return Err(AdminError::Usage(advice.into()));
             }
-            Self::Config { change: Some(ConfigChange::Set { configs }), .. } => {
-                configs.into_iter().map(|(name, value)| (name, Some(value))).collect()
-            }
-            Self::Config { change: Some(ConfigChange::Unset { names }), .. } => {
-                names.into_iter().map(|name| (name, None)).collect()
+            Self::Config { change: Some(ConfigAction::Set { configs, confirmation }), .. } => (
+                configs.into_iter().map(|(name, value)| (name, Some(value))).collect(),
+                confirmation,
+            ),
+            Self::Config { change: Some(ConfigAction::Unset { names, confirmation }), .. } => {
+                (names.into_iter().map(|name| (name, None)).collect(), confirmation)
             }
         };
-        if changes.iter().any(|(name, _)| affects_retention(name)) {
-            let question = "Change the retention of all topics that do not set their own, which may delete records?";
-            Confirmation { yes: is_confirmed }.ask(&Table::default(), question)?;
-        }
+        retention::confirm(client, None, &changes, confirmation).await?;
         client.alter_configs(ConfigResource::Cluster, &changes).await?;
         let json = changes.iter().map(|(name, value)| json!({ "name": name, "value": value }));
         let sentences = changes.iter().map(|(name, value)| match value {
@@ -93,10 +90,6 @@ impl Action for ClusterAction {
         });
         output.report(&json.collect::<Vec<_>>(), sentences)
     }
-}
-
-fn affects_retention(config: &str) -> bool {
-    ["log.cleanup.policy", "log.retention.bytes", "log.retention.ms"].contains(&config)
 }
 
 async fn show_configs(
@@ -112,7 +105,8 @@ async fn show_configs(
     })?;
     let mut configs = client.describe_configs(ConfigResource::Broker(broker)).await?;
     configs.retain(|config| shows_all || config.source != ConfigSource::Default);
-    // Straum reports cluster-wide configs as each broker's own, because Kafka's tools show no others.
+    // Straum reports cluster-wide configs as each broker's own, because Kafka's tools show no
+    // others.
     let cluster_wide = client.describe_configs(ConfigResource::Cluster).await?;
     for config in configs.iter_mut().filter(|config| config.source == ConfigSource::Broker) {
         if cluster_wide.iter().any(|it| it.name == config.name && it.value == config.value) {

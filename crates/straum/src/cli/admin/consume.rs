@@ -5,12 +5,16 @@
 
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 use std::ops::ControlFlow;
+use std::pin::pin;
+use std::process;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
+use futures_util::future::select;
 use kafka_protocol::error::ResponseError;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::output::Output;
 use super::record_format::RecordFormat;
@@ -20,6 +24,7 @@ use crate::client::consumer::{Consumer, Fetched};
 use crate::client::groups::Offsets;
 use crate::client::membership::Membership;
 use crate::client::offsets::{IsolationLevel, OffsetSpec};
+use crate::client::topics::Topic;
 use crate::client::{Client, TopicPartition, require_all};
 use crate::protocol::records::MAX_DECOMPRESSED_BYTES;
 
@@ -44,7 +49,7 @@ pub struct ConsumeArgs {
     partition: Option<i32>,
 
     /// Where to start in each partition that has no committed offset: earliest, latest, an offset,
-    /// -N for N before the end, an age such as 15m, or a UTC time such as 2026-01-31T12:00:00Z.
+    /// -N for N before the end, an age such as 15m, or a time such as 2026-01-31T12:00:00Z.
     #[arg(
         short = 'o',
         long,
@@ -67,9 +72,9 @@ pub struct ConsumeArgs {
     #[arg(short = 'K', long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
 
-    /// Decode Avro, Protobuf and JSON Schema records with the registry at this URL. Without it, they
-    /// are shown as their schema id and readable text. If the URL has a password, set it in the
-    /// environment instead.
+    /// Decode Avro, Protobuf and JSON Schema records with the registry at this URL. Without it,
+    /// they are shown as their schema id and readable text. A URL with a password must be passed in
+    /// the environment instead.
     #[arg(long, value_name = "URL", conflicts_with = "raw")]
     schema_registry: Option<String>,
 
@@ -86,6 +91,7 @@ pub struct ConsumeArgs {
 struct Session<'a> {
     args: &'a ConsumeArgs,
     client: &'a Client,
+    topic: &'a Topic,
     output: &'a mut Output,
     format: RecordFormat,
     out: BufWriter<StdoutLock<'static>>,
@@ -116,11 +122,12 @@ impl ConsumeArgs {
         let mut session = Session {
             args: &self,
             client,
+            topic: &topic,
             output,
             format,
             out: BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock()),
             membership: self.group.as_ref().map(|group| Membership::new(client, group, &topic)),
-            consumer: Consumer::new(client, Offsets::new(), self.isolation_level),
+            consumer: Consumer::new(client, &topic, Offsets::new(), self.isolation_level),
             starts: resolve(if self.from == OffsetSpec::Latest { end } else { self.from }).await?,
             ends: if self.until_end { Some(resolve(end).await?) } else { None },
             positions: Offsets::new(),
@@ -130,15 +137,12 @@ impl ConsumeArgs {
         if self.group.is_none() {
             return session.consume().await;
         }
+        let interrupted = watch_signals(client.timeout())?;
         let result = tokio::select! {
             result = session.consume() => result,
-            result = wait_for_signal() => result,
+            _ = interrupted => Ok(()),
         };
-        // Another signal abandons a broker that does not respond.
-        tokio::select! {
-            left = session.leave_group() => result.and(left),
-            _ = wait_for_signal() => Err(AdminError::Failed("interrupted before the last commit".into())),
-        }
+        result.and(session.leave_group().await)
     }
 
     fn record_format(&self) -> Result<RecordFormat> {
@@ -158,13 +162,20 @@ impl ConsumeArgs {
     }
 }
 
-async fn wait_for_signal() -> Result {
+/// Returns a receiver for the first SIGINT or SIGTERM. The process exits at the second, or after
+/// `grace`, because the main thread may be blocked on stdout.
+fn watch_signals(grace: Duration) -> Result<oneshot::Receiver<()>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
-    }
+    let (sender, receiver) = oneshot::channel();
+    tokio::spawn(async move {
+        select(pin!(interrupt.recv()), pin!(terminate.recv())).await;
+        sender.send(()).ok();
+        timeout(grace, select(pin!(interrupt.recv()), pin!(terminate.recv()))).await.ok();
+        writeln!(io::stderr(), "error: interrupted before the last offset commit").ok();
+        process::exit(1);
+    });
+    Ok(receiver)
 }
 
 impl Session<'_> {
@@ -216,14 +227,14 @@ impl Session<'_> {
     async fn refresh_assignment(&mut self) -> Result<Instant> {
         self.commit().await?;
         let Some(membership) = &mut self.membership else {
-            let topic = self.client.describe_topic(&self.args.topic).await?;
+            let topic = self.client.refresh_topic(self.topic).await?;
             self.assign(&topic.select_partitions(self.args.partition)?).await?;
             return Ok(Instant::now() + METADATA_INTERVAL);
         };
         membership.heartbeat().await?;
         let (assignment, next_at) = (membership.assignment(), membership.next_heartbeat_at());
         if assignment.is_empty() {
-            self.client.describe_topic(&self.args.topic).await?; // It may have been deleted.
+            self.client.refresh_topic(self.topic).await?; // It may have been deleted.
         }
         if self.ends.is_some() || !assignment.iter().eq(self.positions.keys()) {
             self.committed = self.client.committed_offsets(membership.group()).await?;
@@ -251,11 +262,16 @@ impl Session<'_> {
     }
 
     fn restart_consumer(&mut self) {
-        self.consumer =
-            Consumer::new(self.client, self.positions.clone(), self.args.isolation_level);
+        self.consumer = Consumer::new(
+            self.client,
+            self.topic,
+            self.positions.clone(),
+            self.args.isolation_level,
+        );
     }
 
-    /// Moves positions that are outside their logs, usually because of retention, to the nearest end.
+    /// Moves positions that are outside their logs, usually because of retention, to the nearest
+    /// end.
     async fn skip_deleted(&mut self) -> Result {
         let partitions: Vec<_> = self.positions.keys().cloned().collect();
         let logs = require_all(self.client.log_ranges(&partitions).await)?;
@@ -303,6 +319,7 @@ impl Session<'_> {
         let Some(membership) = self.membership.as_ref().filter(|_| !changed.is_empty()) else {
             return Ok(true);
         };
+        self.client.refresh_topic(self.topic).await?; // Commits go by name.
         let is_committed = membership.commit(&changed).await?;
         if is_committed {
             self.committed.extend(changed);

@@ -62,7 +62,7 @@ pub struct ResetArgs {
     group: String,
 
     /// The new position: earliest, latest, an offset, -N for N before the end, an age such as 15m,
-    /// or a UTC time such as 2026-01-31T12:00:00Z.
+    /// or a time such as 2026-01-31T12:00:00Z.
     #[arg(long, group = "target", value_name = "POSITION")]
     #[arg(allow_negative_numbers = true, value_parser = values::position)]
     to: Option<OffsetSpec>,
@@ -218,6 +218,11 @@ impl ResetArgs {
             )));
         }
         let offsets = self.new_offsets(client, &partitions, &committed).await?;
+        if let Some(OffsetSpec::Offset(target @ 0..)) = self.to
+            && offsets.values().any(|offset| *offset != target)
+        {
+            output.warn(&format!("offset {target} is out of range; using the nearest one"));
+        }
 
         let (mut json, mut table) =
             (Vec::new(), Table::new(["TOPIC", "PARTITION", "OLD-OFFSET", "NEW-OFFSET"]));

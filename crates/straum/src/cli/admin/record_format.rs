@@ -4,13 +4,15 @@ use std::io::{self, Write};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::Serialize;
-use serde_json::Value;
+use serde_json::json;
 
 use super::output::{Output, escape};
 use crate::client::TopicPartition;
 use crate::client::consumer::Record;
 use crate::schema_registry::{SchemaRegistry, readable_text, schema_id};
+
+const NO_REGISTRY_WARNING: &str = "some records seem to have a schema id, and only their readable \
+    text is shown; pass --schema-registry to decode them, or --raw for their bytes";
 
 /// How records are printed.
 #[derive(Debug)]
@@ -24,38 +26,11 @@ pub(super) struct RecordFormat {
     pub(super) registry: Option<SchemaRegistry>,
 }
 
-/// A record in the output of `--json`.
-#[derive(Serialize)]
-struct JsonRecord<'a> {
-    #[serde(flatten)]
-    partition: &'a TopicPartition,
-    offset: i64,
-    timestamp: i64,
-    key: Option<JsonField<'a>>,
-    value: Option<JsonField<'a>>,
-    headers: Vec<JsonHeader<'a>>,
-}
-
-#[derive(Serialize)]
-struct JsonHeader<'a> {
-    key: JsonField<'a>,
-    value: Option<JsonField<'a>>,
-}
-
-/// A key or value in the output of `--json`.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum JsonField<'a> {
-    Text(&'a str),
-    Binary { base64: String },
-    Decoded { schema_id: u32, data: Value },
-    Undecoded { schema_id: u32, text: String, base64: String },
-}
-
-impl<'a> JsonField<'a> {
-    fn plain(bytes: &'a [u8]) -> Self {
-        str::from_utf8(bytes)
-            .map_or_else(|_| Self::Binary { base64: STANDARD.encode(bytes) }, Self::Text)
+/// Writes bytes as a JSON string if they are UTF-8, and otherwise in Base64.
+fn write_json_bytes(out: &mut impl Write, bytes: Option<&[u8]>) -> io::Result<()> {
+    match bytes.map(|bytes| str::from_utf8(bytes).map_err(|_| bytes)).transpose() {
+        Ok(text) => Ok(serde_json::to_writer(out, &text)?),
+        Err(bytes) => write!(out, r#"{{"base64":"{}"}}"#, STANDARD.encode(bytes)),
     }
 }
 
@@ -68,27 +43,14 @@ impl RecordFormat {
         partition: &TopicPartition,
         record: Record<'_>,
     ) -> io::Result<()> {
-        let content = record.content;
         if output.is_json {
-            let headers = content.headers.map(|(key, value)| JsonHeader {
-                key: JsonField::plain(key),
-                value: value.map(JsonField::plain),
-            });
-            let json = JsonRecord {
-                partition,
-                offset: record.offset,
-                timestamp: record.timestamp_ms,
-                key: content.key.map(|key| self.json_field(output, key)),
-                value: content.value.map(|value| self.json_field(output, value)),
-                headers: headers.collect(),
-            };
-            serde_json::to_writer(&mut *out, &json)?;
+            self.write_json(out, output, partition, record)?;
         } else {
             if let Some(separator) = &self.key_separator {
-                self.write_field(out, output, content.key)?;
+                self.write_field(out, output, record.content.key)?;
                 out.write_all(separator.as_bytes())?;
             }
-            self.write_field(out, output, content.value)?;
+            self.write_field(out, output, record.content.value)?;
         }
         out.write_all(b"\n")
     }
@@ -97,22 +59,53 @@ impl RecordFormat {
         if self.is_raw { None } else { schema_id(bytes) }
     }
 
-    /// Decodes bytes to JSON through the registry. A failure is a warning, and the record is printed as it
-    /// would be without a registry.
+    /// Decodes bytes to JSON through the registry. A failure is a warning, and the record is
+    /// printed as it would be without a registry.
     fn decode(&self, output: &mut Output, bytes: &[u8]) -> Option<String> {
-        self.registry.as_ref()?.decode(bytes).inspect_err(|error| output.warn(error)).ok()
+        let decoded = self.registry.as_ref()?.decode(bytes);
+        let json = decoded.inspect_err(|error| output.warn(error)).ok()?;
+        Some(json.replace(['\r', '\n'], " ")) // In JSON, they can only be whitespace.
     }
 
-    fn json_field<'a>(&self, output: &mut Output, bytes: &'a [u8]) -> JsonField<'a> {
-        let Some(schema_id) = self.schema_id(bytes) else { return JsonField::plain(bytes) };
-        match self.decode(output, bytes).and_then(|json| serde_json::from_str(&json).ok()) {
-            Some(data) => JsonField::Decoded { schema_id, data },
-            None => JsonField::Undecoded {
-                schema_id,
-                text: readable_text(bytes),
-                base64: STANDARD.encode(bytes),
-            },
+    /// Writes the object piece by piece, because parsing decoded data would round its numbers.
+    fn write_json(
+        &self,
+        out: &mut impl Write,
+        output: &mut Output,
+        TopicPartition { topic, partition }: &TopicPartition,
+        Record { offset, timestamp_ms, content, .. }: Record<'_>,
+    ) -> io::Result<()> {
+        write!(out, r#"{{"topic":{},"partition":{partition},"offset":{offset},"#, json!(topic))?;
+        write!(out, r#""timestamp":{timestamp_ms},"key":"#)?;
+        self.write_json_field(out, output, content.key)?;
+        write!(out, r#","value":"#)?;
+        self.write_json_field(out, output, content.value)?;
+        write!(out, r#","headers":["#)?;
+        for (index, (key, value)) in content.headers.enumerate() {
+            write!(out, r#"{}{{"key":"#, if index == 0 { "" } else { "," })?;
+            write_json_bytes(out, Some(key))?;
+            write!(out, r#","value":"#)?;
+            write_json_bytes(out, value)?;
+            write!(out, "}}")?;
         }
+        write!(out, "]}}")
+    }
+
+    fn write_json_field(
+        &self,
+        out: &mut impl Write,
+        output: &mut Output,
+        bytes: Option<&[u8]>,
+    ) -> io::Result<()> {
+        let Some((bytes, id)) = bytes.and_then(|bytes| Some((bytes, self.schema_id(bytes)?)))
+        else {
+            return write_json_bytes(out, bytes);
+        };
+        if let Some(data) = self.decode(output, bytes) {
+            return write!(out, r#"{{"schema_id":{id},"data":{data}}}"#);
+        }
+        let (text, base64) = (readable_text(bytes), STANDARD.encode(bytes));
+        write!(out, "{}", json!({ "schema_id": id, "text": text, "base64": base64 }))
     }
 
     fn write_field(
@@ -122,11 +115,12 @@ impl RecordFormat {
         bytes: Option<&[u8]>,
     ) -> io::Result<()> {
         let bytes = bytes.unwrap_or_default();
-        let Some(schema_id) = self.schema_id(bytes) else { return self.write_bytes(out, bytes) };
-        let text = match self.decode(output, bytes) {
-            Some(json) => json,
-            None => format!("[schema {schema_id}] {}", readable_text(bytes)),
-        };
+        let Some(id) = self.schema_id(bytes) else { return self.write_bytes(out, bytes) };
+        if self.registry.is_none() {
+            output.warn(&NO_REGISTRY_WARNING);
+        }
+        let text = self.decode(output, bytes);
+        let text = text.unwrap_or_else(|| format!("[schema {id}] {}", readable_text(bytes)));
         self.write_bytes(out, text.as_bytes())
     }
 
@@ -135,12 +129,8 @@ impl RecordFormat {
             return out.write_all(bytes);
         }
         for chunk in bytes.utf8_chunks() {
-            write!(
-                out,
-                "{}{}",
-                escape(chunk.valid(), &['\n', '\t']),
-                chunk.invalid().escape_ascii()
-            )?;
+            let (text, rest) = (escape(chunk.valid(), &['\n', '\t']), chunk.invalid());
+            write!(out, "{text}{}", rest.escape_ascii())?;
         }
         Ok(())
     }

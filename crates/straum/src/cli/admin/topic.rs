@@ -6,12 +6,13 @@ use serde_json::json;
 
 use super::consume::ConsumeArgs;
 use super::output::{
-    Output, Table, comma_separated, count, is_interactive, or_none, or_unknown, quoted_list, size,
+    Output, Table, comma_separated, count, or_none, or_unknown, quoted_list, size,
 };
 use super::produce::ProduceArgs;
+use super::retention::{self, ConfigChange, RETENTION_CONFIGS};
 use super::{Action, AdminError, Confirmation, Result, values};
 use crate::client::Client;
-use crate::client::configs::{Config, ConfigResource, ConfigSource};
+use crate::client::configs::{ConfigResource, ConfigSource};
 use crate::client::topics::NewTopic;
 
 pub(in crate::cli) const EXAMPLES: &str = "
@@ -26,9 +27,6 @@ pub(in crate::cli) const EXAMPLES: &str = "
   straum topic describe fruit
   straum topic list --json
 ";
-
-/// The configs that decide when records are deleted.
-const RETENTION_CONFIGS: [&str; 3] = ["cleanup.policy", "retention.bytes", "retention.ms"];
 
 /// The subcommands of `straum topic`.
 #[derive(Debug, clap::Subcommand)]
@@ -65,6 +63,8 @@ pub enum TopicAction {
     },
 
     /// Change a topic's configs, or add partitions.
+    ///
+    /// A retention change that would delete existing records needs confirmation.
     #[command(group = ArgGroup::new("change").required(true).multiple(true))]
     Alter {
         /// The topic.
@@ -80,9 +80,8 @@ pub enum TopicAction {
         /// Reset a topic config to its default. May be repeated.
         #[arg(long, group = "change", value_name = "NAME")]
         delete_config: Vec<String>,
-        /// Do not ask for confirmation if the change may delete records. Only a terminal is asked.
-        #[arg(short, long)]
-        yes: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 
     /// Delete topics and all their records.
@@ -115,11 +114,10 @@ impl Action for TopicAction {
                 });
                 create(client, output, topics, if_not_exists).await
             }
-            Self::Alter { topic, partitions, config, delete_config, yes } => {
+            Self::Alter { topic, partitions, config, delete_config, confirmation } => {
                 let set = config.into_iter().map(|(name, value)| (name, Some(value)));
                 let changes: Vec<_> =
                     set.chain(delete_config.into_iter().map(|it| (it, None))).collect();
-                let confirmation = Confirmation { yes: yes || !is_interactive() };
                 alter(client, output, &topic, partitions, &changes, confirmation).await
             }
             Self::Delete { topics, confirmation } => {
@@ -227,47 +225,18 @@ async fn create(
     output.report(&json, sentences)
 }
 
-/// Returns whether a new value of a config, or its reset, may delete records that are retained now.
-fn may_delete_records(current: &Config, new_value: Option<&str>) -> bool {
-    let limit = |value: &str| value.parse::<u64>().unwrap_or(u64::MAX); // -1 is unlimited.
-    let old_value = current.value.as_deref().unwrap_or_default();
-    match new_value {
-        _ if !RETENTION_CONFIGS.contains(&&*current.name) => false,
-        None => current.source == ConfigSource::Topic,
-        Some(policies) if current.name == "cleanup.policy" => {
-            policies.split(',').any(|policy| !old_value.contains(policy.trim()))
-        }
-        Some(value) => limit(value) < limit(old_value),
-    }
-}
-
 async fn alter(
     client: &Client,
     output: &Output,
     name: &str,
     partitions: Option<i32>,
-    changes: &[(String, Option<String>)],
+    changes: &[ConfigChange],
     confirmation: Confirmation,
 ) -> Result {
-    let resource = ConfigResource::Topic(name);
-    if !confirmation.yes && !changes.is_empty() {
-        for config in client.describe_configs(resource).await? {
-            let change = changes.iter().find(|(name, _)| *name == config.name);
-            if let Some((_, new)) =
-                change.filter(|(_, new)| may_delete_records(&config, new.as_deref()))
-            {
-                let (old, new) = (or_none(config.value), new.as_deref().unwrap_or("its default"));
-                let question = format!(
-                    "Change {} from {old} to {new}, which may delete records?",
-                    config.name
-                );
-                confirmation.ask(&Table::default(), &question)?;
-            }
-        }
-    }
+    retention::confirm(client, Some(name), changes, confirmation).await?;
     // Configs come first, because new partitions cannot be taken back if a config is rejected.
     if !changes.is_empty() {
-        client.alter_configs(resource, changes).await?;
+        client.alter_configs(ConfigResource::Topic(name), changes).await?;
     }
     if let Some(partitions) = partitions {
         client.create_partitions(name, partitions).await.map_err(|error| match changes {
@@ -296,27 +265,4 @@ async fn delete(
     }
     let json: Vec<_> = deleted.iter().map(|name| json!({ "topic": name })).collect();
     output.report(&json, deleted.iter().map(|name| format!("Deleted topic {name:?}.")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_changes_that_retain_less_need_confirmation() {
-        for (name, old, new, expected) in [
-            ("retention.ms", "1000", Some("999"), true),
-            ("retention.ms", "-1", Some("999"), true),
-            ("retention.ms", "1000", Some("-1"), false),
-            ("retention.bytes", "1000", Some("1001"), false),
-            ("retention.bytes", "1000", None, true),
-            ("cleanup.policy", "compact", Some("compact,delete"), true),
-            ("cleanup.policy", "compact,delete", Some("compact"), false),
-            ("max.message.bytes", "1000", Some("1"), false),
-        ] {
-            let (value, source) = (Some(old.to_owned()), ConfigSource::Topic);
-            let config = Config { name: name.into(), value, source, is_read_only: false };
-            assert_eq!(may_delete_records(&config, new), expected, "{name}: {old} to {new:?}");
-        }
-    }
 }

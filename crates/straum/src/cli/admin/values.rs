@@ -1,6 +1,6 @@
 //! Parsers for the option values that several admin commands take.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::client::offsets::OffsetSpec;
 
@@ -18,7 +18,7 @@ pub(super) fn assignment(text: &str) -> Result<(String, String), Expected> {
 /// Parses a position in a partition.
 pub(super) fn position(text: &str) -> Result<OffsetSpec, Expected> {
     position_at(text, SystemTime::now()).ok_or(Expected(
-        "earliest, latest, an offset, -N for N before the end, an age such as 15m, or a UTC time \
+        "earliest, latest, an offset, -N for N before the end, an age such as 15m, or a time \
          such as 2026-01-31T12:00:00Z",
     ))
 }
@@ -30,17 +30,27 @@ fn position_at(text: &str, now: SystemTime) -> Option<OffsetSpec> {
         (_, Ok(offset)) => return Some(OffsetSpec::Offset(offset)),
         _ => match humantime::parse_duration(text) {
             Ok(age) => now.checked_sub(age).unwrap_or(UNIX_EPOCH),
-            Err(_) => humantime::parse_rfc3339_weak(text).ok()?,
+            Err(_) => parse_time(text)?,
         },
     };
     let time_ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     Some(OffsetSpec::Time(time_ms.try_into().ok()?))
 }
 
+/// Parses an RFC 3339 time. Without a UTC offset, it is in UTC.
+fn parse_time(text: &str) -> Option<SystemTime> {
+    let zone_start = text.rfind(['+', '-']).filter(|index| *index >= "0000-00-00T".len());
+    let (local, zone) = text.split_at(zone_start.unwrap_or(text.len()));
+    let local = humantime::parse_rfc3339_weak(local).ok()?;
+    let Some((sign, zone)) = zone.split_at_checked(1) else { return Some(local) };
+    let (hours, minutes) = zone.split_once(':')?;
+    let [hours, minutes] = [hours.parse::<u8>().ok()?, minutes.parse().ok()?].map(u64::from);
+    let offset = Duration::from_mins(60 * hours + minutes);
+    if sign == "+" { local.checked_sub(offset) } else { local.checked_add(offset) }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -51,6 +61,8 @@ mod tests {
         assert_eq!(parse("15m"), Some(OffsetSpec::Time(45 * 60_000)));
         assert_eq!(parse("100y"), Some(OffsetSpec::Time(0)));
         assert_eq!(parse("1970-01-01T00:00:01.5Z"), Some(OffsetSpec::Time(1_500)));
+        assert_eq!(parse("1970-01-01T02:00:01.5+02:00"), Some(OffsetSpec::Time(1_500)));
+        assert_eq!(parse("1970-01-01 00:00:00-00:01"), Some(OffsetSpec::Time(60_000)));
         assert_eq!(parse("yesterday"), None);
     }
 }
