@@ -35,6 +35,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The lookups that may fail per [`RETRY_INTERVAL`]. Binary data can resemble any schema id.
 const MAX_FAILED_LOOKUPS: usize = 256;
 
+/// The length of a fully qualified name. The parsers copy it into everything that it contains.
+const MAX_NAME_BYTES: usize = 512;
+
 /// The schema parsers recurse through references. Only the pages that they touch use memory.
 const COMPILER_STACK_BYTES: usize = 256 << 20;
 
@@ -85,6 +88,10 @@ impl DecodeError {
 fn one_line(text: impl fmt::Display) -> String {
     text.to_string().replace(char::is_control, " ").chars().take(300).collect()
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("it has a name of more than {MAX_NAME_BYTES} bytes")]
+struct NameTooLong;
 
 /// The reason why a payload could not be decoded with a valid schema.
 #[derive(Debug)]
@@ -265,10 +272,9 @@ impl Decoder {
     /// Compiles on another thread, so that no schema can overflow the caller's stack.
     fn compile(id: u32, sources: Sources) -> Result<Self, DecodeError> {
         let compile = move || match sources.format {
-            Format::Avro => match avro::Decoder::new(&sources) {
-                Ok(decoder) => Ok(Self::Avro(Box::new(decoder))),
-                Err(error) => Err(DecodeError::invalid_schema(id, error)),
-            },
+            Format::Avro => avro::Decoder::new(&sources)
+                .map(|decoder| Self::Avro(Box::new(decoder)))
+                .map_err(|error| DecodeError::invalid_schema(id, error)),
             Format::Protobuf => protobuf::Decoder::new(sources)
                 .map(Self::Protobuf)
                 .map_err(|error| DecodeError::invalid_schema(id, error)),

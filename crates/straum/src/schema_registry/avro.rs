@@ -2,6 +2,7 @@
 //! just its value, bytes are Base64, and logical types are formatted.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::sync::Once;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,7 +15,7 @@ use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 
 use super::client::Sources;
-use super::{MAX_DECODED_BYTES, PayloadError, json};
+use super::{MAX_DECODED_BYTES, MAX_NAME_BYTES, NameTooLong, PayloadError, json};
 
 // Units of time, in nanoseconds.
 const MICRO: i128 = 1_000;
@@ -38,14 +39,21 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    pub(super) fn new(sources: &Sources) -> Result<Self, apache_avro::Error> {
+    pub(super) fn new(sources: &Sources) -> Result<Self, Box<dyn Error>> {
         static SET_LIMITS: Once = Once::new();
         SET_LIMITS.call_once(|| {
             util::max_allocation_bytes(MAX_DECODED_BYTES);
             util::max_decode_recursion_depth(MAX_DEPTH);
         });
-        let references = sources.references.iter().map(|(_, text)| text);
-        let (schema, references) = Schema::parse_str_with_list(&sources.schema, references)?;
+        let simplified = |text: &str| -> Result<_, Box<dyn Error>> {
+            let mut schema = serde_json::from_str(text)?;
+            simplify(&mut schema)?;
+            Ok(schema.to_string())
+        };
+        let references = sources.references.iter().map(|(_, text)| simplified(text));
+        let references = references.collect::<Result<Vec<_>, _>>()?;
+        let (schema, references) =
+            Schema::parse_str_with_list(&simplified(&sources.schema)?, references)?;
         let decoder = Self { schema, references };
         decoder.resolve()?;
         Ok(decoder)
@@ -64,6 +72,26 @@ impl Decoder {
             return Err(PayloadError::Mismatch);
         }
         json::to_string(&Datum { value: &value, schema: &self.schema, names: resolved.get_names() })
+    }
+}
+
+/// Removes what reading with the writer's schema does not need, and the parser would validate.
+/// Defaults can expand exponentially, and registries accept invalid ones.
+fn simplify(schema: &mut serde_json::Value) -> Result<(), NameTooLong> {
+    match schema {
+        serde_json::Value::Array(items) => items.iter_mut().try_for_each(simplify),
+        serde_json::Value::Object(attributes) => {
+            let is_string = attributes.get("type").is_some_and(|it| it == "string");
+            attributes.retain(|key, _| match key.as_str() {
+                "name" | "namespace" | "type" | "fields" | "items" | "values" | "symbols"
+                | "size" | "precision" | "scale" => true,
+                "logicalType" => !is_string, // Text is shown even if it is not a valid UUID.
+                _ => false,
+            });
+            attributes.values_mut().try_for_each(simplify)
+        }
+        serde_json::Value::String(name) if name.len() > MAX_NAME_BYTES => Err(NameTooLong),
+        _ => Ok(()),
     }
 }
 

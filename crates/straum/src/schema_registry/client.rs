@@ -188,6 +188,9 @@ impl Lookup<'_> {
             StatusCode::UNAUTHORIZED => {
                 return Err(client.unavailable("the user name or password is wrong or missing"));
             }
+            StatusCode::INTERNAL_SERVER_ERROR => {
+                return Err(self.invalid("the registry fails to return it"));
+            }
             status => return Err(client.unavailable(format!("HTTP status {status}"))),
         }
         match serde_json::from_slice(&body) {

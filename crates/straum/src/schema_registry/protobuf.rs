@@ -5,6 +5,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use prost_reflect::prost::encoding::{WireType, decode_key, decode_varint};
+use prost_reflect::prost_types::{
+    DescriptorProto, EnumDescriptorProto, EnumOptions, FieldDescriptorProto, FileDescriptorProto,
+};
 use prost_reflect::{
     DynamicMessage, FileDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage,
     SerializeOptions, Value,
@@ -15,7 +18,7 @@ use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
 use super::client::Sources;
-use super::{MAX_DECODED_BYTES, PayloadError, json};
+use super::{MAX_DECODED_BYTES, MAX_NAME_BYTES, NameTooLong, PayloadError, json};
 
 /// The file name of the schema itself, which the registry does not store.
 const ROOT_FILE: &str = "(schema)";
@@ -26,6 +29,9 @@ pub(super) const MAX_DEPTH: usize = 100;
 /// Upper estimates of the memory of a decoded message without its fields, and of a decoded field.
 const MESSAGE_BYTES: usize = 1024;
 const VALUE_BYTES: usize = 128;
+
+/// What a declared field counts, for the time that it takes to print a message without it.
+const ABSENT_FIELD_COST: usize = 8;
 
 pub(super) struct Decoder(FileDescriptor);
 
@@ -53,8 +59,12 @@ impl Decoder {
         let first = if count == 0 { 0 } else { read_index(payload)? };
         let mut descriptor = self.0.messages().nth(first)?;
         for _ in 1..count {
-            let child = descriptor.child_messages().nth(read_index(payload)?)?;
-            descriptor = child;
+            // Some serializers count the types that are generated for maps, and some do not.
+            let index = read_index(payload)?;
+            let child = descriptor.child_messages().nth(index).filter(|it| !it.is_map_entry());
+            let declared =
+                || descriptor.child_messages().filter(|it| !it.is_map_entry()).nth(index);
+            descriptor = child.or_else(declared)?;
         }
         Some(descriptor)
     }
@@ -71,10 +81,55 @@ struct Files(HashMap<String, String>);
 
 impl FileResolver for Files {
     fn open_file(&self, name: &str) -> Result<File, protox::Error> {
-        GoogleFileResolver::new()
-            .open_file(name)
-            .or_else(|not_found| File::from_source(name, self.0.get(name).ok_or(not_found)?))
+        if let Ok(well_known) = GoogleFileResolver::new().open_file(name) {
+            return Ok(well_known);
+        }
+        // Registries do not store the files that they consider built in. Most only define options.
+        let source = self.0.get(name).map_or("", String::as_str);
+        let mut file = FileDescriptorProto::from(File::from_source(name, source)?);
+        let prefix_bytes = file.package().len();
+        (file.options, file.source_code_info) = (None, None);
+        file.service.clear();
+        simplify(prefix_bytes, &mut file.message_type, &mut file.enum_type, &mut file.extension)
+            .map_err(protox::Error::new)?;
+        Ok(file.into())
     }
+}
+
+/// Removes the options of the definitions in one scope. Decoding needs none, and evaluating them
+/// takes unbounded time and stack. `prefix_bytes` is the length of the scope's name.
+fn simplify(
+    prefix_bytes: usize,
+    messages: &mut [DescriptorProto],
+    enums: &mut [EnumDescriptorProto],
+    extensions: &mut [FieldDescriptorProto],
+) -> Result<(), NameTooLong> {
+    if prefix_bytes > MAX_NAME_BYTES {
+        return Err(NameTooLong);
+    }
+    for extension in extensions {
+        extension.options = None;
+    }
+    for enumeration in enums {
+        enumeration.options =
+            Some(EnumOptions { allow_alias: Some(true), ..EnumOptions::default() });
+        enumeration.value.iter_mut().for_each(|value| value.options = None);
+        simplify(prefix_bytes + enumeration.name().len(), &mut [], &mut [], &mut [])?;
+    }
+    for message in messages {
+        message.options.iter_mut().for_each(|options| options.uninterpreted_option.clear());
+        message.field.iter_mut().for_each(|field| field.options = None);
+        message.oneof_decl.iter_mut().for_each(|oneof| oneof.options = None);
+        message.extension_range.iter_mut().for_each(|range| range.options = None);
+        let prefix_bytes = prefix_bytes + message.name().len();
+        simplify(
+            prefix_bytes,
+            &mut message.nested_type,
+            &mut message.enum_type,
+            &mut message.extension,
+        )?;
+    }
+    Ok(())
 }
 
 /// The bytes of memory that remain for a message. `prost_reflect` has no such limit, and four
@@ -97,7 +152,9 @@ impl Budget {
         if depth >= MAX_DEPTH {
             return Err(PayloadError::TooLarge);
         }
-        self.charge(MESSAGE_BYTES)?;
+        self.charge(
+            MESSAGE_BYTES + descriptor.map_or(0, |it| it.fields().len()) * ABSENT_FIELD_COST,
+        )?;
         while !input.is_empty() {
             self.charge(VALUE_BYTES)?;
             let (number, wire_type) = decode_key(input).map_err(|_| PayloadError::Mismatch)?;

@@ -199,6 +199,32 @@ fn hostile_protobuf_is_refused() {
 }
 
 #[test]
+fn defaults_options_and_built_in_imports_are_not_evaluated() {
+    let field =
+        json!({ "name": "a", "type": { "type": "string", "logicalType": "uuid" }, "default": 1 });
+    let avro = FakeRegistry::avro(&json!({ "type": "record", "name": "R", "fields": [field] }));
+    assert_eq!(avro.decode(b"\x02x").unwrap(), r#"{"a":"x"}"#);
+
+    let option =
+        format!("option (confluent.file_meta) = {}{};", "{a".repeat(50_000), "}".repeat(50_000));
+    let schema = format!(
+        r#"syntax = "proto3"; import "confluent/meta.proto"; {option} message A {{ int32 a = 1; }}"#
+    );
+    assert_eq!(FakeRegistry::protobuf(&schema).decode(b"\0\x08\x01").unwrap(), r#"{"a":1}"#);
+}
+
+#[test]
+fn long_names_are_rejected() {
+    let name = "a".repeat(MAX_NAME_BYTES + 1);
+    let avro =
+        FakeRegistry::avro(&json!({ "type": "fixed", "name": "F", "namespace": name, "size": 1 }));
+    let protobuf = FakeRegistry::protobuf(&format!("package {name}; message A {{}}"));
+    for registry in [avro, protobuf] {
+        assert!(registry.decode(b"\0").unwrap_err().to_string().contains("more than 512 bytes"));
+    }
+}
+
+#[test]
 fn json_becomes_one_line() {
     let schema = json!({ "schemaType": "JSON", "schema": "{}" });
     let registry = FakeRegistry::with_schema(schema, json!({}));
