@@ -207,9 +207,7 @@ fn defaults_options_and_built_in_imports_are_not_evaluated() {
 
     let option =
         format!("option (confluent.file_meta) = {}{};", "{a".repeat(50_000), "}".repeat(50_000));
-    let schema = format!(
-        r#"syntax = "proto3"; import "confluent/meta.proto"; {option} message A {{ int32 a = 1; }}"#
-    );
+    let schema = format!(r#"import "confluent/meta.proto"; {option} message A {{ int32 a = 1; }}"#);
     assert_eq!(FakeRegistry::protobuf(&schema).decode(b"\0\x08\x01").unwrap(), r#"{"a":1}"#);
 }
 
@@ -244,7 +242,7 @@ fn unusable_schemas_are_reported_and_not_fetched_again() {
         (endless, "more than 100 references"),
         (FakeRegistry::with_schema(dangling, json!({})), "version 1 of gone is missing"),
         (FakeRegistry::avro(&json!("x".repeat(2 << 20))), "larger than 1 MiB"),
-        (FakeRegistry::protobuf("import 'gone.proto';"), "gone.proto"),
+        (FakeRegistry::protobuf("import 'gone.proto'; message A { Gone a = 1; }"), "Gone"),
     ] {
         let now = Instant::now();
         let error = registry.client.decode_at(&framed(1, &[0]), now).unwrap_err();

@@ -63,8 +63,7 @@ impl RecordFormat {
     /// printed as it would be without a registry.
     fn decode(&self, output: &mut Output, bytes: &[u8]) -> Option<String> {
         let decoded = self.registry.as_ref()?.decode(bytes);
-        let json = decoded.inspect_err(|error| output.warn(error)).ok()?;
-        Some(json.replace(['\r', '\n'], " ")) // In JSON, they can only be whitespace.
+        decoded.inspect_err(|error| output.warn(error)).ok()
     }
 
     /// Writes the object piece by piece, because parsing decoded data would round its numbers.
