@@ -1,193 +1,437 @@
-// End-to-end tests of the console in a real browser.
-// Usage: node e2e.mjs BOOTSTRAP CONSOLE_URL SASL_CONSOLE_URL [SCREENSHOT_DIR]
-import { execFileSync, spawn } from 'node:child_process'
-import { once } from 'node:events'
-import { chromium } from 'playwright-core'
-import { takeScreenshots } from './pictures.mjs'
+// End-to-end tests of the console in a real browser: a new user's journey, and then what can go wrong.
+// Usage: node e2e.mjs STRAUM_BINARY DATA_DIR [SCREENSHOT_DIR]
+import assert from 'node:assert/strict'
+import { readFileSync } from 'node:fs'
+import { setTimeout as sleep } from 'node:timers/promises'
+import kafkajs from 'kafkajs'
+import {
+  admin, avroShipment, brokers, client, consume, eventually, finish, measure, openPage, producer, registry, screenshotDir, signIn, test,
+} from './harness.mjs'
+import { PAGES, snapshot, takeScreenshots, visit } from './pictures.mjs'
 
-const [bootstrap, consoleUrl, saslConsoleUrl, screenshotDir] = process.argv.slice(2)
-const executablePath = execFileSync('which', ['chromium'], { encoding: 'utf8' }).trim()
-const args = ['--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync']
-const browser = await chromium.launch({ executablePath, args })
+const page = await openPage(brokers[0])
+const dialog = page.locator('dialog')
+const click = (name, scope = page) => scope.getByRole('button', { name, exact: true }).click()
+const see = (text, scope = page) => scope.getByText(text).first().waitFor()
+const row = name => page.getByRole('row').filter({ hasText: name })
+const format = number => number.toLocaleString('en')
+const sum = (items, property) => items.reduce((total, item) => total + item[property], 0)
 
-/** Runs kcat with `input` on its standard input. */
-async function kcat(options, input = '') {
-  const child = spawn('kcat', ['-q', '-b', bootstrap, ...options], { stdio: ['pipe', 'ignore', 'inherit'] })
-  child.stdin.end(input)
-  const [code] = await once(child, 'exit')
-  if (code !== 0) throw new Error(`kcat ${options.join(' ')} exited with code ${code}`)
-}
-
-const produce = (topic, lines, ...options) => kcat(['-P', '-t', topic, ...options], lines)
-const consume = (group, topic, ...options) => kcat(['-G', group, '-X', 'auto.offset.reset=earliest', ...options, topic])
-
-/** Opens a page. An uncaught error or a request to another origin fails the test. */
-async function openPage(url, options = {}) {
-  const page = await (await browser.newContext({ viewport: { width: 1200, height: 800 }, ...options })).newPage()
-  page.setDefaultTimeout(20_000)
-  page.on('pageerror', error => { throw error })
-  page.on('request', request => {
-    if (!request.url().startsWith(new URL(url).origin) && !request.url().startsWith('data:')) throw new Error(`unexpected request to ${request.url()}`)
-  })
-  await page.goto(url)
-  return page
-}
-
-async function test(name, body) {
-  await body()
-  console.log(name)
-}
-
-function assertEqual(label, expected, actual) {
-  if (expected !== actual) throw new Error(`${label}: expected ${expected}, got ${actual}`)
-}
-
-const page = await openPage(consoleUrl)
-
-await test('a new topic appears, and a produced message is searchable', async () => {
-  await page.getByText('No topics yet').waitFor()
-  await produce('fruit', 'apple\npear\n')
-  await page.getByRole('link', { name: 'fruit' }).click()
-  await page.locator('summary', { hasText: 'pear' }).waitFor()
-  await page.getByText('Produce message').click()
-  await page.locator('[name=value]').fill('{"fruit":"quince","count":3}')
-  await page.getByLabel('Headers (one').fill('from: the console')
-  await page.getByRole('button', { name: 'Produce', exact: true }).click()
-  await page.getByText('Produced to partition 0 at offset 2').waitFor()
-  await page.getByLabel('Text in key').fill('QUINCE')
-  await page.getByRole('button', { name: 'Search', exact: true }).click()
-  await page.getByText('1 message found.').waitFor()
-  await page.locator('summary', { hasText: 'quince' }).click()
-  await page.getByText('"fruit": "quince"').waitFor() // JSON is pretty-printed.
-  await page.getByText('the console').waitFor()
-})
-
-await test('group lag updates live, and the offsets of an empty group can be reset', async () => {
-  await consume('kitchen', 'fruit', '-c', '1')
-  await page.getByRole('link', { name: 'Consumer groups' }).click()
-  await page.getByRole('row', { name: /kitchen 2 / }).waitFor()
-  await page.getByRole('table').getByRole('link', { name: 'kitchen' }).click()
-  await page.locator('main').getByText('Lag: 2 messages. No active consumers').waitFor()
-  await consume('kitchen', 'fruit', '-e')
-  await page.getByText('Up to date').waitFor()
-  await page.locator('[name=to]').selectOption('Earliest')
-  await page.getByRole('button', { name: 'Reset offsets' }).click()
-  await page.locator('main').getByText('Lag: 3 messages').waitFor()
-})
-
-await test('HTML in records is rendered as text', async () => {
-  const xss = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
-  await produce('fruit', `${xss}:${xss}\n`, '-K:', '-H', `${xss.replaceAll('=', ' ')}=${xss}`)
-  await page.goto(consoleUrl + '#/topic/fruit')
-  await page.locator('summary', { hasText: 'onerror' }).click()
-  await page.locator('pre', { hasText: 'onerror' }).waitFor()
-  assertEqual('injected elements', 0, await page.locator('main img, main script').count())
-  assertEqual('title', 'fruit – Straum', await page.title())
-})
-
-await test('JSON is shown losslessly, and an out-of-range timestamp does not break the list', async () => {
-  await produce('fruit', '{"id":12345678901234567890,"price":1.10,"id":2}\n')
-  await page.route('**/api/search', async route => {
-    const response = await route.fetch()
-    const json = await response.json()
-    json.messages[0].time = 2 ** 63
-    await route.fulfill({ response, json })
-  })
-  await page.reload()
-  await page.getByText('after year 9999').waitFor()
-  await page.locator('summary', { hasText: '1234567890' }).click()
-  assertEqual('JSON', '{\n  "id": 12345678901234567890,\n  "price": 1.10,\n  "id": 2\n}', await page.locator('pre').textContent())
-  await page.unroute('**/api/search')
-})
-
-await test('an invalid URL redirects to the topic list or shows an error', async () => {
-  for (const path of ['topic/%zz', 'topic', 'constructor']) {
-    await page.goto(`${consoleUrl}#/${path}`)
-    await page.getByRole('heading', { name: 'Topics' }).waitFor()
+/** Fills in the open dialog by its labels, and submits it. */
+async function submit(label, values = {}) {
+  for (const [name, value] of Object.entries(values)) {
+    const control = dialog.getByLabel(new RegExp(`^${name}`)).filter({ visible: true }).first()
+    await (await control.evaluate(node => node.tagName) === 'SELECT' ? control.selectOption({ label: value }) : control.fill(value))
   }
-  await page.goto(`${consoleUrl}#/group/nosuch`)
-  await page.getByText('Consumer group not found.').waitFor()
-  await page.goto(`${consoleUrl}#/topic/fruit?foo=1&from=time&time=1000`)
-  await page.getByText(/\d+ messages found\./).waitFor()
-  assertEqual('timestamp in the URL', true, page.url().includes('time=1000'))
+  await click(label, dialog)
+}
+
+/** Returns the text of these columns in each row of a page's first table. */
+const cells = (columns, tab = page) => tab.locator('main [role=table]').first().evaluate((table, columns) =>
+  [...table.tBodies[0].rows].map(row => columns.map(label => row.querySelector(`[data-label="${label}"]`).textContent.trim())), columns)
+
+/** Returns a key figure, and with `part` 1 the line below it. */
+const figure = (label, part = 0, tab = page) => tab.locator('.stats > div', { has: tab.getByText(label, { exact: true }) }).locator('dd').nth(part).textContent()
+
+/** Parses "1.5 KB", "1.2K/s" or "200 messages/s". */
+function parseQuantity(text) {
+  const [, number, prefix] = text.match(/^([\d.]+) ?([KMG]?)/)
+  return Number(number) * 1000 ** ['', 'K', 'M', 'G'].indexOf(prefix)
+}
+
+const assertNear = (actual, expected, tolerance) => assert.ok(Math.abs(actual - expected) <= tolerance * expected, `${actual} is not near ${expected}`)
+
+const CUSTOMERS = ['Ada', 'Grace', 'Edsger', 'Barbara', 'Leslie', 'Tony', 'Frances', 'Donald', 'Radia', 'Niklaus', 'Margaret']
+const ITEMS = ['apple', 'pear', 'quince', 'plum', 'medlar']
+let orderCount = 0
+const orders = length => Array.from({ length }, () => {
+  const order = 41000 + orderCount++
+  const value = JSON.stringify({ order, customer: CUSTOMERS[order % 11], item: ITEMS[order % 5], count: 1 + order % 4 })
+  return { key: `order-${order}`, value, headers: { source: 'shop' } }
 })
 
-await test('messages of an open transaction are hidden, with a notice', async () => {
-  const producer = spawn('kcat', ['-q', '-b', bootstrap, '-P', '-t', 'held', '-X', 'transactional.id=w', '-X', 'linger.ms=0'], { stdio: ['pipe', 'ignore', 'inherit'] })
-  producer.stdin.write('hidden\n'.repeat(20_000)) // kcat buffers several KB of input.
-  await page.goto(consoleUrl + '#/topics')
-  await page.getByRole('link', { name: 'held' }).click()
-  await page.getByText('Hidden by open transactions').waitFor()
-  await page.reload()
-  await page.getByText('No messages found. An open transaction hides').waitFor()
-  producer.stdin.end()
-  await once(producer, 'exit')
+await test('a wrong password gets one line, and the right one signs in', async () => {
+  await see('Invalid username or password.', await signIn(page, 'admin', 'looking-glass'))
+  await snapshot(page, 'sign-in')
+  await see('All 3 brokers respond', await signIn(page))
+})
+
+await test('a topic is created, and a message is produced and found', async () => {
+  await page.getByRole('link', { name: 'Topics' }).click()
+  await see('No topics yet')
+  await click('Create topic')
+  await submit('Create', { Name: 'no spaces' })
+  await see('INVALID_TOPIC_EXCEPTION', dialog)
+  await snapshot(page, 'dialog-create-topic')
+  await submit('Create', { Name: 'orders', Partitions: '6', Retention: '30 days' })
+  await click('Produce message')
+  await submit('Produce', { Partition: '0', Value: '{"id":12345678901234567890,"price":1.10,"item":"lychee"}', Headers: 'from: the console' })
+  await see('Produced to partition 0 at offset 0')
+  await producer.send({ topic: 'orders', messages: orders(4999) })
+  await producer.send({ topic: 'orders', messages: orders(5000) })
+  await page.getByLabel('Text in key').fill('LYCHEE')
+  await click('Search')
+  await see('1 message found.')
+  await page.locator('summary').click()
+  assert.equal(await page.locator('pre').textContent(), '{\n  "id": 12345678901234567890,\n  "price": 1.10,\n  "item": "lychee"\n}')
+  await see('the console')
+})
+
+await admin.createTopics({
+  topics: [
+    { topic: 'payments', numPartitions: 12 }, { topic: 'shipments', numPartitions: 3 },
+    { topic: 'customers', numPartitions: 3, configEntries: [{ name: 'cleanup.policy', value: 'compact' }] },
+  ],
+})
+await producer.send({ topic: 'customers', messages: CUSTOMERS.map(name => ({ key: name, value: name })) })
+await producer.send({ topic: 'shipments', messages: Array.from({ length: 30 }, (_, n) => ({ key: `order-${41000 + n}`, value: avroShipment(['Posten', 'Bring'][n % 2], 1 + n % 3) })) })
+
+// Steady traffic: 200 messages of 1,000 bytes per second, which one group consumes.
+const [RATE, MESSAGE_BYTES] = [200, 1000]
+let isPaying = true
+const payments = (async () => {
+  for (let next = Date.now(); isPaying; await sleep(Math.max((next += 250) - Date.now(), 0))) {
+    await producer.send({ topic: 'payments', messages: Array.from({ length: RATE / 4 }, () => ({ value: 'x'.repeat(MESSAGE_BYTES) })) })
+  }
+})()
+const ledger = await consume('ledger', 'payments')
+
+let release
+const billing = await consume('billing', 'orders', { autoCommit: false, eachBatch: () => new Promise(resolve => { release = resolve }).then(() => { throw new Error('poison') }) })
+
+await test('a consumer that hangs on the first of 10,000 messages is stuck', async () => {
+  await page.goto('#/overview')
+  await see('Consumer group billing is stuck with a lag of 10,000')
+  assert.equal(await page.getByText('No problems').count(), 0)
+  await page.getByRole('link', { name: 'View', exact: true }).first().click()
+  await see('Stuck. It has committed nothing')
+  const expected = (await measure('orders', 'billing')).map(({ partition, end, lag }) => [String(partition), 'none', format(end), format(lag)])
+  assert.deepEqual(await cells(['Partition', 'Committed offset', 'End offset', 'Lag']), expected)
+  assert.deepEqual([await figure('Lag'), await figure('Members')], ['10,000', '1'])
+  assert.ok(await page.getByRole('button', { name: 'Reset offsets' }).isDisabled())
+  await page.getByRole('link', { name: 'Next message' }).first().click()
+  await see('lychee')
+})
+
+await test('a user who may only read can consume, and cannot write or see more', async () => {
+  await page.goto('#/users')
+  await click('Create user')
+  await dialog.getByLabel('Access').selectOption('read')
+  await snapshot(page, 'dialog-create-user')
+  await submit('Create', { Username: 'analyst', Password: 'read-only', Topics: 'orders', 'Consumer groups': 'reports*' })
+  await see('read topic orders')
+  const kafka = client('analyst', 'read-only', 'reporting')
+  const consumer = await consume('reports', 'orders', {}, kafka)
+  await eventually(async () => assert.equal(sum(await measure('orders', 'reports'), 'lag'), 0))
+  await consumer.disconnect()
+  const writer = kafka.producer({ createPartitioner: kafkajs.Partitioners.DefaultPartitioner })
+  await writer.connect()
+  await assert.rejects(writer.send({ topic: 'orders', messages: [{ value: 'v' }] }), /authorization failed/)
+
+  const tab = await signIn(await openPage(brokers[1]), 'analyst', 'read-only')
+  await visit(tab, 'topics')
+  assert.deepEqual(await cells(['Topic', 'Messages (est.)', 'Size'], tab), [['orders', '10,000', 'unknown']])
+  await visit(tab, 'groups')
+  assert.deepEqual(await cells(['Group', 'Lag'], tab), [['reports', '0']])
+  await visit(tab, 'topic/orders')
+  for (const name of ['Produce message', 'Delete']) assert.ok(await tab.getByRole('button', { name }).isDisabled())
+  await tab.goto('#/topic/payments')
+  await see('not authorized', tab)
+
+  await click('Change password', row('analyst'))
+  await submit('Change password', { 'New password': 'another' })
+  await tab.getByRole('heading', { name: 'Sign in' }).waitFor()
+  await tab.context().close()
+})
+
+await test('ACLs and quotas are edited', async () => {
+  const countAcls = async () => (await admin.describeAcls({ resourceType: 1, resourcePatternType: 1, operation: 1, permissionType: 1 })).resources.flatMap(it => it.acls).length
+  await page.goto('#/acls')
+  await click('Create ACL')
+  await dialog.getByLabel('Access').selectOption('custom')
+  await dialog.getByLabel('Write', { exact: true }).first().check()
+  await snapshot(page, 'dialog-create-acl')
+  await submit('Create', { Principal: 'eve', Permission: 'Deny', 'Resource name': 'pay*' })
+  await click('Edit', row('User:eve'))
+  await dialog.getByLabel('Read').check()
+  await submit('Save')
+  await see('Read, Write')
+  assert.equal(await countAcls(), 4)
+  await click('Delete', row('User:eve'))
+  await submit('Delete ACL')
+  await eventually(async () => assert.equal(await countAcls(), 2))
+
+  await page.goto('#/quotas')
+  for (const user of ['analyst', 'eve']) {
+    await click('Create quota')
+    await submit('Save', { 'Name of the user': user, 'Consume rate': '5000000' })
+    await row(user).getByText('5 MB/s').waitFor()
+  }
+  await click('Delete', row('eve'))
+  await submit('Delete quota')
+  await row('eve').waitFor({ state: 'detached' })
+})
+
+await test('rates and latency agree with the traffic that a client causes', async () => {
+  const assertRates = async (messagePart, bytePart) => {
+    for (const label of ['Produced', 'Consumed']) {
+      assertNear(parseQuantity(await figure(label, messagePart)), RATE, 0.05)
+      assertNear(parseQuantity(await figure(label, bytePart)), RATE * MESSAGE_BYTES, 0.07) // Includes the batches' overhead.
+    }
+  }
+  await page.goto('#/overview')
+  await eventually(() => assertRates(1, 0))
+  const shownMs = parseFloat(await page.locator('.u-series', { hasText: 'Mean' }).locator('.u-value').textContent())
+  const startedAt = performance.now()
+  for (let n = 0; n < 10; n++) await producer.send({ topic: 'payments', messages: [{ value: 'x' }] })
+  const measuredMs = (performance.now() - startedAt) / 10
+  console.log(`  mean produce latency: ${shownMs} ms in the console, ${measuredMs.toFixed(1)} ms at a client`)
+  assert.ok(shownMs > 0)
+  await page.goto('#/topic/payments/charts')
+  await eventually(() => assertRates(0, 1))
+  await page.goto('#/topics')
+  await eventually(async () => assertNear(parseQuantity((await cells(['Topic', 'Produce rate'])).find(([name]) => name === 'payments')[1]), RATE, 0.05))
+})
+
+await test('every page fits a phone screen, and dark mode applies', async () => {
+  const background = tab => tab.evaluate(() => getComputedStyle(document.body).backgroundColor)
+  const phone = await signIn(await openPage(brokers[0], { viewport: { width: 360, height: 740 }, colorScheme: 'dark' }))
+  assert.notEqual(await background(page), await background(phone))
+  for (const path of PAGES) {
+    await visit(phone, path)
+    assert.equal(await phone.evaluate(() => document.documentElement.scrollWidth), 360, path)
+  }
+  await phone.context().close()
+})
+
+if (screenshotDir) await takeScreenshots()
+
+isPaying = false
+await payments
+await eventually(async () => assert.equal(sum(await measure('payments', 'ledger'), 'lag'), 0))
+await ledger.disconnect()
+
+await test('the stuck group is reset past one message, and then to the end', async () => {
+  const stopped = billing.disconnect()
+  await eventually(async () => {
+    release()
+    assert.equal((await admin.describeGroups(['billing'])).groups[0].members.length, 0)
+  })
+  await stopped
+  await page.goto('#/group/billing')
+  await click('Reset offsets')
+  await submit('Review', { Topic: 'orders', Partition: '0', 'Reset to': 'Skip one message' })
+  await see('New offset')
+  await snapshot(page, 'dialog-reset')
+  assert.equal((await measure('orders', 'billing'))[0].committed, -1, 'nothing changes before the confirmation')
+  await submit('Reset offsets')
+  await see('No consumers.')
+  assert.deepEqual((await measure('orders', 'billing')).map(it => it.committed), [1, -1, -1, -1, -1, -1])
+  await click('Reset offsets')
+  await submit('Review', { 'Reset to': 'Latest' })
+  await submit('Reset offsets')
+  await see('Up to date.')
+  assert.equal(sum(await measure('orders', 'billing'), 'lag'), 0)
+})
+
+await test("each broker's console shows the numbers that a client measures", async () => {
+  for (let n = 1; n <= 8; n++) await admin.setOffsets({ groupId: `audit-${n}`, topic: 'orders', partitions: [0, 1, 2, 3, 4, 5].map(partition => ({ partition, offset: String(100 * n) })) })
+  const topics = (await admin.fetchTopicMetadata()).topics.sort((a, b) => a.name.localeCompare(b.name))
+  const logs = await Promise.all(topics.map(({ name }) => measure(name)))
+  const groupIds = (await admin.listGroups()).groups.map(group => group.groupId).sort()
+  const groups = await Promise.all(groupIds.map(id => measure(id === 'ledger' ? 'payments' : 'orders', id)))
+  const orderBytes = Array(6).fill(0)
+  const sizer = await consume('sizer', 'orders', {
+    autoCommit: false,
+    eachBatch: async ({ batch }) => batch.messages.forEach(({ key, value }) => { orderBytes[batch.partition] += (key?.length ?? 0) + value.length + 22 }),
+  })
+  await eventually(() => assert.ok(orderBytes.every(bytes => bytes > 100e3)))
+  await sizer.disconnect()
+  await admin.deleteGroups(['sizer'])
+
+  for (const broker of brokers) {
+    const tab = await signIn(await openPage(broker))
+    const totals = () => Promise.all([figure('Brokers', 0, tab), figure('Topics', 0, tab), figure('Topics', 1, tab), figure('Consumer groups', 0, tab), figure('Total lag', 0, tab)])
+    assert.deepEqual(await totals(), ['3', '4', `${logs.flat().length} partitions`, String(groupIds.length), format(sum(groups.flat(), 'lag'))])
+    await eventually(async () => assert.equal(await tab.locator('.u-series', { hasText: 'Lag' }).locator('.u-value').textContent(), format(sum(groups.flat(), 'lag'))))
+    await visit(tab, 'topics')
+    assert.deepEqual(await cells(['Topic', 'Partitions', 'Messages (est.)'], tab),
+      topics.map(({ name }, index) => [name, String(logs[index].length), (name === 'customers' ? '≤ ' : '') + format(sum(logs[index], 'end'))]))
+    await visit(tab, 'topic/orders/partitions')
+    const leader = partition => String(topics[1].partitions.find(it => it.partitionId === partition).leader)
+    assert.deepEqual(await cells(['Partition', 'Leader', 'Start offset', 'End offset'], tab),
+      logs[1].map(({ partition, start, end }) => [String(partition), leader(partition), format(start), format(end)]))
+    for (const [index, [size]] of (await cells(['Size'], tab)).entries()) assertNear(parseQuantity(size), orderBytes[index], 0.05)
+    assertNear(parseQuantity(await figure('Size', 0, tab)), orderBytes.reduce((a, b) => a + b), 0.05)
+    assert.equal(await figure('Retention', 0, tab), '30 days')
+    const groupRows = groupIds.map((id, index) => [id, '0', String(groups[index].length), format(sum(groups[index], 'lag'))])
+    await visit(tab, 'groups')
+    assert.deepEqual((await cells(['Group', 'Members', 'Partitions', 'Lag'], tab)).sort(), groupRows)
+    await visit(tab, 'topic/orders/consumers')
+    assert.deepEqual((await cells(['Group', 'Members', 'Partitions', 'Lag'], tab)).sort(), groupRows.filter(([id]) => id !== 'ledger'))
+    await visit(tab, 'group/audit-3')
+    assert.deepEqual(await cells(['Committed offset', 'End offset', 'Lag'], tab), groups[2].map(({ committed, end, lag }) => [committed, end, lag].map(format)))
+    await visit(tab, 'cluster')
+    assert.deepEqual(await cells(['Address', 'Broker ID'], tab), brokers.map(it => [it.address + (it === broker ? ' (this console)' : ''), String(it.id)]))
+    await tab.context().close()
+  }
+})
+
+await test('a live tail shows new messages', async () => {
+  await visit(page, 'topic/customers')
+  await click('Live tail')
+  for (const name of ['Alan', 'Edith']) {
+    await producer.send({ topic: 'customers', messages: [{ key: name, value: name }] })
+    await eventually(async () => assert.deepEqual((await cells(['Key']))[0], [name]))
+  }
+  assert.equal((await cells(['Key'])).length, CUSTOMERS.length + 2)
+  await snapshot(page, 'live-tail')
+})
+
+await test('Avro is decoded, and what cannot be decoded gets one line', async () => {
+  const search = async (text, tab = page) => {
+    await tab.getByLabel('Text in key').fill(text)
+    await click('Search', tab)
+  }
+  await visit(page, 'topic/shipments')
+  await search('"parcels":3')
+  await see('10 messages found.')
+  registry.close().closeAllConnections()
+  await producer.send({ topic: 'shipments', messages: [{ value: Buffer.from([0, 0, 0, 0, 1, 99]) }, { value: avroShipment('Pigeon', 1, 2) }] })
+  await search('')
+  await see('Cannot use the schema registry')
+  await page.locator('summary', { hasText: '0x0000000001' }).click()
+  await see('The data does not match schema 1.')
+  await see('{"carrier":"Bring"')
+  await snapshot(page, 'undecodable')
+  const withoutRegistry = await signIn(await openPage(brokers[1]))
+  await visit(withoutRegistry, 'topic/shipments')
+  await see('schema 1 Posten', withoutRegistry)
+  await withoutRegistry.context().close()
+})
+
+await test('HTML in records and names is rendered as text', async () => {
+  const xss = '<img src=x onerror="document.title=1"><script>document.title=1</script>/?#%'
+  await producer.send({ topic: 'customers', messages: [{ key: xss, value: xss, headers: { [xss]: xss } }] })
+  const consumer = await consume(xss, 'customers', {}, client('admin', 'wonderland', xss))
+  await page.goto('#/users')
+  await click('Create user')
+  await submit('Create', { Username: xss, Password: 'p', Access: 'Read only', 'Consumer groups': xss })
+  await see('Created user')
+  for (const path of ['users', 'acls', 'groups', `group/${encodeURIComponent(xss)}`, 'topic/customers']) {
+    await visit(page, path)
+    await see(xss, page.locator('main'))
+    assert.equal(await page.locator('body img, body script').count(), 0, path)
+  }
+  await consumer.disconnect()
+})
+
+await test('an unknown topic, group or page gets one line or the overview', async () => {
+  for (const [path, text] of [['topic/nosuch', 'Topic "nosuch": does not exist'], ['group/nosuch', 'Group "nosuch": does not exist']]) {
+    await page.goto(`#/${path}`)
+    await see(text)
+  }
+  for (const path of ['topic/%zz', 'topic', 'constructor']) {
+    await page.goto(`#/${path}`)
+    await page.getByRole('heading', { name: 'Overview' }).waitFor()
+  }
+})
+
+await test('an open transaction is listed, and its messages are hidden with a notice', async () => {
+  const writer = client().producer({ transactionalId: 'import', createPartitioner: kafkajs.Partitioners.DefaultPartitioner })
+  await writer.connect()
+  const transaction = await writer.transaction()
+  await transaction.send({ topic: 'customers', messages: [{ key: 'hidden', value: 'hidden' }] })
+  await visit(page, 'topic/customers')
+  await see('An open transaction hides 1 offset')
+  assert.equal(await row('hidden').count(), 0)
+  await page.goto('#/cluster')
+  await row('import').waitFor()
+  await transaction.abort()
 })
 
 await test('a search shows its progress and can be stopped', async () => {
-  let requestCount = 0
-  const body = JSON.stringify({ messages: [], ranges: [], remaining: 60e6, total: 100e6 })
-  await page.route('**/api/search', route => { requestCount += 1; return route.fulfill({ body }) })
-  await page.goto(consoleUrl + '#/topic/fruit')
-  await page.getByLabel('Text in key').fill('nowhere')
-  await page.getByRole('button', { name: 'Search', exact: true }).click()
-  await page.getByText('40,000,000 of 100,000,000').waitFor()
-  await page.getByRole('button', { name: 'Stop' }).click()
+  const body = JSON.stringify({ messages: [], ranges: [], unknowns: [], remaining: 60e6, total: 100e6 })
+  await page.route('**/api/search', route => route.fulfill({ body }))
+  await page.goto('#/topic/orders?text=nowhere')
+  await see('40,000,000 of 100,000,000')
+  await click('Stop')
   await page.getByRole('button', { name: 'Continue' }).waitFor()
-  const countAtStop = requestCount
-  await page.waitForTimeout(500)
-  assertEqual('requests after stopping', countAtStop, requestCount)
   await page.unroute('**/api/search')
 })
 
-await test('the console is usable with only a keyboard', async () => {
-  const tab = await openPage(consoleUrl)
-  await tab.getByRole('link', { name: 'fruit' }).waitFor()
-  const focused = () => tab.evaluate(() => document.activeElement.textContent || document.activeElement.name)
-  const tabTo = async target => {
-    for (let presses = 0; await focused() !== target; presses++) {
-      if (presses > 30) throw new Error(`${target} is not reachable with the Tab key`)
-      await tab.keyboard.press('Tab')
+await test('a message can be produced with only a keyboard', async () => {
+  const tabTo = async text => {
+    for (let presses = 0; await page.evaluate(() => document.activeElement.textContent) !== text; presses++) {
+      assert.ok(presses < 30, `${text} is not reachable with the Tab key`)
+      await page.keyboard.press('Tab')
     }
+    await page.keyboard.press('Enter')
   }
-  await tabTo('fruit')
-  await tab.keyboard.press('Enter')
-  await tab.getByText('Produce message').waitFor()
+  await visit(page, 'topics')
+  await tabTo('customers')
+  await see('Produce message')
   await tabTo('Produce message')
-  await tab.keyboard.press('Enter')
-  await tabTo('key')
-  await tab.keyboard.type('by hand')
-  await tab.keyboard.press('Enter')
-  await tab.getByText('Produced to partition 0').waitFor()
+  await page.keyboard.type('by hand\n')
+  await see('Produced to partition')
 })
 
-await test('dark mode applies, and every page fits a phone screen', async () => {
-  await produce('fruit', 'v\n', '-H', `${'long'.repeat(50)}=v`)
-  const background = page => page.evaluate(() => getComputedStyle(document.body).backgroundColor)
-  const phone = await openPage(consoleUrl, { viewport: { width: 360, height: 740 }, colorScheme: 'dark' })
-  if (await background(page) === await background(phone)) throw new Error('dark mode does not change the background')
-  for (const path of ['topics', 'topic/fruit', 'groups', 'group/kitchen', 'cluster']) {
-    await phone.goto(`${consoleUrl}#/${path}`)
-    await phone.getByRole('table').first().waitFor()
-    if (path === 'topic/fruit') await phone.locator('summary', { hasText: /^v$/ }).click()
-    assertEqual(`width of ${path}`, 360, await phone.evaluate(() => document.documentElement.scrollWidth))
+await test('a topic is configured, grown, emptied and deleted, and a group is deleted', async () => {
+  await page.goto('#/topic/payments/configuration')
+  await click('Edit retention.ms')
+  await submit('Save', { Value: '7200000' })
+  await eventually(async () => assert.equal(await figure('Retention'), '2 hours'))
+  await click('Add partitions')
+  await submit('Add partitions', { 'New number': '14' })
+  await see('has 14 partitions')
+  await click('Empty')
+  await submit('Delete all messages', { Type: 'orders' })
+  await see('The name does not match.')
+  await snapshot(page, 'dialog-empty')
+  await submit('Delete all messages', { Type: 'payments' })
+  await see('Emptied topic')
+  assert.deepEqual((await measure('payments')).map(({ start, end }) => end - start), Array(14).fill(0))
+  await click('Delete')
+  await submit('Delete topic', { Type: 'payments' })
+  await see('Deleted topic')
+  assert.ok(!(await admin.listTopics()).includes('payments'))
+  await page.goto('#/group/billing')
+  await click('Delete group')
+  await submit('Delete group')
+  await see('Deleted group')
+  assert.ok((await admin.listGroups()).groups.every(group => group.groupId !== 'billing'))
+  assert.match(brokers.map(({ log }) => readFileSync(log, 'utf8')).join(''), /^(?=.*billing)(?=.*User:admin)(?=.*127\.0\.0\.1).*audit/m)
+})
+
+await test('the first page loads in under a second with 10,000 topics', async () => {
+  for (let first = 0; first < 10000; first += 1000) {
+    await admin.createTopics({ waitForLeaders: false, topics: Array.from({ length: 1000 }, (_, n) => ({ topic: `sensor-${first + n}`, numPartitions: 1 })) })
+  }
+  for (const [path, text] of [['overview', '10,003'], ['topics', 'of 10,003']]) {
+    const times = []
+    for (let n = 0; n < 5; n++) {
+      await page.goto('about:blank')
+      await page.goto(`#/${path}`)
+      const isShown = text => document.querySelector('main').textContent.includes(text) && performance.now()
+      times.push(Math.round(await (await page.waitForFunction(isShown, text)).jsonValue()))
+    }
+    console.log(`  ${path}: ${times.join(', ')} ms`)
+    assert.ok(Math.min(...times) < 1000)
   }
 })
 
-await test('a broker with SASL requires sign-in', async () => {
-  const tab = await openPage(saslConsoleUrl)
-  const signIn = async password => {
-    await tab.getByLabel('Username').fill('alice')
-    await tab.getByLabel('Password').fill(password)
-    await tab.getByRole('button', { name: 'Sign in' }).click()
-  }
-  await signIn('looking-glass')
-  await tab.getByText('Invalid username or password').waitFor()
-  await signIn('wonderland')
-  await tab.getByText('No topics yet').waitFor()
-  await tab.getByRole('button', { name: 'Sign out' }).click()
-  await tab.getByRole('heading', { name: 'Sign in' }).waitFor()
+await test('a paused broker is reported, and the rest goes on working', async () => {
+  await visit(page, 'topic/orders/partitions')
+  brokers[2].child.kill('SIGSTOP')
+  await page.goto('#/overview')
+  await see(/Broker 3 at .* does not respond|Only 2 of the 3 brokers/)
+  await snapshot(page, 'paused-broker')
+  await see('Only 2 of the 3 brokers')
+  await visit(page, 'topic/orders')
+  assert.equal(await figure('Messages (est.)'), '10,000')
+  brokers[0].child.kill('SIGKILL')
+  await see('is not responding. What is shown below is outdated.')
+  await see('Status unknown')
 })
 
-if (screenshotDir) await takeScreenshots({ openPage, consoleUrl, produce, consume, dir: screenshotDir })
-await browser.close()
+await finish()

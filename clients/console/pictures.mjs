@@ -1,27 +1,36 @@
-// Takes the README's screenshots, using sample orders from a shop.
+// Takes screenshots of every page: light, dark and narrow.
+import { brokers, openPage, screenshotDir, signIn } from './harness.mjs'
 
-const CUSTOMERS = ['Ada', 'Grace', 'Edsger', 'Barbara', 'Leslie', 'Tony']
-const ITEMS = ['apple', 'pear', 'quince', 'plum', 'medlar']
+const VARIANTS = {
+  light: { viewport: { width: 1280, height: 860 } },
+  dark: { viewport: { width: 1280, height: 860 }, colorScheme: 'dark' },
+  narrow: { viewport: { width: 390, height: 844 } },
+}
 
-const orders = Array.from({ length: 400 }, (_, number) => {
-  const customer = CUSTOMERS[(number * 7) % CUSTOMERS.length]
-  const order = { order: 4100 + number, customer, item: ITEMS[(number * 3) % ITEMS.length], count: 1 + number % 4 }
-  return `${customer.toLowerCase()}:${JSON.stringify(order)}\n`
-}).join('')
+export const PAGES = [
+  'overview', 'topics', 'topic/orders', 'topic/shipments', 'topic/orders/consumers', 'topic/orders/partitions', 'topic/orders/configuration',
+  'topic/orders/charts', 'groups', 'group/billing', 'cluster', 'users', 'acls', 'quotas',
+]
 
-export async function takeScreenshots({ openPage, consoleUrl, produce, consume, dir }) {
-  for (const topic of ['orders', 'payments', 'deliveries']) await produce(topic, orders, '-K:', '-H', 'source=shop')
-  await consume('billing', 'orders', '-c', '250')
-  await consume('warehouse', 'deliveries', '-e')
-  await consume('kitchen', 'fruit', '-e')
-  const light = await openPage(consoleUrl, { viewport: { width: 1000, height: 560 } })
-  await light.getByText('Consumer group billing').waitFor()
-  await light.waitForTimeout(6_000) // Rates appear after the second poll.
-  await light.screenshot({ path: `${dir}/console-topics.png` })
-  const dark = await openPage(consoleUrl + '#/topic/orders', { viewport: { width: 1000, height: 640 }, colorScheme: 'dark' })
-  await dark.getByLabel('Text in key').fill('quince')
-  await dark.getByRole('button', { name: 'Search', exact: true }).click()
-  await dark.locator('summary', { hasText: 'quince' }).nth(1).click()
-  await dark.getByText('Consumer group billing').waitFor()
-  await dark.screenshot({ path: `${dir}/console-messages.png` })
+/** Waits until a page shows its data. */
+export async function visit(page, path) {
+  await page.goto(`#/${path}`)
+  await page.locator('main').locator('[role=table] tbody tr, .tabs + div canvas').first().waitFor()
+}
+
+export async function snapshot(page, name) {
+  if (screenshotDir) await page.screenshot({ path: `${screenshotDir}/${name}.png` })
+}
+
+export async function takeScreenshots() {
+  for (const [variant, options] of Object.entries(VARIANTS)) {
+    const page = await signIn(await openPage(brokers[0], options))
+    for (const path of PAGES) {
+      await visit(page, path)
+      if (/^topic\/\w+$/.test(path)) await page.locator('summary').nth(2).click()
+      await page.waitForTimeout(500)
+      await snapshot(page, `${variant}-${path.replaceAll('/', '-')}`)
+    }
+    await page.context().close()
+  }
 }

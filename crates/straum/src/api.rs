@@ -17,6 +17,7 @@ mod create_acls;
 mod create_partitions;
 mod create_topics;
 pub mod decompression;
+pub mod delegation;
 mod delegation_tokens;
 mod delete_acls;
 mod delete_groups;

@@ -6,6 +6,7 @@
 //! two event loops differ only in how state becomes durable: by an fsync, or by an entry in the
 //! shared journal.
 
+pub mod activity;
 mod admission;
 pub mod cluster_loop;
 pub mod coordination;

@@ -1,25 +1,30 @@
 //! The web console: its static assets and the private JSON API behind them.
 //!
-//! The console sends ordinary Kafka requests to the broker, like any client. Only the console's own
-//! page can call the API; other sites cannot, even in the same browser.
+//! The console uses the admin client in its user's name, so it can do only what that user could do
+//! with any Kafka client. Only the console's own page can call the API; other sites cannot, even in
+//! the same browser.
 
-pub(super) mod client;
+mod assets;
+mod caller;
+mod charts;
 mod cluster;
-pub(super) mod csrf;
+mod connector;
+mod csrf;
+mod error;
+mod fields;
 mod groups;
 pub mod http;
 pub mod listeners;
 mod messages;
 pub mod monitoring;
-mod offsets;
 mod partition_metrics;
-mod produce;
 mod records;
+mod security;
 mod sessions;
 mod topics;
-pub mod warnings;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{ConnectInfo, Path, State};
@@ -27,45 +32,64 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use bytes::Bytes;
-use serde::Deserialize;
+use kafka_protocol::protocol::StrBytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use tokio::sync::Semaphore;
 
-use crate::api::call::CloseConnection;
 use crate::api::server::ServerState;
-use crate::api::session::Session;
-use crate::console::client::{ConsoleError, ConsoleSession};
+use crate::broker::Broker;
+use crate::console::assets::build_response;
+use crate::console::caller::Caller;
+use crate::console::connector::{Outages, UserConnector};
+use crate::console::error::{ConsoleError, Result};
 use crate::console::http::ConnectionInfo;
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
+use crate::console::records::RecordReaders;
 use crate::console::sessions::{SessionStore, random_token};
-
-/// The HTML page, with a placeholder for the CSRF token.
-const INDEX_HTML: &str = include_str!("console/page/page.html");
-
-/// The placeholder in the HTML page that is replaced with the CSRF token.
-const TOKEN_PLACEHOLDER: &str = "{{token}}";
-
-/// The static assets: file name, content type and content.
-const ASSETS: [(&str, &str, &str); 9] = [
-    ("page.css", "text/css", include_str!("console/page/page.css")),
-    ("page.js", "text/javascript", include_str!("console/page/page.js")),
-    ("common.js", "text/javascript", include_str!("console/page/common.js")),
-    ("topics.js", "text/javascript", include_str!("console/page/topics.js")),
-    ("messages.js", "text/javascript", include_str!("console/page/messages.js")),
-    ("produce.js", "text/javascript", include_str!("console/page/produce.js")),
-    ("groups.js", "text/javascript", include_str!("console/page/groups.js")),
-    ("cluster.js", "text/javascript", include_str!("console/page/cluster.js")),
-    ("warnings.js", "text/javascript", include_str!("console/page/warnings.js")),
-];
-
-/// The Content Security Policy: no cross-origin resources, no inline scripts, and no framing.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
-                      form-action 'none'; frame-ancestors 'none'";
+use crate::metadata::acl_binding::Operation;
+use crate::metadata::acls::Resource;
+use crate::schema_registry::SchemaRegistry;
 
 /// The response body for a remote client that no listener admits.
-const LOCAL_ONLY_MESSAGE: &str = "This console only accepts connections from the broker's host, because no --listen address accepts remote clients without TLS.\n\n\
-    To reach it from your machine, open an SSH tunnel:\n\n    ssh -L 8092:localhost:PORT HOST\n\nThen open http://localhost:8092/\n";
+const LOCAL_ONLY_MESSAGE: &str = "\
+This console only accepts connections from the broker's host, because no --listen address would \
+accept this one.
+
+For a SASL_SSL listener, serve the console over TLS with --monitor https://HOST:PORT. Otherwise \
+open an SSH tunnel, and then http://localhost:8092/:
+
+    ssh -L 8092:localhost:PORT HOST
+";
+
+const STALE_MESSAGE: &str = "This broker cannot reach its storage and is not serving clients.";
+
+/// The API calls that change nothing.
+const QUERIES: [&str; 12] = [
+    "about",
+    "listeners",
+    "cluster",
+    "chart",
+    "topics",
+    "topic",
+    "groups",
+    "group",
+    "users",
+    "acls",
+    "quotas",
+    "plan-reset",
+];
+
+/// The API calls that read records, which may have to come from object storage.
+const RECORD_READS: [&str; 2] = ["search", "message"];
+
+/// The time that each operation of a query may take, and that of any other call.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The maximum number of concurrent queries, and separately of other calls. The memory of each grows
+/// with the number of partitions.
+const MAX_CONCURRENT_CALLS: usize = 3;
 
 /// State shared by all console requests.
 struct ConsoleState {
@@ -74,29 +98,32 @@ struct ConsoleState {
     sessions: SessionStore,
     /// The CSRF token, which is embedded in the page and sent with every API call.
     csrf_token: String,
-    /// Held by a page whose memory grows with the number of partitions.
-    large_page: Mutex<()>,
-}
-
-#[derive(Deserialize)]
-struct SignInRequest {
-    user: String,
-    password: String,
+    outages: Arc<Outages>,
+    readers: RecordReaders,
+    query_turns: Semaphore,
+    other_turns: Semaphore,
 }
 
 /// Returns the console's routes. `listeners` are the broker's client listeners.
-pub(super) fn routes(server: Arc<ServerState>, listeners: Vec<ListenerInfo>) -> Router {
+fn routes(
+    server: Arc<ServerState>,
+    listeners: Vec<ListenerInfo>,
+    schema_registry: Option<SchemaRegistry>,
+) -> Router {
     let Ok(csrf_token) = random_token() else { return Router::new() };
     let console = ConsoleState {
         server,
         listeners,
         sessions: SessionStore::default(),
         csrf_token,
-        large_page: Mutex::default(),
+        outages: Arc::default(),
+        readers: RecordReaders::new(schema_registry),
+        query_turns: Semaphore::new(MAX_CONCURRENT_CALLS),
+        other_turns: Semaphore::new(MAX_CONCURRENT_CALLS),
     };
     Router::new()
         .route("/", get(serve_index))
-        .route("/console/{file}", get(serve_asset))
+        .route("/console/{*file}", get(assets::serve))
         .route("/console/api/{name}", post(handle_api_call))
         .with_state(Arc::new(console))
 }
@@ -106,47 +133,9 @@ async fn serve_index(
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     headers: HeaderMap,
 ) -> Response {
-    if !connection.has_tls
-        && let Err(error) = csrf::check_host(&headers, &console.listeners)
-    {
-        return error.into_response();
-    }
-    if admit_client(&console.listeners, connection).is_some() {
-        return build_response(
-            StatusCode::OK,
-            "text/html",
-            INDEX_HTML.replace(TOKEN_PLACEHOLDER, &console.csrf_token),
-        );
-    }
-    let port = connection.local.port().to_string();
-    build_response(StatusCode::FORBIDDEN, "text/plain", LOCAL_ONLY_MESSAGE.replace("PORT", &port))
-}
-
-async fn serve_asset(Path(name): Path<String>) -> Response {
-    match ASSETS.iter().find(|asset| asset.0 == name) {
-        Some((_, content_type, text)) => {
-            build_response(StatusCode::OK, content_type, (*text).to_owned())
-        }
-        None => StatusCode::NOT_FOUND.into_response(),
-    }
-}
-
-fn build_response(status: StatusCode, content_type: &str, body: String) -> Response {
-    let content_type = format!("{content_type}; charset=utf-8");
-    let headers = [
-        (header::CONTENT_TYPE, content_type.as_str()),
-        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
-        (header::CACHE_CONTROL, "no-store"),
-        (header::REFERRER_POLICY, "no-referrer"),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    ];
-    (status, headers, body).into_response()
-}
-
-impl IntoResponse for ConsoleError {
-    fn into_response(self) -> Response {
-        let Self(status, message) = self;
-        build_response(status, "application/json", json!({ "error": message }).to_string())
+    match console.admit(connection, &headers) {
+        Ok(_) => assets::index(&console.csrf_token),
+        Err(ConsoleError(status, message)) => build_response(status, "text/plain", message),
     }
 }
 
@@ -157,109 +146,142 @@ async fn handle_api_call(
     Path(endpoint): Path<String>,
     headers: HeaderMap,
     body: Bytes,
-) -> Response {
-    let result = async {
-        if !connection.has_tls {
-            csrf::check_host(&headers, &console.listeners)?;
-        }
-        csrf::check_origin_and_token(&headers, connection, &console.csrf_token)?;
-        let local_only = || ConsoleError(StatusCode::FORBIDDEN, LOCAL_ONLY_MESSAGE.into());
-        let admitted = admit_client(&console.listeners, connection).ok_or_else(local_only)?;
-        console.handle_admitted_call(connection, admitted, (&endpoint, &body), &headers).await
+) -> Result<Response> {
+    let admitted = console.admit(connection, &headers)?;
+    csrf::check_origin_and_token(&headers, connection, &console.csrf_token)?;
+    // Browsers share cookies across all ports of a host, so the name includes the port.
+    let cookie_name = format!("straum-{}", connection.local.port());
+    let cookie = csrf::cookie_value(&headers, &cookie_name).unwrap_or_default();
+    let set_cookie = |value: &str| {
+        let secure = if connection.has_tls { "; Secure" } else { "" };
+        let cookie = format!("{cookie_name}={value}; HttpOnly; SameSite=Strict{secure}");
+        ([(header::SET_COOKIE, cookie)], json_response(&Value::Null)).into_response()
     };
-    result.await.unwrap_or_else(ConsoleError::into_response)
+    Ok(match &*endpoint {
+        "login" => {
+            let signed_in =
+                console.sessions.sign_in(&console.server, admitted.client, parse(&body)?);
+            set_cookie(&signed_in.await?)
+        }
+        "logout" => {
+            console.sessions.sign_out(cookie);
+            set_cookie("")
+        }
+        _ => console.call(admitted, cookie, &endpoint, &body).await?,
+    })
 }
 
-fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ConsoleError> {
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     serde_json::from_slice(body).map_err(|error| ConsoleError::bad_request(error.to_string()))
 }
 
+fn json_response(value: &Value) -> Response {
+    build_response(StatusCode::OK, "application/json", value.to_string())
+}
+
 impl ConsoleState {
-    async fn handle_admitted_call(
+    fn admit(&self, connection: ConnectionInfo, headers: &HeaderMap) -> Result<AdmittedClient> {
+        if !connection.has_tls {
+            csrf::check_host(headers, &self.listeners)?;
+        }
+        admit_client(&self.listeners, connection).ok_or_else(|| {
+            let port = format!(":{} ", connection.local.port());
+            ConsoleError::forbidden(LOCAL_ONLY_MESSAGE.replace(":PORT ", &port))
+        })
+    }
+
+    /// Identifies the user, and runs a call in that user's name.
+    async fn call(
         &self,
-        connection: ConnectionInfo,
         admitted: AdmittedClient,
-        (endpoint, body): (&str, &[u8]),
-        headers: &HeaderMap,
-    ) -> Result<Response, ConsoleError> {
-        // Browsers share cookies across all ports of a host, so the name includes the port.
-        let cookie_name = format!("straum-{}", connection.local.port());
-        let cookie = csrf::cookie_value(headers, &cookie_name);
-        let set_cookie = |value: &str| {
-            let secure = if connection.has_tls { "; Secure" } else { "" };
-            let cookie =
-                format!("{cookie_name}={value}; Path=/console/; HttpOnly; SameSite=Strict{secure}");
-            (
-                [(header::SET_COOKIE, cookie)],
-                build_response(StatusCode::OK, "application/json", "{}".into()),
-            )
-                .into_response()
+        cookie: &str,
+        endpoint: &str,
+        body: &[u8],
+    ) -> Result<Response> {
+        let (is_query, broker) = (QUERIES.contains(&endpoint), &self.server.broker);
+        let (turns, timeout) = if is_query {
+            (&self.query_turns, QUERY_TIMEOUT)
+        } else {
+            (&self.other_turns, ACTION_TIMEOUT)
         };
-        if endpoint == "login" {
-            let SignInRequest { user, password } = parse_body(body)?;
-            let session = self.new_session(Session::unauthenticated(admitted.client));
-            return Ok(set_cookie(&self.sessions.sign_in(session, &user, &password).await?));
-        }
-        if endpoint == "logout" {
-            self.sessions.sign_out(cookie.unwrap_or_default());
-            return Ok(set_cookie(""));
-        }
-        let signed_in = cookie.and_then(|cookie| self.sessions.find(cookie));
-        let (session, user) = match signed_in {
-            Some((session, user)) => (session, Some(user)),
-            None if admitted.must_sign_in => {
+        let _turn = turns.acquire().await;
+        let is_stale = broker.fresh_image().is_none();
+        let image = if is_query || is_stale || RECORD_READS.contains(&endpoint) {
+            broker.image()
+        } else {
+            broker.read_barrier().await? // Another broker may have just deleted the user.
+        };
+        let (user, mut identity) = (self.sessions.find(cookie, &image), admitted.client);
+        match &user {
+            Some(user) => identity.principal = StrBytes::from_string(format!("User:{user}")),
+            // A tab whose session has ended must not go on to act anonymously.
+            None if admitted.must_sign_in || !cookie.is_empty() && endpoint != "about" => {
                 return Err(ConsoleError(
                     StatusCode::UNAUTHORIZED,
                     "Authentication required.".into(),
                 ));
             }
-            None => (self.new_session(Session::new(admitted.client)), None),
-        };
-        let response = match endpoint {
-            "about" => self.handle_about(user.as_deref()).await?,
-            "listeners" => cluster::describe_listeners(&self.listeners).await,
-            "topics" | "topic" | "groups" | "group" | "reset-offsets" => {
-                let _turn = self.large_page.lock().await;
-                dispatch(&session, endpoint, body).await?
-            }
-            _ => dispatch(&session, endpoint, body).await?,
-        };
-        Ok(build_response(StatusCode::OK, "application/json", response.to_string()))
+            None => {}
+        }
+        if is_stale && !["about", "listeners", "cluster"].contains(&endpoint) {
+            return Err(ConsoleError(StatusCode::SERVICE_UNAVAILABLE, STALE_MESSAGE.into()));
+        }
+        let (server, outages) = (Arc::clone(&self.server), Arc::clone(&self.outages));
+        let own_id = broker.read_local(Broker::node_id).await?;
+        let caller = Caller::new(UserConnector { server, outages, own_id, identity }, timeout);
+        Ok(json_response(&match endpoint {
+            "about" => describe_user(&caller, user.as_deref()),
+            _ => self.dispatch(&caller, endpoint, body).await?,
+        }))
     }
 
-    /// Returns the signed-in user, whether any users exist, and whether the broker is clustered.
-    async fn handle_about(&self, user: Option<&str>) -> Result<Value, ConsoleError> {
-        let broker = &self.server.broker;
-        let is_clustered = broker.read_local(|broker| broker.membership().is_some()).await;
-        let is_clustered = is_clustered.map_err(CloseConnection::from)?;
-        let has_users = broker.image().users().names().next().is_some();
-        Ok(json!({ "user": user, "hasUsers": has_users, "isClustered": is_clustered }))
-    }
-
-    fn new_session(&self, session: Session) -> ConsoleSession {
-        ConsoleSession {
-            server: Arc::clone(&self.server),
-            kafka_session: Arc::new(Mutex::new(session)),
+    async fn dispatch(&self, caller: &Caller, endpoint: &str, body: &[u8]) -> Result {
+        match endpoint {
+            "listeners" => Ok(cluster::describe_listeners(&self.listeners).await),
+            "cluster" => cluster::describe_cluster(caller).await,
+            "chart" => charts::chart(caller, parse(body)?).await,
+            "topics" => topics::list_topics(caller, parse(body)?).await,
+            "topic" => topics::describe_topic(caller, parse(body)?).await,
+            "create-topic" => topics::create_topic(caller, parse(body)?).await,
+            "configure-topic" => topics::configure_topic(caller, parse(body)?).await,
+            "grow-topic" => topics::grow_topic(caller, parse(body)?).await,
+            "empty-topic" => topics::empty_topic(caller, parse(body)?).await,
+            "delete-topic" => topics::delete_topic(caller, parse(body)?).await,
+            "produce" => topics::produce(caller, parse(body)?).await,
+            "search" => messages::search(caller, &self.readers, parse(body)?).await,
+            "message" => messages::get_message(caller, &self.readers, parse(body)?).await,
+            "groups" => groups::list_groups(caller, parse(body)?).await,
+            "group" => groups::describe_group(caller, parse(body)?).await,
+            "plan-reset" => groups::plan_reset(caller, &self.readers, parse(body)?).await,
+            "reset-offsets" => groups::reset_offsets(caller, parse(body)?).await,
+            "delete-group" => groups::delete_group(caller, parse(body)?).await,
+            "users" => security::list_users(caller).await,
+            "create-user" => security::create_user(caller, parse(body)?).await,
+            "set-password" => security::set_password(caller, parse(body)?).await,
+            "delete-user" => security::delete_user(caller, parse(body)?).await,
+            "acls" => security::list_acls(caller).await,
+            "create-acls" => security::create_acls(caller, parse(body)?).await,
+            "delete-acls" => security::delete_acls(caller, parse(body)?).await,
+            "quotas" => security::list_quotas(caller).await,
+            "alter-quota" => security::alter_quota(caller, parse(body)?).await,
+            _ => Err(ConsoleError(StatusCode::NOT_FOUND, "Unknown API endpoint.".into())),
         }
     }
 }
 
-/// Dispatches an API call that is served by Kafka requests.
-async fn dispatch(
-    session: &ConsoleSession,
-    endpoint: &str,
-    body: &[u8],
-) -> Result<Value, ConsoleError> {
-    match endpoint {
-        "topics" => topics::list_topics(session, parse_body(body)?).await,
-        "topic" => topics::describe_topic(session, parse_body(body)?).await,
-        "search" => messages::search(session, parse_body(body)?).await,
-        "message" => messages::get_message(session, parse_body(body)?).await,
-        "produce" => produce::produce_message(session, parse_body(body)?).await,
-        "groups" => groups::list_groups(session, parse_body(body)?).await,
-        "group" => groups::describe_group(session, parse_body(body)?).await,
-        "reset-offsets" => groups::reset_offsets(session, parse_body(body)?).await,
-        "cluster" => cluster::describe_cluster(session).await,
-        _ => Err(ConsoleError(StatusCode::NOT_FOUND, "Unknown API endpoint.".into())),
-    }
+/// Returns the signed-in user, and the facts that decide which controls the page offers.
+fn describe_user(caller: &Caller, user: Option<&str>) -> Value {
+    use Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
+    let (image, identity) = (caller.server().broker.image(), &caller.connector.identity);
+    let allowed = [Describe, DescribeConfigs, Alter, AlterConfigs].into_iter();
+    let allowed = allowed.filter(|operation| caller.may(*operation, Resource::Cluster));
+    json!({
+        "user": user,
+        "allowed": allowed.collect::<Vec<_>>(),
+        "has_users": image.users().names().next().is_some(),
+        "are_acls_enforced": image.acls().are_enforced(),
+        "is_super_user": image.acls().is_super_user(identity.identity()),
+        "may_alter_users": image.acls().can_administer(identity.identity()),
+        "is_confidential": identity.is_confidential,
+    })
 }

@@ -1,6 +1,8 @@
 //! The broker's counters, gauges and histograms. Reading them never waits for the event loop.
 
+pub mod latency;
 pub mod process;
+pub mod warnings;
 
 use std::fmt::Write;
 use std::hash::Hash;
@@ -220,8 +222,12 @@ struct Instruments {
 /// A gauge that is exported only once it has been set.
 type OptionalGauge = Family<[(&'static str, &'static str); 0], Gauge>;
 
+/// The first bound of a latency histogram, and the number of bounds. They double, up to 6.5 s.
+const MIN_LATENCY_SECONDS: f64 = 0.000_1;
+const LATENCY_BUCKETS: u16 = 17;
+
 fn latency_histogram() -> Histogram {
-    Histogram::new(exponential_buckets(0.000_1, 2.0, 17)) // 0.1 ms to 6.5 s.
+    Histogram::new(exponential_buckets(MIN_LATENCY_SECONDS, 2.0, LATENCY_BUCKETS))
 }
 
 /// Registers a metric, and returns it.

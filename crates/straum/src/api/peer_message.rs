@@ -1,8 +1,9 @@
-//! Inter-broker messages. Only the first one on a connection has a response.
+//! Inter-broker messages. Only the hello and a delegation have a response.
 
 use bytes::BufMut;
 
 use crate::api::call::{ApiCall, PendingResponse, ResponseFramer, ready_response};
+use crate::api::delegation::Delegation;
 use crate::api::error_codes::ResponseErrors;
 use crate::api::session::Session;
 use crate::cluster::handshake;
@@ -22,18 +23,17 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
         let (handshake_response, accepted) =
             handshake::respond_to_hello(&secret?, own_id, &call.body, &session.channel_binding)?;
         session.peer = Some(accepted);
-        let mut response = call.response_framer().write_header(false, handshake_response.len());
-        response.put_slice(&handshake_response);
-        return Some(ready_response(ResponseFramer::finish(
-            response,
-            Vec::new(),
-            ResponseErrors::default(),
-        )));
+        return Some(respond(call, &handshake_response));
     };
     let is_introduction = connection.is_first_message();
     let message = connection.verify(&call.body)?;
     if let Some(lease) = session.lease.take() {
         lease.release();
+    }
+    if is_introduction && let Some(delegation) = Delegation::decode(&message) {
+        let response = delegation.accept(&call.server, session)?;
+        call.scope.memory.account().set_client(session.client.account_name());
+        return Some(respond(call, response.as_bytes()));
     }
     let received = broker.receive_from_peer(
         (connection.initiator, connection.secret),
@@ -41,4 +41,10 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
         message,
     );
     received.await.then(|| ready_response(Ok(None)))
+}
+
+fn respond(call: &ApiCall, body: &[u8]) -> PendingResponse {
+    let mut response = call.response_framer().write_header(false, body.len());
+    response.put_slice(body);
+    ready_response(ResponseFramer::finish(response, Vec::new(), ResponseErrors::default()))
 }

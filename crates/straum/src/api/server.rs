@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use straum_engine::system;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -11,6 +12,7 @@ use crate::api::error_codes::ResponseErrors;
 use crate::api::fetch::sessions::FetchSessionCache;
 use crate::api::remote_prefetch::RemotePrefetcher;
 use crate::auth::Authenticator;
+use crate::broker::activity::Activity;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::jobs::RequestScope;
 use crate::limits::Limits;
@@ -28,6 +30,8 @@ pub struct ServerState {
     pub metrics: Metrics,
     /// Whether `/metrics` has series per partition.
     pub has_partition_metrics: bool,
+    /// The samples for the console's charts.
+    pub activity: Activity,
     /// The limits on memory and connections.
     pub limits: Limits,
     /// The runtime for large requests. Without one, they run on their connection's task, and delay
@@ -51,6 +55,7 @@ impl ServerState {
             fetch_sessions: FetchSessionCache::new(&limits.memory),
             limits,
             large_requests: None,
+            activity: Activity::new(system::now()),
             broker,
             metrics,
             has_partition_metrics: true,

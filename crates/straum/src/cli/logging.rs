@@ -22,7 +22,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use super::settings::Settings;
 use crate::audit;
-use crate::console::warnings::RecentWarningsLayer;
+use crate::metrics::warnings::RecentWarningsLayer;
 
 /// The maximum number of events logged per call site in one [`WINDOW`].
 const MAX_EVENTS: u64 = 10;

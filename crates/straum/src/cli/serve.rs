@@ -492,7 +492,9 @@ async fn start_listeners(
     }
     if let Some(socket) = bind_console(settings.monitor.as_ref()).await? {
         let tls = tls.filter(|_| settings.monitor_has_tls());
-        let options = ConsoleOptions { listeners: endpoints, tls };
+        let schema_registry = settings.schema_registry.clone();
+        let options = ConsoleOptions { listeners: endpoints, tls, schema_registry };
+        tokio::spawn(server.activity.clone().run(server.broker.clone(), server.metrics.clone()));
         tokio::spawn(http::serve(socket, Arc::clone(server), options));
     }
     Ok(())

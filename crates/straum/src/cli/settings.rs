@@ -18,12 +18,14 @@ use crate::metadata::cluster_name;
 use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
 use crate::net::principal_mapping::PrincipalMapping;
 use crate::net::tls::TlsFilePaths;
+use crate::schema_registry::SchemaRegistry;
 use crate::storage::cluster_storage::{StorageUrls, UrlError, is_memory_url};
 
 const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 
 /// The settings whose single value may contain commas, as a URL with several hosts does.
-const SETTINGS_WITH_COMMAS: [&str; 3] = ["store", "journal", "ssl-principal-mapping-rules"];
+const SETTINGS_WITH_COMMAS: [&str; 4] =
+    ["store", "journal", "schema-registry", "ssl-principal-mapping-rules"];
 
 const DEFAULT_LINGER_MS: u64 = 100;
 
@@ -318,6 +320,13 @@ pub struct Settings {
     /// SASL_SSL listener can then sign in to the console from other hosts.
     #[arg(long, value_name = "[https://]HOST:PORT", help_heading = "Monitoring")]
     pub(super) monitor: Option<MonitorAddress>,
+
+    /// URL of a schema registry, with which the console decodes Avro, Protobuf and JSON Schema.
+    ///
+    /// Without it, the console shows the schema id and the readable text of such records. If the URL
+    /// has a password (`https://USER:PASSWORD@HOST`), set it in the environment or the --config file.
+    #[arg(long, value_name = "URL", help_heading = "Monitoring")]
+    pub(super) schema_registry: Option<SchemaRegistry>,
 
     /// Export metrics for each partition.
     ///

@@ -214,7 +214,7 @@ impl Connection {
 }
 
 /// Describes a network error in the terms of a user.
-pub(super) fn describe_io_error(error: &io::Error, timeout: Duration) -> String {
+pub(crate) fn describe_io_error(error: &io::Error, timeout: Duration) -> String {
     match error.kind() {
         io::ErrorKind::TimedOut => format!("timed out after {timeout:?}"),
         io::ErrorKind::UnexpectedEof

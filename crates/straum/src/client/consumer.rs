@@ -1,7 +1,8 @@
 //! Reading records: single fetches, and a consumer that keeps a fetch in flight at each leader.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,7 +49,7 @@ pub struct Fetched {
     pub fetch_offset: i64,
     /// The batches. The last one may be truncated.
     pub batches: Bytes,
-    aborted: Vec<AbortedTransaction>,
+    pub(crate) aborted: Vec<AbortedTransaction>,
 }
 
 /// A consumed record.
@@ -60,6 +61,8 @@ pub struct Record<'a> {
     pub timestamp_ms: i64,
     /// The id of the idempotent producer that wrote the record.
     pub producer_id: Option<u64>,
+    /// The encoded size of the content, in bytes.
+    pub size_bytes: usize,
     /// The key, value and headers.
     pub content: RecordContent<'a>,
 }
@@ -91,13 +94,25 @@ impl Fetched {
     pub fn visit_records(
         &self,
         max_batch_bytes: usize,
-        mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
+        visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
     ) -> Result<i64> {
+        let visited = self.visit_records_with(|| Decompressor::new(max_batch_bytes), visit);
+        visited.map_err(|(_, error)| error)
+    }
+
+    /// Like [`visit_records`](Self::visit_records), with the caller's decompressor for each batch.
+    /// An error comes with the offsets of its batch.
+    pub(crate) fn visit_records_with<D: Borrow<Decompressor>>(
+        &self,
+        decompressor: impl Fn() -> D,
+        mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
+    ) -> std::result::Result<i64, (Range<i64>, ClientError)> {
         let mut aborted = AbortedBatchFilter::new(self.aborted.clone());
         for (offsets, bytes) in split_batches(&self.batches) {
             let unreadable = |reason: &str| {
                 let (subject, offset) = (Subject::partition(&self.partition), offsets.start);
-                ClientError::Invalid(format!("{subject}: the batch at offset {offset} {reason}"))
+                let line = format!("{subject}: the batch at offset {offset} {reason}");
+                (offset.cast_signed()..offsets.end.cast_signed(), ClientError::Invalid(line))
             };
             if !has_valid_checksum(bytes) {
                 return Err(unreadable("is corrupt, or in a message format before Kafka 0.11"));
@@ -108,7 +123,8 @@ impl Fetched {
                 continue;
             }
             let header = read_header(bytes).ok_or_else(|| unreadable("has an invalid header"))?;
-            let body = Decompressor::new(max_batch_bytes)
+            let body = decompressor()
+                .borrow()
                 .decompress(&header, bytes)
                 .map_err(|error| unreadable(&format!("cannot be decompressed: {error}")))?;
             let producer_id = header.producer.map(|producer| producer.id);
@@ -116,9 +132,10 @@ impl Fetched {
             for _ in 0..header.count {
                 let record = records.next().ok_or_else(|| unreadable("has a malformed record"))?;
                 let offset = offsets.start.cast_signed().saturating_add(record.offset_delta.into());
+                let (timestamp_ms, size_bytes) = (record.time_ms, record.content.len());
                 if let Some(content) = RecordContent::parse(record.content)
                     && offset >= self.fetch_offset
-                    && visit(Record { offset, timestamp_ms: record.time_ms, producer_id, content })
+                    && visit(Record { offset, timestamp_ms, producer_id, size_bytes, content })
                         .is_break()
                 {
                     return Ok(offset);

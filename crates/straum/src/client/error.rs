@@ -16,6 +16,9 @@ pub enum ClientError {
     /// A broker could not be reached, or did not respond. A write may have taken effect.
     #[error("{0}")]
     Unreachable(String),
+    /// A connector knows that a broker is down, so the operation is not retried.
+    #[error("{0}")]
+    Down(String),
     /// The TLS handshake or SASL authentication failed.
     #[error("{0}")]
     Authentication(String),

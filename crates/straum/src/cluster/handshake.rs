@@ -137,7 +137,8 @@ impl PeerSession {
         is_next.then(|| signed.slice(32..))
     }
 
-    /// Returns whether no message has been sent yet. The first message is the sender's address.
+    /// Returns whether no message has been sent yet. The first message is the sender's address, or a
+    /// delegation to a console user.
     pub fn is_first_message(&self) -> bool {
         self.sequence == 0
     }

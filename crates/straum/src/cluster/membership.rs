@@ -305,6 +305,15 @@ impl Membership {
         all.map(|(id, address)| address.peer_address(id)).collect()
     }
 
+    /// Returns the inter-broker address of the broker that clients know by this id.
+    pub fn peer_with_node_id(&self, node_id: i32) -> Option<PeerAddress> {
+        let brokers = self.other_brokers.iter();
+        let matching = brokers.filter(|(_, (address, _))| address.node_id() == node_id);
+        // A restarted broker briefly appears twice.
+        let (id, (address, _)) = matching.max_by_key(|(_, (_, heartbeat_ms))| heartbeat_ms)?;
+        Some(address.peer_address(*id))
+    }
+
     fn joining_brokers(&self, now: Now) -> impl Iterator<Item = (&i32, &(BrokerAddress, u64))> {
         let is_recent = move |since_ms| now.elapsed_ms < since_ms + JOIN_TIMEOUT_MS;
         self.joining.iter().filter(move |(_, (_, since_ms))| is_recent(*since_ms))

@@ -31,6 +31,9 @@ pub const PEER_API_VERSION: i16 = 2;
 /// The maximum number of messages queued for one broker.
 const MAX_QUEUED_MESSAGES: usize = 64;
 
+/// The maximum size of a response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
+
 /// The maximum number of peers.
 const MAX_PEERS: u32 = 1_000;
 
@@ -120,7 +123,7 @@ impl PeerConnections {
             let Some(peer) = (0..MAX_PEERS).map(Peer).find(is_free) else { continue };
             let (sender, receiver) = channel(MAX_QUEUED_MESSAGES);
             let connection = PeerConnection {
-                ids: [own_id, address.id],
+                own_id,
                 own_address: own_address.into(),
                 peer_address: address.clone(),
                 secret,
@@ -153,14 +156,14 @@ impl PeerConnections {
 }
 
 /// A TLS or plaintext stream.
-trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
 
 /// An outgoing connection to another broker, re-established on failure.
 struct PeerConnection {
-    /// The instance ids of this broker and the peer.
-    ids: [i32; 2],
+    /// The instance id of this broker.
+    own_id: i32,
     own_address: Box<[u8]>,
     peer_address: PeerAddress,
     secret: ClusterSecret,
@@ -200,25 +203,52 @@ impl PeerConnection {
     /// have the address yet, and on slow storage a broker can hardly win a write race unless its
     /// peers push entries to it.
     async fn connect(&self) -> io::Result<(Box<dyn PeerStream>, PeerSession)> {
-        let stream = TcpStream::connect((&*self.peer_address.host, self.peer_address.port)).await?;
-        stream.set_nodelay(true)?;
-        let (mut stream, binding): (Box<dyn PeerStream>, _) = if self.peer_address.has_tls {
-            let stream = tls::connect(stream).await?;
-            let binding = tls::channel_binding(stream.get_ref().1);
-            (Box::new(stream), binding)
-        } else {
-            (Box::new(stream), ChannelBinding::default())
-        };
-        let hello = handshake::build_hello(self.ids[0], self.ids[1]);
-        send_frame(&mut stream, &[], &hello).await?;
-        stream.read_u64().await?; // The length, and correlation id 0.
-        let mut response: HandshakeResponse = [0; 64];
-        stream.read_exact(&mut response).await?;
-        let session = handshake::verify_response(&self.secret, &hello, &response, &binding);
-        let mut session = session.ok_or(io::ErrorKind::PermissionDenied)?;
-        send_frame(&mut stream, &session.sign(&self.own_address), &self.own_address).await?;
-        Ok((stream, session))
+        connect(self.own_id, &self.peer_address, &self.secret, &self.own_address).await
     }
+}
+
+/// Connects to a broker, authenticates it, and sends the first message, which authenticates this
+/// one. `own_id` is this broker's instance id.
+///
+/// # Errors
+/// Fails if the broker is unreachable or does not know the secret. There is no timeout.
+pub async fn connect(
+    own_id: i32,
+    peer: &PeerAddress,
+    secret: &ClusterSecret,
+    message: &[u8],
+) -> io::Result<(Box<dyn PeerStream>, PeerSession)> {
+    let stream = TcpStream::connect((&*peer.host, peer.port)).await?;
+    stream.set_nodelay(true)?;
+    let (mut stream, binding): (Box<dyn PeerStream>, _) = if peer.has_tls {
+        let stream = tls::connect(stream).await?;
+        let binding = tls::channel_binding(stream.get_ref().1);
+        (Box::new(stream), binding)
+    } else {
+        (Box::new(stream), ChannelBinding::default())
+    };
+    let hello = handshake::build_hello(own_id, peer.id);
+    send_frame(&mut stream, &[], &hello).await?;
+    stream.read_u64().await?; // The length, and correlation id 0.
+    let mut response: HandshakeResponse = [0; 64];
+    stream.read_exact(&mut response).await?;
+    let session = handshake::verify_response(secret, &hello, &response, &binding);
+    let mut session = session.ok_or(io::ErrorKind::PermissionDenied)?;
+    send_frame(&mut stream, &session.sign(message), message).await?;
+    Ok((stream, session))
+}
+
+/// Reads the response to a first message that has one.
+///
+/// # Errors
+/// Fails if the connection ends, or the response is too large.
+pub async fn read_response(stream: &mut impl PeerStream) -> io::Result<Vec<u8>> {
+    let length = stream.read_u32().await? as usize;
+    stream.read_u32().await?; // Correlation id 0.
+    let length = length.checked_sub(4).filter(|length| *length <= MAX_RESPONSE_BYTES);
+    let mut response = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
+    stream.read_exact(&mut response).await?;
+    Ok(response)
 }
 
 /// Waits for the next message to send. Returns `None` if the channel or the connection is closed.

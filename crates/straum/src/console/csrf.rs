@@ -5,17 +5,13 @@ use std::net::IpAddr;
 use axum::http::{HeaderMap, StatusCode, header};
 use subtle::ConstantTimeEq;
 
-use crate::console::client::ConsoleError;
+use crate::console::error::ConsoleError;
 use crate::console::http::ConnectionInfo;
 use crate::console::listeners::ListenerInfo;
 
 /// The header that carries the CSRF token. Another site cannot set it: a custom header triggers a
 /// CORS preflight, which the console never approves.
 const TOKEN_HEADER: &str = "x-straum-token";
-
-fn forbidden_error(message: impl Into<String>) -> ConsoleError {
-    ConsoleError(StatusCode::FORBIDDEN, message.into())
-}
 
 fn header_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
@@ -37,8 +33,8 @@ pub(super) fn check_host(
     if is_ip || host.eq_ignore_ascii_case("localhost") || listeners.iter().any(has_host) {
         return Ok(());
     }
-    Err(forbidden_error(format!(
-        "Unrecognized host name {host}. Open the console by IP address, or start the broker with --advertise set to this name."
+    Err(ConsoleError::forbidden(format!(
+        "Unrecognized host name {host}. Open the console by IP address, serve it over TLS, or start the broker with --advertise set to this name."
     )))
 }
 
@@ -58,7 +54,7 @@ pub(super) fn check_origin_and_token(
     if site != "same-origin"
         || !header_value(headers, header::ORIGIN.as_str()).is_none_or(is_same_origin)
     {
-        return Err(forbidden_error("Cross-origin requests are not allowed."));
+        return Err(ConsoleError::forbidden("Cross-origin requests are not allowed."));
     }
     let sent_token = header_value(headers, TOKEN_HEADER).unwrap_or_default();
     if !bool::from(sent_token.as_bytes().ct_eq(token.as_bytes())) {

@@ -1,41 +1,52 @@
-//! The consumer groups API: members, lag, and offset resets for empty groups.
+//! The consumer groups API: members, lag and its cause, offset resets, and deletion.
 
-use std::collections::{BTreeMap, HashMap};
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
-use bytes::Buf;
-use kafka_protocol::messages::offset_commit_request::{
-    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-};
-use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use kafka_protocol::messages::{
-    ConsumerGroupDescribeRequest, ConsumerProtocolAssignment, DescribeGroupsRequest,
-    FindCoordinatorRequest, GroupId, ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
-};
-use kafka_protocol::protocol::{Decodable, StrBytes};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::console::client::{ConsoleError, ConsoleSession, check_error_code};
-use crate::console::offsets::{
-    OffsetSpec, PartitionOffsets, resolve_offsets, saturating_sum, topic_name,
-};
+use crate::api::delegation::ReportQuery;
+use crate::broker::activity::Stall;
+use crate::client::error::ClientError;
+use crate::client::groups::{Group, GroupPartition, Offsets};
+use crate::client::offsets::{IsolationLevel, OffsetSpec};
+use crate::client::{TopicPartition, require_all};
+use crate::console::caller::Caller;
+use crate::console::error::{Result, Unknowns};
+use crate::console::records::{RecordReaders, TopicReader};
+use crate::metadata::acl_binding::Operation;
+use crate::metadata::acls::Resource;
 
-/// The maximum number of groups in a response.
+/// The maximum number of groups in a response, and of those that are described at a time.
 const MAX_GROUPS: usize = 100;
 
-/// The number of groups per `OffsetFetch` request.
-const GROUPS_PER_REQUEST: usize = 100;
+/// The time after which a listing describes no further groups.
+const TIME_BUDGET: Duration = Duration::from_secs(1);
 
-/// The time after which a listing stops computing lag for further groups.
-const TIME_BUDGET: Duration = Duration::from_millis(400);
+/// A consumer is stuck if it has lag and commits nothing for this long. Kafka Streams commits every
+/// 30 seconds. Durations are about multiples of the sample interval, so this is between two.
+const STUCK_MS: u64 = 35_000;
 
-#[derive(Deserialize)]
+/// The same for a partition that has no committed offset at all.
+const STUCK_WITHOUT_COMMIT_MS: u64 = 5_000;
+
+/// A lag up to this may be nothing but transaction markers, past which some consumers never commit.
+const MAX_MARKER_LAG: i64 = 2;
+
+/// The size up to which a batch is decompressed to tell, in bytes.
+const MAX_MARKER_BATCH_BYTES: usize = 64 * 1024;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
 pub(super) struct GroupListQuery {
-    /// A case-insensitive substring of the group ID.
-    #[serde(default)]
+    /// A case-insensitive substring of the group id.
     name: String,
+    /// Lists only this topic's consumers, with their lag in it.
+    topic: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -44,213 +55,268 @@ pub(super) struct GroupQuery {
 }
 
 #[derive(Deserialize)]
-pub(super) struct ResetOffsetsRequest {
+pub(super) struct PlanReset {
     group: String,
     topic: String,
-    /// The partition to reset, or `None` for every partition with a committed offset.
+    /// The partition, or `None` for all of the topic.
     partition: Option<i32>,
-    to: OffsetSpec,
+    /// The new position, or `None` to skip one record.
+    to: Option<OffsetSpec>,
 }
 
-/// A group member and its assigned partitions.
-struct GroupMember {
-    json: Value,
-    partitions: Vec<(String, i32)>,
+#[derive(Deserialize)]
+pub(super) struct ResetOffsets {
+    group: String,
+    topic: String,
+    /// The index and the new offset of each partition.
+    offsets: Vec<(i32, i64)>,
 }
 
-fn group_id(group: &str) -> GroupId {
-    GroupId(StrBytes::from_string(group.to_owned()))
+/// The reason why a group's lag does not shrink, although it has members.
+#[derive(Serialize)]
+#[serde(tag = "cause", rename_all = "snake_case")]
+enum Blockage {
+    /// Records are readable in these partitions, and no offset is committed.
+    Stuck { partitions: Vec<TopicPartition>, duration_ms: u64 },
+    /// The remaining records are hidden from `read_committed` consumers.
+    OpenTransaction,
+    /// The remaining offsets hold no records.
+    Markers,
 }
 
-/// Lists the groups that this broker coordinates, in descending order of lag.
-pub(super) async fn list_groups(
-    session: &ConsoleSession,
-    query: GroupListQuery,
-) -> Result<Value, ConsoleError> {
-    let listed = session.send(5, &ListGroupsRequest::default()).await?;
-    check_error_code(listed.error_code)?;
-    let needle = query.name.to_lowercase();
-    let all_groups =
-        listed.groups.into_iter().map(|group| (group.group_id.to_string(), group.group_state));
-    let matching: Vec<_> =
-        all_groups.filter(|(name, _)| name.to_lowercase().contains(&needle)).collect();
-    let deadline = Instant::now() + TIME_BUDGET;
-    let mut groups = Vec::new();
-    for chunk in matching.chunks(GROUPS_PER_REQUEST) {
-        if Instant::now() > deadline {
-            break;
+/// The stalls that the brokers have seen, by group id.
+type Stalls = HashMap<String, Vec<Stall>>;
+
+async fn read_stalls(caller: &Caller, unknowns: &mut Unknowns) -> Result<Stalls> {
+    let mut stalls = Stalls::new();
+    for (broker, report) in caller.reports(&ReportQuery::default()).await? {
+        let Some(report) = unknowns.check(report) else { continue };
+        if !report.has_all_stalls {
+            let id = broker.id;
+            unknowns.add(&format!("broker {id} could not check the progress of all its groups"));
         }
-        let names: Vec<_> = chunk.iter().map(|(name, _)| name.as_str()).collect();
-        let mut committed = fetch_committed_offsets(session, &names).await?;
-        let partitions: Vec<_> =
-            committed.values().flat_map(PartitionOffsets::keys).cloned().collect();
-        let partitions = sort_and_dedup(partitions);
-        let ends = resolve_offsets(session, &partitions, OffsetSpec::Latest).await?;
-        let stable = resolve_offsets(session, &partitions, OffsetSpec::Stable).await?;
-        for (name, state) in chunk {
-            let offsets = committed.remove(name).unwrap_or_default();
-            let (lag, stable_lag) = (total_lag(&offsets, &ends), total_lag(&offsets, &stable));
-            let offset_sum = saturating_sum(offsets.into_values());
-            let summary = json!({ "name": name, "state": &**state, "lag": lag, "stableLag": stable_lag, "offsetSum": offset_sum });
-            groups.push((lag, summary));
+        for stall in report.stalls {
+            let limit_ms = stall.committed_offset.map_or(STUCK_WITHOUT_COMMIT_MS, |_| STUCK_MS);
+            if stall.duration_ms >= limit_ms {
+                stalls.entry(stall.group.clone()).or_default().push(stall);
+            }
         }
     }
-    let scanned = groups.len();
-    groups.sort_by_key(|(lag, _)| -lag);
-    let groups: Vec<_> = groups.into_iter().take(MAX_GROUPS).map(|(_, group)| group).collect();
-    Ok(json!({ "groups": groups, "count": matching.len(), "scanned": scanned }))
+    Ok(stalls)
 }
 
-/// Returns the total lag of the `committed` offsets behind `ends`.
-fn total_lag(committed: &PartitionOffsets, ends: &PartitionOffsets) -> i64 {
-    saturating_sum(committed.iter().filter_map(|(partition, offset)| {
-        Some(ends.get(partition)?.saturating_sub(*offset).max(0))
+/// Returns the offset from which a group would read a partition.
+fn position(entry: &GroupPartition) -> i64 {
+    entry.committed_offset.max(entry.log_start_offset).unwrap_or_default()
+}
+
+async fn find_blockage(caller: &Caller, group: &Group, stalls: &Stalls) -> Option<Blockage> {
+    let stalls = stalls.get(&group.id).filter(|_| !group.members.is_empty())?;
+    // A stall is up to one sample old, so check that it still applies.
+    let mut stalled: Vec<_> = stalls
+        .iter()
+        .filter_map(|stall| {
+            let partition = TopicPartition::new(&stall.topic, stall.partition);
+            let index = group.partitions.binary_search_by(|it| it.partition.cmp(&partition));
+            let entry = group.partitions.get(index.ok()?)?;
+            let applies = entry.lag > Some(0) && entry.committed_offset == stall.committed_offset;
+            applies.then_some((entry, stall.duration_ms))
+        })
+        .collect();
+    stalled.first()?;
+    stalled.sort_by_key(|(entry, _)| &entry.partition);
+
+    let partitions: Vec<_> = stalled.iter().map(|(entry, _)| entry.partition.clone()).collect();
+    let stable = caller.client.resolve_offsets(&partitions, OffsetSpec::Stable).await;
+    stalled.retain(|(entry, _)| {
+        !matches!(stable.get(&entry.partition), Some(Ok(stable)) if position(entry) >= *stable)
+    });
+    let has_open_transaction = stalled.len() < partitions.len();
+
+    let drained = find_drained(caller, stalled.iter().map(|(entry, _)| *entry).collect()).await;
+    stalled.retain(|(entry, _)| !drained.contains(&entry.partition));
+    let partitions = stalled.iter().map(|(entry, _)| entry.partition.clone()).collect();
+    Some(match stalled.iter().map(|(_, duration_ms)| *duration_ms).max() {
+        Some(duration_ms) => Blockage::Stuck { partitions, duration_ms },
+        None if has_open_transaction => Blockage::OpenTransaction,
+        None => Blockage::Markers,
+    })
+}
+
+/// Returns the partitions whose small lag is known to contain no committed record.
+async fn find_drained(caller: &Caller, mut entries: Vec<&GroupPartition>) -> Vec<TopicPartition> {
+    entries.retain(|entry| {
+        entry.lag <= Some(MAX_MARKER_LAG)
+            && caller.may(Operation::Read, Resource::Topic(&entry.partition.topic))
+    });
+    let offsets: Offsets = entries.iter().map(|it| (it.partition.clone(), position(it))).collect();
+    let fetched = caller.client.fetch(&offsets, IsolationLevel::ReadCommitted).await;
+    let is_drained = |entry: &&GroupPartition| {
+        let Some(Ok(fetched)) = fetched.get(&entry.partition) else { return false };
+        let first_record =
+            fetched.visit_records(MAX_MARKER_BATCH_BYTES, |_| ControlFlow::Break(()));
+        first_record.ok() >= entry.log_end_offset
+    };
+    entries.into_iter().filter(is_drained).map(|entry| entry.partition.clone()).collect()
+}
+
+/// A group's row in a list.
+#[derive(Serialize)]
+struct Summary {
+    id: String,
+    state: String,
+    member_count: usize,
+    partition_count: usize,
+    /// The number of lagging partitions that have no committed offset, and that have no member.
+    uncommitted_count: usize,
+    unassigned_count: usize,
+    lag: Option<i64>,
+    blockage: Option<Blockage>,
+}
+
+impl Summary {
+    async fn new(caller: &Caller, group: &Group, stalls: &Stalls) -> Self {
+        let lagging = || group.partitions.iter().filter(|entry| entry.lag > Some(0));
+        let uncommitted_count = lagging().filter(|it| it.committed_offset.is_none()).count();
+        let unassigned_count = lagging().filter(|it| it.member_id.is_none()).count();
+        Self {
+            id: group.id.clone(),
+            state: group.state.clone(),
+            member_count: group.members.len(),
+            partition_count: group.partitions.len(),
+            uncommitted_count,
+            unassigned_count,
+            lag: group.lag(),
+            blockage: find_blockage(caller, group, stalls).await,
+        }
+    }
+
+    /// Orders stuck groups first, then those with unknown lag, and then by descending lag.
+    fn rank(&self) -> impl Ord + use<> {
+        let is_stuck = matches!(self.blockage, Some(Blockage::Stuck { .. }));
+        (!is_stuck, self.lag.map(Reverse))
+    }
+}
+
+/// Lists the matching groups of all brokers that need attention most.
+pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Result {
+    let mut unknowns = Unknowns::default();
+    let stalls = read_stalls(caller, &mut unknowns).await?;
+    let (listed, errors) = caller.client.list_groups().await?;
+    let mut is_complete = errors.is_empty();
+    for error in &errors {
+        unknowns.add(error);
+    }
+    let needle = query.name.to_lowercase();
+    let mut ids: Vec<_> = listed.into_iter().map(|group| group.id).collect();
+    ids.retain(|id| {
+        id.to_lowercase().contains(&needle) && caller.may(Operation::Describe, Resource::Group(id))
+    });
+    ids.sort_by_key(|id| !stalls.contains_key(id));
+
+    let (mut summaries, mut count, mut lag) = (Vec::new(), 0, Some(0_i64));
+    let (mut active_count, deadline) = (0, Instant::now() + TIME_BUDGET);
+    for (index, chunk) in ids.chunks(MAX_GROUPS).enumerate() {
+        if Instant::now() > deadline {
+            let (checked, total) = (index * MAX_GROUPS, ids.len());
+            unknowns.add(&format!("only {checked} of {total} groups were checked; filter by name"));
+            is_complete = false;
+            break;
+        }
+        for described in caller.client.describe_groups(chunk).await.into_values() {
+            if described.as_ref().is_err_and(ClientError::is_not_found) {
+                continue;
+            }
+            is_complete &= described.is_ok();
+            let Some(mut group) = unknowns.check(described) else { continue };
+            if let Some(topic) = &query.topic {
+                group.partitions.retain(|entry| entry.partition.topic == *topic);
+                if group.partitions.is_empty() {
+                    continue;
+                }
+            }
+            for error in &group.errors {
+                unknowns.add(error);
+            }
+            count += 1;
+            active_count += usize::from(!group.members.is_empty());
+            lag = lag.zip(group.lag()).map(|(sum, lag)| sum.saturating_add(lag));
+            summaries.push(Summary::new(caller, &group, &stalls).await);
+        }
+        summaries.sort_by_key(Summary::rank);
+        summaries.truncate(MAX_GROUPS);
+    }
+    Ok(json!({
+        "groups": summaries,
+        "count": is_complete.then_some(count),
+        "active_count": active_count,
+        "lag": lag.filter(|_| is_complete),
+        "unknowns": unknowns,
     }))
 }
 
-fn sort_and_dedup(mut partitions: Vec<(String, i32)>) -> Vec<(String, i32)> {
-    partitions.sort_unstable();
-    partitions.dedup();
-    partitions
-}
-
-/// Fetches the committed offsets of the named groups.
-async fn fetch_committed_offsets(
-    session: &ConsoleSession,
-    names: &[&str],
-) -> Result<HashMap<String, PartitionOffsets>, ConsoleError> {
-    let groups = names.iter().map(|name| {
-        OffsetFetchRequestGroup::default().with_group_id(group_id(name)).with_topics(None)
-    });
-    let request = OffsetFetchRequest::default().with_groups(groups.collect());
-    let groups = session.send(9, &request).await?.groups.into_iter().map(|group| {
-        let offsets = group.topics.iter().flat_map(|topic| {
-            let committed =
-                topic.partitions.iter().filter(|partition| partition.committed_offset >= 0);
-            committed.map(|partition| {
-                ((topic.name.to_string(), partition.partition_index), partition.committed_offset)
-            })
-        });
-        (group.group_id.to_string(), offsets.collect())
-    });
-    Ok(groups.collect())
-}
-
 /// Describes a group's members and its offsets in each partition.
-pub(super) async fn describe_group(
-    session: &ConsoleSession,
-    GroupQuery { group }: GroupQuery,
-) -> Result<Value, ConsoleError> {
-    check_coordinator(session, &group).await?;
-    let (state, members) = describe_members(session, &group).await?;
-    let committed =
-        fetch_committed_offsets(session, &[&group]).await?.remove(&group).unwrap_or_default();
-    let mut owners = BTreeMap::new();
-    for (index, member) in members.iter().enumerate() {
-        owners.extend(member.partitions.iter().map(|partition| (partition.clone(), index)));
+pub(super) async fn describe_group(caller: &Caller, query: GroupQuery) -> Result {
+    let (group, mut unknowns) =
+        (caller.client.describe_group(&query.group).await?, Unknowns::default());
+    for error in &group.errors {
+        unknowns.add(error);
     }
-    let partitions = sort_and_dedup(committed.keys().chain(owners.keys()).cloned().collect());
-    if partitions.is_empty() && state == "Dead" {
-        return Err(ConsoleError::bad_request("Consumer group not found."));
+    let stalls = read_stalls(caller, &mut unknowns).await?;
+    let mut description = json!(Summary::new(caller, &group, &stalls).await);
+    let allowed = [Operation::Read, Operation::Delete].into_iter();
+    let allowed = allowed.filter(|operation| caller.may(*operation, Resource::Group(&group.id)));
+    description["allowed"] = json!(allowed.collect::<Vec<_>>());
+    description["type"] = json!(group.group_type);
+    description["coordinator"] = json!(group.coordinator);
+    description["members"] = json!(group.members);
+    description["partitions"] = json!(group.partitions);
+    description["unknowns"] = json!(unknowns);
+    Ok(description)
+}
+
+/// Returns the current and the new offset of each partition, for the user to confirm.
+pub(super) async fn plan_reset(
+    caller: &Caller,
+    readers: &RecordReaders,
+    plan: PlanReset,
+) -> Result {
+    let PlanReset { group, topic, partition, to } = plan;
+    let partitions = caller.client.describe_topic(&topic).await?.select_partitions(partition)?;
+    let committed = caller.client.committed_offsets(&group).await?;
+    let logs = require_all(caller.client.log_ranges(&partitions).await)?;
+    let mut targets = Offsets::new();
+    if let Some(to) = to {
+        targets = require_all(caller.client.resolve_offsets(&partitions, to).await)?;
+    } else {
+        let reader = TopicReader::new(caller, readers, topic);
+        for (partition, log) in &logs {
+            let current = committed.get(partition).map_or(log.start, |it| log.start.max(*it));
+            let next = reader.find_first(partition.partition, current..log.end).await?;
+            targets.insert(partition.clone(), next.map_or(current, |record| record.offset + 1));
+        }
     }
-    let starts = resolve_offsets(session, &partitions, OffsetSpec::Earliest).await?;
-    let ends = resolve_offsets(session, &partitions, OffsetSpec::Latest).await?;
-    let stable = resolve_offsets(session, &partitions, OffsetSpec::Stable).await?;
-    let partitions = partitions.iter().map(|partition| {
+    let changes = targets.iter().map(|(partition, target)| {
         json!({
-            "topic": partition.0, "partition": partition.1, "committed": committed.get(partition), "start": starts.get(partition), "end": ends.get(partition),
-            "stable": stable.get(partition), "member": owners.get(partition),
+            "partition": partition.partition,
+            "from": committed.get(partition),
+            "to": target,
+            "lag": logs.get(partition).map(|log| log.end.saturating_sub(*target).max(0)),
         })
     });
-    let partitions: Vec<_> = partitions.collect();
-    let members: Vec<_> = members.into_iter().map(|member| member.json).collect();
-    Ok(json!({ "name": group, "state": state, "members": members, "partitions": partitions }))
+    Ok(changes.collect())
 }
 
-/// Checks that this broker coordinates the group. If not, the error names the broker that does.
-async fn check_coordinator(session: &ConsoleSession, group: &str) -> Result<(), ConsoleError> {
-    let keys = vec![StrBytes::from_string(group.to_owned())];
-    let request = FindCoordinatorRequest::default().with_coordinator_keys(keys);
-    let coordinator = session.send(6, &request).await?.coordinators.into_iter().next();
-    let coordinator = coordinator
-        .ok_or_else(|| ConsoleError::bad_request("No coordinator is available for this group."))?;
-    check_error_code(coordinator.error_code)?;
-    let this_broker = session.kafka_session.lock().await.client.broker.clone();
-    if (&coordinator.host, coordinator.port) == (&this_broker.host, this_broker.port) {
-        return Ok(());
-    }
-    let (host, port) = (&*coordinator.host, coordinator.port);
-    let message = format!(
-        "This group is coordinated by the broker at {host}:{port}. Open that broker's console."
-    );
-    Err(ConsoleError::bad_request(message))
+/// Commits offsets for a group that has no members.
+pub(super) async fn reset_offsets(caller: &Caller, reset: ResetOffsets) -> Result {
+    let offsets = reset.offsets.iter();
+    let offsets =
+        offsets.map(|(index, offset)| (TopicPartition::new(&reset.topic, *index), *offset));
+    caller.client.reset_offsets(&reset.group, &offsets.collect()).await?;
+    Ok(Value::Null)
 }
 
-/// Returns a group's state and members. Tries the consumer protocol (KIP-848) first, then the
-/// classic protocol.
-async fn describe_members(
-    session: &ConsoleSession,
-    group: &str,
-) -> Result<(String, Vec<GroupMember>), ConsoleError> {
-    let request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id(group)]);
-    let described = session.send(1, &request).await?.groups.into_iter().next();
-    if let Some(described) = described.filter(|group| group.error_code == 0) {
-        let members = described.members.iter().map(|member| {
-            let topics = member.assignment.topic_partitions.iter();
-            GroupMember {
-                json: json!({ "id": &*member.member_id, "client": &*member.client_id, "host": &*member.client_host }),
-                partitions: topics.flat_map(|topic| topic_partitions(&topic.topic_name, &topic.partitions)).collect(),
-            }
-        });
-        return Ok((described.group_state.to_string(), members.collect()));
-    }
-    let request = DescribeGroupsRequest::default().with_groups(vec![group_id(group)]);
-    let described = session.send(5, &request).await?.groups.into_iter().next();
-    let described =
-        described.ok_or_else(|| ConsoleError::bad_request("Consumer group not found."))?;
-    check_error_code(described.error_code)?;
-    let members = described.members.iter().map(|member| {
-        let mut bytes = member.member_assignment.clone();
-        let version = bytes.try_get_i16().unwrap_or(0).clamp(0, 3);
-        let assigned = ConsumerProtocolAssignment::decode(&mut bytes, version).unwrap_or_default();
-        let topics = assigned.assigned_partitions.iter();
-        GroupMember {
-            json: json!({ "id": &*member.member_id, "client": &*member.client_id, "host": &*member.client_host }),
-            partitions: topics.flat_map(|topic| topic_partitions(&topic.topic, &topic.partitions)).collect(),
-        }
-    });
-    Ok((described.group_state.to_string(), members.collect()))
-}
-
-fn topic_partitions(topic: &str, partitions: &[i32]) -> Vec<(String, i32)> {
-    partitions.iter().map(|partition| (topic.to_owned(), *partition)).collect()
-}
-
-/// Resets the committed offsets of an empty group. The broker rejects the commit if the group has
-/// members.
-pub(super) async fn reset_offsets(
-    session: &ConsoleSession,
-    reset: ResetOffsetsRequest,
-) -> Result<Value, ConsoleError> {
-    let ResetOffsetsRequest { group, topic, partition, to } = reset;
-    let committed =
-        fetch_committed_offsets(session, &[&group]).await?.remove(&group).unwrap_or_default();
-    let is_selected = |candidate: &&(String, i32)| {
-        candidate.0 == topic && partition.is_none_or(|index| index == candidate.1)
-    };
-    let partitions: Vec<_> = committed.keys().filter(is_selected).cloned().collect();
-    let new_offsets = resolve_offsets(session, &partitions, to).await?;
-    let partitions = new_offsets.iter().map(|((_, partition), offset)| {
-        OffsetCommitRequestPartition::default()
-            .with_partition_index(*partition)
-            .with_committed_offset(*offset)
-    });
-    let topic = OffsetCommitRequestTopic::default().with_name(topic_name(&topic));
-    let request = OffsetCommitRequest::default()
-        .with_group_id(group_id(&group))
-        .with_topics(vec![topic.with_partitions(partitions.collect())]);
-    let response = session.send(9, &request).await?;
-    let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
-    results.try_for_each(|result| check_error_code(result.error_code))?;
-    Ok(json!({ "partitions": new_offsets.len() }))
+pub(super) async fn delete_group(caller: &Caller, request: GroupQuery) -> Result {
+    caller.client.delete_group(&request.group).await?;
+    Ok(Value::Null)
 }

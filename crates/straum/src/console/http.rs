@@ -22,6 +22,7 @@ use crate::api::server::ServerState;
 use crate::console::listeners::ListenerInfo;
 use crate::net::listener::is_loopback;
 use crate::net::tls::{ClientAuth, TlsAcceptor};
+use crate::schema_registry::SchemaRegistry;
 
 /// The maximum number of HTTP connections, which leaves file descriptors for Kafka clients and the
 /// journal. A browser opens up to six.
@@ -41,6 +42,8 @@ pub struct ConsoleOptions {
     pub listeners: Vec<ListenerInfo>,
     /// The acceptor for HTTPS, or `None` for plain HTTP.
     pub tls: Option<Arc<TlsAcceptor>>,
+    /// The registry with whose schemas records are decoded.
+    pub schema_registry: Option<SchemaRegistry>,
 }
 
 /// The properties of an HTTP connection.
@@ -56,11 +59,14 @@ pub(super) struct ConnectionInfo {
 /// At the connection limit, a new connection closes the oldest one. Slow clients therefore cannot
 /// starve monitoring, and responses need no timeout.
 pub async fn serve(mut listener: TcpListener, server: Arc<ServerState>, options: ConsoleOptions) {
-    let ConsoleOptions { listeners, tls } = options;
+    let ConsoleOptions { listeners, tls, schema_registry } = options;
     let is_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
     let host_check_listeners = (is_loopback && tls.is_none()).then(|| listeners.clone());
-    let router = super::monitoring::routes(&server, host_check_listeners)
-        .merge(super::routes(server, listeners));
+    let router = super::monitoring::routes(&server, host_check_listeners).merge(super::routes(
+        server,
+        listeners,
+        schema_registry,
+    ));
     let mut connections = VecDeque::<AbortHandle>::new();
     loop {
         let (stream, remote) = Listener::accept(&mut listener).await;

@@ -1,24 +1,28 @@
 //! Incremental message search in a topic, backward from the newest message or forward from a given
-//! position.
+//! position. A live tail repeats a backward search that stops where the previous one started.
 //!
 //! Each call scans for about half a second and returns a cursor, which the page sends back to
 //! continue. The broker keeps no search state, so an abandoned search costs nothing.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::iter::Peekable;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
-use std::vec::IntoIter;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use axum::http::StatusCode;
+use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
-use crate::console::client::{ConsoleError, ConsoleSession};
-use crate::console::offsets::{OffsetSpec, list_partitions, resolve_offsets, saturating_sum};
-use crate::console::records::{MatchedRecord, MatchesToKeep, PAGE_SIZE, RecordFilter, TopicReader};
+use crate::client::TopicPartition;
+use crate::client::offsets::OffsetSpec;
+use crate::console::caller::Caller;
+use crate::console::error::{ConsoleError, Result, Unknowns};
+use crate::console::fields::RecordFilter;
+use crate::console::records::{
+    MAX_CONCURRENT_READS, MatchedRecord, MatchesToKeep, PAGE_SIZE, RecordReaders, TopicReader,
+};
 
 /// The read size, in bytes, at which a backward scan stops increasing its step.
 const TARGET_READ_BYTES: usize = 1024 * 1024;
@@ -29,11 +33,6 @@ const INITIAL_STEP: i64 = 50;
 /// The time after which a call starts no further reads.
 const TIME_BUDGET: Duration = Duration::from_millis(400);
 
-/// The maximum number of partitions that are read concurrently.
-const MAX_CONCURRENT_READS: usize = 8;
-
-/// The number of bytes of a key or value shown in search results.
-const PREVIEW_BYTES: usize = 4 * 1024;
 /// The number of bytes of a key or value shown for a single message.
 const DETAIL_BYTES: usize = 1024 * 1024;
 
@@ -47,6 +46,9 @@ pub(super) struct SearchRequest {
     from: Option<OffsetSpec>,
     /// The end position, or `None` for the last stable offset.
     until: Option<OffsetSpec>,
+    /// For a live tail, the offset in each partition below which it has searched already.
+    #[serde(default)]
+    since: HashMap<i32, i64>,
     /// The cursor from the previous response, or `None` to start a search.
     ranges: Option<Vec<ScanRange>>,
 }
@@ -69,10 +71,6 @@ struct ScanRange {
 }
 
 impl ScanRange {
-    fn has_remaining(&self) -> bool {
-        self.start < self.end
-    }
-
     /// Returns the number of offsets not scanned yet.
     fn remaining(&self) -> i64 {
         self.end.saturating_sub(self.start).max(0)
@@ -84,133 +82,191 @@ impl ScanRange {
     }
 }
 
+/// The progress of one call.
+struct Search {
+    is_forward: bool,
+    ranges: BTreeMap<i32, ScanRange>,
+    /// The matches to return, in order.
+    page: Vec<MatchedRecord>,
+    unknowns: Unknowns,
+}
+
 /// Starts or continues a search.
 pub(super) async fn search(
-    session: &ConsoleSession,
-    request: SearchRequest,
-) -> Result<Value, ConsoleError> {
-    let SearchRequest { topic, partition, key, text, from, until, ranges } = request;
-    let mut ranges = match ranges {
+    caller: &Caller,
+    readers: &RecordReaders,
+    mut request: SearchRequest,
+) -> Result {
+    let mut unknowns = Unknowns::default();
+    let ranges = match request.ranges.take() {
         Some(ranges) => ranges,
-        None => {
-            initial_ranges(
-                session,
-                &topic,
-                partition,
-                (from.unwrap_or(OffsetSpec::Earliest), until),
-            )
-            .await?
-        }
+        None => initial_ranges(caller, &request, &mut unknowns).await?,
     };
-    let filter = Arc::new(RecordFilter::new(key.filter(|key| !key.is_empty()), text.as_deref())?);
-    let reader =
-        TopicReader { session: session.clone(), topic, filter, max_display_bytes: PREVIEW_BYTES };
-    let matches = match from {
-        Some(_) => scan_forward(&reader, &mut ranges).await?,
-        None => scan_backward(&reader, &mut ranges).await?,
+    let ends: BTreeMap<_, _> = ranges.iter().map(|range| (range.partition, range.end)).collect();
+    let ranges = ranges.into_iter().map(|range| (range.partition, range)).collect();
+    let mut search =
+        Search { is_forward: request.from.is_some(), ranges, page: Vec::new(), unknowns };
+    let mut reader = TopicReader::new(caller, readers, request.topic);
+    reader.filter = Arc::new(RecordFilter::new(request.key, request.text.as_deref())?);
+    if search.is_forward {
+        search.scan_forward(&reader).await?;
+    } else {
+        search.scan_backward(&reader).await?;
+    }
+    let sum = |value: fn(&ScanRange) -> i64| {
+        search.ranges.values().map(value).fold(0, i64::saturating_add)
     };
-    let (remaining, total) = (
-        saturating_sum(ranges.iter().map(ScanRange::remaining)),
-        saturating_sum(ranges.iter().map(|range| range.total)),
-    );
-    let messages: Vec<_> = matches.into_iter().map(|message| message.json).collect();
-    Ok(json!({ "messages": messages, "ranges": ranges, "remaining": remaining, "total": total }))
+    Ok(json!({
+        "messages": search.page.iter().map(|message| &message.json).collect::<Vec<_>>(),
+        "ranges": search.ranges.values().collect::<Vec<_>>(),
+        "ends": ends,
+        "remaining": sum(ScanRange::remaining),
+        "total": sum(|range| range.total),
+        "unknowns": search.unknowns,
+    }))
 }
 
-/// Resolves a search's start and end positions to one scan range per partition.
+/// Resolves a search's start and end positions to a scan range for each available partition.
 async fn initial_ranges(
-    session: &ConsoleSession,
-    topic: &str,
-    partition: Option<i32>,
-    (from, until): (OffsetSpec, Option<OffsetSpec>),
-) -> Result<Vec<ScanRange>, ConsoleError> {
-    let mut selected = list_partitions(session, topic).await?;
-    selected.retain(|(_, index)| partition.is_none_or(|requested| requested == *index));
-    let starts = resolve_offsets(session, &selected, from).await?;
-    let mut ends = resolve_offsets(session, &selected, OffsetSpec::Stable).await?;
-    if let Some(until) = until {
-        for (partition, until) in resolve_offsets(session, &selected, until).await? {
-            ends.entry(partition).and_modify(|end| *end = until.min(*end));
+    caller: &Caller,
+    request: &SearchRequest,
+    unknowns: &mut Unknowns,
+) -> Result<Vec<ScanRange>> {
+    let topic = caller.client.describe_topic(&request.topic).await?;
+    let partitions = topic.select_partitions(request.partition)?;
+    let resolve = |spec| caller.client.resolve_offsets(&partitions, spec);
+    let starts = resolve(request.from.unwrap_or(OffsetSpec::Earliest)).await;
+    let mut ends = resolve(OffsetSpec::Stable).await;
+    if let Some(until) = request.until {
+        for (end, until) in ends.values_mut().zip(resolve(until).await.into_values()) {
+            *end = end.clone().and_then(|end| Ok(end.min(until?)));
         }
     }
-    let to_range = |(topic_partition, start): (&(String, i32), &i64)| {
-        let end = ends.get(topic_partition).copied().unwrap_or(*start);
-        ScanRange {
-            partition: topic_partition.1,
-            start: *start,
-            end,
-            total: end.saturating_sub(*start).max(0),
-        }
-    };
-    Ok(starts.iter().map(to_range).collect())
+    let ranges = starts.into_iter().zip(ends.into_values()).filter_map(|((key, start), end)| {
+        let TopicPartition { partition, .. } = key;
+        let (start, end) = (unknowns.check(start)?, unknowns.check(end)?);
+        let start = request.since.get(&partition).map_or(start, |since| start.max(*since));
+        Some(ScanRange { partition, start, end, total: end.saturating_sub(start).max(0) })
+    });
+    Ok(ranges.collect())
 }
 
-/// Returns the next page of matches, oldest first, and advances the ranges.
-async fn scan_forward(
-    reader: &TopicReader,
-    ranges: &mut [ScanRange],
-) -> Result<Vec<MatchedRecord>, ConsoleError> {
-    let deadline = Instant::now() + TIME_BUDGET;
-    let mut matches: BTreeMap<i32, Vec<MatchedRecord>> = BTreeMap::new();
-    while Instant::now() < deadline {
+impl Search {
+    /// Finds the next page of matches, oldest first.
+    async fn scan_forward(&mut self, reader: &TopicReader<'_>) -> Result<()> {
+        let deadline = Instant::now() + TIME_BUDGET;
+        let mut candidates = self.ranges.clone();
+        candidates.retain(|_, range| range.remaining() > 0);
         // Advance all partitions proportionally, so that a page holds messages from about the same
         // time.
-        let is_full = |range: &ScanRange| {
-            matches.get(&range.partition).is_some_and(|records| records.len() >= PAGE_SIZE)
-        };
-        let candidates = ranges.iter_mut().filter(|range| range.has_remaining() && !is_full(range));
-        let Some(range) = candidates.max_by_key(|range| range.remaining_permille()) else { break };
-        let scan =
-            reader.read(range.partition, range.start..range.end, MatchesToKeep::First).await?;
-        range.start = if scan.next_offset > range.start { scan.next_offset } else { range.end };
-        matches.entry(range.partition).or_default().extend(scan.matches);
+        while Instant::now() < deadline
+            && let Some(mut range) =
+                candidates.values().copied().max_by_key(ScanRange::remaining_permille)
+        {
+            let (offsets, selection) = (range.start..range.end, MatchesToKeep::First(PAGE_SIZE));
+            let scan = reader.read(range.partition, offsets, selection).await;
+            let scan = self.tolerate_outage(scan)?.unwrap_or_default();
+            scan.problem.inspect(|problem| self.unknowns.add(problem));
+            range.start = if scan.next_offset > range.start { scan.next_offset } else { range.end };
+            self.ranges.insert(range.partition, range);
+            if range.remaining() > 0 {
+                candidates.insert(range.partition, range);
+            } else {
+                candidates.remove(&range.partition);
+            }
+            for partition in self.add_matches(scan.matches.into()) {
+                candidates.remove(&partition);
+            }
+        }
+        Ok(())
     }
-    let (merged, next_unreturned) =
-        merge_partitions(matches.into_values().collect(), |message| message.time_ms);
-    for message in next_unreturned {
-        if let Some(range) = ranges.iter_mut().find(|range| range.partition == message.partition) {
-            range.start = message.offset;
+
+    /// Finds the next page of matches, newest first.
+    async fn scan_backward(&mut self, reader: &TopicReader<'_>) -> Result<()> {
+        let deadline = Instant::now() + TIME_BUDGET;
+        let mut ranges: Vec<_> = self.ranges.values().copied().collect();
+        ranges.sort_by_key(|range| Reverse(range.remaining_permille())); // None starves.
+        let scan = |range| async move { (range, scan_range_tail(reader, range, deadline).await) };
+        let mut scans = stream::iter(ranges).map(scan).buffer_unordered(MAX_CONCURRENT_READS);
+        while let Some((range, scan)) = scans.next().await {
+            let skipped = TailScan { end: range.start, matches: Vec::new(), problem: None };
+            let TailScan { end, matches, problem } = self.tolerate_outage(scan)?.unwrap_or(skipped);
+            problem.inspect(|problem| self.unknowns.add(problem));
+            self.ranges.insert(range.partition, ScanRange { end, ..range });
+            self.add_matches(matches);
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a read whose broker is down, so that other partitions are still searched.
+    fn tolerate_outage<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
+        match read {
+            Err(ConsoleError(StatusCode::SERVICE_UNAVAILABLE, reason)) => {
+                self.unknowns.add(&reason);
+                Ok(None)
+            }
+            read => read.map(Some),
         }
     }
-    Ok(merged)
-}
 
-/// Returns the next page of matches, newest first, and shrinks the ranges.
-async fn scan_backward(
-    reader: &TopicReader,
-    ranges: &mut [ScanRange],
-) -> Result<Vec<MatchedRecord>, ConsoleError> {
-    let deadline = Instant::now() + TIME_BUDGET;
-    let reads = ranges.iter().copied().map(|range| scan_range_tail(reader, range, deadline));
-    let results: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).try_collect().await?;
-    let (ends, matches): (Vec<_>, Vec<_>) = results.into_iter().unzip();
-    let (merged, next_unreturned) = merge_partitions(matches, |message| Reverse(message.time_ms));
-    for (range, end) in ranges.iter_mut().zip(ends) {
-        let next = next_unreturned.iter().find(|message| message.partition == range.partition);
-        range.end = next.map_or(end, |message| message.offset + 1);
+    /// Merges a partition's next matches into the page by timestamp, preserving the order within each
+    /// partition. What does not fit goes back into the ranges. Returns the partitions of that.
+    fn add_matches(&mut self, matches: Vec<MatchedRecord>) -> Vec<i32> {
+        let mut index = 0;
+        if let Some(first) = matches.first() {
+            let last_own = self.page.iter().rposition(|other| other.partition == first.partition);
+            index = last_own.map_or(0, |last| last + 1);
+        }
+        for record in matches {
+            let precedes =
+                |other: &&MatchedRecord| (other.time_ms <= record.time_ms) == self.is_forward;
+            index += self.page[index..].iter().take_while(precedes).count();
+            self.page.insert(index, record);
+            index += 1;
+        }
+        let overflow = self.page.split_off(self.page.len().min(PAGE_SIZE));
+        for record in &overflow {
+            let Some(range) = self.ranges.get_mut(&record.partition) else { continue };
+            if self.is_forward {
+                range.start = range.start.min(record.offset);
+            } else {
+                range.end = range.end.max(record.offset + 1);
+            }
+        }
+        overflow.iter().map(|record| record.partition).collect()
     }
-    Ok(merged)
 }
 
-/// Scans a range from its end. Returns the range's new end offset and the matches, newest first.
-///
-/// The number and size of the records between two offsets are unknown, so each step is sized from
-/// the result of the previous one.
+/// The result of scanning a range from its end.
+struct TailScan {
+    /// The range's new end offset.
+    end: i64,
+    /// The matches, newest first.
+    matches: Vec<MatchedRecord>,
+    problem: Option<String>,
+}
+
+/// Scans a range from its end. The number and size of the records between two offsets are unknown,
+/// so each step is sized from the result of the previous one.
 async fn scan_range_tail(
-    reader: &TopicReader,
+    reader: &TopicReader<'_>,
     range: ScanRange,
     deadline: Instant,
-) -> Result<(i64, Vec<MatchedRecord>), ConsoleError> {
+) -> Result<TailScan> {
     let (mut matches, mut end, mut step) = (Vec::new(), range.end, INITIAL_STEP);
-    let is_retrying_first_step = |end, step| end == range.end && step < INITIAL_STEP; // Ignores the deadline, to guarantee progress.
+    let mut problem = None;
+    // This ignores the deadline, to guarantee progress.
+    let is_retrying_first_step = |end, step| end == range.end && step < INITIAL_STEP;
     while matches.len() < PAGE_SIZE
         && end > range.start
         && (is_retrying_first_step(end, step) || Instant::now() < deadline)
     {
         let start = end.saturating_sub(step).max(range.start);
         let scan = reader.read(range.partition, start..end, MatchesToKeep::Last).await?;
+        problem = scan.problem.or(problem);
         if scan.next_offset < end && step > 1 {
-            step = (scan.next_offset.saturating_sub(start) / 2).clamp(1, step / 2); // The step exceeded one read.
+            // The step exceeded one read.
+            step = (scan.next_offset.saturating_sub(start) / 2).clamp(1, step / 2);
             continue;
         }
         if scan.scanned_bytes < TARGET_READ_BYTES {
@@ -221,39 +277,19 @@ async fn scan_range_tail(
         end = scan.matches.front().filter(|_| is_full).map_or(start, |first| first.offset);
         matches.extend(scan.matches.into_iter().rev());
     }
-    Ok((end, matches))
+    Ok(TailScan { end, matches, problem })
 }
 
 /// Returns a single message, truncated only at [`DETAIL_BYTES`].
 pub(super) async fn get_message(
-    session: &ConsoleSession,
+    caller: &Caller,
+    readers: &RecordReaders,
     query: MessageQuery,
-) -> Result<Value, ConsoleError> {
+) -> Result {
     let MessageQuery { topic, partition, offset } = query;
-    let (session, filter) = (session.clone(), Arc::default());
-    let reader = TopicReader { session, topic, filter, max_display_bytes: DETAIL_BYTES };
-    let scan =
-        reader.read(partition, offset..offset.saturating_add(1), MatchesToKeep::First).await?;
-    let not_found = || ConsoleError::bad_request("This message no longer exists.");
-    Ok(scan.matches.into_iter().next().ok_or_else(not_found)?.json)
-}
-
-/// Merges the matches of all partitions by `sort_key` into one page, preserving the order within
-/// each partition. Also returns the first leftover match of each partition that has one.
-fn merge_partitions<T: Ord>(
-    partitions: Vec<Vec<MatchedRecord>>,
-    sort_key: impl Fn(&MatchedRecord) -> T,
-) -> (Vec<MatchedRecord>, Vec<MatchedRecord>) {
-    let iterators = partitions.into_iter().map(|messages| messages.into_iter().peekable());
-    let mut iterators: Vec<Peekable<IntoIter<MatchedRecord>>> = iterators.collect();
-    let mut merged = Vec::new();
-    while merged.len() < PAGE_SIZE {
-        let next = iterators
-            .iter_mut()
-            .filter_map(|messages| Some((sort_key(messages.peek()?), messages)));
-        let next = next.min_by(|a, b| a.0.cmp(&b.0)).and_then(|(_, messages)| messages.next());
-        let Some(next) = next else { break };
-        merged.push(next);
-    }
-    (merged, iterators.into_iter().filter_map(|mut messages| messages.next()).collect())
+    let mut reader = TopicReader::new(caller, readers, topic);
+    reader.max_display_bytes = DETAIL_BYTES;
+    let record = reader.find_first(partition, offset..offset.saturating_add(1)).await?;
+    let not_found = || ConsoleError(StatusCode::NOT_FOUND, "This message no longer exists.".into());
+    Ok(record.ok_or_else(not_found)?.json)
 }

@@ -77,7 +77,7 @@ const TOPIC_METRICS: [PagedMetric; 8] = [
     PagedMetric {
         name: "straum_group_topic_uncommitted_lag",
         help: "The part of `straum_group_topic_lag` in partitions for which the `group` has committed no offset",
-        source: Source::Lag(|partition| if partition.has_commit { 0 } else { partition.lag }),
+        source: Source::Lag(|partition| partition.committed_offset.map_or(partition.lag, |_| 0)),
     },
 ];
 

@@ -1,71 +1,36 @@
-//! Fetches, filters and renders the records of one partition. Each read is limited to a few MiB and
-//! is scanned on the blocking thread pool.
+//! Fetches and filters the records of one partition. Each read is limited to a few MiB and is
+//! scanned on the blocking thread pool.
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Weak};
 
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::FetchRequest;
-use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use regex::bytes::{Regex, RegexBuilder};
-use serde_json::{Value, json};
-use straum_engine::{AbortedTransaction, Payload};
+use serde_json::Value;
+use tokio::sync::Semaphore;
 
 use crate::api::decompression::run_decompression;
-use crate::cleaner::compaction::aborted::AbortedBatchFilter;
-use crate::console::client::{ConsoleError, ConsoleSession, check_error_code};
-use crate::console::offsets::{READ_COMMITTED, topic_name};
-use crate::protocol::batch::{is_control, read_header, split_batches};
-use crate::protocol::record_content::RecordContent;
-use crate::protocol::records::{Decompressor, RecordIter};
+use crate::client::consumer::{Fetched, Record};
+use crate::client::offsets::{IsolationLevel, OffsetSpec};
+use crate::client::{TopicPartition, require_all};
+use crate::console::caller::Caller;
+use crate::console::error::Result;
+use crate::console::fields::{Decoder, RecordFilter};
+use crate::limits::memory::CONNECTION_BYTES;
+use crate::protocol::records::Decompressor;
+use crate::schema_registry::SchemaRegistry;
 
 /// The maximum number of matches per read and per response.
 pub(super) const PAGE_SIZE: usize = 50;
 
-/// The fetch size limit, in bytes. The first batch may exceed it.
-const MAX_FETCH_BYTES: i32 = 4 * 1024 * 1024;
+/// The maximum number of concurrent reads by all users.
+pub(super) const MAX_CONCURRENT_READS: usize = 4;
 
-/// The limit on decompressed bytes per read. The last batch may exceed it.
+/// The limit on decompressed bytes per read. The last record may exceed it.
 const MAX_DECOMPRESSED_BYTES: usize = 32 * 1024 * 1024;
 
-/// The maximum number of headers shown per message.
-const MAX_HEADERS: usize = 100;
-
-/// The maximum number of bytes of binary data shown as hex.
-const MAX_HEX_BYTES: usize = 256;
-
-/// The criteria that a record must meet to match a search.
-#[derive(Debug, Default)]
-pub(super) struct RecordFilter {
-    key: Option<Vec<u8>>,
-    text: Option<Regex>,
-}
-
-impl RecordFilter {
-    /// Creates a filter for records that have exactly this key and contain this text in their key,
-    /// value or headers, ignoring ASCII case.
-    pub(super) fn new(key: Option<String>, text: Option<&str>) -> Result<Self, ConsoleError> {
-        let text = text.filter(|text| !text.is_empty()).map(|text| {
-            let pattern = RegexBuilder::new(&regex::escape(text))
-                .unicode(false)
-                .case_insensitive(true)
-                .build();
-            pattern.map_err(|_| ConsoleError::bad_request("The search text is too long."))
-        });
-        Ok(Self { key: key.map(String::into_bytes), text: text.transpose()? })
-    }
-
-    fn matches(&self, content: &RecordContent<'_>) -> bool {
-        let has_text = |text: &Regex| {
-            let headers = content.headers.clone().flat_map(|(name, value)| [Some(name), value]);
-            let fields = [content.key, content.value].into_iter().chain(headers);
-            fields.flatten().any(|bytes| text.is_match(bytes))
-        };
-        self.key.as_deref().is_none_or(|key| content.key == Some(key))
-            && self.text.as_ref().is_none_or(has_text)
-    }
-}
+/// The number of bytes of a key or value shown in search results.
+const PREVIEW_BYTES: usize = 4 * 1024;
 
 /// A record that matched the filter, rendered as JSON.
 #[derive(Debug)]
@@ -82,219 +47,172 @@ pub(super) struct ScanResult {
     pub(super) matches: VecDeque<MatchedRecord>,
     /// The offset after the last one scanned.
     pub(super) next_offset: i64,
-    /// The total size of the scanned batches, as fetched.
+    /// The total size of the scanned records, in bytes.
     pub(super) scanned_bytes: usize,
-    decompressed_bytes: usize,
+    /// The reason why some records could not be searched.
+    pub(super) problem: Option<String>,
 }
 
-/// The matches to keep when a read finds more than [`PAGE_SIZE`].
+/// The matches to keep when a read finds many.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum MatchesToKeep {
-    First,
+    /// This many from the start.
+    First(usize),
+    /// [`PAGE_SIZE`] from the end.
     Last,
 }
 
+/// What the readers of all users share.
+pub(super) struct RecordReaders {
+    registry: Option<SchemaRegistry>,
+    turns: Arc<Semaphore>,
+}
+
+impl RecordReaders {
+    pub(super) fn new(registry: Option<SchemaRegistry>) -> Self {
+        Self { registry, turns: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)) }
+    }
+}
+
 /// A filtering reader for one topic.
-pub(super) struct TopicReader {
-    pub(super) session: ConsoleSession,
-    pub(super) topic: String,
+pub(super) struct TopicReader<'a> {
+    caller: &'a Caller,
+    shared: &'a RecordReaders,
+    topic: String,
     pub(super) filter: Arc<RecordFilter>,
     /// The number of bytes at which keys and values are truncated.
     pub(super) max_display_bytes: usize,
 }
 
-impl TopicReader {
-    /// Fetches once from a partition and returns up to [`PAGE_SIZE`] matches, either the first or
-    /// the last ones. Skips records of open and aborted transactions.
+impl<'a> TopicReader<'a> {
+    /// Creates a reader of the previews of all records.
+    pub(super) fn new(caller: &'a Caller, shared: &'a RecordReaders, topic: String) -> Self {
+        Self { caller, shared, topic, filter: Arc::default(), max_display_bytes: PREVIEW_BYTES }
+    }
+
+    /// Returns the first match in a range.
+    pub(super) async fn find_first(
+        &self,
+        partition: i32,
+        mut range: Range<i64>,
+    ) -> Result<Option<MatchedRecord>> {
+        while !range.is_empty() {
+            let mut scan = self.read(partition, range.clone(), MatchesToKeep::First(1)).await?;
+            if !scan.matches.is_empty() || scan.next_offset <= range.start {
+                return Ok(scan.matches.pop_front());
+            }
+            range.start = scan.next_offset;
+        }
+        Ok(None)
+    }
+
+    /// Fetches once from a partition and returns some matches. Skips records of open and aborted
+    /// transactions.
     pub(super) async fn read(
         &self,
         partition: i32,
         range: Range<i64>,
         selection: MatchesToKeep,
-    ) -> Result<ScanResult, ConsoleError> {
-        let fetch_partition = FetchPartition::default()
-            .with_partition(partition)
-            .with_fetch_offset(range.start)
-            .with_partition_max_bytes(MAX_FETCH_BYTES);
-        let topic = FetchTopic::default().with_topic(topic_name(&self.topic));
-        let request = FetchRequest::default()
-            .with_max_bytes(MAX_FETCH_BYTES)
-            .with_isolation_level(READ_COMMITTED)
-            .with_topics(vec![topic.with_partitions(vec![fetch_partition])]);
-        let mut response = self.session.send(12, &request).await?;
-        while response.throttle_time_ms > 0 {
-            response = self.session.send(12, &request).await?; // A throttled response is empty.
-        }
-        check_error_code(response.error_code)?;
-        let topic = response.responses.pop();
-        let Some(data) = topic.and_then(|mut topic| topic.partitions.pop()) else {
-            return Ok(ScanResult { next_offset: range.end, ..ScanResult::default() });
-        };
-        if data.error_code == ResponseError::OffsetOutOfRange.code() {
+    ) -> Result<ScanResult> {
+        let turn = Arc::clone(&self.shared.turns).acquire_owned().await;
+        let (client, key) = (&self.caller.client, TopicPartition::new(&self.topic, partition));
+        let offsets = [(key.clone(), range.start)].into();
+        let fetched = match require_all(client.fetch(&offsets, IsolationLevel::ReadCommitted).await)
+        {
             // The records were deleted after the search started.
-            let next_offset = data.log_start_offset.max(range.start);
-            return Ok(ScanResult { next_offset, ..ScanResult::default() });
-        }
-        check_error_code(data.error_code)?;
-        let aborted =
-            data.aborted_transactions.unwrap_or_default().into_iter().map(|transaction| {
-                let (producer, first_offset) = (
-                    transaction.producer_id.cast_unsigned(),
-                    transaction.first_offset.cast_unsigned(),
-                );
-                AbortedTransaction { producer, first_offset }
-            });
-        let (aborted, bytes): (Vec<_>, _) = (aborted.collect(), data.records.unwrap_or_default());
+            Err(error) if error.code() == Some(ResponseError::OffsetOutOfRange) => {
+                let starts =
+                    require_all(client.resolve_offsets(&[key], OffsetSpec::Earliest).await)?;
+                let next_offset = starts.into_values().fold(range.start, i64::max);
+                return Ok(ScanResult { next_offset, ..ScanResult::default() });
+            }
+            fetched => fetched?.remove(&key),
+        };
+        let Some(fetched) = fetched else { return Ok(ScanResult::default()) };
         let caller = Arc::new(()); // Dropped if the HTTP request is canceled.
-        let scanner = BatchScanner {
+        let scanner = Scanner {
             filter: Arc::clone(&self.filter),
+            registry: self.shared.registry.clone(),
             max_display_bytes: self.max_display_bytes,
-            partition,
-            range,
+            end: range.end,
             selection,
             caller: Arc::downgrade(&caller),
         };
-        let memory = self.session.open_account().await.empty_reservation();
-        memory.resize(bytes.len());
+        let name = self.caller.connector.identity.account_name();
+        let account = self.caller.server().limits.memory.open_account(name, CONNECTION_BYTES);
+        let memory = account.empty_reservation();
+        memory.resize(fetched.batches.len());
         let scan = move |decompressor: &_| {
-            scanner.scan(&bytes, AbortedBatchFilter::new(aborted.clone()), decompressor)
+            let _turn = &turn; // A canceled scan keeps it until it has stopped.
+            scanner.scan(&fetched, decompressor)
         };
         Ok(run_decompression(&memory, 0, scan).await?)
     }
 }
 
 /// A scanner that finds the records matching a filter in fetched batches.
-struct BatchScanner {
+struct Scanner {
     filter: Arc<RecordFilter>,
+    registry: Option<SchemaRegistry>,
     max_display_bytes: usize,
-    partition: i32,
-    range: Range<i64>,
+    /// The offset at which to stop.
+    end: i64,
     selection: MatchesToKeep,
     /// A weak reference to the caller. The scan is canceled once the caller is dropped.
     caller: Weak<()>,
 }
 
-impl BatchScanner {
-    fn scan(
-        &self,
-        bytes: &[u8],
-        mut aborted: AbortedBatchFilter,
-        decompressor: &Decompressor,
-    ) -> ScanResult {
-        let mut result = ScanResult { next_offset: self.range.start, ..ScanResult::default() };
-        for (offsets, bytes) in split_batches(bytes) {
-            if offsets.start.cast_signed() >= self.range.end {
-                result.next_offset = result.next_offset.max(self.range.end);
-                break;
+impl Scanner {
+    fn scan(&self, fetched: &Fetched, decompressor: &Decompressor) -> ScanResult {
+        let mut result = ScanResult { next_offset: fetched.fetch_offset, ..ScanResult::default() };
+        let mut decoder = Decoder { registry: self.registry.clone(), outage: None };
+        let partition = fetched.partition.partition;
+        let visited = fetched.visit_records_with(
+            || decompressor,
+            |record| {
+                if record.offset >= self.end || self.must_stop(&result) {
+                    return ControlFlow::Break(());
+                }
+                self.visit(partition, record, &mut decoder, &mut result);
+                ControlFlow::Continue(())
+            },
+        );
+        result.problem = decoder.outage.map(|error| error.to_string());
+        match visited {
+            Ok(next_offset) => result.next_offset = next_offset,
+            // The next read starts at the batch that failed, with all of the decompression budget.
+            Err(_) if result.next_offset > fetched.fetch_offset => {}
+            Err((offsets, error)) => {
+                (result.next_offset, result.problem) = (offsets.end, Some(error.to_string()));
             }
-            if result.decompressed_bytes >= MAX_DECOMPRESSED_BYTES {
-                break;
-            }
-            result.scanned_bytes += bytes.len();
-            let count = u32::try_from(offsets.end - offsets.start).unwrap_or(u32::MAX);
-            let is_aborted =
-                aborted.is_aborted(&Payload { offset: offsets.start, count, time_ms: 0, bytes });
-            if !is_aborted
-                && !is_control(bytes)
-                && !self.scan_batch((offsets.start, bytes), decompressor, &mut result)
-            {
-                break;
-            }
-            result.next_offset = offsets.end.cast_signed().max(result.next_offset);
         }
         result
     }
 
-    /// Scans one batch. Returns `false` if the page is full or the scan was canceled.
-    fn scan_batch(
+    fn must_stop(&self, result: &ScanResult) -> bool {
+        matches!(self.selection, MatchesToKeep::First(limit) if result.matches.len() >= limit)
+            || result.scanned_bytes >= MAX_DECOMPRESSED_BYTES
+            || self.caller.strong_count() == 0
+    }
+
+    fn visit(
         &self,
-        (base_offset, batch): (u64, &[u8]),
-        decompressor: &Decompressor,
+        partition: i32,
+        record: Record<'_>,
+        decoder: &mut Decoder,
         result: &mut ScanResult,
-    ) -> bool {
-        let Some(header) = read_header(batch) else { return true };
-        let Ok(body) = decompressor.decompress(&header, batch) else { return true };
-        result.decompressed_bytes += body.len();
-        let producer = header.producer.map(|producer| producer.id);
-        for record in RecordIter::new(header, &body) {
-            if self.caller.strong_count() == 0 {
-                return false;
+    ) {
+        let (offset, time_ms) = (record.offset, record.timestamp_ms);
+        result.next_offset = offset.saturating_add(1);
+        result.scanned_bytes += record.size_bytes;
+        if self.filter.matches(&record.content, decoder) {
+            if result.matches.len() == PAGE_SIZE {
+                result.matches.pop_front();
             }
-            let offset = (base_offset + u64::from(record.offset_delta)).cast_signed();
-            let content =
-                RecordContent::parse(record.content).filter(|_| self.range.contains(&offset));
-            let Some(content) = content.filter(|content| self.filter.matches(content)) else {
-                continue;
-            };
-            let json = self.record_to_json(content, (offset, record.time_ms), producer);
-            let partition = self.partition;
-            result.matches.push_back(MatchedRecord {
-                partition,
-                offset,
-                time_ms: record.time_ms,
-                json,
-            });
-            match self.selection {
-                MatchesToKeep::First if result.matches.len() == PAGE_SIZE => {
-                    result.next_offset = offset + 1;
-                    return false;
-                }
-                MatchesToKeep::Last if result.matches.len() > PAGE_SIZE => {
-                    _ = result.matches.pop_front();
-                }
-                _ => {}
-            }
+            let json = decoder.render(partition, record, self.max_display_bytes);
+            result.matches.push_back(MatchedRecord { partition, offset, time_ms, json });
         }
-        true
     }
-
-    /// Renders a record as JSON. All headers together share the size limit of one value.
-    fn record_to_json(
-        &self,
-        content: RecordContent<'_>,
-        (offset, time_ms): (i64, i64),
-        producer: Option<u64>,
-    ) -> Value {
-        let render_field =
-            |bytes: Option<&[u8]>| bytes.map(|bytes| bytes_to_json(bytes, self.max_display_bytes));
-        let mut header_budget = self.max_display_bytes;
-        let mut render_header_part = |bytes: &[u8]| {
-            let rendered = bytes_to_json(bytes, header_budget);
-            header_budget = header_budget.saturating_sub(bytes.len());
-            rendered
-        };
-        let mut rest = content.headers;
-        let headers = rest.by_ref().take(MAX_HEADERS);
-        let headers: Vec<_> = headers
-            .map(|(name, value)| {
-                json!([render_header_part(name), value.map(&mut render_header_part)])
-            })
-            .collect();
-        json!({
-            "partition": self.partition, "offset": offset, "time": time_ms, "producer": producer,
-            "key": render_field(content.key), "value": render_field(content.value), "headers": headers, "moreHeaders": rest.count(),
-        })
-    }
-}
-
-/// Renders up to `max_bytes` bytes as text if they are printable UTF-8, and as hex otherwise.
-/// `size` is the length before truncation.
-fn bytes_to_json(bytes: &[u8], max_bytes: usize) -> Value {
-    let prefix = &bytes[..bytes.len().min(max_bytes)];
-    let text = match str::from_utf8(prefix) {
-        Ok(text) => Some(text),
-        // Truncation may have split a multi-byte character.
-        Err(error) if error.error_len().is_none() && prefix.len() < bytes.len() => {
-            str::from_utf8(&prefix[..error.valid_up_to()]).ok()
-        }
-        Err(_) => None,
-    };
-    let is_binary = |c: char| c.is_control() && !"\n\r\t".contains(c);
-    if let Some(text) = text.filter(|text| !text.contains(is_binary)) {
-        return json!({ "size": bytes.len(), "text": text });
-    }
-    let digits = prefix.iter().take(MAX_HEX_BYTES).map(|byte| format!("{byte:02x}"));
-    json!({ "size": bytes.len(), "hex": digits.collect::<String>() })
 }
 
 #[cfg(test)]
@@ -306,8 +224,8 @@ mod tests {
     use crate::protocol::record_content::encode_content;
     use crate::protocol::records::put_record;
 
-    /// Builds the records of a fetch response, with one batch per value.
-    fn encode_fetched_batches(values: &[&[u8]]) -> Vec<u8> {
+    /// Builds a fetch response with one batch per value.
+    fn fetched(values: &[&[u8]]) -> Fetched {
         let mut batches = Vec::new();
         for (offset, value) in (0..).zip(values) {
             let mut record = Vec::new();
@@ -317,28 +235,33 @@ mod tests {
             let rest = put_prefix(&batch, offset, &mut batches).to_vec();
             batches.extend(rest);
         }
-        batches
+        let partition = TopicPartition::new("t", 0);
+        Fetched { partition, fetch_offset: 0, batches: batches.into(), aborted: Vec::new() }
     }
 
-    fn scanner(caller: &Arc<()>) -> BatchScanner {
-        BatchScanner {
-            filter: Arc::default(),
-            max_display_bytes: 1,
-            partition: 0,
-            range: 0..9,
-            selection: MatchesToKeep::Last,
-            caller: Arc::downgrade(caller),
-        }
+    fn scan(fetched: &Fetched, caller: Weak<()>) -> ScanResult {
+        let (filter, selection) = (Arc::default(), MatchesToKeep::Last);
+        let scanner =
+            Scanner { filter, registry: None, max_display_bytes: 1, end: 9, selection, caller };
+        scanner.scan(fetched, &Decompressor::new(MAX_DECOMPRESSED_BYTES))
     }
 
     #[test]
     fn scan_stops_at_decompression_limit_and_on_cancellation() {
         let large = vec![0; MAX_DECOMPRESSED_BYTES / 2];
-        let bytes = encode_fetched_batches(&[&large, &large, &large]);
-        let decompressor = Decompressor::new(MAX_DECOMPRESSED_BYTES);
-        let (caller, no_aborts) = (Arc::new(()), || AbortedBatchFilter::new(Vec::new()));
-        assert_eq!(scanner(&caller).scan(&bytes, no_aborts(), &decompressor).next_offset, 2);
-        let abandoned = scanner(&Arc::new(()));
-        assert_eq!(abandoned.scan(&bytes, no_aborts(), &decompressor).next_offset, 0);
+        let (fetched, caller) = (fetched(&[&large, &large, &large]), Arc::new(()));
+        assert_eq!(scan(&fetched, Arc::downgrade(&caller)).next_offset, 2);
+        assert_eq!(scan(&fetched, Weak::new()).next_offset, 0);
+    }
+
+    #[test]
+    fn corrupt_batch_is_reported_and_skipped() {
+        let (mut fetched, caller) = (fetched(&[b"a"]), Arc::new(()));
+        let mut bytes = fetched.batches.to_vec();
+        *bytes.last_mut().unwrap() ^= 1;
+        fetched.batches = bytes.into();
+        let result = scan(&fetched, Arc::downgrade(&caller));
+        assert_eq!(result.next_offset, 1);
+        assert!(result.problem.unwrap().contains("corrupt"));
     }
 }

@@ -1,20 +1,21 @@
-//! Sessions of signed-in users. The browser holds only a random cookie; the authenticated Kafka
-//! session stays in the broker.
+//! Sessions of signed-in users. The browser holds only a random cookie.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use kafka_protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
-use kafka_protocol::protocol::StrBytes;
 use straum_engine::RegisterVersion;
 use tokio::time::Instant;
+use zeroize::Zeroizing;
 
-use crate::api::call::CloseConnection;
-use crate::console::client::{ConsoleError, ConsoleSession, check_error_code};
+use crate::api::server::ServerState;
+use crate::api::session::Session;
+use crate::console::error::{ConsoleError, Result};
+use crate::console::security::Credentials;
+use crate::metadata::clients::Client;
 use crate::metadata::credentials::{ScramMechanism, secure_random};
 use crate::metadata::image::MetadataImage;
 
@@ -24,9 +25,8 @@ const MAX_SESSIONS: usize = 100;
 /// The idle time after which a session expires.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_hours(8);
 
-/// A signed-in user's session, with the versions of the user's credentials at sign-in.
+/// A signed-in user, with the versions of the user's credentials at sign-in.
 struct SessionEntry {
-    session: ConsoleSession,
     user: String,
     credential_versions: [RegisterVersion; 2],
     last_used_at: Instant,
@@ -37,7 +37,7 @@ struct SessionEntry {
 pub(super) struct SessionStore(Mutex<HashMap<String, SessionEntry>>);
 
 /// Generates an unguessable, URL-safe token.
-pub(super) fn random_token() -> Result<String, ConsoleError> {
+pub(super) fn random_token() -> Result<String> {
     let rng_error = || {
         ConsoleError(StatusCode::INTERNAL_SERVER_ERROR, "Failed to generate a random token.".into())
     };
@@ -50,27 +50,35 @@ fn credential_versions(image: &MetadataImage, user: &str) -> [RegisterVersion; 2
     ScramMechanism::ALL.map(|scram| image.users().credential_version(scram, user))
 }
 
+/// Checks a password as SASL/PLAIN does, with the same limits, metrics and log events.
+async fn authenticate(server: &ServerState, client: Client, credentials: &Credentials) -> bool {
+    let Credentials { user, password } = credentials;
+    let token = Zeroizing::new(format!("\0{user}\0{password}"));
+    let mut session = Session::unauthenticated(client);
+    session.sasl.as_mut().is_some_and(|sasl| sasl.start("PLAIN", false, &server.auth))
+        && session.authenticate(token.as_bytes(), server).await.is_some()
+        && session.client.principal.strip_prefix("User:") == Some(user)
+}
+
 impl SessionStore {
-    /// Authenticates a new session with SASL/PLAIN and returns its cookie.
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, SessionEntry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Authenticates a user, and returns the cookie of a new session.
     pub(super) async fn sign_in(
         &self,
-        session: ConsoleSession,
-        user: &str,
-        password: &str,
-    ) -> Result<String, ConsoleError> {
-        let image = session.server.broker.read_barrier().await.map_err(CloseConnection::from)?;
-        let credential_versions = credential_versions(&image, user);
-        let mechanism = StrBytes::from_static_str("PLAIN");
-        let handshake = SaslHandshakeRequest::default().with_mechanism(mechanism);
-        check_error_code(session.send(1, &handshake).await?.error_code)?;
-        let token = format!("\0{user}\0{password}").into_bytes();
-        let token = SaslAuthenticateRequest::default().with_auth_bytes(token.into());
-        if session.send(2, &token).await?.error_code != 0 {
+        server: &ServerState,
+        client: Client,
+        credentials: Credentials,
+    ) -> Result<String> {
+        let image = server.broker.read_barrier().await?;
+        let credential_versions = credential_versions(&image, &credentials.user);
+        if !authenticate(server, client, &credentials).await {
             let message = "Invalid username or password.";
             return Err(ConsoleError(StatusCode::UNAUTHORIZED, message.into()));
         }
-        let cookie = random_token()?;
-        let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (cookie, mut sessions) = (random_token()?, self.lock());
         let oldest = sessions
             .iter()
             .min_by_key(|(_, entry)| entry.last_used_at)
@@ -78,26 +86,23 @@ impl SessionStore {
         if let Some(oldest) = oldest.filter(|_| sessions.len() >= MAX_SESSIONS) {
             sessions.remove(&oldest);
         }
-        let (user, now) = (user.to_owned(), Instant::now());
-        sessions.insert(
-            cookie.clone(),
-            SessionEntry { session, user, credential_versions, last_used_at: now },
-        );
+        let (user, last_used_at) = (credentials.user, Instant::now());
+        sessions.insert(cookie.clone(), SessionEntry { user, credential_versions, last_used_at });
         Ok(cookie)
     }
 
-    /// Returns the session and username for a cookie, or `None` if the session has ended, the user
-    /// was deleted, or the password has changed.
-    pub(super) fn find(&self, cookie: &str) -> Option<(ConsoleSession, String)> {
-        let mut sessions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Returns the username for a cookie, or `None` if the session has ended, the user was deleted,
+    /// or the password has changed.
+    pub(super) fn find(&self, cookie: &str, image: &MetadataImage) -> Option<String> {
+        let mut sessions = self.lock();
         sessions.retain(|_, entry| entry.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT);
         let entry = sessions.get_mut(cookie)?;
         entry.last_used_at = Instant::now();
-        let current = credential_versions(&entry.session.server.broker.image(), &entry.user);
-        (current == entry.credential_versions).then(|| (entry.session.clone(), entry.user.clone()))
+        let is_current = credential_versions(image, &entry.user) == entry.credential_versions;
+        is_current.then(|| entry.user.clone())
     }
 
     pub(super) fn sign_out(&self, cookie: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(cookie);
+        self.lock().remove(cookie);
     }
 }

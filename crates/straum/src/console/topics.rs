@@ -1,39 +1,44 @@
-//! The topics API: offsets, sizes and configs. The page derives message rates from successive
-//! polls.
+//! The topics API: offsets, sizes, traffic and configs, and the actions on a topic.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::ops::Range;
 
-use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
-use kafka_protocol::messages::{DescribeConfigsRequest, DescribeLogDirsRequest, MetadataRequest};
-use kafka_protocol::protocol::StrBytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::console::client::{ConsoleError, ConsoleSession, check_error_code};
-use crate::console::offsets::{
-    OffsetSpec, PartitionOffsets, list_partitions, resolve_offsets, saturating_sum, topic_name,
-};
+use crate::api::delegation::{Report, ReportQuery};
+use crate::broker::activity::{SAMPLE_INTERVAL_MS, Traffic};
+use crate::client::configs::ConfigResource;
+use crate::client::offsets::OffsetSpec;
+use crate::client::producer::{NewRecord, Producer};
+use crate::client::topics::{NewTopic, Topic};
+use crate::client::{Results, TopicPartition, require_all};
+use crate::console::caller::Caller;
+use crate::console::error::{Result, Unknowns};
+use crate::metadata::acl_binding::Operation;
+use crate::metadata::acls::Resource;
 
 /// The maximum number of topics in a response.
-const MAX_TOPICS: usize = 100;
+const PAGE_TOPICS: usize = 50;
 
-/// Kafka's config resource type for topics.
-const TOPIC_RESOURCE_TYPE: i8 = 2;
-
-/// Kafka's config source for a default value.
-const DEFAULT_CONFIG: i8 = 5;
-
-/// The configs included in the topic list.
+/// The configs in the topic list.
 const LISTED_CONFIGS: [&str; 3] = ["cleanup.policy", "retention.ms", "retention.bytes"];
 
-#[derive(Deserialize)]
+/// The operations for which a topic's page has a control.
+const TOPIC_OPERATIONS: [Operation; 5] = [
+    Operation::Read,
+    Operation::Write,
+    Operation::Alter,
+    Operation::AlterConfigs,
+    Operation::Delete,
+];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
 pub(super) struct TopicListQuery {
     /// A case-insensitive substring of the topic name.
-    #[serde(default)]
     name: String,
     /// The number of matching topics to skip, for pagination.
-    #[serde(default)]
     skip: usize,
 }
 
@@ -42,108 +47,199 @@ pub(super) struct TopicQuery {
     topic: String,
 }
 
-/// Lists one page of the matching topics, sorted by name.
-pub(super) async fn list_topics(
-    session: &ConsoleSession,
-    query: TopicListQuery,
-) -> Result<Value, ConsoleError> {
-    let metadata = session.send(12, &MetadataRequest::default().with_topics(None)).await?.topics;
-    let all_topics = metadata
-        .into_iter()
-        .filter_map(|topic| Some((topic.name?.to_string(), topic.partitions.len())));
-    let needle = query.name.to_lowercase();
-    let mut matching: Vec<_> =
-        all_topics.filter(|(name, _)| name.to_lowercase().contains(&needle)).collect();
-    matching.sort_unstable();
-    let count = matching.len();
-    let page: Vec<_> = matching.into_iter().skip(query.skip).take(MAX_TOPICS).collect();
-    let partitions =
-        page.iter().flat_map(|(name, count)| (0..).take(*count).map(|index| (name.clone(), index)));
-    let partitions: Vec<_> = partitions.collect();
-    let starts = resolve_offsets(session, &partitions, OffsetSpec::Earliest).await?;
-    let ends = resolve_offsets(session, &partitions, OffsetSpec::Latest).await?;
-    let sizes = partition_sizes(session, &partitions).await.unwrap_or_default();
-    let names: Vec<_> = page.iter().map(|(name, _)| name.as_str()).collect();
-    let mut configs = describe_configs(session, &names, &LISTED_CONFIGS).await?;
-    let topics = page.iter().map(|(name, count)| {
-        let total = |offsets: &PartitionOffsets| -> Option<i64> {
-            let values = (0..).take(*count).map(|index| offsets.get(&(name.clone(), index)).copied());
-            values.collect::<Option<Vec<_>>>().map(saturating_sum)
+#[derive(Deserialize)]
+pub(super) struct CreateTopic {
+    topic: String,
+    partitions: Option<i32>,
+    #[serde(default)]
+    configs: Vec<(String, String)>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ConfigureTopic {
+    topic: String,
+    /// The new value of each config to change, or `None` for the default.
+    changes: Vec<(String, Option<String>)>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct GrowTopic {
+    topic: String,
+    /// The new number of partitions.
+    partitions: i32,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ProduceMessage {
+    topic: String,
+    /// The partition, or `None` to choose it by key hash (arbitrarily if there is no key).
+    partition: Option<i32>,
+    key: Option<String>,
+    /// The value, or `None` for a tombstone.
+    value: Option<String>,
+    #[serde(default)]
+    headers: Vec<(String, String)>,
+}
+
+/// What the brokers know about some partitions. Unknown values are missing.
+struct Measurements {
+    logs: BTreeMap<TopicPartition, Range<i64>>,
+    sizes: BTreeMap<TopicPartition, i64>,
+    /// The reports of all brokers, or `None` if one is missing.
+    reports: Option<Vec<Report>>,
+    unknowns: Unknowns,
+}
+
+impl Measurements {
+    async fn take(caller: &Caller, partitions: &[TopicPartition]) -> Result<Self> {
+        let sizes = async {
+            if caller.may(Operation::Describe, Resource::Cluster) {
+                caller.client.partition_sizes(partitions).await
+            } else {
+                Results::new()
+            }
+        };
+        let query = ReportQuery::default();
+        let (logs, sizes, reports) =
+            tokio::join!(caller.client.log_ranges(partitions), sizes, caller.reports(&query));
+        let mut unknowns = Unknowns::default();
+        Ok(Self {
+            logs: keep_known(logs, &mut unknowns),
+            sizes: keep_known(sizes, &mut unknowns),
+            reports: reports?.into_iter().map(|(_, report)| unknowns.check(report)).collect(),
+            unknowns,
+        })
+    }
+
+    fn traffic(&self, topic: &str) -> Option<Traffic> {
+        self.reports.as_ref()?.iter().try_fold(Traffic::default(), |sum, report| {
+            let share = report.topic_traffic.get(topic).copied();
+            Some(sum.merge(share.or(report.has_all_traffic.then(Traffic::default))?))
+        })
+    }
+
+    /// Returns a topic's totals. Each is null if any of its parts is unknown.
+    fn summarize(&self, topic: &Topic) -> Value {
+        let partitions = topic.partitions();
+        let total = |value: &dyn Fn(&TopicPartition) -> Option<i64>| {
+            partitions.iter().try_fold(0_i64, |sum, it| Some(sum.saturating_add(value(it)?)))
         };
         json!({
-            "name": name, "partitions": count, "start": total(&starts), "end": total(&ends), "bytes": total(&sizes),
-            "configs": configs.remove(name),
+            "name": topic.name,
+            "partition_count": partitions.len(),
+            "offsets": total(&|it| self.logs.get(it).map(|log| log.end - log.start)),
+            "bytes": total(&|it| self.sizes.get(it).copied()),
+            "traffic": self.traffic(&topic.name),
+            "interval_ms": SAMPLE_INTERVAL_MS,
         })
+    }
+}
+
+fn keep_known<K: Ord, V>(results: Results<K, V>, unknowns: &mut Unknowns) -> BTreeMap<K, V> {
+    results.into_iter().filter_map(|(key, result)| Some((key, unknowns.check(result)?))).collect()
+}
+
+/// Lists one page of the matching topics, sorted by name.
+pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Result {
+    let (mut topics, needle) = (caller.client.list_topics().await?, query.name.to_lowercase());
+    topics.retain(|topic| topic.name.to_lowercase().contains(&needle));
+    let count = topics.len();
+    let partition_count: usize = topics.iter().map(|topic| topic.placements.len()).sum();
+    let page: Vec<_> = topics.into_iter().skip(query.skip).take(PAGE_TOPICS).collect();
+    let partitions: Vec<_> = page.iter().flat_map(Topic::partitions).collect();
+    let measurements = Measurements::take(caller, &partitions).await?;
+
+    let mut names: Vec<_> = page.iter().map(|topic| topic.name.clone()).collect();
+    names.retain(|name| caller.may(Operation::DescribeConfigs, Resource::Topic(name)));
+    let mut configs = caller.client.describe_topic_configs(&names, &LISTED_CONFIGS).await?;
+    let summaries = page.iter().map(|topic| {
+        let mut summary = measurements.summarize(topic);
+        summary["configs"] = json!(configs.remove(&topic.name).and_then(std::result::Result::ok));
+        summary
     });
-    Ok(json!({ "topics": topics.collect::<Vec<_>>(), "count": count }))
+    Ok(json!({
+        "topics": summaries.collect::<Vec<_>>(),
+        "count": count,
+        "partition_count": partition_count,
+        "page_size": PAGE_TOPICS,
+        "unknowns": measurements.unknowns,
+    }))
 }
 
 /// Describes a topic's partitions and all its configs.
-pub(super) async fn describe_topic(
-    session: &ConsoleSession,
-    TopicQuery { topic }: TopicQuery,
-) -> Result<Value, ConsoleError> {
-    let partitions = list_partitions(session, &topic).await?;
-    let starts = resolve_offsets(session, &partitions, OffsetSpec::Earliest).await?;
-    let ends = resolve_offsets(session, &partitions, OffsetSpec::Latest).await?;
-    let stable = resolve_offsets(session, &partitions, OffsetSpec::Stable).await?;
-    let sizes = partition_sizes(session, &partitions).await.unwrap_or_default();
-    let mut configs = describe_configs(session, &[&topic], &[]).await?;
-    let partitions = partitions.iter().map(|partition| {
+pub(super) async fn describe_topic(caller: &Caller, query: TopicQuery) -> Result {
+    let topic = caller.client.describe_topic(&query.topic).await?;
+    let (partitions, resource) = (topic.partitions(), Resource::Topic(&topic.name));
+    let mut measurements = Measurements::take(caller, &partitions).await?;
+    // Read after the high watermarks, or a record that is appended in between would look unstable.
+    let stable = caller.client.resolve_offsets(&partitions, OffsetSpec::Stable).await;
+    let stable = keep_known(stable, &mut measurements.unknowns);
+    let details = partitions.iter().zip(&topic.placements).map(|(partition, placement)| {
+        let log = measurements.logs.get(partition);
         json!({
-            "partition": partition.1, "start": starts.get(partition), "end": ends.get(partition), "stable": stable.get(partition), "bytes": sizes.get(partition),
+            "partition": partition.partition,
+            "leader": placement.leader,
+            "start": log.map(|log| log.start),
+            "end": log.map(|log| log.end),
+            "stable": log.zip(stable.get(partition)).map(|(log, stable)| log.end.min(*stable)),
+            "bytes": measurements.sizes.get(partition),
         })
     });
-    let partitions: Vec<_> = partitions.collect();
-    Ok(json!({ "name": topic, "partitions": partitions, "configs": configs.remove(&topic) }))
-}
-
-/// Returns the size in bytes of each partition that this broker leads.
-async fn partition_sizes(
-    session: &ConsoleSession,
-    partitions: &[(String, i32)],
-) -> Result<PartitionOffsets, ConsoleError> {
-    let mut topics = HashMap::<&str, Vec<i32>>::new();
-    for (topic, partition) in partitions {
-        topics.entry(topic).or_default().push(*partition);
+    let mut description = measurements.summarize(&topic);
+    description["partitions"] = details.collect();
+    description["unknowns"] = json!(measurements.unknowns);
+    let allowed = TOPIC_OPERATIONS.into_iter().filter(|operation| caller.may(*operation, resource));
+    description["allowed"] = json!(allowed.collect::<Vec<_>>());
+    if caller.may(Operation::DescribeConfigs, resource) {
+        let configs = caller.client.describe_configs(ConfigResource::Topic(&topic.name)).await?;
+        description["configs"] = json!(configs);
     }
-    let topics = topics.into_iter().map(|(topic, partitions)| {
-        DescribableLogDirTopic::default().with_topic(topic_name(topic)).with_partitions(partitions)
-    });
-    let request = DescribeLogDirsRequest::default().with_topics(Some(topics.collect()));
-    let response = session.send(4, &request).await?;
-    check_error_code(response.error_code)?;
-    let topics = response.results.iter().flat_map(|dir| &dir.topics);
-    let sizes = topics.flat_map(|topic| {
-        topic.partitions.iter().map(|partition| {
-            ((topic.name.to_string(), partition.partition_index), partition.partition_size)
-        })
-    });
-    Ok(sizes.collect())
+    Ok(description)
 }
 
-/// Returns each topic's configs as `name: [value, is_default]`: those in `names`, or all if it is
-/// empty. Omits topics whose configs the user is not authorized to describe.
-async fn describe_configs(
-    session: &ConsoleSession,
-    topics: &[&str],
-    names: &[&'static str],
-) -> Result<HashMap<String, Value>, ConsoleError> {
-    let names: Vec<_> = names.iter().map(|name| StrBytes::from_static_str(name)).collect();
-    let resources = topics.iter().map(|topic| {
-        DescribeConfigsResource::default()
-            .with_resource_type(TOPIC_RESOURCE_TYPE)
-            .with_resource_name(StrBytes::from_string((*topic).to_owned()))
-            .with_configuration_keys(Some(names.clone()).filter(|names| !names.is_empty()))
+pub(super) async fn create_topic(caller: &Caller, request: CreateTopic) -> Result {
+    let CreateTopic { topic: name, partitions, configs } = request;
+    let topic = NewTopic { name, partitions, replication_factor: None, configs };
+    caller.client.create_topic(&topic).await?;
+    Ok(Value::Null)
+}
+
+pub(super) async fn configure_topic(caller: &Caller, request: ConfigureTopic) -> Result {
+    caller.client.alter_configs(ConfigResource::Topic(&request.topic), &request.changes).await?;
+    Ok(Value::Null)
+}
+
+pub(super) async fn grow_topic(caller: &Caller, request: GrowTopic) -> Result {
+    caller.client.create_partitions(&request.topic, request.partitions).await?;
+    Ok(Value::Null)
+}
+
+/// Deletes all records of a topic.
+pub(super) async fn empty_topic(caller: &Caller, request: TopicQuery) -> Result {
+    let partitions = caller.client.describe_topic(&request.topic).await?.partitions();
+    // Do not empty only some partitions because a leader is already known to be down.
+    require_all(caller.client.resolve_offsets(&partitions, OffsetSpec::Latest).await)?;
+    require_all(caller.client.delete_records(&partitions).await)?;
+    Ok(Value::Null)
+}
+
+pub(super) async fn delete_topic(caller: &Caller, request: TopicQuery) -> Result {
+    caller.client.delete_topic(&request.topic).await?;
+    Ok(Value::Null)
+}
+
+/// Produces one message, and returns its partition and offset.
+pub(super) async fn produce(caller: &Caller, message: ProduceMessage) -> Result {
+    let topic = caller.client.describe_topic(&message.topic).await?;
+    let mut producer = Producer::new(&caller.client, &topic, message.partition).await?;
+    let headers = message.headers.iter();
+    let headers: Vec<_> =
+        headers.map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))).collect();
+    producer.push(NewRecord {
+        key: message.key.as_deref().map(str::as_bytes),
+        value: message.value.as_deref().map(str::as_bytes),
+        headers: &headers,
     });
-    let request = DescribeConfigsRequest::default().with_resources(resources.collect());
-    let results = session.send(4, &request).await?.results;
-    let described = results.into_iter().filter(|result| result.error_code == 0).map(|result| {
-        let configs = result.configs.iter().map(|config| {
-            let value = json!([config.value.as_deref(), config.config_source == DEFAULT_CONFIG]);
-            (config.name.to_string(), value)
-        });
-        (result.resource_name.to_string(), configs.collect())
-    });
-    Ok(described.collect())
+    let (partition, offset) = producer.flush().await?.pop_first().unzip();
+    Ok(json!({ "partition": partition.map(|it| it.partition), "offset": offset }))
 }

@@ -49,8 +49,10 @@ pub struct PartitionLag {
     pub partition: i32,
     /// The number of offsets that the group has yet to consume.
     pub lag: u64,
-    /// Whether the group has committed an offset for the partition.
-    pub has_commit: bool,
+    /// The committed offset, if there is one.
+    pub committed_offset: Option<i64>,
+    /// Whether a member owns the partition.
+    pub is_assigned: bool,
 }
 
 /// The assignments of a group's members, in the forms that are cheap to copy.
@@ -134,7 +136,8 @@ impl GroupScan {
         {
             let Some(topic) = image.topic_by_id(topic_id) else { continue };
             let Some(log) = topic.log_name(partition) else { continue };
-            page.push(&self.id, topic, partition, engine.committed_offset(&self.id, log).as_ref());
+            let committed = engine.committed_offset(&self.id, log);
+            page.push(&self.id, (topic, partition), committed.as_ref(), true);
         }
         if page.is_full() {
             return false;
@@ -148,7 +151,7 @@ impl GroupScan {
             if let Some((topic, partition)) = image.partition_for_log(log)
                 && !self.assigned.contains((topic.id, partition))
             {
-                page.push(&self.id, topic, partition, Some(&committed));
+                page.push(&self.id, (topic, partition), Some(&committed), false);
             }
         }
         true
@@ -177,9 +180,9 @@ impl Page<'_> {
     fn push(
         &mut self,
         group: &Arc<str>,
-        topic: &Topic,
-        partition: i32,
+        (topic, partition): (&Topic, i32),
         committed: Option<&CommittedOffset<'_>>,
+        is_assigned: bool,
     ) {
         let bounds = topic.log_name(partition).and_then(|log| self.engine.bounds(log));
         self.lags.push(PartitionLag {
@@ -187,7 +190,8 @@ impl Page<'_> {
             topic: Arc::clone(&topic.name),
             partition,
             lag: bounds.map_or(0, |bounds| lag(&bounds, committed)),
-            has_commit: committed.is_some(),
+            committed_offset: committed.map(|it| it.offset.cast_signed()),
+            is_assigned,
         });
     }
 }

@@ -1,5 +1,8 @@
 //! Tests of the console's HTTP API and its access control, from a browser's point of view.
 
+mod actions;
+mod cluster;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +10,18 @@ use std::time::Duration;
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
 use serde_json::{Value, json};
 use straum::api::server::ServerState;
+use straum::broker::activity::SAMPLE_INTERVAL_MS;
 use straum::console::http::{self, ConsoleOptions};
 use straum::console::listeners::ListenerInfo;
 use straum::metadata::acl_binding::Operation;
-use straum::metadata::security_protocol::SecurityProtocol::{self, Plaintext, SaslPlaintext};
+use straum::metadata::security_protocol::SecurityProtocol::{
+    self, Plaintext, SaslPlaintext, SaslSsl,
+};
 use straum::net::listener::ListenerConfig;
 use straum::protocol::record_content::encode_content;
 use straum::protocol::records::put_record;
+use straum_engine::{Now, system};
+use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -22,9 +30,61 @@ use crate::authentication::{alter_credentials_request, create_alice};
 use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, batch_from_body, group_id, in_memory_server,
-    offset_commit_request, server_with_super_user, str_bytes,
+    offset_commit_request, server_with_super_user, str_bytes, topic_name,
 };
+use crate::tls::CertificateAuthority;
 use crate::transactions::TxnProducer;
+
+/// Serves the console of a broker whose client listener uses `protocol`.
+async fn serve_console(
+    server: &Arc<ServerState>,
+    protocol: SecurityProtocol,
+    options: ConsoleOptions,
+) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let advertised = Some(("broker.example".into(), 9_092));
+    let info = ListenerInfo {
+        listener: ListenerConfig { protocol, advertised, ..ListenerConfig::default() },
+        host: "localhost".into(),
+        addresses: vec!["127.0.0.1:9092".parse().unwrap()],
+    };
+    let options = ConsoleOptions { listeners: vec![info], ..options };
+    tokio::spawn(http::serve(listener, Arc::clone(server), options));
+    address
+}
+
+/// Takes samples for the charts as if a sample interval passed before each.
+struct Sampler(Now);
+
+impl Sampler {
+    fn new() -> Self {
+        Self(system::now())
+    }
+
+    async fn sample(&mut self, servers: &[&Arc<ServerState>]) {
+        self.0.time_ms += SAMPLE_INTERVAL_MS;
+        self.0.elapsed_ms += SAMPLE_INTERVAL_MS;
+        for server in servers {
+            server.activity.sample(&server.broker, &server.metrics, self.0).await;
+        }
+    }
+}
+
+/// Joins group `g` as the consumer of all of topic `t`.
+async fn join_group(client: &mut Client) {
+    let join = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("g"))
+        .with_member_id(str_bytes("m"))
+        .with_rebalance_timeout_ms(1_000)
+        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
+        .with_topic_partitions(Some(Vec::new()));
+    assert_eq!(client.call(&join, 1).await.error_code, 0);
+}
+
+fn csrf_token(html: &str) -> &str {
+    html.split_once("name=\"token\" content=\"").unwrap().1.split_once('"').unwrap().0
+}
 
 /// A simulated browser tab with the console open.
 struct BrowserTab {
@@ -40,20 +100,18 @@ impl BrowserTab {
 
     /// Opens the console of a broker whose client listener uses `protocol`.
     async fn open_with_protocol(server: &Arc<ServerState>, protocol: SecurityProtocol) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let advertised = Some(("broker.example".into(), 9_092));
-        let info = ListenerInfo {
-            listener: ListenerConfig { protocol, advertised, ..ListenerConfig::default() },
-            host: "localhost".into(),
-            addresses: vec!["127.0.0.1:9092".parse().unwrap()],
-        };
-        let options = ConsoleOptions { listeners: vec![info], ..ConsoleOptions::default() };
-        tokio::spawn(http::serve(listener, Arc::clone(server), options));
+        Self::open_with_options(server, protocol, ConsoleOptions::default()).await
+    }
+
+    async fn open_with_options(
+        server: &Arc<ServerState>,
+        protocol: SecurityProtocol,
+        options: ConsoleOptions,
+    ) -> Self {
+        let address = serve_console(server, protocol, options).await;
         let mut tab = Self { address, headers: vec![("Host", address.to_string())] };
         let html = tab.send("GET / HTTP/1.0", "").await;
-        let token = html.split_once("name=\"token\" content=\"").unwrap().1;
-        tab.set_header("X-Straum-Token", token.split_once('"').unwrap().0);
+        tab.set_header("X-Straum-Token", csrf_token(&html));
         tab.set_header("Sec-Fetch-Site", "same-origin");
         tab.set_header("Origin", &format!("http://{address}"));
         tab
@@ -135,7 +193,7 @@ async fn produced_message_is_searchable_and_partitioned_like_java_client() {
         tab.call("search", json!({ "topic": "t", "key": "foobar", "from": "earliest" })).await;
     assert_eq!(message_texts(&by_key, "value"), ["two pears", "none"]);
     let topics = tab.call("topics", json!({ "name": "T" })).await;
-    assert_eq!((&topics["count"], &topics["topics"][0]["end"]), (&json!(1), &json!(3)));
+    assert_eq!((&topics["count"], &topics["topics"][0]["offsets"]), (&json!(1), &json!(3)));
 }
 
 #[tokio::test]
@@ -204,9 +262,6 @@ async fn newest_first_search_skips_aborted_and_open_transactions() {
     let newest = tab.call("search", json!({ "topic": "t" })).await;
     let expected: Vec<_> = (10..60).rev().map(|n| n.to_string()).collect();
     assert_eq!(message_texts(&newest, "value"), expected);
-    client.call(&offset_commit_request("g", 361), 8).await;
-    let group = tab.call("groups", json!({})).await["groups"][0].clone();
-    assert!(group["lag"].as_i64() > Some(0) && group["stableLag"] == 0, "{group}");
     let older = tab.call("search", json!({ "topic": "t", "ranges": newest["ranges"] })).await;
     assert_eq!((message_texts(&older, "value").len(), &older["remaining"]), (10, &json!(0)));
 }
@@ -254,7 +309,10 @@ async fn previews_truncate_at_char_boundary_and_show_binary_as_hex() {
     let value = &found["messages"][0]["value"];
     assert_eq!(value["size"], 800_001);
     assert_eq!(value["text"].as_str().unwrap().len(), 4_095);
-    assert_eq!(found["messages"][1]["key"], json!({ "size": 4, "hex": "0000002a" }));
+    assert_eq!(
+        found["messages"][1]["key"],
+        json!({ "size": 4, "hex": "0000002a", "is_truncated": false })
+    );
     let query = json!({ "topic": "t", "partition": 0, "offset": 0 });
     assert_eq!(tab.call("message", query).await["value"]["text"], long);
 }
@@ -279,7 +337,7 @@ async fn sasl_listener_requires_sign_in_and_acls_apply() {
     let message = json!({ "topic": "hers", "value": "v" });
     assert!(tab.try_call("produce", &message).await.1["error"].is_string());
     assert_eq!(tab.try_call("search", &json!({ "topic": "secret" })).await.0, 403);
-    assert_eq!(tab.call("cluster", no_params.clone()).await["users"], Value::Null);
+    assert_eq!(topics["topics"][0]["bytes"], Value::Null, "a size that she may not see is not 0");
 
     for mechanism in [1, 2] {
         let removed = admin.call(&alter_credentials_request(&[("alice", mechanism)], &[]), 0).await;
@@ -296,46 +354,6 @@ async fn sasl_listener_requires_sign_in_and_acls_apply() {
         tab.try_call("topics", &no_params).await.0,
         401,
         "a recreated user should not inherit the session"
-    );
-}
-
-#[tokio::test]
-async fn offset_reset_requires_empty_group() {
-    let server = in_memory_server();
-    let mut client = Client::new(&server);
-    for n in 0..5 {
-        client.produce("t", batch(NON_IDEMPOTENT, &[(1_000 * n, None, "v")])).await;
-    }
-    client.call(&offset_commit_request("g", 2), 8).await;
-    let tab = BrowserTab::open(&server).await;
-    let time_range = json!({ "topic": "t", "from": { "time": 1_000 }, "until": { "time": 3_000 } });
-    assert_eq!(tab.call("search", time_range).await["total"], 2);
-    assert_eq!(tab.try_call("group", &json!({ "group": "nosuch" })).await.0, 400);
-    let lag = async || tab.call("groups", json!({})).await["groups"][0]["lag"].clone();
-    assert_eq!(lag().await, 3);
-    for (to, expected) in [
-        (json!("earliest"), 5),
-        (json!({ "time": 2_500 }), 2),
-        (json!({ "offset": 99 }), 0),
-        (json!({ "offset": 1 }), 4),
-        (json!("latest"), 0),
-    ] {
-        tab.call("reset-offsets", json!({ "group": "g", "topic": "t", "to": to })).await;
-        assert_eq!(lag().await, expected, "{to}");
-    }
-    let join = ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(group_id("g"))
-        .with_member_id(str_bytes("m"))
-        .with_rebalance_timeout_ms(1_000)
-        .with_subscribed_topic_names(Some(vec![crate::common::topic_name("t")]))
-        .with_topic_partitions(Some(Vec::new()));
-    assert_eq!(client.call(&join, 1).await.error_code, 0);
-    let reset = json!({ "group": "g", "topic": "t", "to": "earliest" });
-    assert_eq!(tab.try_call("reset-offsets", &reset).await.0, 400);
-    let described = tab.call("group", json!({ "group": "g" })).await;
-    assert_eq!(
-        (&described["partitions"][0]["member"], &described["members"][0]["client"]),
-        (&json!(0), &json!("test"))
     );
 }
 
@@ -368,7 +386,7 @@ async fn excess_headers_are_counted_not_shown() {
     let found = BrowserTab::open(&server).await.call("search", json!({ "topic": "t" })).await;
     let message = &found["messages"][0];
     assert_eq!(message["headers"].as_array().unwrap().len(), 100);
-    assert_eq!(message["moreHeaders"], 49_900);
+    assert_eq!(message["more_headers"], 49_900);
 }
 
 #[tokio::test]
@@ -381,5 +399,136 @@ async fn huge_committed_offsets_do_not_overflow() {
     request.topics[0].partitions.push(second);
     client.call(&request, 8).await;
     let groups = BrowserTab::open(&server).await.call("groups", json!({})).await;
-    assert!(groups["groups"][0]["offsetSum"].as_i64() > Some(0), "{groups}");
+    assert_eq!(groups["lag"], 0, "{groups}");
+}
+
+#[tokio::test]
+async fn https_has_secure_cookies_and_is_not_blocked_by_slow_handshakes() {
+    let (server, authority, dir) =
+        (in_memory_server(), CertificateAuthority::new(), TempDir::new().unwrap());
+    assert!(create_alice(&server).await);
+    let tls = Some(authority.create_server_acceptor(dir.path(), false));
+    let address =
+        serve_console(&server, SaslSsl, ConsoleOptions { tls, ..ConsoleOptions::default() }).await;
+    let mut stalled = TcpStream::connect(address).await.unwrap();
+    stalled.write_all(&[22, 3]).await.unwrap();
+    let send = async |request: String| {
+        let (mut stream, mut response) = (authority.connect(address, None).await, String::new());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    };
+    assert!(send("GET /readyz HTTP/1.0\r\n\r\n".into()).await.ends_with("ready\n"));
+    let html = send("GET / HTTP/1.0\r\nHost: console.example\r\n\r\n".into()).await;
+    let sign_in = |scheme| {
+        let body = json!({ "user": "alice", "password": "secret " }).to_string();
+        let (token, length) = (csrf_token(&html), body.len());
+        send(format!(
+            "POST /console/api/login HTTP/1.0\r\nHost: console.example\r\nOrigin: {scheme}://console.example\r\n\
+             X-Straum-Token: {token}\r\nContent-Length: {length}\r\n\r\n{body}"
+        ))
+    };
+    assert!(sign_in("https").await.contains("; Secure\r\n"));
+    assert!(sign_in("http").await.starts_with("HTTP/1.0 403"));
+    let plaintext = BrowserTab { address, headers: Vec::new() }.send("GET / HTTP/1.0", "").await;
+    assert!(plaintext.contains("Use an https:// URL"), "{plaintext}");
+}
+
+#[tokio::test]
+async fn live_tail_returns_each_new_message_once() {
+    let server = in_memory_server();
+    Client::new(&server).create_topic("t", 2, &[]).await;
+    let (tab, mut since) = (BrowserTab::open(&server).await, json!({}));
+    for values in [&["a", "b"][..], &[], &["c"]] {
+        for (partition, value) in values.iter().enumerate() {
+            tab.call("produce", json!({ "topic": "t", "partition": partition, "value": value }))
+                .await;
+        }
+        let response = tab.call("search", json!({ "topic": "t", "since": since })).await;
+        let mut texts = message_texts(&response, "value");
+        texts.sort_unstable();
+        assert_eq!(texts, values);
+        since = response["ends"].clone();
+    }
+}
+
+/// Starts a registry that has one Avro schema, under every id, for one request.
+async fn start_registry() -> ConsoleOptions {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let schema =
+        json!({ "type": "record", "name": "R", "fields": [{ "name": "fruit", "type": "string" }] });
+    let body = json!({ "schema": schema.to_string() }).to_string();
+    tokio::spawn(async move {
+        let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());
+        drop(listener);
+        while !request.ends_with(b"\r\n\r\n") {
+            request.push(stream.read_u8().await.unwrap());
+        }
+        let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(response.as_bytes()).await.unwrap();
+    });
+    ConsoleOptions { schema_registry: Some(url.parse().unwrap()), ..ConsoleOptions::default() }
+}
+
+#[tokio::test]
+async fn records_with_a_schema_are_decoded_and_failures_affect_only_their_record() {
+    let server = in_memory_server();
+    let values = ["\0\0\0\0\x07\x08pear", "\0\0\0\0\x07\x7ebroken", "\0\0\0\0\x08\x08plum", "text"];
+    Client::new(&server)
+        .produce("t", batch(NON_IDEMPOTENT, &values.map(|value| (1, None, value))))
+        .await;
+    let query = json!({ "topic": "t", "from": "earliest" });
+    let undecoded = BrowserTab::open(&server).await.call("search", query.clone()).await;
+    let value = &undecoded["messages"][0]["value"];
+    assert_eq!((&value["schema_id"], &value["readable"]), (&json!(7), &json!("pear")));
+
+    let tab = BrowserTab::open_with_options(&server, Plaintext, start_registry().await).await;
+    let found = tab.call("search", query).await;
+    assert_eq!(message_texts(&found, "value"), [r#"{"fruit":"pear"}"#, "none", "none", "text"]);
+    assert_eq!(found["messages"][1]["value"]["error"], "the data does not match schema 7");
+    assert!(found["unknowns"][0].as_str().unwrap().starts_with("cannot use the schema registry"));
+    let by_field = tab.call("search", json!({ "topic": "t", "text": "FRUIT" })).await;
+    assert_eq!(message_texts(&by_field, "value"), [r#"{"fruit":"pear"}"#]);
+}
+
+#[tokio::test]
+async fn consumer_that_never_commits_has_lag_and_is_stuck() {
+    let (server, mut sampler) = (in_memory_server(), Sampler::new());
+    let mut client = Client::new(&server);
+    client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v"); 5])).await;
+    join_group(&mut client).await;
+    let tab = BrowserTab::open(&server).await;
+    let group = async || tab.call("groups", json!({ "topic": "t" })).await["groups"][0].clone();
+    sampler.sample(&[&server]).await;
+    let fresh = group().await;
+    assert_eq!((&fresh["lag"], &fresh["uncommitted_count"]), (&json!(5), &json!(1)));
+    assert_eq!(fresh["blockage"], Value::Null);
+    sampler.sample(&[&server]).await;
+    assert_eq!(group().await["blockage"]["cause"], "stuck");
+    assert_eq!(tab.call("chart", json!({ "group": "g" })).await["points"][1]["lag"], 5);
+    assert_eq!(tab.call("groups", json!({ "topic": "other" })).await["count"], 0);
+}
+
+#[tokio::test]
+async fn lag_of_open_transaction_or_of_markers_is_not_a_stuck_consumer() {
+    let (server, mut sampler) = (in_memory_server(), Sampler::new());
+    let mut client = Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    let mut producer = TxnProducer::new(&mut client, "w", 2).await;
+    assert_eq!(producer.produce_record(&mut client, "t", "v").await, 0);
+    client.call(&offset_commit_request("g", 0), 8).await;
+    join_group(&mut client).await;
+    let tab = BrowserTab::open(&server).await;
+    let cause =
+        async || tab.call("group", json!({ "group": "g" })).await["blockage"]["cause"].clone();
+    for _ in 0..5 {
+        assert_eq!(cause().await, Value::Null, "a consumer may commit every 30 seconds");
+        sampler.sample(&[&server]).await;
+    }
+    assert_eq!(cause().await, "open_transaction");
+    producer.end_txn(&mut client, false).await;
+    assert_eq!(cause().await, "markers");
+    client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    assert_eq!(cause().await, "stuck");
 }

@@ -1,138 +1,87 @@
-// The consumer group list, and the page of one group with its lag, members and offset reset form.
-import {
-  callApi, dropdown, element, field, formatNumber, formatRate, link, onSubmit, pluralize, sampleRate, table, timeField, toDatetimeLocal,
-  toSentence, updateContent,
-} from './common.js'
+// The consumer group list, and the diagnosis of a group's lag.
+import { callApi } from './api.js'
+import { badge, card, element, emptyState, filterBox, footnote, link, pageHeader, requestRefresh, table, unknownsNotice, updateContent } from './dom.js'
+import { formatAge, formatNumber, formatPartitions, pluralize } from './format.js'
 
-/** Returns the label for a group state. All transitional states are shown as "Rebalancing". */
-const stateLabel = state => ['Empty', 'Stable', 'Dead'].includes(state) ? state : 'Rebalancing'
+export const LAG_NOTE = 'Lag is counted in offsets, which include transaction markers and compacted records. ' +
+  'In a partition without a committed offset, the whole log counts.'
 
-/** A group counts as stuck after this long without progress. Consumers auto-commit every 5 seconds by default. */
-const STUCK_SECONDS = 15
+/** A group is falling behind once its lag has grown in every poll for this long. */
+const GROWTH_MS = 60e3
 
-/** Infers from the trend of a group's offsets and lag why it lags, and whether that merits a warning. Returns null if it has no lag. */
-export function diagnoseLag({ name, state, lag, stableLag, offsetSum }) {
-  const consumeRate = sampleRate('committed ' + name, offsetSum, STUCK_SECONDS)
-  const lagRate = sampleRate('lag ' + name, lag, STUCK_SECONDS)
-  if (!lag) return null
-  if (state === 'Empty') return { cause: 'No active consumers', isWarning: true }
-  if (!stableLag) return { cause: 'Blocked by an open transaction', isWarning: consumeRate != null && consumeRate <= 0 }
-  if (consumeRate == null) return { cause: 'Measuring the consumption rate', isWarning: false }
-  if (consumeRate <= 0) return { cause: 'Members are not committing offsets and may be stuck', isWarning: true }
-  if (lagRate > 0 && lag > 10 * consumeRate) {
-    return { cause: `Falling behind: ${formatRate(consumeRate)} consumed, ${formatRate(consumeRate + lagRate)} produced`, isWarning: true }
+/** The minimum time between the lags that are compared. Consumers auto-commit every 5 seconds by default. */
+const GROWTH_STEP_MS = 10e3
+
+/** For each group: its last lag, when that was seen, and since when it has only grown. */
+const trends = new Map()
+
+function isFallingBehind({ id, lag }, scope) {
+  const [key, now] = [`${scope}/${id}`, performance.now()]
+  const last = trends.get(key)
+  if (last && now - last.at < GROWTH_STEP_MS) return last.at - last.since >= GROWTH_MS
+  const trend = { lag, at: now, since: last && lag > last.lag ? last.since : now }
+  trends.set(key, trend)
+  return now - trend.since >= GROWTH_MS
+}
+
+/**
+ * Returns a group's status: a label, its tone and an explanation. If the status is a problem, `predicate` completes
+ * "The group …". `topic` is set if the figures cover only that topic.
+ */
+export function diagnose(group, topic = '') {
+  const { lag, blockage, member_count, partition_count, uncommitted_count, unassigned_count } = group
+  const status = (label, tone, explanation, predicate, advice) => ({ label, tone, explanation, predicate, advice })
+  const [withLag, isGrowing] = [`a lag of ${formatNumber(lag)}`, isFallingBehind(group, topic)]
+  if (blockage?.cause === 'stuck') {
+    const where = formatPartitions(blockage.partitions.slice(0, 10)) + (blockage.partitions.length > 10 ? ', …' : '')
+    const explanation = `It has committed nothing for at least ${formatAge(blockage.duration_ms)} in ${pluralize(blockage.partitions.length, 'partition')} with messages to read (${where}).`
+    const advice = ' To move past a message, stop the consumers and reset the offsets.' +
+      (uncommitted_count ? ' An idle consumer that started at the latest offset looks the same until it commits.' : '')
+    return status('Stuck', 'bad', explanation, lag == null ? 'is stuck' : `is stuck with ${withLag}`, advice)
   }
-  return { cause: `Catching up: ${formatRate(consumeRate)} consumed`, isWarning: false }
-}
-
-export async function showGroups(container) {
-  const filter = element('input', { type: 'search', placeholder: 'Group ID', autocomplete: 'off' })
-  const list = element('div')
-  async function refresh() {
-    const { groups, count, scanned } = await callApi('groups', { name: filter.value })
-    const rows = groups.map(group =>
-      [link(group.name, 'group', group.name), formatNumber(group.lag), stateLabel(group.state), diagnoseLag(group)?.cause ?? 'Up to date'])
-    const truncationNote = count > groups.length
-      ? element('p', { class: 'muted' }, `Showing the groups with the highest lag. Scanned ${formatNumber(scanned)} of ${formatNumber(count)} groups.`)
-      : ''
-    const emptyState = element('p', {}, filter.value ? 'No consumer groups match the filter.' : 'No consumer groups yet.')
-    updateContent(list, rows.length ? table([['Group', 'name'], ['Lag', 'number'], ['State', ''], ['Status', '']], rows) : emptyState, truncationNote)
+  if (lag == null) return status('Unknown', 'warning', 'The lag of some partitions is unknown.')
+  if (!partition_count) return status('No offsets', 'neutral', 'The group has no assigned partitions and no committed offsets.')
+  if (!lag) return status('Up to date', 'good', 'The group has committed the end of every partition.')
+  if (!member_count) return status('No consumers', 'warning', 'Start a consumer, or delete the group if it is no longer needed.', `has ${withLag} and no consumers`)
+  if (blockage?.cause === 'open_transaction') {
+    return status('Blocked', 'warning', 'The remaining messages are hidden from read_committed consumers.', 'waits for an open transaction')
   }
-  filter.addEventListener('input', refresh)
-  await refresh()
-  const form = element('form', { role: 'search', onsubmit: event => event.preventDefault() }, field('Filter consumer groups', filter, 'wide'))
-  container.append(element('h1', {}, 'Consumer groups'), form, list, await otherCoordinatorsNote())
-  return refresh
-}
-
-/** Returns a note that points to the other brokers, since each lists only the groups it coordinates. */
-async function otherCoordinatorsNote() {
-  const { isClustered } = await callApi('about')
-  if (!isClustered) return ''
-  const { brokers, localBrokerId } = await callApi('cluster')
-  const peers = brokers.filter(broker => broker.id !== localBrokerId).map(broker => `${broker.host}:${broker.port}`)
-  const text = peers.length ? `Only groups that this broker coordinates are listed. For the others, open the console of each other broker: ${peers.join(', ')}.` : ''
-  return element('p', { class: 'muted' }, text)
-}
-
-export async function showGroup(container, name) {
-  const summary = element('p')
-  const [members, partitions, reset] = [element('div'), element('div'), element('div')]
-  let couldReset = null
-  async function refresh() {
-    const group = await callApi('group', { group: name })
-    const lag = sumBy(group.partitions, partitionLag)
-    const stableLag = sumBy(group.partitions, ({ committed, stable }) => partitionLag({ committed, end: stable }))
-    const offsetSum = sumBy(group.partitions, ({ committed }) => committed ?? 0)
-    const cause = diagnoseLag({ name, state: group.state, lag, stableLag, offsetSum })?.cause
-    updateContent(summary, element('b', {}, `Lag: ${pluralize(lag, 'message')}.`), ' ' + toSentence(cause ?? 'Up to date'), ...lagNotes(group))
-    updateContent(members, memberTable(group))
-    updateContent(partitions, partitionTable(group))
-    const canReset = group.state === 'Empty' && group.partitions.length > 0
-    if (canReset === couldReset) return
-    couldReset = canReset
-    reset.replaceChildren(canReset
-      ? resetOffsetsForm(group, refresh)
-      : element('p', { class: 'muted' }, 'Offsets can only be reset while the group is empty. Stop its consumers first.'))
+  if (isGrowing) return status('Falling behind', 'warning', 'Its lag has grown steadily for a minute.', `is falling behind, with ${withLag}`)
+  if (uncommitted_count) {
+    const explanation = `It has never committed an offset in ${pluralize(uncommitted_count, 'partition')} with messages, so it is either starting or stuck.`
+    return status('No commit yet', 'warning', explanation, `has ${withLag}`)
   }
-  await refresh()
-  container.append(element('h1', {}, name), summary, element('h2', {}, 'Partitions'), partitions,
-    element('h2', {}, 'Members'), members, element('h2', {}, 'Reset offsets'), reset)
-  return refresh
+  if (unassigned_count) return status('Unassigned', 'warning', `No member is assigned to ${pluralize(unassigned_count, 'partition')} with lag.`)
+  if (blockage?.cause === 'markers') return status('Active', 'good', 'Where the group has stopped, only transaction markers remain.')
+  return status('Active', 'good', 'The group has members, and has not been seen to stall.')
 }
 
-const sumBy = (items, value) => items.reduce((sum, item) => sum + value(item), 0)
+export function groupTable(groups, topic) {
+  const columns = [['Group', 'name'], ['Status'], ['State'], ['Members', 'number'], ['Partitions', 'number'], ['Lag', 'number']]
+  return table(columns, groups.map(group => {
+    const { label, tone } = diagnose(group, topic)
+    return [link(group.id, 'group', group.id), badge(label, tone), group.state, ...[group.member_count, group.partition_count, group.lag].map(formatNumber)]
+  }))
+}
 
-const partitionLag = ({ committed, end }) => committed == null || end == null ? 0 : Math.max(end - committed, 0)
-
-/** Returns a sentence for each other condition that keeps the group from consuming messages. */
-function lagNotes({ partitions, members }) {
-  const deleted = sumBy(partitions, ({ start, committed }) => Math.max(start - (committed ?? start), 0))
-  const unstable = sumBy(partitions, ({ end, stable }) => end - stable)
-  const unassigned = members.length && partitions.filter(partition => partition.member == null && partitionLag(partition)).length
+/** Renders a response of the `groups` endpoint. `ifNone` is shown if there are known to be no groups. */
+export function groupList({ groups, count, unknowns }, ifNone, topic) {
+  const placeholder = count == null ? emptyState('No groups could be listed') : ifNone
   return [
-    deleted > 0 && ` The group missed ${pluralize(deleted, 'deleted message')}.`,
-    unstable > 0 && ` An open transaction hides ${pluralize(unstable, 'message')} from read_committed consumers.`,
-    unassigned > 0 && ` No member is assigned to ${pluralize(unassigned, 'lagging partition')}.`,
-  ].filter(Boolean)
+    unknownsNotice(unknowns),
+    card(null, groups.length ? groupTable(groups, topic) : placeholder),
+    count > groups.length && footnote(`Showing the ${groups.length} of ${formatNumber(count)} groups that need attention most.`),
+    groups.length > 0 && footnote(LAG_NOTE),
+  ]
 }
 
-function memberTable({ members, partitions }) {
-  if (!members.length) return element('p', {}, 'No active members.')
-  const assignment = index => partitions.filter(({ member }) => member === index).map(({ topic, partition }) => `${topic}:${partition}`).join(', ')
-  return table([['Client ID', 'name'], ['Host', ''], ['Assigned partitions', ''], ['Member ID', 'mono']],
-    members.map((member, index) => [member.client || '–', member.host.replace('/', ''), assignment(index) || 'None', member.id]))
-}
-
-const partitionTable = ({ partitions, members }) => table(
-  [['Topic', 'name'], ['Partition', 'number'], ['Committed offset', 'number'], ['End offset', 'number'], ['Lag', 'number'], ['Consumer', '']],
-  partitions.map(({ topic, partition, committed, end, member }) => [
-    link(topic, 'topic', topic), formatNumber(partition), formatNumber(committed), formatNumber(end),
-    formatNumber(partitionLag({ committed, end })), members[member]?.client ?? '–',
-  ]))
-
-const RESET_TARGETS = [['earliest', 'Earliest'], ['latest', 'Latest'], ['time', 'Timestamp'], ['offset', 'Offset']]
-
-/** Creates the form that resets the offsets of an empty group. `onReset` is called after each reset. */
-function resetOffsetsForm({ name, partitions }, onReset) {
-  const status = element('p', { role: 'status' })
-  const topicOptions = [...new Set(partitions.map(({ topic }) => topic))].map(topic => [topic, topic])
-  const partitionOptions = [...new Set(partitions.map(({ partition }) => partition))].sort((a, b) => a - b).map(index => [String(index), String(index)])
-  const timestamp = timeField('Timestamp', 'time', toDatetimeLocal(Date.now()))
-  const offset = field('Offset', element('input', { name: 'offset', type: 'number', min: 0, value: 0 }))
-  const target = dropdown('to', RESET_TARGETS)
-  const toggleFields = () => { timestamp.hidden = target.value !== 'time'; offset.hidden = target.value !== 'offset' }
-  target.addEventListener('change', toggleFields)
-  toggleFields()
-  const form = element('form', {},
-    field('Topic', dropdown('topic', topicOptions)), field('Partition', dropdown('partition', [['', 'All'], ...partitionOptions])),
-    field('Reset to', target), timestamp, offset, element('button', { class: 'primary' }, 'Reset offsets'))
-  onSubmit(form, status, async values => {
-    const offsetSpecs = { time: { time: Date.parse(values.time) || 0 }, offset: { offset: Number(values.offset) } }
-    const partition = values.partition === '' ? null : Number(values.partition)
-    const result = await callApi('reset-offsets', { group: name, topic: values.topic, partition, to: offsetSpecs[values.to] ?? values.to })
-    status.textContent = `Offsets reset for ${pluralize(result.partitions, 'partition')}.`
-    await onReset()
-  })
-  return element('div', {}, form, status)
+export function showGroups(container) {
+  const [filter, list] = [filterBox('Filter consumer groups', requestRefresh), element('div')]
+  container.append(pageHeader('Consumer groups'), filter, list)
+  return async () => {
+    const name = filter.value
+    const response = await callApi('groups', { name })
+    const ifNone = name ? emptyState('No consumer groups match the filter') : emptyState('No consumer groups yet', 'A group appears when its first consumer joins.')
+    if (name === filter.value) updateContent(list, groupList(response, ifNone))
+  }
 }

@@ -1,161 +1,148 @@
-// A topic's message browser: the newest messages, and a cancelable search with a progress bar.
-import {
-  callApi, dropdown, element, field, formatBytes, formatNumber, formatTimestamp, onSubmit, pluralize, routeUrl, table, timeField,
-  toDatetimeLocal,
-} from './common.js'
+// A topic's message browser: the newest messages, a cancelable search with a progress bar, and a live tail.
+import { callApi } from './api.js'
+import { optionalNumber } from './dialogs.js'
+import { button, card, dropdown, element, field, input, notice, routeParams, routeUrl, showWhen, timeField, updateContent } from './dom.js'
+import { formatNumber, pluralize, toDatetimeLocal, toSentence } from './format.js'
+import { messageTable } from './records.js'
 
 /** The number of matches after which a search pauses until the user asks for more. */
 const PAGE_SIZE = 50
+
+/** The pause between the polls of a live tail, and the number of messages that it keeps. */
+const TAIL_INTERVAL_MS = 1000
+const TAIL_MESSAGES = 200
 
 const START_POSITIONS = [['', 'Newest'], ['earliest', 'Oldest'], ['time', 'Timestamp'], ['offset', 'Offset']]
 
 /** The form fields that hold timestamps. URLs carry them as Unix milliseconds, so a link works in any time zone. */
 const TIMESTAMP_FIELDS = ['time', 'until']
 
-/**
- * Creates the message browser. `unstableCount` returns the number of messages that open transactions hide.
- * Returns the element and a `restart` function that runs the search again.
- */
-export function messageBrowser(topic, partitionCount, unstableCount) {
-  const list = element('div')
-  const progress = element('div', { class: 'progress', role: 'status' })
-  const [progressBar, progressText] = [element('progress', { 'aria-label': 'Search progress' }), element('span')]
-  const stop = element('button', { type: 'button', onclick: () => { current.isStopped = true } }, 'Stop')
-  const { form, readQuery, toQueryString } = searchForm(partitionCount)
+/** Fills a panel with the message browser. A `messageschange` event on the panel repeats the search. */
+export function messageBrowser(panel, { name: topic }) {
+  const [problems, status] = [element('div'), element('div', { class: 'progress', role: 'status' })]
+  const list = messageTable(topic)
+  const tailButton = button('Live tail', () => current.isTail ? stopTail() : start(true), { 'aria-pressed': 'false' })
+  const { form, readQuery, toQueryString } = searchForm(tailButton)
   let current = null
-  async function restart() {
-    if (!form.isConnected) return // The user has navigated away.
-    if (current) current.isStopped = true
+
+  /** Replaces the current search, whose loop then ends. */
+  function start(isTail) {
     history.replaceState(null, '', routeUrl('topic', topic) + toQueryString())
-    current = { query: { topic, ...readQuery() }, matches: [], isStopped: false, ranges: null }
-    await loadPage(current)
+    current = { query: { topic, ...readQuery() }, isTail, matches: [], unknowns: new Set(), ranges: null }
+    tailButton.setAttribute('aria-pressed', String(isTail))
+    list.show([])
+    return run(current, isTail ? tail : loadPage)
   }
+
+  function stopTail() {
+    current = { isTail: false }
+    tailButton.setAttribute('aria-pressed', 'false')
+    status.replaceChildren('Live tail stopped.')
+  }
+
+  const isCurrent = search => search === current && panel.isConnected
+
+  const run = (search, task) => task(search).catch(error => {
+    if (!isCurrent(search)) return
+    updateContent(problems, notice('bad', error.message))
+    status.replaceChildren()
+  })
+
+  function render(search) {
+    list.show(search.matches)
+    const reasons = [...search.unknowns].map(toSentence).join(' ')
+    updateContent(problems, reasons !== '' && notice('warning', element('b', {}, 'Some messages may be missing or undecoded. '), reasons))
+  }
+
   async function loadPage(search) {
-    search.isStopped = false
-    progress.replaceChildren(progressBar, progressText, stop)
-    const targetCount = search.matches.length + PAGE_SIZE
-    let remaining = 1
-    while (remaining > 0 && search.matches.length < targetCount && !search.isStopped) {
+    const [bar, text] = [element('progress', { 'aria-label': 'Search progress' }), element('span')]
+    const [targetCount, direction] = [search.matches.length + PAGE_SIZE, search.query.from ? 1 : -1]
+    let [isStopped, remaining] = [false, 1]
+    status.replaceChildren(bar, text, button('Stop', () => { isStopped = true }))
+    while (remaining > 0 && search.matches.length < targetCount && !isStopped) {
       const response = await callApi('search', { ...search.query, ranges: search.ranges })
-      if (search !== current) return // A newer search has replaced this one.
-      search.ranges = response.ranges
-      search.matches.push(...response.messages)
+      if (!isCurrent(search)) return
       remaining = response.remaining
-      render(search, response)
+      search.ranges = response.ranges
+      search.matches = mergeByTime(search.matches, response.messages, direction)
+      response.unknowns.forEach(reason => search.unknowns.add(reason))
+      render(search)
+      Object.assign(bar, { max: response.total, value: response.total - remaining })
+      text.textContent = `Scanned ${formatNumber(response.total - remaining)} of ${formatNumber(response.total)} offsets`
     }
-    progress.replaceChildren(...resultSummary(search, remaining))
-  }
-  function render({ query, matches }, { remaining, total }) {
-    const direction = query.from ? 1 : -1
-    matches.sort((a, b) => direction * (a.time - b.time))
-    list.replaceChildren(matches.length ? table(COLUMNS, matches.map(message => messageRow(topic, message)), 'messages') : '')
-    Object.assign(progressBar, { max: total, value: total - remaining })
-    progressText.textContent = `Scanned ${formatNumber(total - remaining)} of ${formatNumber(total)} offsets`
-  }
-  function resultSummary(search, remaining) {
     const count = search.matches.length
-    const more = element('button', { type: 'button', onclick: () => loadPage(search) }, count ? 'Load more' : 'Continue')
-    if (remaining > 0) return [`${pluralize(count, 'message')} found so far`, more]
-    const summary = count ? `${pluralize(count, 'message')} found.` : 'No messages found.'
-    return [unstableCount() > 0 ? `${summary} An open transaction hides ${pluralize(unstableCount(), 'message')} until it ends.` : summary]
+    if (remaining === 0) return status.replaceChildren(count ? `${pluralize(count, 'message')} found.` : 'No messages found.')
+    status.replaceChildren(`${pluralize(count, 'message')} found so far`, button(count ? 'Load more' : 'Continue', () => run(search, loadPage)))
   }
-  onSubmit(form, progress, restart)
-  return { element: element('section', { 'aria-label': 'Messages' }, form, list, progress), restart }
+
+  async function tail(search) {
+    const since = {}
+    let skipped = null // The first poll shows what is already there, so it skips nothing new.
+    while (isCurrent(search)) {
+      if (!document.hidden) {
+        const request = { ...search.query, from: null, until: null, since }
+        const response = await callApi('search', request).catch(error => {
+          if (error.status && error.status !== 503) throw error
+          return { messages: [], ends: {}, remaining: 0, unknowns: [error.message] }
+        })
+        if (!isCurrent(search)) return
+        Object.assign(since, response.ends)
+        skipped = skipped == null ? 0 : skipped + response.remaining
+        search.matches = [...response.messages, ...search.matches].slice(0, TAIL_MESSAGES)
+        search.unknowns = new Set(response.unknowns)
+        render(search)
+        updateContent(status, element('span', { class: 'live' }, 'Live'),
+          skipped ? `Messages arrive faster than they can be shown: ${pluralize(skipped, 'offset')} skipped.` : 'New messages appear at the top.')
+      }
+      await new Promise(resolve => setTimeout(resolve, TAIL_INTERVAL_MS))
+    }
+  }
+
+  form.addEventListener('submit', event => {
+    event.preventDefault()
+    start(current.isTail)
+  })
+  panel.addEventListener('messageschange', () => start(current.isTail))
+  panel.append(form, problems, card(null, list.element, status))
+  start(false)
+}
+
+/** Merges two lists by timestamp, and keeps each partition in offset order even if its timestamps are not. */
+function mergeByTime(shown, added, direction) {
+  const merged = [...shown]
+  let index = 0
+  for (const message of added) {
+    index = Math.max(index, merged.findLastIndex(other => other.partition === message.partition) + 1)
+    while (index < merged.length && direction * (merged[index].time - message.time) <= 0) index++
+    merged.splice(index++, 0, message)
+  }
+  return merged
 }
 
 /** Creates the search form, prefilled from the URL. Also returns functions that read it as an API query and as a URL query string. */
-function searchForm(partitionCount) {
-  const partitionOptions = Array.from({ length: partitionCount }, (_, index) => [String(index), String(index)])
-  const [startTime, endTime] = [timeField('Start time', 'time', toDatetimeLocal(Date.now())), timeField('End time', 'until')]
-  const offset = field('Offset', element('input', { name: 'offset', type: 'number', min: 0, value: 0 }))
+function searchForm(tailButton) {
   const from = dropdown('from', START_POSITIONS)
-  const toggleFields = () => { startTime.hidden = endTime.hidden = from.value !== 'time'; offset.hidden = from.value !== 'offset' }
-  from.addEventListener('change', toggleFields)
-  const form = element('form', { role: 'search' },
-    field('Text in key, value or headers', element('input', { name: 'text', type: 'search', autocomplete: 'off' }), 'wide'),
-    field('Key', element('input', { name: 'key', autocomplete: 'off' })),
-    field('Start from', from), startTime, endTime, offset,
-    partitionCount > 1 ? field('Partition', dropdown('partition', [['', 'All'], ...partitionOptions])) : null,
-    element('button', { class: 'primary' }, 'Search'))
-  for (const [name, value] of new URLSearchParams(location.hash.split('?')[1])) {
-    const input = form.elements.namedItem(name)
-    if (input) input.value = TIMESTAMP_FIELDS.includes(name) ? toDatetimeLocal(Number(value)) : value
+  const form = element('form', { role: 'search', class: 'toolbar' },
+    field('Text in key, value or headers', input('text', { type: 'search' }), { className: 'wide' }),
+    field('Key', input('key')),
+    field('Partition', input('partition', { type: 'number', min: 0, placeholder: 'All' }), { className: 'narrow' }),
+    field('Start from', from),
+    showWhen(from, ['time'], timeField('Start time', 'time', toDatetimeLocal(Date.now()))),
+    showWhen(from, ['time'], timeField('End time', 'until')),
+    showWhen(from, ['offset'], field('Offset', input('offset', { type: 'number', min: 0, value: 0 }), { className: 'narrow' })),
+    element('button', {}, 'Search'), tailButton)
+  for (const [name, value] of routeParams()) {
+    const control = form.elements.namedItem(name)
+    if (control) control.value = TIMESTAMP_FIELDS.includes(name) ? toDatetimeLocal(Number(value)) : value
   }
-  toggleFields()
-  const toQueryString = () => {
-    const visible = [...new FormData(form)].filter(([name, value]) => value && form.elements[name].offsetParent)
-    const params = new URLSearchParams(visible.map(([name, value]) => [name, TIMESTAMP_FIELDS.includes(name) ? Date.parse(value) : value]))
-    return params.size ? '?' + params : ''
-  }
+  from.dispatchEvent(new Event('change'))
+  const filledFields = () => [...new FormData(form)].filter(([, value]) => value)
+    .map(([name, value]) => [name, TIMESTAMP_FIELDS.includes(name) ? Date.parse(value) : value])
+  const toQueryString = () => filledFields().length ? '?' + new URLSearchParams(filledFields()) : ''
   const readQuery = () => {
-    const values = Object.fromEntries(new FormData(form))
-    const offsetSpecs = { time: { time: Date.parse(values.time) || 0 }, offset: { offset: Number(values.offset) }, earliest: 'earliest' }
-    const until = values.from === 'time' && values.until ? { time: Date.parse(values.until) } : null
-    return { text: values.text, key: values.key, from: offsetSpecs[values.from], until, partition: values.partition ? Number(values.partition) : null }
+    const { text, key, partition, from, time = 0, until, offset = 0 } = Object.fromEntries(filledFields())
+    const positions = { earliest: from, time: { time }, offset: { offset: Number(offset) } }
+    return { text, key, partition: optionalNumber(partition), from: positions[from], until: until && { time: until } }
   }
   return { form, readQuery, toQueryString }
-}
-
-const COLUMNS = [['Timestamp', 'time'], ['Partition', 'position'], ['Offset', 'position'], ['Key', 'key'], ['Value', 'value']]
-
-const messageRow = (topic, message) => [
-  formatTimestamp(message.time), String(message.partition), String(message.offset), renderData(message.key), expandableValue(topic, message),
-]
-
-/** Renders a key, value or header as text, as hex if it is binary, or as a placeholder if it is null. */
-function renderData(data) {
-  if (!data) return element('span', { class: 'null' }, 'null')
-  return data.text ?? `0x${data.hex}${data.hex.length < data.size * 2 ? '…' : ''}`
-}
-
-/** Creates a preview of the value that expands to the whole message. */
-function expandableValue(topic, message) {
-  const body = element('div')
-  const details = element('details', {}, element('summary', {}, renderData(message.value)), body)
-  details.addEventListener('toggle', async () => {
-    if (!details.open || body.hasChildNodes()) return
-    const isTruncated = [message.key, message.value, ...message.headers.flat()].some(data => (data?.text ?? '').length < (data?.text == null ? 0 : data.size))
-    const { partition, offset } = message
-    body.replaceChildren(...messageDetails(isTruncated ? await callApi('message', { topic, partition, offset }) : message))
-  })
-  return details
-}
-
-function messageDetails({ partition, offset, time, key, value, headers, moreHeaders, producer }) {
-  const properties = [
-    ['Timestamp', formatTimestamp(time)], ['Partition', String(partition)], ['Offset', String(offset)], ['Key', renderData(key)],
-    ...headers.map(([name, value]) => ['Header ' + renderData(name), renderData(value)]),
-    ['Headers not shown', moreHeaders ? formatNumber(moreHeaders) : null],
-    ['Producer ID', producer == null ? null : String(producer)], ['Value size', formatBytes(value?.size ?? 0)],
-  ]
-  const entries = properties.filter(([, content]) => content != null).flatMap(([name, content]) => [element('dt', {}, name), element('dd', {}, content)])
-  return [element('pre', { tabindex: 0 }, prettyPrint(value)), element('dl', {}, entries)]
-}
-
-/** Renders a value, indenting it if it is a JSON object or array. */
-function prettyPrint(value) {
-  if (value?.text == null) return renderData(value)
-  const suffix = new TextEncoder().encode(value.text).length < value.size ? '\n… (truncated)' : ''
-  if (!/^\s*[[{]/.test(value.text)) return value.text + suffix
-  try {
-    JSON.parse(value.text)
-  } catch {
-    return value.text + suffix
-  }
-  return indentJson(value.text)
-}
-
-/** The maximum indentation depth. A small value can nest 100,000 levels deep, which would make the output quadratic in size. */
-const MAX_DEPTH = 40
-
-/** Indents JSON without reserializing it, so keys, strings and numbers appear exactly as produced. */
-function indentJson(json) {
-  let depth = 0
-  const newline = depthChange => '\n' + '  '.repeat(Math.min(depth += depthChange, MAX_DEPTH))
-  return json.replace(/"(?:[^"\\]+|\\.)*"|\s+|\{\s*\}|\[\s*\]|[[\]{},:]/g, token => {
-    if (/^\s/.test(token)) return ''
-    if (token === '{' || token === '[') return token + newline(1)
-    if (token === '}' || token === ']') return newline(-1) + token
-    return token === ',' ? ',' + newline(0) : token === ':' ? ': ' : token
-  })
 }

@@ -1,16 +1,31 @@
 // The console's entry point: routing, sign-in and the polling loop.
-import { callApi, element, field, onSubmit, routeUrl, updateContent } from './common.js'
+import { showAcls } from './acls.js'
+import { callApi, session } from './api.js'
 import { showCluster } from './cluster.js'
-import { showGroup, showGroups } from './groups.js'
-import { showTopic, showTopics } from './topics.js'
-import { warningBanner } from './warnings.js'
+import { badge, button, element, field, input, link, notice, routeUrl, updateContent } from './dom.js'
+import { pluralize } from './format.js'
+import { showGroup } from './group.js'
+import { showGroups } from './groups.js'
+import { checkHealth, problemList } from './health.js'
+import { showOverview } from './overview.js'
+import { showQuotas } from './quotas.js'
+import { showTopic } from './topic.js'
+import { showTopics } from './topics.js'
+import { showUsers } from './users.js'
 
 const POLL_INTERVAL_MS = 5000
+const MAX_POLL_INTERVAL_MS = 15000
 
-const main = document.getElementById('main')
-/** Each page renders into a container and returns a function that refreshes it. */
-const pages = { topics: showTopics, topic: showTopic, groups: showGroups, group: showGroup, cluster: showCluster }
-let refresh = async () => {}
+/** Each page fills a container, and returns a function that loads its data, first and at every poll. */
+const PAGES = new Map(Object.entries({
+  overview: showOverview, topics: showTopics, topic: showTopic, groups: showGroups, group: showGroup,
+  cluster: showCluster, users: showUsers, acls: showAcls, quotas: showQuotas,
+}))
+
+const [main, banner, status] = ['main', 'banner', 'status'].map(id => document.getElementById(id))
+
+/** The page that is shown, or null during sign-in. */
+let current = null
 
 /** Parses the URL fragment, such as `#/topic/orders`, into a page and its arguments. Returns [] if it is malformed. */
 function parseRoute() {
@@ -21,77 +36,105 @@ function parseRoute() {
   }
 }
 
-async function showCurrentPage() {
-  const [page, ...args] = parseRoute()
-  const isValid = Object.hasOwn(pages, page) && args.filter(Boolean).length >= pages[page].length - 1
-  if (!isValid) return location.replace(routeUrl('topics'))
-  for (const navLink of document.querySelectorAll('nav a')) {
-    const isCurrent = navLink.getAttribute('href').startsWith('#/' + page)
-    isCurrent ? navLink.setAttribute('aria-current', 'page') : navLink.removeAttribute('aria-current')
+function showCurrentPage() {
+  const [name, ...args] = parseRoute()
+  const show = PAGES.get(name)
+  if (!show || args.filter(Boolean).length < show.length - 1) return location.replace(routeUrl('overview'))
+  for (const navLink of document.querySelectorAll('#sidebar nav a')) {
+    navLink.ariaCurrent = navLink.getAttribute('href').startsWith('#/' + name) ? 'page' : null
   }
-  document.title = [...args, 'Straum'].join(' – ')
-  const container = element('div')
-  main.replaceChildren(container)
-  refresh = async () => {}
+  document.querySelector('dialog')?.close()
+  document.body.classList.remove('signing-in')
+  current = { name, route: routeUrl(name, ...args), container: element('div'), error: element('div', { role: 'alert' }), show: container => show(container, ...args) }
+  main.replaceChildren(current.error, current.container)
+  banner.replaceChildren()
+  document.title = [args[0], 'Straum'].filter(Boolean).join(' – ')
+  return poll()
+}
+
+/** Loads the page's data. If that fails, the figures that it shows are marked as outdated. */
+async function refreshPage(page) {
   try {
-    const refreshPage = await pages[page](container, ...args)
-    if (container.isConnected) refresh = refreshPage ?? refresh
+    if (!session.isLoaded) await loadSession()
+    page.refresh ??= Promise.resolve(page.show(page.container))
+    const refresh = await page.refresh.catch(error => {
+      page.refresh = null
+      page.container.replaceChildren()
+      throw error
+    })
+    await refresh?.()
+    page.hasData = true
+    updateContent(page.error)
+    page.container.classList.remove('outdated')
   } catch (error) {
-    showError(container, error)
+    if (error.status === 401) return showSignIn()
+    updateContent(page.error, notice('bad', error.message, page.hasData && ' What is shown below is outdated.'))
+    page.container.classList.toggle('outdated', Boolean(page.hasData))
   }
 }
 
-function showError(container, error) {
-  if (error.status === 401) return showSignIn()
-  container.prepend(element('p', { role: 'alert' }, error.message))
+/** Shows the cluster's status in the sidebar, and its serious problems above pages that do not list them. */
+async function refreshHealth(page) {
+  const health = await checkHealth().catch(() => null)
+  if (page !== current) return
+  if (!health) return updateContent(status, badge('Status unknown', 'warning'))
+  const problems = health.problems.filter(({ tone }) => tone !== 'neutral')
+  updateContent(status, link(badge(problems.length ? pluralize(problems.length, 'problem') : 'No problems', problems[0]?.tone ?? 'good'), 'overview'))
+  const serious = problems.filter(({ tone, route }) => tone === 'bad' && page.name !== 'overview' && routeUrl(...route) !== page.route)
+  updateContent(banner, serious.length > 0 && problemList(serious.slice(0, 2)))
+}
+
+const poll = () => current && Promise.all([refreshPage(current), refreshHealth(current)])
+
+const signOut = () => callApi('logout').then(() => location.reload())
+
+async function loadSession() {
+  Object.assign(session, await callApi('about'), { isLoaded: true })
+  const controls = session.user ? [element('span', {}, session.user), button('Sign out', signOut)] : session.has_users && button('Sign in', showSignIn)
+  updateContent(document.getElementById('user'), controls)
 }
 
 function showSignIn() {
-  if (document.getElementById('sign-in')) return
-  const status = element('p', { role: 'alert' })
-  const form = element('form', { id: 'sign-in' },
-    field('Username', element('input', { name: 'user', autocomplete: 'username', required: true })),
-    field('Password', element('input', { name: 'password', type: 'password', autocomplete: 'current-password', required: true })),
-    element('button', { class: 'primary' }, 'Sign in'))
-  onSubmit(form, status, async credentials => {
-    await callApi('login', credentials)
-    location.reload()
-  })
-  refresh = async () => {}
-  main.replaceChildren(element('h1', {}, 'Sign in'), element('p', { class: 'muted' }, 'Use your SASL username and password.'), form, status)
+  if (document.body.classList.contains('signing-in')) return
+  const error = element('div', { role: 'alert' })
+  const onsubmit = async event => {
+    event.preventDefault()
+    try {
+      await callApi('login', Object.fromEntries(new FormData(form)))
+      location.reload()
+    } catch (failure) {
+      updateContent(error, notice('bad', failure.message))
+    }
+  }
+  const allowsAnonymous = session.isLoaded && !session.user
+  const form = element('form', { class: 'card sign-in', onsubmit },
+    element('h1', {}, 'Sign in'), element('p', { class: 'muted' }, 'Use your SASL username and password.'),
+    field('Username', input('user', { autocomplete: 'username', required: true })),
+    field('Password', input('password', { type: 'password', autocomplete: 'current-password', required: true })),
+    error, element('button', { class: 'primary' }, 'Sign in'), allowsAnonymous && button('Continue without signing in', signOut))
+  current = null
+  document.querySelector('dialog')?.close()
+  document.body.classList.add('signing-in')
+  banner.replaceChildren()
+  main.replaceChildren(form)
   form.querySelector('input').focus()
 }
 
-async function showUser() {
-  const about = await callApi('about')
-  const signOut = element('button', { onclick: () => callApi('logout').then(() => location.reload()) }, 'Sign out')
-  const signIn = element('button', { onclick: showSignIn }, 'Sign in')
-  const user = document.getElementById('user')
-  user.replaceChildren(...about.user ? [about.user, ' ', signOut] : about.hasUsers ? [signIn] : [])
-}
-
-/** Refreshes the page and the warning banner, unless the tab is hidden. */
-async function poll() {
-  if (document.hidden) return
-  const banner = document.getElementById('warnings')
-  try {
-    await refresh()
-    updateContent(banner, await warningBanner())
-  } catch (error) {
-    if (error.status === 401) showSignIn()
-    else updateContent(banner, element('ul', {}, element('li', {}, error.message)))
-  }
-}
-
-addEventListener('hashchange', async () => {
-  await showCurrentPage()
-  main.focus()
+document.getElementById('skip').addEventListener('click', () => main.focus())
+addEventListener('refresh', poll)
+addEventListener('visibilitychange', () => document.hidden || poll())
+addEventListener('hashchange', () => {
+  showCurrentPage()
+  main.focus({ preventScroll: true })
 })
-await showUser().catch(error => showError(main, error))
-await showCurrentPage()
+
+if (!location.hash) history.replaceState(null, '', routeUrl('overview'))
+let [startedAt, polling] = [performance.now(), showCurrentPage()]
 for (;;) {
-  const startedAt = performance.now()
-  await poll()
-  // Back off when the broker responds slowly.
-  await new Promise(resolve => setTimeout(resolve, Math.max(POLL_INTERVAL_MS, 10 * (performance.now() - startedAt))))
+  await polling
+  // Back off when the brokers respond slowly.
+  const pauseMs = Math.min(Math.max(POLL_INTERVAL_MS, 4 * (performance.now() - startedAt)), MAX_POLL_INTERVAL_MS)
+  await new Promise(resolve => setTimeout(resolve, pauseMs))
+  startedAt = performance.now()
+  polling = document.hidden || poll()
 }

@@ -1,95 +1,76 @@
-// The topic list, and the page of one topic with its messages, partitions and configuration.
+// The topic list, and the creation of topics.
+import { callApi } from './api.js'
+import { openDialog, optionalNumber, parsePairs } from './dialogs.js'
 import {
-  callApi, element, field, formatBytes, formatDuration, formatNumber, formatRate, link, pluralize, sampleRate, table, updateContent,
-} from './common.js'
-import { messageBrowser } from './messages.js'
-import { produceForm } from './produce.js'
+  action, button, card, dropdown, element, emptyState, field, filterBox, footnote, input, link, pageHeader, requestRefresh, routeUrl, table,
+  unknownsNotice, updateContent,
+} from './dom.js'
+import { formatBytes, formatDuration, formatNumber, formatRate, toRates, UNKNOWN } from './format.js'
+
+export const COUNT_NOTE = 'Messages are estimated from offsets, which also count transaction markers, and aborted and compacted records. ' +
+  'Sizes are approximate, and need the Describe permission on the cluster.'
+
+export const configValue = (configs, name) => configs?.find(config => config.name === name)?.value
 
 /** Summarizes a topic's retention limits and cleanup policy. */
-function formatRetention({ 'cleanup.policy': [policy] = [], 'retention.ms': [ms] = [], 'retention.bytes': [bytes] = [] }) {
-  const limits = [ms >= 0 && formatDuration(ms), bytes >= 0 && `${formatBytes(bytes)} per partition`].filter(Boolean)
-  const compaction = policy?.includes('compact') ? 'compacted' : ''
-  if (policy === 'compact') return compaction
-  return [limits.join(' or ') || 'unlimited', compaction].filter(Boolean).join(', ')
+export function formatRetention(configs) {
+  if (!configs) return UNKNOWN
+  const [policy, ms, bytes] = ['cleanup.policy', 'retention.ms', 'retention.bytes'].map(name => configValue(configs, name))
+  const limits = [ms >= 0 && formatDuration(Number(ms)), bytes >= 0 && `${formatBytes(bytes)} per partition`].filter(Boolean)
+  const deletion = policy.includes('delete') && limits.join(' or ')
+  return [deletion, policy.includes('compact') && 'compacted'].filter(Boolean).join(', ') || 'unlimited'
 }
 
-const COLUMNS = [['Topic', 'name'], ['Messages', 'number'], ['Produce rate', 'number'], ['Size', 'number'], ['Partitions', 'number'], ['Retention', '']]
+/** Formats the number of messages. In a compacted topic, it may be far fewer than the offsets. */
+export const formatMessageCount = ({ offsets, configs }) =>
+  (offsets > 0 && configValue(configs, 'cleanup.policy')?.includes('compact') ? '≤ ' : '') + formatNumber(offsets)
+
+const COLUMNS = [['Topic', 'name'], ['Partitions', 'number'], ['Messages (est.)', 'number'], ['Size', 'number'], ['Produce rate', 'number'], ['Retention']]
 
 const topicRow = topic => [
-  link(topic.name, 'topic', topic.name), formatNumber(topic.end - topic.start), formatRate(sampleRate('topic ' + topic.name, topic.end)),
-  formatBytes(topic.bytes), formatNumber(topic.partitions), topic.configs ? formatRetention(topic.configs) : '–',
+  link(topic.name, 'topic', topic.name), formatNumber(topic.partition_count), formatMessageCount(topic), formatBytes(topic.bytes),
+  formatRate(toRates(topic.traffic, topic.interval_ms).produced), formatRetention(topic.configs),
 ]
 
-export async function showTopics(container) {
-  const filter = element('input', { type: 'search', placeholder: 'Topic name', autocomplete: 'off' })
-  const list = element('div')
-  const more = element('button', { hidden: true, onclick: () => { pageCount += 1; return refresh() } }, 'Load more')
-  let pageCount = 1
-  async function refresh() {
-    const filterText = filter.value
-    const responses = []
-    for (let page = 0; page < pageCount; page++) responses.push(await callApi('topics', { name: filterText, skip: page * 100 }))
-    const topics = responses.flatMap(response => response.topics)
-    const placeholder = topics.length ? null : await emptyState(filterText)
-    if (filterText !== filter.value) return // A request for the new filter is in flight.
-    more.hidden = topics.length >= responses[0].count
-    updateContent(list, topics.length ? table(COLUMNS, topics.map(topicRow)) : placeholder)
+export function showTopics(container) {
+  let skip = 0
+  const turnTo = first => {
+    skip = first
+    requestRefresh()
   }
-  filter.addEventListener('input', () => { pageCount = 1; return refresh() })
-  await refresh()
-  const form = element('form', { role: 'search', onsubmit: event => event.preventDefault() }, field('Filter topics', filter, 'wide'))
-  container.append(element('h1', {}, 'Topics'), form, list, more)
-  return refresh
-}
-
-async function emptyState(filterText) {
-  if (filterText) return element('p', {}, 'No topics match the filter.')
-  const { brokers, localBrokerId } = await callApi('cluster')
-  const { host, port } = brokers.find(broker => broker.id === localBrokerId) ?? brokers[0]
-  return element('p', {}, 'No topics yet. Producing to a topic creates it, for example with ',
-    element('code', {}, `echo apple | kcat -P -b ${host}:${port} -t fruit`), '.')
-}
-
-export async function showTopic(container, name) {
-  let topic = await callApi('topic', { topic: name })
-  const stats = element('p', { class: 'stats' })
-  const partitions = element('div')
-  const browser = messageBrowser(name, topic.partitions.length, () => unstableCount(topic))
-  container.append(element('h1', {}, name), stats, browser.element,
-    collapsible('Produce message', produceForm(name, topic.partitions.length, browser.restart)),
-    collapsible('Partitions', partitions), collapsible('Configuration', configTable(topic.configs)))
-  async function refresh() {
-    topic = await callApi('topic', { topic: name })
-    updateContent(stats, ...topicStats(topic))
-    updateContent(partitions, table([['Partition', 'number'], ['Start offset', 'number'], ['End offset', 'number'], ['Size', 'number']],
-      topic.partitions.map(({ partition, start, end, bytes }) => [formatNumber(partition), formatNumber(start), formatNumber(end), formatBytes(bytes)])))
+  const [filter, list] = [filterBox('Filter topics', () => turnTo(0)), element('div')]
+  container.append(pageHeader('Topics', button('Create topic', openCreateDialog, { class: 'primary' })), filter, list)
+  return async () => {
+    const query = { name: filter.value, skip }
+    const { topics, count, page_size, unknowns } = await callApi('topics', query)
+    if (query.name !== filter.value || query.skip !== skip) return // A newer request is in flight.
+    if (skip > 0 && !topics.length) return turnTo(0)
+    const placeholder = query.name ? emptyState('No topics match the filter') : emptyState('No topics yet', 'Create one to start producing messages.')
+    const pager = count > page_size && element('div', { class: 'pager' },
+      `${formatNumber(skip + 1)}–${formatNumber(skip + topics.length)} of ${formatNumber(count)}`,
+      action('Previous', () => turnTo(skip - page_size), skip === 0 && 'This is the first page.'),
+      action('Next', () => turnTo(skip + page_size), skip + page_size >= count && 'This is the last page.'))
+    updateContent(list, unknownsNotice(unknowns), card(null, topics.length ? table(COLUMNS, topics.map(topicRow)) : placeholder), pager, count > 0 && footnote(COUNT_NOTE))
   }
-  await refresh()
-  await browser.restart()
-  return refresh
 }
 
-const collapsible = (title, content) => element('details', { class: 'collapsible' }, element('summary', {}, title), content)
+const DAY_MS = 86400e3
+const RETENTIONS = [['', 'Cluster default'], ...[DAY_MS / 24, DAY_MS, 7 * DAY_MS, 30 * DAY_MS].map(ms => [ms, formatDuration(ms)]), [-1, 'Unlimited']]
+const POLICIES = [['', 'Cluster default'], ['delete', 'Delete old messages'], ['compact', 'Compact by key'], ['compact,delete', 'Compact and delete']]
 
-/** Returns the number of offsets between the last stable offset and the high watermark, over all partitions. */
-const unstableCount = ({ partitions }) => partitions.reduce((sum, { end, stable }) => sum + (end ?? 0) - (stable ?? 0), 0)
-
-function topicStats(topic) {
-  const { name, partitions, configs } = topic
-  const total = key => partitions.reduce((sum, partition) => sum + (partition[key] ?? 0), 0)
-  const stat = (label, value) => element('span', {}, label + ' ', element('b', {}, value))
-  const unstable = unstableCount(topic)
-  return [
-    stat('Messages', formatNumber(total('end') - total('start'))), stat('Produce rate', formatRate(sampleRate('topic ' + name, total('end')))),
-    stat('Size', formatBytes(total('bytes'))), stat('Partitions', formatNumber(partitions.length)),
-    configs && stat('Retention', formatRetention(configs)),
-    unstable > 0 && stat('Hidden by open transactions', pluralize(unstable, 'message')),
-  ].filter(Boolean)
-}
-
-function configTable(configs) {
-  if (!configs) return element('p', {}, 'You are not authorized to view the configuration of this topic.')
-  const [overrides, defaults] = [false, true].map(isDefault => Object.entries(configs).filter(([, config]) => config[1] === isDefault))
-  const rows = [...overrides.map(([name, [value]]) => [name, value, 'Override']), ...defaults.map(([name, [value]]) => [name, value, 'Default'])]
-  return element('div', {}, table([['Name', 'name'], ['Value', 'mono'], ['Source', 'muted']], rows))
-}
+const openCreateDialog = () => openDialog({
+  title: 'Create topic',
+  content: [
+    field('Name', input('topic', { required: true, maxlength: 249 })),
+    field('Partitions', input('partitions', { type: 'number', min: 1, max: 2 ** 31 - 1, placeholder: 'Cluster default' })),
+    element('div', { class: 'row' }, field('Retention', dropdown('retention', RETENTIONS)), field('Cleanup policy', dropdown('policy', POLICIES))),
+    field('Other configs', element('textarea', { name: 'configs', rows: 2, placeholder: 'max.message.bytes=2000000' }), { hint: 'One name=value per line.' }),
+  ],
+  submitLabel: 'Create',
+  submit: async ({ topic, partitions, retention, policy, configs }) => {
+    const chosen = [['retention.ms', retention], ['cleanup.policy', policy]].filter(([, value]) => value)
+    await callApi('create-topic', { topic, partitions: optionalNumber(partitions), configs: [...new Map([...chosen, ...parsePairs(configs, '=')])] })
+    location.hash = routeUrl('topic', topic)
+    return `Created topic ${topic}.`
+  },
+})

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::{Debug, Write};
 use std::sync::{Mutex, PoisonError};
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use straum_engine::system;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -16,9 +16,20 @@ const MAX_LINES: usize = 50;
 /// Anyone who can connect can cause audit events, so they must not displace the other lines.
 const MAX_AUDIT_LINES: usize = 10;
 
-/// The most recent distinct lines: when each last occurred (milliseconds since the Unix epoch), how
-/// often, and its text. This is global because the log is.
-static RECENT: Mutex<VecDeque<(u64, u64, String)>> = Mutex::new(VecDeque::new());
+/// The length at which a line is truncated, in bytes.
+const MAX_LINE_BYTES: usize = 2_000;
+
+/// The most recent distinct lines. This is global because the log is.
+static RECENT: Mutex<VecDeque<Warning>> = Mutex::new(VecDeque::new());
+
+/// A line that was logged as a warning or an error.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Warning {
+    /// When it last occurred, in Unix milliseconds.
+    time_ms: u64,
+    count: u64,
+    message: String,
+}
 
 /// A `tracing` layer that records warnings and errors for the console.
 #[derive(Debug)]
@@ -44,27 +55,24 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
         }
         let mut line = LineFormatter(String::new());
         event.record(&mut line);
+        let message = line.0[..line.0.floor_char_boundary(MAX_LINE_BYTES)].to_owned();
         let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-        let index = recent.iter().position(|(_, _, text)| *text == line.0);
-        let count = index.and_then(|index| recent.remove(index)).map_or(0, |(_, count, _)| count);
+        let index = recent.iter().position(|warning| warning.message == message);
+        let count = index.and_then(|index| recent.remove(index)).map_or(0, |warning| warning.count);
         recent.truncate(MAX_LINES - 1);
-        recent.push_front((system::now().time_ms, count + 1, line.0));
+        recent.push_front(Warning { time_ms: system::now().time_ms, count: count + 1, message });
         let mut audit_lines = 0;
-        recent.retain(|(_, _, text)| {
-            let is_audit_line = text.contains(" audit=");
+        recent.retain(|warning| {
+            let is_audit_line = warning.message.contains(" audit=");
             audit_lines += usize::from(is_audit_line);
             !is_audit_line || audit_lines <= MAX_AUDIT_LINES
         });
     }
 }
 
-/// Returns the retained lines as JSON, most recent first.
-pub(super) fn recent_warnings() -> Vec<Value> {
-    let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    recent
-        .iter()
-        .map(|(time_ms, count, text)| json!({ "time": time_ms, "count": count, "message": text }))
-        .collect()
+/// Returns the retained lines, most recent first.
+pub fn recent_warnings() -> Vec<Warning> {
+    RECENT.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }
 
 #[cfg(test)]
@@ -81,11 +89,9 @@ mod tests {
                 tracing::warn!(partition = 3, "{message}");
             }
         });
-        let lines: Vec<_> = recent_warnings()
-            .iter()
-            .map(|line| (line["count"].clone(), line["message"].clone()))
-            .collect();
+        let lines: Vec<_> =
+            recent_warnings().into_iter().map(|line| (line.count, line.message)).collect();
         let expected = [(2, "repeated partition=3"), (1, "unique partition=3")];
-        assert_eq!(lines, expected.map(|(count, text)| (json!(count), json!(text))));
+        assert_eq!(lines, expected.map(|(count, text)| (count, text.to_owned())));
     }
 }

@@ -1,0 +1,134 @@
+//! Connections on which another broker's console acts for its user, much as a Kafka broker forwards
+//! requests to the controller (KIP-590).
+//!
+//! ```text
+//! hello ─▶    ◀─ proof of the secret    signed `Delegation` ─▶    ◀─ `Report`    Kafka requests ─▶
+//! ```
+//!
+//! Only a broker can delegate, and only in its first message. From then on the connection is an
+//! ordinary client's: it has the user's principal and host, and none of a broker's privileges.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kafka_protocol::protocol::StrBytes;
+use serde::{Deserialize, Serialize};
+
+use crate::api::server::ServerState;
+use crate::api::session::Session;
+use crate::broker::activity::{ChartSubject, Point, Stall, Traffic};
+use crate::metadata::acl_binding::Operation;
+use crate::metadata::acls::Resource;
+use crate::metadata::clients::Client;
+use crate::metadata::registers::to_json;
+use crate::metrics::warnings::{Warning, recent_warnings};
+
+/// Distinguishes a delegation from the other first message, a broker's address in JSON.
+const PREFIX: &[u8] = &[0, 2];
+
+/// The message that hands a connection over to a console user.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Delegation {
+    principal: String,
+    host: String,
+    /// The report to respond with. Without one, the response is JSON's `null`.
+    report: Option<ReportQuery>,
+}
+
+/// A request for a [`Report`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ReportQuery {
+    /// The chart whose points are wanted.
+    pub chart: Option<ChartSubject>,
+}
+
+/// What a broker knows and Kafka's protocol cannot ask for, as far as ACLs allow a user to see it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The broker's version.
+    pub version: String,
+    /// The broker's share of the requested chart.
+    pub points: Vec<Point>,
+    /// The traffic of the busiest topics in the last sample interval.
+    pub topic_traffic: BTreeMap<String, Traffic>,
+    /// Whether the other topics had no traffic.
+    pub has_all_traffic: bool,
+    /// The partitions whose consumers are not committing.
+    pub stalls: Vec<Stall>,
+    /// Whether the broker could watch all of its groups.
+    pub has_all_stalls: bool,
+    /// The reason why the broker cannot write.
+    pub write_failure: Option<String>,
+    /// The latest warnings in the broker's log.
+    pub warnings: Vec<Warning>,
+}
+
+impl Delegation {
+    /// Encodes the delegation to a client.
+    pub fn encode(client: &Client, report: Option<ReportQuery>) -> Vec<u8> {
+        let (principal, host) = (client.principal.to_string(), client.host.to_string());
+        [PREFIX, to_json(&Self { principal, host, report }).as_bytes()].concat()
+    }
+
+    /// Returns `None` for any other kind of message.
+    pub(super) fn decode(message: &[u8]) -> Option<Self> {
+        serde_json::from_slice(message.strip_prefix(PREFIX)?).ok()
+    }
+
+    /// Turns an authenticated broker's session into the user's, and returns the response. Returns
+    /// `None` if this broker is stale.
+    pub(super) fn accept(self, server: &ServerState, session: &mut Session) -> Option<String> {
+        server.broker.fresh_image()?;
+        let client = Client {
+            principal: StrBytes::from_string(self.principal),
+            host: StrBytes::from_string(self.host),
+            is_confidential: false, // A console sends passwords only to its own broker.
+            ..(*session.client).clone()
+        };
+        let report = self.report.map(|query| Report::new(server, &client, &query));
+        session.client = Arc::new(client);
+        (session.peer, session.sasl, session.must_be_broker) = (None, None, false);
+        Some(to_json(&report))
+    }
+}
+
+impl ChartSubject {
+    /// Returns the resource on which the chart needs the `Describe` permission.
+    pub fn resource(&self) -> Resource<'_> {
+        match self {
+            Self::Cluster => Resource::Cluster,
+            Self::Topic(name) => Resource::Topic(name),
+            Self::Group(id) => Resource::Group(id),
+        }
+    }
+}
+
+impl Report {
+    /// Creates this broker's report for a client.
+    pub fn new(server: &ServerState, client: &Client, query: &ReportQuery) -> Self {
+        let image = server.broker.image();
+        let may_describe = |resource: Resource<'_>| {
+            image.acls().is_authorized(client.identity(), Operation::Describe, resource)
+        };
+        let chart = query.chart.as_ref().filter(|chart| may_describe(chart.resource()));
+        let (mut topic_traffic, has_all_traffic) = server.activity.topic_traffic(&image);
+        topic_traffic.retain(|topic, _| may_describe(Resource::Topic(topic)));
+        let (mut stalls, has_all_stalls) = server.activity.stalls();
+        stalls.retain(|stall| {
+            may_describe(Resource::Group(&stall.group))
+                && may_describe(Resource::Topic(&stall.topic))
+        });
+        let sees_cluster = may_describe(Resource::Cluster);
+        Self {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            points: chart.map(|chart| server.activity.points(chart, &image)).unwrap_or_default(),
+            topic_traffic,
+            has_all_traffic,
+            stalls,
+            has_all_stalls,
+            write_failure: server.broker.health().write_failure().filter(|_| sees_cluster),
+            warnings: if sees_cluster { recent_warnings() } else { Vec::new() },
+        }
+    }
+}

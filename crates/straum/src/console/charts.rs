@@ -1,0 +1,83 @@
+//! Charts of the last hour, summed from the samples of all brokers.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use straum_engine::system;
+
+use crate::api::delegation::ReportQuery;
+use crate::broker::activity::{ChartSubject, HISTORY_MS, Point, SAMPLE_INTERVAL_MS, Traffic};
+use crate::console::caller::Caller;
+use crate::console::error::{ConsoleError, Result, Unknowns};
+use crate::metadata::acl_binding::Operation;
+use crate::metrics::latency::Latencies;
+
+/// Returns a chart's points, oldest first. Traffic is per sample interval, and latency in seconds.
+pub(super) async fn chart(caller: &Caller, subject: ChartSubject) -> Result {
+    if !caller.may(Operation::Describe, subject.resource()) {
+        return Err(ConsoleError::forbidden("These charts need the Describe permission."));
+    }
+    let (mut shares, mut unknowns) = (Vec::new(), Unknowns::default());
+    for (_, report) in caller.reports(&ReportQuery { chart: Some(subject) }).await? {
+        shares.extend(unknowns.check(report).into_iter().flat_map(|report| report.points));
+    }
+    let points = sum_shares(shares).map(|Point { time_ms, traffic, latencies, lag, .. }| {
+        json!({
+            "time_ms": time_ms,
+            "traffic": traffic,
+            "mean_latency": latencies.and_then(|it| it.mean_seconds()),
+            "p99_latency": latencies.and_then(|it| it.quantile_seconds(0.99)),
+            "lag": lag,
+        })
+    });
+    Ok(json!({
+        "points": points.collect::<Vec<_>>(),
+        "now_ms": system::now().time_ms,
+        "interval_ms": SAMPLE_INTERVAL_MS,
+        "history_ms": HISTORY_MS,
+        "unknowns": unknowns,
+    }))
+}
+
+/// Sums the brokers' shares by time. A sum that lacks the share of a broker that was live at its
+/// time is left out, because it would be too low.
+fn sum_shares(shares: Vec<Point>) -> impl Iterator<Item = Point> {
+    let mut sums = BTreeMap::<u64, (usize, Point)>::new();
+    for share in shares {
+        sums.entry(share.time_ms)
+            .and_modify(|(count, sum)| (*count, *sum) = (*count + 1, add(sum, &share)))
+            .or_insert((1, share));
+    }
+    sums.into_values().filter(|(count, sum)| *count >= sum.broker_count).map(|(_, sum)| sum)
+}
+
+fn add(a: &Point, b: &Point) -> Point {
+    Point {
+        time_ms: a.time_ms,
+        broker_count: a.broker_count.max(b.broker_count),
+        traffic: a.traffic.zip(b.traffic).map(|(a, b)| Traffic::merge(a, b)),
+        latencies: a.latencies.zip(b.latencies).map(|(a, b)| Latencies::merge(a, b)),
+        lag: a.lag.zip(b.lag).map(|(a, b)| a.saturating_add(b)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sum_is_unknown_unless_every_live_broker_knows_its_share() {
+        let share =
+            |time_ms, broker_count, lag| Point { time_ms, broker_count, lag, ..Point::default() };
+        let shares = vec![
+            share(10, 1, Some(1)),
+            share(20, 2, Some(1)),
+            share(20, 2, Some(2)),
+            share(30, 2, Some(1)),
+            share(30, 2, None),
+            share(40, 2, Some(1)),
+        ];
+        let sums: Vec<_> = sum_shares(shares).map(|sum| (sum.time_ms, sum.lag)).collect();
+        assert_eq!(sums, [(10, Some(1)), (20, Some(3)), (30, None)]);
+    }
+}
