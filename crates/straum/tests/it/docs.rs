@@ -194,8 +194,10 @@ fn each_alert_has_a_paragraph_and_a_test() {
 #[test]
 fn image_tags_match_the_version() {
     let mut texts = read_markdown_pages();
-    let manifest = repository_root().join("contrib/kubernetes.yaml");
-    texts.insert(manifest.clone(), fs::read_to_string(manifest).unwrap());
+    let compose = repository_root().join("contrib/compose.yaml");
+    texts.insert(compose.clone(), fs::read_to_string(compose).unwrap());
+    let chart = include_str!("../../../../contrib/helm/straum/Chart.yaml");
+    assert!(chart.contains(concat!("appVersion: ", env!("CARGO_PKG_VERSION"), "\n")));
     for (path, text) in texts {
         let tag = concat!("straum:", env!("CARGO_PKG_VERSION"));
         assert!(!text.replace(tag, "").contains("straum:0."), "{}", path.display());

@@ -1,0 +1,52 @@
+{{/* The prefix of all names. It leaves room for suffixes within Kubernetes' 63 characters. */}}
+{{- define "straum.name" -}}
+{{- $name := contains "straum" .Release.Name | ternary .Release.Name (print .Release.Name "-straum") -}}
+{{- .Values.fullnameOverride | default $name | trunc 50 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "straum.selectorLabels" -}}
+app.kubernetes.io/name: straum
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "straum.labels" -}}
+{{ include "straum.selectorLabels" . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+{{- end }}
+
+{{/* The domain of the brokers' own hostnames. */}}
+{{- define "straum.brokerDomain" -}}
+{{ include "straum.name" . }}-brokers.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{/* The security protocol of all listeners. */}}
+{{- define "straum.protocol" -}}
+{{- if or .Values.auth.usersSecret (hasKey .Values.config "oauth-keys") }}SASL_{{ end -}}
+{{- if .Values.tls.secret }}SSL{{ else }}PLAINTEXT{{ end -}}
+{{- end }}
+
+{{/* The secrets that brokers read as files, by the name of their directory in /etc/straum. */}}
+{{- define "straum.secretVolumes" -}}
+{{- with .Values.tls.secret }}
+tls: {{ quote . }}
+{{- end }}
+{{- with .Values.tls.clientCaSecret }}
+client-ca: {{ quote . }}
+{{- end }}
+{{- with .Values.auth.usersSecret }}
+users: {{ quote . }}
+{{- end }}
+{{- with .Values.postgres.caSecret }}
+postgres-ca: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The value of an option as text. Helm would print a large number as 6.048e+08. */}}
+{{- define "straum.optionValue" -}}
+{{- if kindIs "string" . }}{{ . }}
+{{- else if kindIs "slice" . }}{{ join "," . }}
+{{- else }}{{ toJson . }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,17 @@
+{{- if .Values.serviceMonitor.enabled -}}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ include "straum.name" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- merge (include "straum.labels" . | fromYaml) .Values.serviceMonitor.labels | toYaml | nindent 4 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "straum.selectorLabels" . | nindent 6 }}
+      app.kubernetes.io/component: brokers
+  endpoints:
+    - port: monitor
+      path: /metrics
+      interval: {{ .Values.serviceMonitor.interval }}
+{{- end }}

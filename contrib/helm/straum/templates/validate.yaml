@@ -1,0 +1,50 @@
+{{- /* Rejects the mistakes that values.schema.json cannot express or explain. */ -}}
+{{- $protocol := include "straum.protocol" . }}
+{{- with .Values }}
+
+{{- if and (gt (int .replicas) 1) (not (or .postgres.url .bucket.url)) }}
+{{- fail "replicas > 1 requires postgres.url or bucket.url: brokers form a cluster through shared storage" }}
+{{- end }}
+
+{{- if not (regexMatch "^(postgres(ql)?://|$)" .postgres.url) }}
+{{- fail "postgres.url must look like postgres://USER@HOST/DATABASE" }}
+{{- end }}
+
+{{- if regexMatch "://[^/@]*:[^/@]*@|[?&]password=" .postgres.url }}
+{{- fail "postgres.url must not contain a password; name a secret in postgres.passwordSecret" }}
+{{- end }}
+
+{{- if and (or .postgres.passwordSecret .postgres.caSecret) (not .postgres.url) }}
+{{- fail "postgres.passwordSecret and postgres.caSecret require postgres.url" }}
+{{- end }}
+
+{{- if not (regexMatch "^((s3|gs|az|file)://|$)" .bucket.url) }}
+{{- fail "bucket.url must start with s3://, gs:// or az://" }}
+{{- end }}
+
+{{- if and .bucket.credentialsSecret (not .bucket.url) }}
+{{- fail "bucket.credentialsSecret requires bucket.url" }}
+{{- end }}
+
+{{- if and .tls.clientCaSecret (not .tls.secret) }}
+{{- fail "tls.clientCaSecret requires tls.secret" }}
+{{- end }}
+
+{{- $authenticates := or (hasPrefix "SASL" $protocol) .tls.clientCaSecret }}
+{{- if and .auth.acls (not (and .auth.superUsers $authenticates)) }}
+{{- fail "auth.acls requires auth.superUsers, and auth.usersSecret or tls.clientCaSecret" }}
+{{- end }}
+
+{{- if and .external.domain (not (and .tls.secret $authenticates)) }}
+{{- fail "external.domain requires tls.secret, and auth.usersSecret or tls.clientCaSecret" }}
+{{- end }}
+
+{{- $managed := list "data-dir" "store" "journal" "listen" "advertise" "node-id" "monitor" }}
+{{- $managed = concat $managed (list "tls-certificate" "tls-key" "tls-client-ca" "users" "super-user" "acls") }}
+{{- range $option, $_ := .config }}
+{{- if has (replace "." "-" $option) $managed }}
+{{- fail (printf "config.%s is not allowed, because the chart sets that option; see values.yaml" $option) }}
+{{- end }}
+{{- end }}
+
+{{- end }}
