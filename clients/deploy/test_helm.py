@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import ssl
 import subprocess
 import urllib.request
 
@@ -91,20 +92,21 @@ class Pod:
 
         self.container.start(*map(expand, self.spec["command"] + self.spec["args"]))
 
-    def get(self, port_name, path):
+    def get(self, port_name, path, scheme="http"):
         """Returns the body of a successful response, or None."""
         assert self.container.process.poll() is None, f"{self.name} has exited"
         [port] = [port["containerPort"] for port in self.spec["ports"] if port["name"] == port_name]
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        url = f"{scheme.lower()}://{self.container.address}:{port}{path}"
+        unverified = ssl._create_unverified_context()  # As in the kubelet.
         try:
-            return opener.open(f"http://{self.container.address}:{port}{path}", timeout=5).read()
+            return urllib.request.urlopen(url, timeout=5, context=unverified).read()
         except OSError:
             return None
 
     def wait_until_ready(self):
         for probe in "startupProbe", "livenessProbe", "readinessProbe":
-            request = self.spec[probe]["httpGet"]
-            wait_until(f"{probe} succeeds", lambda: self.get(request["port"], request["path"]))
+            request = [self.spec[probe]["httpGet"][key] for key in ("port", "path", "scheme")]
+            wait_until(f"{probe} succeeds", lambda: self.get(*request))
 
 
 def install(engine, manifests, secrets):
@@ -216,7 +218,8 @@ def test_tls_sasl_acls_and_external_access(engine, tmp_path):
     values = {
         "replicas": 3,
         "postgres": {**POSTGRES, "caSecret": "database-tls"},
-        "tls": {"secret": "tls"},
+        "tls": {"secret": "tls", "console": True},
+        "serviceMonitor": {"enabled": True},
         "auth": {"usersSecret": "users", "superUsers": ["admin"], "acls": True},
         "external": {"domain": "kafka.example.com"},
     }
@@ -289,7 +292,7 @@ def test_pod_settings_are_passed_through():
         ("postgres.passwordSecret=database", "require postgres.url"),
         ("bucket.url=my-bucket", "must start with"),
         ("bucket.credentialsSecret=s3", "requires bucket.url"),
-        ("tls.clientCaSecret=ca", "requires tls.secret"),
+        ("tls.clientCaSecret=ca", "require tls.secret"),
         ("auth.acls=true", "requires auth.superUsers"),
         ("external.domain=example.com", "requires tls.secret"),
         ("config.listen=0.0.0.0:1", "the chart sets that option"),

@@ -35,6 +35,9 @@ tls:
   # *.NAME-brokers.NAMESPACE.svc, where NAME is the name of the StatefulSet.
   secret: ""
   clientCaSecret: "" # Has the key ca.crt. Without SASL, clients then need a certificate (mTLS).
+  # Serves the console, the metrics and the probes over HTTPS. Users can then sign in to the console
+  # without a port forward.
+  console: false
 
 auth:
   # Has the key users.txt, with one name:password per line. Turns on SASL. The file is imported
@@ -86,6 +89,7 @@ serviceMonitor:
   enabled: false
   interval: 30s
   labels: {}
+  tlsConfig: {} # With `tls.console`, how Prometheus verifies the certificate, such as `ca`.
 
 serviceAccount:
   annotations: {} # For example, eks.amazonaws.com/role-arn.

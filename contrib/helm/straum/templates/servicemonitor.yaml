@@ -6,6 +6,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- merge (include "straum.labels" . | fromYaml) .Values.serviceMonitor.labels | toYaml | nindent 4 }}
 spec:
+  jobLabel: app.kubernetes.io/name # job="straum"
   selector:
     matchLabels:
       {{- include "straum.selectorLabels" . | nindent 6 }}
@@ -14,4 +15,9 @@ spec:
     - port: monitor
       path: /metrics
       interval: {{ .Values.serviceMonitor.interval }}
+      {{- if .Values.tls.console }}
+      {{- $serverName := dict "serverName" (printf "%s.%s.svc" (include "straum.name" .) .Release.Namespace) }}
+      scheme: https
+      tlsConfig: {{- merge dict .Values.serviceMonitor.tlsConfig $serverName | toYaml | nindent 8 }}
+      {{- end }}
 {{- end }}

@@ -64,7 +64,7 @@ spec:
             - --listen={{ $protocol }}://0.0.0.0:9094
             - --advertise=$(POD_NAME).{{ . }}:9094
             {{- end }}
-            - --monitor=0.0.0.0:8092
+            - --monitor={{ if .Values.tls.console }}https://{{ end }}0.0.0.0:8092
             {{- if .Values.tls.secret }}
             - --tls-certificate=/etc/straum/tls/tls.crt
             - --tls-key=/etc/straum/tls/tls.key
@@ -129,6 +129,7 @@ spec:
             httpGet:
               path: {{ $path }}
               port: monitor
+              scheme: {{ $.Values.tls.console | ternary "HTTPS" "HTTP" }}
             {{- with get $.Values $probe }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -26,8 +26,8 @@
 {{- fail "bucket.credentialsSecret requires bucket.url" }}
 {{- end }}
 
-{{- if and .tls.clientCaSecret (not .tls.secret) }}
-{{- fail "tls.clientCaSecret requires tls.secret" }}
+{{- if and (or .tls.clientCaSecret .tls.console) (not .tls.secret) }}
+{{- fail "tls.clientCaSecret and tls.console require tls.secret" }}
 {{- end }}
 
 {{- $authenticates := or (hasPrefix "SASL" $protocol) .tls.clientCaSecret }}
