@@ -84,8 +84,10 @@ impl FileResolver for Files {
         if let Ok(well_known) = GoogleFileResolver::new().open_file(name) {
             return Ok(well_known);
         }
-        // Registries do not store the files that they consider built in. Most only define options.
-        let source = self.0.get(name).map_or("", String::as_str);
+        // Registries do not store the files that they consider built in. Those that we lack, such as
+        // `confluent/meta.proto`, mostly define options, and can be empty.
+        let source = self.0.get(name).map(String::as_str).or_else(|| builtin_source(name));
+        let source = source.unwrap_or_default();
         let mut file = FileDescriptorProto::from(File::from_source(name, source)?);
         let prefix_bytes = file.package().len();
         (file.options, file.source_code_info) = (None, None);
@@ -94,6 +96,11 @@ impl FileResolver for Files {
             .map_err(protox::Error::new)?;
         Ok(file.into())
     }
+}
+
+fn builtin_source(name: &str) -> Option<&'static str> {
+    let files = include_str!("builtin_imports.txt").split("\n== ").skip(1);
+    files.filter_map(|file| file.split_once('\n')).find(|file| file.0 == name).map(|file| file.1)
 }
 
 /// Removes the options of the definitions in one scope. Decoding needs none, and evaluating them
