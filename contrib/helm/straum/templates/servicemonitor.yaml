@@ -6,7 +6,6 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- merge (include "straum.labels" . | fromYaml) .Values.serviceMonitor.labels | toYaml | nindent 4 }}
 spec:
-  jobLabel: app.kubernetes.io/name # job="straum"
   selector:
     matchLabels:
       {{- include "straum.selectorLabels" . | nindent 6 }}
@@ -15,6 +14,9 @@ spec:
     - port: monitor
       path: /metrics
       interval: {{ .Values.serviceMonitor.interval }}
+      relabelings: # The dashboard and the alert rules take each job for one cluster.
+        - targetLabel: job
+          replacement: {{ .Release.Namespace }}/{{ include "straum.name" . }}
       {{- if .Values.tls.console }}
       {{- $serverName := dict "serverName" (printf "%s.%s.svc" (include "straum.name" .) .Release.Namespace) }}
       scheme: https
