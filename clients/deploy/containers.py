@@ -90,9 +90,12 @@ class Container:
             self.process = subprocess.Popen(self._enter(command), stdout=log, stderr=log)
         self.engine.processes.append(self.process)
 
+    def is_running(self):
+        return self.process.poll() is None
+
     def succeeds(self, *command):
         """Runs a health check."""
-        assert self.process.poll() is None, f"{self.name} has exited"
+        assert self.is_running(), f"{self.name} has exited"
         return subprocess.run(self._enter(command), capture_output=True).returncode == 0
 
     def execute(self, *command, **options):

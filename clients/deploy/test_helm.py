@@ -94,7 +94,7 @@ class Pod:
 
     def get(self, port_name, path, scheme="http"):
         """Returns the body of a successful response, or None."""
-        assert self.container.process.poll() is None, f"{self.name} has exited"
+        assert self.container.is_running(), f"{self.name} has exited"
         [port] = [port["containerPort"] for port in self.spec["ports"] if port["name"] == port_name]
         url = f"{scheme.lower()}://{self.container.address}:{port}{path}"
         unverified = ssl._create_unverified_context()  # As in the kubelet.
