@@ -96,8 +96,14 @@ const payments = (async () => {
 })()
 const ledger = await consume('ledger', 'payments')
 
-let release
-const billing = await consume('billing', 'orders', { autoCommit: false, eachBatch: () => new Promise(resolve => { release = resolve }).then(() => { throw new Error('poison') }) })
+// Like most clients, this one keeps sending heartbeats while it hangs.
+let isHanging = true
+const billing = await consume('billing', 'orders', {
+  autoCommit: false,
+  eachBatch: async ({ heartbeat }) => {
+    while (isHanging) await sleep(250).then(heartbeat)
+  },
+})
 
 await test('a consumer that hangs on the first of 10,000 messages is stuck', async () => {
   await page.goto('#/overview')
@@ -212,14 +218,10 @@ await eventually(async () => assert.equal(sum(await measure('payments', 'ledger'
 await ledger.disconnect()
 
 await test('the stuck group is reset past one message, and then to the end', async () => {
-  const stopped = billing.disconnect()
-  await eventually(async () => {
-    release()
-    assert.equal((await admin.describeGroups(['billing'])).groups[0].members.length, 0)
-  })
-  await stopped
+  isHanging = false
+  await billing.disconnect()
   await page.goto('#/group/billing')
-  await click('Reset offsets')
+  await click('Reset offsets') // Waits until the group is empty.
   await submit('Review', { Topic: 'orders', Partition: '0', 'Reset to': 'Skip one message' })
   await see('New offset')
   await snapshot(page, 'dialog-reset')
@@ -376,7 +378,12 @@ await test('a message can be produced with only a keyboard', async () => {
   await see('Produced to partition')
 })
 
-await test('a topic is configured, grown, emptied and deleted, and a group is deleted', async () => {
+await test('a group is deleted, and a topic is configured, grown, emptied and deleted', async () => {
+  await page.goto('#/group/billing')
+  await click('Delete group')
+  await submit('Delete group')
+  await see('Deleted group')
+  assert.ok((await admin.listGroups()).groups.every(group => group.groupId !== 'billing'))
   await page.goto('#/topic/payments/configuration')
   await click('Edit retention.ms')
   await submit('Save', { Value: '7200000' })
@@ -395,17 +402,14 @@ await test('a topic is configured, grown, emptied and deleted, and a group is de
   await submit('Delete topic', { Type: 'payments' })
   await see('Deleted topic')
   assert.ok(!(await admin.listTopics()).includes('payments'))
-  await page.goto('#/group/billing')
-  await click('Delete group')
-  await submit('Delete group')
-  await see('Deleted group')
-  assert.ok((await admin.listGroups()).groups.every(group => group.groupId !== 'billing'))
   assert.match(brokers.map(({ log }) => readFileSync(log, 'utf8')).join(''), /^(?=.*billing)(?=.*User:admin)(?=.*127\.0\.0\.1).*audit/m)
 })
 
 await test('the first page loads in under a second with 10,000 topics', async () => {
+  const creator = client().admin() // The other one keeps asking for the deleted topic.
+  await creator.connect()
   for (let first = 0; first < 10000; first += 1000) {
-    await admin.createTopics({ waitForLeaders: false, topics: Array.from({ length: 1000 }, (_, n) => ({ topic: `sensor-${first + n}`, numPartitions: 1 })) })
+    await creator.createTopics({ waitForLeaders: false, topics: Array.from({ length: 1000 }, (_, n) => ({ topic: `sensor-${first + n}`, numPartitions: 1 })) })
   }
   for (const [path, text] of [['overview', '10,003'], ['topics', 'of 10,003']]) {
     const times = []
@@ -424,7 +428,7 @@ await test('a paused broker is reported, and the rest goes on working', async ()
   await visit(page, 'topic/orders/partitions')
   brokers[2].child.kill('SIGSTOP')
   await page.goto('#/overview')
-  await see(/Broker 3 at .* does not respond|Only 2 of the 3 brokers/)
+  await see(/Broker 3 at .* does not respond|Only 2 of the 3 brokers/, page.locator('main .problems'))
   await snapshot(page, 'paused-broker')
   await see('Only 2 of the 3 brokers')
   await visit(page, 'topic/orders')

@@ -64,7 +64,7 @@ await eventually(async () => assert.equal((await admin.describeCluster()).broker
 
 /** Starts a consumer that reads a topic from its beginning. */
 export async function consume(groupId, topic, options = {}, kafka = client()) {
-  const consumer = kafka.consumer({ groupId, maxWaitTimeInMs: 500, sessionTimeout: 300e3, rebalanceTimeout: 300e3 })
+  const consumer = kafka.consumer({ groupId, maxWaitTimeInMs: 500, sessionTimeout: 10e3, heartbeatInterval: 1000 })
   await consumer.subscribe({ topic, fromBeginning: true })
   await consumer.run({ eachBatch: async () => {}, ...options })
   return consumer

@@ -1,7 +1,7 @@
 //! The last hour of this broker's throughput, latency and consumer lag, for the console.
 //!
-//! Sampling reads only memory. A sample keeps the busiest topics and groups, so an hour takes at
-//! most 4 MB. Nothing here is authorized or persisted.
+//! Sampling reads only memory. A sample keeps the busiest topics and groups, so an hour takes
+//! about 4 MB. Nothing here is authorized or persisted.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, Hash};
@@ -231,7 +231,9 @@ impl Activity {
         (state.sampled_at_ms, state.latencies) = (now.elapsed_ms, latencies);
         state.has_unwatched = lag.as_ref().is_none_or(|lag| lag.watched_bytes > MAX_WATCHED_BYTES);
         let (by_group, watched) = lag.map(|lag| (lag.by_group, lag.watched)).unzip();
-        state.watched = Arc::new(watched.unwrap_or_default());
+        if let Some(watched) = watched {
+            state.watched = Arc::new(watched);
+        }
         let groups =
             by_group.map(|lags| Largest::new(Vec::from_iter(lags), MAX_GROUPS, |lag| *lag));
         // The clock may have gone back.

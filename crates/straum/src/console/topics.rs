@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::api::delegation::{Report, ReportQuery};
 use crate::broker::activity::{SAMPLE_INTERVAL_MS, Traffic};
 use crate::client::configs::ConfigResource;
+use crate::client::error::ClientError;
 use crate::client::offsets::OffsetSpec;
 use crate::client::producer::{NewRecord, Producer};
 use crate::client::topics::{NewTopic, Topic};
@@ -141,15 +142,26 @@ fn keep_known<K: Ord, V>(results: Results<K, V>, unknowns: &mut Unknowns) -> BTr
 
 /// Lists one page of the matching topics, sorted by name.
 pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Result {
-    let (mut topics, needle) = (caller.client.list_topics().await?, query.name.to_lowercase());
-    topics.retain(|topic| topic.name.to_lowercase().contains(&needle));
-    let count = topics.len();
-    let partition_count: usize = topics.iter().map(|topic| topic.placements.len()).sum();
-    let page: Vec<_> = topics.into_iter().skip(query.skip).take(PAGE_TOPICS).collect();
+    // Metadata for all topics would take time and memory for each partition of the cluster.
+    let (image, needle) = (caller.server().broker.read_barrier().await?, query.name.to_lowercase());
+    let (mut names, mut count, mut partition_count) = (Vec::new(), 0, 0);
+    for topic in image.topics_from("") {
+        if topic.name.to_lowercase().contains(&needle)
+            && caller.may(Operation::Describe, Resource::Topic(&topic.name))
+        {
+            if count >= query.skip && names.len() < PAGE_TOPICS {
+                names.push(topic.name.to_string());
+            }
+            count += 1;
+            partition_count += topic.partition_count();
+        }
+    }
+    let mut described = caller.client.describe_topics(&names).await;
+    described.retain(|_, topic| !topic.as_ref().is_err_and(ClientError::is_not_found));
+    let page: Vec<_> = require_all(described)?.into_values().collect();
     let partitions: Vec<_> = page.iter().flat_map(Topic::partitions).collect();
     let measurements = Measurements::take(caller, &partitions).await?;
 
-    let mut names: Vec<_> = page.iter().map(|topic| topic.name.clone()).collect();
     names.retain(|name| caller.may(Operation::DescribeConfigs, Resource::Topic(name)));
     let mut configs = caller.client.describe_topic_configs(&names, &LISTED_CONFIGS).await?;
     let summaries = page.iter().map(|topic| {

@@ -73,7 +73,7 @@ function createPlot(chart) {
 }
 
 function plotOptions({ format, formatTick = format, minTick = 0, lines }) {
-  const axis = { stroke: () => color('--muted'), font: '11px system-ui, sans-serif', ticks: { show: false } }
+  const axis = { stroke: () => color('--muted'), font: '11px Inter, system-ui, sans-serif', ticks: { show: false } }
   // Without the cursor, the legend shows the newest values.
   const legend = format => (plot, _, series, index) => {
     const value = plot.data?.[series]?.at(index ?? -1)

@@ -7,7 +7,7 @@ import {
   timeField, unknownsNotice, updateContent,
 } from './dom.js'
 import { formatNumber, formatPartitions, pluralize, sumBy, toDatetimeLocal } from './format.js'
-import { diagnose, LAG_NOTE } from './groups.js'
+import { diagnose, formatLag, LAG_NOTE } from './groups.js'
 
 export function showGroup(container, id) {
   const [summary, details] = [element('div'), element('div')]
@@ -29,7 +29,7 @@ export function showGroup(container, id) {
       unknownsNotice(group.unknowns),
       notice(tone, element('b', {}, `${label}. `), explanation, missedNote(group), advice),
       stats([
-        ['Lag', formatNumber(group.lag)], ['State', group.state], ['Members', formatNumber(group.member_count)],
+        ['Lag', formatLag(group)], ['State', group.state], ['Members', formatNumber(group.member_count)],
         ['Protocol', group.type], ['Coordinator', String(group.coordinator)],
       ]))
     updateContent(details, card('Partitions', partitionTable(group)), footnote(LAG_NOTE), card('Members', memberTable(group)))

@@ -56,11 +56,14 @@ export function diagnose(group, topic = '') {
   return status('Active', 'good', 'The group has members, and has not been seen to stall.')
 }
 
+/** Formats a group's lag. Without partitions it has none, not even zero. */
+export const formatLag = ({ lag, partition_count }) => partition_count ? formatNumber(lag) : '–'
+
 export function groupTable(groups, topic) {
   const columns = [['Group', 'name'], ['Status'], ['State'], ['Members', 'number'], ['Partitions', 'number'], ['Lag', 'number']]
   return table(columns, groups.map(group => {
     const { label, tone } = diagnose(group, topic)
-    return [link(group.id, 'group', group.id), badge(label, tone), group.state, ...[group.member_count, group.partition_count, group.lag].map(formatNumber)]
+    return [link(group.id, 'group', group.id), badge(label, tone), group.state, formatNumber(group.member_count), formatNumber(group.partition_count), formatLag(group)]
   }))
 }
 

@@ -8,13 +8,16 @@ import { checkHealth, describeChecks, problemList } from './health.js'
 
 const MAX_GROUPS = 5
 
+/** A query for the page after the last topic, which has only the counts. */
+const ONLY_COUNTS = { skip: Number.MAX_SAFE_INTEGER }
+
 export function showOverview(container) {
-  const [problems, figures, groups] = [element('div'), element('div'), element('div')]
+  const [problems, figures, groups] = [element('div', {}, notice('neutral', 'Checking the cluster…')), element('div'), element('div')]
   const charts = allows(session, 'DESCRIBE') ? chartPanel('cluster', Object.values(CHARTS)) : null
   const noCharts = notice('neutral', "The cluster's charts need the Describe permission on the cluster. Topics and groups have their own.")
   container.append(pageHeader('Overview'), problems, figures, charts?.element ?? noCharts, groups)
   return async () => {
-    const [health, topics, newest] = await Promise.all([checkHealth(), callApi('topics').catch(() => null), charts?.refresh().catch(() => null)])
+    const [health, topics, newest] = await Promise.all([checkHealth(), callApi('topics', ONLY_COUNTS).catch(() => null), charts?.refresh().catch(() => null)])
     const isHealthy = health.problems.every(({ tone }) => tone === 'neutral')
     updateContent(problems,
       isHealthy && notice('good', element('b', {}, 'No problems found. '), describeChecks(health.cluster)),

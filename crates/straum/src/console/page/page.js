@@ -27,6 +27,9 @@ const [main, banner, status] = ['main', 'banner', 'status'].map(id => document.g
 /** The page that is shown, or null during sign-in. */
 let current = null
 
+/** The problems that the last health check found. */
+let problems = []
+
 /** Parses the URL fragment, such as `#/topic/orders`, into a page and its arguments. Returns [] if it is malformed. */
 function parseRoute() {
   try {
@@ -47,7 +50,7 @@ function showCurrentPage() {
   document.body.classList.remove('signing-in')
   current = { name, route: routeUrl(name, ...args), container: element('div'), error: element('div', { role: 'alert' }), show: container => show(container, ...args) }
   main.replaceChildren(current.error, current.container)
-  banner.replaceChildren()
+  showBanner()
   document.title = [args[0], 'Straum'].filter(Boolean).join(' – ')
   return poll()
 }
@@ -73,18 +76,23 @@ async function refreshPage(page) {
   }
 }
 
-/** Shows the cluster's status in the sidebar, and its serious problems above pages that do not list them. */
-async function refreshHealth(page) {
+/** Shows the cluster's status in the sidebar. */
+async function refreshHealth() {
   const health = await checkHealth().catch(() => null)
-  if (page !== current) return
+  problems = health?.problems.filter(({ tone }) => tone !== 'neutral') ?? []
+  showBanner()
   if (!health) return updateContent(status, badge('Status unknown', 'warning'))
-  const problems = health.problems.filter(({ tone }) => tone !== 'neutral')
   updateContent(status, link(badge(problems.length ? pluralize(problems.length, 'problem') : 'No problems', problems[0]?.tone ?? 'good'), 'overview'))
-  const serious = problems.filter(({ tone, route }) => tone === 'bad' && page.name !== 'overview' && routeUrl(...route) !== page.route)
-  updateContent(banner, serious.length > 0 && problemList(serious.slice(0, 2)))
 }
 
-const poll = () => current && Promise.all([refreshPage(current), refreshHealth(current)])
+/** Shows the worst problem above the pages that do not already describe it. */
+function showBanner() {
+  const worst = problems.find(({ tone }) => tone === 'bad')
+  const isShown = worst && current && current.name !== 'overview' && routeUrl(...worst.route) !== current.route
+  updateContent(banner, isShown && problemList([{ ...worst, advice: '' }]))
+}
+
+const poll = () => current && Promise.all([refreshPage(current), refreshHealth()])
 
 const signOut = () => callApi('logout').then(() => location.reload())
 

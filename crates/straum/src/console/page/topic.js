@@ -93,7 +93,7 @@ function configList(topic) {
   const isOverride = config => config.source === 'topic'
   const configs = topic.configs.toSorted((a, b) => isOverride(b) - isOverride(a))
   return card(null, table([['Name', 'name'], ['Value'], ['Source'], ['', 'controls']], configs.map(config => [
-    config.name, [element('code', {}, config.value ?? ''), explainConfig(config) && muted(` ${explainConfig(config)}`)],
+    config.name, [element('code', {}, config.value ?? ''), explainConfig(config) && muted(` (${explainConfig(config)})`)],
     isOverride(config) ? badge('Topic', 'accent') : muted(config.source === 'default' ? 'Default' : 'Cluster'),
     !config.is_read_only && allows(topic, 'ALTER_CONFIGS') && button('Edit', () => openConfigDialog(topic.name, config), { 'aria-label': `Edit ${config.name}` }),
   ])))

@@ -19,7 +19,7 @@ export function showUsers(container) {
     const rows = users.filter(user => user.name.toLowerCase().includes(filter.value.toLowerCase())).map(user => userRow(user, acls))
     const placeholder = users.length ? emptyState('No users match the filter') : emptyState('No users yet', 'Users authenticate on SASL listeners, and sign in to this console.')
     updateContent(list, enforcementNotice(),
-      card(null, rows.length ? table([['User', 'name'], ['Own ACLs', 'wide'], ['Mechanisms'], ['', 'controls']], rows) : placeholder),
+      card(null, rows.length ? table([['User', 'name'], ['Own ACLs', 'wide'], ['SCRAM mechanisms'], ['', 'controls']], rows) : placeholder),
       passwordObstacle() && footnote(passwordObstacle()))
   }
 }
@@ -28,7 +28,7 @@ function userRow({ name, mechanisms }, acls) {
   const own = acls?.filter(acl => acl.principal === `User:${name}`)
   const summary = own?.slice(0, 3).map(acl => `${acl.permission === 'DENY' ? 'deny ' : ''}${acl.operation.toLowerCase()} ${describeResource(acl)}`).join(', ')
   return [
-    name, own?.length ? summary + (own.length > 3 ? `, and ${own.length - 3} more` : '') : muted(own ? 'none' : '–'), mechanisms.join(', '),
+    name, own?.length ? summary + (own.length > 3 ? `, and ${own.length - 3} more` : '') : muted(own ? 'none' : '–'), mechanisms.join(', ').replaceAll('SCRAM-', ''),
     [action('Change password', () => openPasswordDialog(name), passwordObstacle()), action('Delete', () => confirmDeletion(name), alterObstacle(), 'danger')],
   ]
 }
