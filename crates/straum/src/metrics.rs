@@ -43,6 +43,9 @@ pub fn api_name(key: i16) -> String {
 
 /// Returns Kafka's name of an error, such as `UNKNOWN_TOPIC_OR_PARTITION`.
 pub fn error_name(error: ResponseError) -> String {
+    if let ResponseError::Unknown(number) = error {
+        return format!("error code {number}");
+    }
     let mut name = String::new();
     for character in format!("{error:?}").chars() {
         if character.is_ascii_uppercase() && !name.is_empty() {

@@ -6,6 +6,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 
 use super::TopicPartition;
+use crate::metrics::error_name;
 
 /// The result of a client operation.
 pub type Result<T> = std::result::Result<T, ClientError>;
@@ -130,21 +131,6 @@ pub(super) fn check(
         *reason = message.trim_end_matches('.').replace(char::is_control, " ");
     }
     Err(error)
-}
-
-/// Returns the name of an error code in Kafka's protocol guide, such as `NOT_COORDINATOR`.
-fn error_name(code: ResponseError) -> String {
-    if let ResponseError::Unknown(number) = code {
-        return format!("error code {number}");
-    }
-    let mut name = String::new();
-    for letter in code.to_string().chars() {
-        if letter.is_ascii_uppercase() && !name.is_empty() {
-            name.push('_');
-        }
-        name.push(letter.to_ascii_uppercase());
-    }
-    name
 }
 
 fn describe(code: ResponseError) -> &'static str {
