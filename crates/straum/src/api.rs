@@ -303,6 +303,7 @@ async fn start_request(
             "without a client certificate: set ssl.keystore.location on the client. A client also \
              sends none if --tls-client-ca lacks its issuer, or if its key is DSA, Ed448 or RSA-PSS"
         } else {
+            session.report_failure(server, "none", None, "sent a request without a SASL session");
             "before SASL authentication: set security.protocol to SASL_SSL or SASL_PLAINTEXT on the client"
         };
         return Err(CloseConnection(format!("received {} request {reason}", api_name(key))));

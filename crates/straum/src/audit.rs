@@ -22,14 +22,8 @@ use crate::metrics::{api_name, error_name};
 /// The `tracing` target of audit events.
 pub const TARGET: &str = "audit";
 
-/// The period to which the limits on failures apply.
+/// The period to which the rate limits apply.
 const WINDOW: Duration = Duration::from_mins(1);
-
-/// How often one event is logged in a window.
-const MAX_REPEATS: u32 = 5;
-
-/// The number of events that are logged for one client in a window.
-const MAX_EVENTS_PER_CLIENT: u32 = 50;
 
 /// The number of clients whose events are logged in a window.
 const MAX_CLIENTS: usize = 100;
@@ -37,8 +31,14 @@ const MAX_CLIENTS: usize = 100;
 /// The number of denied resources that are logged for one request.
 const MAX_DENIALS_PER_REQUEST: usize = 8;
 
-/// The maximum size of a field, in bytes.
+/// The maximum size of a field other than `details`, in bytes.
 const MAX_FIELD_BYTES: usize = 1_000;
+
+/// The maximum size of `details`, in bytes. A change of all configs of a resource fits.
+const MAX_DETAILS_BYTES: usize = 4_000;
+
+/// The maximum size of an item of a list, in bytes. Any topic name fits.
+const MAX_ITEM_BYTES: usize = 300;
 
 /// This is global because the log is.
 static LIMITER: LazyLock<Mutex<RateLimiter>> = LazyLock::new(Mutex::default);
@@ -47,36 +47,65 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A string that rejects whatever exceeds [`MAX_FIELD_BYTES`].
-struct Truncated(String);
+/// A string that rejects whatever exceeds a size.
+struct Truncated {
+    text: String,
+    max_bytes: usize,
+}
 
 impl Write for Truncated {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        let end = text.floor_char_boundary(MAX_FIELD_BYTES - self.0.len());
-        self.0.push_str(&text[..end]);
+        let end = text.floor_char_boundary(self.max_bytes - self.text.len());
+        self.text.push_str(&text[..end]);
         if end == text.len() { Ok(()) } else { Err(fmt::Error) }
     }
 }
 
-fn to_field(value: impl Display) -> String {
-    let mut field = Truncated(String::new());
-    match write!(field, "{value}") {
-        Ok(()) => field.0,
-        Err(fmt::Error) => field.0 + "…",
+fn truncate(value: impl Display, max_bytes: usize) -> String {
+    let mut truncated = Truncated { text: String::new(), max_bytes };
+    match write!(truncated, "{value}") {
+        Ok(()) => truncated.text,
+        Err(fmt::Error) => truncated.text + "…",
     }
 }
 
-/// Formats items as a comma-separated list, and stops once that is too long for a field.
+fn to_field(value: impl Display) -> String {
+    truncate(value, MAX_FIELD_BYTES)
+}
+
+/// Formats items as a comma-separated list that fits in `details`. Each item is truncated, so that
+/// it cannot displace the others. If they are too many, the list ends with "and N more".
 pub fn list(items: impl IntoIterator<Item: Display>) -> String {
-    let mut list = String::new();
-    for item in items {
-        if list.len() > MAX_FIELD_BYTES {
-            break;
-        }
-        let separator = if list.is_empty() { "" } else { ", " };
-        write!(list, "{separator}{item}").ok();
+    let (mut list, mut items) = (String::new(), items.into_iter());
+    while list.len() < MAX_DETAILS_BYTES - 2 * MAX_ITEM_BYTES
+        && let Some(item) = items.next()
+    {
+        list += if list.is_empty() { "" } else { ", " };
+        list += &truncate(item, MAX_ITEM_BYTES);
     }
-    list
+    match items.count() {
+        0 => list,
+        omitted => format!("{list} and {omitted} more"),
+    }
+}
+
+/// The limits on the events of one client. Each has a budget of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RateLimit {
+    /// For failures, and for requests that change nothing of note.
+    Strict,
+    /// For changes that matter, but that any consumer can make in a loop.
+    Generous,
+}
+
+impl RateLimit {
+    /// Returns how often one event is logged in a window, and how many events in total.
+    fn max_repeats_and_events(self) -> (u32, u32) {
+        match self {
+            Self::Strict => (5, 50),
+            Self::Generous => (1_000, 1_000),
+        }
+    }
 }
 
 /// Who has caused an event: a principal and a host.
@@ -86,7 +115,7 @@ fn to_actor(ClientIdentity { principal, host }: ClientIdentity<'_>) -> Actor {
     (to_field(principal), host.trim_start_matches('/').to_owned())
 }
 
-#[derive(Debug, Hash)]
+#[derive(Debug, Default, Hash)]
 struct AuditEvent {
     actor: Actor,
     operation: String,
@@ -132,7 +161,7 @@ pub fn log_authentication_failure(
         outcome: "FAILED".into(),
     };
     // A client can claim any number of names, so those do not get limits of their own.
-    if lock(&LIMITER).admit(&actor, &event) {
+    if lock(&LIMITER).admit(&actor, &event, RateLimit::Strict) {
         log_event!(Level::WARN, "authentication", &event, "authentication failed");
     }
 }
@@ -157,16 +186,20 @@ impl MissingPermissions {
     /// Logs those that have caused one of the `errors` in the response.
     pub fn log_denials(&self, client: &Client, api_key: i16, errors: &[ResponseError]) {
         let missing = mem::take(&mut *lock(&self.0));
+        let remark = match missing.len() {
+            MAX_DENIALS_PER_REQUEST => "; the request may lack more than is logged",
+            _ => "",
+        };
         for (operation, resource, error) in missing.into_iter().filter(|it| errors.contains(&it.2))
         {
             let event = AuditEvent {
                 actor: to_actor(client.identity()),
                 operation: api_name(api_key),
                 resource,
-                details: format!("requires {operation:?}"),
+                details: format!("requires {operation:?}{remark}"),
                 outcome: error_name(error),
             };
-            if lock(&LIMITER).admit(&event.actor, &event) {
+            if lock(&LIMITER).admit(&event.actor, &event, RateLimit::Strict) {
                 log_event!(Level::INFO, "authorization", &event, "authorization denied");
             }
         }
@@ -180,7 +213,7 @@ impl MissingPermissions {
 pub struct AuditedChange {
     /// `None` if there is nothing to log.
     event: Option<Box<AuditEvent>>,
-    is_rate_limited: bool,
+    rate_limit: Option<RateLimit>,
 }
 
 impl AuditedChange {
@@ -195,10 +228,10 @@ impl AuditedChange {
             actor: to_actor(client.identity()),
             operation: api_name(api_key),
             resource: to_field(resource),
-            details: to_field(details),
+            details: truncate(details, MAX_DETAILS_BYTES),
             outcome: "UNKNOWN".into(),
         };
-        Self { event: Some(Box::new(event)), is_rate_limited: false }
+        Self { event: Some(Box::new(event)), rate_limit: None }
     }
 
     /// Logs nothing if `is_dry_run`.
@@ -212,9 +245,9 @@ impl AuditedChange {
         self.event = None;
     }
 
-    /// If `is_routine`, limits the event like a failure, even if the change succeeds.
-    pub fn rate_limited_if(mut self, is_routine: bool) -> Self {
-        self.is_rate_limited = is_routine;
+    /// Limits the event even if the change succeeds.
+    pub fn with_rate_limit(mut self, limit: Option<RateLimit>) -> Self {
+        self.rate_limit = limit;
         self
     }
 
@@ -233,7 +266,10 @@ impl AuditedChange {
             ) => {
                 self.event = None; // It is logged as a denial.
             }
-            Some(error) => (event.outcome, self.is_rate_limited) = (error_name(error), true),
+            Some(error) => {
+                event.outcome = error_name(error);
+                self.rate_limit = Some(RateLimit::Strict);
+            }
         }
     }
 }
@@ -241,7 +277,7 @@ impl AuditedChange {
 impl Drop for AuditedChange {
     fn drop(&mut self) {
         let Some(event) = self.event.as_deref() else { return };
-        if !self.is_rate_limited || lock(&LIMITER).admit(&event.actor, event) {
+        if self.rate_limit.is_none_or(|limit| lock(&LIMITER).admit(&event.actor, event, limit)) {
             log_event!(Level::INFO, "change", event, "admin change");
         }
     }
@@ -260,23 +296,28 @@ struct RateLimiter {
 #[derive(Debug, Default)]
 struct ClientWindow {
     /// How often each event was logged, by its hash.
-    logged: HashMap<u64, u32>,
+    repeats: HashMap<u64, u32>,
+    /// How many events were logged under each limit.
+    totals: HashMap<RateLimit, u32>,
     suppressed: u64,
 }
 
 impl RateLimiter {
     /// Counts an event, and returns whether to log it.
-    fn admit(&mut self, actor: &Actor, event: &AuditEvent) -> bool {
+    fn admit(&mut self, actor: &Actor, event: &AuditEvent, limit: RateLimit) -> bool {
         if self.clients.len() >= MAX_CLIENTS && !self.clients.contains_key(actor) {
             self.untracked_events += 1;
             return false;
         }
         let (client, hash) =
             (self.clients.entry(actor.clone()).or_default(), self.hasher.hash_one(event));
-        let is_admitted = client.logged.get(&hash).is_none_or(|count| *count < MAX_REPEATS)
-            && client.logged.values().sum::<u32>() < MAX_EVENTS_PER_CLIENT;
+        let (max_repeats, max_events) = limit.max_repeats_and_events();
+        let total = client.totals.entry(limit).or_default();
+        let is_admitted = *total < max_events
+            && client.repeats.get(&hash).is_none_or(|count| *count < max_repeats);
         if is_admitted {
-            *client.logged.entry(hash).or_default() += 1;
+            *total += 1;
+            *client.repeats.entry(hash).or_default() += 1;
         } else {
             client.suppressed += 1;
         }
@@ -320,12 +361,13 @@ mod tests {
     ) -> usize {
         let event = |resource: u32| AuditEvent {
             actor: (user.to_string(), String::new()),
-            operation: String::new(),
             resource: resource.to_string(),
-            details: String::new(),
-            outcome: String::new(),
+            ..AuditEvent::default()
         };
-        resources.map(event).filter(|event| limiter.admit(&event.actor, event)).count()
+        resources
+            .map(event)
+            .filter(|event| limiter.admit(&event.actor, event, RateLimit::Strict))
+            .count()
     }
 
     #[test]
@@ -340,11 +382,22 @@ mod tests {
     }
 
     #[test]
+    fn generous_limit_is_finite() {
+        let event = AuditEvent::default();
+        let mut limiter = RateLimiter::default();
+        let admitted =
+            (0..2_000).filter(|_| limiter.admit(&event.actor, &event, RateLimit::Generous));
+        assert_eq!(admitted.count(), 1_000);
+    }
+
+    #[test]
     fn long_fields_are_truncated() {
         assert_eq!(
             to_field(format_args!("x{}", "é".repeat(900))),
             format!("x{}…", "é".repeat(499))
         );
-        assert!(to_field(list(0..)).ends_with('…'));
+        assert_eq!(list(["x".repeat(5_000), "y".into()]), "x".repeat(300) + "…, y");
+        let cut = list(std::iter::repeat_n("12345678", 1_000));
+        assert!(cut.len() < MAX_DETAILS_BYTES && cut.ends_with("12345678 and 659 more"), "{cut}");
     }
 }

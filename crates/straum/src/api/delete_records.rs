@@ -1,6 +1,8 @@
 //! `DeleteRecords`: deletes a partition's records before an offset. A record batch is deleted once
 //! all its records are. As in Kafka, the request is rejected if `cleanup.policy` is only `compact`.
 
+use std::ops::Range;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
 use kafka_protocol::messages::delete_records_response::{
@@ -12,6 +14,7 @@ use straum_engine::{Command, Offset, Outcome, WriteBatch};
 use super::admin::{self, AdminOperation, ApiError, run_concurrently};
 use super::call::{ApiCall, CloseConnection};
 use super::{saturating_i64, to_api_error};
+use crate::audit::RateLimit;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 
@@ -32,9 +35,11 @@ pub(crate) async fn handle(
                     Resource::Topic(&topic.name),
                     format_args!("partition={index}, offset={offset}"),
                 );
-                let start = truncate_partition(call, admin, &topic.name, partition).await;
-                audit.finish(admin::error_code(&start));
-                start
+                let deleted = truncate_partition(call, admin, &topic.name, partition).await;
+                let limit =
+                    deleted.as_ref().is_ok_and(Range::is_empty).then_some(RateLimit::Strict);
+                audit.with_rate_limit(limit).finish(admin::error_code(&deleted));
+                deleted.map(|deleted| deleted.end)
             });
         }
     }
@@ -54,19 +59,19 @@ pub(crate) async fn handle(
     Ok(DeleteRecordsResponse::default().with_topics(topics.collect()))
 }
 
-/// Truncates a partition, and returns its log start offset.
+/// Truncates a partition, and returns its log start offsets before and after.
 async fn truncate_partition(
     call: &ApiCall,
     admin: &AdminOperation<'_>,
     topic: &str,
     requested: &DeleteRecordsPartition,
-) -> Result<Offset, ApiError> {
+) -> Result<Range<Offset>, ApiError> {
     let log = truncatable_log_name(call, admin.image(), topic, requested.partition_index)?;
     let log_name = log.to_owned();
     let bounds =
         call.server.broker.read_local(move |broker| broker.engine().bounds(&log_name)).await;
     let bounds = bounds.map_err(|_| to_api_error(ResponseError::RequestTimedOut))?;
-    let end = bounds.map_or(0, |bounds| bounds.next_offset);
+    let (old_start, end) = bounds.map_or((0, 0), |it| (it.start_offset, it.next_offset));
     let before = if requested.offset == HIGH_WATERMARK {
         Some(end)
     } else {
@@ -83,8 +88,8 @@ async fn truncate_partition(
         Ok((batch, ()))
     };
     match admin.propose_with_outcomes(plan).await?.1[..] {
-        [Outcome::Truncated(start)] => Ok(start),
-        _ => Ok(0), // Nothing was ever appended.
+        [Outcome::Truncated(start)] => Ok(old_start..start),
+        _ => Ok(0..0), // Nothing was ever appended.
     }
 }
 

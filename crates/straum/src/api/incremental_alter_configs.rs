@@ -131,8 +131,21 @@ fn start_audit(call: &ApiCall, alteration: &ConfigAlteration<'_>) -> AuditedChan
         _ => Resource::Cluster,
     };
     let changes = alteration.changes.iter().flatten();
-    call.context
-        .audit(resource, audit::list(changes.map(|(name, change)| describe_change(name, *change))))
+    let changes = changes.map(|(name, change)| describe_change(name, *change));
+    let others = alteration.resets_others.then(|| "all others=(default)".to_owned());
+    call.context.audit(resource, audit::list(changes.chain(others)))
+}
+
+/// Omits the middle of a long config value, so that padding hides neither it nor other changes.
+fn abbreviate(value: &str) -> String {
+    const KEPT_BYTES: usize = 16;
+    let value = value.trim();
+    if value.len() <= 2 * KEPT_BYTES {
+        return value.to_owned();
+    }
+    let head = &value[..value.floor_char_boundary(KEPT_BYTES)];
+    let tail = &value[value.ceil_char_boundary(value.len() - KEPT_BYTES)..];
+    format!("{head}…{tail}")
 }
 
 /// Describes a config change for the audit log. No known config is a secret, but an unknown one,
@@ -144,9 +157,9 @@ pub(super) fn describe_change(name: &str, change: ConfigChange<'_>) -> String {
         _ if name != CLUSTER_NAME_CONFIG && !CONFIG_DEFS.iter().any(is_known) => {
             format!("{name}=(hidden)")
         }
-        ConfigChange::Set(value) => format!("{name}={value}"),
-        ConfigChange::Append(items) => format!("{name}+={items}"),
-        ConfigChange::Subtract(items) => format!("{name}-={items}"),
+        ConfigChange::Set(value) => format!("{name}={}", abbreviate(value)),
+        ConfigChange::Append(items) => format!("{name}+={}", abbreviate(items)),
+        ConfigChange::Subtract(items) => format!("{name}-={}", abbreviate(items)),
     }
 }
 

@@ -10,8 +10,10 @@ use kafka_protocol::messages::{GroupId, LeaveGroupRequest, LeaveGroupResponse};
 
 use super::{to_error_code, validate_group_id};
 use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::audit::{self, RateLimit};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::MAX_MEMBERS;
+use crate::metadata::acls::Resource;
 
 /// The first version in which several members can leave.
 const FIRST_BATCHED_VERSION: i16 = 3;
@@ -33,6 +35,7 @@ pub(crate) fn handle(
         return Err(ResponseError::InvalidRequest);
     }
     let results = group.groups.leave(id, &request.members, group.now);
+    audit_removals(request, &results, context);
     let members = request.members.iter().zip(results).map(|(member, result)| {
         MemberResponse::default()
             .with_member_id(member.member_id.clone())
@@ -40,6 +43,22 @@ pub(crate) fn handle(
             .with_error_code(to_error_code(&result))
     });
     Ok(LeaveGroupResponse::default().with_members(members.collect()))
+}
+
+/// Logs the members that were removed by instance id alone. A member that leaves sends its own id.
+fn audit_removals(
+    request: &LeaveGroupRequest,
+    results: &[Result<(), ResponseError>],
+    context: &RequestContext,
+) {
+    let members = request.members.iter().zip(results);
+    let removed = members.filter(|(member, result)| member.member_id.is_empty() && result.is_ok());
+    let mut ids = removed.filter_map(|(member, _)| member.group_instance_id.as_deref()).peekable();
+    if ids.peek().is_some() {
+        let details = audit::list(ids.map(|id| format!("instance={id}")));
+        let audit = context.audit(Resource::Group(&request.group_id), details);
+        audit.with_rate_limit(Some(RateLimit::Generous)).finish(0);
+    }
 }
 
 impl CoordinatorRequest for LeaveGroupRequest {

@@ -13,7 +13,7 @@ use straum_engine::Outcome;
 
 use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
 use super::{size_limited_write_batch, to_error_code};
-use crate::audit::{self, AuditedChange};
+use crate::audit::{self, AuditedChange, RateLimit};
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
 use crate::groups::offsets::{OffsetCommit, check_metadata};
 use crate::groups::{AnyGroup, OffsetCommitter};
@@ -112,7 +112,8 @@ fn audit_offset_reset(
         return AuditedChange::default();
     }
     let resets = resets.iter().map(|(topic, index, offset)| format!("{topic}-{index}={offset}"));
-    context.audit(Resource::Group(id), audit::list(resets)).rate_limited_if(!moves_back)
+    let limit = if moves_back || had_members { RateLimit::Generous } else { RateLimit::Strict };
+    context.audit(Resource::Group(id), audit::list(resets)).with_rate_limit(Some(limit))
 }
 
 /// Returns the result for each partition of a request. Each admitted partition must have exactly

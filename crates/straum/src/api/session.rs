@@ -1,6 +1,7 @@
 //! Per-connection state: the client's identity, authentication state and producer history. Does no
 //! I/O on the socket.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use kafka_protocol::messages::ApiKey;
@@ -159,19 +160,34 @@ impl Session {
     ) -> Option<SaslOutcome> {
         let sasl = self.sasl.as_mut()?;
         let mechanism = sasl.mechanism().map_or("", Mechanism::name);
+        let has_reported_failure = sasl.token_error().is_some();
         let outcome = sasl.process_token(token, &server.auth).await;
-        if !matches!(outcome, Ok(SaslOutcome::Continue(_))) {
-            server.metrics.record_authentication(outcome.is_ok());
-        }
         if let Some(user) = sasl.username() {
             let principal = StrBytes::from_string(format!("User:{user}"));
             if self.client.principal != principal {
                 self.client = Arc::new(Client { principal, ..(*self.client).clone() });
             }
         }
-        if let Err(error) = &outcome {
-            audit::log_authentication_failure(&self.client, mechanism, error.user(), error);
+        match (&outcome, self.sasl.as_ref()?.token_error()) {
+            _ if has_reported_failure => {}
+            // The client now knows that its token is invalid, and need not send anything more.
+            (_, Some(error)) => self.report_failure(server, mechanism, None, error),
+            (Err(error), _) => self.report_failure(server, mechanism, error.user(), error),
+            (Ok(SaslOutcome::Authenticated(..)), _) => server.metrics.record_authentication(true),
+            (Ok(SaslOutcome::Continue(_)), _) => {}
         }
         outcome.ok()
+    }
+
+    /// Counts and logs a failed authentication. `user` is who the client has claimed to be.
+    pub(super) fn report_failure(
+        &self,
+        server: &ServerState,
+        mechanism: &str,
+        user: Option<&str>,
+        reason: impl Display,
+    ) {
+        server.metrics.record_authentication(false);
+        audit::log_authentication_failure(&self.client, mechanism, user, reason);
     }
 }

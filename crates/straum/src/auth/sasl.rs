@@ -101,8 +101,8 @@ enum SaslState {
     Idle,
     MechanismSelected(Mechanism),
     AwaitingScramProof(ScramExchange, AuthenticatedUser),
-    /// An OAUTHBEARER token was rejected, with the reason. The failure is reported after the
-    /// client's next message.
+    /// An OAUTHBEARER token was rejected, with the reason. The client gets the failure after its
+    /// next message.
     TokenRejected(TokenError),
     Failed,
 }
@@ -215,6 +215,14 @@ impl SaslSession {
             SaslState::AwaitingScramProof(_, user) => Some(user.mechanism),
             SaslState::TokenRejected(_) => Some(Mechanism::OauthBearer),
             SaslState::Idle | SaslState::Failed => None,
+        }
+    }
+
+    /// Returns why the OAuth token was rejected, until the client has acknowledged that.
+    pub(crate) fn token_error(&self) -> Option<&TokenError> {
+        match &self.state {
+            SaslState::TokenRejected(error) => Some(error),
+            _ => None,
         }
     }
 

@@ -144,7 +144,7 @@ impl AclBinding {
     pub fn describe_entry(&self) -> String {
         let AccessControlEntry { principal, host, operation, permission } = &self.entry;
         let pattern = self.resources.pattern;
-        format!("{permission:?} {principal} {operation:?} from {host} ({pattern:?})")
+        format!("{permission:?} {operation:?} ({pattern:?}) from {host} for {principal}")
     }
 }
 

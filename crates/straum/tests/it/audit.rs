@@ -2,8 +2,16 @@
 
 use std::io::Read;
 
+use kafka_protocol::messages::alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
-use kafka_protocol::messages::{DeleteAclsRequest, DeleteGroupsRequest, MetadataRequest};
+use kafka_protocol::messages::delete_records_request::{
+    DeleteRecordsPartition, DeleteRecordsTopic,
+};
+use kafka_protocol::messages::leave_group_request::MemberIdentity;
+use kafka_protocol::messages::{
+    AlterConfigsRequest, DeleteAclsRequest, DeleteGroupsRequest, DeleteRecordsRequest,
+    LeaveGroupRequest, MetadataRequest,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use straum::metadata::acl_binding::Operation;
@@ -12,11 +20,13 @@ use tempfile::TempDir;
 use crate::authentication::alter_credentials_request;
 use crate::authorization::{allow, topic_resource};
 use crate::cli::serve_in;
-use crate::common::{NON_IDEMPOTENT, batch, group_id, offset_commit_request, produce_request};
+use crate::common::{
+    NON_IDEMPOTENT, batch, group_id, offset_commit_request, produce_request, str_bytes, topic_name,
+};
 use crate::process::BrokerProcess;
 use crate::quotas::alter_request;
 use crate::simulated::requests::{
-    BROKER, TOPIC, create_partitions, create_topic, delete_topic, metadata, set_config,
+    BROKER, TOPIC, create_partitions, create_topic, delete_topic, join_group, metadata, set_config,
 };
 
 /// Stops a broker, and returns its audit events as lines.
@@ -76,8 +86,8 @@ async fn admin_changes_are_logged_without_secrets() {
         "CreatePartitions Topic:t SUCCESS partitions=2",
         "IncrementalAlterConfigs Topic:t SUCCESS retention.ms=5000",
         "IncrementalAlterConfigs Cluster:kafka-cluster INVALID_REQUEST ssl.keystore.password=(hidden)",
-        "CreateAcls Topic:t SUCCESS Allow User:bob Read from * (Literal)",
-        "DeleteAcls Topic:t SUCCESS Allow User:bob Read from * (Literal)",
+        "CreateAcls Topic:t SUCCESS Allow Read (Literal) from * for User:bob",
+        "DeleteAcls Topic:t SUCCESS Allow Read (Literal) from * for User:bob",
         "AlterClientQuotas Quota:user=bob SUCCESS producer_byte_rate=1024",
         "AlterUserScramCredentials User:alice SUCCESS set SCRAM-SHA-256",
         "OffsetCommit Group:g SUCCESS t-0=5",
@@ -114,4 +124,44 @@ async fn denials_are_rate_limited_and_listings_are_not_denials() {
         "15 suppressed",
     ]);
     assert_eq!(stop_and_read_events(broker), expected);
+}
+
+#[tokio::test]
+async fn padding_and_floods_hide_no_change() {
+    let dir = TempDir::new().unwrap();
+    let (mut broker, _) = serve_in(dir.path(), &[]);
+    let mut client = broker.client().await;
+    client.call(&create_topic("t", 1), 7).await;
+    let padded = format!("{}1{}", "0".repeat(5_000), " ".repeat(5_000));
+    client.call(&set_config((TOPIC, "t"), "retention.ms", &padded), 1).await;
+    let topic = AlterConfigsResource::default().with_resource_type(TOPIC);
+    let topic = topic.with_resource_name(str_bytes("t"));
+    client.call(&AlterConfigsRequest::default().with_resources(vec![topic]), 1).await;
+    let no_ops = DeleteRecordsTopic::default().with_name(topic_name("t"));
+    let no_ops = no_ops.with_partitions(vec![DeleteRecordsPartition::default(); 20]);
+    client.call(&DeleteRecordsRequest::default().with_topics(vec![no_ops]), 1).await;
+    for number in 0..50 {
+        client.call(&delete_topic(&format!("unknown-{number}")), 5).await;
+    }
+    let instance = Some(str_bytes("i"));
+    client.call(&join_group("g").with_group_instance_id(instance.clone()), 5).await;
+    let member = MemberIdentity::default().with_group_instance_id(instance);
+    let removal = LeaveGroupRequest::default().with_group_id(group_id("g"));
+    client.call(&removal.with_members(vec![member]), 3).await;
+    client.call(&offset_commit_request("g", 1_000), 8).await;
+    drop(client);
+    let mut expected = vec![
+        "CreateTopics Topic:t SUCCESS partitions=1",
+        "IncrementalAlterConfigs Topic:t SUCCESS retention.ms=0000000000000000…0000000000000001",
+        "AlterConfigs Topic:t SUCCESS all others=(default)",
+    ];
+    expected.extend(["DeleteRecords Topic:t SUCCESS partition=0, offset=0"; 5]);
+    expected.extend([
+        "LeaveGroup Group:g SUCCESS instance=i",
+        "OffsetCommit Group:g SUCCESS t-0=1000",
+        "20 suppressed",
+    ]);
+    let mut events = stop_and_read_events(broker);
+    events.retain(|event| !event.starts_with("DeleteTopics"));
+    assert_eq!(events, expected);
 }

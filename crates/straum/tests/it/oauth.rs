@@ -212,3 +212,22 @@ async fn reauthentication_cannot_change_user_or_mechanism() {
     assert_eq!(response.error_code, UnsupportedSaslMechanism.code());
     assert!(!can_send_requests(&mut client).await);
 }
+
+#[tokio::test]
+async fn rejected_token_counts_once_whether_or_not_the_client_acknowledges_it() {
+    let server = TokenIssuer::new().start_trusting_server();
+    let has_failures = |count: u32| {
+        let series = format!("straum_authentications_total{{outcome=\"Failed\"}} {count}\n");
+        server.metrics.to_open_metrics().contains(&series)
+    };
+    let forged = TokenIssuer::new().issue_token(&claims("admin"));
+    let mut client = Client::unauthenticated(&server);
+    client.call(&handshake_request("OAUTHBEARER"), 1).await;
+    let message = format!("n,,\x01auth=Bearer {forged}\x01\x01");
+    client.call(&sasl_authenticate_request(message), 2).await;
+    assert!(has_failures(1));
+    client.call(&sasl_authenticate_request("\x01"), 2).await;
+    assert!(has_failures(1));
+    assert!(!can_send_requests(&mut Client::unauthenticated(&server)).await);
+    assert!(has_failures(2));
+}
