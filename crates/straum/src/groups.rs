@@ -316,6 +316,7 @@ impl Groups {
         leaving: &[MemberIdentity],
         now: Now,
     ) -> Vec<Result<(), ResponseError>> {
+        self.prepare_departures(group, leaving.len());
         let results = self.update(group, now, |group, _| match group {
             AnyGroup::Classic(group) => group.leave(leaving, now.elapsed_ms),
             AnyGroup::Consumer(group) => group.leave_classic(leaving),
@@ -341,6 +342,9 @@ impl Groups {
         let unknown_member = (ResponseError::UnknownMemberId, "the member is not in the group");
         if request.member_epoch != 0 && self.get(&request.group_id).is_none() {
             return Err(unknown_member);
+        }
+        if request.member_epoch < 0 {
+            self.prepare_departures(&request.group_id, 1);
         }
         let needs_id = request.member_id.is_empty();
         let id = if needs_id { self.new_member_id(&client.id) } else { request.member_id.clone() };

@@ -50,6 +50,9 @@ pub(crate) fn handle(
     let admitted = admitted.collect();
     let details = audit::list(deleted.iter().map(|(topic, index)| format!("{topic}-{index}")));
     let audit = context.audit(Resource::Group(id), details).unless(deleted.is_empty());
+    if !deleted.is_empty() {
+        group.groups.forget_last_assignments(id, group.now);
+    }
     let (written, request) = (group.propose(batch), Arc::clone(request));
     Ok(Box::pin(async move {
         let written = written.await;

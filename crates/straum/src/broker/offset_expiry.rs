@@ -1,6 +1,6 @@
 //! Deletes expired offsets (`offsets.retention.minutes`, KIP-211), and empty groups that have no
-//! offsets left. A sweep takes as many jobs as it needs. Failures are ignored, because the next
-//! sweep finds the same offsets again.
+//! offsets left and whose lag is no longer reported. A sweep takes as many jobs as it needs.
+//! Failures are ignored, because the next sweep finds the same offsets again.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -103,16 +103,30 @@ fn remove_empty_groups(
     after: Option<&GroupId>,
 ) -> Option<ExpirySweep> {
     let (broker, mut items) = (context.broker(), 0);
-    let (mut unused, mut last) = (Vec::new(), None);
-    for (id, group) in broker.coordinator().groups().iter_after(after.map(|id| id.as_str())) {
+    let (groups, now) = (broker.coordinator().groups(), broker.now());
+    let (mut unused, mut expired, mut last) = (Vec::new(), Vec::new(), None);
+    for (id, group) in groups.iter_after(after.map(|id| id.as_str())) {
         items += item_weight(id);
-        if !group.has_members() && broker.engine().committed_offsets(id).next().is_none() {
+        let has_expired = groups.have_last_assignments_expired(id, now);
+        if has_expired == Some(true) {
+            items += item_weight(id);
+            expired.push(id.clone());
+        }
+        if has_expired != Some(false)
+            && !group.has_members()
+            && broker.engine().committed_offsets(id).next().is_none()
+        {
             items += 2 * item_weight(id);
             unused.push(id.clone());
         }
         if items >= STEP_ITEMS {
             last = Some(id.clone());
             break;
+        }
+    }
+    for id in expired {
+        if let Ok(group) = context.group(&id) {
+            group.groups.forget_last_assignments(&id, now);
         }
     }
     for id in unused {

@@ -1,5 +1,8 @@
 //! Consumer lag. A group has a lag in each partition that is assigned to one of its members, and in
 //! each for which it has committed an offset. There can be millions, so they are read in pages.
+//!
+//! A consumer that hangs stops polling, and leaves its group. So that its lag does not disappear, a
+//! group that has become empty counts its last assignments for a while.
 
 use std::mem;
 use std::sync::Arc;
@@ -11,6 +14,7 @@ use straum_engine::{CommittedOffset, Engine, LogBounds};
 use super::AnyGroup;
 use super::consumer_protocol::read_assignment;
 use super::coordinator::GroupCoordinator;
+use super::memory::allocated_bytes;
 use super::partitions::{PartitionId, PartitionRange, PartitionSet};
 use super::stored::to_str_bytes;
 use crate::metadata::image::MetadataImage;
@@ -56,7 +60,7 @@ pub struct PartitionLag {
 }
 
 /// The assignments of a group's members, in the forms that are cheap to copy.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Assignments {
     /// The assignments that a classic group's leader has sent.
     pub(super) encoded: Vec<Bytes>,
@@ -64,12 +68,22 @@ pub(super) struct Assignments {
 }
 
 impl Assignments {
-    fn of(group: &AnyGroup) -> Self {
+    pub(super) fn of(group: &AnyGroup) -> Self {
         match group {
             _ if group.has_non_consumers() => Self::default(),
             AnyGroup::Classic(group) => group.assignments(),
             AnyGroup::Consumer(group) => group.assignments(),
         }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ranges.is_empty() && self.encoded.iter().all(Bytes::is_empty)
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        let encoded = self.encoded.iter().map(|it| size_of::<Bytes>() + allocated_bytes(it.len()));
+        let ranges = allocated_bytes(self.ranges.capacity() * size_of::<PartitionRange>());
+        allocated_bytes(size_of::<Self>()) + encoded.sum::<usize>() + ranges
     }
 
     /// Returns the work of [`resolve`](Self::resolve).
@@ -92,17 +106,20 @@ struct GroupScan {
     id: Arc<str>,
     unresolved: Option<Assignments>,
     assigned: PartitionSet,
+    /// If not, `assigned` is what the last members had.
+    has_members: bool,
     /// The index of the next range of `assigned`, and how many of its partitions were visited.
     next_assigned: (usize, u16),
     next_log: String,
 }
 
 impl GroupScan {
-    fn new(id: &str, assignments: Assignments) -> Self {
+    fn new(id: &str, assignments: Assignments, has_members: bool) -> Self {
         Self {
             id: id.into(),
             unresolved: Some(assignments),
             assigned: PartitionSet::default(),
+            has_members,
             next_assigned: (0, 0),
             next_log: String::new(),
         }
@@ -137,7 +154,7 @@ impl GroupScan {
             let Some(topic) = image.topic_by_id(topic_id) else { continue };
             let Some(log) = topic.log_name(partition) else { continue };
             let committed = engine.committed_offset(&self.id, log);
-            page.push(&self.id, (topic, partition), committed.as_ref(), true);
+            page.push(&self.id, (topic, partition), committed.as_ref(), self.has_members);
         }
         if page.is_full() {
             return false;
@@ -258,7 +275,9 @@ impl LagScan {
                 return None;
             };
             self.last_id = Some(id.to_string());
-            return Some(GroupScan::new(id, Assignments::of(group)));
+            let last = groups.last_assignments(id).cloned();
+            let assignments = last.unwrap_or_else(|| Assignments::of(group));
+            return Some(GroupScan::new(id, assignments, group.has_members()));
         }
         let Some(id) = engine.groups_after(after.as_deref()).next() else {
             self.phase = Phase::Complete;
@@ -267,7 +286,7 @@ impl LagScan {
         self.last_id = Some(id.to_owned());
         coordinator.loaded_shard(Shard::for_id(id))?;
         let was_visited = groups.get(&GroupId(to_str_bytes(id))).is_some();
-        (!was_visited).then(|| GroupScan::new(id, Assignments::default()))
+        (!was_visited).then(|| GroupScan::new(id, Assignments::default(), false))
     }
 }
 

@@ -14,6 +14,7 @@ use straum_engine::Now;
 use uuid::Uuid;
 
 use super::classic::ClassicGroup;
+use super::lag::Assignments;
 use super::memory::{Allowance, GroupMemory, allocated_bytes};
 use super::planner::{AssignmentJob, AssignmentOutcome};
 use super::stored::{
@@ -36,6 +37,9 @@ const REGISTER_WORK: usize = 200;
 /// whose nodes may be half empty.
 const GROUP_BYTES: usize = size_of::<TrackedGroup>() + REGISTER_BYTES + 200;
 
+/// How long an empty group keeps its last assignments, in milliseconds. An alert has time to fire.
+const LAST_ASSIGNMENTS_RETENTION_MS: u64 = 60 * 60 * 1_000;
+
 /// A group, with the bookkeeping of [`Groups`].
 #[derive(Debug)]
 struct TrackedGroup {
@@ -56,6 +60,8 @@ struct TrackedGroup {
     turn: Option<u64>,
     /// When the group became empty, in milliseconds since the Unix epoch.
     empty_since_ms: Option<u64>,
+    /// What the last members of an empty group were assigned. It is not stored.
+    last_assignments: Option<Box<Assignments>>,
     is_rebalancing: bool,
     /// The generation or epoch after the previous change.
     generation: i32,
@@ -67,7 +73,8 @@ impl TrackedGroup {
         let stored =
             [&*self.id, &protocol_type].map(|text| allocated_bytes(text.len()) + text.len());
         let shared = self.tenant.len() + protocol.len() + leader.len();
-        GROUP_BYTES + stored.iter().sum::<usize>() + shared + self.group.memory_bytes()
+        let last = self.last_assignments.as_deref().map_or(0, Assignments::memory_bytes);
+        GROUP_BYTES + stored.iter().sum::<usize>() + shared + last + self.group.memory_bytes()
     }
 
     /// Updates `register_bytes`, and a `total` that includes it.
@@ -235,6 +242,7 @@ impl Groups {
             deadline_ms: u64::MAX,
             turn: None,
             empty_since_ms: None,
+            last_assignments: None,
             is_rebalancing: false,
         };
         self.shards[Shard::for_id(&id).index()].by_id.entry(id).or_insert(Box::new(tracked))
@@ -300,6 +308,7 @@ impl Groups {
     fn update_bookkeeping(&mut self, shard: Shard, id: &GroupId, now: Now) {
         let groups = &mut self.shards[shard.index()];
         let Some(tracked) = groups.by_id.get_mut(id) else { return };
+        tracked.last_assignments.take_if(|_| tracked.group.has_members());
         let memory_bytes = tracked.measure_bytes();
         let old_bytes = mem::replace(&mut tracked.memory_bytes, memory_bytes);
         self.memory.recharge(&tracked.tenant, old_bytes, memory_bytes);
@@ -373,6 +382,7 @@ impl Groups {
             }
             let changes = |groups: &Self| groups.unsaved.get(&shard).map_or(0, BTreeMap::len);
             let previous_changes = changes(self);
+            self.prepare_departures(&id, usize::MAX);
             self.update(&id, now, |group, allowance| {
                 work += 10 * group.member_count();
                 match group {
@@ -384,6 +394,40 @@ impl Groups {
                 group.downgrade_if_all_classic(image, allowance, now.elapsed_ms);
             });
             work += REGISTER_WORK * (changes(self) - previous_changes);
+        }
+    }
+
+    /// Notes a group's assignments before an update that may remove up to `count` members. The
+    /// update keeps them only if it leaves the group empty.
+    pub(super) fn prepare_departures(&mut self, id: &GroupId, count: usize) {
+        let groups = &mut self.shards[Shard::for_id(id).index()];
+        if !groups.is_restoring
+            && let Some(tracked) = groups.by_id.get_mut(id)
+            && (1..=count).contains(&tracked.group.member_count())
+        {
+            let assignments = Assignments::of(&tracked.group);
+            tracked.last_assignments = (!assignments.is_empty()).then(|| Box::new(assignments));
+        }
+    }
+
+    pub(super) fn last_assignments(&self, id: &GroupId) -> Option<&Assignments> {
+        self.tracked(id)?.last_assignments.as_deref()
+    }
+
+    /// Returns whether an empty group's last assignments have expired, or `None` if it has none.
+    /// They expire at once if memory is scarce.
+    pub fn have_last_assignments_expired(&self, id: &GroupId, now: Now) -> Option<bool> {
+        self.last_assignments(id)?;
+        let expires_at_ms = self.empty_since_ms(id)? + LAST_ASSIGNMENTS_RETENTION_MS;
+        Some(now.time_ms >= expires_at_ms || self.memory.is_scarce())
+    }
+
+    /// Stops counting the lag in the partitions that an empty group was last assigned.
+    pub fn forget_last_assignments(&mut self, id: &GroupId, now: Now) {
+        let shard = Shard::for_id(id);
+        if let Some(tracked) = self.shards[shard.index()].by_id.get_mut(id) {
+            tracked.last_assignments = None;
+            self.update_bookkeeping(shard, id, now);
         }
     }
 
