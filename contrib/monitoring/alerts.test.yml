@@ -26,6 +26,30 @@ tests:
           - exp_labels: {severity: critical, instance: b, job: straum}
             exp_annotations:
               summary: Prometheus cannot reach b
+  - name: StraumNoBrokers is silent
+    interval: 1m
+    input_series:
+      - series: up{instance="b",job="straum"}
+        values: 1x90
+      - series: straum_build_info{instance="b",job="straum"}
+        values: 1x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumNoBrokers
+  - name: StraumNoBrokers fires
+    interval: 1m
+    input_series:
+      - series: up{instance="b",job="straum"}
+        values: 1x5 stale
+      - series: straum_build_info{instance="b",job="straum"}
+        values: 1x5 stale
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumNoBrokers
+        exp_alerts:
+          - exp_labels: {severity: critical, job: straum}
+            exp_annotations:
+              summary: Prometheus finds no broker of straum
   - name: StraumBrokerNotReady is silent
     interval: 1m
     input_series:
@@ -203,6 +227,52 @@ tests:
           - exp_labels: {severity: warning, job: straum, group: g, topic: t}
             exp_annotations:
               summary: Group g falls behind in t
+  - name: StraumConsumerStalled fires on a stuck partition, although the lag falls at times
+    interval: 1m
+    input_series:
+      - series: straum_group_topic_lag{instance="b",job="straum",group="g",topic="t"}
+        values: 5000+10x4 5000+10x4 5000+10x4 5000+10x4 5000+10x4
+      - series: straum_group_topic_uncommitted_lag{instance="b",job="straum",group="g",topic="t"}
+        values: 0x24
+      - series: straum_group_lag{instance="b",job="straum",group="g",topic="t",partition="0"}
+        values: 5000+10x4 5000+10x4 5000+10x4 5000+10x4 5000+10x4
+      - series: straum_group_committed_offset{instance="b",job="straum",group="g",topic="t",partition="0"}
+        values: 7x24
+    alert_rule_test:
+      - eval_time: 24m
+        alertname: StraumConsumerStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, job: straum, group: g, topic: t}
+            exp_annotations:
+              summary: Group g falls behind in t
+  - name: StraumConsumerStalled is silent on the same lag if the group commits
+    interval: 1m
+    input_series:
+      - series: straum_group_topic_lag{instance="b",job="straum",group="g",topic="t"}
+        values: 5000+10x4 5000+10x4 5000+10x4 5000+10x4 5000+10x4
+      - series: straum_group_topic_uncommitted_lag{instance="b",job="straum",group="g",topic="t"}
+        values: 0x24
+      - series: straum_group_lag{instance="b",job="straum",group="g",topic="t",partition="0"}
+        values: 5000+10x4 5000+10x4 5000+10x4 5000+10x4 5000+10x4
+      - series: straum_group_committed_offset{instance="b",job="straum",group="g",topic="t",partition="0"}
+        values: 7+900x24
+    alert_rule_test:
+      - eval_time: 24m
+        alertname: StraumConsumerStalled
+  - name: StraumConsumerStalled is silent on a transaction marker in each of many partitions
+    interval: 1m
+    input_series:
+      - series: straum_group_topic_lag{instance="b",job="straum",group="g",topic="t"}
+        values: 128x24
+      - series: straum_group_topic_uncommitted_lag{instance="b",job="straum",group="g",topic="t"}
+        values: 0x24
+      - series: straum_group_lag{instance="b",job="straum",group="g",topic="t",partition="0"}
+        values: 1x24
+      - series: straum_group_committed_offset{instance="b",job="straum",group="g",topic="t",partition="0"}
+        values: 7x24
+    alert_rule_test:
+      - eval_time: 24m
+        alertname: StraumConsumerStalled
   - name: StraumConsumerNeverCommitted is silent
     interval: 1m
     input_series:
@@ -527,6 +597,26 @@ tests:
           - exp_labels: {severity: info, job: straum}
             exp_annotations:
               summary: Clients of straum lack permissions
+  - name: StraumLogLinesDropped is silent
+    interval: 1m
+    input_series:
+      - series: straum_log_lines_dropped_total{instance="b",job="straum"}
+        values: 0x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumLogLinesDropped
+  - name: StraumLogLinesDropped fires
+    interval: 1m
+    input_series:
+      - series: straum_log_lines_dropped_total{instance="b",job="straum"}
+        values: 0x75 9x14
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumLogLinesDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b, job: straum}
+            exp_annotations:
+              summary: b has dropped log lines
   - name: StraumCertificateExpiring is silent
     interval: 1m
     input_series:

@@ -9,6 +9,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Prometheus cannot reach {{ $labels.instance }}"
+      - alert: StraumNoBrokers
+        expr: max by (job) (last_over_time(straum_build_info[1d])) unless on (job) up
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus finds no broker of {{ $labels.job }}"
       - alert: StraumBrokerNotReady
         expr: straum_ready == 0
         for: 2m
@@ -52,19 +58,25 @@ groups:
           summary: "Produce requests to {{ $labels.instance }} are slow"
       - alert: StraumConsumerStalled
         expr: |
-          sum by (job, group, topic) (
-            (
-              straum_group_topic_lag - straum_group_topic_uncommitted_lag > 100
-              or delta(straum_group_topic_uncommitted_lag[10m]) > 100
+          max by (job, group, topic) (
+            # One partition is stuck.
+            (straum_group_lag > 100 and changes(straum_group_committed_offset[10m]) == 0)
+            or (
+              # The group gains no ground, and its lag is more than trailing transaction markers.
+              (
+                straum_group_topic_lag - straum_group_topic_uncommitted_lag > 100
+                or delta(straum_group_topic_uncommitted_lag[10m]) > 100
+              )
+              and resets(straum_group_topic_lag[10m]) == 0
+              unless on (job, group, topic) max by (job, group, topic) (straum_group_lag) <= 2
             )
-            and resets(straum_group_topic_lag[10m]) == 0
           )
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} falls behind in {{ $labels.topic }}"
       - alert: StraumConsumerNeverCommitted
-        expr: sum by (job, group, topic) (straum_group_topic_uncommitted_lag) > 0
+        expr: max by (job, group, topic) (straum_group_topic_uncommitted_lag) > 0
         for: 30m
         labels: {severity: info}
         annotations:
@@ -157,6 +169,11 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Clients of {{ $labels.job }} lack permissions"
+      - alert: StraumLogLinesDropped
+        expr: increase(straum_log_lines_dropped_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped log lines"
       - alert: StraumCertificateExpiring
         expr: straum_tls_certificate_expires_seconds - time() < 7 * 86400
         labels: {severity: warning}

@@ -5,15 +5,16 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::io::{self, IsTerminal};
-use std::sync::{Mutex, PoisonError};
+use std::io::{self, IsTerminal, Write};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tracing::callsite::Identifier;
 use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
-use tracing_appender::non_blocking::WorkerGuard;
+use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::Layer;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
@@ -22,22 +23,26 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use super::settings::Settings;
 use crate::audit;
-use crate::metrics::warnings::RecentWarningsLayer;
+use crate::metrics::warnings::{DROPPED_LINES, RecentWarningsLayer};
 
 /// The maximum number of events logged per call site in one [`WINDOW`].
 const MAX_EVENTS: u64 = 10;
 
 const WINDOW: Duration = Duration::from_mins(1);
 
-const MAX_FIELD_CHARS: usize = 2_000;
+const MAX_FIELD_CHARS: usize = 5_000;
+
+/// The maximum size of the lines that wait for stderr, in bytes. Even the shortest lines reach this
+/// before the limit of `tracing_appender`, which is 128,000 lines.
+const MAX_QUEUED_BYTES: usize = 4 * 1024 * 1024;
 
 /// Starts logging to stderr from a background thread. If stderr is not drained fast enough, lines
 /// are dropped instead of blocking the broker. Dropping the guard flushes the log.
 pub(super) fn init(settings: &Settings) -> WorkerGuard {
-    let (stderr, guard) = tracing_appender::non_blocking(io::stderr());
+    let (queue, guard) = LogQueue::start(io::stderr());
     let format = tracing_subscriber::fmt()
         .with_max_level(settings.log_level.parse().unwrap_or(LevelFilter::INFO))
-        .with_writer(stderr)
+        .with_writer(move || queue.clone())
         .with_ansi(io::stderr().is_terminal())
         .with_target(false)
         .log_internal_errors(false);
@@ -50,14 +55,65 @@ pub(super) fn init(settings: &Settings) -> WorkerGuard {
     guard
 }
 
+/// Passes lines to the background thread, and drops those beyond [`MAX_QUEUED_BYTES`].
+#[derive(Clone)]
+struct LogQueue {
+    sender: NonBlocking,
+    queued_bytes: Arc<AtomicUsize>,
+}
+
+impl LogQueue {
+    fn start(output: impl Write + Send + 'static) -> (Self, WorkerGuard) {
+        let queued_bytes = Arc::default();
+        let drain = LogDrain { output, queued_bytes: Arc::clone(&queued_bytes) };
+        let (sender, guard) = tracing_appender::non_blocking(drain);
+        (Self { sender, queued_bytes }, guard)
+    }
+}
+
+impl Write for LogQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.queued_bytes.load(Ordering::Relaxed) + line.len() > MAX_QUEUED_BYTES {
+            DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
+            return Ok(line.len());
+        }
+        self.queued_bytes.fetch_add(line.len(), Ordering::Relaxed);
+        self.sender.write(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The background thread's end of a [`LogQueue`].
+struct LogDrain<W> {
+    output: W,
+    queued_bytes: Arc<AtomicUsize>,
+}
+
+impl<W: Write> Write for LogDrain<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let written = self.output.write_all(line);
+        self.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
+        written.map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
+    }
+}
+
 /// Writes one field of a text log line. A value may quote a client's input, so it is truncated and
 /// its control characters are escaped: it cannot forge a line or drive the reader's terminal.
 fn write_field(out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
     if field.name() != "message" {
         write!(out, "{field}=")?;
     }
-    for (index, character) in format!("{value:?}").chars().enumerate() {
+    let text = format!("{value:?}");
+    for (index, character) in text.chars().enumerate() {
         match character {
+            _ if index == MAX_FIELD_CHARS && text.starts_with('"') => return out.write_str("…\""),
             _ if index == MAX_FIELD_CHARS => return out.write_char('…'),
             _ if character.is_control() => write!(out, "{}", character.escape_default())?,
             _ => out.write_char(character)?,
@@ -118,6 +174,8 @@ impl<S: Subscriber> Layer<S> for RateLimitLayer {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
 
     #[test]
@@ -127,12 +185,31 @@ mod tests {
             .with_writer(file.reopen().unwrap())
             .fmt_fields(debug_fn(write_field).delimited(" "))
             .finish();
+        let value = "x".repeat(MAX_FIELD_CHARS + 1);
         tracing::subscriber::with_default(subscriber, || {
-            tracing::warn!(error = %"a\nINFO \u{1b}[2J", long = %"x".repeat(5_000), "failed");
+            tracing::warn!(error = %"a\nINFO \u{1b}[2J", long = %value, quoted = value, "failed");
         });
         let log = std::fs::read_to_string(file).unwrap();
-        let expected = format!("failed error=a\\nINFO \\u{{1b}}[2J long={}…\n", "x".repeat(2_000));
+        let (cut, quoted) = (&value[1..], &value[2..]);
+        let expected =
+            format!("failed error=a\\nINFO \\u{{1b}}[2J long={cut}… quoted=\"{quoted}…\"\n");
         assert!(log.ends_with(&expected), "{log}");
+    }
+
+    #[test]
+    fn lines_beyond_the_size_of_the_queue_are_dropped_and_counted() {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let (mut queue, _guard) = LogQueue::start(writer);
+        let mut line = vec![b'x'; MAX_QUEUED_BYTES / 2]; // This is more than a pipe holds.
+        for _ in 0..5 {
+            queue.write_all(&line).unwrap();
+        }
+        assert_eq!(DROPPED_LINES.load(Ordering::Relaxed), 3);
+        for _ in 0..2 {
+            reader.read_exact(&mut line).unwrap();
+        }
+        queue.write_all(b"next").unwrap();
+        assert_eq!(DROPPED_LINES.load(Ordering::Relaxed), 3);
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! The monitoring endpoints: `/metrics`, `/livez` and `/readyz`.
 
-use std::convert::Infallible;
+use std::collections::VecDeque;
 use std::fmt::{Display, Write as _};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{mem, vec};
 
@@ -20,13 +21,14 @@ use tokio::time::timeout;
 
 use crate::api::server::ServerState;
 use crate::broker::Broker;
-use crate::broker::handle::run_blocking;
+use crate::broker::handle::{BrokerError, run_blocking};
 use crate::console::csrf::check_host;
 use crate::console::error::ConsoleError;
 use crate::console::listeners::ListenerInfo;
-use crate::console::partition_metrics::{MetricScan, Sample};
+use crate::console::partition_metrics::{MAX_LAG_SERIES, MetricScan, Sample};
 use crate::limits::memory::MemoryUsage;
 use crate::metrics::process::ProcessUsage;
+use crate::metrics::warnings::DROPPED_LINES;
 
 /// The timeout for a read on the broker thread. A slower broker is replaying the shared journal or
 /// is unhealthy.
@@ -89,28 +91,24 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 }
 
 /// Renders the metrics in the `OpenMetrics` text format, in chunks. All scrapes share `turn`, so
-/// that together they have one job at a time.
+/// that together they have one job at a time. If the broker stops, the stream ends with an error,
+/// because a scraper would take the missing series for deleted ones.
 pub async fn render_metrics(
     server: Arc<ServerState>,
     turn: Arc<Mutex<()>>,
-) -> impl Stream<Item = String> {
+) -> impl Stream<Item = Result<String, BrokerError>> {
     let (head, is_ready) = {
         let _turn = turn.lock().await;
         render_head(&server).await
     };
     // If this broker is stale, others report the same partitions and groups, with current values.
-    let scans = if is_ready { MetricScan::all(server.has_partition_metrics) } else { Vec::new() };
-    let paged = stream::iter(scans).flat_map(move |scan| {
-        let header = render_header(scan.metric.name, scan.metric.help);
-        let (server, turn) = (Arc::clone(&server), Arc::clone(&turn));
-        let scrape = PagedScrape { server, turn, scan, samples: Vec::new().into_iter() };
-        stream::iter([header]).chain(stream::unfold(scrape, PagedScrape::next_chunk))
-    });
-    stream::iter([head]).chain(paged).chain(stream::iter(["# EOF\n".to_owned()]))
+    let scans = is_ready.then(|| MetricScan::all(server.has_partition_metrics, MAX_LAG_SERIES));
+    let scrape = PagedScrape::new(server, turn, scans.unwrap_or_default());
+    stream::iter([Ok(head)]).chain(scrape.into_stream())
 }
 
 fn metrics_response(
-    text: impl Stream<Item = String> + Send + 'static,
+    text: impl Stream<Item = Result<String, BrokerError>> + Send + 'static,
     is_compressed: bool,
 ) -> Response {
     let headers = [
@@ -121,46 +119,90 @@ fn metrics_response(
         let body = Body::from_stream(gzip(text));
         (headers, [(header::CONTENT_ENCODING, "gzip")], body).into_response()
     } else {
-        (headers, Body::from_stream(text.map(Ok::<_, Infallible>))).into_response()
+        (headers, Body::from_stream(text)).into_response()
     }
 }
 
 /// Compresses text one chunk at a time.
-fn gzip(text: impl Stream<Item = String>) -> impl Stream<Item = std::io::Result<Vec<u8>>> {
+fn gzip(
+    text: impl Stream<Item = Result<String, BrokerError>>,
+) -> impl Stream<Item = io::Result<Vec<u8>>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     text.map(Some).chain(stream::iter([None])).map(move |chunk| {
         match chunk {
-            Some(chunk) => encoder.write_all(chunk.as_bytes())?,
+            Some(chunk) => encoder.write_all(chunk.map_err(io::Error::other)?.as_bytes())?,
             None => encoder.try_finish()?,
         }
         Ok(mem::take(encoder.get_mut()))
     })
 }
 
-/// The progress of one scrape through a metric with a series per topic or partition.
+/// The progress of one scrape through the metrics with a series per topic or partition.
 struct PagedScrape {
     server: Arc<ServerState>,
     turn: Arc<Mutex<()>>,
-    scan: MetricScan,
+    /// The current metric and those after it.
+    scans: VecDeque<MetricScan>,
+    has_header: bool,
     samples: vec::IntoIter<Sample>,
+    omitted_series: usize,
 }
 
 impl PagedScrape {
-    /// Renders the next series. The metric ends early if the broker stops responding.
-    async fn next_chunk(mut self) -> Option<(String, Self)> {
-        while self.samples.len() == 0 {
-            let _turn = self.turn.lock().await;
-            let page = timeout(READ_TIMEOUT, self.scan.read_page(&self.server.broker)).await;
-            self.samples = page.ok()??.into_iter();
-        }
-        let mut text = String::with_capacity(CHUNK_BYTES + 512);
-        while text.len() < CHUNK_BYTES
-            && let Some(sample) = self.samples.next()
-        {
-            sample.render(self.scan.metric.name, &mut text);
-        }
-        Some((text, self))
+    fn new(server: Arc<ServerState>, turn: Arc<Mutex<()>>, scans: Vec<MetricScan>) -> Self {
+        let (scans, samples) = (scans.into(), Vec::new().into_iter());
+        Self { server, turn, scans, has_header: false, samples, omitted_series: 0 }
     }
+
+    fn into_stream(self) -> impl Stream<Item = Result<String, BrokerError>> {
+        stream::try_unfold(Some(self), |scrape| async move {
+            let Some(mut scrape) = scrape else { return Ok(None) };
+            Ok(Some(match scrape.next_chunk().await? {
+                Some(chunk) => (chunk, Some(scrape)),
+                None => (scrape.render_end(), None),
+            }))
+        })
+    }
+
+    /// Renders the next header or series. Returns `None` after the last. A page has no timeout: the
+    /// scraper has one.
+    async fn next_chunk(&mut self) -> Result<Option<String>, BrokerError> {
+        while let Some(scan) = self.scans.front_mut() {
+            if !mem::replace(&mut self.has_header, true) {
+                return Ok(Some(render_header(scan.metric.name, scan.metric.help)));
+            }
+            if self.samples.len() > 0 {
+                return Ok(Some(render_samples(scan.metric.name, &mut self.samples)));
+            }
+            let _turn = self.turn.lock().await;
+            if let Some(page) = scan.read_page(&self.server.broker).await? {
+                self.samples = page.into_iter();
+            } else {
+                self.omitted_series += scan.omitted_series;
+                self.scans.pop_front();
+                self.has_header = false;
+            }
+        }
+        Ok(None)
+    }
+
+    fn render_end(&self) -> String {
+        let mut out = Measurements(String::new());
+        let help = "Lag series that this scrape leaves out because a metric has more than 200,000";
+        out.add("straum_omitted_lag_series", self.omitted_series, help);
+        out.0 + "# EOF\n"
+    }
+}
+
+/// Renders as many samples as fill a chunk.
+fn render_samples(name: &str, samples: &mut vec::IntoIter<Sample>) -> String {
+    let mut text = String::with_capacity(CHUNK_BYTES + 512);
+    while text.len() < CHUNK_BYTES
+        && let Some(sample) = samples.next()
+    {
+        sample.render(name, &mut text);
+    }
+    text
 }
 
 /// Renders a metric's description. It is a counter if its name ends with `_total`, or else a gauge.
@@ -231,6 +273,7 @@ fn measure_server(server: &ServerState, out: &mut Measurements) {
     out.add("straum_client_memory_limit_bytes", budget.capacity_bytes(), "The share of `--memory` for connections, requests and responses, in bytes");
     out.add("straum_requests_waiting_for_memory", waiting_requests, "Requests that wait for memory");
     out.add("straum_memory_evictions_total", evictions, "Connections that were closed because other clients needed their memory");
+    out.add("straum_log_lines_dropped_total", DROPPED_LINES.load(Ordering::Relaxed), "Log lines, including audit events, that were dropped because stderr was not read fast enough");
 }
 
 #[rustfmt::skip] // One metric per line.
@@ -268,8 +311,10 @@ async fn count_open_transactions(server: &ServerState) -> Option<(usize, u64)> {
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
+    use std::pin::pin;
     use std::sync::mpsc::channel;
 
+    use futures_util::TryStreamExt;
     use straum_engine::{Engine, Now, WriteBatch, partition_log};
     use uuid::Uuid;
 
@@ -281,8 +326,8 @@ mod tests {
     use crate::metadata::topics::{ReplicaPlacement, push_upsert_command};
     use crate::metrics::Metrics;
 
-    #[tokio::test]
-    async fn metrics_are_streamed_in_small_parts_with_each_series_once() {
+    /// Starts a broker with two topics of 1,500 partitions, and a group that has committed in all.
+    fn start_server(group: &str) -> Arc<ServerState> {
         let (mut broker, mut batch) = (Broker::in_memory(Now::default()), WriteBatch::default());
         for (id, name) in [(1, "a"), (2, "b")] {
             push_upsert_command(
@@ -294,13 +339,42 @@ mod tests {
                 &ReplicaPlacement::default(),
             );
             for log in (0..1_500).map(|partition| partition_log(id, partition)) {
-                batch.push(&OffsetCommit::new(&log, 0, -1, None).commit_command("g\""));
+                batch.push(&OffsetCommit::new(&log, 0, -1, None).commit_command(group));
             }
         }
         broker.write(&batch);
         let (broker, _) = BrokerHandle::start(broker, Metrics::default()).unwrap();
-        let server = Arc::new(ServerState::new(broker, Metrics::default(), 1));
-        let chunks: Vec<_> = render_metrics(server, Arc::default()).await.collect().await;
+        Arc::new(ServerState::new(broker, Metrics::default(), 1))
+    }
+
+    #[tokio::test]
+    async fn lag_series_are_limited_in_size_and_number() {
+        let scans = MetricScan::all(true, 100);
+        let scrape = PagedScrape::new(start_server(&"g".repeat(300)), Arc::default(), scans);
+        let text: String = scrape.into_stream().try_collect().await.unwrap();
+        let series = format!("\nstraum_group_lag{{group=\"{}…", "g".repeat(200));
+        assert_eq!(text.matches(&series).count(), 100);
+        assert!(text.ends_with("\nstraum_omitted_lag_series 5800\n# EOF\n"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scrape_waits_for_a_stalled_broker() {
+        let server = start_server("g");
+        let (release, blocker) = channel::<()>();
+        let busy = server.broker.read_local(move |_| blocker.recv().is_err());
+        let scans = MetricScan::all(true, MAX_LAG_SERIES);
+        let scrape = PagedScrape::new(Arc::clone(&server), Arc::default(), scans);
+        let mut text = pin!(scrape.into_stream().try_collect::<String>());
+        assert!(timeout(100 * READ_TIMEOUT, &mut text).await.is_err());
+        drop(release);
+        assert!(busy.await.unwrap());
+        assert_eq!(text.await.unwrap().matches("\nstraum_high_watermark{").count(), 3_000);
+    }
+
+    #[tokio::test]
+    async fn metrics_are_streamed_in_small_parts_with_each_series_once() {
+        let chunks = render_metrics(start_server("g\""), Arc::default()).await;
+        let chunks: Vec<_> = chunks.try_collect().await.unwrap();
         assert!(chunks.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES));
         let text = chunks.concat();
         for prefix in ["straum_high_watermark{topic=", r#"straum_group_lag{group="g\"",topic="#] {

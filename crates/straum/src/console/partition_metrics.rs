@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::mem;
 use std::sync::Arc;
 
+use siphasher::sip::SipHasher13;
 use straum_engine::LogBounds;
 
 use crate::broker::Broker;
@@ -18,6 +19,12 @@ use crate::metrics::TopicTraffic;
 /// The number of partitions that one job visits.
 const PAGE_PARTITIONS: usize = 2_000;
 
+/// The size above which a group id is abbreviated, in bytes.
+const MAX_GROUP_LABEL_BYTES: usize = 200;
+
+/// The maximum number of series of each lag metric. One heartbeat can add a series per partition.
+pub(super) const MAX_LAG_SERIES: usize = 200_000;
+
 /// Where a metric gets its values.
 #[derive(Clone, Copy)]
 enum Source {
@@ -25,8 +32,8 @@ enum Source {
     Partition(fn(&Broker, &Topic, u32) -> Option<u64>),
     /// From the counters of each topic.
     Traffic(fn(&TopicTraffic) -> u64),
-    /// From the lag of each group that this broker coordinates.
-    Lag(fn(&PartitionLag) -> u64),
+    /// From the lag of each group that this broker coordinates, or `None` if it has no value.
+    Lag(fn(&PartitionLag) -> Option<u64>),
 }
 
 /// A metric with a series per topic or per partition.
@@ -72,16 +79,18 @@ const TOPIC_METRICS: [PagedMetric; 8] = [
     PagedMetric {
         name: "straum_group_topic_lag",
         help: "Lag of the `group` in all partitions of the `topic`",
-        source: Source::Lag(|partition| partition.lag),
+        source: Source::Lag(|partition| Some(partition.lag)),
     },
     PagedMetric {
         name: "straum_group_topic_uncommitted_lag",
         help: "The part of `straum_group_topic_lag` in partitions for which the `group` has committed no offset",
-        source: Source::Lag(|partition| partition.committed_offset.map_or(partition.lag, |_| 0)),
+        source: Source::Lag(|partition| {
+            Some(partition.committed_offset.map_or(partition.lag, |_| 0))
+        }),
     },
 ];
 
-const PARTITION_METRICS: [PagedMetric; 6] = [
+const PARTITION_METRICS: [PagedMetric; 7] = [
     PagedMetric {
         name: "straum_log_start_offset",
         help: "Log start offset of the partition: the earliest offset that can be fetched",
@@ -116,7 +125,12 @@ const PARTITION_METRICS: [PagedMetric; 6] = [
     PagedMetric {
         name: "straum_group_lag",
         help: "Lag of the `group` in the partition: the high watermark minus the committed offset, or minus the log start offset if that is greater or an assigned partition has no commit",
-        source: Source::Lag(|partition| partition.lag),
+        source: Source::Lag(|partition| Some(partition.lag)),
+    },
+    PagedMetric {
+        name: "straum_group_committed_offset",
+        help: "The offset that the `group` has committed in the partition, if any",
+        source: Source::Lag(|partition| partition.committed_offset?.try_into().ok()),
     },
 ];
 
@@ -217,12 +231,20 @@ pub(super) struct MetricScan {
     next: Option<Cursor>,
     /// `None` if the metric has a series per partition.
     sums: Option<TopicSums>,
+    /// The number of series that may still be returned.
+    allowed_series: usize,
+    /// The number of series that were left out because there are too many.
+    pub(super) omitted_series: usize,
 }
 
 impl MetricScan {
     /// Returns a scan for each metric.
-    pub(super) fn all(includes_partitions: bool) -> Vec<Self> {
-        let scan = |metric, sums| Self { metric, next: Some(Cursor::default()), sums };
+    pub(super) fn all(includes_partitions: bool, max_lag_series: usize) -> Vec<Self> {
+        let scan = |metric: PagedMetric, sums| {
+            let is_lag = matches!(metric.source, Source::Lag(_));
+            let allowed_series = if is_lag { max_lag_series } else { usize::MAX };
+            Self { metric, next: Some(Cursor::default()), sums, allowed_series, omitted_series: 0 }
+        };
         let mut scans = Vec::from(TOPIC_METRICS.map(|it| scan(it, Some(TopicSums::default()))));
         if includes_partitions {
             scans.extend(PARTITION_METRICS.map(|it| scan(it, None)));
@@ -230,10 +252,13 @@ impl MetricScan {
         scans
     }
 
-    /// Reads the next samples in one job. Returns `None` after the last, or if the broker has
-    /// stopped.
-    pub(super) async fn read_page(&mut self, broker: &BrokerHandle) -> Option<Vec<Sample>> {
-        let cursor = self.next.take()?;
+    /// Reads the next samples in one job. Returns `None` after the last, and fails if the broker
+    /// has stopped.
+    pub(super) async fn read_page(
+        &mut self,
+        broker: &BrokerHandle,
+    ) -> Result<Option<Vec<Sample>>, BrokerError> {
+        let Some(cursor) = self.next.take() else { return Ok(None) };
         let page = match self.metric.source {
             Source::Partition(value) => {
                 broker.read_local(move |broker| read_partitions(broker, &cursor, value)).await
@@ -241,12 +266,16 @@ impl MetricScan {
             Source::Traffic(value) => Ok(read_traffic(broker, &cursor, value)),
             Source::Lag(value) => read_lag(broker, cursor, value).await,
         };
-        let (samples, next) = page.ok()?;
+        let (samples, next) = page?;
         self.next = next;
-        Some(match &mut self.sums {
+        let mut samples = match &mut self.sums {
             Some(sums) => sums.add_page(samples, self.next.is_none()),
             None => samples,
-        })
+        };
+        self.omitted_series += samples.len().saturating_sub(self.allowed_series);
+        samples.truncate(self.allowed_series);
+        self.allowed_series -= samples.len();
+        Ok(Some(samples))
     }
 }
 
@@ -283,14 +312,28 @@ fn read_traffic(broker: &BrokerHandle, cursor: &Cursor, value: fn(&TopicTraffic)
 async fn read_lag(
     broker: &BrokerHandle,
     cursor: Cursor,
-    value: fn(&PartitionLag) -> u64,
+    value: fn(&PartitionLag) -> Option<u64>,
 ) -> Result<Page, BrokerError> {
     let (lags, next) = broker.read_lag_page(cursor.lag).await?;
-    let samples = lags.into_iter().map(|lag| Sample {
-        value: value(&lag),
-        group: Some(lag.group),
-        topic: lag.topic,
-        partition: Some(lag.partition),
+    let samples = lags.chunk_by(|a, b| Arc::ptr_eq(&a.group, &b.group)).flat_map(|lags| {
+        let group = group_label(&lags[0].group);
+        lags.iter().filter_map(move |lag| {
+            Some(Sample {
+                value: value(lag)?,
+                group: Some(Arc::clone(&group)),
+                topic: Arc::clone(&lag.topic),
+                partition: Some(lag.partition),
+            })
+        })
     });
     Ok((samples.collect(), next.map(|lag| Cursor { lag, ..Cursor::default() })))
+}
+
+/// Returns a group's id, or if that is long, its start and its hash.
+fn group_label(id: &Arc<str>) -> Arc<str> {
+    if id.len() <= MAX_GROUP_LABEL_BYTES {
+        return Arc::clone(id);
+    }
+    let start = &id[..id.floor_char_boundary(MAX_GROUP_LABEL_BYTES)];
+    format!("{start}…{:016x}", SipHasher13::new().hash(id.as_bytes())).into()
 }

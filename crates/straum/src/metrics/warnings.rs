@@ -1,7 +1,9 @@
-//! Retains the most recent warnings and errors from the log, so that the console can show them.
+//! Retains the most recent warnings and errors from the log, so that the console can show them,
+//! and counts the lines that the log has lost.
 
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
@@ -21,6 +23,9 @@ const MAX_LINE_BYTES: usize = 2_000;
 
 /// The most recent distinct lines. This is global because the log is.
 static RECENT: Mutex<VecDeque<Warning>> = Mutex::new(VecDeque::new());
+
+/// The number of lines that the log has dropped because stderr was not drained.
+pub static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// A line that was logged as a warning or an error.
 #[derive(Clone, Debug, Serialize, Deserialize)]

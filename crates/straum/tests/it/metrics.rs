@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use flate2::read::GzDecoder;
-use futures_util::StreamExt;
+use futures_util::TryStreamExt;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, SyncGroupRequest,
+    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, DeleteGroupsRequest,
+    LeaveGroupRequest, SyncGroupRequest,
 };
-use kafka_protocol::protocol::Encodable;
+use kafka_protocol::protocol::{Encodable, StrBytes};
+use straum::broker::offset_expiry::ExpirySweep;
 use straum::console::monitoring::render_metrics;
 use straum_engine::Engine;
 use tempfile::TempDir;
@@ -34,7 +36,7 @@ impl Scrape {
         for server in brokers.servers() {
             server.broker.read_barrier().await.unwrap();
             let chunks = render_metrics(Arc::clone(server), Arc::default()).await;
-            text += &chunks.collect::<String>().await;
+            text += &chunks.try_collect::<String>().await.unwrap();
         }
         Self(text)
     }
@@ -64,8 +66,9 @@ async fn coordinator(brokers: &TestDeployment, group: &'static str) -> Client {
     panic!("{group} has no coordinator")
 }
 
-/// Joins a classic group as its leader, and assigns itself the partitions of topic `t`.
-async fn join_classic(client: &mut Client, group: &str, partitions: i32) {
+/// Joins a classic group as its leader, and assigns itself the partitions of topic `t`. Returns
+/// the member id.
+async fn join_classic(client: &mut Client, group: &str, partitions: i32) -> StrBytes {
     let joined = client.call(&join_group(group).with_protocol_type(str_bytes("consumer")), 1).await;
     let assigned = TopicPartition::default().with_topic(topic_name("t"));
     let assigned = assigned.with_partitions((0..partitions).collect());
@@ -77,9 +80,10 @@ async fn join_classic(client: &mut Client, group: &str, partitions: i32) {
     let sync = SyncGroupRequest::default()
         .with_group_id(group_id(group))
         .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id)
+        .with_member_id(joined.member_id.clone())
         .with_assignments(vec![assignment.with_assignment(bytes.freeze())]);
     assert_eq!(client.call(&sync, 1).await.error_code, 0);
+    joined.member_id
 }
 
 async fn join_consumer(client: &mut Client, group: &str) {
@@ -114,6 +118,7 @@ fn lag_includes_assigned_partitions_without_a_commit() {
             assert_eq!(values("straum_group_topic_lag"), [lags.iter().sum::<usize>()], "{group}");
             assert_eq!(values("straum_group_topic_uncommitted_lag"), [uncommitted], "{group}");
         }
+        assert_eq!(scrape.values("straum_group_committed_offset{"), [2, 2]);
         assert_eq!(scrape.sum("straum_rebalances_total"), 2);
         let mut totals = Vec::new();
         for server in brokers.servers() {
@@ -121,6 +126,32 @@ fn lag_includes_assigned_partitions_without_a_commit() {
         }
         totals.sort();
         assert_eq!(totals, [("classic".into(), 13), ("consumer".into(), 15), ("manual".into(), 3)]);
+    });
+}
+
+#[test]
+fn lag_remains_after_the_last_member_has_left_without_a_commit() {
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 1).await;
+        brokers.client(0).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x"); 5])).await;
+        let mut client = coordinator(&brokers, "consumer").await;
+        join_consumer(&mut client, "consumer").await;
+        let leave = ConsumerGroupHeartbeatRequest::default().with_group_id(group_id("consumer"));
+        let leave = leave.with_member_id(str_bytes("m")).with_member_epoch(-1);
+        assert_eq!(client.call(&leave, 1).await.error_code, 0);
+        let mut client = coordinator(&brokers, "classic").await;
+        let member_id = join_classic(&mut client, "classic", 1).await;
+        let leave = LeaveGroupRequest::default().with_group_id(group_id("classic"));
+        assert_eq!(client.call(&leave.with_member_id(member_id), 1).await.error_code, 0);
+        for server in brokers.servers() {
+            ExpirySweep::default().run(&server.broker).await;
+        }
+        let series = "straum_group_topic_uncommitted_lag{";
+        assert_eq!(Scrape::new(&brokers).await.values(series), [5, 5]);
+
+        let deletion = DeleteGroupsRequest::default().with_groups_names(vec![group_id("classic")]);
+        client.call(&deletion, 2).await;
+        assert_eq!(Scrape::new(&brokers).await.values(series), [5]);
     });
 }
 
