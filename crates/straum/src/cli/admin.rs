@@ -19,12 +19,10 @@ use std::process::ExitCode;
 
 use kafka_protocol::error::ResponseError;
 
-use super::client_options::{ClientOptions, OptionsError, variable};
+use super::client_options::{ClientOptions, OptionsError, bootstrap_servers};
 use crate::client::Client;
 use crate::client::error::ClientError;
 use output::Output;
-
-const DEFAULT_BOOTSTRAP_SERVER: &str = "localhost:9092";
 
 /// The end of each admin command's help.
 const REFERENCE: &str = "\
@@ -34,8 +32,8 @@ password.
 
 Exit codes:
   0  Success
-  1  The request was rejected, or was not confirmed
-  2  Usage error
+  1  The request was rejected, or the confirmation was declined
+  2  Usage error, or --yes is missing
   3  A broker is unreachable
   4  Authentication or authorization failed
   5  The topic, group, user, ACL or quota does not exist";
@@ -147,9 +145,7 @@ pub(super) fn run<A: Action + clap::Subcommand>(args: AdminArgs<A>) -> ExitCode 
 impl<A: clap::Subcommand> AdminArgs<A> {
     fn client(&self) -> Result<Client> {
         let properties = self.options.properties()?;
-        let servers = self.bootstrap_server.clone().or_else(|| variable("BOOTSTRAP_SERVER"));
-        let servers = servers.as_deref().or(properties.get("bootstrap.servers"));
-        let servers = servers.unwrap_or(DEFAULT_BOOTSTRAP_SERVER);
+        let servers = &bootstrap_servers(self.bootstrap_server.as_ref(), &properties);
         let addresses = servers.split(',').map(parse_server).collect::<Result<Vec<_>>>()?;
         let (connector, timeout) =
             (self.options.connector(&properties, servers)?, self.options.timeout);

@@ -96,6 +96,12 @@ pub(super) fn variable(name: &str) -> Option<String> {
     env::var(format!("STRAUM_{name}")).ok().filter(|value| !value.is_empty())
 }
 
+/// Returns the bootstrap addresses, separated by commas.
+pub(super) fn bootstrap_servers(flag: Option<&String>, properties: &ClientProperties) -> String {
+    let in_file = properties.get("bootstrap.servers").unwrap_or("localhost:9092");
+    flag_or_variable(flag, "BOOTSTRAP_SERVER").unwrap_or_else(|| in_file.to_owned())
+}
+
 fn flag_or_variable(flag: Option<&String>, name: &str) -> Option<String> {
     flag.cloned().or_else(|| variable(name))
 }

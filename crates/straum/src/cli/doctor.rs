@@ -6,7 +6,7 @@ use std::io::{self, Write};
 
 use kafka_protocol::messages::MetadataRequest;
 
-use super::client_options::{ClientOptions, OptionsError};
+use super::client_options::{ClientOptions, OptionsError, bootstrap_servers};
 use super::settings::ListenAddress;
 use crate::client::connection::{Connector, Endpoint};
 use crate::client::error::ClientError;
@@ -29,9 +29,13 @@ Exit codes:
 #[derive(Debug, clap::Args)]
 #[command(after_help = MANUAL)]
 pub struct DoctorArgs {
-    /// A broker's bootstrap address, or a storage URL in the format of `serve --store`.
+    /// A broker's bootstrap address, or a storage URL in the format of `serve --store`. The default
+    /// is the bootstrap server of the other commands.
     #[arg(value_name = "HOST:PORT|URL")]
-    target: String,
+    target: Option<String>,
+
+    #[arg(short, long, hide = true, conflicts_with = "target")]
+    bootstrap_server: Option<String>,
 
     /// The PostgreSQL URL that goes with an object storage URL, as in `serve --journal`.
     #[arg(long, value_name = "URL")]
@@ -58,14 +62,16 @@ enum DoctorError {
 
 /// Runs the checks, writes a line for each to `out`, and returns whether all of them passed.
 pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
-    let target = &args.target;
+    let explicit = args.target.as_ref().or(args.bootstrap_server.as_ref());
+    let properties = args.options.properties().unwrap_or_default(); // `check_broker` reports errors.
+    let target = &bootstrap_servers(explicit, &properties);
     let result = match target.parse::<ListenAddress>() {
-        _ if args.journal.is_some() => check_storage(args, out),
-        Ok(address) => check_broker(&address.host_and_port(), args, out),
+        _ if args.journal.is_some() => check_storage(target, args, out),
+        Ok(_) => check_broker(target, args, out),
         Err(_)
             if target.contains("://") || is_memory_url(target) || target.contains(['=', '@']) =>
         {
-            check_storage(args, out)
+            check_storage(target, args, out)
         }
         Err(_) => check_broker(target, args, out),
     };
@@ -76,8 +82,12 @@ pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
 }
 
 /// Returns whether the storage is usable, and would stay so after a database failover.
-fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<bool, DoctorError> {
-    let urls = StorageUrls::parse(&args.target, args.journal.as_deref())?;
+fn check_storage(
+    target: &str,
+    args: &DoctorArgs,
+    out: &mut impl Write,
+) -> Result<bool, DoctorError> {
+    let urls = StorageUrls::parse(target, args.journal.as_deref())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let unusable = |source| DoctorError::Storage { url: urls.to_string(), source };
     let database =
@@ -133,11 +143,13 @@ fn check_storage(args: &DoctorArgs, out: &mut impl Write) -> Result<bool, Doctor
 
 /// Returns whether every advertised address is usable.
 fn check_broker(
-    address: &str,
-    DoctorArgs { target, options, .. }: &DoctorArgs,
+    servers: &str,
+    DoctorArgs { options, .. }: &DoctorArgs,
     out: &mut impl Write,
 ) -> Result<bool, DoctorError> {
-    let connector = options.connector(&options.properties()?, target)?;
+    let connector = options.connector(&options.properties()?, servers)?;
+    let first = servers.split(',').next().unwrap_or(servers);
+    let address = first.split_once("://").map_or(first, |(_, address)| address);
     let timeout = options.timeout / 3;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (bootstrap, mut steps) = (Endpoint::bootstrap(address), Vec::new());

@@ -113,6 +113,11 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     let metrics = Metrics::default();
     let tls = listeners::load_certificate(settings, &metrics)?;
     let listeners = runtime.block_on(listeners::bind_all(settings, tls.as_ref()))?;
+    if settings.users.is_some() && !listeners.iter().any(|it| it.listener.protocol.has_sasl()) {
+        warn!(
+            "--users is set, but no listener uses SASL; prefix --listen with SASL_SSL:// or SASL_PLAINTEXT://"
+        );
+    }
     let max_connections = fit_connections_to_memory(settings.max_connections, memory, &listeners);
     let max_connections = fit_connections_to_file_limit(max_connections);
     let urls = settings.storage_urls()?;

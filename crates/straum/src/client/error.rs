@@ -140,9 +140,9 @@ fn describe(code: ResponseError) -> &'static str {
             "does not exist"
         }
         Code::TopicAlreadyExists | Code::DuplicateResource => "already exists",
-        Code::TopicAuthorizationFailed => "not authorized; an ACL on the topic is needed",
-        Code::GroupAuthorizationFailed => "not authorized; an ACL on the group is needed",
-        Code::ClusterAuthorizationFailed => "not authorized; an ACL on the cluster is needed",
+        Code::TopicAuthorizationFailed => "no ACL on the topic allows this operation",
+        Code::GroupAuthorizationFailed => "no ACL on the group allows this operation",
+        Code::ClusterAuthorizationFailed => "no ACL on the cluster allows this operation",
         Code::NonEmptyGroup => "has active members; stop its consumers first",
         Code::InvalidTopicException => "the name is invalid, or the topic is internal",
         Code::MessageTooLarge | Code::RecordListTooLarge => {
@@ -178,6 +178,6 @@ mod tests {
             line(ResponseError::TopicAlreadyExists, "TopicAlreadyExists"),
             r#"topic "t\n": already exists (TOPIC_ALREADY_EXISTS)"#
         );
-        assert!(line(ResponseError::TopicAuthorizationFailed, "Request(…)").contains("an ACL"));
+        assert!(line(ResponseError::TopicAuthorizationFailed, "Request(…)").contains("no ACL"));
     }
 }

@@ -240,6 +240,7 @@ fn bad_input_gets_one_line_and_an_exit_code() {
         ("straum user create v", 1, "the password is empty"),
         ("straum user delete u", 2, "--yes"),
         ("straum acl create --principal u --topic t", 2, "--operation"),
+        ("straum acl create --principal u --producer --topic 't*'", 2, "--prefixed"),
         ("straum acl delete --yes", 2, "--principal"),
         ("straum quota delete --user u --yes", 5, "no such quota"),
     ] {
@@ -250,6 +251,8 @@ fn bad_input_gets_one_line_and_an_exit_code() {
     assert_eq!(cluster.run("straum topic consume t -e -K/"), "k/v\n");
 
     cluster.run("straum topic alter t --config retention.ms=3600000"); // No record is that old.
+
+    cluster.run("straum doctor");
 
     // One failure does not stop the rest.
     cluster.assert_fails("straum topic delete x t --yes", 5, "does not exist");

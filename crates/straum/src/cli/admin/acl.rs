@@ -195,6 +195,10 @@ impl Selection {
             return usage("pass --topic, --group, --transactional-id or --cluster");
         } else if self.prefixed && all_resources.iter().any(|it| it.name.ends_with(WILDCARD)) {
             return usage("a prefix is matched literally, so omit the *");
+        } else if self.topic.iter().any(|name| name != WILDCARD && name.contains(WILDCARD)) {
+            return usage(
+                "* is a wildcard only by itself; for a prefix, omit it and pass --prefixed",
+            );
         }
         let permission = if self.deny { Permission::Deny } else { Permission::Allow };
         let hosts = if self.host.is_empty() { &[WILDCARD.to_owned()][..] } else { &self.host };
@@ -269,6 +273,10 @@ impl Action for AclAction {
                     selection.operation.iter().copied().chain(read).chain(write).collect()
                 })?;
                 client.create_acls(&bindings).await?;
+                if consumer && selection.group.is_empty() {
+                    output
+                        .warn(&"to join a consumer group, the user also needs --consumer --group");
+                }
                 warn_unless_enforced(client, output).await;
                 let (json, table) = render(&bindings);
                 output.print(&json, &table)

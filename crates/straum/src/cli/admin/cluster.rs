@@ -13,7 +13,7 @@ pub(in crate::cli) const EXAMPLES: &str = "
 
   # Show the configs that differ from their defaults, and change one for all brokers
   straum cluster config
-  straum cluster config set log.retention.ms=1209600000
+  straum cluster config set log.retention.ms=14d
   straum cluster config unset log.retention.ms --yes
 ";
 
@@ -46,7 +46,7 @@ pub enum ConfigAction {
     /// A retention change that would delete existing records needs confirmation.
     Set {
         /// The configs and their new values.
-        #[arg(required = true, value_name = "NAME=VALUE", value_parser = values::assignment)]
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = values::config)]
         configs: Vec<(String, String)>,
         #[command(flatten)]
         confirmation: Confirmation,

@@ -124,7 +124,9 @@ impl Confirmation {
             return Ok(());
         }
         if !is_interactive() {
-            return Err(AdminError::Usage(format!("{question} Pass --yes to confirm")));
+            return Err(AdminError::Usage(format!(
+                "stdin is not a terminal, so pass --yes to confirm: {question}"
+            )));
         }
         details.write_to(io::stderr())?;
         write!(io::stderr(), "{question} [y/N] ")?;

@@ -52,7 +52,14 @@ impl ProduceArgs {
             }
             topic => topic?,
         };
-        let mut producer = Producer::new(client, &topic, self.partition).await?;
+        let mut producer = match Producer::new(client, &topic, self.partition).await {
+            Err(error) if error.is_denied() => {
+                return Err(
+                    AdminError::from(error).with_note("Producing needs the Write permission")
+                );
+            }
+            producer => producer?,
+        };
         if is_interactive() {
             writeln!(io::stderr(), "Type one record per line. Press Ctrl-D to finish.")?;
         }

@@ -51,7 +51,7 @@ pub enum QuotaAction {
 #[group(required = true, multiple = true)]
 pub struct EntityArgs {
     /// A user.
-    #[arg(long, value_name = "NAME", conflicts_with = "default_user")]
+    #[arg(long, value_name = "NAME", conflicts_with = "default_user", value_parser = values::username)]
     user: Option<String>,
 
     /// Each user without a quota of their own.

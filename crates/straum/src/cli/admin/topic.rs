@@ -16,14 +16,14 @@ use crate::client::configs::{ConfigResource, ConfigSource};
 use crate::client::topics::NewTopic;
 
 pub(in crate::cli) const EXAMPLES: &str = "
-  straum topic create fruit --partitions 3 --config retention.ms=86400000
+  straum topic create fruit --partitions 3 --config retention.ms=1d
   echo apple | straum topic produce fruit
   straum topic consume fruit --until-end
 
   # Consume as a member of a group, which remembers its offsets
   straum topic consume fruit --group shop --until-end
 
-  straum topic alter fruit --partitions 6 --config retention.ms=604800000
+  straum topic alter fruit --partitions 6 --config retention.ms=7d
   straum topic describe fruit
   straum topic list --json
 ";
@@ -51,11 +51,12 @@ pub enum TopicAction {
         /// The number of partitions. The default is the broker's num.partitions.
         #[arg(short, long, value_name = "N", value_parser = value_parser!(i32).range(1..))]
         partitions: Option<i32>,
-        /// The replication factor. The default is the broker's.
+        /// The replication factor. Straum only reports it: a cluster's storage replicates all
+        /// topics alike, and a standalone broker has one copy.
         #[arg(short, long, value_name = "N", value_parser = value_parser!(i16).range(1..))]
         replication_factor: Option<i16>,
-        /// A topic config, such as retention.ms=86400000. May be repeated.
-        #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::assignment)]
+        /// A topic config, such as retention.ms=1d. May be repeated.
+        #[arg(short, long, value_name = "NAME=VALUE", value_parser = values::config)]
         config: Vec<(String, String)>,
         /// Succeed without a change if a topic exists already.
         #[arg(long)]
@@ -75,7 +76,7 @@ pub enum TopicAction {
         partitions: Option<i32>,
         /// Set a topic config. May be repeated.
         #[arg(short, long, group = "change", value_name = "NAME=VALUE")]
-        #[arg(value_parser = values::assignment)]
+        #[arg(value_parser = values::config)]
         config: Vec<(String, String)>,
         /// Reset a topic config to its default. May be repeated.
         #[arg(long, group = "change", value_name = "NAME")]

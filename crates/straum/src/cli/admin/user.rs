@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::output::{Output, Table, comma_separated, is_interactive};
-use super::{Action, AdminError, Confirmation, Result};
+use super::{Action, AdminError, Confirmation, Result, values};
 use crate::cli::client_options::{prompt_for_password, read_password_file};
 use crate::client::Client;
 use crate::client::users::User;
@@ -38,6 +38,7 @@ pub enum UserAction {
     /// Delete a user. ACLs and quotas that name the user remain.
     Delete {
         /// The user.
+        #[arg(value_parser = values::username)]
         user: String,
         #[command(flatten)]
         confirmation: Confirmation,
@@ -48,6 +49,7 @@ pub enum UserAction {
 #[derive(Debug, clap::Args)]
 pub struct PasswordArgs {
     /// The user.
+    #[arg(value_parser = values::username)]
     user: String,
 
     /// A file with the new password. Without it, the password is prompted for, or read from stdin.

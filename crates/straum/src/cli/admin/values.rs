@@ -15,6 +15,25 @@ pub(super) fn assignment(text: &str) -> Result<(String, String), Expected> {
     parts.map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or(Expected("NAME=VALUE"))
 }
 
+/// Parses a config's `NAME=VALUE`. A duration such as `7d` or a size such as `1GB` is converted to
+/// the unit in the config's name.
+pub(super) fn config(text: &str) -> Result<(String, String), Expected> {
+    let (name, value) = assignment(text)?;
+    let converted = match name.rsplit('.').next() {
+        _ if !value.ends_with(char::is_alphabetic) => None,
+        Some("ms") => humantime::parse_duration(&value).ok().map(|it| it.as_millis().to_string()),
+        Some("bytes") => parse_size::parse_size(&value).ok().map(|it| it.to_string()),
+        _ => None,
+    };
+    Ok((name, converted.unwrap_or(value)))
+}
+
+/// Parses a username, which may be written as a principal.
+pub(super) fn username(text: &str) -> Result<String, Expected> {
+    let name = text.strip_prefix("User:").unwrap_or(text);
+    (!name.is_empty()).then(|| name.to_owned()).ok_or(Expected("a name"))
+}
+
 /// Parses a position in a partition.
 pub(super) fn position(text: &str) -> Result<OffsetSpec, Expected> {
     position_at(text, SystemTime::now()).ok_or(Expected(
@@ -52,6 +71,19 @@ fn parse_time(text: &str) -> Option<SystemTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn config_values_may_have_units() {
+        for (text, expected) in [
+            ("retention.ms=1d", "86400000"),
+            ("retention.ms=-1", "-1"),
+            ("retention.ms=soon", "soon"),
+            ("retention.bytes=1GiB", "1073741824"),
+            ("cluster.name=1d", "1d"),
+        ] {
+            assert_eq!(config(text).unwrap().1, expected);
+        }
+    }
 
     #[test]
     fn positions_are_offsets_ages_or_times() {
