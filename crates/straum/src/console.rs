@@ -22,6 +22,7 @@ mod records;
 mod security;
 mod sessions;
 mod topics;
+mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +36,7 @@ use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use crate::api::server::ServerState;
 use crate::broker::Broker;
@@ -47,6 +48,7 @@ use crate::console::http::ConnectionInfo;
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
 use crate::console::records::RecordReaders;
 use crate::console::sessions::{SessionStore, random_token};
+use crate::console::turns::Turns;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::schema_registry::SchemaRegistry;
@@ -87,9 +89,10 @@ const RECORD_READS: [&str; 2] = ["search", "message"];
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 const ACTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The maximum number of concurrent queries, and separately of other calls. The memory of each grows
-/// with the number of partitions.
-const MAX_CONCURRENT_CALLS: usize = 3;
+/// The time that a whole call may take, including the wait for its turn. The page waits longer.
+const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+
+const TIMEOUT_MESSAGE: &str = "The request timed out. If it makes a change, that may still happen.";
 
 /// State shared by all console requests.
 struct ConsoleState {
@@ -100,8 +103,8 @@ struct ConsoleState {
     csrf_token: String,
     outages: Arc<Outages>,
     readers: RecordReaders,
-    query_turns: Semaphore,
-    other_turns: Semaphore,
+    query_turns: Turns,
+    other_turns: Turns,
 }
 
 /// Returns the console's routes. `listeners` are the broker's client listeners.
@@ -118,8 +121,8 @@ fn routes(
         csrf_token,
         outages: Arc::default(),
         readers: RecordReaders::new(schema_registry),
-        query_turns: Semaphore::new(MAX_CONCURRENT_CALLS),
-        other_turns: Semaphore::new(MAX_CONCURRENT_CALLS),
+        query_turns: Turns::new(),
+        other_turns: Turns::new(),
     };
     Router::new()
         .route("/", get(serve_index))
@@ -167,8 +170,17 @@ async fn handle_api_call(
             console.sessions.sign_out(cookie);
             set_cookie("")
         }
-        _ => console.call(admitted, cookie, &endpoint, &body).await?,
+        _ => {
+            let call = Arc::clone(&console).call(admitted, cookie.to_owned(), endpoint, body);
+            timeout(CALL_TIMEOUT, call)
+                .await
+                .map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))??
+        }
     })
+}
+
+fn is_action(endpoint: &str) -> bool {
+    !QUERIES.contains(&endpoint) && !RECORD_READS.contains(&endpoint)
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
@@ -190,23 +202,41 @@ impl ConsoleState {
         })
     }
 
-    /// Identifies the user, and runs a call in that user's name.
+    /// Runs a call when it is the user's turn. An action that has started is not canceled with its
+    /// HTTP request, because it may take several steps, such as one for each SCRAM mechanism.
     async fn call(
+        self: Arc<Self>,
+        admitted: AdmittedClient,
+        cookie: String,
+        endpoint: String,
+        body: Bytes,
+    ) -> Result<Response> {
+        let (is_query, is_action) = (QUERIES.contains(&&*endpoint), is_action(&endpoint));
+        let turns = if is_query { &self.query_turns } else { &self.other_turns };
+        let user = self.sessions.find(&cookie, &self.server.broker.image());
+        let turn = turns.take(user.as_deref().unwrap_or(&admitted.client.host)).await;
+        let call = async move {
+            let _turn = turn;
+            self.call_as_user(admitted, &cookie, &endpoint, &body).await
+        };
+        if !is_action {
+            return call.await;
+        }
+        tokio::spawn(call).await.map_err(|error| ConsoleError::unavailable(error.to_string()))?
+    }
+
+    /// Identifies the user, and runs a call in that user's name.
+    async fn call_as_user(
         &self,
         admitted: AdmittedClient,
         cookie: &str,
         endpoint: &str,
         body: &[u8],
     ) -> Result<Response> {
-        let (is_query, broker) = (QUERIES.contains(&endpoint), &self.server.broker);
-        let (turns, timeout) = if is_query {
-            (&self.query_turns, QUERY_TIMEOUT)
-        } else {
-            (&self.other_turns, ACTION_TIMEOUT)
-        };
-        let _turn = turns.acquire().await;
+        let broker = &self.server.broker;
+        let timeout = if QUERIES.contains(&endpoint) { QUERY_TIMEOUT } else { ACTION_TIMEOUT };
         let is_stale = broker.fresh_image().is_none();
-        let image = if is_query || is_stale || RECORD_READS.contains(&endpoint) {
+        let image = if is_stale || !is_action(endpoint) {
             broker.image()
         } else {
             broker.read_barrier().await? // Another broker may have just deleted the user.
@@ -224,7 +254,7 @@ impl ConsoleState {
             None => {}
         }
         if is_stale && !["about", "listeners", "cluster"].contains(&endpoint) {
-            return Err(ConsoleError(StatusCode::SERVICE_UNAVAILABLE, STALE_MESSAGE.into()));
+            return Err(ConsoleError::unavailable(STALE_MESSAGE));
         }
         let (server, outages) = (Arc::clone(&self.server), Arc::clone(&self.outages));
         let own_id = broker.read_local(Broker::node_id).await?;
@@ -247,7 +277,7 @@ impl ConsoleState {
             "grow-topic" => topics::grow_topic(caller, parse(body)?).await,
             "empty-topic" => topics::empty_topic(caller, parse(body)?).await,
             "delete-topic" => topics::delete_topic(caller, parse(body)?).await,
-            "produce" => topics::produce(caller, parse(body)?).await,
+            "produce" => topics::produce(caller, parse(body)?, body.len()).await,
             "search" => messages::search(caller, &self.readers, parse(body)?).await,
             "message" => messages::get_message(caller, &self.readers, parse(body)?).await,
             "groups" => groups::list_groups(caller, parse(body)?).await,

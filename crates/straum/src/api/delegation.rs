@@ -7,6 +7,8 @@
 //!
 //! Only a broker can delegate, and only in its first message. From then on the connection is an
 //! ordinary client's: it has the user's principal and host, and none of a broker's privileges.
+//! Authorization settings are not shared, so a broker refuses a user to whom its own would give
+//! other permissions than the sender's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,19 +20,43 @@ use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::broker::activity::{ChartSubject, Point, Stall, Traffic};
 use crate::metadata::acl_binding::Operation;
-use crate::metadata::acls::Resource;
-use crate::metadata::clients::Client;
+use crate::metadata::acls::{Acls, Resource};
+use crate::metadata::clients::{CONSOLE_LISTENER, Client};
 use crate::metadata::registers::to_json;
 use crate::metrics::warnings::{Warning, recent_warnings};
 
 /// Distinguishes a delegation from the other first message, a broker's address in JSON.
 const PREFIX: &[u8] = &[0, 2];
 
+/// The response to a delegation from a broker that gives the user another standing.
+pub const REFUSAL: &str = "refused";
+
+/// What a broker's own settings allow a user, apart from the ACLs that all brokers share.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Standing {
+    Everything,
+    ResourcesWithoutAcls,
+    Nothing,
+}
+
+impl Standing {
+    fn of(client: &Client, acls: &Acls) -> Self {
+        if !acls.are_enforced() || acls.is_super_user(client.identity()) {
+            Self::Everything
+        } else if acls.allows_if_no_acl_found() {
+            Self::ResourcesWithoutAcls
+        } else {
+            Self::Nothing
+        }
+    }
+}
+
 /// The message that hands a connection over to a console user.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Delegation {
     principal: String,
     host: String,
+    standing: Standing,
     /// The report to respond with. Without one, the response is JSON's `null`.
     report: Option<ReportQuery>,
 }
@@ -58,6 +84,8 @@ pub struct Report {
     pub stalls: Vec<Stall>,
     /// Whether the broker could watch all of its groups.
     pub has_all_stalls: bool,
+    /// For how long it has watched them, which limits the duration of a stall.
+    pub watched_ms: u64,
     /// The reason why the broker cannot write.
     pub write_failure: Option<String>,
     /// The latest warnings in the broker's log.
@@ -65,10 +93,11 @@ pub struct Report {
 }
 
 impl Delegation {
-    /// Encodes the delegation to a client.
-    pub fn encode(client: &Client, report: Option<ReportQuery>) -> Vec<u8> {
+    /// Encodes the delegation to a client. `acls` are the sender's.
+    pub fn encode(client: &Client, acls: &Acls, report: Option<ReportQuery>) -> Vec<u8> {
         let (principal, host) = (client.principal.to_string(), client.host.to_string());
-        [PREFIX, to_json(&Self { principal, host, report }).as_bytes()].concat()
+        let standing = Standing::of(client, acls);
+        [PREFIX, to_json(&Self { principal, host, standing, report }).as_bytes()].concat()
     }
 
     /// Returns `None` for any other kind of message.
@@ -79,13 +108,17 @@ impl Delegation {
     /// Turns an authenticated broker's session into the user's, and returns the response. Returns
     /// `None` if this broker is stale.
     pub(super) fn accept(self, server: &ServerState, session: &mut Session) -> Option<String> {
-        server.broker.fresh_image()?;
+        let image = server.broker.fresh_image()?;
         let client = Client {
             principal: StrBytes::from_string(self.principal),
             host: StrBytes::from_string(self.host),
             is_confidential: false, // A console sends passwords only to its own broker.
+            listener: CONSOLE_LISTENER,
             ..(*session.client).clone()
         };
+        if Standing::of(&client, image.acls()) != self.standing {
+            return Some(REFUSAL.to_owned());
+        }
         let report = self.report.map(|query| Report::new(server, &client, &query));
         session.client = Arc::new(client);
         (session.peer, session.sasl, session.must_be_broker) = (None, None, false);
@@ -127,6 +160,7 @@ impl Report {
             has_all_traffic,
             stalls,
             has_all_stalls,
+            watched_ms: server.activity.watched_ms(&image),
             write_failure: server.broker.health().write_failure().filter(|_| sees_cluster),
             warnings: if sees_cluster { recent_warnings() } else { Vec::new() },
         }

@@ -33,6 +33,7 @@ use crate::cleaner::compaction::checkpoint::trailing_gap_end;
 use crate::convert::lossless_cast;
 use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES};
 use crate::metadata::client_quotas::QuotaKind;
+use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::preferred_read_replica;
 use crate::metadata::topics;
@@ -94,7 +95,8 @@ impl PartitionFetchResult<TransactionalReadPlan> {
 struct TopicFetchResult<R> {
     name: TopicName,
     id: Uuid,
-    /// The topic's counters; `None` if it is unknown or the client is not authorized.
+    /// The topic's counters; `None` if it is unknown, or the client is not authorized or is the
+    /// console.
     traffic: Option<Arc<TopicTraffic>>,
     partitions: Vec<PartitionFetchResult<R>>,
 }
@@ -329,7 +331,8 @@ impl FetchPlan {
             if first == 0 {
                 let (name, id) = (requested.topic.clone(), requested.topic_id);
                 let partitions = Vec::with_capacity(requested.partitions.len());
-                let traffic = topic.ok().map(|topic| Arc::clone(&topic.traffic));
+                let counted = topic.ok().filter(|_| context.client.listener != CONSOLE_LISTENER);
+                let traffic = counted.map(|topic| Arc::clone(&topic.traffic));
                 self.topics.push(TopicFetchResult { name, id, traffic, partitions });
             }
             let batch_bytes = topic.map_or(0, |topic| topic.configs.max_message_bytes());

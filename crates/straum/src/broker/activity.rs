@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use foldhash::quality::RandomState;
 use serde::{Deserialize, Serialize};
-use straum_engine::{Now, system};
+use straum_engine::{Now, RegisterVersion, system};
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -19,6 +19,7 @@ use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::groups::lag::{LagScan, PartitionLag};
 use crate::metadata::image::MetadataImage;
+use crate::metadata::shards::Shard;
 use crate::metadata::topics::Topic;
 use crate::metrics::Metrics;
 use crate::metrics::latency::Latencies;
@@ -173,6 +174,14 @@ struct State {
     watched: Arc<Watched>,
     /// Whether the last sample could not watch every lagging partition.
     has_unwatched: bool,
+    /// The epochs of the shards when lag was last read, and the monotonic time of the first reading
+    /// with those. A group that changes its coordinator is watched anew.
+    shard_epochs: Vec<RegisterVersion>,
+    watched_since_ms: u64,
+}
+
+fn shard_epochs(image: &MetadataImage) -> Vec<RegisterVersion> {
+    Shard::all().map(|shard| image.shard_owner(shard).epoch).collect()
 }
 
 /// The recent samples of a broker. Clones share them.
@@ -233,6 +242,10 @@ impl Activity {
         let (by_group, watched) = lag.map(|lag| (lag.by_group, lag.watched)).unzip();
         if let Some(watched) = watched {
             state.watched = Arc::new(watched);
+            let epochs = shard_epochs(&image);
+            if state.shard_epochs != epochs {
+                (state.shard_epochs, state.watched_since_ms) = (epochs, now.elapsed_ms);
+            }
         }
         let groups =
             by_group.map(|lags| Largest::new(Vec::from_iter(lags), MAX_GROUPS, |lag| *lag));
@@ -308,6 +321,15 @@ impl Activity {
     pub fn recent_broker_count(&self) -> Option<usize> {
         let state = self.state();
         state.samples.iter().rev().take(RECENT_SAMPLES).map(|it| it.totals.broker_count).max()
+    }
+
+    /// Returns for how long this broker has watched all the groups that it now coordinates.
+    pub fn watched_ms(&self, image: &MetadataImage) -> u64 {
+        let state = self.state();
+        if state.shard_epochs != shard_epochs(image) {
+            return 0;
+        }
+        state.sampled_at_ms.saturating_sub(state.watched_since_ms)
     }
 
     /// Returns the stalls that have lasted for two samples or more, and whether those are all.

@@ -63,6 +63,8 @@ pub struct Connection {
     address: String,
     client_id: StrBytes,
     timeout: Duration,
+    /// The limit on the size of the next response, in bytes.
+    response_limit: usize,
     correlation_id: i32,
     /// The versions that the broker supports, by API key.
     versions: HashMap<i16, RangeInclusive<i16>>,
@@ -113,6 +115,7 @@ impl Connection {
             address: endpoint.address.clone(),
             client_id: StrBytes::from_static_str(client_id),
             timeout,
+            response_limit: usize::MAX,
             correlation_id: 0,
             versions: HashMap::from([(ApiVersionsRequest::KEY, 0..=0)]),
             hint,
@@ -134,6 +137,11 @@ impl Connection {
 
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
+    }
+
+    /// Makes the next request fail with [`ClientError::TooLarge`] if its response exceeds a size.
+    pub(super) fn limit_response(&mut self, bytes: usize) {
+        self.response_limit = bytes;
     }
 
     /// Sets the likely cause to report if the next request gets no response.
@@ -166,6 +174,9 @@ impl Connection {
         let response = response.and_then(|frame| self.decode::<R>(frame, version));
         let hint = std::mem::take(&mut self.hint);
         response.map_err(|error| {
+            if error.kind() == io::ErrorKind::FileTooLarge {
+                return ClientError::TooLarge(format!("the response to {} is too large", api()));
+            }
             let (address, reason) = (&self.address, describe_io_error(&error, self.timeout));
             let line = format!("no response to {} from {address}: {reason}. {hint}", api());
             ClientError::Unreachable(line.trim_end_matches([' ', '.']).to_owned())
@@ -194,6 +205,9 @@ impl Connection {
         let length = self.stream.read_u32().await? as usize;
         if length > MAX_RESPONSE_BYTES {
             return Err(io::Error::other("the response is not in Kafka's protocol"));
+        }
+        if length > std::mem::replace(&mut self.response_limit, usize::MAX) {
+            return Err(io::ErrorKind::FileTooLarge.into());
         }
         let mut response = Vec::with_capacity(length).limit(length);
         while response.has_remaining_mut() {

@@ -36,6 +36,9 @@ const MAX_FETCH_BYTES: i32 = 4 * 1024 * 1024;
 /// The time that a consumer's fetch waits for records, as in Kafka (`fetch.max.wait.ms`).
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
+/// The time for which a single fetch waits for a quota before it fails.
+const MAX_THROTTLE: Duration = Duration::from_secs(2);
+
 /// Topic ids by name. Newer brokers are asked by id, and never mistake a recreated topic for the
 /// deleted one (KIP-516).
 type TopicIds = BTreeMap<String, Uuid>;
@@ -148,7 +151,8 @@ impl Fetched {
 
 impl Client {
     /// Fetches once from each partition at its offset, without waiting for new records. A leader
-    /// returns about 4 MiB in all, so a partition that has records may still get none.
+    /// returns about 4 MiB in all, so a partition that has records may still get none. Fails if
+    /// a quota would delay it by more than two seconds.
     pub async fn fetch(
         &self,
         offsets: &Offsets,
@@ -166,7 +170,7 @@ impl Client {
                     .map(|(it, _)| (it.topic.clone(), id(&it.topic).unwrap_or_default()))
                     .collect()
             };
-            self.fetch_from(&leader, &offsets, &ids, isolation, Duration::ZERO).await
+            self.fetch_from(&leader, &offsets, &ids, isolation, Duration::ZERO, MAX_THROTTLE).await
         })
         .await
     }
@@ -178,6 +182,7 @@ impl Client {
         ids: &TopicIds,
         isolation: IsolationLevel,
         max_wait: Duration,
+        mut max_throttle: Duration,
     ) -> Result<Results<TopicPartition, Fetched>> {
         let entries = offsets.iter().map(|(it, offset)| {
             let entry = FetchPartition::default().with_partition(it.partition);
@@ -195,7 +200,13 @@ impl Client {
             .with_topics(topics.collect());
         let mut response = self.send_to(leader, &request).await?;
         while response.throttle_time_ms > 0 && response.responses.is_empty() {
-            sleep(Duration::from_millis(response.throttle_time_ms.unsigned_abs().into())).await;
+            let throttle = Duration::from_millis(response.throttle_time_ms.unsigned_abs().into());
+            max_throttle = max_throttle.checked_sub(throttle).ok_or_else(|| {
+                let seconds = throttle.as_secs() + 1;
+                let reason = format!("the consumer_byte_rate quota is used up for {seconds} s");
+                ClientError::Invalid(reason)
+            })?;
+            sleep(throttle).await;
             response = self.send_to(leader, &request).await?;
         }
         check(response.error_code, None, || Subject::new("fetch"))?;
@@ -337,8 +348,9 @@ impl Consumer {
                     sleep(MAX_BACKOFF / 5).await;
                 }
                 let max_wait = MAX_WAIT.min(client.0.request_timeout / 2);
-                let response =
-                    client.fetch_from(&leader, &offsets, &ids, isolation, max_wait).await;
+                let response = client
+                    .fetch_from(&leader, &offsets, &ids, isolation, max_wait, Duration::MAX)
+                    .await;
                 (leader, partitions, response)
             });
         }

@@ -41,6 +41,9 @@ pub enum ClientError {
         /// The broker's message, or else the meaning of the code.
         reason: String,
     },
+    /// The result would take more memory than the caller allows.
+    #[error("{0}")]
+    TooLarge(String),
     /// The arguments or the broker's data are invalid.
     #[error("{0}")]
     Invalid(String),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::offset_commit_request::{
@@ -14,6 +15,7 @@ use kafka_protocol::messages::{
     OffsetCommitRequest, OffsetFetchRequest, consumer_group_describe_response,
     describe_groups_response,
 };
+use kafka_protocol::protocol::Request;
 use serde::Serialize;
 
 use super::connection::Endpoint;
@@ -26,6 +28,15 @@ const GROUPS_PER_REQUEST: usize = 500;
 
 /// The generation in an offset commit that does not come from a member.
 const NO_GENERATION: i32 = -1;
+
+/// The memory that describing a partition takes, in bytes, apart from the copies of its topic's name
+/// and of its owner's id, and the number of each.
+const PARTITION_BYTES: usize = 512;
+const TOPIC_NAME_COPIES: usize = 8;
+const MEMBER_ID_COPIES: usize = 2;
+
+/// The factor by which a response grows, at most, when it is decoded.
+const DECODING_FACTOR: usize = 8;
 
 /// An offset for each partition.
 pub type Offsets = BTreeMap<TopicPartition, i64>;
@@ -97,6 +108,30 @@ pub struct GroupPartition {
     pub member_id: Option<String>,
 }
 
+/// The memory that is left for describing groups, in bytes. Any member can assign itself any number
+/// of partitions, at four bytes each, whether they exist or not.
+struct Budget(AtomicUsize);
+
+impl Budget {
+    /// Takes the memory for a group's partitions, given the topic's name and the owner's id of each.
+    fn charge<'a>(
+        &self,
+        group: &str,
+        partitions: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<()> {
+        let sizes = partitions.map(|(topic, member_id)| {
+            PARTITION_BYTES + TOPIC_NAME_COPIES * topic.len() + MEMBER_ID_COPIES * member_id.len()
+        });
+        let bytes = sizes.fold(0, usize::saturating_add);
+        let taken = self
+            .0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
+        taken.map(drop).map_err(|_| {
+            ClientError::TooLarge(format!("{} has too many partitions", Subject::group(group)))
+        })
+    }
+}
+
 impl Group {
     /// Returns the total lag, or `None` if that of any partition is unknown.
     pub fn lag(&self) -> Option<i64> {
@@ -111,8 +146,15 @@ impl Group {
 
     fn from_consumer_group(
         group: &consumer_group_describe_response::DescribedGroup,
+        budget: &Budget,
     ) -> Result<Self> {
         check(group.error_code, group.error_message.as_ref(), || Subject::group(&group.group_id))?;
+        for member in &group.members {
+            for topic in &member.assignment.topic_partitions {
+                let names = (topic.topic_name.as_str(), member.member_id.as_str());
+                budget.charge(&group.group_id, topic.partitions.iter().map(|_| names))?;
+            }
+        }
         let members = group.members.iter().map(|member| {
             let assignment = member.assignment.topic_partitions.iter().flat_map(|topic| {
                 topic.partitions.iter().map(|index| TopicPartition::new(&topic.topic_name, *index))
@@ -128,12 +170,20 @@ impl Group {
         Ok(Self::new(&group.group_id, "consumer", &group.group_state, members.collect()))
     }
 
-    fn from_classic_group(group: &describe_groups_response::DescribedGroup) -> Result<Self> {
+    fn from_classic_group(
+        group: &describe_groups_response::DescribedGroup,
+        budget: &Budget,
+    ) -> Result<Self> {
         check(group.error_code, None, || Subject::group(&group.group_id))?;
         if &*group.group_state == "Dead" {
             return Err(Subject::group(&group.group_id).error(ResponseError::GroupIdNotFound));
         }
         let has_partitions = &*group.protocol_type == "consumer";
+        for member in group.members.iter().filter(|_| has_partitions) {
+            let assigned = assigned_partitions(&member.member_assignment);
+            budget
+                .charge(&group.group_id, assigned.map(|(topic, _)| (topic, &*member.member_id)))?;
+        }
         let members = group.members.iter().map(|member| Member {
             member_id: member.member_id.to_string(),
             instance_id: member.group_instance_id.as_deref().map(str::to_owned),
@@ -185,10 +235,12 @@ impl Group {
     }
 }
 
-fn to_offsets(group: &OffsetFetchResponseGroup) -> Result<Offsets> {
+fn to_offsets(group: &OffsetFetchResponseGroup, budget: &Budget) -> Result<Offsets> {
     check(group.error_code, None, || Subject::group(&group.group_id))?;
     let mut offsets = Offsets::new();
     for topic in &group.topics {
+        budget
+            .charge(&group.group_id, topic.partitions.iter().map(|_| (topic.name.as_str(), "")))?;
         for entry in &topic.partitions {
             check(entry.error_code, None, || Subject::group(&group.group_id))?;
             if entry.committed_offset >= 0 {
@@ -230,10 +282,21 @@ impl Client {
 
     /// Returns the members, offsets and lag of consumer groups.
     pub async fn describe_groups(&self, ids: &[String]) -> Results<String, Group> {
-        let mut groups = Results::new();
+        self.describe_groups_within(ids, usize::MAX).await
+    }
+
+    /// Like [`describe_groups`](Self::describe_groups), in about `max_bytes` of memory. The groups
+    /// that do not fit fail with [`ClientError::TooLarge`].
+    pub async fn describe_groups_within(
+        &self,
+        ids: &[String],
+        max_bytes: usize,
+    ) -> Results<String, Group> {
+        let (mut groups, budget) = (Results::new(), Budget(max_bytes.into()));
         for ids in ids.chunks(GROUPS_PER_REQUEST) {
-            groups
-                .extend(self.route(ids.to_vec(), |to, ids| self.describe_groups_at(to, ids)).await);
+            groups.extend(
+                self.route(ids.to_vec(), |to, ids| self.describe_groups_at(to, ids, &budget)).await,
+            );
         }
         let entries = groups.values().flatten().flat_map(|group| &group.partitions);
         let partitions: BTreeSet<_> = entries.map(|entry| &entry.partition).collect();
@@ -247,17 +310,35 @@ impl Client {
 
     /// Returns the members, offsets and lag of a consumer group.
     pub async fn describe_group(&self, id: &str) -> Result<Group> {
-        let group = self.describe_groups(&[id.to_owned()]).await.remove(id);
+        self.describe_group_within(id, usize::MAX).await
+    }
+
+    /// Like [`describe_group`](Self::describe_group), in about `max_bytes` of memory.
+    pub async fn describe_group_within(&self, id: &str, max_bytes: usize) -> Result<Group> {
+        let group = self.describe_groups_within(&[id.to_owned()], max_bytes).await.remove(id);
         group.unwrap_or_else(|| Err(Subject::group(id).error(ResponseError::GroupIdNotFound)))
+    }
+
+    /// Sends a request once, and fails if its response would not fit in the budget.
+    async fn send_within<R: Request>(
+        &self,
+        coordinator: &Endpoint,
+        request: &R,
+        budget: &Budget,
+    ) -> Result<R::Response> {
+        let mut connection = self.connect(coordinator).await?;
+        connection.limit_response(budget.0.load(Ordering::Relaxed) / DECODING_FACTOR);
+        self.send_on(connection, request).await
     }
 
     async fn describe_groups_at(
         &self,
         coordinator: Endpoint,
         ids: Vec<String>,
+        budget: &Budget,
     ) -> Result<Results<String, Group>> {
-        let mut groups = self.describe_members(&coordinator, &ids).await?;
-        let mut offsets = self.fetch_offsets(&coordinator, &ids).await?;
+        let mut groups = self.describe_members(&coordinator, &ids, budget).await?;
+        let mut offsets = self.fetch_offsets(&coordinator, &ids, budget).await?;
         for (id, result) in &mut groups {
             let Ok(group) = result else { continue };
             group.coordinator = coordinator.id;
@@ -274,23 +355,28 @@ impl Client {
         &self,
         coordinator: &Endpoint,
         ids: &[String],
+        budget: &Budget,
     ) -> Result<Results<String, Group>> {
         let request = ConsumerGroupDescribeRequest::default()
             .with_group_ids(ids.iter().map(|id| group_id(id)).collect());
-        let described = match self.send_to(coordinator, &request).await {
+        let described = match self.send_within(coordinator, &request, budget).await {
             Err(ClientError::Unsupported { .. }) => Vec::new(),
             response => response?.groups,
         };
-        let is_classic = [ResponseError::GroupIdNotFound, ResponseError::UnsupportedVersion];
+        let is_classic = [
+            ResponseError::GroupIdNotFound,
+            ResponseError::UnsupportedVersion,
+            ResponseError::InvalidGroupId,
+        ];
         let mut groups: Results<_, _> = described
             .iter()
             .filter(|group| !is_classic.iter().any(|error| error.code() == group.error_code))
-            .map(|group| (group.group_id.to_string(), Group::from_consumer_group(group)))
+            .map(|group| (group.group_id.to_string(), Group::from_consumer_group(group, budget)))
             .collect();
         let rest = ids.iter().filter(|id| !groups.contains_key(*id)).map(|id| group_id(id));
         let request = DescribeGroupsRequest::default().with_groups(rest.collect());
-        for group in self.send_to(coordinator, &request).await?.groups {
-            groups.insert(group.group_id.to_string(), Group::from_classic_group(&group));
+        for group in self.send_within(coordinator, &request, budget).await?.groups {
+            groups.insert(group.group_id.to_string(), Group::from_classic_group(&group, budget));
         }
         Ok(groups)
     }
@@ -299,19 +385,25 @@ impl Client {
         &self,
         coordinator: &Endpoint,
         ids: &[String],
+        budget: &Budget,
     ) -> Result<Results<String, Offsets>> {
         let entry = |id: &String| {
             OffsetFetchRequestGroup::default().with_group_id(group_id(id)).with_topics(None)
         };
         let request = OffsetFetchRequest::default().with_groups(ids.iter().map(entry).collect());
-        let groups = self.send_to(coordinator, &request).await?.groups;
-        Ok(groups.iter().map(|group| (group.group_id.to_string(), to_offsets(group))).collect())
+        let groups = self.send_within(coordinator, &request, budget).await?.groups;
+        Ok(groups
+            .iter()
+            .map(|group| (group.group_id.to_string(), to_offsets(group, budget)))
+            .collect())
     }
 
     /// Returns a group's committed offsets. A group that does not exist has none.
     pub async fn committed_offsets(&self, group: &str) -> Result<Offsets> {
         self.at_coordinator(group, |coordinator| async move {
-            let mut groups = self.fetch_offsets(&coordinator, &[group.to_owned()]).await?;
+            let unlimited = Budget(usize::MAX.into());
+            let mut groups =
+                self.fetch_offsets(&coordinator, &[group.to_owned()], &unlimited).await?;
             groups.remove(group).unwrap_or_else(|| Ok(Offsets::new()))
         })
         .await

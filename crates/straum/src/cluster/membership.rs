@@ -22,6 +22,7 @@ use uuid::Uuid;
 use crate::cluster::failure_detector::FailureDetector;
 use crate::cluster::handshake;
 use crate::groups::Groups;
+use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{BrokerAddress, Node, PeerAddress, leader_weight};
 use crate::metadata::registers::{
@@ -512,24 +513,32 @@ impl Membership {
     /// Returns a live broker as advertised on a listener, or `None` if it has no such listener.
     pub fn node(&self, id: i32, now: Now, listener: usize) -> Option<Node> {
         if id == self.instance_id {
-            return Node::new(&self.own_address, self.own_address.listener_key(listener));
+            return self.advertise(&self.own_address, listener);
         }
         let mut others = self.other_live_brokers(now);
         let (_, address) = others.find(|(other_id, _)| *other_id == id)?;
-        Node::new(address, self.own_address.listener_key(listener))
+        self.advertise(address, listener)
+    }
+
+    /// Returns a broker as advertised on one of this broker's listeners, if it has a counterpart.
+    fn advertise(&self, address: &BrokerAddress, listener: usize) -> Option<Node> {
+        let key = match listener {
+            CONSOLE_LISTENER => address.listener_key(0),
+            _ => self.own_address.listener_key(listener),
+        };
+        Node::new(address, key)
     }
 
     /// Returns the live brokers as advertised on a listener, this one first. Brokers without such a
     /// listener are omitted.
     pub fn live_nodes(&self, now: Now, listener: usize) -> Vec<Node> {
-        let listener_key = self.own_address.listener_key(listener);
         // Clients of a killed broker ask for metadata at once, before its eviction is applied.
         let is_killed = |id| self.detector.is_refusing(id) && self.has_failed(id, now);
         let others = self.other_live_brokers(now).filter(|(id, _)| !is_killed(*id));
         let others = others.map(|(_, address)| address);
         let all = iter::once(&self.own_address).chain(others);
         let mut nodes: Vec<_> =
-            all.filter_map(|address| Node::new(address, listener_key)).collect();
+            all.filter_map(|address| self.advertise(address, listener)).collect();
         let mut ids = HashSet::new();
         nodes.retain(|node| ids.insert(node.id)); // A restarted broker briefly appears twice.
         nodes
@@ -621,6 +630,19 @@ mod tests {
             assert_eq!(nodes, [address_with_port(2).node_id(), address_with_port(1).node_id()]);
         }
         assert_eq!(other.other_brokers.len(), 2);
+    }
+
+    #[test]
+    fn console_sees_brokers_that_lack_a_listener() {
+        use crate::metadata::security_protocol::SecurityProtocol::Ssl;
+
+        let (mut engine, now) = (Engine::in_memory(), time_at_ms(0));
+        let address = BrokerAddress { protocols: vec![Ssl], ..address_with_port(2) };
+        let mut own = Membership::new(address, String::new(), &engine, now);
+        let mut other = join(1, &engine, now);
+        engine.write(&other.heartbeat_if_due(now).unwrap()).unwrap();
+        own.apply_register_change(&format!("{BROKER_PREFIX}{}", other.instance_id), &engine, now);
+        assert_eq!([0, CONSOLE_LISTENER].map(|it| own.live_nodes(now, it).len()), [1, 2]);
     }
 
     /// Otherwise they would push entries to each other that exist in only one of the buckets.

@@ -11,9 +11,11 @@ use crate::client::Client;
 use crate::client::cluster::BrokerInfo;
 use crate::client::connection::Endpoint;
 use crate::client::error::Result;
-use crate::console::connector::UserConnector;
+use crate::console::connector::{CLIENT_ID, UserConnector};
+use crate::limits::rate_meters::RateLimit;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
+use crate::metadata::client_quotas::QuotaKind;
 
 /// The user who makes an API call.
 pub(super) struct Caller {
@@ -38,6 +40,20 @@ impl Caller {
     pub(super) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
         let identity = self.connector.identity.identity();
         self.server().broker.image().acls().is_authorized(identity, operation, resource)
+    }
+
+    /// Charges a message to the user's `producer_byte_rate`, or returns the time until that is
+    /// possible. A leader enforces the quota by muting the connection, which here ends with the call.
+    pub(super) fn charge_produce(&self, bytes: usize) -> std::result::Result<(), Duration> {
+        let (server, principal) = (self.server(), &*self.connector.identity.principal);
+        let (image, user) =
+            (server.broker.image(), principal.strip_prefix("User:").unwrap_or(principal));
+        let quota = image.client_quotas().resolve(QuotaKind::ProducerByteRate, user, CLIENT_ID);
+        let Some(quota) = quota else { return Ok(()) };
+        let meters = &server.limits.rate_meters;
+        let key = meters.key((CLIENT_ID, quota.user));
+        let limit = RateLimit { key, rate: quota.rate, burst: Duration::from_secs(1) };
+        meters.try_charge(limit, bytes as u64)
     }
 
     /// Returns each live broker with its report.

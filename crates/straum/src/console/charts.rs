@@ -12,16 +12,31 @@ use crate::console::error::{ConsoleError, Result, Unknowns};
 use crate::metadata::acl_binding::Operation;
 use crate::metrics::latency::Latencies;
 
+/// The maximum length of a chart's subject, in bytes. Even if every byte is escaped, the query fits
+/// in the 32 KiB that a broker accepts before authentication.
+const MAX_NAME_BYTES: usize = 4 * 1024;
+
 /// Returns a chart's points, oldest first. Traffic is per sample interval, and latency in seconds.
 pub(super) async fn chart(caller: &Caller, subject: ChartSubject) -> Result {
     if !caller.may(Operation::Describe, subject.resource()) {
         return Err(ConsoleError::forbidden("These charts need the Describe permission."));
     }
     let (mut shares, mut unknowns) = (Vec::new(), Unknowns::default());
-    for (_, report) in caller.reports(&ReportQuery { chart: Some(subject) }).await? {
-        shares.extend(unknowns.check(report).into_iter().flat_map(|report| report.points));
+    if let ChartSubject::Topic(name) | ChartSubject::Group(name) = &subject
+        && name.len() > MAX_NAME_BYTES
+    {
+        unknowns.add("the name is too long");
+    } else {
+        for (_, report) in caller.reports(&ReportQuery { chart: Some(subject) }).await? {
+            shares.extend(unknowns.check(report).into_iter().flat_map(|report| report.points));
+        }
     }
-    let points = sum_shares(shares).map(|Point { time_ms, traffic, latencies, lag, .. }| {
+    let (now_ms, (sums, partial)) = (system::now().time_ms, sum_shares(shares));
+    // The newest samples may still be being taken.
+    if partial.iter().any(|sum| sum.time_ms + 2 * SAMPLE_INTERVAL_MS < now_ms) {
+        unknowns.add("the samples of a broker are missing, as happens when it stops or restarts");
+    }
+    let points = sums.into_iter().map(|Point { time_ms, traffic, latencies, lag, .. }| {
         json!({
             "time_ms": time_ms,
             "traffic": traffic,
@@ -32,23 +47,27 @@ pub(super) async fn chart(caller: &Caller, subject: ChartSubject) -> Result {
     });
     Ok(json!({
         "points": points.collect::<Vec<_>>(),
-        "now_ms": system::now().time_ms,
+        "now_ms": now_ms,
         "interval_ms": SAMPLE_INTERVAL_MS,
         "history_ms": HISTORY_MS,
         "unknowns": unknowns,
     }))
 }
 
-/// Sums the brokers' shares by time. A sum that lacks the share of a broker that was live at its
-/// time is left out, because it would be too low.
-fn sum_shares(shares: Vec<Point>) -> impl Iterator<Item = Point> {
+/// Sums the brokers' shares by time. Returns the complete sums, and those that are too low because
+/// they lack the share of a broker that was live at their time.
+fn sum_shares(shares: Vec<Point>) -> (Vec<Point>, Vec<Point>) {
     let mut sums = BTreeMap::<u64, (usize, Point)>::new();
     for share in shares {
         sums.entry(share.time_ms)
             .and_modify(|(count, sum)| (*count, *sum) = (*count + 1, add(sum, &share)))
             .or_insert((1, share));
     }
-    sums.into_values().filter(|(count, sum)| *count >= sum.broker_count).map(|(_, sum)| sum)
+    let (mut complete, mut partial) = (Vec::new(), Vec::new());
+    for (count, sum) in sums.into_values() {
+        if count >= sum.broker_count { complete.push(sum) } else { partial.push(sum) }
+    }
+    (complete, partial)
 }
 
 fn add(a: &Point, b: &Point) -> Point {
@@ -77,7 +96,9 @@ mod tests {
             share(30, 2, None),
             share(40, 2, Some(1)),
         ];
-        let sums: Vec<_> = sum_shares(shares).map(|sum| (sum.time_ms, sum.lag)).collect();
+        let (sums, partial) = sum_shares(shares);
+        assert_eq!(partial.len(), 1);
+        let sums: Vec<_> = sums.iter().map(|sum| (sum.time_ms, sum.lag)).collect();
         assert_eq!(sums, [(10, Some(1)), (20, Some(3)), (30, None)]);
     }
 }

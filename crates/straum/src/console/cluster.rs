@@ -41,13 +41,19 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
     let brokers = join_all(brokers.collect::<Vec<_>>()).await;
     let mut unknowns = Unknowns::default();
     let transactions = list_open_transactions(caller, &mut unknowns).await?;
+    let described = transactions.iter().take(MAX_TRANSACTIONS).map(|transaction| {
+        let mut described = json!(transaction);
+        // JavaScript's numbers have only 53 bits.
+        described["producer_id"] = transaction.producer_id.to_string().into();
+        described
+    });
     Ok(json!({
         "id": image.cluster_id(),
         "now_ms": system::now().time_ms,
         "brokers": brokers,
         "recent_broker_count": server.activity.recent_broker_count(),
         "transaction_count": transactions.len(),
-        "transactions": transactions[..transactions.len().min(MAX_TRANSACTIONS)],
+        "transactions": described.collect::<Vec<_>>(),
         "unknowns": unknowns,
     }))
 }

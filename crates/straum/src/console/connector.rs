@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::io::{duplex, split};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::delegation::{Delegation, Report, ReportQuery};
+use crate::api::delegation::{Delegation, REFUSAL, Report, ReportQuery};
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::client::connection::{Connection, Connector, Endpoint, Stream, describe_io_error};
@@ -21,7 +21,7 @@ use crate::cluster::{handshake, peer_connections};
 use crate::metadata::clients::Client;
 use crate::net::connection;
 
-const CLIENT_ID: &str = "console";
+pub(super) const CLIENT_ID: &str = "console";
 
 /// The buffer of an in-process connection, in bytes.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -32,7 +32,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// For how long a broker that has not done so is taken to be down, without another attempt.
 const OUTAGE_DURATION: Duration = Duration::from_secs(3);
 
-/// The recent failures to connect, and their times, by node id.
+/// The pause before another attempt, while two brokers disagree on a secret that has just changed.
+const SECRET_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The recent timeouts, and their times, by node id.
 #[derive(Debug, Default)]
 pub(super) struct Outages(Mutex<HashMap<i32, (Instant, ClientError)>>);
 
@@ -88,14 +91,39 @@ impl UserConnector {
         if let Some((_, error)) = self.outages.current().get(&id) {
             return Err(error.clone());
         }
-        let attempt = timeout(CONNECT_TIMEOUT, self.try_delegate(id, report)).await;
-        attempt.map_err(io::Error::from).flatten().map_err(|error| {
-            let (address, reason) = (&broker.address, describe_io_error(&error, CONNECT_TIMEOUT));
+        let attempt = timeout(CONNECT_TIMEOUT, self.delegate_with_newest_secret(id, report)).await;
+        let (stream, response) = attempt.map_err(io::Error::from).flatten().map_err(|cause| {
+            let (address, reason) = (&broker.address, describe_io_error(&cause, CONNECT_TIMEOUT));
             let error =
                 ClientError::Down(format!("broker {id} at {address} does not respond: {reason}"));
-            self.outages.current().insert(id, (Instant::now(), error.clone()));
+            // Other failures are quick to repeat, and may be particular to this user's request.
+            if cause.kind() == io::ErrorKind::TimedOut {
+                self.outages.current().insert(id, (Instant::now(), error.clone()));
+            }
             error
-        })
+        })?;
+        if response == REFUSAL.as_bytes() {
+            return Err(ClientError::Down(format!(
+                "broker {id} does not serve you through this console, because the two brokers \
+                 differ in --super-user or --allow-everyone-if-no-acl-found"
+            )));
+        }
+        Ok((stream, response))
+    }
+
+    async fn delegate_with_newest_secret(
+        &self,
+        id: i32,
+        report: Option<ReportQuery>,
+    ) -> io::Result<(Box<dyn Stream>, Vec<u8>)> {
+        loop {
+            match self.try_delegate(id, report.clone()).await {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                result => return result,
+            }
+            sleep(SECRET_BACKOFF).await;
+            self.server.broker.read_barrier().await.map_err(io::Error::other)?;
+        }
     }
 
     async fn try_delegate(
@@ -110,7 +138,7 @@ impl UserConnector {
         let route = route.await.map_err(io::Error::other)?;
         let (own_id, peer, secret) =
             route.ok_or_else(|| io::Error::other("it has left the cluster"))?;
-        let message = Delegation::encode(&self.identity, report);
+        let message = Delegation::encode(&self.identity, self.server.broker.image().acls(), report);
         let mut stream = peer_connections::connect(own_id, &peer, &secret, &message).await?.0;
         let response = peer_connections::read_response(&mut stream).await?;
         Ok((Box::new(stream), response))

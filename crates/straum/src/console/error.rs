@@ -23,6 +23,10 @@ impl ConsoleError {
         Self(StatusCode::BAD_REQUEST, message.into())
     }
 
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, message.into())
+    }
+
     pub(super) fn forbidden(message: impl Into<String>) -> Self {
         Self(StatusCode::FORBIDDEN, message.into())
     }

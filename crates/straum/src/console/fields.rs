@@ -14,6 +14,9 @@ const MAX_HEADERS: usize = 100;
 /// The maximum number of bytes of binary data shown as hex.
 const MAX_HEX_BYTES: usize = 256;
 
+/// The maximum length of a search text, in bytes. Matching a much longer one is not linear.
+const MAX_TEXT_BYTES: usize = 256;
+
 /// The criteria that a record must meet to match a search.
 #[derive(Debug, Default)]
 pub(super) struct RecordFilter {
@@ -26,11 +29,19 @@ impl RecordFilter {
     /// value or headers, ignoring ASCII case. Both also match what the schema registry decodes.
     pub(super) fn new(key: Option<String>, text: Option<&str>) -> Result<Self> {
         let text = text.filter(|text| !text.is_empty()).map(|text| {
+            let too_long = || {
+                ConsoleError::bad_request(format!(
+                    "The search text exceeds {MAX_TEXT_BYTES} bytes."
+                ))
+            };
+            if text.len() > MAX_TEXT_BYTES {
+                return Err(too_long());
+            }
             let pattern = RegexBuilder::new(&regex::escape(text))
                 .unicode(false)
                 .case_insensitive(true)
                 .build();
-            pattern.map_err(|_| ConsoleError::bad_request("The search text is too long."))
+            pattern.map_err(|_| too_long())
         });
         let key = key.filter(|key| !key.is_empty()).map(String::into_bytes);
         Ok(Self { key, text: text.transpose()? })

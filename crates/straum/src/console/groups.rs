@@ -1,7 +1,7 @@
 //! The consumer groups API: members, lag and its cause, offset resets, and deletion.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::broker::activity::Stall;
 use crate::client::error::ClientError;
 use crate::client::groups::{Group, GroupPartition, Offsets};
 use crate::client::offsets::{IsolationLevel, OffsetSpec};
-use crate::client::{TopicPartition, require_all};
+use crate::client::{Results, TopicPartition, require_all};
 use crate::console::caller::Caller;
 use crate::console::error::{Result, Unknowns};
 use crate::console::records::{RecordReaders, TopicReader};
@@ -23,6 +23,9 @@ use crate::metadata::acls::Resource;
 
 /// The maximum number of groups in a response, and of those that are described at a time.
 const MAX_GROUPS: usize = 100;
+
+/// The memory for the groups that are described at a time, in bytes: about 20,000 partitions.
+const MAX_GROUP_BYTES: usize = 30 * 1024 * 1024;
 
 /// The time after which a listing describes no further groups.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
@@ -39,6 +42,9 @@ const MAX_MARKER_LAG: i64 = 2;
 
 /// The size up to which a batch is decompressed to tell, in bytes.
 const MAX_MARKER_BATCH_BYTES: usize = 64 * 1024;
+
+const UNCHECKED_REASON: &str =
+    "after a broker starts or groups move, it takes a minute to tell whether a group is stuck";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -84,21 +90,29 @@ enum Blockage {
     Markers,
 }
 
-/// The stalls that the brokers have seen, by group id.
-type Stalls = HashMap<String, Vec<Stall>>;
+/// The stalls that the brokers have seen.
+#[derive(Default)]
+struct Stalls {
+    by_group: HashMap<String, Vec<Stall>>,
+    /// The brokers that have watched their groups for long enough to tell which are stuck.
+    watchers: HashSet<i32>,
+}
 
 async fn read_stalls(caller: &Caller, unknowns: &mut Unknowns) -> Result<Stalls> {
-    let mut stalls = Stalls::new();
+    let mut stalls = Stalls::default();
     for (broker, report) in caller.reports(&ReportQuery::default()).await? {
         let Some(report) = unknowns.check(report) else { continue };
         if !report.has_all_stalls {
             let id = broker.id;
             unknowns.add(&format!("broker {id} could not check the progress of all its groups"));
         }
+        if report.watched_ms >= STUCK_MS {
+            stalls.watchers.insert(broker.id);
+        }
         for stall in report.stalls {
             let limit_ms = stall.committed_offset.map_or(STUCK_WITHOUT_COMMIT_MS, |_| STUCK_MS);
             if stall.duration_ms >= limit_ms {
-                stalls.entry(stall.group.clone()).or_default().push(stall);
+                stalls.by_group.entry(stall.group.clone()).or_default().push(stall);
             }
         }
     }
@@ -111,7 +125,7 @@ fn position(entry: &GroupPartition) -> i64 {
 }
 
 async fn find_blockage(caller: &Caller, group: &Group, stalls: &Stalls) -> Option<Blockage> {
-    let stalls = stalls.get(&group.id).filter(|_| !group.members.is_empty())?;
+    let stalls = stalls.by_group.get(&group.id).filter(|_| !group.members.is_empty())?;
     // A stall is up to one sample old, so check that it still applies.
     let mut stalled: Vec<_> = stalls
         .iter()
@@ -170,15 +184,29 @@ struct Summary {
     /// The number of lagging partitions that have no committed offset, and that have no member.
     uncommitted_count: usize,
     unassigned_count: usize,
+    /// The number of partitions whose committed offset is past the end.
+    ahead_count: usize,
     lag: Option<i64>,
     blockage: Option<Blockage>,
+    /// Whether the group could be stuck, but has not been watched for long enough.
+    is_unchecked: bool,
 }
 
 impl Summary {
-    async fn new(caller: &Caller, group: &Group, stalls: &Stalls) -> Self {
+    async fn new(caller: &Caller, group: &Group, stalls: &Stalls, unknowns: &mut Unknowns) -> Self {
         let lagging = || group.partitions.iter().filter(|entry| entry.lag > Some(0));
         let uncommitted_count = lagging().filter(|it| it.committed_offset.is_none()).count();
         let unassigned_count = lagging().filter(|it| it.member_id.is_none()).count();
+        let is_ahead = |entry: &&GroupPartition| {
+            entry.log_end_offset.is_some_and(|end| entry.committed_offset > Some(end))
+        };
+        let blockage = find_blockage(caller, group, stalls).await;
+        let is_unchecked = blockage.is_none()
+            && lagging().count() > unassigned_count
+            && !group.coordinator.is_some_and(|id| stalls.watchers.contains(&id));
+        if is_unchecked {
+            unknowns.add(UNCHECKED_REASON);
+        }
         Self {
             id: group.id.clone(),
             state: group.state.clone(),
@@ -186,8 +214,10 @@ impl Summary {
             partition_count: group.partitions.len(),
             uncommitted_count,
             unassigned_count,
+            ahead_count: group.partitions.iter().filter(is_ahead).count(),
             lag: group.lag(),
-            blockage: find_blockage(caller, group, stalls).await,
+            blockage,
+            is_unchecked,
         }
     }
 
@@ -198,32 +228,62 @@ impl Summary {
     }
 }
 
+/// Returns the matching groups that the user may describe, and whether those are all that match.
+async fn list_ids(
+    caller: &Caller,
+    name: &str,
+    unknowns: &mut Unknowns,
+) -> Result<(Vec<String>, bool)> {
+    let (listed, errors) = caller.client.list_groups().await?;
+    for error in &errors {
+        unknowns.add(error);
+    }
+    let (needle, ids) = (name.to_lowercase(), listed.into_iter().map(|group| group.id));
+    // `Describe` on the cluster is enough to list all groups, but not to describe them.
+    let (ids, denied): (Vec<_>, Vec<_>) = ids
+        .filter(|id| id.to_lowercase().contains(&needle))
+        .partition(|id| caller.may(Operation::Describe, Resource::Group(id)));
+    if !denied.is_empty() {
+        let (count, total) = (denied.len(), denied.len() + ids.len());
+        unknowns.add(&format!("you lack the Describe permission on {count} of {total} groups"));
+    }
+    Ok((ids, errors.is_empty() && denied.is_empty()))
+}
+
+/// Describes the next groups in a queue. Those that do not fit in memory together go back into it,
+/// in two halves.
+async fn describe_next(
+    caller: &Caller,
+    queue: &mut VecDeque<Vec<String>>,
+) -> Results<String, Group> {
+    let ids = queue.pop_front().unwrap_or_default();
+    let mut groups = caller.client.describe_groups_within(&ids, MAX_GROUP_BYTES).await;
+    let too_large =
+        groups.extract_if(.., |_, it| ids.len() > 1 && matches!(it, Err(ClientError::TooLarge(_))));
+    let too_large: Vec<_> = too_large.map(|(id, _)| id).collect();
+    queue.extend(too_large.chunks(too_large.len().div_ceil(2).max(1)).map(<[_]>::to_vec));
+    groups
+}
+
 /// Lists the matching groups of all brokers that need attention most.
 pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Result {
     let mut unknowns = Unknowns::default();
     let stalls = read_stalls(caller, &mut unknowns).await?;
-    let (listed, errors) = caller.client.list_groups().await?;
-    let mut is_complete = errors.is_empty();
-    for error in &errors {
-        unknowns.add(error);
-    }
-    let needle = query.name.to_lowercase();
-    let mut ids: Vec<_> = listed.into_iter().map(|group| group.id).collect();
-    ids.retain(|id| {
-        id.to_lowercase().contains(&needle) && caller.may(Operation::Describe, Resource::Group(id))
-    });
-    ids.sort_by_key(|id| !stalls.contains_key(id));
+    let (mut ids, mut is_complete) = list_ids(caller, &query.name, &mut unknowns).await?;
+    ids.sort_by_key(|id| !stalls.by_group.contains_key(id));
+    let mut queue: VecDeque<_> = ids.chunks(MAX_GROUPS).map(<[_]>::to_vec).collect();
 
     let (mut summaries, mut count, mut lag) = (Vec::new(), 0, Some(0_i64));
     let (mut active_count, deadline) = (0, Instant::now() + TIME_BUDGET);
-    for (index, chunk) in ids.chunks(MAX_GROUPS).enumerate() {
+    while !queue.is_empty() {
         if Instant::now() > deadline {
-            let (checked, total) = (index * MAX_GROUPS, ids.len());
+            let (total, unchecked) = (ids.len(), queue.iter().map(Vec::len).sum::<usize>());
+            let checked = total - unchecked;
             unknowns.add(&format!("only {checked} of {total} groups were checked; filter by name"));
             is_complete = false;
             break;
         }
-        for described in caller.client.describe_groups(chunk).await.into_values() {
+        for described in describe_next(caller, &mut queue).await.into_values() {
             if described.as_ref().is_err_and(ClientError::is_not_found) {
                 continue;
             }
@@ -241,7 +301,7 @@ pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Resul
             count += 1;
             active_count += usize::from(!group.members.is_empty());
             lag = lag.zip(group.lag()).map(|(sum, lag)| sum.saturating_add(lag));
-            summaries.push(Summary::new(caller, &group, &stalls).await);
+            summaries.push(Summary::new(caller, &group, &stalls, &mut unknowns).await);
         }
         summaries.sort_by_key(Summary::rank);
         summaries.truncate(MAX_GROUPS);
@@ -257,13 +317,13 @@ pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Resul
 
 /// Describes a group's members and its offsets in each partition.
 pub(super) async fn describe_group(caller: &Caller, query: GroupQuery) -> Result {
-    let (group, mut unknowns) =
-        (caller.client.describe_group(&query.group).await?, Unknowns::default());
+    let group = caller.client.describe_group_within(&query.group, MAX_GROUP_BYTES).await?;
+    let mut unknowns = Unknowns::default();
     for error in &group.errors {
         unknowns.add(error);
     }
     let stalls = read_stalls(caller, &mut unknowns).await?;
-    let mut description = json!(Summary::new(caller, &group, &stalls).await);
+    let mut description = json!(Summary::new(caller, &group, &stalls, &mut unknowns).await);
     let allowed = [Operation::Read, Operation::Delete].into_iter();
     let allowed = allowed.filter(|operation| caller.may(*operation, Resource::Group(&group.id)));
     description["allowed"] = json!(allowed.collect::<Vec<_>>());

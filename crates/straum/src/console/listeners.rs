@@ -7,7 +7,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::console::http::ConnectionInfo;
-use crate::metadata::clients::Client;
+use crate::metadata::clients::{CONSOLE_LISTENER, Client};
 use crate::net::listener::{self, ListenerConfig, is_loopback};
 use crate::net::tls::ClientAuth;
 
@@ -80,7 +80,8 @@ pub(super) fn admit_client(
         local,
         remote,
     );
-    let client = Client { is_confidential: is_local || has_tls, ..client };
+    let client =
+        Client { is_confidential: is_local || has_tls, listener: CONSOLE_LISTENER, ..client };
     Some(AdmittedClient { client, must_sign_in: anonymous.is_none() })
 }
 

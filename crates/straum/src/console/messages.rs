@@ -68,6 +68,8 @@ struct ScanRange {
     end: i64,
     /// The number of offsets in the range when the search started.
     total: i64,
+    /// Whether the search has read the partition. Until then, its matches may belong on any page.
+    is_visited: bool,
 }
 
 impl ScanRange {
@@ -76,9 +78,9 @@ impl ScanRange {
         self.end.saturating_sub(self.start).max(0)
     }
 
-    /// Returns the fraction of the range not scanned yet, in thousandths.
-    fn remaining_permille(&self) -> i64 {
-        self.remaining().saturating_mul(1_000) / self.total.max(1)
+    /// Returns the priority of the next read: a first read, and then the larger fraction left.
+    fn urgency(&self) -> (bool, i64) {
+        (!self.is_visited, self.remaining().saturating_mul(1_000) / self.total.max(1))
     }
 }
 
@@ -121,6 +123,7 @@ pub(super) async fn search(
         "ranges": search.ranges.values().collect::<Vec<_>>(),
         "ends": ends,
         "remaining": sum(ScanRange::remaining),
+        "unvisited_count": sum(|range| (range.remaining() > 0 && !range.is_visited).into()),
         "total": sum(|range| range.total),
         "unknowns": search.unknowns,
     }))
@@ -145,8 +148,11 @@ async fn initial_ranges(
     let ranges = starts.into_iter().zip(ends.into_values()).filter_map(|((key, start), end)| {
         let TopicPartition { partition, .. } = key;
         let (start, end) = (unknowns.check(start)?, unknowns.check(end)?);
-        let start = request.since.get(&partition).map_or(start, |since| start.max(*since));
-        Some(ScanRange { partition, start, end, total: end.saturating_sub(start).max(0) })
+        // A tail that is past the end has followed a deleted topic of the same name.
+        let since = request.since.get(&partition).filter(|since| **since <= end);
+        let start = since.map_or(start, |since| start.max(*since));
+        let total = end.saturating_sub(start).max(0);
+        Some(ScanRange { partition, start, end, total, is_visited: false })
     });
     Ok(ranges.collect())
 }
@@ -160,14 +166,14 @@ impl Search {
         // Advance all partitions proportionally, so that a page holds messages from about the same
         // time.
         while Instant::now() < deadline
-            && let Some(mut range) =
-                candidates.values().copied().max_by_key(ScanRange::remaining_permille)
+            && let Some(mut range) = candidates.values().copied().max_by_key(ScanRange::urgency)
         {
             let (offsets, selection) = (range.start..range.end, MatchesToKeep::First(PAGE_SIZE));
             let scan = reader.read(range.partition, offsets, selection).await;
             let scan = self.tolerate_outage(scan)?.unwrap_or_default();
             scan.problem.inspect(|problem| self.unknowns.add(problem));
             range.start = if scan.next_offset > range.start { scan.next_offset } else { range.end };
+            range.is_visited = true;
             self.ranges.insert(range.partition, range);
             if range.remaining() > 0 {
                 candidates.insert(range.partition, range);
@@ -185,14 +191,15 @@ impl Search {
     async fn scan_backward(&mut self, reader: &TopicReader<'_>) -> Result<()> {
         let deadline = Instant::now() + TIME_BUDGET;
         let mut ranges: Vec<_> = self.ranges.values().copied().collect();
-        ranges.sort_by_key(|range| Reverse(range.remaining_permille())); // None starves.
+        ranges.sort_by_key(|range| Reverse(range.urgency())); // None starves.
         let scan = |range| async move { (range, scan_range_tail(reader, range, deadline).await) };
         let mut scans = stream::iter(ranges).map(scan).buffer_unordered(MAX_CONCURRENT_READS);
         while let Some((range, scan)) = scans.next().await {
             let skipped = TailScan { end: range.start, matches: Vec::new(), problem: None };
             let TailScan { end, matches, problem } = self.tolerate_outage(scan)?.unwrap_or(skipped);
             problem.inspect(|problem| self.unknowns.add(problem));
-            self.ranges.insert(range.partition, ScanRange { end, ..range });
+            let is_visited = range.is_visited || end < range.end;
+            self.ranges.insert(range.partition, ScanRange { end, is_visited, ..range });
             self.add_matches(matches);
         }
         Ok(())

@@ -4,10 +4,12 @@
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use kafka_protocol::error::ResponseError;
 use serde_json::Value;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use crate::api::decompression::run_decompression;
 use crate::client::consumer::{Fetched, Record};
@@ -28,6 +30,10 @@ pub(super) const MAX_CONCURRENT_READS: usize = 4;
 
 /// The limit on decompressed bytes per read. The last record may exceed it.
 const MAX_DECOMPRESSED_BYTES: usize = 32 * 1024 * 1024;
+
+/// The time after which a read visits no further record. One small record can take long to decode,
+/// or wait for the schema registry.
+const MAX_SCAN_TIME: Duration = Duration::from_secs(1);
 
 /// The number of bytes of a key or value shown in search results.
 const PREVIEW_BYTES: usize = 4 * 1024;
@@ -144,7 +150,7 @@ impl<'a> TopicReader<'a> {
         memory.resize(fetched.batches.len());
         let scan = move |decompressor: &_| {
             let _turn = &turn; // A canceled scan keeps it until it has stopped.
-            scanner.scan(&fetched, decompressor)
+            scanner.scan(&fetched, decompressor, Instant::now() + MAX_SCAN_TIME)
         };
         Ok(run_decompression(&memory, 0, scan).await?)
     }
@@ -163,14 +169,20 @@ struct Scanner {
 }
 
 impl Scanner {
-    fn scan(&self, fetched: &Fetched, decompressor: &Decompressor) -> ScanResult {
+    /// Scans until the deadline, but at least one record.
+    fn scan(
+        &self,
+        fetched: &Fetched,
+        decompressor: &Decompressor,
+        deadline: Instant,
+    ) -> ScanResult {
         let mut result = ScanResult { next_offset: fetched.fetch_offset, ..ScanResult::default() };
         let mut decoder = Decoder { registry: self.registry.clone(), outage: None };
         let partition = fetched.partition.partition;
         let visited = fetched.visit_records_with(
             || decompressor,
             |record| {
-                if record.offset >= self.end || self.must_stop(&result) {
+                if record.offset >= self.end || self.must_stop(&result, deadline) {
                     return ControlFlow::Break(());
                 }
                 self.visit(partition, record, &mut decoder, &mut result);
@@ -189,9 +201,10 @@ impl Scanner {
         result
     }
 
-    fn must_stop(&self, result: &ScanResult) -> bool {
+    fn must_stop(&self, result: &ScanResult, deadline: Instant) -> bool {
         matches!(self.selection, MatchesToKeep::First(limit) if result.matches.len() >= limit)
             || result.scanned_bytes >= MAX_DECOMPRESSED_BYTES
+            || result.scanned_bytes > 0 && Instant::now() >= deadline
             || self.caller.strong_count() == 0
     }
 
@@ -240,10 +253,14 @@ mod tests {
     }
 
     fn scan(fetched: &Fetched, caller: Weak<()>) -> ScanResult {
+        scan_until(fetched, caller, Instant::now() + Duration::from_hours(1))
+    }
+
+    fn scan_until(fetched: &Fetched, caller: Weak<()>, deadline: Instant) -> ScanResult {
         let (filter, selection) = (Arc::default(), MatchesToKeep::Last);
         let scanner =
             Scanner { filter, registry: None, max_display_bytes: 1, end: 9, selection, caller };
-        scanner.scan(fetched, &Decompressor::new(MAX_DECOMPRESSED_BYTES))
+        scanner.scan(fetched, &Decompressor::new(MAX_DECOMPRESSED_BYTES), deadline)
     }
 
     #[test]
@@ -252,6 +269,12 @@ mod tests {
         let (fetched, caller) = (fetched(&[&large, &large, &large]), Arc::new(()));
         assert_eq!(scan(&fetched, Arc::downgrade(&caller)).next_offset, 2);
         assert_eq!(scan(&fetched, Weak::new()).next_offset, 0);
+    }
+
+    #[test]
+    fn scan_that_is_out_of_time_visits_one_record() {
+        let (fetched, caller) = (fetched(&[b"a", b"b"]), Arc::new(()));
+        assert_eq!(scan_until(&fetched, Arc::downgrade(&caller), Instant::now()).next_offset, 1);
     }
 
     #[test]

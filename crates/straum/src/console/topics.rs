@@ -3,24 +3,27 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::api::delegation::{Report, ReportQuery};
 use crate::broker::activity::{SAMPLE_INTERVAL_MS, Traffic};
 use crate::client::configs::ConfigResource;
-use crate::client::error::ClientError;
 use crate::client::offsets::OffsetSpec;
 use crate::client::producer::{NewRecord, Producer};
-use crate::client::topics::{NewTopic, Topic};
+use crate::client::topics::NewTopic;
 use crate::client::{Results, TopicPartition, require_all};
 use crate::console::caller::Caller;
-use crate::console::error::{Result, Unknowns};
+use crate::console::error::{ConsoleError, Result, Unknowns};
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 
 /// The maximum number of topics in a response.
 const PAGE_TOPICS: usize = 50;
+
+/// The maximum number of partitions that are measured for the topic list.
+const MAX_MEASURED_PARTITIONS: usize = 10_000;
 
 /// The configs in the topic list.
 const LISTED_CONFIGS: [&str; 3] = ["cleanup.policy", "retention.ms", "retention.bytes"];
@@ -120,20 +123,24 @@ impl Measurements {
     }
 
     /// Returns a topic's totals. Each is null if any of its parts is unknown.
-    fn summarize(&self, topic: &Topic) -> Value {
-        let partitions = topic.partitions();
+    fn summarize(&self, topic: &str, partition_count: usize) -> Value {
         let total = |value: &dyn Fn(&TopicPartition) -> Option<i64>| {
-            partitions.iter().try_fold(0_i64, |sum, it| Some(sum.saturating_add(value(it)?)))
+            partitions_of(topic, partition_count)
+                .try_fold(0_i64, |sum, it| Some(sum.saturating_add(value(&it)?)))
         };
         json!({
-            "name": topic.name,
-            "partition_count": partitions.len(),
+            "name": topic,
+            "partition_count": partition_count,
             "offsets": total(&|it| self.logs.get(it).map(|log| log.end - log.start)),
             "bytes": total(&|it| self.sizes.get(it).copied()),
-            "traffic": self.traffic(&topic.name),
+            "traffic": self.traffic(topic),
             "interval_ms": SAMPLE_INTERVAL_MS,
         })
     }
+}
+
+fn partitions_of(topic: &str, count: usize) -> impl Iterator<Item = TopicPartition> {
+    (0..).take(count).map(move |index| TopicPartition::new(topic, index))
 }
 
 fn keep_known<K: Ord, V>(results: Results<K, V>, unknowns: &mut Unknowns) -> BTreeMap<K, V> {
@@ -144,29 +151,40 @@ fn keep_known<K: Ord, V>(results: Results<K, V>, unknowns: &mut Unknowns) -> BTr
 pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Result {
     // Metadata for all topics would take time and memory for each partition of the cluster.
     let (image, needle) = (caller.server().broker.read_barrier().await?, query.name.to_lowercase());
-    let (mut names, mut count, mut partition_count) = (Vec::new(), 0, 0);
+    let (mut page, mut count, mut partition_count) = (Vec::new(), 0, 0);
     for topic in image.topics_from("") {
         if topic.name.to_lowercase().contains(&needle)
             && caller.may(Operation::Describe, Resource::Topic(&topic.name))
         {
-            if count >= query.skip && names.len() < PAGE_TOPICS {
-                names.push(topic.name.to_string());
+            if count >= query.skip && page.len() < PAGE_TOPICS {
+                page.push((
+                    topic.name.to_string(),
+                    topic.partition_count() as usize,
+                ));
             }
             count += 1;
             partition_count += topic.partition_count();
         }
     }
-    let mut described = caller.client.describe_topics(&names).await;
-    described.retain(|_, topic| !topic.as_ref().is_err_and(ClientError::is_not_found));
-    let page: Vec<_> = require_all(described)?.into_values().collect();
-    let partitions: Vec<_> = page.iter().flat_map(Topic::partitions).collect();
-    let measurements = Measurements::take(caller, &partitions).await?;
+    let (mut partitions, mut has_all) = (Vec::new(), true);
+    for (name, partition_count) in &page {
+        if partitions.len() + partition_count <= MAX_MEASURED_PARTITIONS {
+            partitions.extend(partitions_of(name, *partition_count));
+        } else {
+            has_all = false;
+        }
+    }
+    let mut measurements = Measurements::take(caller, &partitions).await?;
+    if !has_all {
+        measurements.unknowns.add("there are too many partitions to measure; open a topic instead");
+    }
 
+    let mut names: Vec<_> = page.iter().map(|(name, _)| name.clone()).collect();
     names.retain(|name| caller.may(Operation::DescribeConfigs, Resource::Topic(name)));
     let mut configs = caller.client.describe_topic_configs(&names, &LISTED_CONFIGS).await?;
-    let summaries = page.iter().map(|topic| {
-        let mut summary = measurements.summarize(topic);
-        summary["configs"] = json!(configs.remove(&topic.name).and_then(std::result::Result::ok));
+    let summaries = page.iter().map(|(name, partition_count)| {
+        let mut summary = measurements.summarize(name, *partition_count);
+        summary["configs"] = json!(configs.remove(name).and_then(std::result::Result::ok));
         summary
     });
     Ok(json!({
@@ -197,7 +215,7 @@ pub(super) async fn describe_topic(caller: &Caller, query: TopicQuery) -> Result
             "bytes": measurements.sizes.get(partition),
         })
     });
-    let mut description = measurements.summarize(&topic);
+    let mut description = measurements.summarize(&topic.name, partitions.len());
     description["partitions"] = details.collect();
     description["unknowns"] = json!(measurements.unknowns);
     let allowed = TOPIC_OPERATIONS.into_iter().filter(|operation| caller.may(*operation, resource));
@@ -240,8 +258,13 @@ pub(super) async fn delete_topic(caller: &Caller, request: TopicQuery) -> Result
     Ok(Value::Null)
 }
 
-/// Produces one message, and returns its partition and offset.
-pub(super) async fn produce(caller: &Caller, message: ProduceMessage) -> Result {
+/// Produces one message of about `bytes`, and returns its partition and offset.
+pub(super) async fn produce(caller: &Caller, message: ProduceMessage, bytes: usize) -> Result {
+    caller.charge_produce(bytes).map_err(|throttle| {
+        let seconds = throttle.as_secs() + 1;
+        let message = format!("The producer_byte_rate quota is used up for {seconds} s.");
+        ConsoleError(StatusCode::TOO_MANY_REQUESTS, message)
+    })?;
     let topic = caller.client.describe_topic(&message.topic).await?;
     let mut producer = Producer::new(&caller.client, &topic, message.partition).await?;
     let headers = message.headers.iter();

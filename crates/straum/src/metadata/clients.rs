@@ -12,6 +12,10 @@ use crate::metadata::security_protocol::SecurityProtocol;
 /// The principal of unauthenticated clients.
 pub const ANONYMOUS: StrBytes = StrBytes::from_static_str("User:ANONYMOUS");
 
+/// The [`listener`](Client::listener) of the console's connections. They reach every broker,
+/// whatever listeners it has, and their fetches do not count as a topic's traffic.
+pub const CONSOLE_LISTENER: usize = usize::MAX;
+
 /// The principal and host that ACLs are matched against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientIdentity<'a> {
@@ -30,7 +34,7 @@ pub struct Client {
     pub host: StrBytes,
     /// Whether the connection is confidential: it uses TLS, or comes from the same machine.
     pub is_confidential: bool,
-    /// The index of the listener that accepted the connection.
+    /// The index of the listener that accepted the connection, or [`CONSOLE_LISTENER`].
     pub listener: usize,
     /// The protocol of that listener.
     pub protocol: SecurityProtocol,

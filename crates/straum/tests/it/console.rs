@@ -2,6 +2,7 @@
 
 mod actions;
 mod cluster;
+mod limits;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -400,6 +401,7 @@ async fn huge_committed_offsets_do_not_overflow() {
     client.call(&request, 8).await;
     let groups = BrowserTab::open(&server).await.call("groups", json!({})).await;
     assert_eq!(groups["lag"], 0, "{groups}");
+    assert_eq!(groups["groups"][0]["ahead_count"], 2);
 }
 
 #[tokio::test]
@@ -450,6 +452,11 @@ async fn live_tail_returns_each_new_message_once() {
         assert_eq!(texts, values);
         since = response["ends"].clone();
     }
+    tab.call("delete-topic", json!({ "topic": "t" })).await;
+    tab.call("create-topic", json!({ "topic": "t", "partitions": 1 })).await;
+    tab.call("produce", json!({ "topic": "t", "value": "new" })).await;
+    let response = tab.call("search", json!({ "topic": "t", "since": since })).await;
+    assert_eq!(message_texts(&response, "value"), ["new"]);
 }
 
 /// Starts a registry that has one Avro schema, under every id, for one request.
@@ -503,7 +510,7 @@ async fn consumer_that_never_commits_has_lag_and_is_stuck() {
     sampler.sample(&[&server]).await;
     let fresh = group().await;
     assert_eq!((&fresh["lag"], &fresh["uncommitted_count"]), (&json!(5), &json!(1)));
-    assert_eq!(fresh["blockage"], Value::Null);
+    assert_eq!((&fresh["blockage"], &fresh["is_unchecked"]), (&Value::Null, &json!(true)));
     sampler.sample(&[&server]).await;
     assert_eq!(group().await["blockage"]["cause"], "stuck");
     assert_eq!(tab.call("chart", json!({ "group": "g" })).await["points"][1]["lag"], 5);
@@ -524,9 +531,11 @@ async fn lag_of_open_transaction_or_of_markers_is_not_a_stuck_consumer() {
         async || tab.call("group", json!({ "group": "g" })).await["blockage"]["cause"].clone();
     for _ in 0..5 {
         assert_eq!(cause().await, Value::Null, "a consumer may commit every 30 seconds");
+        assert_ne!(tab.call("groups", json!({})).await["unknowns"], json!([]));
         sampler.sample(&[&server]).await;
     }
     assert_eq!(cause().await, "open_transaction");
+    assert!(tab.call("cluster", json!({})).await["transactions"][0]["producer_id"].is_string());
     producer.end_txn(&mut client, false).await;
     assert_eq!(cause().await, "markers");
     client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;

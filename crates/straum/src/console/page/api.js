@@ -34,5 +34,8 @@ export async function callApi(endpoint, params = {}) {
 /** The signed-in user and that user's permissions on the cluster. The entry point fills it in. */
 export const session = { allowed: [] }
 
+/** Returns whether ACLs may hide topics and groups from the user. */
+export const isRestricted = () => session.are_acls_enforced && !session.is_super_user
+
 /** Returns whether a topic, a group or the session allows an ACL operation, such as `ALTER`. */
 export const allows = (resource, operation) => resource.allowed.includes(operation)

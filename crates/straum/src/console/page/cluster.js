@@ -41,7 +41,7 @@ function transactionTable({ transactions, transaction_count, now_ms, unknowns })
   if (!transactions.length) return emptyState(unknowns.length ? 'None on the brokers that respond' : 'No open transactions')
   const columns = [['Transactional ID', 'name'], ['Age'], ['Timeout'], ['Partitions (first 20)'], ['Producer ID', 'number']]
   const rows = transactions.map(({ transactional_id, start_time_ms, timeout_ms, partitions, producer_id }) =>
-    [transactional_id, formatAge(now_ms - start_time_ms), formatDuration(timeout_ms), formatPartitions(partitions), String(producer_id)])
+    [transactional_id, formatAge(now_ms - start_time_ms), formatDuration(timeout_ms), formatPartitions(partitions), producer_id])
   return [table(columns, rows), transaction_count > rows.length && footnote(`Showing the oldest of ${formatNumber(transaction_count)}.`)]
 }
 

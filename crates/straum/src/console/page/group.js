@@ -7,7 +7,7 @@ import {
   timeField, unknownsNotice, updateContent,
 } from './dom.js'
 import { formatNumber, formatPartitions, pluralize, sumBy, toDatetimeLocal } from './format.js'
-import { diagnose, formatLag, LAG_NOTE } from './groups.js'
+import { diagnose, formatLag, lagNote } from './groups.js'
 
 export function showGroup(container, id) {
   const [summary, details] = [element('div'), element('div')]
@@ -32,7 +32,7 @@ export function showGroup(container, id) {
         ['Lag', formatLag(group)], ['State', group.state], ['Members', formatNumber(group.member_count)],
         ['Protocol', group.type], ['Coordinator', String(group.coordinator)],
       ]))
-    updateContent(details, card('Partitions', partitionTable(group)), footnote(LAG_NOTE), card('Members', memberTable(group)))
+    updateContent(details, card('Partitions', partitionTable(group)), footnote(lagNote()), card('Members', memberTable(group)))
   }
 }
 

@@ -1,10 +1,11 @@
 // The consumer group list, and the diagnosis of a group's lag.
-import { callApi } from './api.js'
+import { callApi, isRestricted } from './api.js'
 import { badge, card, element, emptyState, filterBox, footnote, link, pageHeader, requestRefresh, table, unknownsNotice, updateContent } from './dom.js'
 import { formatAge, formatNumber, formatPartitions, pluralize } from './format.js'
 
-export const LAG_NOTE = 'Lag is counted in offsets, which include transaction markers and compacted records. ' +
-  'In a partition without a committed offset, the whole log counts.'
+export const lagNote = () => 'Lag is counted in offsets, which include transaction markers and compacted records. ' +
+  'In a partition without a committed offset, the whole log counts.' +
+  (isRestricted() ? ' Offsets in topics that you may not describe are left out, except in charts.' : '')
 
 /** A group is falling behind once its lag has grown in every poll for this long. */
 const GROWTH_MS = 60e3
@@ -29,19 +30,24 @@ function isFallingBehind({ id, lag }, scope) {
  * "The group …". `topic` is set if the figures cover only that topic.
  */
 export function diagnose(group, topic = '') {
-  const { lag, blockage, member_count, partition_count, uncommitted_count, unassigned_count } = group
+  const { lag, blockage, member_count, partition_count, uncommitted_count, unassigned_count, ahead_count, is_unchecked } = group
   const status = (label, tone, explanation, predicate, advice) => ({ label, tone, explanation, predicate, advice })
   const [withLag, isGrowing] = [`a lag of ${formatNumber(lag)}`, isFallingBehind(group, topic)]
   if (blockage?.cause === 'stuck') {
     const where = formatPartitions(blockage.partitions.slice(0, 10)) + (blockage.partitions.length > 10 ? ', …' : '')
-    const explanation = `It has committed nothing for at least ${formatAge(blockage.duration_ms)} in ${pluralize(blockage.partitions.length, 'partition')} with messages to read (${where}).`
-    const advice = ' To move past a message, stop the consumers and reset the offsets.' +
-      (uncommitted_count ? ' An idle consumer that started at the latest offset looks the same until it commits.' : '')
+    const explanation = `It has committed nothing for at least ${formatAge(blockage.duration_ms)} in ${pluralize(blockage.partitions.length, 'partition')} with messages to read (${where}).` +
+      (uncommitted_count ? ' An idle consumer that started at the latest offset looks the same until it commits.' : ' A consumer that commits less often looks the same.')
+    const advice = ' To move past a message, stop the consumers and reset the offsets.'
     return status('Stuck', 'bad', explanation, lag == null ? 'is stuck' : `is stuck with ${withLag}`, advice)
   }
   if (lag == null) return status('Unknown', 'warning', 'The lag of some partitions is unknown.')
-  if (!partition_count) return status('No offsets', 'neutral', 'The group has no assigned partitions and no committed offsets.')
-  if (!lag) return status('Up to date', 'good', 'The group has committed the end of every partition.')
+  const visible = isRestricted() ? ' in the topics that you may describe' : ''
+  if (!partition_count) return status('No offsets', 'neutral', `The group has no assigned partitions and no committed offsets${visible}.`)
+  if (ahead_count) {
+    const explanation = `In ${pluralize(ahead_count, 'partition')}, its consumers will skip messages or start from their auto.offset.reset.`
+    return status('Past the end', 'warning', explanation, 'has committed an offset past the end of the log')
+  }
+  if (!lag) return status('Up to date', 'good', `The group has committed the end of every partition${visible}.`)
   if (!member_count) return status('No consumers', 'warning', 'Start a consumer, or delete the group if it is no longer needed.', `has ${withLag} and no consumers`)
   if (blockage?.cause === 'open_transaction') {
     return status('Blocked', 'warning', 'The remaining messages are hidden from read_committed consumers.', 'waits for an open transaction')
@@ -52,6 +58,7 @@ export function diagnose(group, topic = '') {
     return status('No commit yet', 'warning', explanation, `has ${withLag}`)
   }
   if (unassigned_count) return status('Unassigned', 'warning', `No member is assigned to ${pluralize(unassigned_count, 'partition')} with lag.`)
+  if (is_unchecked) return status('Not checked yet', 'neutral', 'The group has members, and has not been watched for long enough to tell whether it is stuck.')
   if (blockage?.cause === 'markers') return status('Active', 'good', 'Where the group has stopped, only transaction markers remain.')
   return status('Active', 'good', 'The group has members, and has not been seen to stall.')
 }
@@ -74,7 +81,7 @@ export function groupList({ groups, count, unknowns }, ifNone, topic) {
     unknownsNotice(unknowns),
     card(null, groups.length ? groupTable(groups, topic) : placeholder),
     count > groups.length && footnote(`Showing the ${groups.length} of ${formatNumber(count)} groups that need attention most.`),
-    groups.length > 0 && footnote(LAG_NOTE),
+    groups.length > 0 && footnote(lagNote()),
   ]
 }
 

@@ -1,5 +1,5 @@
 // The health checks of the cluster. Each problem has a suggested action, and what is unknown is a problem too.
-import { allows, callApi, session } from './api.js'
+import { allows, callApi, isRestricted, session } from './api.js'
 import { element, link } from './dom.js'
 import { formatAge, formatBytes, pluralize, toSentence } from './format.js'
 import { diagnose } from './groups.js'
@@ -51,7 +51,8 @@ export const problemList = problems => element('ul', { class: 'problems' }, prob
 /** Says what was checked, for when nothing was found. */
 export function describeChecks({ brokers }) {
   if (!allows(session, 'DESCRIBE')) return 'None of the consumer groups that you may see is stuck. You may not see the health of brokers.'
-  return `${brokers.length === 1 ? 'The broker responds' : `All ${brokers.length} brokers respond`}, and no consumer group is stuck.`
+  const scope = isRestricted() ? ' in a topic that you may describe' : ''
+  return `${brokers.length === 1 ? 'The broker responds' : `All ${brokers.length} brokers respond`}, and no consumer group is stuck${scope}.`
 }
 
 /** Keeps the first few problems of one kind and replaces the rest with a count. */

@@ -57,12 +57,14 @@ export function messageBrowser(panel, { name: topic }) {
   async function loadPage(search) {
     const [bar, text] = [element('progress', { 'aria-label': 'Search progress' }), element('span')]
     const [targetCount, direction] = [search.matches.length + PAGE_SIZE, search.query.from ? 1 : -1]
-    let [isStopped, remaining] = [false, 1]
+    let [isStopped, remaining, unvisitedCount] = [false, 1, 0]
     status.replaceChildren(bar, text, button('Stop', () => { isStopped = true }))
-    while (remaining > 0 && search.matches.length < targetCount && !isStopped) {
+    // Any partition that has not been read yet may have the newest message.
+    while (remaining > 0 && (search.matches.length < targetCount || unvisitedCount > 0) && !isStopped) {
       const response = await callApi('search', { ...search.query, ranges: search.ranges })
       if (!isCurrent(search)) return
       remaining = response.remaining
+      unvisitedCount = response.unvisited_count
       search.ranges = response.ranges
       search.matches = mergeByTime(search.matches, response.messages, direction)
       response.unknowns.forEach(reason => search.unknowns.add(reason))
@@ -72,7 +74,8 @@ export function messageBrowser(panel, { name: topic }) {
     }
     const count = search.matches.length
     if (remaining === 0) return status.replaceChildren(count ? `${pluralize(count, 'message')} found.` : 'No messages found.')
-    status.replaceChildren(`${pluralize(count, 'message')} found so far`, button(count ? 'Load more' : 'Continue', () => run(search, loadPage)))
+    const unvisited = unvisitedCount ? `, with ${pluralize(unvisitedCount, 'partition')} not yet searched` : ''
+    status.replaceChildren(`${pluralize(count, 'message')} found so far${unvisited}`, button(count ? 'Load more' : 'Continue', () => run(search, loadPage)))
   }
 
   async function tail(search) {

@@ -83,6 +83,9 @@ async fn any_broker_shows_the_sizes_groups_and_traffic_of_all() {
         let chart = poll(&tab, "chart", json!({ "topic": "t" }), is_known).await;
         let newest = chart["points"].as_array().unwrap().last().unwrap();
         assert_eq!(newest["traffic"], json!([64 * batch_bytes, PARTITIONS, 0, 0]));
+
+        let chart = tab.call("chart", json!({ "group": "x".repeat(40_000) })).await;
+        assert_eq!(chart["unknowns"], json!(["the name is too long"]));
     })
     .await;
 }
@@ -110,6 +113,25 @@ async fn what_an_unresponsive_broker_owns_is_unknown_and_the_rest_works() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn super_user_of_another_broker_gains_nothing_through_this_console() {
+    run_scenario(async {
+        let bucket = Arc::new(InMemory::new());
+        let start = async |principal| {
+            let store = FaultyStore { inner: Arc::clone(&bucket), ..FaultyStore::default() };
+            let acl_options = super_user(principal);
+            let options =
+                BrokerOptions { acl_options, enforce_acls: true, ..BrokerOptions::default() };
+            ClusteredBroker::start_with_options(store, None, true, None, options).await
+        };
+        let (strict, _lenient) = (start(ADMIN).await, start("User:ANONYMOUS").await);
+        let tab = BrowserTab::open(&strict.server).await;
+        let is_refused = |cluster: &Value| cluster["brokers"].to_string().contains("--super-user");
+        poll(&tab, "cluster", json!({}), is_refused).await;
+    })
+    .await;
+}
+
 /// Opens a connection that is delegated to alice.
 async fn delegate_to_alice(broker: &ClusteredBroker) -> (Box<dyn PeerStream>, PeerSession) {
     let identity = broker.server.broker.read_local(|broker| {
@@ -123,7 +145,7 @@ async fn delegate_to_alice(broker: &ClusteredBroker) -> (Box<dyn PeerStream>, Pe
     let address = "192.0.2.1:1".parse().unwrap();
     let anonymous = anonymous_client(&ListenerConfig::default(), address, address);
     let alice = clients::Client { principal: str_bytes(ALICE), ..anonymous };
-    let message = Delegation::encode(&alice, None);
+    let message = Delegation::encode(&alice, broker.server.broker.image().acls(), None);
     let (mut stream, session) =
         peer_connections::connect(7, &peer, &secret, &message).await.unwrap();
     assert_eq!(peer_connections::read_response(&mut stream).await.unwrap(), b"null");

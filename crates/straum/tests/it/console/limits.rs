@@ -1,0 +1,116 @@
+//! Tests that the console stays bounded, and says what it leaves out.
+
+use std::time::Duration;
+
+use bytes::BufMut;
+use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
+use kafka_protocol::messages::{JoinGroupRequest, SyncGroupRequest};
+use serde_json::{Value, json};
+use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
+use straum::metadata::security_protocol::SecurityProtocol::SaslPlaintext;
+use tokio::time::timeout;
+
+use super::{BrowserTab, Sampler, message_texts};
+use crate::authentication::create_alice;
+use crate::authorization::{ADMIN, ALICE, allow};
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, group_id, in_memory_server, offset_commit_request,
+    server_with_super_user, str_bytes,
+};
+
+/// Joins a classic group, and assigns itself 20,000 partitions of a topic with a long name.
+async fn join_with_huge_assignment(client: &mut Client, group: &str) {
+    let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
+    let join = JoinGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_session_timeout_ms(60_000)
+        .with_protocol_type(str_bytes("consumer"))
+        .with_protocols(vec![protocol]);
+    let joined = client.call(&join, 3).await;
+    let mut assignment = [&[0, 0, 0, 0, 0, 1, 0, 249][..], &[b't'; 249]].concat();
+    assignment.put_i32(20_000);
+    assignment.extend((0..20_000).chain([-1]).flat_map(i32::to_be_bytes));
+    let assignment = SyncGroupRequestAssignment::default()
+        .with_member_id(joined.member_id.clone())
+        .with_assignment(assignment.into());
+    let sync = SyncGroupRequest::default()
+        .with_group_id(group_id(group))
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id)
+        .with_assignments(vec![assignment]);
+    assert_eq!(client.call(&sync, 2).await.error_code, 0);
+}
+
+#[tokio::test]
+async fn group_with_huge_assignment_is_unknown_and_others_are_listed() {
+    let server = in_memory_server();
+    let mut client = Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    client.call(&offset_commit_request("g", 0), 8).await;
+    join_with_huge_assignment(&mut client, "huge").await;
+    let tab = BrowserTab::open(&server).await;
+    let groups = tab.call("groups", json!({})).await;
+    assert_eq!((&groups["groups"][0]["id"], &groups["lag"]), (&json!("g"), &Value::Null));
+    let (_, response) = tab.try_call("group", &json!({ "group": "huge" })).await;
+    assert_eq!(response["error"], r#"group "huge" has too many partitions"#);
+}
+
+#[tokio::test]
+async fn group_with_empty_id_is_counted() {
+    let server = in_memory_server();
+    let mut client = Client::new(&server);
+    client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    client.call(&offset_commit_request("", 0), 8).await;
+    let groups = BrowserTab::open(&server).await.call("groups", json!({})).await;
+    assert_eq!(groups["lag"], 1, "{groups}");
+}
+
+#[tokio::test]
+async fn groups_that_may_only_be_listed_make_the_totals_unknown() {
+    let server = server_with_super_user(ADMIN, true);
+    assert!(create_alice(&server).await);
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    admin.create_topic("t", 1, &[]).await;
+    admin.call(&offset_commit_request("g", 0), 8).await;
+    let cluster = (ResourceType::Cluster, PatternType::Literal, "kafka-cluster");
+    allow(&mut admin, ALICE, Operation::Describe, cluster).await;
+    let mut tab = BrowserTab::open_with_protocol(&server, SaslPlaintext).await;
+    assert_eq!(tab.sign_in("secret ").await, "200");
+    let groups = tab.call("groups", json!({})).await;
+    assert_eq!([&groups["count"], &groups["lag"]], [&Value::Null; 2]);
+    assert_eq!(groups["unknowns"], json!(["you lack the Describe permission on 1 of 1 groups"]));
+}
+
+#[tokio::test]
+async fn calls_fail_instead_of_waiting_for_a_quota() {
+    let server = in_memory_server();
+    let value = "v".repeat(100_000);
+    Client::new(&server).produce("t", batch(NON_IDEMPOTENT, &[(1, None, &value)])).await;
+    let (tab, query) = (BrowserTab::open(&server).await, json!({ "topic": "t" }));
+    let changes = json!([["consumer_byte_rate", 100], ["producer_byte_rate", 100]]);
+    tab.call("alter-quota", json!({ "entity": { "user": "ANONYMOUS" }, "changes": changes })).await;
+    let searches = async {
+        tab.try_call("search", &query).await;
+        tab.try_call("search", &query).await
+    };
+    let (_, response) = timeout(Duration::from_secs(20), searches).await.unwrap();
+    assert!(response["error"].to_string().contains("consumer_byte_rate"), "{response}");
+    let message = json!({ "topic": "t", "value": value });
+    tab.call("produce", message.clone()).await;
+    assert_eq!(tab.try_call("produce", &message).await.0, 429);
+}
+
+#[tokio::test]
+async fn search_is_not_consumption_and_its_text_is_limited() {
+    let server = in_memory_server();
+    Client::new(&server).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    let (tab, topic) = (BrowserTab::open(&server).await, json!({ "topic": "t" }));
+    let found = tab.call("search", topic.clone()).await;
+    assert_eq!(message_texts(&found, "value"), ["v"]);
+    assert_eq!(found["unvisited_count"], 0);
+    Sampler::new().sample(&[&server]).await;
+    assert_eq!(tab.call("topic", topic).await["traffic"][2], 0);
+    let long = json!({ "topic": "t", "text": "a".repeat(257) });
+    assert_eq!(tab.try_call("search", &long).await.0, 400);
+}
