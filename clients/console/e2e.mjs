@@ -387,6 +387,8 @@ await test('a group is deleted, and a topic is configured, grown, emptied and de
   await page.goto('#/topic/payments/configuration')
   await click('Edit retention.ms')
   await submit('Save', { Value: '7200000' })
+  await see('Lower the retention of payments to 2 hours?')
+  await submit('Lower retention')
   await eventually(async () => assert.equal(await figure('Retention'), '2 hours'))
   await click('Add partitions')
   await submit('Add partitions', { 'New number': '14' })

@@ -34,7 +34,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{FindCoordinatorRequest, GroupId, TopicName};
 use kafka_protocol::protocol::{Request, StrBytes};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
 use connection::{Connection, Connector, Endpoint};
@@ -107,6 +107,8 @@ struct State {
     coordinators: HashMap<String, Endpoint>,
     /// The connections without a request in flight, by address.
     idle: HashMap<String, Vec<Connection>>,
+    /// The time before which no request is sent.
+    throttled_until: Option<Instant>,
 }
 
 impl State {
@@ -201,6 +203,13 @@ impl Client {
         error.is_retriable() && self.state().has_connected
     }
 
+    /// Delays all further requests. A broker reads none while it throttles a client, so they would
+    /// time out (KIP-219).
+    fn throttle(&self, time: Duration) {
+        let mut state = self.state();
+        state.throttled_until = state.throttled_until.max(Some(Instant::now() + time));
+    }
+
     fn take_idle(&self, endpoint: &Endpoint) -> Option<Connection> {
         let mut state = self.state();
         let idle = state.idle.get_mut(&endpoint.address)?;
@@ -245,6 +254,10 @@ impl Client {
         mut connection: Connection,
         request: &R,
     ) -> Result<R::Response> {
+        let throttled_until = self.state().throttled_until;
+        if let Some(time) = throttled_until.filter(|time| *time > Instant::now()) {
+            sleep_until(time).await;
+        }
         let response = connection.send(request).await;
         let mut state = self.state();
         if let Err(ClientError::Unreachable(_)) = response {

@@ -27,11 +27,11 @@ mod turns;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::{Extension, Router};
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
 use serde::de::DeserializeOwned;
@@ -44,7 +44,7 @@ use crate::console::assets::build_response;
 use crate::console::caller::Caller;
 use crate::console::connector::{Outages, UserConnector};
 use crate::console::error::{ConsoleError, Result};
-use crate::console::http::ConnectionInfo;
+use crate::console::http::{ConnectionInfo, IsActing};
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
 use crate::console::records::RecordReaders;
 use crate::console::sessions::{SessionStore, random_token};
@@ -146,14 +146,14 @@ async fn serve_index(
 async fn handle_api_call(
     State(console): State<Arc<ConsoleState>>,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
+    Extension(is_acting): Extension<IsActing>,
     Path(endpoint): Path<String>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response> {
     let admitted = console.admit(connection, &headers)?;
     csrf::check_origin_and_token(&headers, connection, &console.csrf_token)?;
-    // Browsers share cookies across all ports of a host, so the name includes the port.
-    let cookie_name = format!("straum-{}", connection.local.port());
+    let cookie_name = cookie_name(&headers);
     let cookie = csrf::cookie_value(&headers, &cookie_name).unwrap_or_default();
     let set_cookie = |value: &str| {
         let secure = if connection.has_tls { "; Secure" } else { "" };
@@ -171,12 +171,21 @@ async fn handle_api_call(
             set_cookie("")
         }
         _ => {
+            is_acting.set(is_action(&endpoint));
             let call = Arc::clone(&console).call(admitted, cookie.to_owned(), endpoint, body);
-            timeout(CALL_TIMEOUT, call)
-                .await
-                .map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))??
+            let response = timeout(CALL_TIMEOUT, call).await;
+            is_acting.set(false);
+            response.map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))??
         }
     })
+}
+
+/// Browsers share cookies across all ports of a host, so the name includes the port in the URL,
+/// which is not the broker's if it is forwarded.
+fn cookie_name(headers: &HeaderMap) -> String {
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let port = host.and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
+    format!("straum-{}", port.unwrap_or_default())
 }
 
 fn is_action(endpoint: &str) -> bool {

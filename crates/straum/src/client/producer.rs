@@ -8,7 +8,6 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{InitProducerIdRequest, ProduceRequest};
 use straum_engine::{ProducerSequence, system};
-use tokio::time::sleep;
 
 use super::connection::Endpoint;
 use super::error::{ClientError, Result, Subject, check};
@@ -198,8 +197,9 @@ async fn send_batches(
         .with_topic_data(topics.collect());
     let mut results = Results::new();
     let response = client.send_to(&leader, &request).await?;
-    // The broker reads no request meanwhile, and the next one would time out (KIP-219).
-    sleep(Duration::from_millis(response.throttle_time_ms.max(0).unsigned_abs().into())).await;
+    if response.throttle_time_ms > 0 {
+        client.throttle(Duration::from_millis(response.throttle_time_ms.unsigned_abs().into()));
+    }
     for topic in response.responses {
         for result in topic.partition_responses {
             let first_record = result.record_errors.first();

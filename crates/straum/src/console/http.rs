@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::extract::ConnectInfo;
@@ -54,10 +55,25 @@ pub(super) struct ConnectionInfo {
     pub(super) has_tls: bool,
 }
 
+/// Whether a connection waits for the result of an action. If it were closed then, the browser would
+/// send the request again by itself.
+#[derive(Clone, Debug, Default)]
+pub(super) struct IsActing(Arc<AtomicBool>);
+
+impl IsActing {
+    pub(super) fn set(&self, is_acting: bool) {
+        self.0.store(is_acting, Ordering::Relaxed);
+    }
+
+    fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// Serves HTTP until the process exits. Call this only after recovery has finished.
 ///
-/// At the connection limit, a new connection closes the oldest one. Slow clients therefore cannot
-/// starve monitoring, and responses need no timeout.
+/// At the connection limit, a new connection closes the oldest one, preferably one that runs no
+/// action. Slow clients therefore cannot starve monitoring, and responses need no timeout.
 pub async fn serve(mut listener: TcpListener, server: Arc<ServerState>, options: ConsoleOptions) {
     let ConsoleOptions { listeners, tls, schema_registry } = options;
     let is_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
@@ -67,22 +83,25 @@ pub async fn serve(mut listener: TcpListener, server: Arc<ServerState>, options:
         listeners,
         schema_registry,
     ));
-    let mut connections = VecDeque::<AbortHandle>::new();
+    let mut connections = VecDeque::<(AbortHandle, IsActing)>::new();
     loop {
         let (stream, remote) = Listener::accept(&mut listener).await;
         stream.set_nodelay(true).ok();
         let local = stream.local_addr().unwrap_or(remote);
         let info = ConnectionInfo { local, remote, has_tls: tls.is_some() };
-        let router = router.clone().layer(Extension(ConnectInfo(info)));
-        connections.retain(|connection| !connection.is_finished());
+        let is_acting = IsActing::default();
+        let router =
+            router.clone().layer((Extension(ConnectInfo(info)), Extension(is_acting.clone())));
+        connections.retain(|(task, _)| !task.is_finished());
         if connections.len() >= MAX_CONNECTIONS {
-            connections.pop_front().inspect(AbortHandle::abort);
+            let oldest = connections.iter().position(|(_, is_acting)| !is_acting.get());
+            connections.remove(oldest.unwrap_or(0)).inspect(|(task, _)| task.abort());
         }
         let task = match tls.clone() {
             Some(tls) => tokio::spawn(serve_https(stream, tls, router)),
             None => tokio::spawn(serve_http(stream, router)),
         };
-        connections.push_back(task.abort_handle());
+        connections.push_back((task.abort_handle(), is_acting));
     }
 }
 

@@ -1,8 +1,8 @@
 //! Console access control, derived from the broker's client listeners.
 //!
-//! A remote client is admitted under the rules of a listener that accepts remote connections
-//! and asks for no more protection than the HTTP connection has. A local client may be admitted
-//! under the rules of any listener.
+//! A remote client is admitted under the rules of a listener that is bound to the address that it
+//! connected to, and asks for no more protection than the HTTP connection has. A local client may be
+//! admitted under the rules of any listener.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -35,10 +35,12 @@ impl ListenerInfo {
         self.addresses.iter().any(|address| !is_loopback(address.ip()))
     }
 
-    /// Returns whether the listener would accept a remote client with or without TLS. The console
-    /// asks for no certificate, and a password must not replace one.
-    fn admits_remote_client(&self, has_tls: bool) -> bool {
+    /// Returns whether the listener would accept a remote client at this IP address, with or without
+    /// TLS. The console asks for no certificate, and a password must not replace one.
+    fn admits_remote_client(&self, local_ip: IpAddr, has_tls: bool) -> bool {
+        let covers = |ip: IpAddr| ip.is_unspecified() || ip == local_ip.to_canonical();
         self.accepts_remote_clients()
+            && self.addresses.iter().any(|address| covers(address.ip().to_canonical()))
             && (has_tls || !self.listener.protocol.has_tls())
             && self.listener.client_auth != ClientAuth::Required
     }
@@ -71,7 +73,7 @@ pub(super) fn admit_client(
     ConnectionInfo { local, remote, has_tls }: ConnectionInfo,
 ) -> Option<AdmittedClient> {
     let is_local = is_loopback(remote.ip());
-    let usable = |info: &&ListenerInfo| is_local || info.admits_remote_client(has_tls);
+    let usable = |info: &&ListenerInfo| is_local || info.admits_remote_client(local.ip(), has_tls);
     let anonymous = listeners.iter().filter(usable).find(|info| info.allows_anonymous());
     let info = anonymous.or_else(|| listeners.iter().find(usable))?;
     let advertised = Some(info.advertised_address(local.ip()));
@@ -139,6 +141,7 @@ mod tests {
                 Some(true),
             ),
             (vec![bound_listener(Plaintext, "0.0.0.0:1")], Some(false), Some(false)),
+            (vec![bound_listener(Plaintext, "10.0.0.1:1")], Some(false), None),
         ] {
             assert_eq!(must_sign_in(&listeners, local), expected_local, "{listeners:?}");
             assert_eq!(must_sign_in(&listeners, remote), expected_remote, "{listeners:?}");

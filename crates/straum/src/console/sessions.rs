@@ -79,9 +79,10 @@ impl SessionStore {
             return Err(ConsoleError(StatusCode::UNAUTHORIZED, message.into()));
         }
         let (cookie, mut sessions) = (random_token()?, self.lock());
+        // A user's own sessions go first, so that nobody can end those of all others.
         let oldest = sessions
             .iter()
-            .min_by_key(|(_, entry)| entry.last_used_at)
+            .min_by_key(|(_, entry)| (entry.user != credentials.user, entry.last_used_at))
             .map(|(cookie, _)| cookie.clone());
         if let Some(oldest) = oldest.filter(|_| sessions.len() >= MAX_SESSIONS) {
             sessions.remove(&oldest);

@@ -157,10 +157,7 @@ pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Resul
             && caller.may(Operation::Describe, Resource::Topic(&topic.name))
         {
             if count >= query.skip && page.len() < PAGE_TOPICS {
-                page.push((
-                    topic.name.to_string(),
-                    topic.partition_count() as usize,
-                ));
+                page.push((topic.name.to_string(), topic.partition_count() as usize));
             }
             count += 1;
             partition_count += topic.partition_count();

@@ -81,15 +81,16 @@ export function accessFields(levels, access = dropdown('access', levels.map(leve
   return [
     field('Access', access),
     showWhen(access, ['read', 'write', 'both'], field('Topics', input('topics', { required: true, value: '*' }), { hint: PATTERN_HINT })),
-    showWhen(access, ['read', 'both'], field('Consumer groups', input('groups', { required: true, value: '*' }), { hint: 'The user may join these groups and commit their offsets.' })),
+    showWhen(access, ['read', 'both'], field('Consumer groups', input('groups', { placeholder: 'Those that start with the username' }), { hint: 'The user may join these groups and commit their offsets. * is all groups.' })),
   ]
 }
 
 /** Returns the bindings for the values of `accessFields`. */
 export function accessBindings(principal, { access, topics, groups }) {
+  const ownGroups = `${principal.replace(/^User:|\*$/g, '')}*`
   const allow = (resource, text, operation) => ({ principal, host: '*', permission: 'ALLOW', resource, ...parsePattern(text), operation })
   return [
-    ...['read', 'both'].includes(access) ? [allow('TOPIC', topics, 'READ'), allow('GROUP', groups, 'READ')] : [],
+    ...['read', 'both'].includes(access) ? [allow('TOPIC', topics, 'READ'), allow('GROUP', groups || ownGroups, 'READ')] : [],
     ...['write', 'both'].includes(access) ? [allow('TOPIC', topics, 'WRITE')] : [],
   ]
 }

@@ -92,6 +92,7 @@ function openResetDialog({ id, partitions }) {
     ],
     submitLabel: 'Review',
     submit: async ({ topic, partition, to, time, offset }) => {
+      if (to === 'skip' && !partition) throw new Error('Enter the partition in which to skip a message.')
       if (to === 'time' && !time) throw new Error('The timestamp is incomplete.')
       const positions = { skip: null, earliest: to, latest: to, time: { time: Date.parse(time) }, offset: { offset: Number(offset) } }
       confirmReset(id, topic, await callApi('plan-reset', { group: id, topic, partition: optionalNumber(partition), to: positions[to] }))

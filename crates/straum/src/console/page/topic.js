@@ -82,16 +82,20 @@ function partitionList({ partitions }) {
   return [card(null, table(columns, rows)), footnote(COUNT_NOTE)]
 }
 
+const RETENTION_CONFIGS = ['retention.ms', 'retention.bytes']
+const COMMON_CONFIGS = [...RETENTION_CONFIGS, 'cleanup.policy', 'max.message.bytes']
+
 /** Returns a readable form of a duration or size in a config, or null. */
-function explainConfig({ name, value }) {
-  if (!(value >= 1000 && value <= Number.MAX_SAFE_INTEGER)) return null
+function explainConfig({ name, value }, minValue = 1000) {
+  if (!(value?.trim() && value >= minValue && value <= Number.MAX_SAFE_INTEGER)) return null
   return name.endsWith('.ms') ? formatDuration(Number(value)) : name.endsWith('.bytes') ? formatBytes(Number(value)) : null
 }
 
 function configList(topic) {
   if (!topic.configs) return card(null, emptyState('Not authorized', 'The configuration needs the DescribeConfigs permission on the topic.'))
   const isOverride = config => config.source === 'topic'
-  const configs = topic.configs.toSorted((a, b) => isOverride(b) - isOverride(a))
+  const isCommon = config => COMMON_CONFIGS.includes(config.name)
+  const configs = topic.configs.toSorted((a, b) => isOverride(b) - isOverride(a) || isCommon(b) - isCommon(a))
   return card(null, table([['Name', 'name'], ['Value'], ['Source'], ['', 'controls']], configs.map(config => [
     config.name, [element('code', {}, config.value ?? ''), explainConfig(config) && muted(` (${explainConfig(config)})`)],
     isOverride(config) ? badge('Topic', 'accent') : muted(config.source === 'default' ? 'Default' : 'Cluster'),
@@ -100,19 +104,32 @@ function configList(topic) {
 }
 
 function openConfigDialog(topic, { name, value, source }) {
-  const valueInput = input('value', { value })
-  const deletesMessages = ['retention.ms', 'retention.bytes', 'cleanup.policy'].includes(name)
+  const explain = value => explainConfig({ name, value }, 0) ?? ''
+  const meaning = element('span', {}, explain(value))
+  const valueInput = input('value', { value, oninput: () => { meaning.textContent = explain(valueInput.value) } })
+  const deletesMessages = [...RETENTION_CONFIGS, 'cleanup.policy'].includes(name)
+  const lowersRetention = newValue => RETENTION_CONFIGS.includes(name) && explain(newValue) && (value < 0 || Number(newValue) < Number(value))
+  const save = async newValue => {
+    await callApi('configure-topic', { topic, changes: [[name, newValue]] })
+    return `Saved ${name}.`
+  }
   openDialog({
     title: `Edit ${name}`,
     content: [
-      field('Value', valueInput),
+      field('Value', valueInput, { hint: meaning }),
       source === 'topic' && checkbox("Use the cluster's default", 'isDefault', { onchange: event => { valueInput.disabled = event.target.checked } }),
       deletesMessages && notice('warning', 'Messages that the new value does not retain are deleted permanently.'),
     ],
     submitLabel: 'Save',
-    submit: async values => {
-      await callApi('configure-topic', { topic, changes: [[name, values.isDefault ? null : values.value]] })
-      return `Saved ${name}.`
+    submit: values => {
+      const newValue = values.isDefault ? null : values.value
+      if (!lowersRetention(newValue)) return save(newValue)
+      confirmDestruction({
+        title: `Lower the retention of ${topic} to ${explain(newValue)}?`,
+        consequence: `Messages beyond ${explain(newValue)} in each partition are deleted permanently.`,
+        submitLabel: 'Lower retention',
+        submit: () => save(newValue),
+      })
     },
   })
 }
