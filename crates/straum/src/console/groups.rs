@@ -119,6 +119,30 @@ async fn read_stalls(caller: &Caller, unknowns: &mut Unknowns) -> Result<Stalls>
     Ok(stalls)
 }
 
+/// Adds the partitions in which the last members of an empty group never committed. A consumer that
+/// hangs is evicted, and Kafka's protocol then shows nothing of its lag.
+async fn add_abandoned_partitions(caller: &Caller, group: &mut Group, stalls: &Stalls) {
+    let Some(stalls) = stalls.by_group.get(&group.id).filter(|_| group.members.is_empty()) else {
+        return;
+    };
+    let uncommitted = stalls.iter().filter(|stall| stall.committed_offset.is_none());
+    let mut partitions: Vec<_> =
+        uncommitted.map(|stall| TopicPartition::new(&stall.topic, stall.partition)).collect();
+    partitions.retain(|key| group.partitions.binary_search_by(|it| it.partition.cmp(key)).is_err());
+    for (partition, log) in caller.client.log_ranges(&partitions).await {
+        let log = log.ok();
+        group.partitions.push(GroupPartition {
+            partition,
+            committed_offset: None,
+            log_start_offset: log.as_ref().map(|log| log.start),
+            log_end_offset: log.as_ref().map(|log| log.end),
+            lag: log.map(|log| log.end - log.start),
+            member_id: None,
+        });
+    }
+    group.partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
+}
+
 /// Returns the offset from which a group would read a partition.
 fn position(entry: &GroupPartition) -> i64 {
     entry.committed_offset.max(entry.log_start_offset).unwrap_or_default()
@@ -289,6 +313,7 @@ pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Resul
             }
             is_complete &= described.is_ok();
             let Some(mut group) = unknowns.check(described) else { continue };
+            add_abandoned_partitions(caller, &mut group, &stalls).await;
             if let Some(topic) = &query.topic {
                 group.partitions.retain(|entry| entry.partition.topic == *topic);
                 if group.partitions.is_empty() {
@@ -317,12 +342,13 @@ pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Resul
 
 /// Describes a group's members and its offsets in each partition.
 pub(super) async fn describe_group(caller: &Caller, query: GroupQuery) -> Result {
-    let group = caller.client.describe_group_within(&query.group, MAX_GROUP_BYTES).await?;
+    let mut group = caller.client.describe_group_within(&query.group, MAX_GROUP_BYTES).await?;
     let mut unknowns = Unknowns::default();
     for error in &group.errors {
         unknowns.add(error);
     }
     let stalls = read_stalls(caller, &mut unknowns).await?;
+    add_abandoned_partitions(caller, &mut group, &stalls).await;
     let mut description = json!(Summary::new(caller, &group, &stalls, &mut unknowns).await);
     let allowed = [Operation::Read, Operation::Delete].into_iter();
     let allowed = allowed.filter(|operation| caller.may(*operation, Resource::Group(&group.id)));

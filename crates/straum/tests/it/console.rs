@@ -515,6 +515,15 @@ async fn consumer_that_never_commits_has_lag_and_is_stuck() {
     assert_eq!(group().await["blockage"]["cause"], "stuck");
     assert_eq!(tab.call("chart", json!({ "group": "g" })).await["points"][1]["lag"], 5);
     assert_eq!(tab.call("groups", json!({ "topic": "other" })).await["count"], 0);
+
+    let leave = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("g"))
+        .with_member_id(str_bytes("m"))
+        .with_member_epoch(-1);
+    assert_eq!(client.call(&leave, 1).await.error_code, 0);
+    sampler.sample(&[&server]).await;
+    let empty = group().await;
+    assert_eq!((&empty["member_count"], &empty["lag"]), (&json!(0), &json!(5)), "{empty}");
 }
 
 #[tokio::test]

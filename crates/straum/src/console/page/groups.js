@@ -48,6 +48,10 @@ export function diagnose(group, topic = '') {
     return status('Past the end', 'warning', explanation, 'has committed an offset past the end of the log')
   }
   if (!lag) return status('Up to date', 'good', `The group has committed the end of every partition${visible}.`)
+  if (!member_count && uncommitted_count) {
+    const explanation = `Its consumers left without ever committing in ${pluralize(uncommitted_count, 'partition')}. One that hangs is removed after its max.poll.interval.ms.`
+    return status('No consumers', 'warning', explanation, `has ${withLag} and no consumers`)
+  }
   if (!member_count) return status('No consumers', 'warning', 'Start a consumer, or delete the group if it is no longer needed.', `has ${withLag} and no consumers`)
   if (blockage?.cause === 'open_transaction') {
     return status('Blocked', 'warning', 'The remaining messages are hidden from read_committed consumers.', 'waits for an open transaction')
