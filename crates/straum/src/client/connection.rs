@@ -18,6 +18,9 @@ use super::error::{ClientError, Result};
 /// The maximum response size, in bytes. A larger size is probably another protocol's greeting.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
+/// The part of a request that must be sent within the timeout, in bytes.
+const WRITE_CHUNK_BYTES: usize = 64 * 1024;
+
 /// The address of a broker.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
@@ -169,9 +172,8 @@ impl Connection {
         let frame = self.encode(request, version).map_err(|error| {
             ClientError::Invalid(format!("cannot encode the {} request: {error}", api()))
         })?;
-        let exchanged = timeout(self.timeout, self.exchange(&frame)).await;
-        let response = exchanged.map_err(io::Error::from).flatten();
-        let response = response.and_then(|frame| self.decode::<R>(frame, version));
+        let response =
+            self.exchange(&frame).await.and_then(|frame| self.decode::<R>(frame, version));
         let hint = std::mem::take(&mut self.hint);
         response.map_err(|error| {
             if error.kind() == io::ErrorKind::FileTooLarge {
@@ -199,10 +201,13 @@ impl Connection {
         Ok(frame)
     }
 
+    /// Sends a frame and reads one. The timeout restarts whenever bytes move, for slow links.
     async fn exchange(&mut self, request: &[u8]) -> io::Result<Bytes> {
-        self.stream.write_all(request).await?;
-        self.stream.flush().await?;
-        let length = self.stream.read_u32().await? as usize;
+        for chunk in request.chunks(WRITE_CHUNK_BYTES) {
+            timeout(self.timeout, self.stream.write_all(chunk)).await??;
+        }
+        timeout(self.timeout, self.stream.flush()).await??;
+        let length = timeout(self.timeout, self.stream.read_u32()).await?? as usize;
         if length > MAX_RESPONSE_BYTES {
             return Err(io::Error::other("the response is not in Kafka's protocol"));
         }
@@ -211,7 +216,7 @@ impl Connection {
         }
         let mut response = Vec::with_capacity(length).limit(length);
         while response.has_remaining_mut() {
-            if self.stream.read_buf(&mut response).await? == 0 {
+            if timeout(self.timeout, self.stream.read_buf(&mut response)).await?? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

@@ -33,6 +33,13 @@ const VALUE_BYTES: usize = 128;
 /// What a declared field counts, for the time that it takes to print a message without it.
 const ABSENT_FIELD_COST: usize = 8;
 
+/// The size of a file that may have `extend` blocks. The parser copies the name of the extended
+/// type into each of their fields.
+const MAX_BYTES_WITH_EXTENSIONS: usize = 32 * 1024;
+
+/// The extension ranges that are kept for a message. Each is compared with every field.
+const MAX_EXTENSION_RANGES: usize = 8;
+
 pub(super) struct Decoder(FileDescriptor);
 
 impl Decoder {
@@ -84,10 +91,15 @@ impl FileResolver for Files {
         if let Ok(well_known) = GoogleFileResolver::new().open_file(name) {
             return Ok(well_known);
         }
-        // Registries do not store the files that they consider built in. Those that we lack, such as
-        // `confluent/meta.proto`, mostly define options, and can be empty.
+        // Registries do not store the files that they consider built in. Those that we lack, such
+        // as `confluent/meta.proto`, mostly define options, and can be empty.
         let source = self.0.get(name).map(String::as_str).or_else(|| builtin_source(name));
         let source = source.unwrap_or_default();
+        let mut words = source.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+        if source.len() > MAX_BYTES_WITH_EXTENSIONS && words.any(|word| word.ends_with("extend")) {
+            let reason = "a file with extensions must be at most 32 KiB";
+            return Err(protox::Error::new(reason));
+        }
         let mut file = FileDescriptorProto::from(File::from_source(name, source)?);
         let prefix_bytes = file.package().len();
         (file.options, file.source_code_info) = (None, None);
@@ -103,8 +115,9 @@ fn builtin_source(name: &str) -> Option<&'static str> {
     files.filter_map(|file| file.split_once('\n')).find(|file| file.0 == name).map(|file| file.1)
 }
 
-/// Removes the options of the definitions in one scope. Decoding needs none, and evaluating them
-/// takes unbounded time and stack. `prefix_bytes` is the length of the scope's name.
+/// Removes the options and reserved ranges of the definitions in one scope. Decoding needs none,
+/// and evaluating them takes unbounded time and stack. `prefix_bytes` is the length of the scope's
+/// name.
 fn simplify(
     prefix_bytes: usize,
     messages: &mut [DescriptorProto],
@@ -116,10 +129,12 @@ fn simplify(
     }
     for extension in extensions {
         extension.options = None;
+        simplify(extension.extendee().len(), &mut [], &mut [], &mut [])?;
     }
     for enumeration in enums {
         enumeration.options =
             Some(EnumOptions { allow_alias: Some(true), ..EnumOptions::default() });
+        enumeration.reserved_range.clear();
         enumeration.value.iter_mut().for_each(|value| value.options = None);
         simplify(prefix_bytes + enumeration.name().len(), &mut [], &mut [], &mut [])?;
     }
@@ -127,6 +142,8 @@ fn simplify(
         message.options.iter_mut().for_each(|options| options.uninterpreted_option.clear());
         message.field.iter_mut().for_each(|field| field.options = None);
         message.oneof_decl.iter_mut().for_each(|oneof| oneof.options = None);
+        message.reserved_range.clear();
+        message.extension_range.truncate(MAX_EXTENSION_RANGES);
         message.extension_range.iter_mut().for_each(|range| range.options = None);
         let prefix_bytes = prefix_bytes + message.name().len();
         simplify(

@@ -250,6 +250,7 @@ fn unusable_schemas_are_reported_and_not_fetched_again() {
         (endless, "more than 100 references"),
         (FakeRegistry::with_schema(dangling, json!({})), "version 1 of gone is missing"),
         (FakeRegistry::avro(&json!("x".repeat(2 << 20))), "larger than 1 MiB"),
+        (FakeRegistry::protobuf(&format!("extend {} {{}}", "a".repeat(40_000))), "32 KiB"),
         (FakeRegistry::protobuf("import 'gone.proto'; message A { Gone a = 1; }"), "Gone"),
     ] {
         let now = Instant::now();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -229,7 +229,7 @@ fn bad_input_gets_one_line_and_an_exit_code() {
         ("straum topic alter t --partitions 2 --config retention.ms=soon", 1, "INVALID_CONFIG"),
         ("straum topic alter t --config retention.ms=0", 2, "may delete records in 1 partition"),
         ("straum topic alter t --config cleanup.policy=compact", 2, "--yes"),
-        ("straum cluster config set log.retention.bytes=1", 2, "--yes"),
+        ("straum cluster config set log.retention.hours=1", 2, "--yes"),
         (&format!("straum topic list -b SSL://{}", cluster.address()), 3, "TLS handshake"),
         ("straum topic consume t --schema-registry http://u:p@h", 2, "STRAUM_SCHEMA_REGISTRY"),
         ("straum topic delete t", 2, "--yes"),
@@ -447,6 +447,24 @@ fn consumer_that_is_blocked_on_stdout_can_be_terminated() {
     consumer.read_line();
     consumer.signal(Signal::INT);
     assert_eq!(consumer.terminate(), Some(1));
+}
+
+#[test]
+fn member_that_is_removed_while_stdout_is_blocked_repeats_nothing() {
+    let options = [
+        "min-heartbeat-interval-ms=50",
+        "heartbeat-interval-ms=50",
+        "min-session-timeout-ms=1000",
+        "session-timeout-ms=1000",
+    ];
+    let options = options.map(|option| format!("--group-consumer-{option}"));
+    let cluster = Cluster::start(1, &options.each_ref().map(String::as_str));
+    cluster.run("straum topic create t; seq -f %01000.0f 500 | straum topic produce t");
+    let mut consumer = cluster.spawn("topic consume t --group g --until-end");
+    let mut lines = consumer.read_line();
+    while cluster.json("group describe g")["members"] != json!([]) {}
+    consumer.0.stdout.take().unwrap().read_to_string(&mut lines).unwrap();
+    assert_eq!(sorted_numbers(&lines), (1..=500).collect::<Vec<_>>());
 }
 
 #[test]

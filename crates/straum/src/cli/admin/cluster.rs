@@ -13,7 +13,7 @@ pub(in crate::cli) const EXAMPLES: &str = "
 
   # Show the configs that differ from their defaults, and change one for all brokers
   straum cluster config
-  straum cluster config set log.retention.ms=14d
+  straum cluster config set log.retention.ms=14d --yes
   straum cluster config unset log.retention.ms --yes
 ";
 
@@ -43,7 +43,7 @@ pub enum ClusterAction {
 pub enum ConfigAction {
     /// Set dynamic configs for all brokers.
     ///
-    /// A retention change that would delete existing records needs confirmation.
+    /// A change of retention or compaction needs confirmation.
     Set {
         /// The configs and their new values.
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = values::config)]
@@ -81,7 +81,7 @@ impl Action for ClusterAction {
                 (names.into_iter().map(|name| (name, None)).collect(), confirmation)
             }
         };
-        retention::confirm(client, None, &changes, confirmation).await?;
+        retention::confirm_for_cluster(&changes, confirmation)?;
         client.alter_configs(ConfigResource::Cluster, &changes).await?;
         let json = changes.iter().map(|(name, value)| json!({ "name": name, "value": value }));
         let sentences = changes.iter().map(|(name, value)| match value {

@@ -3,6 +3,7 @@
 //! A group's offsets are committed only for records that have been written to stdout, so a record
 //! may be printed twice but is never skipped.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -105,6 +106,9 @@ struct Session<'a> {
     positions: Offsets,
     /// The group's committed offsets, as far as they are known.
     committed: Offsets,
+    /// The positions that could not be committed because the group had removed this member, each
+    /// with the committed offset at that time. Reading resumes there unless that has changed.
+    uncommitted: BTreeMap<TopicPartition, (i64, Option<i64>)>,
     /// The number of records still to print.
     remaining: u64,
 }
@@ -132,6 +136,7 @@ impl ConsumeArgs {
             ends: if self.until_end { Some(resolve(end).await?) } else { None },
             positions: Offsets::new(),
             committed: Offsets::new(),
+            uncommitted: BTreeMap::new(),
             remaining: self.count.unwrap_or(u64::MAX),
         };
         if self.group.is_none() {
@@ -192,7 +197,7 @@ impl Session<'_> {
                 match timeout_at(refresh_at, self.consumer.poll()).await {
                     Ok(Ok(fetched)) if fetched.is_empty() => Ok(()),
                     Ok(Ok(fetched)) => {
-                        self.print(&fetched).map(|()| progressed_at = Instant::now())
+                        self.print(&fetched, refresh_at).map(|()| progressed_at = Instant::now())
                     }
                     Ok(Err(error)) => Err(error.into()),
                     Err(_) => Ok(()),
@@ -225,7 +230,13 @@ impl Session<'_> {
 
     /// Finds out which partitions to read, and returns when to do so again.
     async fn refresh_assignment(&mut self) -> Result<Instant> {
-        self.commit().await?;
+        if !self.commit().await? {
+            self.output.warn(&"the group has removed this member, probably because stdout was blocked; other members may repeat its last records");
+            for (partition, position) in &self.positions {
+                let committed = self.committed.get(partition).copied();
+                self.uncommitted.insert(partition.clone(), (*position, committed));
+            }
+        }
         let Some(membership) = &mut self.membership else {
             let topic = self.client.refresh_topic(self.topic).await?;
             self.assign(&topic.select_partitions(self.args.partition)?).await?;
@@ -252,6 +263,13 @@ impl Session<'_> {
         let added: Vec<_> = added.cloned().collect();
         self.starts
             .extend(require_all(self.client.resolve_offsets(&added, OffsetSpec::Earliest).await)?);
+        for partition in partitions {
+            if let Some((position, committed)) = self.uncommitted.remove(partition)
+                && committed.as_ref() == self.committed.get(partition)
+            {
+                self.positions.entry(partition.clone()).or_insert(position);
+            }
+        }
         let position = |partition: &TopicPartition| {
             let sources = [&self.positions, &self.committed, &self.starts];
             Some((partition.clone(), *sources.into_iter().find_map(|it| it.get(partition))?))
@@ -287,7 +305,10 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn print(&mut self, fetched: &[Fetched]) -> Result {
+    /// Prints fetched records. A member stops when its heartbeat is due, and fetches the rest
+    /// again.
+    fn print(&mut self, fetched: &[Fetched], heartbeat_at: Instant) -> Result {
+        let mut is_overdue = false;
         for data in fetched {
             let end = match &self.ends {
                 Some(ends) => ends.get(&data.partition).copied().unwrap_or(0),
@@ -295,7 +316,8 @@ impl Session<'_> {
             };
             let mut written = Ok(());
             let next_offset = data.visit_records(MAX_DECOMPRESSED_BYTES, |record| {
-                if self.remaining == 0 || record.offset >= end {
+                is_overdue = self.membership.is_some() && Instant::now() >= heartbeat_at;
+                if is_overdue || self.remaining == 0 || record.offset >= end {
                     return ControlFlow::Break(());
                 }
                 self.remaining -= 1;
@@ -308,6 +330,9 @@ impl Session<'_> {
             if *position == data.fetch_offset {
                 *position = next_offset?;
             }
+        }
+        if is_overdue {
+            self.restart_consumer();
         }
         Ok(())
     }

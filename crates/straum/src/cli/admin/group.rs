@@ -108,6 +108,16 @@ fn report_unknown_lag(output: &mut Output, group: &Group) {
     }
 }
 
+/// Returns a group's lag as a number and as a cell. A group that has neither assignments nor
+/// offsets has no lag, which is not the same as having read everything.
+fn total_lag(group: &Group) -> (Option<i64>, String) {
+    if group.partitions.is_empty() {
+        (None, or_none(None::<i64>))
+    } else {
+        (group.lag(), or_unknown(group.lag()))
+    }
+}
+
 async fn list(client: &Client, output: &mut Output) -> Result {
     let (listed, errors) = client.list_groups().await?;
     for error in errors {
@@ -126,8 +136,8 @@ async fn list(client: &Client, output: &mut Output) -> Result {
             report_unknown_lag(output, group);
         }
         let members = group.as_ref().map(|group| group.members.len());
-        let lag = group.as_ref().and_then(Group::lag);
-        table.row(&[&id, &group_type, &state, &or_unknown(members), &or_unknown(lag)]);
+        let (lag, lag_cell) = group.as_ref().map_or((None, or_unknown(None::<i64>)), total_lag);
+        table.row(&[&id, &group_type, &state, &or_unknown(members), &lag_cell]);
         json.push(json!({ "group": id, "type": group_type, "state": state, "members": members, "lag": lag }));
     }
     output.print(&json, &table)
@@ -140,7 +150,7 @@ fn describe(output: &mut Output, group: &Group) -> Result {
     table.row(&[&"Type", &group.group_type]);
     table.row(&[&"State", &group.state]);
     table.row(&[&"Coordinator", &or_unknown(group.coordinator)]);
-    table.row(&[&"Lag", &or_unknown(group.lag())]);
+    table.row(&[&"Lag", &total_lag(group).1]);
 
     let members: HashMap<_, _> = group.members.iter().map(|it| (&it.member_id, it)).collect();
     let mut rows =
@@ -172,7 +182,7 @@ fn describe(output: &mut Output, group: &Group) -> Result {
         table.append(&rows);
     }
     let mut json = json!(group);
-    json["lag"] = json!(group.lag());
+    json["lag"] = json!(total_lag(group).0);
     output.print(&json, &table)
 }
 

@@ -4,32 +4,45 @@ use straum_engine::system;
 
 use super::output::{Table, count};
 use super::{Confirmation, Result};
-use crate::client::configs::{Config, ConfigSource};
+use crate::client::configs::{Config, ConfigResource, ConfigSource};
 use crate::client::offsets::OffsetSpec;
-use crate::client::topics::Topic;
-use crate::client::{Client, TopicPartition, error, require_all};
+use crate::client::{Client, error, require_all};
 
-/// The topic configs that decide when records are deleted. Their broker configs start with `log.`.
+/// The topic configs that decide when records are deleted.
 pub(super) const RETENTION_CONFIGS: [&str; 3] =
     ["cleanup.policy", "retention.bytes", "retention.ms"];
+
+/// The topic configs that decide how long compaction keeps old values and tombstones.
+const COMPACTION_CONFIGS: [&str; 2] = ["delete.retention.ms", "min.compaction.lag.ms"];
+
+/// The prefixes of the broker configs that are the defaults of those.
+const BROKER_PREFIXES: [&str; 3] = ["log.cleaner.", "log.cleanup.", "log.retention."];
 
 /// A config's name and its new value, or `None` to reset it.
 pub(super) type ConfigChange = (String, Option<String>);
 
-/// Asks for confirmation if the changes put records at risk, or if that cannot be ruled out. They
-/// apply to one topic, or for `None` to the defaults of all topics.
-pub(super) async fn confirm(
+/// Asks for confirmation of any change to the cluster's retention. Its effect cannot be worked out,
+/// because ACLs may hide topics.
+pub(super) fn confirm_for_cluster(changes: &[ConfigChange], confirmation: Confirmation) -> Result {
+    let is_retention = |name: &&String| BROKER_PREFIXES.iter().any(|it| name.starts_with(it));
+    let Some(name) = changes.iter().map(|(name, _)| name).find(is_retention) else { return Ok(()) };
+    let question = format!("Change {name} for all topics, which may delete records?");
+    confirmation.ask(&Table::default(), &question)
+}
+
+/// Asks for confirmation if the changes put a topic's records at risk, or if ACLs hide whether they
+/// do.
+pub(super) async fn confirm_for_topic(
     client: &Client,
-    topic: Option<&str>,
+    topic: &str,
     changes: &[ConfigChange],
     confirmation: Confirmation,
 ) -> Result {
     for (name, value) in changes.iter().filter(|_| !confirmation.yes) {
-        let config = if topic.is_some() { Some(&**name) } else { name.strip_prefix("log.") };
-        let Some(config) = config.filter(|config| RETENTION_CONFIGS.contains(config)) else {
+        if !RETENTION_CONFIGS.iter().chain(&COMPACTION_CONFIGS).any(|config| config == name) {
             continue;
-        };
-        let consequence = match count_affected(client, topic, config, value.as_deref()).await {
+        }
+        let consequence = match count_affected(client, topic, name, value.as_deref()).await {
             Ok(0) => continue,
             Ok(partitions) => format!("may delete records in {}", count(partitions, "partition")),
             Err(error) if error.is_denied() => "may delete records".to_owned(),
@@ -45,23 +58,15 @@ pub(super) async fn confirm(
 /// Returns the number of partitions that have records which the new value may not retain.
 async fn count_affected(
     client: &Client,
-    topic: Option<&str>,
+    topic: &str,
     config: &str,
     value: Option<&str>,
 ) -> error::Result<usize> {
-    let topics = match topic {
-        Some(name) => vec![client.describe_topic(name).await?],
-        None => client.list_topics().await?.into_iter().filter(|it| !it.is_internal).collect(),
-    };
-    let names: Vec<_> = topics.iter().map(|topic| topic.name.clone()).collect();
-    let configs = require_all(client.describe_topic_configs(&names, &[config]).await?)?;
-    let is_affected = |candidate: &&Topic| {
-        let mut current = configs.get(&candidate.name).into_iter().flatten();
-        current.any(|current| retains_less(current, value, topic.is_some()))
-    };
-    let partitions: Vec<TopicPartition> =
-        topics.iter().filter(is_affected).flat_map(Topic::partitions).collect();
-
+    let configs = client.describe_configs(ConfigResource::Topic(topic)).await?;
+    if !configs.iter().any(|current| current.name == config && retains_less(current, value)) {
+        return Ok(0);
+    }
+    let partitions = client.describe_topic(topic).await?.partitions();
     let retention_ms = value.filter(|_| config == "retention.ms").and_then(parse_limit);
     let first_retained = retention_ms.map_or(OffsetSpec::Latest, |retention_ms| {
         OffsetSpec::Time(system::now().time_ms.saturating_sub(retention_ms).cast_signed())
@@ -76,20 +81,16 @@ fn parse_limit(value: &str) -> Option<u64> {
     Some(u64::try_from(value.trim().parse::<i64>().ok()?).unwrap_or(u64::MAX))
 }
 
-/// Returns whether a topic may retain less after a change on the topic or of the cluster's default.
-fn retains_less(current: &Config, new_value: Option<&str>, is_on_topic: bool) -> bool {
+/// Returns whether a topic may retain less after a config is set or reset.
+fn retains_less(current: &Config, new_value: Option<&str>) -> bool {
     let old_value = current.value.as_deref().unwrap_or_default();
-    match (new_value, current.source) {
-        (_, ConfigSource::Topic) if !is_on_topic => false,
-        (None, source) if is_on_topic => source == ConfigSource::Topic,
-        (None, source) => matches!(source, ConfigSource::Cluster | ConfigSource::Broker),
-        (Some(policies), _) if current.name == "cleanup.policy" => {
+    match new_value {
+        None => current.source == ConfigSource::Topic,
+        Some(policies) if current.name == "cleanup.policy" => {
             policies.split(',').any(|policy| !old_value.contains(policy.trim()))
         }
         // The broker rejects a value that is not a number.
-        (Some(value), _) => {
-            parse_limit(value).is_some_and(|new| Some(new) < parse_limit(old_value))
-        }
+        Some(value) => parse_limit(value).is_some_and(|new| Some(new) < parse_limit(old_value)),
     }
 }
 
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_changes_that_apply_and_lower_a_limit_retain_less() {
+    fn only_changes_that_lower_a_limit_retain_less() {
         for (name, old, new, expected) in [
             ("retention.ms", "1000", Some(" 999"), true),
             ("retention.ms", "-1", Some("-0"), true),
@@ -110,11 +111,7 @@ mod tests {
         ] {
             let (value, source) = (Some(old.to_owned()), ConfigSource::Topic);
             let config = Config { name: name.into(), value, source, is_read_only: false };
-            assert_eq!(retains_less(&config, new, true), expected, "{name}: {old} to {new:?}");
-            assert!(
-                !retains_less(&config, new, false),
-                "the topic overrides the cluster's default"
-            );
+            assert_eq!(retains_less(&config, new), expected, "{name}: {old} to {new:?}");
         }
     }
 }

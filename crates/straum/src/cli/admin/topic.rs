@@ -234,7 +234,7 @@ async fn alter(
     changes: &[ConfigChange],
     confirmation: Confirmation,
 ) -> Result {
-    retention::confirm(client, Some(name), changes, confirmation).await?;
+    retention::confirm_for_topic(client, name, changes, confirmation).await?;
     // Configs come first, because new partitions cannot be taken back if a config is rejected.
     if !changes.is_empty() {
         client.alter_configs(ConfigResource::Topic(name), changes).await?;
@@ -245,7 +245,12 @@ async fn alter(
             _ => AdminError::from(error).with_note("The configs have been changed"),
         })?;
     }
-    output.report(&json!({ "topic": name }), [format!("Altered topic {name:?}.")])
+    let sentences = changes.iter().map(|(config, value)| match value {
+        Some(value) => format!("Set {config} of topic {name:?} to {value}."),
+        None => format!("Reset {config} of topic {name:?} to its default."),
+    });
+    let grown = partitions.map(|it| format!("Topic {name:?} now has {}.", count(it, "partition")));
+    output.report(&json!({ "topic": name }), sentences.chain(grown))
 }
 
 async fn delete(
