@@ -275,7 +275,8 @@ impl Client {
         self.send_on(self.connect(endpoint).await?, request).await
     }
 
-    /// Sends a request to any broker once. This is for requests that are not idempotent.
+    /// Sends a request to any broker once. This is for changes: if one were retried, a broker that
+    /// was only paused could still apply the first attempt, over a later change.
     async fn send_once<R: Request>(&self, request: &R) -> Result<R::Response> {
         let mut connection = self.retry(|| self.connect_to_any()).await?;
         connection.set_timeout(self.0.timeout);

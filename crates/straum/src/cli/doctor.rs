@@ -65,16 +65,10 @@ pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     let explicit = args.target.as_ref().or(args.bootstrap_server.as_ref());
     let properties = args.options.properties().unwrap_or_default(); // `check_broker` reports errors.
     let target = &bootstrap_servers(explicit, &properties);
-    let result = match target.parse::<ListenAddress>() {
-        _ if args.journal.is_some() => check_storage(target, args, out),
-        Ok(_) => check_broker(target, args, out),
-        Err(_)
-            if target.contains("://") || is_memory_url(target) || target.contains(['=', '@']) =>
-        {
-            check_storage(target, args, out)
-        }
-        Err(_) => check_broker(target, args, out),
-    };
+    let is_url = target.contains("://") || is_memory_url(target) || target.contains(['=', '@']);
+    let is_broker = args.journal.is_none() && (!is_url || target.parse::<ListenAddress>().is_ok());
+    let result =
+        if is_broker { check_broker(target, args, out) } else { check_storage(target, args, out) };
     result.unwrap_or_else(|error| {
         writeln!(out, "✗ {error}").ok();
         false

@@ -74,7 +74,7 @@ impl Client {
                 .with_permission_type(entry.permission as i8)
         });
         let request = CreateAclsRequest::default().with_creations(creations.collect());
-        for result in self.send(&request).await?.results {
+        for result in self.send_once(&request).await?.results {
             check(result.error_code, result.error_message.as_ref(), subject)?;
         }
         Ok(())
@@ -93,7 +93,7 @@ impl Client {
                 .with_permission_type(entry.permission as i8)
         });
         let request = DeleteAclsRequest::default().with_filters(filters.collect());
-        for result in self.send(&request).await?.filter_results {
+        for result in self.send_once(&request).await?.filter_results {
             check(result.error_code, result.error_message.as_ref(), subject)?;
             for acl in result.matching_acls {
                 check(acl.error_code, acl.error_message.as_ref(), subject)?;

@@ -6,7 +6,6 @@ use kafka_protocol::messages::incremental_alter_configs_request::{
     AlterConfigsResource, AlterableConfig,
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest};
-use kafka_protocol::protocol::Request;
 use serde::Serialize;
 
 use super::cluster::BrokerInfo;
@@ -109,24 +108,15 @@ fn to_request_entry(resource: ConfigResource<'_>, names: &[&str]) -> DescribeCon
 
 #[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
 impl Client {
-    /// Sends a request about a resource. Only a broker itself knows its configs.
-    async fn send_about<R: Request>(
-        &self,
-        resource: ConfigResource<'_>,
-        request: &R,
-    ) -> Result<R::Response> {
-        match resource {
-            ConfigResource::Broker(broker) => self.send_to(&broker.endpoint(), request).await,
-            _ => self.send(request).await,
-        }
-    }
-
     /// Returns all configs of a resource, sorted by name.
     pub async fn describe_configs(&self, resource: ConfigResource<'_>) -> Result<Vec<Config>> {
         let request =
             DescribeConfigsRequest::default().with_resources(vec![to_request_entry(resource, &[])]);
-        let result = self.send_about(resource, &request).await?.results.pop();
-        to_configs(resource, &result.unwrap_or_default())
+        let mut response = match resource {
+            ConfigResource::Broker(broker) => self.send_to(&broker.endpoint(), &request).await?,
+            _ => self.send(&request).await?,
+        };
+        to_configs(resource, &response.results.pop().unwrap_or_default())
     }
 
     /// Returns the named configs of several topics, in one request.
@@ -163,7 +153,7 @@ impl Client {
             .with_resource_name(wire_string(&name))
             .with_configs(changes.collect());
         let request = IncrementalAlterConfigsRequest::default().with_resources(vec![entry]);
-        for result in self.send_about(resource, &request).await?.responses {
+        for result in self.send_once(&request).await?.responses {
             check(result.error_code, result.error_message.as_ref(), || resource.subject())?;
         }
         Ok(())

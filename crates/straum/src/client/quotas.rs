@@ -61,7 +61,7 @@ impl Client {
         });
         let entry = EntryData::default().with_entity(entity.collect()).with_ops(changes.collect());
         let request = AlterClientQuotasRequest::default().with_entries(vec![entry]);
-        for result in self.send(&request).await?.entries {
+        for result in self.send_once(&request).await?.entries {
             check(result.error_code, result.error_message.as_ref(), subject)?;
         }
         Ok(())

@@ -204,6 +204,10 @@ impl Session<'_> {
                 }
             };
             let may_wait = !self.args.until_end || progressed_at.elapsed() < self.client.timeout();
+            if let Some(membership) = self.membership.as_ref().filter(|_| !may_wait) {
+                let group = membership.group();
+                self.output.warn(&format!("waiting for other members to reach the end; see `straum group describe {group}`"));
+            }
             match step {
                 Err(error) if error.has_code(ResponseError::OffsetOutOfRange) => {
                     self.skip_deleted().await?;
