@@ -171,8 +171,8 @@ async fn handle_api_call(
             set_cookie("")
         }
         _ => {
-            is_acting.set(is_action(&endpoint));
-            let call = Arc::clone(&console).call(admitted, cookie.to_owned(), endpoint, body);
+            let call =
+                Arc::clone(&console).call(admitted, cookie.to_owned(), endpoint, body, &is_acting);
             let response = timeout(CALL_TIMEOUT, call).await;
             is_acting.set(false);
             response.map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))??
@@ -219,11 +219,14 @@ impl ConsoleState {
         cookie: String,
         endpoint: String,
         body: Bytes,
+        is_acting: &IsActing,
     ) -> Result<Response> {
         let (is_query, is_action) = (QUERIES.contains(&&*endpoint), is_action(&endpoint));
         let turns = if is_query { &self.query_turns } else { &self.other_turns };
         let user = self.sessions.find(&cookie, &self.server.broker.image());
         let turn = turns.take(user.as_deref().unwrap_or(&admitted.client.host)).await;
+        // Only now, so that few connections are protected, and none of a client that must sign in.
+        is_acting.set(is_action && (user.is_some() || !admitted.must_sign_in));
         let call = async move {
             let _turn = turn;
             self.call_as_user(admitted, &cookie, &endpoint, &body).await

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::delegation::ReportQuery;
 use crate::broker::activity::Stall;
@@ -91,22 +91,24 @@ enum Blockage {
 }
 
 /// The stalls that the brokers have seen.
-#[derive(Default)]
 struct Stalls {
     by_group: HashMap<String, Vec<Stall>>,
     /// The brokers that have watched their groups for long enough to tell which are stuck.
     watchers: HashSet<i32>,
+    /// When to stop reading the records of stalled partitions, which a quota can make slow.
+    read_deadline: Instant,
 }
 
 async fn read_stalls(caller: &Caller, unknowns: &mut Unknowns) -> Result<Stalls> {
-    let mut stalls = Stalls::default();
+    let read_deadline = Instant::now() + 3 * TIME_BUDGET;
+    let mut stalls = Stalls { by_group: HashMap::new(), watchers: HashSet::new(), read_deadline };
     for (broker, report) in caller.reports(&ReportQuery::default()).await? {
         let Some(report) = unknowns.check(report) else { continue };
         if !report.has_all_stalls {
             let id = broker.id;
             unknowns.add(&format!("broker {id} could not check the progress of all its groups"));
         }
-        if report.watched_ms >= STUCK_MS {
+        if report.has_all_stalls && report.watched_ms >= STUCK_MS {
             stalls.watchers.insert(broker.id);
         }
         for stall in report.stalls {
@@ -149,6 +151,7 @@ fn position(entry: &GroupPartition) -> i64 {
 }
 
 async fn find_blockage(caller: &Caller, group: &Group, stalls: &Stalls) -> Option<Blockage> {
+    let read_deadline = stalls.read_deadline;
     let stalls = stalls.by_group.get(&group.id).filter(|_| !group.members.is_empty())?;
     // A stall is up to one sample old, so check that it still applies.
     let mut stalled: Vec<_> = stalls
@@ -171,7 +174,8 @@ async fn find_blockage(caller: &Caller, group: &Group, stalls: &Stalls) -> Optio
     });
     let has_open_transaction = stalled.len() < partitions.len();
 
-    let drained = find_drained(caller, stalled.iter().map(|(entry, _)| *entry).collect()).await;
+    let drained = find_drained(caller, stalled.iter().map(|(entry, _)| *entry).collect());
+    let drained = timeout_at(read_deadline, drained).await.unwrap_or_default();
     stalled.retain(|(entry, _)| !drained.contains(&entry.partition));
     let partitions = stalled.iter().map(|(entry, _)| entry.partition.clone()).collect();
     Some(match stalled.iter().map(|(_, duration_ms)| *duration_ms).max() {
@@ -375,7 +379,9 @@ pub(super) async fn plan_reset(
     if let Some(to) = to {
         targets = require_all(caller.client.resolve_offsets(&partitions, to).await)?;
     } else {
-        let reader = TopicReader::new(caller, readers, topic);
+        // The consumer may be stuck at an aborted record. Skipping too little does no harm.
+        let mut reader = TopicReader::new(caller, readers, topic);
+        reader.isolation = IsolationLevel::ReadUncommitted;
         for (partition, log) in &logs {
             let current = committed.get(partition).map_or(log.start, |it| log.start.max(*it));
             let next = reader.find_first(partition.partition, current..log.end).await?;

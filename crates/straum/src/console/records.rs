@@ -16,7 +16,7 @@ use crate::client::consumer::{Fetched, Record};
 use crate::client::offsets::{IsolationLevel, OffsetSpec};
 use crate::client::{TopicPartition, require_all};
 use crate::console::caller::Caller;
-use crate::console::error::Result;
+use crate::console::error::{ConsoleError, Result};
 use crate::console::fields::{Decoder, RecordFilter};
 use crate::limits::memory::CONNECTION_BYTES;
 use crate::protocol::records::Decompressor;
@@ -88,12 +88,20 @@ pub(super) struct TopicReader<'a> {
     pub(super) filter: Arc<RecordFilter>,
     /// The number of bytes at which keys and values are truncated.
     pub(super) max_display_bytes: usize,
+    pub(super) isolation: IsolationLevel,
 }
 
 impl<'a> TopicReader<'a> {
-    /// Creates a reader of the previews of all records.
+    /// Creates a reader of the previews of all committed records.
     pub(super) fn new(caller: &'a Caller, shared: &'a RecordReaders, topic: String) -> Self {
-        Self { caller, shared, topic, filter: Arc::default(), max_display_bytes: PREVIEW_BYTES }
+        Self {
+            caller,
+            shared,
+            topic,
+            filter: Arc::default(),
+            max_display_bytes: PREVIEW_BYTES,
+            isolation: IsolationLevel::ReadCommitted,
+        }
     }
 
     /// Returns the first match in a range.
@@ -107,13 +115,15 @@ impl<'a> TopicReader<'a> {
             if !scan.matches.is_empty() || scan.next_offset <= range.start {
                 return Ok(scan.matches.pop_front());
             }
+            if let Some(problem) = scan.problem {
+                return Err(ConsoleError::bad_request(problem));
+            }
             range.start = scan.next_offset;
         }
         Ok(None)
     }
 
-    /// Fetches once from a partition and returns some matches. Skips records of open and aborted
-    /// transactions.
+    /// Fetches once from a partition and returns some matches.
     pub(super) async fn read(
         &self,
         partition: i32,
@@ -123,8 +133,7 @@ impl<'a> TopicReader<'a> {
         let turn = Arc::clone(&self.shared.turns).acquire_owned().await;
         let (client, key) = (&self.caller.client, TopicPartition::new(&self.topic, partition));
         let offsets = [(key.clone(), range.start)].into();
-        let fetched = match require_all(client.fetch(&offsets, IsolationLevel::ReadCommitted).await)
-        {
+        let fetched = match require_all(client.fetch(&offsets, self.isolation).await) {
             // The records were deleted after the search started.
             Err(error) if error.code() == Some(ResponseError::OffsetOutOfRange) => {
                 let starts =

@@ -1,5 +1,6 @@
 //! Sessions of signed-in users. The browser holds only a random cookie.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -79,10 +80,11 @@ impl SessionStore {
             return Err(ConsoleError(StatusCode::UNAUTHORIZED, message.into()));
         }
         let (cookie, mut sessions) = (random_token()?, self.lock());
-        // A user's own sessions go first, so that nobody can end those of all others.
+        // The user with the most sessions loses one, so that nobody can end those of all others.
+        let count = |user: &str| sessions.values().filter(|entry| entry.user == user).count();
         let oldest = sessions
             .iter()
-            .min_by_key(|(_, entry)| (entry.user != credentials.user, entry.last_used_at))
+            .min_by_key(|(_, entry)| (Reverse(count(&entry.user)), entry.last_used_at))
             .map(|(cookie, _)| cookie.clone());
         if let Some(oldest) = oldest.filter(|_| sessions.len() >= MAX_SESSIONS) {
             sessions.remove(&oldest);

@@ -23,7 +23,8 @@ export async function callApi(endpoint, params = {}) {
     body: JSON.stringify(params),
     signal: AbortSignal.timeout(POLLED.includes(endpoint) ? POLL_TIMEOUT_MS : TIMEOUT_MS),
   }).catch(() => {
-    throw new ApiError('The broker that serves this console is not responding.', 0)
+    const caveat = POLLED.includes(endpoint) ? '' : ' If you asked for a change, it may still happen: check before you try again.'
+    throw new ApiError('The broker that serves this console is not responding.' + caveat, 0)
   })
   if (response.status === 412) location.reload() // The broker has restarted and has a new CSRF token.
   if (response.ok) return response.json()

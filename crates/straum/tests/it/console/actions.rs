@@ -51,8 +51,9 @@ async fn offsets_are_reset_as_planned_if_the_group_is_empty() {
     }
     let (tab, group) = (BrowserTab::open(&server).await, json!({ "group": "g" }));
     assert_eq!(tab.try_call("group", &group).await.0, 404);
-    let skip = Value::Null; // At first there is no commit, and the first record is at offset 2.
+    let skip = Value::Null; // At first there is no commit, and an aborted record comes first.
     for (to, lag) in [
+        (skip.clone(), 4),
         (skip.clone(), 2),
         (skip.clone(), 1),
         (json!("earliest"), 5),
