@@ -162,7 +162,7 @@ def start_minio(engine):
 
 
 def test_standalone_broker_keeps_its_records_across_a_kill(engine):
-    config = {"log-retention-ms": 86_400_000, "auto.create.topics.enable": False, "memory": "256MB"}
+    config = {"log-retention-ms": 86_400_000, "auto-create-topics-enable": False, "memory": "256MB"}
     [pod] = install(engine, render({"config": config}), {})
     wait_for_cluster([pod], CLIENT)
     values = produce(CLIENT, "orders")
@@ -291,11 +291,16 @@ def test_pod_settings_are_passed_through():
         ("postgres.url=postgres://straum:secret@db/straum", "must not contain a password"),
         ("postgres.passwordSecret=database", "require postgres.url"),
         ("bucket.url=my-bucket", "must start with"),
+        ("bucket.url=file:///data", "must start with"),
         ("bucket.credentialsSecret=s3", "requires bucket.url"),
         ("tls.clientCaSecret=ca", "require tls.secret"),
         ("auth.acls=true", "requires auth.superUsers"),
         ("external.domain=example.com", "requires tls.secret"),
         ("config.listen=0.0.0.0:1", "the chart sets that option"),
+        (r"config.oauth\.keys=https://idp/keys", "with dashes: oauth-keys"),
+        ("env[0].name=STRAUM_SERVER_OAUTH_KEYS", "set the option in config"),
+        ("tls.secret=a,tls.clientCaSecret=b,config.ssl-client-auth=requested", "must be required"),
+        ("config.schema-registry=https://user:secret@registry", "must not contain credentials"),
     ],
 )
 def test_bad_values_are_explained(setting, message):

@@ -104,7 +104,7 @@ spec:
               value: /etc/straum/postgres-ca/ca.crt
             {{- end }}
             {{- range $option, $value := .Values.config }}
-            - name: STRAUM_SERVER_{{ regexReplaceAll "[.-]" $option "_" | upper }}
+            - name: STRAUM_SERVER_{{ replace "-" "_" $option | upper }}
               value: {{ include "straum.optionValue" $value | quote }}
             {{- end }}
             {{- with .Values.env }}

@@ -18,7 +18,7 @@
 {{- fail "postgres.passwordSecret and postgres.caSecret require postgres.url" }}
 {{- end }}
 
-{{- if not (regexMatch "^((s3|gs|az|file)://|$)" .bucket.url) }}
+{{- if not (regexMatch "^((s3|gs|az)://|$)" .bucket.url) }}
 {{- fail "bucket.url must start with s3://, gs:// or az://" }}
 {{- end }}
 
@@ -28,6 +28,11 @@
 
 {{- if and (or .tls.clientCaSecret .tls.console) (not .tls.secret) }}
 {{- fail "tls.clientCaSecret and tls.console require tls.secret" }}
+{{- end }}
+
+{{- $clientAuth := include "straum.optionValue" (dig "ssl-client-auth" "required" .config) }}
+{{- if not (or (hasPrefix "SASL" $protocol) (has $clientAuth (list "required" "SSL=required"))) }}
+{{- fail "config.ssl-client-auth must be required unless clients authenticate with SASL" }}
 {{- end }}
 
 {{- $authenticates := or (hasPrefix "SASL" $protocol) .tls.clientCaSecret }}
@@ -42,8 +47,21 @@
 {{- $managed := list "data-dir" "store" "journal" "listen" "advertise" "node-id" "monitor" }}
 {{- $managed = concat $managed (list "tls-certificate" "tls-key" "tls-client-ca" "users" "super-user" "acls") }}
 {{- range $option, $_ := .config }}
-{{- if has (replace "." "-" $option) $managed }}
+{{- if contains "." $option }}
+{{- fail (printf "config.%s must be written with dashes: %s" $option (replace "." "-" $option)) }}
+{{- end }}
+{{- if has $option $managed }}
 {{- fail (printf "config.%s is not allowed, because the chart sets that option; see values.yaml" $option) }}
+{{- end }}
+{{- end }}
+
+{{- if contains "@" (toString (get .config "schema-registry")) }}
+{{- fail "config.schema-registry must not contain credentials; set STRAUM_SERVER_SCHEMA_REGISTRY in env, with a secretKeyRef" }}
+{{- end }}
+
+{{- range .env }}
+{{- if has .name (list "STRAUM_SERVER_OAUTH_KEYS" "STRAUM_SERVER_SSL_CLIENT_AUTH") }}
+{{- fail (printf "%s is not allowed in env, because it decides how clients authenticate; set the option in config" .name) }}
 {{- end }}
 {{- end }}
 
