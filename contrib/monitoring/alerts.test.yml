@@ -293,6 +293,26 @@ tests:
           - exp_labels: {severity: info, job: straum, group: g, topic: t}
             exp_annotations:
               summary: Group g has committed nothing in a partition of t
+  - name: StraumLagIncomplete is silent
+    interval: 1m
+    input_series:
+      - series: straum_omitted_lag_series{instance="b",job="straum"}
+        values: 0x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumLagIncomplete
+  - name: StraumLagIncomplete fires
+    interval: 1m
+    input_series:
+      - series: straum_omitted_lag_series{instance="b",job="straum"}
+        values: 4x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumLagIncomplete
+        exp_alerts:
+          - exp_labels: {severity: warning, job: straum, instance: b}
+            exp_annotations:
+              summary: b omits the lag of some groups
   - name: StraumFrequentRebalances is silent
     interval: 1m
     input_series:

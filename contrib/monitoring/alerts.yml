@@ -81,6 +81,12 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Group {{ $labels.group }} has committed nothing in a partition of {{ $labels.topic }}"
+      - alert: StraumLagIncomplete
+        expr: straum_omitted_lag_series > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} omits the lag of some groups"
       - alert: StraumFrequentRebalances
         expr: sum by (job) (increase(straum_rebalances_total[10m])) > 30
         for: 15m

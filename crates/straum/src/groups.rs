@@ -316,7 +316,7 @@ impl Groups {
         leaving: &[MemberIdentity],
         now: Now,
     ) -> Vec<Result<(), ResponseError>> {
-        self.prepare_departures(group, leaving.len());
+        self.prepare_departures(group);
         let results = self.update(group, now, |group, _| match group {
             AnyGroup::Classic(group) => group.leave(leaving, now.elapsed_ms),
             AnyGroup::Consumer(group) => group.leave_classic(leaving),
@@ -344,7 +344,7 @@ impl Groups {
             return Err(unknown_member);
         }
         if request.member_epoch < 0 {
-            self.prepare_departures(&request.group_id, 1);
+            self.prepare_departures(&request.group_id);
         }
         let needs_id = request.member_id.is_empty();
         let id = if needs_id { self.new_member_id(&client.id) } else { request.member_id.clone() };

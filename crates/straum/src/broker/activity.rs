@@ -281,7 +281,9 @@ impl Activity {
                 *total = total.saturating_add(partition.lag);
                 reading.watch(partition, &earlier, now);
             }
-            let Some(rest) = rest else { return Some(reading) };
+            if rest.is_complete() {
+                return Some(reading);
+            }
             scan = rest;
         }
         None

@@ -7,18 +7,18 @@ use crate::broker::handle::{BrokerError, BrokerHandle};
 use crate::groups::lag::{LagScan, PartitionLag};
 
 impl BrokerHandle {
-    /// Reads the next page of a scan. Returns it with the scan, unless that is complete.
+    /// Reads the next page of a scan. Returns it with the scan.
     ///
     /// # Errors
     /// Fails if the broker has stopped.
     pub async fn read_lag_page(
         &self,
         mut scan: LagScan,
-    ) -> Result<(Vec<PartitionLag>, Option<LagScan>), BrokerError> {
+    ) -> Result<(Vec<PartitionLag>, LagScan), BrokerError> {
         scan.prepare_page(&self.image());
         let page = self.read_local(|broker| {
             let lags = scan.read_page(broker.coordinator(), broker.engine(), broker.image());
-            (lags, (!scan.is_complete()).then_some(scan))
+            (lags, scan)
         });
         page.await
     }
@@ -29,13 +29,13 @@ impl BrokerHandle {
     /// # Errors
     /// Fails if the broker has stopped.
     pub async fn group_lags(&self) -> Result<BTreeMap<Arc<str>, u64>, BrokerError> {
-        let (mut totals, mut next) = (BTreeMap::new(), Some(LagScan::default()));
-        while let Some(scan) = next {
+        let (mut totals, mut scan) = (BTreeMap::new(), LagScan::default());
+        while !scan.is_complete() {
             let (lags, rest) = self.read_lag_page(scan).await?;
             for PartitionLag { group, lag, .. } in lags {
                 *totals.entry(group).or_default() += lag;
             }
-            next = rest;
+            scan = rest;
         }
         Ok(totals)
     }

@@ -188,7 +188,8 @@ impl PagedScrape {
 
     fn render_end(&self) -> String {
         let mut out = Measurements(String::new());
-        let help = "Lag series that this scrape leaves out because a metric has more than 200,000";
+        let help =
+            "Lag series that this scrape leaves out because there are too many (a lower bound)";
         out.add("straum_omitted_lag_series", self.omitted_series, help);
         out.0 + "# EOF\n"
     }

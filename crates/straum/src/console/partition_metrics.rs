@@ -233,7 +233,8 @@ pub(super) struct MetricScan {
     sums: Option<TopicSums>,
     /// The number of series that may still be returned.
     allowed_series: usize,
-    /// The number of series that were left out because there are too many.
+    /// The number of series that were left out because there are too many. A group whose
+    /// partitions without a commit were skipped counts as one.
     pub(super) omitted_series: usize,
 }
 
@@ -264,7 +265,7 @@ impl MetricScan {
                 broker.read_local(move |broker| read_partitions(broker, &cursor, value)).await
             }
             Source::Traffic(value) => Ok(read_traffic(broker, &cursor, value)),
-            Source::Lag(value) => read_lag(broker, cursor, value).await,
+            Source::Lag(value) => read_lag(broker, cursor, value, &mut self.omitted_series).await,
         };
         let (samples, next) = page?;
         self.next = next;
@@ -313,8 +314,11 @@ async fn read_lag(
     broker: &BrokerHandle,
     cursor: Cursor,
     value: fn(&PartitionLag) -> Option<u64>,
+    omitted_series: &mut usize,
 ) -> Result<Page, BrokerError> {
-    let (lags, next) = broker.read_lag_page(cursor.lag).await?;
+    let previously_limited = cursor.lag.limited_groups();
+    let (lags, scan) = broker.read_lag_page(cursor.lag).await?;
+    *omitted_series += scan.limited_groups() - previously_limited;
     let samples = lags.chunk_by(|a, b| Arc::ptr_eq(&a.group, &b.group)).flat_map(|lags| {
         let group = group_label(&lags[0].group);
         lags.iter().filter_map(move |lag| {
@@ -326,7 +330,8 @@ async fn read_lag(
             })
         })
     });
-    Ok((samples.collect(), next.map(|lag| Cursor { lag, ..Cursor::default() })))
+    let next = (!scan.is_complete()).then(|| Cursor { lag: scan, ..Cursor::default() });
+    Ok((samples.collect(), next))
 }
 
 /// Returns a group's id, or if that is long, its start and its hash.

@@ -30,6 +30,13 @@ const GROUP_ID_BYTES_PER_VISIT: usize = 256;
 /// The work of finding the next group, which looks into every shard.
 const GROUP_WORK: usize = 8;
 
+/// The number of assigned partitions without a commit after which a scan skips those of further
+/// groups. Unlike a commit, such a partition costs a client nothing.
+const MAX_UNCOMMITTED_PARTITIONS: usize = 100_000;
+
+/// The same for empty groups. They have their own limit, so that they cannot displace the others.
+const MAX_UNCOMMITTED_PARTITIONS_OF_EMPTY_GROUPS: usize = 30_000;
+
 /// Returns a group's lag in a log, in records. Without a committed offset, or with one below the
 /// log start offset, that is the whole log. Offset -1 means the end of the log, and any other
 /// negative offset its start.
@@ -83,7 +90,7 @@ impl Assignments {
     pub(super) fn memory_bytes(&self) -> usize {
         let encoded = self.encoded.iter().map(|it| size_of::<Bytes>() + allocated_bytes(it.len()));
         let ranges = allocated_bytes(self.ranges.capacity() * size_of::<PartitionRange>());
-        allocated_bytes(size_of::<Self>()) + encoded.sum::<usize>() + ranges
+        encoded.sum::<usize>() + ranges
     }
 
     /// Returns the work of [`resolve`](Self::resolve).
@@ -108,6 +115,9 @@ struct GroupScan {
     assigned: PartitionSet,
     /// If not, `assigned` is what the last members had.
     has_members: bool,
+    /// Whether only the committed offsets are visited.
+    skips_uncommitted: bool,
+    uncommitted_partitions: usize,
     /// The index of the next range of `assigned`, and how many of its partitions were visited.
     next_assigned: (usize, u16),
     next_log: String,
@@ -120,6 +130,8 @@ impl GroupScan {
             unresolved: Some(assignments),
             assigned: PartitionSet::default(),
             has_members,
+            skips_uncommitted: false,
+            uncommitted_partitions: 0,
             next_assigned: (0, 0),
             next_log: String::new(),
         }
@@ -148,12 +160,14 @@ impl GroupScan {
         }
         self.resolve_assignments(image);
         let visit_work = 1 + self.id.len() / GROUP_ID_BYTES_PER_VISIT;
-        while page.charge(visit_work)
+        while !self.skips_uncommitted
+            && page.charge(visit_work)
             && let Some((topic_id, partition)) = self.next_assigned()
         {
             let Some(topic) = image.topic_by_id(topic_id) else { continue };
             let Some(log) = topic.log_name(partition) else { continue };
             let committed = engine.committed_offset(&self.id, log);
+            self.uncommitted_partitions += usize::from(committed.is_none());
             page.push(&self.id, (topic, partition), committed.as_ref(), self.has_members);
         }
         if page.is_full() {
@@ -165,10 +179,10 @@ impl GroupScan {
                 log.clone_into(&mut self.next_log);
                 return false;
             }
-            if let Some((topic, partition)) = image.partition_for_log(log)
-                && !self.assigned.contains((topic.id, partition))
-            {
-                page.push(&self.id, (topic, partition), Some(&committed), false);
+            let Some((topic, partition)) = image.partition_for_log(log) else { continue };
+            let is_assigned = self.assigned.contains((topic.id, partition));
+            if self.skips_uncommitted || !is_assigned {
+                page.push(&self.id, (topic, partition), Some(&committed), is_assigned);
             }
         }
         true
@@ -232,9 +246,19 @@ pub struct LagScan {
     /// The latest group of this phase.
     last_id: Option<String>,
     current: Option<GroupScan>,
+    /// The partitions without a commit that were visited in groups with members.
+    uncommitted_partitions: usize,
+    uncommitted_partitions_of_empty_groups: usize,
+    limited_groups: usize,
 }
 
 impl LagScan {
+    /// Returns the number of groups so far whose partitions without a commit were skipped, because
+    /// earlier groups had too many.
+    pub fn limited_groups(&self) -> usize {
+        self.limited_groups
+    }
+
     /// Returns whether all pages have been read.
     pub fn is_complete(&self) -> bool {
         self.phase == Phase::Complete
@@ -261,9 +285,29 @@ impl LagScan {
             let Some(mut group) = group else { continue };
             if !group.read(&mut page) {
                 self.current = Some(group);
+            } else if group.has_members {
+                self.uncommitted_partitions += group.uncommitted_partitions;
+            } else {
+                self.uncommitted_partitions_of_empty_groups += group.uncommitted_partitions;
             }
         }
         page.lags
+    }
+
+    fn start_group(&mut self, id: &str, group: &AnyGroup, last: Option<&Assignments>) -> GroupScan {
+        let Some(last) = last else {
+            let mut scan = GroupScan::new(id, Assignments::of(group), group.has_members());
+            scan.skips_uncommitted =
+                group.has_members() && self.uncommitted_partitions >= MAX_UNCOMMITTED_PARTITIONS;
+            self.limited_groups += usize::from(scan.skips_uncommitted);
+            return scan;
+        };
+        if self.uncommitted_partitions_of_empty_groups < MAX_UNCOMMITTED_PARTITIONS_OF_EMPTY_GROUPS
+        {
+            return GroupScan::new(id, last.clone(), false);
+        }
+        self.limited_groups += 1;
+        GroupScan::new(id, Assignments::default(), false)
     }
 
     /// Moves to the next group or phase. Returns the group, unless it is to be skipped.
@@ -275,9 +319,7 @@ impl LagScan {
                 return None;
             };
             self.last_id = Some(id.to_string());
-            let last = groups.last_assignments(id).cloned();
-            let assignments = last.unwrap_or_else(|| Assignments::of(group));
-            return Some(GroupScan::new(id, assignments, group.has_members()));
+            return Some(self.start_group(id, group, groups.last_assignments(id)));
         }
         let Some(id) = engine.groups_after(after.as_deref()).next() else {
             self.phase = Phase::Complete;

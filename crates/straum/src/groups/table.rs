@@ -40,6 +40,29 @@ const GROUP_BYTES: usize = size_of::<TrackedGroup>() + REGISTER_BYTES + 200;
 /// How long an empty group keeps its last assignments, in milliseconds. An alert has time to fire.
 const LAST_ASSIGNMENTS_RETENTION_MS: u64 = 60 * 60 * 1_000;
 
+/// A group's assignments before its members began to leave. Members that hang leave one by one,
+/// without taking over each other's partitions.
+#[derive(Debug)]
+struct LastAssignments {
+    assignments: Assignments,
+    member_count: usize,
+    memory_bytes: usize,
+}
+
+impl LastAssignments {
+    fn of(group: &AnyGroup) -> Option<Box<Self>> {
+        let assignments = Some(Assignments::of(group)).filter(|it| !it.is_empty())?;
+        let memory_bytes = allocated_bytes(size_of::<Self>()) + assignments.memory_bytes();
+        Some(Box::new(Self { assignments, member_count: group.member_count(), memory_bytes }))
+    }
+
+    /// Returns whether no member is missing, or the remaining ones have completed a rebalance.
+    fn are_superseded(&self, group: &AnyGroup) -> bool {
+        group.member_count() >= self.member_count
+            || group.has_members() && group.is_empty_or_stable()
+    }
+}
+
 /// A group, with the bookkeeping of [`Groups`].
 #[derive(Debug)]
 struct TrackedGroup {
@@ -60,8 +83,8 @@ struct TrackedGroup {
     turn: Option<u64>,
     /// When the group became empty, in milliseconds since the Unix epoch.
     empty_since_ms: Option<u64>,
-    /// What the last members of an empty group were assigned. It is not stored.
-    last_assignments: Option<Box<Assignments>>,
+    /// They are not stored.
+    last_assignments: Option<Box<LastAssignments>>,
     is_rebalancing: bool,
     /// The generation or epoch after the previous change.
     generation: i32,
@@ -73,7 +96,7 @@ impl TrackedGroup {
         let stored =
             [&*self.id, &protocol_type].map(|text| allocated_bytes(text.len()) + text.len());
         let shared = self.tenant.len() + protocol.len() + leader.len();
-        let last = self.last_assignments.as_deref().map_or(0, Assignments::memory_bytes);
+        let last = self.last_assignments.as_ref().map_or(0, |last| last.memory_bytes);
         GROUP_BYTES + stored.iter().sum::<usize>() + shared + last + self.group.memory_bytes()
     }
 
@@ -308,7 +331,7 @@ impl Groups {
     fn update_bookkeeping(&mut self, shard: Shard, id: &GroupId, now: Now) {
         let groups = &mut self.shards[shard.index()];
         let Some(tracked) = groups.by_id.get_mut(id) else { return };
-        tracked.last_assignments.take_if(|_| tracked.group.has_members());
+        tracked.last_assignments.take_if(|last| last.are_superseded(&tracked.group));
         let memory_bytes = tracked.measure_bytes();
         let old_bytes = mem::replace(&mut tracked.memory_bytes, memory_bytes);
         self.memory.recharge(&tracked.tenant, old_bytes, memory_bytes);
@@ -382,7 +405,7 @@ impl Groups {
             }
             let changes = |groups: &Self| groups.unsaved.get(&shard).map_or(0, BTreeMap::len);
             let previous_changes = changes(self);
-            self.prepare_departures(&id, usize::MAX);
+            self.prepare_departures(&id);
             self.update(&id, now, |group, allowance| {
                 work += 10 * group.member_count();
                 match group {
@@ -397,21 +420,23 @@ impl Groups {
         }
     }
 
-    /// Notes a group's assignments before an update that may remove up to `count` members. The
-    /// update keeps them only if it leaves the group empty.
-    pub(super) fn prepare_departures(&mut self, id: &GroupId, count: usize) {
+    /// Notes a group's assignments before an update that may remove members, unless earlier ones
+    /// are still noted or memory is scarce.
+    pub(super) fn prepare_departures(&mut self, id: &GroupId) {
         let groups = &mut self.shards[Shard::for_id(id).index()];
         if !groups.is_restoring
             && let Some(tracked) = groups.by_id.get_mut(id)
-            && (1..=count).contains(&tracked.group.member_count())
+            && tracked.last_assignments.is_none()
+            && !self.memory.is_scarce()
         {
-            let assignments = Assignments::of(&tracked.group);
-            tracked.last_assignments = (!assignments.is_empty()).then(|| Box::new(assignments));
+            tracked.last_assignments = LastAssignments::of(&tracked.group);
         }
     }
 
+    /// Returns the last assignments of a group, if it is empty.
     pub(super) fn last_assignments(&self, id: &GroupId) -> Option<&Assignments> {
-        self.tracked(id)?.last_assignments.as_deref()
+        let tracked = self.tracked(id).filter(|tracked| !tracked.group.has_members())?;
+        Some(&tracked.last_assignments.as_ref()?.assignments)
     }
 
     /// Returns whether an empty group's last assignments have expired, or `None` if it has none.

@@ -15,6 +15,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use straum::broker::offset_expiry::ExpirySweep;
 use straum::console::monitoring::render_metrics;
+use straum::groups::lag::LagScan;
 use straum_engine::Engine;
 use tempfile::TempDir;
 
@@ -87,9 +88,13 @@ async fn join_classic(client: &mut Client, group: &str, partitions: i32) -> StrB
 }
 
 async fn join_consumer(client: &mut Client, group: &str) {
+    join_consumer_as(client, group, "m").await;
+}
+
+async fn join_consumer_as(client: &mut Client, group: &str, member: &str) {
     let join = ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group_id(group))
-        .with_member_id(str_bytes("m"))
+        .with_member_id(str_bytes(member))
         .with_rebalance_timeout_ms(60_000)
         .with_topic_partitions(Some(Vec::new()))
         .with_subscribed_topic_names(Some(vec![topic_name("t")]));
@@ -152,6 +157,50 @@ fn lag_remains_after_the_last_member_has_left_without_a_commit() {
         let deletion = DeleteGroupsRequest::default().with_groups_names(vec![group_id("classic")]);
         client.call(&deletion, 2).await;
         assert_eq!(Scrape::new(&brokers).await.values(series), [5]);
+    });
+}
+
+#[test]
+fn lag_remains_if_the_last_member_to_leave_had_no_partition() {
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 1).await;
+        brokers.client(0).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x"); 5])).await;
+        let mut client = coordinator(&brokers, "g").await;
+        for member in ["owner", "idle"] {
+            join_consumer_as(&mut client, "g", member).await;
+        }
+        for member in ["owner", "idle"] {
+            let leave = ConsumerGroupHeartbeatRequest::default().with_group_id(group_id("g"));
+            let leave = leave.with_member_id(str_bytes(member)).with_member_epoch(-1);
+            assert_eq!(client.call(&leave, 1).await.error_code, 0);
+        }
+        assert_eq!(Scrape::new(&brokers).await.values("straum_group_topic_lag{"), [5]);
+    });
+}
+
+#[test]
+fn partitions_without_a_commit_are_limited_and_displace_no_committed_offset() {
+    run_standalone(Engine::in_memory(), |brokers| async move {
+        brokers.create_topic(0, "t", 10_000).await;
+        let mut client = brokers.client(0);
+        for group in ["empty-0", "empty-1", "empty-2", "empty-3"] {
+            let member_id = join_classic(&mut client, group, 10_000).await;
+            let leave = LeaveGroupRequest::default().with_group_id(group_id(group));
+            assert_eq!(client.call(&leave.with_member_id(member_id), 1).await.error_code, 0);
+        }
+        client.call(&offset_commit_request("live-b", 0), 8).await;
+        for group in (0..10).map(|index| format!("live-a{index}")).chain(["live-b".into()]) {
+            join_classic(&mut client, &group, 10_000).await;
+        }
+        let (mut lags, mut scan) = (Vec::new(), LagScan::default());
+        while !scan.is_complete() {
+            let (page, rest) = brokers.servers()[0].broker.read_lag_page(scan).await.unwrap();
+            lags.extend(page);
+            scan = rest;
+        }
+        assert_eq!((lags.len(), scan.limited_groups()), (130_001, 2));
+        let last = lags.last().unwrap();
+        assert_eq!((&*last.group, last.is_assigned), ("live-b", true));
     });
 }
 
