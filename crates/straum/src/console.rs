@@ -19,6 +19,7 @@ mod messages;
 pub mod monitoring;
 mod partition_metrics;
 mod records;
+mod responses;
 mod security;
 mod sessions;
 mod topics;
@@ -47,6 +48,7 @@ use crate::console::error::{ConsoleError, Result};
 use crate::console::http::{ConnectionInfo, IsActing};
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
 use crate::console::records::RecordReaders;
+use crate::console::responses::ResponseMemory;
 use crate::console::sessions::{SessionStore, random_token};
 use crate::console::turns::Turns;
 use crate::metadata::acl_binding::Operation;
@@ -103,6 +105,7 @@ struct ConsoleState {
     csrf_token: String,
     outages: Arc<Outages>,
     readers: RecordReaders,
+    responses: ResponseMemory,
     query_turns: Turns,
     other_turns: Turns,
 }
@@ -121,6 +124,7 @@ fn routes(
         csrf_token,
         outages: Arc::default(),
         readers: RecordReaders::new(schema_registry),
+        responses: ResponseMemory::new(),
         query_turns: Turns::new(),
         other_turns: Turns::new(),
     };
@@ -158,7 +162,7 @@ async fn handle_api_call(
     let set_cookie = |value: &str| {
         let secure = if connection.has_tls { "; Secure" } else { "" };
         let cookie = format!("{cookie_name}={value}; HttpOnly; SameSite=Strict{secure}");
-        ([(header::SET_COOKIE, cookie)], json_response(&Value::Null)).into_response()
+        ([(header::SET_COOKIE, cookie)], console.responses.respond(&Value::Null)).into_response()
     };
     Ok(match &*endpoint {
         "login" => {
@@ -194,10 +198,6 @@ fn is_action(endpoint: &str) -> bool {
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     serde_json::from_slice(body).map_err(|error| ConsoleError::bad_request(error.to_string()))
-}
-
-fn json_response(value: &Value) -> Response {
-    build_response(StatusCode::OK, "application/json", value.to_string())
 }
 
 impl ConsoleState {
@@ -271,10 +271,10 @@ impl ConsoleState {
         let (server, outages) = (Arc::clone(&self.server), Arc::clone(&self.outages));
         let own_id = broker.read_local(Broker::node_id).await?;
         let caller = Caller::new(UserConnector { server, outages, own_id, identity }, timeout);
-        Ok(json_response(&match endpoint {
+        self.responses.respond(&match endpoint {
             "about" => describe_user(&caller, user.as_deref()),
             _ => self.dispatch(&caller, endpoint, body).await?,
-        }))
+        })
     }
 
     async fn dispatch(&self, caller: &Caller, endpoint: &str, body: &[u8]) -> Result {

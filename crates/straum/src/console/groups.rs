@@ -150,7 +150,12 @@ fn position(entry: &GroupPartition) -> i64 {
     entry.committed_offset.max(entry.log_start_offset).unwrap_or_default()
 }
 
-async fn find_blockage(caller: &Caller, group: &Group, stalls: &Stalls) -> Option<Blockage> {
+async fn find_blockage(
+    caller: &Caller,
+    group: &Group,
+    stalls: &Stalls,
+    unknowns: &mut Unknowns,
+) -> Option<Blockage> {
     let read_deadline = stalls.read_deadline;
     let stalls = stalls.by_group.get(&group.id).filter(|_| !group.members.is_empty())?;
     // A stall is up to one sample old, so check that it still applies.
@@ -175,8 +180,13 @@ async fn find_blockage(caller: &Caller, group: &Group, stalls: &Stalls) -> Optio
     let has_open_transaction = stalled.len() < partitions.len();
 
     let drained = find_drained(caller, stalled.iter().map(|(entry, _)| *entry).collect());
-    let drained = timeout_at(read_deadline, drained).await.unwrap_or_default();
-    stalled.retain(|(entry, _)| !drained.contains(&entry.partition));
+    if let Ok(drained) = timeout_at(read_deadline, drained).await {
+        stalled.retain(|(entry, _)| !drained.contains(&entry.partition));
+    } else {
+        unknowns.add("there was no time to check whether groups with a small lag are stuck");
+        stalled.retain(|(entry, _)| entry.lag > Some(MAX_MARKER_LAG));
+        stalled.first()?;
+    }
     let partitions = stalled.iter().map(|(entry, _)| entry.partition.clone()).collect();
     Some(match stalled.iter().map(|(_, duration_ms)| *duration_ms).max() {
         Some(duration_ms) => Blockage::Stuck { partitions, duration_ms },
@@ -228,7 +238,7 @@ impl Summary {
         let is_ahead = |entry: &&GroupPartition| {
             entry.log_end_offset.is_some_and(|end| entry.committed_offset > Some(end))
         };
-        let blockage = find_blockage(caller, group, stalls).await;
+        let blockage = find_blockage(caller, group, stalls, unknowns).await;
         let is_unchecked = blockage.is_none()
             && lagging().count() > unassigned_count
             && !group.coordinator.is_some_and(|id| stalls.watchers.contains(&id));

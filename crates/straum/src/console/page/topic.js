@@ -123,6 +123,14 @@ function openConfigDialog(topic, { name, value, source }) {
     submitLabel: 'Save',
     submit: values => {
       const newValue = values.isDefault ? null : values.value
+      if (deletesMessages && (newValue === null || name === 'cleanup.policy' && newValue !== value)) {
+        return void confirmDestruction({
+          title: `Change ${name} of ${topic} to ${newValue ?? "the cluster's default"}?`,
+          consequence: 'Messages that it does not retain are deleted permanently.',
+          submitLabel: 'Change retention',
+          submit: () => save(newValue),
+        })
+      }
       if (!lowersRetention(newValue)) return save(newValue)
       confirmDestruction({
         title: `Lower the retention of ${topic} to ${explain(newValue)}?`,
