@@ -48,7 +48,7 @@ pub enum DecodeError {
     /// The bytes do not start with a magic byte and a schema id.
     #[error("the data does not start with a schema id")]
     NoSchemaId,
-    /// The registry is down, too slow, or refuses our requests.
+    /// The registry is down, too slow, or rejects our requests.
     #[error("cannot use the schema registry at {url}: {reason}")]
     Unavailable {
         /// The registry's URL, without credentials.

@@ -7,7 +7,7 @@
 //!
 //! Only a broker can delegate, and only in its first message. From then on the connection is an
 //! ordinary client's: it has the user's principal and host, and none of a broker's privileges.
-//! Authorization settings are not shared, so a broker refuses a user to whom its own would give
+//! Authorization settings are not shared, so a broker rejects a user to whom its own would give
 //! other permissions than the sender's.
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ use crate::metrics::warnings::{Warning, recent_warnings};
 const PREFIX: &[u8] = &[0, 2];
 
 /// The response to a delegation from a broker that gives the user another standing.
-pub const REFUSAL: &str = "refused";
+pub const REJECTION: &str = "rejected";
 
 /// What a broker's own settings allow a user, apart from the ACLs that all brokers share.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +117,7 @@ impl Delegation {
             ..(*session.client).clone()
         };
         if Standing::of(&client, image.acls()) != self.standing {
-            return Some(REFUSAL.to_owned());
+            return Some(REJECTION.to_owned());
         }
         let report = self.report.map(|query| Report::new(server, &client, &query));
         session.client = Arc::new(client);

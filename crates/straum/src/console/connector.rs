@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use tokio::io::{duplex, split};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::delegation::{Delegation, REFUSAL, Report, ReportQuery};
+use crate::api::delegation::{Delegation, REJECTION, Report, ReportQuery};
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::client::connection::{Connection, Connector, Endpoint, Stream, describe_io_error};
@@ -102,7 +102,7 @@ impl UserConnector {
             }
             error
         })?;
-        if response == REFUSAL.as_bytes() {
+        if response == REJECTION.as_bytes() {
             return Err(ClientError::Down(format!(
                 "broker {id} does not serve you through this console, because the two brokers \
                  differ in --super-user or --allow-everyone-if-no-acl-found"
