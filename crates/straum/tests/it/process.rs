@@ -334,7 +334,7 @@ fn wrong_storage_location_is_rejected_before_any_write() {
 fn restart_checks_cluster_name_and_only_standalone_broker_applies_changed_option() {
     for (option, expected) in [
         ("--data-dir=", ["for 1 minutes", "options have changed"]),
-        ("--store=file://", ["for 7 days", "--add-config log.retention.ms=60000"]),
+        ("--store=file://", ["for 7 days", "config set log.retention.ms=60000"]),
     ] {
         let dir = TempDir::new().unwrap();
         let command = |options: &[&str]| {
