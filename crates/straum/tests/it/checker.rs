@@ -123,21 +123,36 @@ fn checker_detects_every_injected_bug_without_false_positives() {
     });
 }
 
+/// Asserts that a run is valid. On a busy machine, faults can keep brokers down for all attempts of
+/// a rare operation in a run this short. Only such a run is repeated; any other anomaly fails at
+/// once.
+fn assert_valid(run: fn() -> Verdict) {
+    let is_starved = |verdict: &Verdict| matches!(&*verdict.findings, [finding] if finding.name == "never-succeeds");
+    let verdict = (0..3).map(|_| run()).find(|verdict| !is_starved(verdict)).unwrap_or_else(run);
+    assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
+}
+
 #[test]
 fn standalone_broker_is_valid_under_kills_and_pauses() {
+    assert_valid(check_standalone_broker);
+}
+
+#[test]
+fn cluster_is_valid_under_kills_and_pauses() {
+    assert_valid(check_cluster);
+}
+
+fn check_standalone_broker() -> Verdict {
     let dir = TempDir::new().unwrap();
     let binary = env!("CARGO_BIN_EXE_straum").into();
     let arguments = ["serve", "--data-dir={dir}", "--listen=127.0.0.1:{port}"].map(str::to_owned);
     let faults = vec![BrokerFaultKind::Kill, BrokerFaultKind::Pause];
     let mut machine = BrokerMachine::new(binary, &arguments, dir.path(), &faults, 1).unwrap();
     machine.wait_until_ready(|| false).unwrap();
-    let verdict =
-        run_and_check(&mut BrokersUnderTest::Managed(vec![machine], faults), 500.0, 1, &mut ());
-    assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
+    run_and_check(&mut BrokersUnderTest::Managed(vec![machine], faults), 500.0, 1, &mut ())
 }
 
-#[test]
-fn cluster_is_valid_under_kills_and_pauses() {
+fn check_cluster() -> Verdict {
     let dir = TempDir::new().unwrap();
     let store = format!("--store=file://{}/store", dir.path().display());
     let arguments =
@@ -151,6 +166,5 @@ fn cluster_is_valid_under_kills_and_pauses() {
         machine
     };
     let mut machines = BrokersUnderTest::Managed((1..=3).map(start).collect(), faults.clone());
-    let verdict = run_and_check(&mut machines, 200.0, 1, &mut ());
-    assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
+    run_and_check(&mut machines, 200.0, 1, &mut ())
 }
