@@ -186,7 +186,7 @@ impl MissingPermissions {
     /// Logs those that have caused one of the `errors` in the response.
     pub fn log_denials(&self, client: &Client, api_key: i16, errors: &[ResponseError]) {
         let missing = mem::take(&mut *lock(&self.0));
-        let remark = match missing.len() {
+        let suffix = match missing.len() {
             MAX_DENIALS_PER_REQUEST => "; the request may lack more than is logged",
             _ => "",
         };
@@ -196,7 +196,7 @@ impl MissingPermissions {
                 actor: to_actor(client.identity()),
                 operation: api_name(api_key),
                 resource,
-                details: format!("requires {operation:?}{remark}"),
+                details: format!("requires {operation:?}{suffix}"),
                 outcome: error_name(error),
             };
             if lock(&LIMITER).admit(&event.actor, &event, RateLimit::Strict) {

@@ -175,7 +175,7 @@ struct State {
     /// Whether the last sample could not watch every lagging partition.
     has_unwatched: bool,
     /// The epochs of the shards when lag was last read, and the monotonic time of the first reading
-    /// with those. A group that changes its coordinator is watched anew.
+    /// with those. A group that changes its coordinator is watched again.
     shard_epochs: Vec<RegisterVersion>,
     watched_since_ms: u64,
 }

@@ -2,15 +2,13 @@
 
 use futures_util::future::join_all;
 use kafka_protocol::messages::{
-    DescribeClusterRequest, DescribeLogDirsRequest, DescribeTransactionsRequest,
-    ListTransactionsRequest,
+    DescribeLogDirsRequest, DescribeTransactionsRequest, ListTransactionsRequest,
 };
 use serde::Serialize;
 
 use super::connection::Endpoint;
 use super::error::{ClientError, Result, Subject, check};
 use super::{Client, Results, TopicPartition, wire_string};
-use crate::metadata::acl_binding::Operation;
 
 /// A cluster, as one of its brokers describes it.
 #[derive(Clone, Debug, Serialize)]
@@ -70,14 +68,6 @@ impl Client {
     /// Returns the cluster's id and its live brokers.
     pub async fn describe_cluster(&self) -> Result<Cluster> {
         Ok(self.metadata(Some(&[])).await?.0)
-    }
-
-    /// Returns whether ACLs allow this client an operation on the cluster (KIP-700).
-    pub async fn is_allowed_on_cluster(&self, operation: Operation) -> Result<bool> {
-        let request =
-            DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
-        let operations = self.send(&request).await?.cluster_authorized_operations;
-        Ok(operations & (1 << operation as i32) != 0)
     }
 
     /// Runs an idempotent operation at every live broker, and returns the results by node id. A
