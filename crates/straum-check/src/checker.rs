@@ -14,6 +14,7 @@ mod log;
 mod messages;
 mod order;
 mod sequences;
+mod share;
 mod superseded;
 mod topics;
 mod transactions;
@@ -86,7 +87,8 @@ pub struct Anomaly {
 pub fn check(history: &History, availability: Option<f64>) -> Verdict {
     let views = views::isolation_views(history);
     let mut findings = findings::AnomalyCollector::new(history);
-    for view in &views {
+    let mut is_complete = true;
+    for (index, view) in views.iter().enumerate() {
         let logs = log::build_logs(view);
         messages::check(view, &logs, &mut findings);
         compaction::check(view, &logs, &mut findings);
@@ -95,13 +97,16 @@ pub fn check(history: &History, availability: Option<f64>) -> Verdict {
         end_offsets::check(view, &mut findings);
         groups::check(view, &logs, &mut findings);
         commits::check(view, &mut findings);
+        if index + 1 == views.len() {
+            is_complete &= share::check(view, &logs, &mut findings);
+        }
     }
     if let [_, committed] = &views[..] {
         transactions::check(history, &log::build_logs(committed), &mut findings);
     }
     deletions::check(history, &mut findings);
     generations::check(history, &mut findings);
-    let is_complete = topics::check(history, &mut findings);
+    is_complete &= topics::check(history, &mut findings);
     availability::check(history, availability, &mut findings);
     let findings = findings.into_findings();
     Verdict { validity: determine_validity(history, &findings, is_complete), findings }

@@ -5,12 +5,14 @@
 
 pub(crate) mod end_offsets;
 pub mod file;
+pub mod share;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::time::{Nanos, SECOND};
+use share::ShareAction;
 
 /// A key's index in [`History::keys`]. Each key identifies one log.
 pub type KeyId = u32;
@@ -223,6 +225,8 @@ pub enum Action {
         /// Whether a later `OffsetFetch` returned their offset.
         took_effect: bool,
     },
+    /// A request of a share group's consumer.
+    Share(ShareAction),
     /// An intentional client crash. The outcome is always `Ok`.
     Crash,
 }

@@ -10,6 +10,7 @@
 //! - `admin`: concurrent topic administration.
 //! - `zombie`: group members that keep committing offsets after being replaced.
 //! - `groups`: the consumer groups and their sizes.
+//! - `share`: share groups, which replace all other consumers in the queue workload.
 //! - `transaction`: a transactional producer, used by `transaction_writer` and by members that copy
 //!   messages.
 //! - `run`: the state shared by all clients.
@@ -37,6 +38,7 @@ mod proxy;
 mod recreated_topic;
 mod requests;
 mod run;
+mod share;
 mod transaction;
 mod transaction_writer;
 mod zombie;
@@ -65,6 +67,7 @@ use producer::IdempotentProducer;
 use recreated_topic::RecreatedTopicClient;
 use requests::transactions::TransactionProtocol;
 use run::{SharedRunState, TopicLayout};
+use share::{ShareConsumer, ShareGroup};
 use transaction::TransactionalProducer;
 
 /// The number of topics that no group consumes. A transactional run instead has one output topic
@@ -95,6 +98,8 @@ pub struct KafkaRunSettings {
     /// Whether producers write in transactions and groups run a transactional
     /// consume-transform-produce loop.
     pub transactions: bool,
+    /// Whether the groups are share groups. The run then has only producers and share consumers.
+    pub share: bool,
     /// The duration of the workload.
     pub time_limit_ns: Nanos,
     /// The mean total produce rate, in messages per second.
@@ -139,27 +144,13 @@ impl BrokersUnderTest {
 /// Runs the workload against `brokers`. Broker errors are recorded in the history, not returned.
 ///
 /// # Errors
-/// Fails if the topics cannot be created.
+/// Fails if the topics or the share groups cannot be created.
 pub fn run(
     settings: &KafkaRunSettings,
     brokers: &mut BrokersUnderTest,
     observer: &mut dyn RunObserver,
 ) -> io::Result<RunRecording> {
     let seed = settings.seed;
-    // A timestamp prefix gives each run its own topics and groups.
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let name = format!("check-{:x}", since_epoch.as_millis());
-    let extra_topics = if settings.transactions { settings.groups } else { UNGROUPED_TOPICS };
-    let topics = TopicLayout {
-        names: (0..settings.groups + extra_topics).map(|topic| format!("{name}-{topic}")).collect(),
-        recreated: format!("{name}-renewed"),
-        empty: format!("{name}-empty"),
-        prefix: name,
-        partitions: PARTITIONS,
-        groups: settings.groups,
-        has_compacted_topics: !settings.transactions,
-        is_transactional: settings.transactions,
-    };
     let addresses = match brokers {
         BrokersUnderTest::External(addresses) => {
             addresses.iter().map(|address| (*address, *address)).collect()
@@ -168,11 +159,16 @@ pub fn run(
             machines.iter().map(BrokerMachine::addresses).collect()
         }
     };
-    let mut run = SharedRunState::new(addresses, topics);
+    let mut run = SharedRunState::new(addresses, plan_topics(settings));
     create_topics(&mut run)?;
     run.leaders = leaders::requires_leader_routing(&run).then(LeaderCache::default);
     let run = run;
-    let groups = groups::plan_groups(&run);
+    let (groups, share_groups) = if settings.share {
+        let members = groups::members_per_group(settings.clients, settings.groups);
+        (Vec::new(), share::create_groups(&run, members)?)
+    } else {
+        (groups::plan_groups(&run), Vec::new())
+    };
     wait_for_coordinators(&run, &groups);
     let can_fail_over = matches!(brokers, BrokersUnderTest::Managed(machines, faults)
         if machines.len() > 1 && faults.contains(&BrokerFaultKind::Pause));
@@ -195,7 +191,11 @@ pub fn run(
     let mut elapsed_ns = 0;
     let crash = thread::scope(|scope| {
         scope.spawn(|| run.monitor_self_pauses(&done));
-        let clients = start_clients(scope, settings, &run, &groups, can_fail_over);
+        let clients = if settings.share {
+            start_queue_clients(scope, settings, &run, &share_groups)
+        } else {
+            start_clients(scope, settings, &run, &groups, can_fail_over)
+        };
         let crash = inject_faults(nemeses, &run, &mut reporter).err();
         elapsed_ns = run.active_time();
         run.end_workload();
@@ -213,12 +213,37 @@ pub fn run(
     if finished {
         finished = consumer::run_final_polls(&run);
         run.set_deadline_in(RECOVERY_TIMEOUT);
-        member::record_final_offsets(&run, &groups);
+        if settings.share {
+            finished = finished && share::drain_groups(&run, &share_groups);
+        } else {
+            member::record_final_offsets(&run, &groups);
+        }
     }
     let mut history = std::mem::take(&mut run.state().history);
     history.finished = finished;
     history.crash = crash.map(|error| NodeCrash { node: 0, text: error.to_string() });
     Ok(RunRecording { history, counts: MessageCounts::default(), trace: Vec::new(), elapsed_ns })
+}
+
+fn plan_topics(settings: &KafkaRunSettings) -> TopicLayout {
+    // A timestamp prefix gives each run its own topics and groups.
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let name = format!("check-{:x}", since_epoch.as_millis());
+    let extra_topics = match (settings.share, settings.transactions) {
+        (true, _) => 0,
+        (false, true) => settings.groups,
+        (false, false) => UNGROUPED_TOPICS,
+    };
+    TopicLayout {
+        names: (0..settings.groups + extra_topics).map(|topic| format!("{name}-{topic}")).collect(),
+        recreated: format!("{name}-renewed"),
+        empty: format!("{name}-empty"),
+        prefix: name,
+        partitions: PARTITIONS,
+        groups: settings.groups,
+        has_compacted_topics: !settings.transactions && !settings.share,
+        is_transactional: settings.transactions,
+    }
 }
 
 /// Injects faults until the workload ends, then heals them and waits for the brokers to recover.
@@ -250,7 +275,7 @@ fn create_topics(run: &mut SharedRunState) -> io::Result<()> {
     create_topics_with_configs(run, &even, &[])?;
     run.topics.has_compacted_topics = run.topics.has_compacted_topics
         && create_topics_with_configs(run, &odd, &compacted::TOPIC_CONFIGS).is_ok();
-    if run.topics.has_compacted_topics {
+    if run.topics.has_compacted_topics || odd.is_empty() {
         Ok(())
     } else {
         create_topics_with_configs(run, &odd, &[])
@@ -303,6 +328,51 @@ fn wait_for_coordinators(run: &SharedRunState, groups: &[ConsumerGroup]) {
     run.set_deadline_in(Nanos::MAX);
 }
 
+/// Returns the protocol of the client with this index. Most use version 2.
+fn transaction_protocol(index: usize) -> TransactionProtocol {
+    if index % 3 == 2 { TransactionProtocol::V1 } else { TransactionProtocol::V2 }
+}
+
+fn start_producer<'s, 'r: 's>(
+    scope: &'s Scope<'s, 'r>,
+    settings: &KafkaRunSettings,
+    run: &'r SharedRunState,
+    index: usize,
+    seed: u64,
+) -> ScopedJoinHandle<'s, ()> {
+    #[expect(clippy::cast_precision_loss, reason = "the client count is small")]
+    let rate = settings.rate / settings.clients as f64;
+    if !settings.transactions {
+        let producer = IdempotentProducer::new(run, rate, seed);
+        return scope.spawn(move || producer.run());
+    }
+    let id = format!("{}-writer-{index}", run.topics.names[0]);
+    run.active_producers.fetch_add(1, Ordering::SeqCst);
+    scope.spawn(move || {
+        transaction_writer::run_transactions(run, &id, transaction_protocol(index), rate, seed);
+        run.active_producers.fetch_sub(1, Ordering::SeqCst);
+    })
+}
+
+fn start_queue_clients<'s, 'r: 's>(
+    scope: &'s Scope<'s, 'r>,
+    settings: &KafkaRunSettings,
+    run: &'r SharedRunState,
+    groups: &'r [ShareGroup],
+) -> Vec<ScopedJoinHandle<'s, ()>> {
+    let mut seeds = Rng::with_seed(settings.seed);
+    let producer = |index| start_producer(scope, settings, run, index, seeds.u64(..));
+    let mut clients: Vec<_> = (0..settings.clients).map(producer).collect();
+    for group in groups {
+        clients.push(scope.spawn(move || group.run_heartbeats(run)));
+        for member in &group.members {
+            let consumer = ShareConsumer::new(run, group, member, seeds.u64(..));
+            clients.push(scope.spawn(move || consumer.run()));
+        }
+    }
+    clients
+}
+
 fn start_clients<'s, 'r: 's>(
     scope: &'s Scope<'s, 'r>,
     settings: &KafkaRunSettings,
@@ -313,24 +383,8 @@ fn start_clients<'s, 'r: 's>(
     let mut seeds = Rng::with_seed(settings.seed);
     let mut clients = Vec::new();
     let members = groups::members_per_group(settings.clients, settings.groups);
-    #[expect(clippy::cast_precision_loss, reason = "the client count is small")]
-    let rate = settings.rate / settings.clients as f64;
     for index in 0..settings.clients {
-        // Most clients use transaction protocol version 2.
-        let protocol =
-            if index % 3 == 2 { TransactionProtocol::V1 } else { TransactionProtocol::V2 };
-        let seed = seeds.u64(..);
-        if settings.transactions {
-            let id = format!("{}-writer-{index}", run.topics.names[0]);
-            run.active_producers.fetch_add(1, Ordering::SeqCst);
-            clients.push(scope.spawn(move || {
-                transaction_writer::run_transactions(run, &id, protocol, rate, seed);
-                run.active_producers.fetch_sub(1, Ordering::SeqCst);
-            }));
-        } else {
-            let producer = IdempotentProducer::new(run, rate, seed);
-            clients.push(scope.spawn(move || producer.run()));
-        }
+        clients.push(start_producer(scope, settings, run, index, seeds.u64(..)));
         let seed = seeds.u64(..);
         clients.push(scope.spawn(move || consumer::consume(run, false, seed)));
         let seed = seeds.u64(..);
@@ -344,7 +398,7 @@ fn start_clients<'s, 'r: 's>(
         for group in groups.iter().filter(|_| index < members) {
             let transactional_producer = settings.transactions.then(|| {
                 let id = format!("{}-copier-{index}", group.name);
-                TransactionalProducer::new(run, id, protocol)
+                TransactionalProducer::new(run, id, transaction_protocol(index))
             });
             let member = GroupMember::new(run, group, transactional_producer, seeds.u64(..));
             clients.push(scope.spawn(move || member.run()));

@@ -5,6 +5,7 @@ mod compaction;
 mod lag;
 mod latency;
 mod loss;
+mod queue;
 mod series;
 
 use std::collections::BTreeMap;
@@ -15,8 +16,10 @@ pub use compaction::CompactionStats;
 pub use lag::WorstLag;
 pub use latency::LatencyStats;
 pub use loss::MessageLoss;
+pub use queue::QueueStats;
 pub use series::{LatencySeries, RateSeries, TimeSeries};
 
+use crate::history::share::ShareAction;
 use crate::history::{Action, History, Operation, Outcome};
 use crate::time::{MILLISECOND, Nanos};
 
@@ -41,6 +44,8 @@ pub struct Measurements {
     pub loss: Option<MessageLoss>,
     /// Compaction statistics. `None` if there are no compacted logs or the run did not finish.
     pub compaction: Option<CompactionStats>,
+    /// Share group statistics. `None` if there are no share groups.
+    pub queue: Option<QueueStats>,
     /// The same statistics over time.
     pub series: TimeSeries,
 }
@@ -70,13 +75,20 @@ pub enum OperationKind {
     /// Offset commits from a replaced group member.
     #[serde(rename = "zombie")]
     ZombieCommit,
+    /// A `ShareFetch`.
+    Acquire,
+    /// One partition's acknowledgements in a share group.
+    #[serde(rename = "ack")]
+    Acknowledge,
+    /// A read of a share group's final lag or of its dead letters.
+    Audit,
     /// A client crash.
     Crash,
 }
 
 impl OperationKind {
     /// All kinds, in report order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 13] = [
         Self::Send,
         Self::Poll,
         Self::Commit,
@@ -86,6 +98,9 @@ impl OperationKind {
         Self::EndTransaction,
         Self::Admin,
         Self::ZombieCommit,
+        Self::Acquire,
+        Self::Acknowledge,
+        Self::Audit,
         Self::Crash,
     ];
 
@@ -101,6 +116,9 @@ impl OperationKind {
             Action::EndTransaction { .. } => Self::EndTransaction,
             Action::Admin { .. } => Self::Admin,
             Action::ZombieCommit { .. } => Self::ZombieCommit,
+            Action::Share(ShareAction::Acquire(_)) => Self::Acquire,
+            Action::Share(ShareAction::Acknowledge { .. }) => Self::Acknowledge,
+            Action::Share(ShareAction::Lag(_) | ShareAction::DeadLetters(_)) => Self::Audit,
             Action::Crash => Self::Crash,
         }
     }
@@ -117,6 +135,9 @@ impl OperationKind {
             Self::EndTransaction => "end",
             Self::Admin => "admin",
             Self::ZombieCommit => "zombie",
+            Self::Acquire => "acquire",
+            Self::Acknowledge => "ack",
+            Self::Audit => "audit",
             Self::Crash => "crash",
         }
     }
@@ -158,6 +179,7 @@ pub fn measure(history: &History) -> Measurements {
         worst_lag: lag::worst_lag(history, &lags),
         loss: loss::measure_loss(history),
         compaction: compaction::measure_compaction(history),
+        queue: queue::measure_queue(history),
         series: series::build_time_series(history, &lags),
         operations: count_by_kind(history),
         workload_operations: workload_requests(history).count() as u64,

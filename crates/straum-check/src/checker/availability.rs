@@ -5,6 +5,7 @@ use super::kinds::AnomalyKind;
 use super::labels::{HistoryLabels, format_outcome};
 use super::{Anomaly, MAX_EXAMPLES};
 use crate::history::{Action, History, Operation, Outcome};
+use crate::measure::OperationKind;
 use crate::time::{Nanos, SECOND};
 
 pub(super) fn check<'h>(
@@ -45,13 +46,14 @@ fn request_name(operation: &Operation) -> Option<&'static str> {
         Action::Delete { .. } => Some("delete"),
         Action::EndTransaction { .. } => Some("end"),
         Action::Admin { .. } => Some("admin"),
+        Action::Share(_) => Some(OperationKind::from_operation(operation).name()),
         Action::Assign { .. } | Action::ZombieCommit { .. } | Action::Crash => None,
     }
 }
 
 fn check_requests_ever_succeed(history: &History, findings: &mut AnomalyCollector<'_>) {
     let labels = HistoryLabels(history);
-    for kind in ["send", "poll", "commit", "assign", "latest", "delete", "end", "admin"] {
+    for kind in OperationKind::ALL.map(OperationKind::name) {
         let attempts = history.operations.iter().enumerate();
         let attempts = attempts.filter(|(_, operation)| request_name(operation) == Some(kind));
         let mut bounds: Option<(usize, usize)> = None;

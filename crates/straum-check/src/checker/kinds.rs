@@ -30,6 +30,15 @@ pub(super) enum AnomalyKind {
     StaleGenerationCommit,
     ZombieCommit,
     PhantomCommit,
+    ShareLost,
+    DeliveredAfterAck,
+    DoubleAck,
+    DuplicateDeliveryCount,
+    OverLimit,
+    DeadLetterLost,
+    DeadLetterDuplicate,
+    DeadLetterSpurious,
+    ShareStuck,
     EndNotReached,
     SpuriousOutOfRange,
     NonmonotonicEndOffset,
@@ -50,7 +59,7 @@ pub(super) enum AnomalyKind {
 }
 
 /// The name and explanation of each anomaly, in the order of [`AnomalyKind`].
-pub(super) const ANOMALY_TABLE: [(AnomalyKind, &str, &str); 42] = [
+pub(super) const ANOMALY_TABLE: [(AnomalyKind, &str, &str); 51] = [
     (AnomalyKind::LostWrite, "lost-write", "An acknowledged message was lost."),
     (AnomalyKind::Unseen, "unseen", "An acknowledged message never became readable."),
     (
@@ -147,6 +156,39 @@ pub(super) const ANOMALY_TABLE: [(AnomalyKind, &str, &str); 42] = [
         AnomalyKind::PhantomCommit,
         "phantom-commit",
         "An offset fetch returned an offset that no client had committed.",
+    ),
+    (AnomalyKind::ShareLost, "share-lost", "A share group lost a record."),
+    (
+        AnomalyKind::DeliveredAfterAck,
+        "delivered-after-ack",
+        "A record was delivered after a successful Accept or Reject.",
+    ),
+    (AnomalyKind::DoubleAck, "double-ack", "A record was successfully accepted or rejected twice."),
+    (
+        AnomalyKind::DuplicateDeliveryCount,
+        "duplicate-delivery-count",
+        "Two deliveries of a record had the same delivery count.",
+    ),
+    (AnomalyKind::OverLimit, "over-limit", "A delivery count was outside the delivery limit."),
+    (
+        AnomalyKind::DeadLetterLost,
+        "dead-letter-lost",
+        "A rejected or exhausted record had no dead letter.",
+    ),
+    (
+        AnomalyKind::DeadLetterDuplicate,
+        "dead-letter-duplicate",
+        "A record had more than one dead letter.",
+    ),
+    (
+        AnomalyKind::DeadLetterSpurious,
+        "dead-letter-spurious",
+        "A record that was neither rejected nor exhausted had a dead letter.",
+    ),
+    (
+        AnomalyKind::ShareStuck,
+        "share-stuck",
+        "A share group's lag did not reach 0 after all faults were healed.",
     ),
     (
         AnomalyKind::EndNotReached,

@@ -85,6 +85,7 @@ impl<'h> OrderChecker<'_, 'h> {
             | Action::Delete { .. }
             | Action::EndTransaction { .. }
             | Action::Admin { .. }
+            | Action::Share(_)
             | Action::ZombieCommit { .. } => {}
         }
     }

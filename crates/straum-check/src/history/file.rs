@@ -137,6 +137,7 @@ impl Action {
             }
             Self::ListEndOffsets { keys, ends } => [&keys[..], &keys_of(ends)].concat(),
             Self::Delete { keys } => keys.clone(),
+            Self::Share(action) => action.keys(),
             Self::EndTransaction { .. }
             | Self::Admin { .. }
             | Self::ZombieCommit { .. }

@@ -42,9 +42,9 @@ pub(super) struct ProducerSequence {
 pub(super) type AbortedTransaction = (i64, Offset);
 
 /// The records decoded from one partition of a fetch response.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct FetchedRecords {
-    pub(super) records: Vec<(Offset, Message)>,
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct FetchedRecords<T = Message> {
+    pub(super) records: Vec<(Offset, T)>,
     /// The offset after the last batch. The client resumes here even if compaction emptied that
     /// batch.
     pub(super) next_offset: Offset,
@@ -88,17 +88,29 @@ pub(super) fn encode(
 /// # Errors
 /// Fails if a complete batch is malformed.
 pub(super) fn decode(
-    mut bytes: &[u8],
+    bytes: &[u8],
     fetch_offset: Offset,
     compacted: bool,
     aborted: &[AbortedTransaction],
 ) -> Result<FetchedRecords, DecodeError> {
+    decode_with(bytes, fetch_offset, aborted, |mut record| {
+        if compacted { compacted::decode_record(&record) } else { decode_value(&mut record) }
+    })
+}
+
+/// Like [`decode`], but passes the key, value and headers of each record to `decode_fields`.
+pub(super) fn decode_with<T>(
+    mut bytes: &[u8],
+    fetch_offset: Offset,
+    aborted: &[AbortedTransaction],
+    decode_fields: impl Fn(ByteReader<'_>) -> Result<T, DecodeError>,
+) -> Result<FetchedRecords<T>, DecodeError> {
     let mut fetched = FetchedRecords { records: Vec::new(), next_offset: fetch_offset };
     let mut is_first = true;
     // Aborted transactions whose marker has been read. Source: Kafka's `CompletedFetch`.
     let mut ended = HashSet::new();
     while let Some(batch) = split_next_batch(&mut bytes)? {
-        let (attributes, producer, mut decoded) = decode_batch(batch, compacted)?;
+        let (attributes, producer, mut decoded) = decode_batch(batch, &decode_fields)?;
         let aborted_by_producer =
             aborted.iter().filter(|(id, first)| *id == producer && *first < decoded.next_offset);
         let transaction = aborted_by_producer.max();
@@ -134,7 +146,10 @@ fn split_next_batch<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, Decode
 }
 
 /// Decodes one batch into its attributes, producer ID and records.
-fn decode_batch(batch: &[u8], compacted: bool) -> Result<(i16, i64, FetchedRecords), DecodeError> {
+fn decode_batch<T>(
+    batch: &[u8],
+    decode_fields: impl Fn(ByteReader<'_>) -> Result<T, DecodeError>,
+) -> Result<(i16, i64, FetchedRecords<T>), DecodeError> {
     let mut reader = ByteReader(batch);
     let base = reader.i64()?;
     let malformed = |problem: &str| DecodeError(format!("batch at offset {base} {problem}"));
@@ -157,25 +172,27 @@ fn decode_batch(batch: &[u8], compacted: bool) -> Result<(i16, i64, FetchedRecor
         return Ok((attributes, producer, FetchedRecords { records: Vec::new(), next_offset }));
     }
     reader.take(6)?;
-    let records = reader.array(|reader| decode_record(reader, base, compacted))?;
+    let records = reader.array(|reader| decode_record(reader, base, &decode_fields))?;
     Ok((attributes, producer, FetchedRecords { records, next_offset }))
 }
 
-fn decode_record(
+fn decode_record<T>(
     reader: &mut ByteReader<'_>,
     base: Offset,
-    compacted: bool,
-) -> Result<(Offset, Message), DecodeError> {
+    decode_fields: impl Fn(ByteReader<'_>) -> Result<T, DecodeError>,
+) -> Result<(Offset, T), DecodeError> {
     let length = usize::try_from(reader.varint()?).unwrap_or(0);
     let mut record = ByteReader(reader.take(length)?);
     record.i8()?;
     record.varint()?;
     let offset = base + record.varint()?;
-    if compacted {
-        return Ok((offset, compacted::decode_record(&record)?));
-    }
+    Ok((offset, decode_fields(record)?))
+}
+
+/// Skips the key of a record and parses its value.
+pub(super) fn decode_value(record: &mut ByteReader<'_>) -> Result<Message, DecodeError> {
     record.nullable_varint_bytes()?;
-    Ok((offset, parse_message(record.nullable_varint_bytes()?.unwrap_or_default())))
+    Ok(parse_message(record.nullable_varint_bytes()?.unwrap_or_default()))
 }
 
 /// Parses a record value. The clients write decimal numbers, so anything else is foreign.

@@ -20,7 +20,7 @@ pub(super) enum ErrorClass {
 
 /// The error codes that the clients expect, with their names and classes. Any other code is
 /// indeterminate.
-pub(super) const ERROR_CODES: [(ErrorCode, &str, ErrorClass); 45] = [
+pub(super) const ERROR_CODES: [(ErrorCode, &str, ErrorClass); 50] = [
     (0, "NONE", ErrorClass::Success),
     (1, "OFFSET_OUT_OF_RANGE", ErrorClass::Rejected),
     (2, "CORRUPT_MESSAGE", ErrorClass::Retriable),
@@ -45,6 +45,7 @@ pub(super) const ERROR_CODES: [(ErrorCode, &str, ErrorClass); 45] = [
     (35, "UNSUPPORTED_VERSION", ErrorClass::Rejected),
     (36, "TOPIC_ALREADY_EXISTS", ErrorClass::Rejected),
     (37, "INVALID_PARTITIONS", ErrorClass::Rejected),
+    (40, "INVALID_CONFIG", ErrorClass::Rejected),
     (42, "INVALID_REQUEST", ErrorClass::Rejected),
     (43, "UNSUPPORTED_FOR_MESSAGE_FORMAT", ErrorClass::Rejected),
     (45, "OUT_OF_ORDER_SEQUENCE_NUMBER", ErrorClass::Rejected),
@@ -65,6 +66,10 @@ pub(super) const ERROR_CODES: [(ErrorCode, &str, ErrorClass); 45] = [
     (110, "FENCED_MEMBER_EPOCH", ErrorClass::Rejected),
     (113, "STALE_MEMBER_EPOCH", ErrorClass::Rejected),
     (120, "TRANSACTION_ABORTABLE", ErrorClass::Rejected),
+    (121, "INVALID_RECORD_STATE", ErrorClass::Rejected),
+    (122, "SHARE_SESSION_NOT_FOUND", ErrorClass::Rejected),
+    (123, "INVALID_SHARE_SESSION_EPOCH", ErrorClass::Rejected),
+    (133, "SHARE_SESSION_LIMIT_REACHED", ErrorClass::Rejected),
     (-1, "UNKNOWN_SERVER_ERROR", ErrorClass::Indeterminate),
 ];
 

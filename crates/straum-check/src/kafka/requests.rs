@@ -4,6 +4,7 @@
 //! newer one. Source: <https://kafka.apache.org/protocol.html#protocol_messages>.
 
 pub(super) mod consumer_groups;
+pub(super) mod share;
 pub(super) mod topics;
 pub(super) mod transactions;
 

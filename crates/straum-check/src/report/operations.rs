@@ -1,6 +1,7 @@
 //! One-line descriptions of operations.
 
 use super::formatting::truncate;
+use crate::history::share::{Delivery, ShareAction};
 use crate::history::{Action, AdminRequest, History, KeyId, Message, Offset, Operation, Outcome};
 
 /// Maximum number of keys listed, and of offset ranges listed per key.
@@ -56,6 +57,14 @@ pub(super) fn format_request(
         Action::ZombieCommit { transactional: false, .. } => {
             "OffsetCommit as a replaced member".to_owned()
         }
+        Action::Share(ShareAction::Acquire(_)) => "ShareFetch".to_owned(),
+        Action::Share(ShareAction::Acknowledge { key, offsets }) => {
+            let offsets: Vec<_> =
+                offsets.iter().map(|(at, kind)| format!("{kind:?}@{at}")).collect();
+            format!("{} for {}", join_truncated(&offsets, " "), format_key(history, *key))
+        }
+        Action::Share(ShareAction::Lag(_)) => "DescribeShareGroupOffsets".to_owned(),
+        Action::Share(ShareAction::DeadLetters(_)) => "Fetch of dead letters".to_owned(),
         Action::Crash => "crash the client".to_owned(),
     }
 }
@@ -86,6 +95,7 @@ fn format_ok_response(history: &History, operation: &Operation, focus: Option<Ke
         Action::Send { .. }
         | Action::Admin { .. }
         | Action::ZombieCommit { .. }
+        | Action::Share(ShareAction::Acknowledge { .. })
         | Action::Commit { .. }
         | Action::Delete { .. }
         | Action::EndTransaction { .. } => "ok".to_owned(),
@@ -98,8 +108,35 @@ fn format_ok_response(history: &History, operation: &Operation, focus: Option<Ke
             )
         }
         Action::ListEndOffsets { ends, .. } => format_offsets(history, ends, focus),
+        Action::Share(ShareAction::Acquire(records) | ShareAction::DeadLetters(records)) => {
+            format_deliveries(history, records, focus)
+        }
+        Action::Share(ShareAction::Lag(lags)) => {
+            format!("lag {}", format_offsets(history, lags, focus))
+        }
         Action::Crash => String::new(),
     }
+}
+
+/// Formats ranges of offsets with their delivery counts: `t/0: 4–6 (count 1), 9 (count 2)`.
+fn format_deliveries(history: &History, deliveries: &[Delivery], focus: Option<KeyId>) -> String {
+    let format_range = |range: &[Delivery]| match range {
+        [] => String::new(),
+        [only] => format!("{} (count {})", only.offset, only.count),
+        [first, .., last] => format!("{}–{} (count {})", first.offset, last.offset, first.count),
+    };
+    let is_adjacent = |a: &Delivery, b: &Delivery| {
+        a.count == b.count && a.offset.checked_add(1) == Some(b.offset)
+    };
+    let logs = deliveries.chunk_by(|a, b| a.key == b.key);
+    let logs: Vec<String> = logs
+        .filter(|log| focus.is_none_or(|focus| log[0].key == focus))
+        .map(|log| {
+            let ranges: Vec<String> = log.chunk_by(is_adjacent).map(format_range).collect();
+            format!("{}: {}", format_key(history, log[0].key), join_truncated(&ranges, ", "))
+        })
+        .collect();
+    if logs.is_empty() { "nothing".to_owned() } else { join_truncated(&logs, "; ") }
 }
 
 type MessagesByKey = [(KeyId, Vec<(Offset, Message)>)];

@@ -7,7 +7,7 @@ use super::formatting::{
     format_timestamp, pluralize, truncate,
 };
 use super::html::escape;
-use super::summary::{describe_compaction, format_fault_counts, verdict_sentence};
+use super::summary::{describe_compaction, describe_queue, format_fault_counts, verdict_sentence};
 use super::{FinishedRun, anomalies, charts, timeline};
 use crate::checker::Validity;
 use crate::history::ProtocolViolation;
@@ -109,6 +109,7 @@ fn render_tiles(run: &FinishedRun<'_>) -> String {
     push_lag_tile(&mut html, run);
     push_message_tile(&mut html, run);
     push_compaction_tile(&mut html, run);
+    push_queue_tile(&mut html, run);
     let nodes = pluralize(run.node_count as u64, "node");
     push_tile(
         &mut html,
@@ -140,6 +141,12 @@ fn push_lag_tile(html: &mut String, run: &FinishedRun<'_>) {
             push_tile(html, "worst lag", &format_duration_ms(lag.lag_ms), &note);
         }
         None => push_tile(html, "worst lag", "0", "every poll was up to date"),
+    }
+}
+
+fn push_queue_tile(html: &mut String, run: &FinishedRun<'_>) {
+    if let (Some(stats), Some(text)) = (run.measurements.queue, describe_queue(run)) {
+        push_tile(html, "queue", &format_count(stats.deliveries), &text);
     }
 }
 

@@ -9,7 +9,7 @@ use super::FinishedRun;
 use crate::checker::{Finding, Validity};
 use crate::history::{Fault, NodeCrash, ProtocolViolation};
 use crate::measure::{
-    CompactionStats, LatencyStats, OperationKind, OutcomeCounts, TimeSeries, WorstLag,
+    CompactionStats, LatencyStats, OperationKind, OutcomeCounts, QueueStats, TimeSeries, WorstLag,
 };
 use crate::time::{Nanos, to_seconds};
 
@@ -41,6 +41,7 @@ struct RunResults<'a> {
     latencies: &'a BTreeMap<OperationKind, LatencyStats>,
     worst_lag: Option<&'a WorstLag>,
     compaction: Option<CompactionStats>,
+    queue: Option<QueueStats>,
     messages: MessageStats<'a>,
     faults: &'a [Fault],
     violation_count: usize,
@@ -113,6 +114,7 @@ fn build_results<'a>(run: &FinishedRun<'a>) -> RunResults<'a> {
         latencies: &measurements.latencies,
         worst_lag: measurements.worst_lag.as_ref(),
         compaction: measurements.compaction,
+        queue: measurements.queue,
         messages: message_stats(run),
         faults: &history.faults,
         violation_count: history.violations.len(),

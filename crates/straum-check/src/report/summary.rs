@@ -190,6 +190,7 @@ fn statistics_lines(run: &FinishedRun<'_>) -> Vec<String> {
         ),
     });
     lines.extend(describe_compaction(run).map(|text| format!("compaction  {text}")));
+    lines.extend(describe_queue(run).map(|text| format!("queue       {text}")));
     lines.push(format!("faults      {}", format_fault_counts(run)));
     lines
 }
@@ -201,6 +202,17 @@ pub(super) fn describe_compaction(run: &FinishedRun<'_>) -> Option<String> {
         0 => "not exercised: no records were removed".to_owned(),
         _ => format!("{} of {} were removed", format_count(removed), pluralize(records, "record")),
     })
+}
+
+/// Describes what share groups did. Returns `None` without share groups.
+pub(super) fn describe_queue(run: &FinishedRun<'_>) -> Option<String> {
+    let stats = run.measurements.queue?;
+    Some(format!(
+        "{}, {} accepted, {}",
+        pluralize_irregular(stats.deliveries, "delivery", "deliveries"),
+        format_count(stats.accepted),
+        pluralize(stats.dead_letters, "dead letter")
+    ))
 }
 
 /// Returns the line with the workload's throughput and the number of final-poll operations.

@@ -118,7 +118,7 @@ fn describe_operation(run: &FinishedRun<'_>, operation: &Operation, anomaly: &An
         Action::Delete { .. } => format!("{actor} deleted the topic"),
         Action::EndTransaction { commits: true } => format!("{actor} committed its transaction"),
         Action::EndTransaction { commits: false } => format!("{actor} aborted its transaction"),
-        Action::Admin { .. } | Action::ZombieCommit { .. } => {
+        Action::Admin { .. } | Action::ZombieCommit { .. } | Action::Share(_) => {
             format!("{actor} sent {}", format_request(history, operation, focus))
         }
         Action::Crash => format!("{actor} crashed"),
@@ -141,6 +141,7 @@ fn describe_operation(run: &FinishedRun<'_>, operation: &Operation, anomaly: &An
         (_, Action::Admin { request, .. }) if request.is_read() => {
             format!("received {}", format_response(history, operation, focus))
         }
+        (_, Action::Share(_)) => format_response(history, operation, focus),
         (_, Action::Crash) => return request_text,
         _ => "acknowledged".to_owned(),
     };

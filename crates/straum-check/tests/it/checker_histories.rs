@@ -58,7 +58,62 @@ fn documented_near_misses_are_valid() {
         assert_eq!(verdict.validity, Validity::Valid, "{name}");
         count += 1;
     }
-    assert_eq!(count, 37);
+    assert_eq!(count, 46);
+}
+
+/// Appends operations to a valid history in which a share group has consumed offset 0.
+fn queue_history(operations: &str) -> String {
+    format!(
+        "p0@n0 send k 6 -> ok 0
+         p1@n0 acquire -> ok k:0=6x1
+         p1@n0 accept k:0 -> ok
+         p0@n0 send k 7 -> ok 1
+         {}
+         last p9@n0 poll k:0 -> ok k 0=6 1=7
+         last p9@n0 lag -> ok k:0",
+        operations.replace("; ", "\n")
+    )
+}
+
+#[test]
+fn every_record_of_a_drained_queue_is_accepted_or_has_a_dead_letter() {
+    for (operations, expected) in [
+        ("", &["share-lost"][..]),
+        ("p1@n0 acquire -> ok k:1=7x1; p1@n0 accept k:1 -> fail", &["share-lost"]),
+        ("p1@n0 acquire -> ok k:1=7x1; p1@n0 gap k:1 -> ok", &["share-lost"]),
+        ("p1@n0 acquire -> ok k:1=7x5; p1@n0 release k:1 -> ok", &["dead-letter-lost"]),
+        ("p1@n0 acquire -> info; p9@n0 dead-letters -> ok k:1=7x5", &[]),
+        ("p1@n0 acquire -> info; p9@n0 dead-letters -> ok k:1=7x4", &["dead-letter-spurious"]),
+        ("p1@n0 accept k:1 -> info; p9@n0 dead-letters -> ok k:1=7x5", &[]),
+        ("p1@n0 accept k:1 -> ok; p2@n0 reject k:1 -> ok", &["double-ack"]),
+        ("p1@n0 acquire -> ok k:1=6x1; p1@n0 accept k:1 -> ok", &["garbage-read"]),
+        ("p1@n0 accept k:1 -> ok +1; p2@n0 acquire -> ok k:1=7x2", &[]),
+        ("unfinished", &[]),
+    ] {
+        assert_eq!(anomaly_names(&queue_history(operations)), expected, "{operations}");
+    }
+}
+
+#[test]
+fn share_group_must_skip_aborted_records() {
+    let aborted = "p0@n0 send k 7 in t1 -> ok 0
+         p0@n0 end aborts in t1 -> ok
+         last p9@n0 poll k:0 -> ok k 0=7
+         last p9@n0 lag -> ok k:0";
+    assert_eq!(check_history(aborted).findings, []);
+    assert_eq!(anomaly_names(&format!("{aborted}\np1@n0 acquire -> ok k:0=7x1")), ["G1a"]);
+}
+
+#[test]
+fn queue_that_acknowledged_nothing_is_inconclusive() {
+    let verdict = check_history(
+        "p0@n0 send k 7 -> ok 0
+         p1@n0 acquire -> ok
+         last p9@n0 poll k:0 -> ok k 0=7
+         last p9@n0 lag -> ok k:0
+         last p9@n0 dead-letters -> ok k:0=7x5",
+    );
+    assert_eq!(verdict.validity, Validity::Unknown);
 }
 
 #[test]

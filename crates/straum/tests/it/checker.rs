@@ -37,6 +37,7 @@ fn settings(rate: f64, seed: u64) -> KafkaRunSettings {
         clients: 2,
         groups: 2,
         transactions: false,
+        share: false,
         time_limit_ns: TIME_LIMIT,
         rate,
         fault_interval_ns: SECOND / 2,

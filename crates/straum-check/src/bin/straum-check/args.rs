@@ -73,6 +73,10 @@ Examples:
     straum-check kafka --bin target/release/straum --nemesis power \\
         --nemesis-interval 1 -- serve --data-dir {dir} --listen 127.0.0.1:{port}
 
+  Test share groups:
+    straum-check kafka --share --bin target/release/straum --nemesis kill,network \\
+        -- serve --data-dir {dir} --listen 127.0.0.1:{port}
+
   Test a broker that is already running:
     straum-check kafka --bootstrap 127.0.0.1:9092 --time-limit 30";
 
@@ -182,6 +186,10 @@ pub(crate) struct KafkaArgs {
     /// loops.
     #[arg(long)]
     pub(crate) transactions: bool,
+    /// Run the queue workload: the groups are share groups (KIP-932) with dead-letter topics, and
+    /// there are no other consumers. With --transactions, they read only committed records.
+    #[arg(long)]
+    pub(crate) share: bool,
     /// Duration of the workload, in seconds.
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = parse_positive)]
     pub(crate) time_limit: f64,

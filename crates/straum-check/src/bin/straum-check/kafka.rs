@@ -20,6 +20,7 @@ pub(crate) fn run(options: &KafkaArgs) -> Result<ExitReason> {
         clients: options.concurrency,
         groups: options.groups,
         transactions: options.transactions,
+        share: options.share,
         time_limit_ns: from_seconds(options.time_limit),
         rate: options.rate,
         fault_interval_ns: from_seconds(options.nemesis_interval),

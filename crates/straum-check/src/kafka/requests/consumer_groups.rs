@@ -16,7 +16,7 @@ const OFFSET_COMMIT: (i16, i16) = (8, 9);
 const OFFSET_FETCH: (i16, i16) = (9, 9);
 
 /// The compact encoding of a null string, array or byte sequence.
-const NULL: i8 = 0;
+pub(super) const NULL: i8 = 0;
 
 /// The member epoch sent to leave a group.
 const LEAVE_EPOCH: i32 = -1;
@@ -46,7 +46,7 @@ pub(in crate::kafka) struct HeartbeatFields<'a> {
     pub(in crate::kafka) owned: &'a Assignment,
 }
 
-/// The response to `ConsumerGroupHeartbeat`.
+/// The response to `ConsumerGroupHeartbeat` or `ShareGroupHeartbeat`.
 #[derive(Debug)]
 pub(in crate::kafka) struct HeartbeatResponse {
     pub(in crate::kafka) code: ErrorCode,
@@ -85,12 +85,16 @@ pub(in crate::kafka) fn leave(group: &str, member: &str) -> Request<ErrorCode> {
     Request { api_key, version, body, decode: |reader| Ok(read_heartbeat_response(reader)?.code) }
 }
 
-fn write_member_fields(MemberIdentity { group, member, epoch }: MemberIdentity<'_>) -> ByteWriter {
+pub(super) fn write_member_fields(
+    MemberIdentity { group, member, epoch }: MemberIdentity<'_>,
+) -> ByteWriter {
     let head = ByteWriter::default().empty_tags().compact_bytes(group.as_bytes());
     head.compact_bytes(member.as_bytes()).i32(epoch)
 }
 
-fn read_heartbeat_response(reader: &mut ByteReader<'_>) -> Result<HeartbeatResponse, DecodeError> {
+pub(super) fn read_heartbeat_response(
+    reader: &mut ByteReader<'_>,
+) -> Result<HeartbeatResponse, DecodeError> {
     reader.skip_tags()?;
     reader.i32()?;
     let code = reader.i16()?;

@@ -16,8 +16,9 @@ const DESCRIBE_CONFIGS: (i16, i16) = (32, 1);
 pub(in crate::kafka) const REQUIRED_ADMIN_APIS: [(i16, i16); 4] =
     [DELETE_TOPICS, CREATE_PARTITIONS, INCREMENTAL_ALTER_CONFIGS, DESCRIBE_CONFIGS];
 
-/// The resource type of a topic in config requests.
+/// The resource types in config requests.
 const TOPIC_RESOURCE_TYPE: i8 = 2;
+const GROUP_RESOURCE_TYPE: i8 = 32;
 
 /// Builds a `CreatePartitions` request that grows a topic to `count` partitions. The response is an
 /// error code.
@@ -38,11 +39,24 @@ pub(in crate::kafka) fn create_partitions(
 /// Builds an `IncrementalAlterConfigs` request that sets one topic config. The response is an error
 /// code.
 pub(in crate::kafka) fn set_config(topic: &str, name: &str, value: &str) -> Request<ErrorCode> {
+    set_resource_config((TOPIC_RESOURCE_TYPE, topic), name, value)
+}
+
+/// Like [`set_config`], for a group config.
+pub(in crate::kafka) fn set_group_config(
+    group: &str,
+    name: &str,
+    value: &str,
+) -> Request<ErrorCode> {
+    set_resource_config((GROUP_RESOURCE_TYPE, group), name, value)
+}
+
+fn set_resource_config(resource: (i8, &str), name: &str, value: &str) -> Request<ErrorCode> {
     const SET: i8 = 0;
-    let body = ByteWriter::default().array([topic], |writer, topic| {
+    let body = ByteWriter::default().array([resource], |writer, (kind, resource)| {
         writer
-            .i8(TOPIC_RESOURCE_TYPE)
-            .string(topic)
+            .i8(kind)
+            .string(resource)
             .array([name], |w, name| w.string(name).i8(SET).string(value))
     });
     build_request(INCREMENTAL_ALTER_CONFIGS, body.i8(0), |reader| {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use straum_check::history::share::{Delivery, ShareAction};
 use straum_check::history::{
     ABANDONED, Action, AdminRequest, Fault, History, INVALID_PARTITIONS, KeyId, KeyedRecord,
     Message, OUT_OF_RANGE, Offset, Operation, OperationError, Outcome, ProtocolRule,
@@ -164,6 +165,16 @@ impl HistoryParser {
                 transactional: *kind == "txn-commit",
                 took_effect: response == ["took-effect"],
             },
+            ["acquire"] => Action::Share(ShareAction::Acquire(self.parse_deliveries(response))),
+            ["dead-letters"] => {
+                Action::Share(ShareAction::DeadLetters(self.parse_deliveries(response)))
+            }
+            ["lag"] => Action::Share(ShareAction::Lag(self.parse_offsets(response))),
+            [kind @ ("accept" | "release" | "reject" | "renew" | "gap"), offset] => {
+                let (key, offset) = self.parse_offsets(&[offset])[0];
+                let offsets = vec![(offset, serde_json::from_value((*kind).into()).unwrap())];
+                Action::Share(ShareAction::Acknowledge { key, offsets })
+            }
             ["crash"] => Action::Crash,
             _ => panic!("unknown operation: {request:?}"),
         }
@@ -198,6 +209,18 @@ impl HistoryParser {
             }
         }
         messages
+    }
+
+    /// Parses deliveries such as `k:0=5x1`.
+    fn parse_deliveries(&mut self, words: &[&str]) -> Vec<Delivery> {
+        let parse = |word: &&str| {
+            let (position, rest) = word.split_once('=').unwrap();
+            let (value, count) = rest.split_once('x').unwrap();
+            let (key, offset) = self.parse_offsets(&[position])[0];
+            let message = Message::Value(value.parse().unwrap());
+            Delivery { key, offset, count: count.parse().unwrap(), message }
+        };
+        words.iter().map(parse).collect()
     }
 
     fn intern_key(&mut self, name: &str) -> KeyId {
