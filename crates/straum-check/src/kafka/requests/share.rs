@@ -76,8 +76,9 @@ impl SessionRequest<'_> {
         build_request(FETCH, body.empty_tags(), |reader| read_response(reader, read_fetched))
     }
 
-    /// Builds a `ShareAcknowledge` request.
-    pub(in crate::kafka) fn acknowledge(&self) -> Request<SessionResponse> {
+    /// Builds a `ShareAcknowledge` request for the partitions that have acknowledgements.
+    pub(in crate::kafka) fn acknowledge(mut self) -> Request<SessionResponse> {
+        self.partitions.retain(|(_, offsets)| !offsets.is_empty());
         let body = self.write_acknowledgements(write_member_fields(self.session));
         build_request(ACKNOWLEDGE, body.empty_tags(), |reader| {
             read_response(reader, read_acknowledged)

@@ -142,7 +142,10 @@ impl<'r> ShareConsumer<'r> {
         let (request, acknowledgements) = self.begin_acknowledgements();
         let acquire = |deliveries| Action::Share(ShareAction::Acquire(deliveries));
         let fetch = limits.map(|_| self.run.record_invocation(self.caller, acquire(Vec::new())));
-        let request = limits.map_or_else(|| request.acknowledge(), |limits| request.fetch(limits));
+        let request = match limits {
+            Some(limits) => request.fetch(limits),
+            None => request.acknowledge(),
+        };
         let response = self.client.call(&request, RESPONSE_TIMEOUT).map_err(OperationError::from);
         for (partition, operation) in acknowledgements {
             let outcome = acknowledgement_outcome(&response, partition);
