@@ -57,7 +57,9 @@ pub enum ValidValues {
     /// A comma-separated list of any strings.
     TextList,
     /// `earliest`, `latest`, or `by_duration:` and an ISO 8601 duration (KIP-1106).
-    OffsetReset,
+    ResetStrategy,
+    /// An empty string, or a topic name that does not start with `__`.
+    DeadLetterTopic,
 }
 
 /// The effect of a config, with its documentation.
@@ -73,8 +75,8 @@ pub enum ConfigEffect {
 
 use ConfigEffect::{ReadOnly, Supported};
 use ValidValues::{
-    Bool, False, HostCounts, Int, List, Long, MinusOneOr, OffsetReset, OneOf, Rate, Ratio,
-    Replicas, Retention, Text, TextList,
+    Bool, DeadLetterTopic, False, HostCounts, Int, List, Long, MinusOneOr, OneOf, Rate, Ratio,
+    Replicas, ResetStrategy, Retention, Text, TextList,
 };
 
 const fn topic_and_broker_def(
@@ -135,7 +137,8 @@ const NO_REPLICATION: ConfigEffect = ConfigEffect::Ignored(
 const NO_TIERED_STORAGE: ConfigEffect = ConfigEffect::Ignored(
     "tiered storage is not supported; use `--store` to keep all data in object storage",
 );
-const NO_SHARE_GROUPS: ConfigEffect = ConfigEffect::Ignored("share groups are not supported");
+const NO_SHARE_ASSIGNOR: ConfigEffect =
+    ConfigEffect::Ignored("every member of a share group is assigned all partitions of its topics");
 const NO_STREAMS_GROUPS: ConfigEffect =
     ConfigEffect::Ignored("the Streams rebalance protocol is not supported");
 const NO_THREAD_POOLS: ConfigEffect =
@@ -152,6 +155,9 @@ pub(super) const DISKLESS_ENABLE: &str = "diskless.enable";
 pub const MAX_GROUP_MEMBERS: u16 = 2_000;
 
 const GROUP_SIZES: ValidValues = Int(1..=MAX_GROUP_MEMBERS as i32);
+const LOCK_DURATIONS: ValidValues = Int(1_000..=3_600_000);
+const DELIVERY_LIMITS: ValidValues = Int(2..=100);
+const IN_FLIGHT_LIMITS: ValidValues = Int(100..=100_000);
 const LONG_MAX: &str = "9223372036854775807";
 const CODECS: &[&str] = &["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"];
 const TIMESTAMP_TYPES: &[&str] = &["CreateTime", "LogAppendTime"];
@@ -170,7 +176,8 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         Supported("How long tombstones are retained in a compacted topic, in milliseconds, measured from the first compaction that processes them.")),
     topic_only_def(DISKLESS_ENABLE, "false", Bool,
         Supported("Whether records go straight to object storage, and only references to them through PostgreSQL (KIP-1150). This relieves the database, at the latency of object storage. It has no effect without `--journal`.")),
-    topic_only_def("errors.deadletterqueue.group.enable", "false", Bool, NO_SHARE_GROUPS),
+    topic_only_def("errors.deadletterqueue.group.enable", "false", Bool,
+        Supported("Whether share groups may use this topic as their dead-letter topic (KIP-1191).")),
     topic_and_broker_def("file.delete.delay.ms", "log.segment.delete.delay.ms", "60000", Long(0), NO_SEGMENT_FILES),
     topic_and_broker_def("flush.messages", "log.flush.interval.messages", LONG_MAX, Long(1), ALWAYS_DURABLE),
     topic_and_broker_def("flush.ms", "log.flush.interval.ms", LONG_MAX, Long(0), ALWAYS_DURABLE),
@@ -220,18 +227,28 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         Supported("The heartbeat interval for members that use the consumer group protocol (KIP-848), in milliseconds. It must be less than the session timeout.")),
     group_and_broker_def("consumer.session.timeout.ms", "group.consumer.session.timeout.ms", "45000", Int(1..=i32::MAX),
         Supported("The session timeout for members that use the consumer group protocol (KIP-848), in milliseconds.")),
-    group_only_def("errors.deadletterqueue.copy.record.enable", "false", Bool, NO_SHARE_GROUPS),
-    group_only_def("errors.deadletterqueue.topic.name", "", Text, NO_SHARE_GROUPS),
-    group_only_def("share.assignment.interval.ms", "1000", Int(0..=15_000), NO_SHARE_GROUPS),
-    group_only_def("share.assignor.offload.enable", "true", Bool, NO_SHARE_GROUPS),
-    group_only_def("share.auto.offset.reset", "latest", OffsetReset, NO_SHARE_GROUPS),
-    group_only_def("share.delivery.count.limit", "5", Int(2..=10), NO_SHARE_GROUPS),
-    group_only_def("share.heartbeat.interval.ms", "5000", Int(5_000..=15_000), NO_SHARE_GROUPS),
-    group_only_def("share.isolation.level", "read_uncommitted", OneOf(&["read_committed", "read_uncommitted"]), NO_SHARE_GROUPS),
-    group_only_def("share.partition.max.record.locks", "2000", Int(100..=4_000), NO_SHARE_GROUPS),
-    group_only_def("share.record.lock.duration.ms", "30000", Int(15_000..=60_000), NO_SHARE_GROUPS),
-    group_only_def("share.renew.acknowledge.enable", "true", Bool, NO_SHARE_GROUPS),
-    group_only_def("share.session.timeout.ms", "45000", Int(45_000..=60_000), NO_SHARE_GROUPS),
+    group_only_def("errors.deadletterqueue.copy.record.enable", "false", Bool,
+        Supported("Whether a dead letter has the key and value of the original record. Otherwise it has only headers that identify the record.")),
+    group_only_def("errors.deadletterqueue.topic.name", "", DeadLetterTopic,
+        Supported("The topic to which a share group writes rejected records and those that reach the delivery limit (KIP-1191). It must exist, have `errors.deadletterqueue.group.enable=true`, and start with `errors.deadletterqueue.topic.name.prefix`. If this is empty, such records are skipped.")),
+    group_only_def("share.assignment.interval.ms", "1000", Int(0..=15_000), NO_SHARE_ASSIGNOR),
+    group_only_def("share.assignor.offload.enable", "true", Bool, NO_SHARE_ASSIGNOR),
+    group_only_def("share.auto.offset.reset", "latest", ResetStrategy,
+        Supported("Where a share group starts when it first fetches from a topic: at the `earliest` or `latest` offset, or at the first record within an ISO 8601 duration, such as `by_duration:PT1H`.")),
+    group_and_broker_def("share.delivery.count.limit", "group.share.delivery.count.limit", "5", DELIVERY_LIMITS,
+        Supported("The maximum number of times that a share group delivers a record.")),
+    group_and_broker_def("share.heartbeat.interval.ms", "group.share.heartbeat.interval.ms", "5000", Int(1..=i32::MAX),
+        Supported("The heartbeat interval for members of a share group, in milliseconds. It must be less than the session timeout.")),
+    group_only_def("share.isolation.level", "read_uncommitted", OneOf(&["read_committed", "read_uncommitted"]),
+        Supported("With `read_committed`, a share group does not deliver the records of open or aborted transactions.")),
+    group_and_broker_def("share.partition.max.record.locks", "group.share.partition.max.record.locks", "10000", IN_FLIGHT_LIMITS,
+        Supported("The maximum number of in-flight records of a share group in one partition: those that were delivered and are not finished. Kafka's default is 2000.")),
+    group_and_broker_def("share.record.lock.duration.ms", "group.share.record.lock.duration.ms", "30000", LOCK_DURATIONS,
+        Supported("How long a member of a share group may hold a record before it is delivered again, in milliseconds.")),
+    group_only_def("share.renew.acknowledge.enable", "true", Bool,
+        Supported("Whether members of a share group may renew their locks on records (KIP-1222).")),
+    group_and_broker_def("share.session.timeout.ms", "group.share.session.timeout.ms", "45000", Int(1..=i32::MAX),
+        Supported("The time without a heartbeat after which a member is removed from a share group, in milliseconds.")),
     group_only_def("streams.assignment.interval.ms", "1000", Int(0..=15_000), NO_STREAMS_GROUPS),
     group_only_def("streams.assignor.name", "sticky", OneOf(&["sticky"]), NO_STREAMS_GROUPS),
     group_only_def("streams.assignor.offload.enable", "true", Bool, NO_STREAMS_GROUPS),
@@ -242,6 +259,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     group_only_def("streams.session.timeout.ms", "45000", Int(45_000..=60_000), NO_STREAMS_GROUPS),
 
     broker_only_def("auto.create.topics.enable", "true", Bool, Supported("Whether a topic is created automatically when a `Metadata` request names it.")),
+    broker_only_def("errors.deadletterqueue.topic.name.prefix", "dlq.", Text, Supported("The prefix that the name of a share group's dead-letter topic must have. If it is empty, any name is allowed.")),
     broker_only_def("group.consumer.max.heartbeat.interval.ms", "15000", Int(1..=i32::MAX), Supported("The maximum `consumer.heartbeat.interval.ms` that a group may set, in milliseconds.")),
     broker_only_def("group.consumer.max.session.timeout.ms", "60000", Int(1..=i32::MAX), Supported("The maximum `consumer.session.timeout.ms` that a group may set, in milliseconds.")),
     broker_only_def("group.consumer.max.size", "2000", GROUP_SIZES, Supported("The maximum number of members of a group that uses the consumer group protocol (KIP-848), up to 2,000. Kafka has no limit by default.")),
@@ -251,6 +269,18 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     broker_only_def("group.max.session.timeout.ms", "1800000", Int(0..=i32::MAX), Supported("The maximum session timeout allowed for members of a classic group, in milliseconds.")),
     broker_only_def("group.max.size", "2000", GROUP_SIZES, Supported("The maximum number of members of a classic group, up to 2,000. Kafka has no limit by default.")),
     broker_only_def("group.min.session.timeout.ms", "6000", Int(0..=i32::MAX), Supported("The minimum session timeout allowed for members of a classic group, in milliseconds.")),
+    broker_only_def("group.share.max.delivery.count.limit", "100", DELIVERY_LIMITS, Supported("The maximum `share.delivery.count.limit` that a group may set. Kafka's default is 10.")),
+    broker_only_def("group.share.max.heartbeat.interval.ms", "15000", Int(1..=i32::MAX), Supported("The maximum `share.heartbeat.interval.ms` that a group may set, in milliseconds.")),
+    broker_only_def("group.share.max.partition.max.record.locks", "100000", IN_FLIGHT_LIMITS, Supported("The maximum `share.partition.max.record.locks` that a group may set. Kafka's default is 4000.")),
+    broker_only_def("group.share.max.record.lock.duration.ms", "3600000", LOCK_DURATIONS, Supported("The maximum `share.record.lock.duration.ms` that a group may set, in milliseconds. Kafka's default is 60000.")),
+    broker_only_def("group.share.max.session.timeout.ms", "60000", Int(1..=i32::MAX), Supported("The maximum `share.session.timeout.ms` that a group may set, in milliseconds.")),
+    broker_only_def("group.share.max.share.sessions", "10000", Int(1..=i32::MAX), Supported("The maximum number of share sessions on each broker. A consumer has one with each broker that it fetches from. Kafka's default is 2000.")),
+    broker_only_def("group.share.max.size", "2000", GROUP_SIZES, Supported("The maximum number of members of a share group, up to 2,000. Kafka's default is 200.")),
+    broker_only_def("group.share.min.delivery.count.limit", "2", DELIVERY_LIMITS, Supported("The minimum `share.delivery.count.limit` that a group may set.")),
+    broker_only_def("group.share.min.heartbeat.interval.ms", "5000", Int(1..=i32::MAX), Supported("The minimum `share.heartbeat.interval.ms` that a group may set, in milliseconds.")),
+    broker_only_def("group.share.min.partition.max.record.locks", "100", IN_FLIGHT_LIMITS, Supported("The minimum `share.partition.max.record.locks` that a group may set.")),
+    broker_only_def("group.share.min.record.lock.duration.ms", "1000", LOCK_DURATIONS, Supported("The minimum `share.record.lock.duration.ms` that a group may set, in milliseconds. Kafka's default is 15000.")),
+    broker_only_def("group.share.min.session.timeout.ms", "45000", Int(1..=i32::MAX), Supported("The minimum `share.session.timeout.ms` that a group may set, in milliseconds.")),
     broker_only_def("fetch.max.bytes", "16777216", Int(1_024..=i32::MAX),
         Supported("The maximum size of the records in a `Fetch` response, in bytes, unless its first batch is larger. Values above the default have no effect.")),
     broker_only_def("log.cleaner.enable", "true", Bool, Supported("Whether log compaction is enabled. If false, no topic is compacted, regardless of its `cleanup.policy`.")),
@@ -324,7 +354,7 @@ impl ValidValues {
     pub fn config_type(&self) -> i8 {
         match self {
             Bool | False => 1,
-            OneOf(_) | HostCounts | Text | OffsetReset => 2,
+            OneOf(_) | HostCounts | Text | ResetStrategy | DeadLetterTopic => 2,
             Int(_) | MinusOneOr(_) => 3,
             Long(_) | Retention => 5,
             Ratio | Rate => 6,
@@ -354,10 +384,8 @@ impl ValidValues {
                 value.is_empty() || split_list(value).all(|item| parse_host_count(item).is_some())
             }
             Text | TextList => true,
-            OffsetReset => {
-                ["earliest", "latest"].contains(&value)
-                    || value.strip_prefix("by_duration:").is_some_and(is_duration)
-            }
+            ResetStrategy => OffsetReset::parse(value).is_some(),
+            DeadLetterTopic => !value.starts_with("__"),
             Replicas => {
                 ["", "*"].contains(&value) || split_list(value).all(is_partition_broker_pair)
             }
@@ -385,28 +413,67 @@ impl ValidValues {
             HostCounts => "a list of IP:count pairs, such as 10.0.0.7:200,[::1]:0".into(),
             Text => "a string".into(),
             TextList => "a comma-separated list".into(),
-            OffsetReset => "earliest, latest or by_duration:PnDTnHnMn.nS".into(),
+            DeadLetterTopic => "a topic name that does not start with __".into(),
+            ResetStrategy => "earliest, latest or by_duration:PnDTnHnMn.nS".into(),
             Replicas => "* or a list of partition:broker pairs, such as 0:1,1:1".into(),
         }
     }
 }
 
-/// Returns whether a text is a duration of the form `PnDTnHnMn.nS`, with at least one unit.
-fn is_duration(text: &str) -> bool {
-    let text = text.to_ascii_uppercase();
-    let Some(text) = text.strip_prefix('P') else { return false };
-    let (days, time) = text.split_once('T').unwrap_or((text, ""));
-    let consists_of = |text: &str, units: &str| {
-        let rest = units.chars().try_fold(text, |rest, unit| match rest.split_once(unit) {
-            Some((number, rest)) => {
-                let digits = if unit == 'S' { number.replacen('.', "", 1) } else { number.into() };
-                digits.parse::<u64>().ok().map(|_| rest)
+/// Where a share group starts in a topic that it has not read (`share.auto.offset.reset`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OffsetReset {
+    /// At the end of each partition.
+    Latest,
+    /// At the log start offset.
+    Earliest,
+    /// At the first record that is no older than a duration (KIP-1106).
+    ByDuration {
+        /// The duration, in milliseconds.
+        ms: u64,
+    },
+}
+
+impl OffsetReset {
+    /// Parses a value of [`ValidValues::ResetStrategy`].
+    pub(super) fn parse(value: &str) -> Option<Self> {
+        match value {
+            "latest" => Some(Self::Latest),
+            "earliest" => Some(Self::Earliest),
+            _ => {
+                let ms = parse_duration_ms(value.strip_prefix("by_duration:")?)?;
+                Some(Self::ByDuration { ms })
             }
-            None => Some(rest),
-        });
-        rest == Some("")
-    };
-    text.ends_with(['D', 'H', 'M', 'S']) && consists_of(days, "D") && consists_of(time, "HMS")
+        }
+    }
+}
+
+/// Parses a duration of the form `PnDTnHnMn.nS`, with at least one unit, to milliseconds.
+fn parse_duration_ms(text: &str) -> Option<u64> {
+    let text = text.to_ascii_uppercase();
+    let text = text.strip_prefix('P').filter(|text| text.ends_with(['D', 'H', 'M', 'S']))?;
+    let (date, time) = text.split_once('T').unwrap_or((text, ""));
+    let date_ms = sum_units_ms(date, &[('D', 86_400_000)])?;
+    let time_ms = sum_units_ms(time, &[('H', 3_600_000), ('M', 60_000), ('S', 1_000)])?;
+    Some(date_ms.saturating_add(time_ms))
+}
+
+/// Adds up numbers that are each followed by one of `units`, in that order. Only seconds may have a
+/// fraction.
+fn sum_units_ms(mut text: &str, units: &[(char, u64)]) -> Option<u64> {
+    let mut sum_ms = 0_u64;
+    for &(unit, unit_ms) in units {
+        let Some((mut number, rest)) = text.split_once(unit) else { continue };
+        if let Some((whole, fraction)) = number.split_once(['.', ',']).filter(|_| unit == 'S') {
+            let is_valid = fraction.len() <= 9 && fraction.bytes().all(|it| it.is_ascii_digit());
+            let nanos: u64 = format!("{fraction:0<9}").parse().ok().filter(|_| is_valid)?;
+            sum_ms = sum_ms.saturating_add(nanos / 1_000_000);
+            number = whole;
+        }
+        sum_ms = sum_ms.saturating_add(number.parse::<u64>().ok()?.saturating_mul(unit_ms));
+        text = rest;
+    }
+    text.is_empty().then_some(sum_ms)
 }
 
 fn is_partition_broker_pair(item: &str) -> bool {

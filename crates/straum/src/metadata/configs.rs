@@ -141,7 +141,7 @@ impl BrokerConfigs {
     }
 
     /// Returns the effective value of the config with this name.
-    fn value_by_name(&self, name: &str) -> Cow<'_, str> {
+    pub(super) fn value_by_name(&self, name: &str) -> Cow<'_, str> {
         let def = CONFIG_DEFS.iter().find(|def| def.broker == Some(name));
         def.map_or(Cow::Borrowed(""), |def| self.value(def).0)
     }
@@ -276,11 +276,9 @@ pub enum ConfigError {
         /// The upper bound.
         max: u64,
     },
-    /// Sessions of the consumer group protocol would expire between heartbeats.
-    #[error(
-        "the consumer heartbeat interval ({0} ms) must be less than the session timeout ({1} ms)"
-    )]
-    InfrequentHeartbeats(u64, u64),
+    /// Sessions of the `consumer` or `share` group protocol would expire between heartbeats.
+    #[error("the {0} heartbeat interval ({1} ms) must be less than the session timeout ({2} ms)")]
+    InfrequentHeartbeats(&'static str, u64, u64),
 }
 
 /// Finds the definition of a config that can be changed. Returns `None` for the reset of an unknown
@@ -411,6 +409,7 @@ pub struct CompactionConfigs {
 struct ParsedTopicConfigs {
     is_compacted: bool,
     is_diskless: bool,
+    accepts_dead_letters: bool,
     has_delete_policy: bool,
     codec: Option<Codec>,
     max_message_bytes: usize,
@@ -432,13 +431,15 @@ impl ParsedTopicConfigs {
     fn parse(overrides: &ConfigMap, broker: &BrokerConfigs) -> Self {
         let value = |name| effective_value(overrides, broker, name);
         let number = |name| value(name).trim().parse::<u64>();
+        let flag = |name| value(name).trim().eq_ignore_ascii_case("true");
         let policy = value("cleanup.policy");
         let has_delete_policy = split_list(&policy).any(|item| item == "delete");
         // A negative value means no limit.
         let retention = |name| number(name).ok().filter(|_| has_delete_policy);
         Self {
             is_compacted: split_list(&policy).any(|item| item == "compact"),
-            is_diskless: value(DISKLESS_ENABLE).trim().eq_ignore_ascii_case("true"),
+            is_diskless: flag(DISKLESS_ENABLE),
+            accepts_dead_letters: flag("errors.deadletterqueue.group.enable"),
             has_delete_policy,
             codec: Codec::from_config(
                 value("compression.type").trim(),
@@ -563,6 +564,12 @@ impl TopicConfigs {
     /// Returns whether records bypass a journal in PostgreSQL (`diskless.enable`).
     pub fn is_diskless(&self) -> bool {
         self.parsed.is_diskless
+    }
+
+    /// Returns whether share groups may write dead letters to the topic
+    /// (`errors.deadletterqueue.group.enable`).
+    pub fn accepts_dead_letters(&self) -> bool {
+        self.parsed.accepts_dead_letters
     }
 
     /// Returns the compaction configs, or `None` if the topic is not compacted.

@@ -4,8 +4,9 @@
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
-use straum_engine::{RegisterVersion, WriteBatch};
+use straum_engine::WriteBatch;
 
+pub use super::config_defs::OffsetReset;
 use super::config_defs::{CONFIG_DEFS, ConfigDef};
 use super::configs::{
     BrokerConfigs, ConfigChange, ConfigError, ConfigMap, ConfigSource, apply_change,
@@ -13,8 +14,12 @@ use super::configs::{
 };
 use super::registers::{GROUP_CONFIGS_PREFIX, delete_register, set_register, to_json};
 
-const SESSION_TIMEOUT: &str = "consumer.session.timeout.ms";
-const HEARTBEAT_INTERVAL: &str = "consumer.heartbeat.interval.ms";
+/// The names of the consumer protocol's heartbeat interval and session timeout.
+const CONSUMER_TIMERS: [&str; 2] =
+    ["consumer.heartbeat.interval.ms", "consumer.session.timeout.ms"];
+
+/// The names of a share group's heartbeat interval and session timeout.
+const SHARE_TIMERS: [&str; 2] = ["share.heartbeat.interval.ms", "share.session.timeout.ms"];
 
 /// The configs that a group's coordinator applies, parsed once per change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +39,35 @@ pub struct GroupSettings {
     pub heartbeat_interval_ms: u64,
     /// The maximum length of a committed offset's metadata, in UTF-16 code units.
     pub max_offset_metadata_len: usize,
+    /// The configs that apply if the group is a share group.
+    pub share: ShareSettings,
+}
+
+/// The configs of a share group (KIP-932).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShareSettings {
+    /// Where the group starts in a topic that it has not read.
+    pub offset_reset: OffsetReset,
+    /// Whether the records of open and aborted transactions are withheld.
+    pub is_read_committed: bool,
+    /// How long a member may hold a record, in milliseconds.
+    pub lock_duration_ms: u32,
+    /// The maximum number of deliveries of a record, at least 2.
+    pub delivery_limit: u16,
+    /// The maximum number of in-flight records in a share-partition.
+    pub max_in_flight: u32,
+    /// Whether members may renew their locks (KIP-1222).
+    pub allows_renewal: bool,
+    /// The name of the dead-letter topic (KIP-1191), which need not exist.
+    pub dead_letter_topic: Option<String>,
+    /// Whether a dead letter has the key and value of the original record.
+    pub copies_dead_letter_records: bool,
+    /// The maximum number of members.
+    pub max_members: usize,
+    /// The members' session timeout, in milliseconds.
+    pub session_timeout_ms: u64,
+    /// The members' heartbeat interval, in milliseconds. It is less than the session timeout.
+    pub heartbeat_interval_ms: u64,
 }
 
 /// The configs of one group.
@@ -85,12 +119,15 @@ impl<'a> GroupConfigs<'a> {
     /// Checks that the configs do not conflict.
     ///
     /// # Errors
-    /// Fails unless the heartbeat interval is less than the session timeout.
+    /// Fails unless each heartbeat interval is less than its session timeout.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        match [HEARTBEAT_INTERVAL, SESSION_TIMEOUT].map(|name| self.effective_number(name)) {
-            [interval, timeout] if interval < timeout => Ok(()),
-            [interval, timeout] => Err(ConfigError::InfrequentHeartbeats(interval, timeout)),
+        for (protocol, timers) in [("consumer", CONSUMER_TIMERS), ("share", SHARE_TIMERS)] {
+            let [interval, timeout] = timers.map(|name| self.effective_number(name));
+            if interval >= timeout {
+                return Err(ConfigError::InfrequentHeartbeats(protocol, interval, timeout));
+            }
         }
+        Ok(())
     }
 
     /// Returns the values of the broker configs that bound a config, if there are any.
@@ -105,9 +142,13 @@ impl<'a> GroupConfigs<'a> {
         Some([bound("min")?, bound("max")?])
     }
 
-    fn number(&self, name: &str) -> u64 {
+    fn text(&self, name: &str) -> String {
         let def = CONFIG_DEFS.iter().find(|def| def.group == Some(name));
-        def.and_then(|def| self.value(def).0.trim().parse().ok()).unwrap_or(0)
+        def.map(|def| self.value(def).0.trim().to_owned()).unwrap_or_default()
+    }
+
+    fn number(&self, name: &str) -> u64 {
+        self.text(name).parse().unwrap_or(0)
     }
 
     /// Returns a number, limited to the bounds if it is an override. They may have changed since it
@@ -119,34 +160,58 @@ impl<'a> GroupConfigs<'a> {
         }
     }
 
+    /// Returns a heartbeat interval and a longer session timeout, in milliseconds.
+    fn timers_ms(&self, names: [&str; 2]) -> [u64; 2] {
+        match names.map(|name| self.effective_number(name)) {
+            [interval, timeout] if interval < timeout => [interval, timeout],
+            // A change of the broker's configs can conflict with a group's override.
+            [_, timeout] => [timeout / 3, timeout],
+        }
+    }
+
+    fn share_settings(&self) -> ShareSettings {
+        let flag = |name| self.text(name).eq_ignore_ascii_case("true");
+        let number = |name| u32::try_from(self.effective_number(name)).unwrap_or(u32::MAX);
+        let offset_reset = OffsetReset::parse(&self.text("share.auto.offset.reset"));
+        let dead_letter_topic = self.text("errors.deadletterqueue.topic.name");
+        let max_members = self.broker.parse_u64("group.share.max.size");
+        let [heartbeat_interval_ms, session_timeout_ms] = self.timers_ms(SHARE_TIMERS);
+        ShareSettings {
+            offset_reset: offset_reset.unwrap_or(OffsetReset::Latest),
+            is_read_committed: self.text("share.isolation.level") == "read_committed",
+            lock_duration_ms: number("share.record.lock.duration.ms"),
+            delivery_limit: number("share.delivery.count.limit").try_into().unwrap_or(u16::MAX),
+            max_in_flight: number("share.partition.max.record.locks"),
+            allows_renewal: flag("share.renew.acknowledge.enable"),
+            dead_letter_topic: Some(dead_letter_topic).filter(|name| !name.is_empty()),
+            copies_dead_letter_records: flag("errors.deadletterqueue.copy.record.enable"),
+            max_members: max_members.try_into().unwrap_or(usize::MAX),
+            session_timeout_ms,
+            heartbeat_interval_ms,
+        }
+    }
+
     /// Parses the configs.
     pub(super) fn settings(&self) -> GroupSettings {
         let number = |name| self.broker.parse_u64(name);
         let count = |name| usize::try_from(number(name)).unwrap_or(usize::MAX);
-        let [interval_ms, timeout_ms] =
-            [HEARTBEAT_INTERVAL, SESSION_TIMEOUT].map(|name| self.effective_number(name));
+        let [heartbeat_interval_ms, session_timeout_ms] = self.timers_ms(CONSUMER_TIMERS);
         GroupSettings {
             classic_session_timeouts_ms: number("group.min.session.timeout.ms")
                 ..=number("group.max.session.timeout.ms"),
             initial_rebalance_delay_ms: number("group.initial.rebalance.delay.ms"),
             max_classic_members: count("group.max.size"),
             max_consumer_members: count("group.consumer.max.size"),
-            session_timeout_ms: timeout_ms,
-            // A change of the broker's configs can conflict with a group's override.
-            heartbeat_interval_ms: if interval_ms < timeout_ms {
-                interval_ms
-            } else {
-                timeout_ms / 3
-            },
+            session_timeout_ms,
+            heartbeat_interval_ms,
             max_offset_metadata_len: count("offset.metadata.max.bytes"),
+            share: self.share_settings(),
         }
     }
 
-    /// Adds the command that stores the overrides, and the condition that the group's register
-    /// still has this version.
-    pub(super) fn push_write(&self, batch: &mut WriteBatch, id: &str, version: RegisterVersion) {
+    /// Adds the command that stores the overrides.
+    pub(super) fn push_write(&self, batch: &mut WriteBatch, id: &str) {
         let register = format!("{GROUP_CONFIGS_PREFIX}{id}");
-        batch.require_version(&register, version);
         if self.overrides.is_empty() {
             batch.push(&delete_register(&register));
         } else {

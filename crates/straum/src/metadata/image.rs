@@ -4,7 +4,7 @@
 //! roll back. Broker liveness is not part of it. Cloning is cheap, and an update copies only what
 //! changes.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use straum_engine::{Command, Engine, RegisterVersion, WriteBatch, split_partition_log};
@@ -45,13 +45,15 @@ fn entry_bytes(register: &str) -> u64 {
 /// Estimates the memory of a group's overrides in the image, in bytes. `json_len` is their size in
 /// JSON.
 fn group_overrides_bytes(register: &str, json_len: usize) -> u64 {
-    entry_bytes(register) + 640 + 3 * json_len as u64
+    entry_bytes(register) + 896 + 4 * json_len as u64
 }
 
 /// The stored overrides of a group.
 #[derive(Clone, Debug)]
 struct GroupOverrides {
     configs: ConfigMap,
+    /// Parsed on first use, so that a change of the broker configs need not parse all groups'.
+    settings: OnceLock<GroupSettings>,
     version: RegisterVersion,
     memory_bytes: u64,
 }
@@ -161,6 +163,7 @@ impl MetadataImage {
                 let memory_bytes = group_overrides_bytes(register, value.len());
                 Ok(GroupOverrides {
                     configs: serde_json::from_slice(value)?,
+                    settings: OnceLock::new(),
                     version,
                     memory_bytes,
                 })
@@ -253,6 +256,10 @@ impl MetadataImage {
 
     fn propagate_broker_configs(&mut self) {
         self.default_group_settings = GroupConfigs::new(None, &self.broker_configs).settings();
+        for (id, overrides) in &self.group_overrides.clone() {
+            let overrides = GroupOverrides { settings: OnceLock::new(), ..overrides.clone() };
+            self.group_overrides.insert_mut(Arc::clone(id), overrides);
+        }
         for topic in self.topics_by_name.clone().values() {
             let configs = topic.configs.clone().with_broker_defaults(&self.broker_configs);
             self.set_topic(&topic.name, Some(Topic { configs, ..Topic::clone(topic) }));
@@ -320,11 +327,30 @@ impl MetadataImage {
 
     /// Returns the parsed configs of a group, whether it exists or not.
     pub fn group_settings(&self, id: &str) -> GroupSettings {
-        if self.group_overrides.contains_key(id) {
-            self.group_configs(id).settings()
-        } else {
-            self.default_group_settings.clone()
-        }
+        let Some(overrides) = self.group_overrides.get(id) else {
+            return self.default_group_settings.clone();
+        };
+        overrides.settings.get_or_init(|| self.group_configs(id).settings()).clone()
+    }
+
+    /// Returns the prefix that the names of dead-letter topics must have. It may be empty.
+    pub fn dead_letter_topic_prefix(&self) -> String {
+        let prefix = self.broker_configs.value_by_name("errors.deadletterqueue.topic.name.prefix");
+        prefix.trim().to_owned()
+    }
+
+    /// Returns the maximum number of share sessions on one broker.
+    pub fn max_share_sessions(&self) -> usize {
+        let limit = self.broker_configs.parse_u64("group.share.max.share.sessions");
+        usize::try_from(limit).unwrap_or(usize::MAX)
+    }
+
+    /// Makes a write batch apply only if a group's overrides (or their absence) and the broker
+    /// configs are unchanged since this image.
+    pub fn require_group_configs(&self, batch: &mut WriteBatch, group: &str) {
+        let version = self.group_overrides.get(group).map_or(0, |overrides| overrides.version);
+        self.require_broker_configs(batch);
+        batch.require_version(&format!("{GROUP_CONFIGS_PREFIX}{group}"), version);
     }
 
     /// Returns the ids of the groups that override a config, in order.
@@ -335,12 +361,9 @@ impl MetadataImage {
     /// Returns a write batch that replaces a group's overrides. It applies only if they and the
     /// broker configs are unchanged since this image.
     pub fn replace_group_configs(&self, id: &str, configs: &GroupConfigs<'_>) -> WriteBatch {
-        let mut batch = self.require_broker_configs_unchanged();
-        configs.push_write(
-            &mut batch,
-            id,
-            self.group_overrides.get(id).map_or(0, |old| old.version),
-        );
+        let mut batch = WriteBatch::default();
+        self.require_group_configs(&mut batch, id);
+        configs.push_write(&mut batch, id);
         batch
     }
 
@@ -368,9 +391,13 @@ impl MetadataImage {
     /// this image.
     pub fn require_broker_configs_unchanged(&self) -> WriteBatch {
         let mut batch = WriteBatch::default();
+        self.require_broker_configs(&mut batch);
+        batch
+    }
+
+    fn require_broker_configs(&self, batch: &mut WriteBatch) {
         batch.require_version(BROKER_CONFIGS, self.dynamic_configs_version);
         batch.require_version(STATIC_BROKER_CONFIGS, self.static_configs_version);
-        batch
     }
 
     /// Returns an empty write batch that applies only if the topic (or its absence) and the broker

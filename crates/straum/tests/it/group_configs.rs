@@ -6,6 +6,7 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::{AlterConfigsRequest, DeleteGroupsRequest};
+use straum::metadata::group_configs::OffsetReset;
 
 use crate::common::{
     Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request,
@@ -90,6 +91,36 @@ async fn group_configs_are_validated_against_broker_bounds() {
     }
     assert_eq!(server.broker.image().group_settings("g").session_timeout_ms, 9_000);
     assert_eq!(alter_config(client, GROUP, "unknown", None).await.0, 0);
+}
+
+#[tokio::test]
+async fn share_configs_are_validated_and_follow_broker_defaults() {
+    let server = in_memory_server();
+    let client = &mut Client::new(&server);
+    let settings = || server.broker.image().group_settings("g").share;
+    let invalid = InvalidConfig.code();
+    for (resource, name, value, expected) in [
+        (GROUP, "share.auto.offset.reset", "by_duration:P1DT2H3M4.5S", 0),
+        (GROUP, "share.auto.offset.reset", "by_duration:PT-1S", invalid),
+        (GROUP, "share.auto.offset.reset", "by_duration:PT1.5H", invalid),
+        (GROUP, "share.record.lock.duration.ms", "999", invalid),
+        (GROUP, "share.record.lock.duration.ms", "1000", 0),
+        (GROUP, "share.delivery.count.limit", "101", invalid),
+        (GROUP, "share.heartbeat.interval.ms", "4999", invalid),
+        (GROUP, "errors.deadletterqueue.topic.name", "__dlq", invalid),
+        (GROUP, "errors.deadletterqueue.topic.name", "dlq.g", 0),
+        ((BROKER, ""), "group.share.session.timeout.ms", "5000", invalid),
+    ] {
+        assert_eq!(set(client, resource, name, value).await, expected, "{name}={value}");
+    }
+    let before = settings();
+    assert_eq!(before.offset_reset, OffsetReset::ByDuration { ms: 93_784_500 });
+    assert_eq!(before.dead_letter_topic.as_deref(), Some("dlq.g"));
+    assert_eq!((before.lock_duration_ms, before.delivery_limit), (1_000, 5));
+
+    set(client, (BROKER, ""), "group.share.min.record.lock.duration.ms", "2000").await;
+    set(client, (BROKER, ""), "group.share.delivery.count.limit", "3").await;
+    assert_eq!((settings().lock_duration_ms, settings().delivery_limit), (2_000, 3));
 }
 
 #[tokio::test]
