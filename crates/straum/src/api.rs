@@ -66,6 +66,8 @@ mod sasl_authenticate;
 mod sasl_handshake;
 pub mod server;
 pub mod session;
+mod share_group_describe;
+mod share_group_heartbeat;
 mod slices;
 mod sync_group;
 mod throttle;
@@ -245,6 +247,8 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::ConsumerGroupDescribe, 0..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(consumer_group_describe::handle)),
     api_spec(ApiKey::ListConfigResources, 0..=1, 0, schemas::LIST_CONFIG_RESOURCES, RequiredPermissions::NONE.cluster(DescribeConfigs), |call| call.run_metadata_scan(list_config_resources::handle)),
     api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_metadata_scan(describe_topic_partitions::handle)),
+    api_spec(ApiKey::ShareGroupHeartbeat, 1..=1, 0, schemas::SHARE_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(share_group_heartbeat::handle)).with_element_bytes(192),
+    api_spec(ApiKey::ShareGroupDescribe, 1..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(share_group_describe::handle)),
 ];
 
 /// Starts handling a request. `memory` must cover [`frame_memory_bytes`]; everything else that the

@@ -1,6 +1,6 @@
-//! Consumer groups: their members and partition assignments. Groups are driven by requests and
-//! ticks; they do no I/O and never read the clock. Groups and members are stored in registers, so
-//! that a broker restart does not cause a rebalance.
+//! Consumer groups and share groups: their members and partition assignments. Groups are driven by
+//! requests and ticks; they do no I/O and never read the clock. Groups and members are stored in
+//! registers, so that a broker restart does not cause a rebalance.
 
 pub mod assignor;
 pub mod classic;
@@ -14,6 +14,7 @@ mod multipart_values;
 pub mod offsets;
 pub mod partitions;
 pub mod planner;
+pub mod share;
 pub mod stored;
 mod table;
 mod work;
@@ -26,7 +27,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, GroupId, HeartbeatRequest,
-    JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse,
+    JoinGroupRequest, JoinGroupResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+    SyncGroupRequest, SyncGroupResponse,
 };
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::Now;
@@ -43,7 +45,9 @@ pub use consumer_protocol::MAX_TOPIC_NAMES;
 use member::MemberInfo;
 use memory::{Allowance, Growth};
 use partitions::PartitionId;
-use stored::{StoredGroup, StoredMember};
+use share::ShareGroup;
+pub use share::share_group_register;
+use stored::{GroupType, StoredGroup, StoredMember};
 pub use table::Groups;
 
 /// The maximum number of members of a group under any configs.
@@ -113,7 +117,7 @@ pub struct OffsetCommitter<'a> {
     pub generation: i32,
 }
 
-/// The common interface of classic and consumer groups.
+/// The common interface of all types of group.
 pub trait Group {
     /// Returns the number of members.
     fn member_count(&self) -> usize;
@@ -121,7 +125,7 @@ pub trait Group {
     fn has_member(&self, id: &StrBytes) -> bool;
     /// Returns Kafka's name for the group's state.
     fn state(&self) -> &'static str;
-    /// Returns the generation of a classic group, or the epoch of a consumer group.
+    /// Returns the generation of a classic group, or the epoch of any other.
     fn generation(&self) -> i32;
     /// Returns when the group next needs a tick, in milliseconds of the monotonic clock.
     fn next_deadline_ms(&self) -> u64;
@@ -135,13 +139,15 @@ pub trait Group {
     fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)>;
 }
 
-/// A classic group or a consumer group.
+/// A group of any type. Group ids are one namespace.
 #[derive(Debug)]
 pub enum AnyGroup {
     /// The group leader assigns the partitions.
     Classic(ClassicGroup),
     /// The broker assigns the partitions (KIP-848).
     Consumer(ConsumerGroup),
+    /// The members share the partitions, and acknowledge single records (KIP-932).
+    Share(ShareGroup),
 }
 
 impl Deref for AnyGroup {
@@ -151,6 +157,7 @@ impl Deref for AnyGroup {
         match self {
             Self::Classic(group) => group,
             Self::Consumer(group) => group,
+            Self::Share(group) => group,
         }
     }
 }
@@ -160,17 +167,23 @@ impl DerefMut for AnyGroup {
         match self {
             Self::Classic(group) => group,
             Self::Consumer(group) => group,
+            Self::Share(group) => group,
         }
     }
 }
 
 impl AnyGroup {
     fn restore(stored: &StoredGroup, members: &[StoredMember<'_>], now_ms: u64) -> Option<Self> {
-        Some(if stored.is_consumer {
-            Self::Consumer(ConsumerGroup::restore(stored, members, now_ms)?)
-        } else {
-            Self::Classic(ClassicGroup::restore(stored, members, now_ms)?)
+        Some(match stored.group_type {
+            GroupType::Classic => Self::Classic(ClassicGroup::restore(stored, members, now_ms)?),
+            GroupType::Consumer => Self::Consumer(ConsumerGroup::restore(stored, members, now_ms)?),
+            GroupType::Share => Self::Share(ShareGroup::restore(stored, members, now_ms)?),
         })
+    }
+
+    /// Returns whether this is a share group.
+    pub fn is_share(&self) -> bool {
+        matches!(self, Self::Share(_))
     }
 
     /// Returns whether the group has any members.
@@ -270,6 +283,7 @@ impl Groups {
                 }
                 Ok(ready_response(response))
             }
+            AnyGroup::Share(_) => Err(ResponseError::InconsistentGroupProtocol),
         })
     }
 
@@ -288,6 +302,7 @@ impl Groups {
             AnyGroup::Consumer(group) => {
                 group.sync_classic(request, image, now.elapsed_ms).map(ready_response)
             }
+            AnyGroup::Share(_) => Err(ResponseError::UnknownMemberId),
         })
     }
 
@@ -306,6 +321,7 @@ impl Groups {
             AnyGroup::Consumer(group) => {
                 group.heartbeat_classic(request, (image, allowance), now.elapsed_ms)
             }
+            AnyGroup::Share(_) => Err(ResponseError::UnknownMemberId),
         })
     }
 
@@ -318,10 +334,13 @@ impl Groups {
     ) -> Vec<Result<(), ResponseError>> {
         self.prepare_departures(group);
         let results = self.update(group, now, |group, _| match group {
-            AnyGroup::Classic(group) => group.leave(leaving, now.elapsed_ms),
-            AnyGroup::Consumer(group) => group.leave_classic(leaving),
+            AnyGroup::Classic(group) => Some(group.leave(leaving, now.elapsed_ms)),
+            AnyGroup::Consumer(group) => Some(group.leave_classic(leaving)),
+            AnyGroup::Share(_) => None,
         });
-        results.unwrap_or_else(|| vec![Err(ResponseError::UnknownMemberId); leaving.len()])
+        results
+            .flatten()
+            .unwrap_or_else(|| vec![Err(ResponseError::UnknownMemberId); leaving.len()])
     }
 
     /// Handles `ConsumerGroupHeartbeat`, with which a member joins, reports its partitions,
@@ -352,6 +371,7 @@ impl Groups {
             let (context, now_ms) = ((image, allowance), now.elapsed_ms);
             let response = match group {
                 AnyGroup::Consumer(group) => group.heartbeat(request, &id, client, context, now_ms),
+                AnyGroup::Share(_) => Err((ResponseError::GroupIdNotFound, "")),
                 AnyGroup::Classic(_) if request.member_epoch != 0 => Err(unknown_member),
                 // The group stays classic if the member is rejected.
                 AnyGroup::Classic(classic) => {
@@ -374,6 +394,35 @@ impl Groups {
         })
     }
 
+    /// Handles `ShareGroupHeartbeat`, with which a member joins, receives its assignment and leaves.
+    /// A joining member creates the group if necessary.
+    ///
+    /// # Errors
+    /// Returns the error code and message for the client.
+    pub fn share_heartbeat(
+        &mut self,
+        request: &ShareGroupHeartbeatRequest,
+        client: ClientInfo,
+        image: &MetadataImage,
+        now: Now,
+    ) -> Result<ShareGroupHeartbeatResponse, StaticApiError> {
+        let may_create =
+            request.member_epoch == share::JOIN_EPOCH && self.get(&request.group_id).is_none();
+        self.update_or_create(&request.group_id, client.tenant(), now, |group, allowance| {
+            let (context, now_ms) = ((image, allowance), now.elapsed_ms);
+            match group {
+                AnyGroup::Share(group) => group.heartbeat(request, client, context, now_ms),
+                _ if may_create => {
+                    let mut created = ShareGroup::default();
+                    let response = created.heartbeat(request, client, context, now_ms)?;
+                    *group = AnyGroup::Share(created);
+                    Ok(response)
+                }
+                _ => Err((ResponseError::GroupIdNotFound, "")),
+            }
+        })
+    }
+
     /// Looks up the sender of an offset commit, and returns the check of whether it may commit an
     /// offset for a partition. The check fails with the error code for the client.
     pub fn offset_commit_validator(
@@ -391,6 +440,7 @@ impl Groups {
             Some(AnyGroup::Consumer(group)) => {
                 (Ok(()), Some(group.offset_commit_validator(committer)))
             }
+            Some(AnyGroup::Share(_)) => (Err(ResponseError::GroupIdNotFound), None),
         };
         move |partition| by_partition.as_ref().map_or(result, |validate| validate(partition))
     }
@@ -401,7 +451,7 @@ impl Groups {
         match self.get(group) {
             Some(AnyGroup::Classic(group)) => group.subscribed_topics(image).map(Arc::from),
             Some(AnyGroup::Consumer(group)) => group.subscribed_topics(),
-            None => Some(Arc::default()),
+            Some(AnyGroup::Share(_)) | None => Some(Arc::default()),
         }
     }
 

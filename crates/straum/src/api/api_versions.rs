@@ -12,9 +12,10 @@ use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult
 use crate::metadata::image::SUPPORTED_CLUSTER_VERSION;
 
 /// The features and their levels, which cannot be changed.
-pub(super) const FEATURES: [(&str, i16); 3] = [
+pub(super) const FEATURES: [(&str, i16); 4] = [
     ("group.version", 1),       // The consumer rebalance protocol (KIP-848).
     ("metadata.version", 27),   // 4.1-IV1, the release whose API versions are served.
+    ("share.version", 2),       // Share groups (KIP-932) with dead-letter topics (KIP-1191).
     ("transaction.version", 2), // Producers bump their epoch with each transaction (KIP-890).
 ];
 

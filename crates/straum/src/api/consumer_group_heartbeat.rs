@@ -50,6 +50,9 @@ fn error_message(
     let (group, assignor) =
         (&*request.group_id, request.server_assignor.as_deref().unwrap_or_default());
     to_wire_message(&match error {
+        ResponseError::GroupIdNotFound if reason.is_empty() => {
+            format!("Group {group} is not a consumer group.")
+        }
         ResponseError::GroupIdNotFound => {
             format!("Cannot upgrade classic group {group} to consumer group because {reason}")
         }

@@ -117,6 +117,7 @@ response_bodies! {
     RenewDelegationTokenResponse: error_code;
     SaslAuthenticateResponse: error_code;
     SaslHandshakeResponse: error_code;
+    ShareGroupDescribeResponse: groups.error_code;
     ShareGroupHeartbeatResponse: error_code;
     SyncGroupResponse: error_code;
     TxnOffsetCommitResponse: topics.partitions.error_code;

@@ -62,6 +62,7 @@ fn groups_with_members(broker: &Broker, after: Option<&str>) -> Vec<(String, Opt
         let (group_type, protocol_type) = match group {
             AnyGroup::Classic(group) => ("classic", group.protocol_type().clone()),
             AnyGroup::Consumer(_) => ("consumer", StrBytes::from_static_str("consumer")),
+            AnyGroup::Share(_) => ("share", StrBytes::from_static_str("share")),
         };
         (id.as_str(), Some(listed_group(group.state(), group_type, protocol_type)))
     }))

@@ -26,7 +26,7 @@ pub(crate) fn handle(
     let id = &request.group_id;
     validate_group_id(id)?;
     let mut group = coordinator.group(id)?;
-    if !group.exists(id) {
+    if !group.exists(id) || group.is_share_group(id) {
         return Err(ResponseError::GroupIdNotFound);
     }
     if group.groups.get(id).is_some_and(AnyGroup::has_non_consumers) {

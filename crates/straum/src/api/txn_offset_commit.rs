@@ -38,6 +38,7 @@ pub(crate) fn handle(
         .validate_transactional_id(transactional_id)
         .and_then(|()| authorizer.authorize_group(id))?;
     let mut group = coordinator.group(id)?;
+    let is_share_group = group.is_share_group(id);
     let committer = OffsetCommitter {
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_ref(),
@@ -65,7 +66,7 @@ pub(crate) fn handle(
             let index = partition.partition_index;
             let (topic, log) = authorizer.topic_id_and_log_name(&topic.name, index)?;
             validate_group_id(id)?;
-            if has_member {
+            if has_member || is_share_group {
                 match validate((topic, index)) {
                     Err(_) if has_only_offsets => Err(ResponseError::UnknownMemberId)?,
                     Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration)?,

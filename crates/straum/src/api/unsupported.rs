@@ -34,7 +34,6 @@ fn error_response(call: &ApiCall) -> Option<ResponseResult> {
         AddPartitionsToTxn: AddPartitionsToTxnResponse,
         AddRaftVoter: AddRaftVoterResponse,
         RemoveRaftVoter: RemoveRaftVoterResponse,
-        ShareGroupHeartbeat: ShareGroupHeartbeatResponse,
         GetTelemetrySubscriptions: GetTelemetrySubscriptionsResponse,
         PushTelemetry: PushTelemetryResponse,
     )

@@ -10,8 +10,8 @@ use straum_engine::{Engine, Now, Outcome, WriteBatch};
 use tokio::sync::oneshot;
 
 use crate::broker::{Broker, ProposalRecipient, WriteError, WriteResult};
-use crate::groups::Groups;
 use crate::groups::coordinator::LoadedShard;
+use crate::groups::{AnyGroup, Groups};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::shards::Shard;
 
@@ -93,6 +93,11 @@ impl GroupContext<'_> {
     /// Returns whether the group exists: it has or had members, or it has committed offsets.
     pub fn exists(&self, id: &GroupId) -> bool {
         self.groups.get(id).is_some() || self.engine.committed_offsets(id).next().is_some()
+    }
+
+    /// Returns whether the group exists and is a share group.
+    pub fn is_share_group(&self, id: &GroupId) -> bool {
+        self.groups.get(id).is_some_and(AnyGroup::is_share)
     }
 
     /// Proposes a write batch that is fenced by the current coordinator epoch.

@@ -104,6 +104,7 @@ fn remove_empty_groups(
 ) -> Option<ExpirySweep> {
     let (broker, mut items) = (context.broker(), 0);
     let (groups, now) = (broker.coordinator().groups(), broker.now());
+    let retention_ms = broker.image().broker_configs().offsets_retention_ms();
     let (mut unused, mut expired, mut last) = (Vec::new(), Vec::new(), None);
     for (id, group) in groups.iter_after(after.map(|id| id.as_str())) {
         items += item_weight(id);
@@ -112,10 +113,14 @@ fn remove_empty_groups(
             items += item_weight(id);
             expired.push(id.clone());
         }
-        if has_expired != Some(false)
-            && !group.has_members()
-            && broker.engine().committed_offsets(id).next().is_none()
-        {
+        let is_unused = if group.is_share() {
+            groups.has_share_group_expired(id, retention_ms, now)
+        } else {
+            has_expired != Some(false)
+                && !group.has_members()
+                && broker.engine().committed_offsets(id).next().is_none()
+        };
+        if is_unused {
             items += 2 * item_weight(id);
             unused.push(id.clone());
         }

@@ -24,7 +24,7 @@ use super::lag::Assignments;
 use super::member::{MemberInfo, Members};
 use super::memory::{Allowance, allocated_bytes};
 use super::partitions::{PartitionId, PartitionSet};
-use super::stored::{StoredGroup, StoredMember};
+use super::stored::{GroupType, StoredGroup, StoredMember};
 use super::{ClientInfo, Group, OffsetCommitter, copy_str};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::patterns;
@@ -436,7 +436,11 @@ impl Group for ConsumerGroup {
     }
 
     fn to_stored(&self) -> StoredGroup {
-        StoredGroup { is_consumer: true, generation: self.epoch, ..StoredGroup::default() }
+        StoredGroup {
+            group_type: GroupType::Consumer,
+            generation: self.epoch,
+            ..StoredGroup::default()
+        }
     }
 
     fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {

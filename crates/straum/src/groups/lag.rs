@@ -80,6 +80,7 @@ impl Assignments {
             _ if group.has_non_consumers() => Self::default(),
             AnyGroup::Classic(group) => group.assignments(),
             AnyGroup::Consumer(group) => group.assignments(),
+            AnyGroup::Share(_) => Self::default(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The member state that is common to both group protocols, and the table of a group's members.
+//! The member state that is common to all group protocols, and the table of a group's members.
 
 use std::collections::HashMap;
 use std::mem;

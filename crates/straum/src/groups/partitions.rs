@@ -3,6 +3,9 @@
 
 use uuid::Uuid;
 
+use super::memory::allocated_bytes;
+use crate::metadata::image::MetadataImage;
+
 /// A topic id and a partition number.
 pub type PartitionId = (Uuid, i32);
 
@@ -105,6 +108,17 @@ impl PartitionSet {
         let mut target = Self::default();
         target.extend(self, 0);
         target
+    }
+
+    /// Returns the memory of a description that has a `T` for each topic, with its name and its
+    /// partition numbers, in bytes.
+    pub(super) fn description_bytes<T>(&self, image: &MetadataImage) -> usize {
+        let range_bytes = |range: &PartitionRange| {
+            let name_bytes = image.topic_by_id(range.topic).map_or(0, |topic| topic.name.len());
+            let number_bytes = usize::from(range.end - range.start) * size_of::<i32>();
+            size_of::<T>() + allocated_bytes(name_bytes) + allocated_bytes(number_bytes)
+        };
+        self.0.iter().map(range_bytes).sum()
     }
 
     /// Groups the partitions by topic, as Kafka's messages do.

@@ -43,12 +43,27 @@ pub(super) fn group_register(id: &str) -> String {
     Shard::for_id(id).groups_prefix() + &hash
 }
 
+/// The protocol of a group. It is the first byte of the group's register.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum GroupType {
+    #[default]
+    Classic = 0,
+    Consumer = 1,
+    Share = 2,
+}
+
+impl GroupType {
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let code = reader.0.try_get_u8().ok()?;
+        [Self::Classic, Self::Consumer, Self::Share].into_iter().find(|it| *it as u8 == code)
+    }
+}
+
 /// The stored form of a group, without its members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredGroup {
-    /// Whether the broker assigns the partitions (KIP-848).
-    pub(super) is_consumer: bool,
-    /// The generation of a classic group, or the epoch of a consumer group.
+    pub(super) group_type: GroupType,
+    /// The generation of a classic group, or the epoch of any other.
     pub(super) generation: i32,
     /// When the group became empty, in milliseconds since the Unix epoch.
     pub(super) empty_since_ms: Option<u64>,
@@ -62,7 +77,7 @@ pub struct StoredGroup {
 
 impl StoredGroup {
     pub(super) fn encode(&self, id: &str, tenant: &str) -> Vec<u8> {
-        let mut out = vec![self.is_consumer.into(), self.is_stable.into()];
+        let mut out = vec![self.group_type as u8, self.is_stable.into()];
         out.put_i32(self.generation);
         out.put_u64(self.empty_since_ms.unwrap_or(u64::MAX));
         for text in [&*self.protocol_type, &self.protocol, &self.leader, id, tenant] {
@@ -75,7 +90,7 @@ impl StoredGroup {
     pub(super) fn decode(value: &[u8]) -> Option<(Self, StrBytes, StrBytes)> {
         let mut reader = Reader(value);
         let group = Self {
-            is_consumer: reader.flag()?,
+            group_type: GroupType::decode(&mut reader)?,
             is_stable: reader.flag()?,
             generation: reader.i32()?,
             empty_since_ms: Some(reader.u64()?).filter(|since_ms| *since_ms != u64::MAX),

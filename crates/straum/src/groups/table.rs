@@ -354,7 +354,8 @@ impl Groups {
         tracked.is_rebalancing = !tracked.group.is_empty_or_stable();
         groups.rebalancing_groups += usize::from(tracked.is_rebalancing);
         let previous = mem::replace(&mut tracked.generation, tracked.group.generation());
-        if tracked.generation > previous && tracked.group.has_members() {
+        if tracked.generation > previous && tracked.group.has_members() && !tracked.group.is_share()
+        {
             self.rebalance_count += 1;
         }
     }
@@ -413,6 +414,7 @@ impl Groups {
                     AnyGroup::Consumer(group) => {
                         work += group.tick(image, allowance, now.elapsed_ms);
                     }
+                    AnyGroup::Share(group) => group.tick(now.elapsed_ms),
                 }
                 group.downgrade_if_all_classic(image, allowance, now.elapsed_ms);
             });
@@ -445,6 +447,15 @@ impl Groups {
         self.last_assignments(id)?;
         let expires_at_ms = self.empty_since_ms(id)? + LAST_ASSIGNMENTS_RETENTION_MS;
         Some(now.time_ms >= expires_at_ms || self.memory.is_scarce())
+    }
+
+    /// Returns whether a share group has been empty for `retention_ms`, or is empty while memory is
+    /// scarce. Until then, a member that was paused for too long can rejoin: to clients,
+    /// `GROUP_ID_NOT_FOUND` is fatal.
+    pub fn has_share_group_expired(&self, id: &GroupId, retention_ms: u64, now: Now) -> bool {
+        self.empty_since_ms(id).is_some_and(|since_ms| {
+            now.time_ms >= since_ms.saturating_add(retention_ms) || self.memory.is_scarce()
+        })
     }
 
     /// Stops counting the lag in the partitions that an empty group was last assigned.
@@ -540,7 +551,7 @@ impl Groups {
         })
     }
 
-    /// Returns how often a group with members has begun a new generation or epoch.
+    /// Returns how often a consumer group with members has begun a new generation or epoch.
     pub fn rebalance_count(&self) -> u64 {
         self.rebalance_count
     }

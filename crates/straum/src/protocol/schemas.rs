@@ -285,7 +285,11 @@ pub const CONSUMER_GROUP_HEARTBEAT: &[Field] = &[
     struct_array(&[UUID, int_array(4)]),
 ];
 
-/// Group ids, and whether to include authorized operations.
+/// Group id, member id, member epoch, rack and subscribed topic names.
+pub const SHARE_GROUP_HEARTBEAT: &[Field] =
+    &[STRING, STRING, I32, STRING, Field::new(FieldKind::StringArray)];
+
+/// Group ids, and whether to include authorized operations. `ShareGroupDescribe` has the same.
 pub const CONSUMER_GROUP_DESCRIBE: &[Field] = &[Field::new(FieldKind::StringArray), I8];
 
 /// Resource type, resource name, pattern type, principal, host, operation and permission type.

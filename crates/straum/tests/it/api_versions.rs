@@ -7,6 +7,7 @@ use crate::common::{
     Client, NON_IDEMPOTENT, api_versions_request, batch, group_id, in_memory_server,
     produce_request, str_bytes, topic_name,
 };
+use crate::share_groups::membership;
 use bytes::BytesMut;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
@@ -67,8 +68,8 @@ use kafka_protocol::messages::{
     InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListGroupsRequest,
     ListOffsetsRequest, ListTransactionsRequest, MetadataRequest, OffsetCommitRequest,
     OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest, ProducerId,
-    SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest, TransactionalId,
-    TxnOffsetCommitRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest, ShareGroupDescribeRequest, SyncGroupRequest,
+    TransactionalId, TxnOffsetCommitRequest,
 };
 use kafka_protocol::protocol::{Encodable, Request};
 use straum::api::{APIS, ApiSpec};
@@ -120,6 +121,7 @@ pub(crate) async fn send_all_apis(client: &mut Client) -> Vec<ApiResponses> {
     send_record_apis(client, &mut results).await;
     send_topic_apis(client, &mut results).await;
     send_group_apis(client, &mut results).await;
+    send_share_group_apis(client, &mut results).await;
     send_transaction_apis(client, &mut results).await;
     send_security_apis(client, &mut results).await;
     send_cluster_apis(client, &mut results).await;
@@ -308,6 +310,14 @@ pub(crate) async fn send_group_apis(client: &mut Client, results: &mut Vec<ApiRe
     .await;
     send_all_versions(client, results, |_| {
         ConsumerGroupDescribeRequest::default().with_group_ids(["new", "none"].map(group_id).into())
+    })
+    .await;
+}
+
+async fn send_share_group_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
+    send_all_versions(client, results, |_| membership::heartbeat_request("queue", "m", 0)).await;
+    send_all_versions(client, results, |_| {
+        ShareGroupDescribeRequest::default().with_group_ids(["queue", "none"].map(group_id).into())
     })
     .await;
 }

@@ -51,6 +51,7 @@ mod process;
 mod quotas;
 mod record_validation;
 mod sasl_ssl;
+mod share_groups;
 mod simulated;
 mod state_limits;
 mod storage_command;

@@ -10,8 +10,7 @@ use kafka_protocol::protocol::StrBytes;
 use super::{ConsumerGroup, STATIC_LEAVE_EPOCH};
 use crate::groups::Group;
 use crate::groups::member::MemberInfo;
-use crate::groups::memory::allocated_bytes;
-use crate::groups::partitions::{PartitionRange, PartitionSet};
+use crate::groups::partitions::PartitionSet;
 use crate::groups::stored::to_str_bytes;
 use crate::metadata::image::MetadataImage;
 
@@ -62,17 +61,11 @@ impl GroupSnapshot {
 
     /// Returns the memory that [`describe`](Self::describe) allocates, in bytes.
     pub fn description_bytes(&self, image: &MetadataImage) -> usize {
-        let range_bytes = |range: &PartitionRange| {
-            let name_bytes = image.topic_by_id(range.topic).map_or(0, |topic| topic.name.len());
-            let number_bytes = usize::from(range.end - range.start) * size_of::<i32>();
-            size_of::<TopicPartitions>()
-                + allocated_bytes(name_bytes)
-                + allocated_bytes(number_bytes)
-        };
         let members = self.members.iter().map(|member| {
-            let ranges = member.assigned.ranges().iter().chain(member.target.ranges());
+            let assignments = [&member.assigned, &member.target]
+                .map(|partitions| partitions.description_bytes::<TopicPartitions>(image));
             let name_bytes = member.info.topic_names.iter().count() * size_of::<TopicName>();
-            size_of::<Member>() + name_bytes + ranges.map(range_bytes).sum::<usize>()
+            size_of::<Member>() + name_bytes + assignments.iter().sum::<usize>()
         });
         members.sum()
     }

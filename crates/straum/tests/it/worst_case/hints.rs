@@ -32,7 +32,9 @@ pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
         ApiKey::Heartbeat => "$group $generation $member null",
         ApiKey::LeaveGroup => "$group $name|$member $name|$member null|$name null",
         ApiKey::SyncGroup => "$group $generation $member null consumer range $member|$name $4kB",
-        ApiKey::DescribeGroups | ApiKey::ConsumerGroupDescribe => "$group 0|1",
+        ApiKey::DescribeGroups | ApiKey::ConsumerGroupDescribe | ApiKey::ShareGroupDescribe => {
+            "$group 0|1"
+        }
         ApiKey::ListGroups => "?Stable|$name ?classic|$name",
         ApiKey::CreateTopics => {
             "$name 1|-1|100|10000 -1 ?$index 1 ?retention.ms|$name 3600000 30000 0|1|0"
@@ -77,6 +79,7 @@ pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
              null|range|uniform ?$topic $partition"
         }
         ApiKey::DescribeTopicPartitions => "$topic 2000|max $topic 0",
+        ApiKey::ShareGroupHeartbeat => "$name|$group member|$name 0 null|$name $topic",
         _ => return None,
     })
 }

@@ -1,0 +1,167 @@
+//! Joining, leaving and describing share groups.
+
+use std::time::Duration;
+
+use kafka_protocol::error::ResponseError::{
+    FencedMemberEpoch, GroupIdNotFound, GroupMaxSizeReached, InconsistentGroupProtocol,
+    InvalidRequest, UnknownMemberId,
+};
+use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
+use kafka_protocol::messages::{
+    DeleteTopicsRequest, ListGroupsRequest, OffsetDeleteRequest, ShareGroupDescribeRequest,
+    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+};
+use straum::groups::share_group_register;
+
+use crate::clustered::{ClusteredBroker, order_coordinator_first, run_scenario};
+use crate::common::{
+    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
+};
+use crate::configs::{BROKER, alter_config};
+use crate::group_scenarios::{consumer_heartbeat_request, join_request};
+
+/// Returns a heartbeat. With epoch 0 it joins, and subscribes to the topics `t` and `later`.
+pub(crate) fn heartbeat_request(
+    group: &str,
+    member: &str,
+    epoch: i32,
+) -> ShareGroupHeartbeatRequest {
+    ShareGroupHeartbeatRequest::default()
+        .with_group_id(group_id(group))
+        .with_member_id(str_bytes(member))
+        .with_member_epoch(epoch)
+        .with_subscribed_topic_names((epoch == 0).then(|| ["t", "later"].map(topic_name).into()))
+}
+
+/// Sends a heartbeat for the group `g`.
+pub(crate) async fn heartbeat(
+    client: &mut Client,
+    member: &str,
+    epoch: i32,
+) -> ShareGroupHeartbeatResponse {
+    client.call(&heartbeat_request("g", member, epoch), 1).await
+}
+
+async fn describe(client: &mut Client, group: &str) -> DescribedGroup {
+    let request = ShareGroupDescribeRequest::default().with_group_ids(vec![group_id(group)]);
+    client.call(&request, 1).await.groups.remove(0)
+}
+
+/// Returns the member epoch, and the number of assigned partitions if there is an assignment.
+fn summarize(response: ShareGroupHeartbeatResponse) -> (i32, Option<usize>) {
+    assert_eq!(response.error_code, 0);
+    let topics = response.assignment.map(|assignment| assignment.topic_partitions);
+    let count = topics.map(|topics| topics.iter().map(|topic| topic.partitions.len()).sum());
+    (response.member_epoch, count)
+}
+
+#[tokio::test]
+async fn members_get_all_partitions_of_their_topics_and_survive_restart() {
+    let mut broker = OnDiskBroker::new();
+    let client = &mut broker.client;
+    client.create_topic("t", 3, &[]).await;
+    assert_eq!(summarize(heartbeat(client, "a", 0).await), (2, Some(3)));
+    assert_eq!(summarize(heartbeat(client, "b", 0).await), (3, Some(3)));
+    assert_eq!(summarize(heartbeat(client, "a", 0).await), (2, Some(3)), "a repeated join");
+    client.create_topic("later", 2, &[]).await;
+    assert_eq!(summarize(heartbeat(client, "a", 2).await), (4, Some(5)));
+    assert_eq!(summarize(heartbeat(client, "a", 2).await), (4, Some(5)), "a lost response");
+    assert_eq!(heartbeat(client, "a", 3).await.error_code, FencedMemberEpoch.code());
+    let before = describe(client, "g").await;
+    assert_eq!((&*before.group_state, &*before.assignor_name), ("Stable", "simple"));
+
+    broker.restart().await;
+    let client = &mut broker.client;
+    assert_eq!(describe(client, "g").await, before);
+    assert_eq!(summarize(heartbeat(client, "a", 4).await), (4, None));
+    client.call(&DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]), 5).await;
+    assert_eq!(summarize(heartbeat(client, "a", 4).await), (5, Some(2)));
+    for member in ["a", "b"] {
+        assert_eq!(summarize(heartbeat(client, member, -1).await), (-1, None));
+    }
+    assert_eq!(heartbeat(client, "a", 5).await.error_code, UnknownMemberId.code());
+    let empty = describe(client, "g").await;
+    assert_eq!((&*empty.group_state, empty.group_epoch), ("Empty", 7));
+}
+
+#[tokio::test]
+async fn rejected_heartbeats_create_no_group_and_no_member() {
+    let client = &mut Client::new(&in_memory_server());
+    let join = |member: &str| heartbeat_request("g", member, 0);
+    let too_many_topics = vec![topic_name("t"); 20_001];
+    for (request, expected) in [
+        (join(""), InvalidRequest),
+        (join(&"m".repeat(37)), InvalidRequest),
+        (join("m").with_subscribed_topic_names(Some(Vec::new())), InvalidRequest),
+        (join("m").with_member_epoch(-2), InvalidRequest),
+        (join("m").with_member_epoch(1), GroupIdNotFound),
+        (join("m").with_subscribed_topic_names(Some(too_many_topics)), GroupMaxSizeReached),
+    ] {
+        assert_eq!(client.call(&request, 1).await.error_code, expected.code());
+    }
+    assert_eq!(client.call(&ListGroupsRequest::default(), 5).await.groups, []);
+    alter_config(client, (BROKER, ""), "group.share.max.size", Some("1")).await;
+    for (member, expected) in [("a", 0), ("b", GroupMaxSizeReached.code()), ("a", 0)] {
+        assert_eq!(heartbeat(client, member, 0).await.error_code, expected);
+    }
+}
+
+#[tokio::test]
+async fn group_ids_are_one_namespace() {
+    let client = &mut Client::new(&in_memory_server());
+    let not_found = GroupIdNotFound.code();
+    client.create_topic("t", 1, &[]).await;
+    client.call(&consumer_heartbeat_request("consumer", "m", 0), 1).await;
+    client.call(&offset_commit_request("offsets", 1), 9).await;
+    for id in ["consumer", "offsets"] {
+        assert_eq!(client.call(&heartbeat_request(id, "m", 0), 1).await.error_code, not_found);
+        assert_eq!(describe(client, id).await.error_code, not_found);
+    }
+
+    heartbeat(client, "m", 0).await;
+    heartbeat(client, "m", -1).await;
+    let joined = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await;
+    let committed = client.call(&offset_commit_request("g", 1), 9).await;
+    let deleted =
+        client.call(&OffsetDeleteRequest::default().with_group_id(group_id("g")), 0).await;
+    let codes =
+        [joined.error_code, committed.topics[0].partitions[0].error_code, deleted.error_code];
+    assert_eq!(codes, [not_found; 3]);
+    let joined = client.call(&join_request(b""), 1).await;
+    assert_eq!(joined.error_code, InconsistentGroupProtocol.code());
+    let list = ListGroupsRequest::default().with_types_filter(vec![str_bytes("Share")]);
+    let listed = client.call(&list, 5).await.groups;
+    let listed: Vec<_> = listed.iter().map(|it| (&**it.group_id, &*it.protocol_type)).collect();
+    assert_eq!(listed, [("g", "share")]);
+}
+
+#[tokio::test]
+async fn silent_member_is_removed() {
+    let client = &mut Client::new(&in_memory_server());
+    alter_config(client, (BROKER, ""), "group.share.heartbeat.interval.ms", Some("1")).await;
+    alter_config(client, (BROKER, ""), "group.share.session.timeout.ms", Some("2")).await;
+    assert_eq!(heartbeat(client, "m", 0).await.heartbeat_interval_ms, 1);
+    run_scenario(async {
+        while &*describe(client, "g").await.group_state != "Empty" {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_broker_knows_share_group_once_a_member_has_joined() {
+    run_scenario(async {
+        let brokers = ClusteredBroker::start_cluster([None; 2], true).await;
+        let [mut coordinator, mut other] = order_coordinator_first(brokers).await;
+        // Shards move when a broker joins, so the coordinator may still change.
+        while heartbeat(&mut coordinator.client, "m", 0).await.error_code != 0 {
+            std::mem::swap(&mut coordinator, &mut other);
+        }
+        let other = &other.server.broker;
+        other.read_barrier().await.unwrap();
+        let register = other.read_local(|broker| share_group_register(broker.engine(), "g"));
+        assert!(register.await.unwrap().is_some());
+    })
+    .await;
+}
