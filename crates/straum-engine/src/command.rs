@@ -3,10 +3,12 @@
 
 pub(crate) mod encoding;
 pub(crate) mod partition_log;
+pub(crate) mod share;
 pub(crate) mod transaction_encoding;
 pub(crate) mod validation;
 pub(crate) mod write_batch;
 
+use self::share::{ShareAction, ShareCommand};
 use crate::offset::Offset;
 
 /// The maximum length of a log, group or register name.
@@ -87,9 +89,9 @@ pub enum Command<'a> {
         /// Opaque bytes stored with the topic, at most [`MAX_VALUE_BYTES`].
         metadata: &'a [u8],
     },
-    /// Deletes a topic, along with the logs, hidden logs, producer state, and committed and staged
-    /// offsets of its partitions. Open transactions continue without them. The outcome is
-    /// [`Outcome::Done`] or [`Outcome::NotFound`].
+    /// Deletes a topic, along with the logs, hidden logs, producer state, committed and staged
+    /// offsets, and share-partitions of its partitions. Open transactions continue without them.
+    /// The outcome is [`Outcome::Done`] or [`Outcome::NotFound`].
     DeleteTopic {
         /// [`TOPIC_PREFIX`] followed by the topic name.
         register: &'a str,
@@ -186,6 +188,8 @@ pub enum Command<'a> {
     /// Deletes the transactional ids that have been idle since a cutoff, oldest first. An id with
     /// an open transaction is not idle.
     ExpireTransactionalIds(Expiration),
+    /// Changes a share group's progress in a log.
+    Share(ShareCommand<'a>),
 }
 
 /// The idle items that one command deletes. Nothing expires without such a command.
@@ -286,6 +290,19 @@ impl<'a> Command<'a> {
             Self::SetRegister { name: register, .. }
             | Self::PutTopic { register, .. }
             | Self::DeleteTopic { register } => Some(register),
+            _ => None,
+        }
+    }
+
+    /// Returns the log in which a share group may have more to acquire if the command succeeds.
+    pub(crate) fn target_share_log(&self) -> Option<&'a str> {
+        match *self {
+            Self::Share(ShareCommand { action: ShareAction::Update { ranges, .. }, .. })
+                if ranges.are_only_acquisitions() =>
+            {
+                None
+            }
+            Self::Share(ShareCommand { log, .. }) => Some(log),
             _ => None,
         }
     }
@@ -393,6 +410,19 @@ pub enum Outcome {
     /// The command does not refer to the current transaction, which has this number. Either the
     /// sender's view was stale or the command was delayed. Nothing was changed.
     StaleTransaction(u64),
+    /// The records of a share-partition were changed.
+    RecordsChanged {
+        /// The number of in-flight records that the command covered.
+        count: u32,
+        /// The number of those that were given up because they had reached the delivery limit.
+        exhausted: u32,
+    },
+    /// A record of a share-partition is not in the state that its transition needs, or too many
+    /// would be in flight. Nothing was changed.
+    InvalidRecordState,
+    /// An acknowledgement includes an offset that the share group has not reached. Nothing was
+    /// changed.
+    NeverAcquired,
 }
 
 impl Outcome {

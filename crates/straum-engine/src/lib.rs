@@ -40,6 +40,8 @@
 //! - **Start offset**: the first retained offset; earlier payloads have been truncated (Kafka: log
 //!   start offset).
 //! - **Committed offset**: the offset up to which a **group** has processed a log.
+//! - **Share-partition**: a **share group**'s progress in a log whose offsets it finishes one by
+//!   one. Offsets that it has acquired and not finished are **in flight**.
 //! - **Register**: a named, versioned value.
 //! - **Compacted prefix**: a log that holds the payloads that survived compaction, and replaces the
 //!   beginning of another log.
@@ -112,6 +114,10 @@ pub use chunk::budget::ReadBudget;
 pub use chunk::frames::Payload;
 pub use chunk::threshold::PayloadMatch;
 pub use command::partition_log::{partition_log, split_partition_log};
+pub use command::share::{
+    DeadLetters, DeliveryRules, LockSelector, MAX_SHARE_MEMBER_BYTES, ShareAction, ShareCommand,
+    ShareRanges, Transition,
+};
 pub use command::write_batch::{Condition, WriteBatch};
 pub use command::{
     Append, COMPACTED_PREFIX, Command, Expiration, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
@@ -137,5 +143,6 @@ pub use state::committed_offsets::CommittedOffset;
 pub use state::logs::GrownLogIter;
 pub use state::memory::{StateSize, TransactionGrowth};
 pub use state::producers::LogProducer;
+pub use state::shares::{RecordState, ShareLock, SharePartition, ShareRun};
 pub use state::topics::StoredTopic;
 pub use time::Now;

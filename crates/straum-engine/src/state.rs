@@ -9,6 +9,7 @@ pub(crate) mod log;
 pub(crate) mod logs;
 pub(crate) mod memory;
 pub(crate) mod producers;
+pub(crate) mod shares;
 pub(crate) mod snapshot_map;
 pub(crate) mod topics;
 pub(crate) mod transactions;
@@ -32,6 +33,7 @@ use instances::InstanceProgressTable;
 use log::LogId;
 use logs::LogTable;
 use producers::{LogProducer, ProducerState};
+use shares::SharePartition;
 use snapshot_map::SnapshotMap;
 use topics::TopicIndexes;
 use transactions::Transaction;
@@ -42,7 +44,8 @@ const ESTIMATED_ROW_BYTES: u64 = 16;
 /// The approximate size of a committed offset, register or producer in a sorted segment.
 const ESTIMATED_ITEM_BYTES: u64 = 64;
 
-/// The engine's state: logs, committed offsets, registers, producers and transactions.
+/// The engine's state: logs, committed offsets, registers, producers, transactions and
+/// share-partitions.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) logs: LogTable,
@@ -69,10 +72,12 @@ pub(crate) struct State {
     /// The transactional ids that have staged an offset in an open transaction, keyed by
     /// [`offset_key`].
     staged: BTreeMap<Box<[u8]>, BTreeSet<Arc<str>>>,
+    /// Share-partitions, keyed by [`offset_key`].
+    pub(crate) shares: SnapshotMap<Box<[u8]>, SharePartition>,
     /// The size of the transaction markers appended: control records and aborted-transaction index
     /// entries. The storage reads and resets this count to bound memory use.
     pub(crate) marker_bytes: u64,
-    /// Invariant: an upper bound on all register versions.
+    /// Invariant: an upper bound on all register versions and lock ids.
     pub(crate) last_version: RegisterVersion,
     pub(crate) instances: InstanceProgressTable,
     topics: TopicIndexes,
@@ -153,6 +158,7 @@ impl State {
             Command::ExpireTransactionalIds(expiration) => {
                 self.expire_transactional_ids(expiration)
             }
+            Command::Share(ref command) => self.apply_share_command(command),
         }
     }
 
@@ -356,6 +362,7 @@ impl State {
         self.producers.take_snapshot();
         self.compacted_prefixes.take_snapshot();
         self.transactions.take_snapshot();
+        self.shares.take_snapshot();
         self.instances.freeze();
         self.logs.freeze()
     }
@@ -367,6 +374,7 @@ impl State {
             + (self.committed_offsets.len() + self.registers.len()) * ESTIMATED_ITEM_BYTES
             + (self.producers.len() + self.compacted_prefixes.len() + self.transactions.len())
                 * ESTIMATED_ITEM_BYTES
+            + self.shares.len() * ESTIMATED_ITEM_BYTES
     }
 
     /// Returns the producers of the log in `slot`.
@@ -411,5 +419,6 @@ impl State {
             && self.producers.release_snapshot(max_changes)
             && self.compacted_prefixes.release_snapshot(max_changes)
             && self.transactions.release_snapshot(max_changes)
+            && self.shares.release_snapshot(max_changes)
     }
 }

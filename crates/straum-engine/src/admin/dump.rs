@@ -8,6 +8,7 @@ use super::storage::Storage;
 use super::verify::MAX_ROUNDS;
 use super::view::{View, segment_id};
 use super::{Damage, LogName, RecordFormat, Result, TopicNames, io_error};
+use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::{Command, PayloadRef, TransactionParticipant};
 use crate::offset::{Offset, Position};
 use crate::shared::format::CommitGroup;
@@ -168,6 +169,16 @@ fn describe<'a>(command: &Command<'a>, topics: &TopicNames<'_>) -> DumpItem<'a> 
         }
         Command::ExpireTransactionalIds(expiration) => {
             ("expire_transactional_ids", None, None, vec![("time_ms", expiration.time_ms)])
+        }
+        Command::Share(ShareCommand { group, log, action }) => {
+            let (kind, fields) = match action {
+                ShareAction::Seek { offset, .. } => ("share_seek", vec![("offset", offset)]),
+                ShareAction::Update { session, .. } => ("share_update", vec![("session", session)]),
+                ShareAction::Release { .. } => ("share_release", vec![]),
+                ShareAction::Archive { .. } => ("share_archive", vec![]),
+                ShareAction::Delete => ("share_delete", vec![]),
+            };
+            (kind, Some(log), Some(group), fields)
         }
         Command::EndTransaction(end) => {
             let kind = if end.is_commit { "commit_transaction" } else { "abort_transaction" };

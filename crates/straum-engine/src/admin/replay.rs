@@ -13,6 +13,7 @@ use super::{Damage, RecordFormat};
 use crate::chunk::PayloadLocation;
 use crate::command::encoding::SEQUENCE_MODULUS;
 use crate::command::partition_log::{owning_partition, partition_log};
+use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::write_batch::{Condition, DecodedWriteBatch};
 use crate::command::{
     ABORTED_INDEX_SUFFIX, Append, Command, Outcome, PayloadRef, ProducerEpoch, ProducerSequence,
@@ -298,6 +299,9 @@ impl<'a> Replay<'a> {
         let outcome = self.state.apply(command, PayloadLocation::Memory);
         self.has_rejection |= match command {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
+            Command::Share(ShareCommand { action: ShareAction::Archive { .. }, .. }) => {
+                !matches!(outcome, Outcome::RecordsChanged { .. })
+            }
             _ => append.is_some() && !matches!(outcome, Outcome::Appended(_)),
         };
     }
@@ -466,9 +470,12 @@ impl<'a> Replay<'a> {
 
     fn reserve_committed_offsets(&mut self) {
         let commits = self.state.committed_offsets.iter_from(Box::default());
-        let commits = commits
-            .filter_map(|(key, stored)| Some((split_offset_key(key)?.1.to_owned(), stored.offset)));
-        for (name, end) in commits.collect::<Vec<_>>() {
+        let commits = commits.map(|(key, stored)| (key, stored.offset));
+        let shares = self.state.shares.range(..).map(|(key, share)| (key, share.next_offset()));
+        let ends = commits
+            .chain(shares)
+            .filter_map(|(key, end)| Some((split_offset_key(key)?.1.to_owned(), end)));
+        for (name, end) in ends.collect::<Vec<_>>() {
             self.reserve_offsets(&name, end);
         }
         self.publish();

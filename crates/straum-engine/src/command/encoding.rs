@@ -16,6 +16,7 @@
 //!          | 16 register id (16) partitions max-total metadata
 //!                                                      put topic
 //!          | 17 register                               delete topic
+//!          | 20 to 25                                  see share.rs
 //! flags    = 1 time, 2 producer, 4 transaction, 8 has predecessor
 //! producer = id epoch first-sequence
 //! ```
@@ -23,11 +24,11 @@
 //! The command kind, `flags` and `mode` are one byte each. Integers are varints. Strings and byte
 //! strings are length-prefixed.
 
-use super::transaction_encoding;
 use super::{
     Append, Command, MAX_NAME_BYTES, MAX_PAYLOAD_BYTES, OffsetCommitMode, PayloadRef,
     ProducerSequence,
 };
+use super::{share, transaction_encoding};
 use crate::bytes::{ByteReader, length_prefixed_len, put_bytes, put_varint, varint_len};
 
 const APPEND_ONE: u8 = 1;
@@ -173,6 +174,7 @@ pub(crate) fn put_command_header<'a>(command: &Command<'a>, out: &mut Vec<u8>) -
             put_varint(*end, out);
             put_bytes(checkpoint, out);
         }
+        Command::Share(command) => share::encode(command, out),
         other => transaction_encoding::encode(other, out),
     }
     &[]
@@ -257,6 +259,7 @@ pub(crate) fn read_command<'a>(reader: &mut ByteReader<'a>) -> Option<Command<'a
             end: reader.varint()?,
             checkpoint: reader.length_prefixed_bytes()?,
         },
+        kind if share::KINDS.contains(&kind) => Command::Share(share::decode(kind, reader)?),
         kind => transaction_encoding::decode(kind, reader)?,
     })
 }
@@ -321,7 +324,8 @@ mod tests {
     fn sample_commands() -> Vec<Command<'static>> {
         let producer = Some(ProducerSequence { id: 300, epoch: 2, first_sequence: 7 });
         let append = Append::new("clé", b"hello");
-        vec![
+        let share = |action| Command::Share(share::ShareCommand { group: "g", log: "k", action });
+        let mut commands = vec![
             Command::Append(append),
             Command::Append(Append { count: 3, time_ms: Some(1 << 40), producer, ..append }),
             Command::Append(Append { count: 2, ..append }),
@@ -401,7 +405,9 @@ mod tests {
                 end: 1 << 50,
                 checkpoint: b"n",
             },
-        ]
+        ];
+        commands.extend(share::sample_actions().map(share));
+        commands
     }
 
     #[test]
@@ -432,7 +438,7 @@ mod tests {
 
     #[test]
     fn invalid_kind_count_flag_or_mode_is_rejected() {
-        let unknown_kinds = [0, CONDITIONS, 20, 255].map(|kind| vec![kind, 1, b'k', 1, b'm']);
+        let unknown_kinds = [0, CONDITIONS, 26, 255].map(|kind| vec![kind, 1, b'k', 1, b'm']);
         let no_offsets = vec![APPEND, 1, b'k', 0, 0, 1, b'm'];
         let unknown_flag = vec![APPEND, 1, b'k', 16, 1, 1, b'm'];
         let unknown_mode = vec![COMMIT_OFFSET, 1, b'g', 1, b'k', 2, 7, 0];

@@ -1,6 +1,7 @@
 //! Command validation. The journal rejects commands that are oversized or invalid.
 
 use super::encoding::SEQUENCE_MODULUS;
+use super::share::{DeadLetters, MAX_SHARE_MEMBER_BYTES, ShareAction, ShareCommand, Transition};
 use super::{
     ABORTED_INDEX_SUFFIX, Append, COMPACTED_PREFIX, Command, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
     MAX_PAYLOAD_BYTES, MAX_VALUE_BYTES, ProducerSequence, TOPIC_PREFIX,
@@ -97,8 +98,28 @@ pub(crate) fn validate_command(command: &Command<'_>) -> Result<(), Rejection> {
             check_name("group", group).and_then(|()| check_name("log name", log))
         }
         Command::ExpireProducers(_) | Command::ExpireTransactionalIds(_) => Ok(()),
+        Command::Share(command) => validate_share_command(command),
         Command::AppendRef(_) => {
             Err(Rejection::Invalid("payload references are valid only in a shared journal"))
         }
+    }
+}
+
+fn validate_share_command(command: &ShareCommand<'_>) -> Result<(), Rejection> {
+    Rejection::check_size("group", command.group.len(), MAX_NAME_BYTES)?;
+    Rejection::check_size("log name", command.log.len(), MAX_NAME_BYTES)?;
+    match command.action {
+        ShareAction::Update { member, .. } => {
+            Rejection::check_size("member id", member.len(), MAX_SHARE_MEMBER_BYTES)
+        }
+        ShareAction::Archive { ranges, .. }
+            if ranges.iter().any(|(_, transition)| transition != Transition::Archive) =>
+        {
+            Err(Rejection::Invalid("archiving allows no other transition"))
+        }
+        ShareAction::Archive {
+            dead_letters: Some(DeadLetters { log, payload, count }), ..
+        } => validate_command(&Command::Append(Append { count, ..Append::new(log, payload) })),
+        _ => Ok(()),
     }
 }

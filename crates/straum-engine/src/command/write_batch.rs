@@ -45,6 +45,7 @@ pub struct WriteBatch {
     max_bytes: Option<usize>,
     has_register_commands: bool,
     has_offset_commands: bool,
+    has_share_commands: bool,
     /// Identifies the sender, for the application's own accounting. The engine ignores it.
     pub sender: [u64; 2],
     pub(crate) may_use_reserve: bool,
@@ -95,6 +96,7 @@ impl WriteBatch {
             self.encoded.reserve(size_bytes);
             self.has_register_commands |= command.target_register().is_some();
             self.has_offset_commands |= command.target_group().is_some();
+            self.has_share_commands |= matches!(command, Command::Share(_));
             put_command(command, &mut self.encoded);
         }
         self.len += 1;
@@ -144,6 +146,13 @@ impl WriteBatch {
     pub fn target_groups(&self) -> impl Iterator<Item = &str> {
         let commands_to_decode = if self.has_offset_commands { self.len } else { 0 };
         self.commands().take(commands_to_decode).filter_map(|command| command.target_group())
+    }
+
+    /// Returns the logs in which the commands may give a share group more to acquire, in order.
+    /// Decodes nothing if there are no such commands.
+    pub fn target_share_logs(&self) -> impl Iterator<Item = &str> {
+        let commands_to_decode = if self.has_share_commands { self.len } else { 0 };
+        self.commands().take(commands_to_decode).filter_map(|command| command.target_share_log())
     }
 
     /// Returns whether all commands were added by [`push_append`](Self::push_append).

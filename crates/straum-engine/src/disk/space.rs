@@ -19,6 +19,7 @@ use super::wal::ActiveSegment;
 use super::{DiskSettings, DiskStorage, MAX_SEGMENT_BYTES};
 use crate::command::Command;
 use crate::command::encoding::encoded_len;
+use crate::command::share::{ShareAction, ShareCommand};
 use crate::errors::Rejection;
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::RESERVE_FILE;
@@ -49,7 +50,12 @@ pub(super) enum WriteClass {
 impl WriteClass {
     pub(super) fn of(commands: &[Command<'_>], may_use_reserve: bool) -> Self {
         let class = |command: &Command<'_>| match command {
-            Command::Append(_) | Command::AppendRef(_) => Self::Append,
+            Command::Append(_)
+            | Command::AppendRef(_)
+            | Command::Share(ShareCommand {
+                action: ShareAction::Archive { dead_letters: Some(_), .. },
+                ..
+            }) => Self::Append,
             Command::DeleteTopic { .. } | Command::DeleteLog { .. } | Command::Truncate { .. } => {
                 Self::Deletion
             }
@@ -64,7 +70,10 @@ impl WriteClass {
 pub(super) fn shrinks_snapshot(command: &Command<'_>) -> bool {
     matches!(
         command,
-        Command::DeleteTopic { .. } | Command::DeleteOffset { .. } | Command::ExpireOffset { .. }
+        Command::DeleteTopic { .. }
+            | Command::DeleteOffset { .. }
+            | Command::ExpireOffset { .. }
+            | Command::Share(ShareCommand { action: ShareAction::Delete, .. })
     )
 }
 

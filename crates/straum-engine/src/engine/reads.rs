@@ -19,6 +19,7 @@ use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::Log;
 use crate::state::memory::{StateSize, TransactionGrowth};
 use crate::state::producers::LogProducer;
+use crate::state::shares::SharePartition;
 use crate::state::topics::StoredTopic;
 use crate::state::transactions::Transaction;
 
@@ -356,6 +357,54 @@ impl<F: FileSystem> Engine<F> {
             let (group, log) = split_offset_key(key)?;
             Some((group, log, stored_offset.as_committed_offset()))
         })
+    }
+
+    /// Returns a share group's progress in a log.
+    pub fn share_partition(&self, group: &str, log: &str) -> Option<&SharePartition> {
+        self.state.shares.get(&*offset_key(group, log))
+    }
+
+    /// Returns all share-partitions of a group, each with its log name.
+    pub fn share_partitions(&self, group: &str) -> impl Iterator<Item = (&str, &SharePartition)> {
+        let all = self.share_partitions_from(group, "");
+        all.map_while(move |(found, log, share)| (found == group).then_some((log, share)))
+    }
+
+    /// Returns the share-partitions of all groups, in the manner of
+    /// [`committed_offsets_from`](Self::committed_offsets_from).
+    pub fn share_partitions_from(
+        &self,
+        group: &str,
+        log: &str,
+    ) -> impl Iterator<Item = (&str, &str, &SharePartition)> + use<'_, F> {
+        let entries = self.state.shares.iter_from(offset_key(group, log).into());
+        entries.filter_map(|(key, share)| {
+            split_offset_key(key).map(|(group, log)| (group, log, share))
+        })
+    }
+
+    /// Like [`share_partitions_from`](Self::share_partitions_from), but visits only those that have
+    /// records in flight.
+    pub fn active_share_partitions_from(
+        &self,
+        group: &str,
+        log: &str,
+    ) -> impl Iterator<Item = (&str, &str, &SharePartition)> + use<'_, F> {
+        let keys = self.state.in_flight_index().keys.range(Box::from(offset_key(group, log))..);
+        keys.filter_map(|key| {
+            let (group, log) = split_offset_key(key)?;
+            Some((group, log, self.state.shares.get(key)?))
+        })
+    }
+
+    /// Returns the number of records that a share group has in flight, in all its logs.
+    pub fn in_flight_records(&self, group: &str) -> u64 {
+        self.state.in_flight_index().by_group.get(group).copied().unwrap_or(0)
+    }
+
+    /// Returns an upper bound on all register versions and lock ids so far. Later ones are higher.
+    pub fn last_version(&self) -> u64 {
+        self.state.last_version
     }
 
     /// Returns whether an open transaction has staged an offset for this group and log.

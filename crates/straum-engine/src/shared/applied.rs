@@ -37,6 +37,9 @@ pub struct AppliedChanges {
     /// The names of the registers that were set or deleted, including topic registers. May contain
     /// duplicates.
     pub registers: Vec<Box<str>>,
+    /// The names of the logs in which a share group may have more to acquire. May contain
+    /// duplicates.
+    pub share_logs: Vec<Box<str>>,
 }
 
 impl AppliedState {
@@ -166,9 +169,12 @@ impl AppliedState {
                     let (first, last) = object_range.unwrap_or((number, number));
                     object_range = Some((number.min(first), number.max(last)));
                 }
-                if matches!(result, Outcome::RegisterSet(_) | Outcome::Done)
-                    && self.segments.is_some()
+                if matches!(
+                    result,
+                    Outcome::RegisterSet(_) | Outcome::Done | Outcome::RecordsChanged { .. }
+                ) && self.segments.is_some()
                 {
+                    self.changes.share_logs.extend(command.target_share_log().map(Box::from));
                     self.changes.registers.extend(command.target_register().map(Box::from));
                 }
                 results.push(result);

@@ -1,5 +1,5 @@
 //! Encoding of the items in a sorted segment's state section: committed offsets, registers,
-//! producers, replica instances and compacted prefixes.
+//! producers, replica instances, compacted prefixes and share-partitions.
 //!
 //! ```text
 //! item     = 1 group-and-log offset metadata time                     committed offset
@@ -8,12 +8,17 @@
 //!          | 4 instance last-commit-group last-object first-object    replica instance
 //!          | 5 log-id prefix-name checkpoint                          compacted prefix
 //!          | 6 …                                                      see transaction_item.rs
+//!          | 7 group-and-log next-offset count run{count}             share-partition
 //! append   = first-sequence count offset
+//! run      = distance-from-previous length delivery-count state
+//! state    = 0 (available) | 1 lock-id session member | 2 (exhausted) | 3 (rejected)
 //! ```
 //!
 //! The item kind is one byte, integers are varints, and names and byte strings are length-prefixed.
 //! A time is a signed varint relative to the base time. `group-and-log` is the length-prefixed
 //! group name followed by the log name.
+
+use std::sync::Arc;
 
 use super::transaction_item::{TRANSACTION, restore_transaction};
 use crate::bytes::{ByteReader, put_bytes, put_timestamp_delta, put_varint};
@@ -21,6 +26,7 @@ use crate::state::committed_offsets::{StoredOffset, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::instances::ReplicaInstance;
 use crate::state::producers::{ProducerState, RecentAppend};
+use crate::state::shares::{RecordState, ShareLock, SharePartition, ShareRun};
 use crate::state::{Register, State};
 
 const COMMITTED_OFFSET: u8 = 1;
@@ -28,6 +34,7 @@ const REGISTER: u8 = 2;
 const PRODUCER: u8 = 3;
 const INSTANCE: u8 = 4;
 const COMPACTED_PREFIX: u8 = 5;
+const SHARE_PARTITION: u8 = 7;
 
 pub(crate) fn put_committed_offset(
     key: &[u8],
@@ -83,6 +90,30 @@ pub(crate) fn put_compacted_prefix(log_id: u64, prefix: &CompactedPrefix, out: &
     put_bytes(&prefix.checkpoint, out);
 }
 
+pub(crate) fn put_share_partition(key: &[u8], share: &SharePartition, out: &mut Vec<u8>) {
+    out.push(SHARE_PARTITION);
+    put_bytes(key, out);
+    put_varint(share.next_offset(), out);
+    put_varint(share.run_count() as u64, out);
+    let mut previous_end = 0;
+    for run in share.runs() {
+        for number in [run.offsets.start - previous_end, run.count(), run.delivery_count.into()] {
+            put_varint(number, out);
+        }
+        previous_end = run.offsets.end;
+        match &run.state {
+            RecordState::Available => out.push(0),
+            RecordState::Acquired(lock) => {
+                out.push(1);
+                put_varint(lock.id, out);
+                put_varint(lock.session, out);
+                put_bytes(lock.member.as_bytes(), out);
+            }
+            RecordState::Archiving { was_rejected } => out.push(2 + u8::from(*was_rejected)),
+        }
+    }
+}
+
 /// Restores all items of a state block. Returns `None` if the block is malformed.
 pub(crate) fn restore_items(items: &[u8], base_time_ms: u64, state: &mut State) -> Option<()> {
     let mut reader = ByteReader(items);
@@ -110,6 +141,7 @@ pub(crate) fn restore_items(items: &[u8], base_time_ms: u64, state: &mut State) 
                 );
             }
             TRANSACTION => restore_transaction(&mut reader, base_time_ms, state)?,
+            SHARE_PARTITION => restore_share_partition(&mut reader, state)?,
             _ => return None,
         }
     }
@@ -128,6 +160,29 @@ fn restore_committed_offset(
         time_ms: reader.timestamp_from_delta(base_time_ms)?,
     };
     state.committed_offsets.insert(key.into(), stored_offset);
+    Some(())
+}
+
+fn restore_share_partition(reader: &mut ByteReader<'_>, state: &mut State) -> Option<()> {
+    let key = reader.length_prefixed_bytes().filter(|key| split_offset_key(key).is_some())?;
+    let (next_offset, mut runs, mut end) = (reader.varint()?, Vec::new(), 0_u64);
+    for _ in 0..reader.varint()? {
+        let start = end.checked_add(reader.varint()?)?;
+        end = start.checked_add(reader.varint()?)?;
+        let delivery_count = u16::try_from(reader.varint()?).ok()?;
+        let state = match reader.byte()? {
+            0 => RecordState::Available,
+            1 => RecordState::Acquired(Arc::new(ShareLock {
+                id: reader.varint()?,
+                session: reader.varint()?,
+                member: reader.string()?.into(),
+            })),
+            kind @ (2 | 3) => RecordState::Archiving { was_rejected: kind == 3 },
+            _ => return None,
+        };
+        runs.push(ShareRun { offsets: start..end, delivery_count, state });
+    }
+    state.shares.insert(key.into(), SharePartition::restore(next_offset, runs)?);
     Some(())
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::format::SortedTrailer;
 use super::state_items::{
     put_committed_offset, put_compacted_prefix, put_instance, put_producer, put_register,
+    put_share_partition,
 };
 use super::transaction_item::put_transaction;
 use super::writer::{SegmentTotals, SegmentWriter};
@@ -42,6 +43,7 @@ enum WriteCursor {
     /// The compacted prefixes after this log id, or from the start.
     CompactedPrefixes(Option<u64>),
     Transactions(Option<Arc<str>>),
+    SharePartitions(Option<Box<[u8]>>),
     End,
 }
 
@@ -113,7 +115,16 @@ impl StateWriter {
                         put_transaction(id, transaction, base_time_ms, out);
                     },
                 );
-                last.map_or(WriteCursor::End, |last| WriteCursor::Transactions(Some(last)))
+                last.map_or(WriteCursor::SharePartitions(None), |last| {
+                    WriteCursor::Transactions(Some(last))
+                })
+            }
+            WriteCursor::SharePartitions(after) => {
+                let shares = state.shares.iter_snapshot(after.as_ref());
+                let last = write_state_block(writer, shares, |key, share, _, out| {
+                    put_share_partition(key, share, out);
+                });
+                last.map_or(WriteCursor::End, |last| WriteCursor::SharePartitions(Some(last)))
             }
             WriteCursor::End => {
                 for instance in &state.instances.frozen {

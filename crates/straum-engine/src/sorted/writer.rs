@@ -235,7 +235,7 @@ impl<T> SegmentWriter<T> {
         is_full
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "32 KiB and an item of at most 1 MiB")]
+    #[expect(clippy::cast_possible_truncation, reason = "32 KiB and an item of a few MiB")]
     fn end_state_block(&mut self) {
         let items = std::mem::take(&mut self.state_block);
         let crc = self.header.journal_id.checksum(&[self.header.first_position], &items);

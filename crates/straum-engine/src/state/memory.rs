@@ -7,9 +7,11 @@ use super::committed_offsets::{StoredOffset, offset_key};
 use super::compacted_prefix::CompactedPrefix;
 use super::log::LogId;
 use super::producers::ProducerState;
+use super::shares::SharePartition;
 use super::snapshot_map::Footprint;
 use super::transactions::Transaction;
 use super::{Register, State};
+use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Append, Command};
 
@@ -43,6 +45,8 @@ pub struct StateSize {
     pub open_transaction_bytes: u64,
     /// The part of `bytes` that the registers take whose names start with `groups`.
     pub group_register_bytes: u64,
+    /// The number of records that share groups have in flight.
+    pub in_flight_records: u64,
 }
 
 /// What a write batch adds to a transaction, until that ends.
@@ -60,6 +64,10 @@ impl StateSize {
     /// The most that an append [grows](crate::Engine::growth_bytes) the state by, in bytes.
     pub const MAX_APPEND_GROWTH_BYTES: u64 = PRODUCER_BYTES + TRANSACTION_LOG_BYTES;
 
+    /// The most that an in-flight record of a share group takes, in bytes: a run and a lock of its
+    /// own. It is always charged that much, since any acknowledgement can split a run.
+    pub const IN_FLIGHT_RECORD_BYTES: u64 = 192;
+
     /// The least that an item of an open transaction takes, in bytes.
     pub const MIN_TRANSACTION_ITEM_BYTES: u64 = TRANSACTION_LOG_BYTES;
 }
@@ -71,6 +79,11 @@ fn allocation_bytes(len: usize) -> u64 {
 
 fn offset_bytes(key_len: usize, metadata_len: usize) -> u64 {
     112 + 2 * allocation_bytes(key_len) + allocation_bytes(metadata_len)
+}
+
+/// Includes the first node of its runs, and its key in every index.
+fn share_partition_bytes(key_len: usize) -> u64 {
+    768 + 4 * allocation_bytes(key_len)
 }
 
 fn register_bytes(name: &str, value_len: usize) -> u64 {
@@ -88,6 +101,12 @@ pub(super) fn participant_bytes(name: &str) -> u64 {
 impl Footprint<Box<[u8]>> for StoredOffset {
     fn footprint(&self, key: &Box<[u8]>) -> u64 {
         offset_bytes(key.len(), self.metadata.len())
+    }
+}
+
+impl Footprint<Box<[u8]>> for SharePartition {
+    fn footprint(&self, key: &Box<[u8]>) -> u64 {
+        share_partition_bytes(key.len())
     }
 }
 
@@ -130,6 +149,8 @@ impl State {
             + self.committed_offsets.bytes()
             + self.registers.bytes()
             + self.compacted_prefixes.bytes()
+            + self.shares.bytes()
+            + self.topics.in_flight.total * StateSize::IN_FLIGHT_RECORD_BYTES
             + producer_bytes
             + transactional_id_bytes
             + open_transaction_bytes;
@@ -142,6 +163,7 @@ impl State {
             committed_offsets: self.committed_offsets.len(),
             open_transaction_bytes,
             group_register_bytes: self.registers.subtotal_bytes(),
+            in_flight_records: self.topics.in_flight.total,
         }
     }
 
@@ -164,6 +186,10 @@ impl State {
                 if self.transaction(id).is_none() =>
             {
                 TRANSACTIONAL_ID_BYTES + allocation_bytes(id.len())
+            }
+            Command::Share(ShareCommand { group, log, action: ShareAction::Seek { .. } }) => {
+                let key = offset_key(group, log);
+                if self.shares.get(&*key).is_none() { share_partition_bytes(key.len()) } else { 0 }
             }
             Command::SetRegister { name, value: Some(value) } => register_growth(name, value.len()),
             Command::PutTopic { register, partitions, metadata, .. } => {

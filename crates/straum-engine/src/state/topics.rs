@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::committed_offsets::split_offset_key;
 use super::memory::participant_bytes;
+use super::shares::InFlightIndex;
 use super::{Register, State};
 use crate::bytes::ByteReader;
 use crate::command::partition_log::owning_partition;
@@ -90,6 +91,9 @@ pub(super) struct TopicIndexes {
     pub(super) total_partitions: u64,
     /// The keys of `State::committed_offsets`.
     pub(super) committed_offsets: TopicIndex<Box<[u8]>>,
+    /// The keys of `State::shares`.
+    pub(super) shares: TopicIndex<Box<[u8]>>,
+    pub(super) in_flight: InFlightIndex,
     /// The keys of `State::staged`.
     pub(super) staged: TopicIndex<Box<[u8]>>,
     /// Pairs of a transactional id and a log that was added to its open transaction.
@@ -165,6 +169,9 @@ impl State {
         for key in self.topics.committed_offsets.take(id) {
             self.committed_offsets.remove(&key);
         }
+        for key in self.topics.shares.take(id) {
+            self.remove_share_partition(&key);
+        }
         for key in self.topics.staged.take(id) {
             self.discard_staged_offsets(&key, RegisterVersion::MAX);
         }
@@ -177,7 +184,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Rebuilds the topic and committed-offset indexes after a restore.
+    /// Rebuilds the indexes of topics, committed offsets and share-partitions after a restore.
     pub(crate) fn rebuild_topic_indexes(&mut self) {
         let topics: Vec<_> = self.topics().map(|(_, topic)| (topic.id, topic.partitions)).collect();
         for (id, partitions) in topics {
@@ -185,6 +192,10 @@ impl State {
         }
         for (key, _) in self.committed_offsets.iter_from(Box::default()) {
             self.topics.committed_offsets.insert_key(key);
+        }
+        for (key, share) in self.shares.range(..) {
+            self.topics.shares.insert_key(key);
+            self.topics.in_flight.update(key, 0, share.in_flight_count());
         }
         for (_, prefix) in self.compacted_prefixes.range(..) {
             self.logs.mark_attached(&prefix.log_name);
@@ -196,6 +207,9 @@ impl State {
 mod tests {
     use crate::chunk::PayloadLocation;
     use crate::command::partition_log::partition_log;
+    use crate::command::share::{
+        DeliveryRules, ShareAction, ShareCommand, ShareRanges, Transition,
+    };
     use crate::command::{
         Command, OffsetCommitMode, ProducerEpoch, TransactionEnd, TransactionParticipant,
         TransactionalProducer,
@@ -216,7 +230,14 @@ mod tests {
             let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
             let (offset, metadata, mode) =
                 (1, &[0; 40][..rng.usize(..40)], OffsetCommitMode::Overwrite);
-            let command = match rng.u8(..16) {
+            let mut buffer = Vec::new();
+            let ranges = ShareRanges::encode(&[(0..2, Transition::Acquire(0))], &mut buffer);
+            let rules = DeliveryRules { max_in_flight: 2, ..DeliveryRules::default() };
+            let share = |action| Command::Share(ShareCommand { group, log, action });
+            let command = match rng.u8(..20) {
+                16 => share(ShareAction::Seek { offset: 0, if_absent: rng.bool() }),
+                17 => share(ShareAction::Delete),
+                18.. => share(ShareAction::Update { member: "m", session: 1, rules, ranges }),
                 0 => Command::DeleteTopic { register },
                 1..4 => Command::PutTopic {
                     register,

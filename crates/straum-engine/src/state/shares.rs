@@ -1,0 +1,522 @@
+//! Share-partitions (KIP-932): which records of a log a share group has yet to finish, and who
+//! holds them. Finished records are not stored.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::State;
+use super::committed_offsets::{offset_key, split_offset_key};
+use crate::chunk::PayloadLocation;
+use crate::command::share::{
+    DeadLetters, DeliveryRules, LockSelector, ShareAction, ShareCommand, ShareRanges, Transition,
+};
+use crate::command::{Append, Outcome};
+use crate::offset::Offset;
+
+/// One share group's progress in one log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SharePartition {
+    next_offset: Offset,
+    /// The unfinished records, by first offset. Invariant: they are disjoint and below
+    /// `next_offset`, and adjacent runs differ.
+    runs: BTreeMap<Offset, ShareRun>,
+    in_flight: u64,
+}
+
+/// Consecutive in-flight records that have the same state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShareRun {
+    /// The offsets; never empty.
+    pub offsets: Range<Offset>,
+    /// How often the records have been acquired, at least 1.
+    pub delivery_count: u16,
+    /// The state of the records.
+    pub state: RecordState,
+}
+
+/// The state of a record that has been acquired before, and is not finished.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordState {
+    /// It can be acquired again.
+    Available,
+    /// A session holds it.
+    Acquired(Arc<ShareLock>),
+    /// It was given up, and waits for its dead letter.
+    Archiving {
+        /// Whether a consumer rejected it. Otherwise it has reached the delivery limit.
+        was_rejected: bool,
+    },
+}
+
+/// An acquisition lock.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ShareLock {
+    /// The [last version](crate::Engine::last_version) when the lock was taken or renewed. A later
+    /// lock therefore has a higher id, and ids stand in for a clock.
+    pub id: u64,
+    /// The share session that holds the lock.
+    pub session: u64,
+    /// The id of the session's member.
+    pub member: Box<str>,
+}
+
+impl ShareRun {
+    /// Returns the number of records.
+    pub fn count(&self) -> u64 {
+        self.offsets.end - self.offsets.start
+    }
+
+    /// Returns whether the records are under one of these locks.
+    pub fn is_locked_by(&self, locks: LockSelector) -> bool {
+        match (&self.state, locks) {
+            (RecordState::Acquired(lock), LockSelector::Session(session)) => {
+                lock.session == session
+            }
+            (RecordState::Acquired(lock), LockSelector::UpTo(id)) => lock.id <= id,
+            _ => false,
+        }
+    }
+}
+
+impl SharePartition {
+    /// Returns the lowest offset that has never been acquired or skipped.
+    pub fn next_offset(&self) -> Offset {
+        self.next_offset
+    }
+
+    /// Returns the number of in-flight records: those below the next offset that are not finished.
+    pub fn in_flight_count(&self) -> u64 {
+        self.in_flight
+    }
+
+    /// Returns the in-flight records, in offset order.
+    pub fn runs(&self) -> impl Iterator<Item = &ShareRun> {
+        self.runs.values()
+    }
+
+    /// Returns the number of [runs](Self::runs).
+    pub fn run_count(&self) -> usize {
+        self.runs.len()
+    }
+
+    /// Returns the share-partition start offset, given the log start offset: the lowest retained
+    /// offset that is not finished.
+    pub fn start_offset(&self, log_start: Offset) -> Offset {
+        let first = self.overlapping(&(log_start..Offset::MAX)).next();
+        first.map_or(self.next_offset, |run| run.offsets.start).max(log_start)
+    }
+
+    /// Returns the number of unfinished offsets among those from the log start offset to the high
+    /// watermark.
+    pub fn lag(&self, retained: Range<Offset>) -> u64 {
+        let deleted = |run: &ShareRun| run.offsets.end.min(retained.start) - run.offsets.start;
+        let deleted: u64 = self.runs.range(..retained.start).map(|(_, run)| deleted(run)).sum();
+        self.in_flight - deleted + retained.end.saturating_sub(self.next_offset.max(retained.start))
+    }
+
+    /// Creates a share-partition from a snapshot. Returns `None` if a run is out of place.
+    pub(crate) fn restore(next_offset: Offset, runs: Vec<ShareRun>) -> Option<Self> {
+        let mut restored = Self::default();
+        for run in runs {
+            if run.offsets.is_empty() || run.offsets.start < restored.next_offset {
+                return None;
+            }
+            restored.next_offset = run.offsets.end;
+            restored.insert(run);
+        }
+        (restored.next_offset <= next_offset).then_some(Self { next_offset, ..restored })
+    }
+
+    fn overlapping(&self, offsets: &Range<Offset>) -> impl Iterator<Item = &ShareRun> + use<'_> {
+        let before = self.runs.range(..offsets.start).next_back();
+        let before = before.filter(|(_, run)| run.offsets.end > offsets.start);
+        before.into_iter().chain(self.runs.range(offsets.clone())).map(|(_, run)| run)
+    }
+
+    /// Returns whether every one of the offsets is in flight, in a run that satisfies `predicate`.
+    fn all(&self, offsets: &Range<Offset>, predicate: impl Fn(&ShareRun) -> bool) -> bool {
+        let end = self.overlapping(offsets).try_fold(offsets.start, |end, run| {
+            (run.offsets.start <= end && predicate(run)).then_some(run.offsets.end)
+        });
+        end.is_some_and(|end| end >= offsets.end)
+    }
+
+    /// Checks that all transitions are allowed. The error is the command's outcome.
+    fn check(&self, ranges: ShareRanges<'_>, session: u64, max_count: u32) -> Result<(), Outcome> {
+        let (mut next_offset, mut in_flight, mut result) =
+            (self.next_offset, self.in_flight, Ok(()));
+        for (offsets, transition) in ranges.iter() {
+            let is_allowed = match transition {
+                Transition::Skip => offsets.start <= next_offset,
+                Transition::Acquire(0) => {
+                    in_flight = in_flight.saturating_add(offsets.end - offsets.start);
+                    offsets.start == next_offset && in_flight <= max_count.into()
+                }
+                Transition::Acquire(count) => self.all(&offsets, |run| {
+                    run.state == RecordState::Available && run.delivery_count == count
+                }),
+                Transition::Archive => {
+                    self.all(&offsets, |run| matches!(run.state, RecordState::Archiving { .. }))
+                }
+                _ if offsets.end > self.next_offset => return Err(Outcome::NeverAcquired),
+                _ => self.all(&offsets, |run| run.is_locked_by(LockSelector::Session(session))),
+            };
+            if !is_allowed {
+                result = Err(Outcome::InvalidRecordState);
+            }
+            next_offset = next_offset.max(offsets.end);
+        }
+        result
+    }
+
+    /// Applies transitions that are allowed. `lock` is the one for acquisitions and renewals.
+    fn apply(
+        &mut self,
+        ranges: impl IntoIterator<Item = (Range<Offset>, Transition)>,
+        lock: Option<&Arc<ShareLock>>,
+        rules: DeliveryRules,
+    ) -> Outcome {
+        let (mut changed, mut exhausted) = (0_u64, 0_u64);
+        for (offsets, transition) in ranges {
+            let mut runs = self.take(&offsets);
+            if transition == Transition::Acquire(0) {
+                let offsets = offsets.clone();
+                runs.push(ShareRun { offsets, delivery_count: 0, state: RecordState::Available });
+            }
+            self.next_offset = self.next_offset.max(offsets.end);
+            for mut run in runs {
+                let give_up = |was_rejected| {
+                    rules.has_dead_letter_queue.then_some(RecordState::Archiving { was_rejected })
+                };
+                changed += run.count();
+                let state = match transition {
+                    Transition::Skip if run.state != RecordState::Available => Some(run.state),
+                    Transition::Skip | Transition::Accept | Transition::Archive => None,
+                    Transition::Release if run.delivery_count < rules.delivery_limit => {
+                        Some(RecordState::Available)
+                    }
+                    Transition::Release => {
+                        exhausted += run.count();
+                        give_up(false)
+                    }
+                    Transition::Reject => give_up(true),
+                    Transition::Renew => lock.cloned().map(RecordState::Acquired),
+                    Transition::Acquire(count) => {
+                        run.delivery_count = count.saturating_add(1);
+                        lock.cloned().map(RecordState::Acquired)
+                    }
+                };
+                if let Some(state) = state {
+                    self.insert(ShareRun { state, ..run });
+                }
+            }
+        }
+        let [count, exhausted] = [changed, exhausted].map(|it| it.try_into().unwrap_or(u32::MAX));
+        Outcome::RecordsChanged { count, exhausted }
+    }
+
+    /// Removes the in-flight records among some offsets, and returns them.
+    fn take(&mut self, offsets: &Range<Offset>) -> Vec<ShareRun> {
+        for at in [offsets.start, offsets.end] {
+            let before = self.runs.range_mut(..at).next_back();
+            if let Some((_, run)) = before.filter(|(_, run)| run.offsets.end > at) {
+                let rest = ShareRun { offsets: at..run.offsets.end, ..run.clone() };
+                run.offsets.end = at;
+                self.runs.insert(at, rest);
+            }
+        }
+        let runs = self.runs.extract_if(offsets.clone(), |_, _| true).map(|(_, run)| run);
+        let runs: Vec<_> = runs.collect();
+        self.in_flight -= runs.iter().map(ShareRun::count).sum::<u64>();
+        runs
+    }
+
+    /// Adds a run, and merges it with equal neighbors.
+    fn insert(&mut self, mut run: ShareRun) {
+        self.in_flight += run.count();
+        let Range { start, end } = run.offsets;
+        let is_equal = |other: &ShareRun| {
+            other.delivery_count == run.delivery_count && other.state == run.state
+        };
+        let before = self.runs.range(..start).next_back().map(|(_, before)| before);
+        let before = before.filter(|before| before.offsets.end == start && is_equal(before));
+        let start = before.map_or(start, |before| before.offsets.start);
+        let merges_after = self.runs.get(&end).is_some_and(is_equal);
+        let after = if merges_after { self.runs.remove(&end) } else { None };
+        run.offsets = start..after.map_or(end, |after| after.offsets.end);
+        self.runs.insert(start, run);
+    }
+}
+
+/// What is derived from the share-partitions that have records in flight.
+#[derive(Debug, Default)]
+#[cfg_attr(test, derive(PartialEq))]
+pub(crate) struct InFlightIndex {
+    /// Their keys.
+    pub(crate) keys: BTreeSet<Box<[u8]>>,
+    /// The number of records, by group and in total.
+    pub(crate) by_group: BTreeMap<Box<str>, u64>,
+    pub(crate) total: u64,
+}
+
+impl InFlightIndex {
+    /// Records that the number of a share-partition's in-flight records has changed.
+    pub(super) fn update(&mut self, key: &[u8], before: u64, after: u64) {
+        match (before, after) {
+            _ if before == after => return,
+            (0, _) => _ = self.keys.insert(key.into()),
+            (_, 0) => _ = self.keys.remove(key),
+            _ => {}
+        }
+        self.total = self.total + after - before;
+        let (group, _) = split_offset_key(key).unwrap_or_default();
+        match self.by_group.get_mut(group) {
+            Some(count) if *count + after == before => _ = self.by_group.remove(group),
+            Some(count) => *count = *count + after - before,
+            None => _ = self.by_group.insert(group.into(), after),
+        }
+    }
+}
+
+impl State {
+    pub(super) fn apply_share_command(&mut self, command: &ShareCommand<'_>) -> Outcome {
+        let ShareCommand { group, log, action } = *command;
+        // This does not depend on the outcome, so that a repair assigns the original versions.
+        self.last_version += u64::from(matches!(action, ShareAction::Update { .. }));
+        if self.is_unknown_partition(log) {
+            return Outcome::UnknownPartition;
+        }
+        let key: Box<[u8]> = offset_key(group, log).into();
+        let result = match action {
+            ShareAction::Seek { offset, if_absent } => {
+                if !if_absent || self.shares.get(&key).is_none() {
+                    self.remove_share_partition(&key);
+                    self.topics.shares.insert_key(&key);
+                    let created = SharePartition { next_offset: offset, ..Default::default() };
+                    self.shares.insert(key, created);
+                }
+                Ok(Outcome::Done)
+            }
+            ShareAction::Update { member, session, rules, ranges } => {
+                let lock =
+                    Arc::new(ShareLock { id: self.last_version, session, member: member.into() });
+                self.change_share_partition(&key, |share| {
+                    share.check(ranges, session, rules.max_in_flight)?;
+                    Ok(share.apply(ranges.iter(), Some(&lock), rules))
+                })
+            }
+            ShareAction::Release { locks, rules } => self.change_share_partition(&key, |share| {
+                let held = share.runs().filter(|run| run.is_locked_by(locks));
+                let held: Vec<_> =
+                    held.map(|run| (run.offsets.clone(), Transition::Release)).collect();
+                Ok(share.apply(held, None, rules))
+            }),
+            ShareAction::Archive { ranges, dead_letters } => {
+                self.archive(&key, ranges, dead_letters)
+            }
+            ShareAction::Delete if self.remove_share_partition(&key) => Ok(Outcome::Done),
+            ShareAction::Delete => Err(Outcome::NotFound),
+        };
+        result.unwrap_or_else(|failure| failure)
+    }
+
+    fn archive(
+        &mut self,
+        key: &[u8],
+        ranges: ShareRanges<'_>,
+        dead_letters: Option<DeadLetters<'_>>,
+    ) -> Result<Outcome, Outcome> {
+        self.shares.get(key).ok_or(Outcome::NotFound)?.check(ranges, 0, 0)?;
+        if let Some(DeadLetters { log, payload, count }) = dead_letters {
+            let append = Append { count, ..Append::new(log, payload) };
+            let outcome = self.append(&append, PayloadLocation::Memory);
+            outcome.offset().ok_or(outcome)?;
+        }
+        let rules = DeliveryRules::default();
+        self.change_share_partition(key, |share| Ok(share.apply(ranges.iter(), None, rules)))
+    }
+
+    fn change_share_partition(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(&mut SharePartition) -> Result<Outcome, Outcome>,
+    ) -> Result<Outcome, Outcome> {
+        let share = self.shares.get_mut(key).ok_or(Outcome::NotFound)?;
+        let before = share.in_flight;
+        let result = change(share);
+        self.topics.in_flight.update(key, before, share.in_flight);
+        result
+    }
+
+    /// Deletes a share-partition, and returns whether it existed.
+    pub(super) fn remove_share_partition(&mut self, key: &[u8]) -> bool {
+        let Some(share) = self.shares.get(key) else { return false };
+        self.topics.in_flight.update(key, share.in_flight, 0);
+        self.topics.shares.remove_key(key);
+        self.shares.remove(&key.into())
+    }
+
+    pub(crate) fn in_flight_index(&self) -> &InFlightIndex {
+        &self.topics.in_flight
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+    use crate::sorted::state_items::{put_share_partition, restore_items};
+
+    /// A share-partition that keeps each offset by itself.
+    #[derive(Clone, Default)]
+    struct Model {
+        next_offset: Offset,
+        records: BTreeMap<Offset, (u16, RecordState)>,
+    }
+
+    impl Model {
+        /// Returns `None` if the transition is not allowed.
+        fn step(
+            &mut self,
+            offset: Offset,
+            transition: Transition,
+            lock: &Arc<ShareLock>,
+            rules: DeliveryRules,
+        ) -> Option<()> {
+            use {RecordState as S, Transition as T};
+            let is_new = offset == self.next_offset;
+            (offset <= self.next_offset).then_some(())?;
+            self.next_offset += u64::from(is_new);
+            let record = self.records.remove(&offset).or(is_new.then_some((0, S::Available)));
+            let Some((count, state)) = record else { return (transition == T::Skip).then_some(()) };
+            let is_held = matches!(&state, S::Acquired(held) if held.session == lock.session);
+            let after = match (transition, state) {
+                (T::Skip, S::Available) | (T::Archive, S::Archiving { .. }) => None,
+                (T::Skip, state) => Some((count, state)),
+                (T::Acquire(expected), S::Available) if expected == count => {
+                    Some((count + 1, S::Acquired(Arc::clone(lock))))
+                }
+                (T::Accept, _) if is_held => None,
+                (T::Renew, _) if is_held => Some((count, S::Acquired(Arc::clone(lock)))),
+                (T::Release, _) if is_held && count < rules.delivery_limit => {
+                    Some((count, S::Available))
+                }
+                (T::Release | T::Reject, _) if is_held => rules
+                    .has_dead_letter_queue
+                    .then_some((count, S::Archiving { was_rejected: transition == T::Reject })),
+                _ => return None,
+            };
+            self.records.extend(after.map(|record| (offset, record)));
+            Some(())
+        }
+    }
+
+    fn apply(state: &mut State, action: ShareAction<'_>) -> Outcome {
+        let command = Command::Share(ShareCommand { group: "g", log: "k", action });
+        state.apply(&command, PayloadLocation::Memory)
+    }
+
+    fn random_ranges(rng: &mut fastrand::Rng, model: &Model) -> Vec<(Range<Offset>, Transition)> {
+        use Transition as T;
+        let in_flight = rng.choice(&model.records).map(|(offset, _)| *offset);
+        let mut end = in_flight.filter(|_| rng.u8(..4) > 0).unwrap_or(model.next_offset);
+        let transitions = [T::Skip, T::Accept, T::Release, T::Reject, T::Renew, T::Archive];
+        let mut range = || {
+            let start = end + u64::from(rng.u8(..8) == 0);
+            end = start + rng.u64(1..5);
+            let acquisition = T::Acquire(rng.u16(..3));
+            (start..end, transitions.get(rng.usize(..10)).copied().unwrap_or(acquisition))
+        };
+        let ranges = [range(), range()];
+        ranges[..rng.usize(1..=2)].into()
+    }
+
+    #[test]
+    fn runs_match_a_model_of_single_records_and_survive_a_snapshot() {
+        let (mut state, mut rng) = (State::default(), fastrand::Rng::with_seed(1));
+        let (mut model, mut buffer, mut successes) = (Model::default(), Vec::new(), 0);
+        apply(&mut state, ShareAction::Seek { offset: 0, if_absent: true });
+        for _ in 0..30_000 {
+            let (session, has_dead_letter_queue) = (rng.u64(..2), rng.bool());
+            let rules =
+                DeliveryRules { delivery_limit: 3, has_dead_letter_queue, max_in_flight: 24 };
+            let lock =
+                Arc::new(ShareLock { id: state.last_version + 1, session, member: "m".into() });
+            if rng.u8(..40) == 0 {
+                let up_to = state.last_version.saturating_sub(rng.u64(..60));
+                apply(&mut state, ShareAction::Release { locks: LockSelector::UpTo(up_to), rules });
+                for (offset, (_, state)) in model.records.clone() {
+                    if let RecordState::Acquired(lock) = state
+                        && lock.id <= up_to
+                    {
+                        model.step(offset, Transition::Release, &lock, rules).unwrap();
+                    }
+                }
+            } else {
+                let list = random_ranges(&mut rng, &model);
+                let ranges = ShareRanges::encode(&list, &mut buffer);
+                let outcome =
+                    apply(&mut state, ShareAction::Update { member: "m", session, rules, ranges });
+                let mut changed = model.clone();
+                let mut steps =
+                    list.iter().flat_map(|(range, it)| range.clone().map(|at| (at, *it)));
+                let added = steps.clone().filter(|(_, it)| *it == Transition::Acquire(0)).count();
+                let is_allowed = steps.all(|(at, it)| changed.step(at, it, &lock, rules).is_some())
+                    && (added == 0 || model.records.len() + added <= 24);
+                assert_eq!(
+                    matches!(outcome, Outcome::RecordsChanged { .. }),
+                    is_allowed,
+                    "{list:?}"
+                );
+                if is_allowed {
+                    (model, successes) = (changed, successes + 1);
+                }
+            }
+            let (key, share) = state.shares.range(..).next().unwrap();
+            let expand = |run: &ShareRun| {
+                let record = (run.delivery_count, run.state.clone());
+                run.offsets.clone().map(move |offset| (offset, record.clone()))
+            };
+            assert_eq!(share.runs().flat_map(expand).collect::<BTreeMap<_, _>>(), model.records);
+            assert_eq!(share.next_offset, model.next_offset);
+            assert_eq!(state.in_flight_index().total, model.records.len() as u64);
+            let start = model.next_offset.saturating_sub(rng.u64(..30));
+            let mut retained = model.records.range(start..).map(|(offset, _)| *offset);
+            assert_eq!(
+                share.lag(start..model.next_offset + 2),
+                retained.clone().count() as u64 + 2
+            );
+            assert_eq!(share.start_offset(start), retained.next().unwrap_or(model.next_offset));
+            // A restore merges equal neighbors, so this also shows that there are none.
+            let (mut item, mut restored) = (Vec::new(), State::default());
+            put_share_partition(key, share, &mut item);
+            restore_items(&item, 0, &mut restored).unwrap();
+            restored.rebuild_topic_indexes();
+            assert_eq!(restored.shares.get(key), Some(share));
+            assert_eq!(restored.in_flight_index(), state.in_flight_index());
+        }
+        assert!(successes > 5_000, "only {successes} commands succeeded");
+    }
+
+    #[test]
+    fn dead_letters_are_appended_once_and_only_with_the_state_change() {
+        let (mut state, mut buffer) = (State::default(), Vec::new());
+        let rules =
+            DeliveryRules { delivery_limit: 2, has_dead_letter_queue: true, max_in_flight: 9 };
+        apply(&mut state, ShareAction::Seek { offset: 0, if_absent: false });
+        for transition in [Transition::Acquire(0), Transition::Reject] {
+            let ranges = ShareRanges::encode(&[(0..2, transition)], &mut buffer);
+            apply(&mut state, ShareAction::Update { member: "m", session: 1, rules, ranges });
+        }
+        let ranges = ShareRanges::encode(&[(0..2, Transition::Archive)], &mut buffer);
+        let missing = crate::partition_log(1, 0);
+        let outcomes = [&missing, "dlq", "dlq"].map(|log| {
+            let dead_letters = Some(DeadLetters { log, payload: b"p", count: 2 });
+            apply(&mut state, ShareAction::Archive { ranges, dead_letters })
+        });
+        let archived = Outcome::RecordsChanged { count: 2, exhausted: 0 };
+        assert_eq!(outcomes, [Outcome::UnknownPartition, archived, Outcome::InvalidRecordState]);
+        assert_eq!(state.logs.get("dlq").unwrap().next_offset(), 2);
+    }
+}
