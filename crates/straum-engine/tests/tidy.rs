@@ -12,8 +12,8 @@ const ENGINE_LAYERS: &str = "admin options shared engine disk objects sorted sta
                              lock platform";
 
 /// The broker's modules, from the top layer down.
-const BROKER_LAYERS: &str = "cli testing console client net api auth cleaner transactions broker \
-                             cluster groups storage audit metadata limits protocol metrics \
+const BROKER_LAYERS: &str = "cli testing console client net api auth cleaner shares transactions \
+                             broker cluster groups storage audit metadata limits protocol metrics \
                              schema_registry crypto convert";
 
 fn crates_dir() -> PathBuf {

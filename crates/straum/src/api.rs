@@ -66,6 +66,7 @@ mod sasl_authenticate;
 mod sasl_handshake;
 pub mod server;
 pub mod session;
+mod share_fetch;
 mod share_group_describe;
 mod share_group_heartbeat;
 mod slices;
@@ -249,6 +250,8 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::DescribeTopicPartitions, 0..=0, 0, schemas::DESCRIBE_TOPIC_PARTITIONS, RequiredPermissions::NONE.topic(Describe), |call| call.run_metadata_scan(describe_topic_partitions::handle)),
     api_spec(ApiKey::ShareGroupHeartbeat, 1..=1, 0, schemas::SHARE_GROUP_HEARTBEAT, RequiredPermissions::NONE.group(Read).topic(Describe), |call| call.run_in_coordinator(share_group_heartbeat::handle)).with_element_bytes(192),
     api_spec(ApiKey::ShareGroupDescribe, 1..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(share_group_describe::handle)),
+    api_spec(ApiKey::ShareFetch, 1..=2, 0, schemas::SHARE_FETCH, RequiredPermissions::NONE.group(Read).topic(Read), |call| ready_handler(share_fetch::handle(call))),
+    api_spec(ApiKey::ShareAcknowledge, 1..=2, 0, schemas::SHARE_ACKNOWLEDGE, RequiredPermissions::NONE.group(Read).topic(Read), |call| ready_handler(share_fetch::handle(call))),
 ];
 
 /// Starts handling a request. `memory` must cover [`frame_memory_bytes`]; everything else that the

@@ -487,6 +487,8 @@ impl Broker {
         let result = result.map_err(WriteError::Rejected).and_then(check_conflict);
         if result.is_ok() {
             self.update_image(batch.target_registers());
+            let delayed_fetches = self.delayed_fetches.get_mut();
+            batch.target_share_logs().for_each(|log| delayed_fetches.on_share_change(log));
         }
         self.complete_proposal(proposer, result);
     }

@@ -25,6 +25,7 @@ pub mod metrics;
 pub mod net;
 pub mod protocol;
 pub mod schema_registry;
+pub mod shares;
 pub mod storage;
 pub mod testing;
 pub mod transactions;

@@ -157,6 +157,43 @@ struct AuthenticationLabels {
     outcome: AuthenticationOutcome,
 }
 
+/// Something that happens to a record in a share group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
+pub enum ShareEvent {
+    /// It was delivered.
+    Acquired,
+    /// A consumer accepted it.
+    Accepted,
+    /// A consumer released it, or closed its session.
+    Released,
+    /// A consumer rejected it.
+    Rejected,
+    /// A consumer renewed its lock.
+    Renewed,
+    /// Its lock expired.
+    Expired,
+    /// It was given up at the delivery limit.
+    Exhausted,
+    /// It stopped waiting for its dead letter.
+    Archived,
+    /// It was deleted from the log before it was finished.
+    Deleted,
+}
+
+impl ShareEvent {
+    const ALL: [Self; 9] = [
+        Self::Acquired,
+        Self::Accepted,
+        Self::Released,
+        Self::Rejected,
+        Self::Renewed,
+        Self::Expired,
+        Self::Exhausted,
+        Self::Archived,
+        Self::Deleted,
+    ];
+}
+
 /// The maximum number of label sets for throttled clients, which choose their own ids. At the limit
 /// all are reset, so that past clients cannot hide current ones.
 const MAX_THROTTLED_CLIENTS: usize = 1_000;
@@ -198,6 +235,9 @@ struct Instruments {
     queued_requests: Gauge,
     longest_job: Gauge<f64, AtomicU64>,
     appended_records: Counter,
+    share_records: Family<[(&'static str, ShareEvent); 1], Counter>,
+    share_conflicts: Counter,
+    share_sessions: Gauge,
     producer_ids: Gauge,
     transactional_ids: Gauge,
     committed_offsets: Gauge,
@@ -285,6 +325,9 @@ impl Instruments {
             _ = self.throttled_requests.get_or_create(&labels);
             _ = self.throttle_seconds.get_or_create(&labels);
         }
+        for event in ShareEvent::ALL {
+            _ = self.share_records.get_or_create(&[("event", event)]);
+        }
         for outcome in [AuthenticationOutcome::Succeeded, AuthenticationOutcome::Failed] {
             _ = self.authentications.get_or_create(&AuthenticationLabels { outcome });
         }
@@ -327,6 +370,9 @@ impl Default for Metrics {
             queued_requests: register(metrics, ("queued_requests", None), "Requests that queued up during the last fsync", Gauge::default()),
             longest_job: register(metrics, ("longest_job", Some(Unit::Seconds)), "CPU time of the longest job on the broker's thread since the start, if above 1 ms", Gauge::default()),
             appended_records: register(metrics, ("appended_records", None), "Records appended by producers", Counter::default()),
+            share_records: register(metrics, ("share_records", None), "Records of share groups, by `event`: `Acquired`, `Accepted`, `Released`, `Rejected`, `Renewed`, `Expired`, `Exhausted` (at the delivery limit), `Archived` (to a dead-letter topic), or `Deleted` before they were finished", Family::default()),
+            share_conflicts: register(metrics, ("share_acquisition_conflicts", None), "Acquisitions that lost a race, usually with a fetch at another broker, and were planned again", Counter::default()),
+            share_sessions: register(metrics, ("share_sessions", None), "Open share sessions", Gauge::default()),
             producer_ids: register(metrics, ("producer_ids", None), "Producer IDs whose sequence numbers are retained, counted once per partition", Gauge::default()),
             transactional_ids: register(metrics, ("transactional_ids", None), "Transactional IDs that have not expired", Gauge::default()),
             committed_offsets: register(metrics, ("committed_offsets", None), "Committed offsets of all groups", Gauge::default()),
@@ -377,6 +423,23 @@ impl Metrics {
         let (request, error) = (ApiNameLabel(api_key), ErrorNameLabel(error.code()));
         self.0.errors.get_or_create(&[("error", error)]).inc();
         self.0.request_errors.get_or_create(&RequestErrorLabels { request, error }).inc();
+    }
+
+    /// Counts records of a share group.
+    pub fn record_share_event(&self, event: ShareEvent, count: u64) {
+        if count > 0 {
+            self.0.share_records.get_or_create(&[("event", event)]).inc_by(count);
+        }
+    }
+
+    /// Counts an acquisition that failed because the share-partition had changed.
+    pub fn record_share_conflict(&self) {
+        self.0.share_conflicts.inc();
+    }
+
+    /// Sets the number of open share sessions.
+    pub fn set_share_sessions(&self, count: usize) {
+        self.0.share_sessions.set(count.try_into().unwrap_or(i64::MAX));
     }
 
     /// Counts bytes received from a client.

@@ -8,3 +8,4 @@ pub mod record_content;
 pub mod records;
 pub mod schema;
 pub mod schemas;
+pub mod share;

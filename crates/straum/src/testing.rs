@@ -73,6 +73,10 @@ impl TestBroker {
             runtime.spawn(compaction::run_compactor(broker, metrics, env::temp_dir()));
             runtime.spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
             runtime.spawn(transactions::enforce_timeouts(server.broker.clone()));
+            runtime.spawn(crate::shares::run_maintenance(
+                server.broker.clone(),
+                server.metrics.clone(),
+            ));
             runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
             runtime.block_on(stopped).ok();
             drop(runtime); // Closes all connections.

@@ -235,9 +235,6 @@ mod tests {
             let rules = DeliveryRules { max_in_flight: 2, ..DeliveryRules::default() };
             let share = |action| Command::Share(ShareCommand { group, log, action });
             let command = match rng.u8(..20) {
-                16 => share(ShareAction::Seek { offset: 0, if_absent: rng.bool() }),
-                17 => share(ShareAction::Delete),
-                18.. => share(ShareAction::Update { member: "m", session: 1, rules, ranges }),
                 0 => Command::DeleteTopic { register },
                 1..4 => Command::PutTopic {
                     register,
@@ -265,6 +262,9 @@ mod tests {
                     participant: TransactionParticipant::Group(log),
                 },
                 12..15 => Command::StageOffset { issuer, group, log, offset, metadata },
+                15 => share(ShareAction::Seek { offset: 0, if_absent: rng.bool() }),
+                16 => share(ShareAction::Delete),
+                17..19 => share(ShareAction::Update { member: "m", session: 1, rules, ranges }),
                 _ => Command::EndTransaction(TransactionEnd {
                     issuer,
                     is_commit: rng.bool(),

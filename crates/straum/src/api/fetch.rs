@@ -44,13 +44,13 @@ use crate::storage::transactional_read::TransactionalReadPlan;
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 /// The upper bound on a request's wait time, so that disconnected clients are noticed.
-const MAX_WAIT: Duration = Duration::from_mins(1);
+pub(super) const MAX_WAIT: Duration = Duration::from_mins(1);
 
 /// The maximum size of the records in a response, in bytes. The first batch may exceed it.
-const MAX_FETCH_BYTES: u64 = 16 * 1024 * 1024;
+pub(super) const MAX_FETCH_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The size of the records in a response while memory is scarce, in bytes.
-const MIN_FETCH_BYTES: usize = 16 * 1024;
+pub(super) const MIN_FETCH_BYTES: usize = 16 * 1024;
 
 /// The number of topics and partitions that one job plans.
 const MAX_ELEMENTS_PER_JOB: usize = 1_000;

@@ -62,10 +62,10 @@ enum OffsetOrSearch {
 }
 
 /// A partition whose log is searched.
-struct SearchedPartition<'a> {
-    topic: &'a str,
-    index: i32,
-    log: Arc<str>,
+pub(super) struct SearchedPartition<'a> {
+    pub(super) topic: &'a str,
+    pub(super) index: i32,
+    pub(super) log: Arc<str>,
 }
 
 pub(crate) async fn handle(
@@ -178,7 +178,7 @@ fn plan_lookup(
 }
 
 /// Finds the first record at or after a timestamp.
-async fn find_by_timestamp(
+pub(super) async fn find_by_timestamp(
     call: &ApiCall,
     partition: &SearchedPartition<'_>,
     time_ms: u64,

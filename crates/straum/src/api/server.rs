@@ -11,6 +11,8 @@ use tokio::time::timeout;
 use crate::api::error_codes::ResponseErrors;
 use crate::api::fetch::sessions::FetchSessionCache;
 use crate::api::remote_prefetch::RemotePrefetcher;
+use crate::api::share_fetch::selection::ProposedAcquisitions;
+use crate::api::share_fetch::sessions::ShareSessions;
 use crate::auth::Authenticator;
 use crate::broker::activity::Activity;
 use crate::broker::handle::BrokerHandle;
@@ -42,6 +44,8 @@ pub struct ServerState {
     /// The prefetcher for consumers that are catching up from object storage.
     pub remote_prefetcher: RemotePrefetcher,
     pub(super) fetch_sessions: Arc<FetchSessionCache>,
+    pub(super) share_sessions: Arc<ShareSessions>,
+    pub(super) share_acquisitions: ProposedAcquisitions,
     is_stopping: watch::Sender<bool>,
     has_left: watch::Sender<bool>,
 }
@@ -53,6 +57,8 @@ impl ServerState {
         Self {
             auth: Authenticator::new(broker.clone(), max_connections),
             fetch_sessions: FetchSessionCache::new(&limits.memory),
+            share_sessions: ShareSessions::new(broker.clone(), metrics.clone()),
+            share_acquisitions: ProposedAcquisitions::default(),
             limits,
             large_requests: None,
             activity: Activity::new(system::now()),

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::api::produce::sequences::UnresolvedBatches;
 use crate::api::redirect::Redirector;
 use crate::api::server::ServerState;
+use crate::api::share_fetch::sessions::ShareConnection;
 use crate::audit;
 use crate::auth::sasl::{AuthenticatedUser, Mechanism, SaslOutcome, SaslSession};
 use crate::auth::unauthenticated::UnauthenticatedSlot;
@@ -23,13 +24,15 @@ use crate::metadata::clients::Client;
 use crate::transactions::ConnectionTransactions;
 
 /// The producer activity seen on a connection, tracked so that a delayed or rejected request cannot
-/// reorder a producer's writes, the leaders that its client knows, and whether it is throttled.
+/// reorder a producer's writes, the leaders that its client knows, whether it is throttled, and its
+/// share sessions.
 #[derive(Debug, Default)]
 pub struct ProducerHistory {
     pub(super) transactions: ConnectionTransactions,
     pub(super) batches: UnresolvedBatches,
     pub(super) redirector: Redirector,
     pub(crate) mute: Mute,
+    pub(crate) shares: ShareConnection,
 }
 
 impl ProducerHistory {

@@ -43,6 +43,12 @@ impl<'a> Quota<'a> {
         Some(Self { call, kind, resolved, limit: RateLimit { key, rate: resolved.rate, burst } })
     }
 
+    /// Returns the size of one burst of a byte rate.
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
+    pub(super) fn burst_bytes(&self) -> u64 {
+        (self.limit.rate * BYTE_BURST.as_secs_f64()).ceil() as u64
+    }
+
     /// Charges the quota, and returns the throttle time.
     pub(super) fn charge(&self, units: u64) -> Duration {
         self.call.server.limits.rate_meters.charge(self.limit, units)
@@ -108,7 +114,5 @@ pub(super) fn charge_produce(call: &ApiCall, image: &MetadataImage) -> i32 {
 #[inline]
 pub(super) fn limit_fetch(call: &ApiCall, image: &MetadataImage, request: &mut FetchRequest) {
     let Some(quota) = Quota::find(call, image, QuotaKind::ConsumerByteRate) else { return };
-    #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
-    let burst_bytes = (quota.limit.rate * BYTE_BURST.as_secs_f64()).ceil() as i32;
-    request.max_bytes = request.max_bytes.min(burst_bytes);
+    request.max_bytes = request.max_bytes.min(quota.burst_bytes().try_into().unwrap_or(i32::MAX));
 }

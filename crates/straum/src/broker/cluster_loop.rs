@@ -312,7 +312,9 @@ impl ClusterLoop {
         }
         // The engine does not report how much a log grew, so all fetches on it are woken.
         let grown = applied.logs.iter().map(|log| (&**log, u64::MAX));
-        self.broker.delayed_fetches.get_mut().wake_satisfied(grown);
+        let delayed_fetches = self.broker.delayed_fetches.get_mut();
+        applied.share_logs.iter().for_each(|log| delayed_fetches.on_share_change(log));
+        delayed_fetches.wake_satisfied(grown);
         Ok(())
     }
 

@@ -40,6 +40,11 @@ impl DelayedFetch {
     }
 }
 
+/// Returns the name under which share fetches wait for records of a log to be released or finished.
+fn share_wait_list(log: &str) -> String {
+    format!("{log}\0shares")
+}
+
 /// All delayed fetches, by log name.
 #[derive(Debug, Default)]
 pub struct DelayedFetches {
@@ -76,6 +81,18 @@ impl DelayedFetches {
             } else {
                 self.logs.insert(log.into(), vec![Arc::downgrade(fetch)]);
             }
+        }
+    }
+
+    /// Lets a `ShareFetch` wait until a log grows, or a share group's progress in it changes.
+    pub fn add_share_fetch(&mut self, fetch: &Arc<DelayedFetch>, log: &str, has_unsynced: bool) {
+        self.add(fetch, [log, &share_wait_list(log)].into_iter(), 1, has_unsynced);
+    }
+
+    /// Wakes the share fetches of a log after the next fsync.
+    pub fn on_share_change(&mut self, log: &str) {
+        if !self.logs.is_empty() {
+            self.on_log_deleted(&share_wait_list(log));
         }
     }
 

@@ -512,6 +512,7 @@ fn start_maintenance(settings: &Settings, server: &ServerState) {
     tokio::spawn(retention::run_retention(server.broker.clone()));
     tokio::spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
     tokio::spawn(transactions::enforce_timeouts(server.broker.clone()));
+    tokio::spawn(crate::shares::run_maintenance(server.broker.clone(), server.metrics.clone()));
     tokio::spawn(compaction::run_compactor(
         server.broker.clone(),
         server.metrics.clone(),

@@ -146,6 +146,7 @@ pub async fn serve(
             () = queue.sender.closed() => (Ok(()), false),
         };
         drop(queue);
+        session.producer_history.shares.mark_disconnected();
         if matches!(read, Err(ConnectionError::Revoked)) {
             stop_writer.send(()).ok();
             return (read, None);

@@ -292,6 +292,32 @@ pub const SHARE_GROUP_HEARTBEAT: &[Field] =
 /// Group ids, and whether to include authorized operations. `ShareGroupDescribe` has the same.
 pub const CONSUMER_GROUP_DESCRIBE: &[Field] = &[Field::new(FieldKind::StringArray), I8];
 
+/// Topics with partitions, each with acknowledgements: first offset, last offset and types.
+const SHARE_TOPICS: Field = struct_array(&[
+    UUID,
+    struct_array(&[I32, struct_array(&[I64, I64, Field::new(FieldKind::Bytes)])]),
+]);
+
+/// Group id, member id, session epoch, max wait, min bytes, max bytes, max records, batch size,
+/// acquire mode, whether it renews locks, partitions, and forgotten partitions.
+pub const SHARE_FETCH: &[Field] = &[
+    STRING,
+    STRING,
+    I32,
+    I32,
+    I32,
+    I32,
+    I32,
+    I32,
+    I8.since_version(2),
+    I8.since_version(2),
+    SHARE_TOPICS,
+    struct_array(&[UUID, int_array(4)]),
+];
+
+/// Group id, member id, session epoch, whether it renews locks, and partitions.
+pub const SHARE_ACKNOWLEDGE: &[Field] = &[STRING, STRING, I32, I8.since_version(2), SHARE_TOPICS];
+
 /// Resource type, resource name, pattern type, principal, host, operation and permission type.
 pub const DESCRIBE_ACLS: &[Field] = &[I8, STRING, I8, STRING, STRING, I8, I8];
 

@@ -10,7 +10,7 @@ use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult
 use crate::api::call::{FramePart, ResponseFramer, ResponseResult};
 use crate::api::error_codes::ResponseErrors;
 use crate::metrics::TopicTraffic;
-use crate::protocol::batch;
+use crate::protocol::{batch, share};
 use straum_engine::{LocatedPart, LocatedPayloads, Payload, PayloadsIter, SharedBytes};
 
 /// The first version with varints for lengths, and with tagged fields.
@@ -62,14 +62,9 @@ impl FetchResponseEncoder {
     fn put_length(&mut self, value: usize, width: usize) {
         if self.version < FIRST_FLEXIBLE_VERSION {
             self.out.put_uint(value as u64, width);
-            return;
+        } else {
+            share::put_length(value, &mut self.out);
         }
-        let mut rest = value as u64 + 1;
-        while rest >= 0x80 {
-            self.out.put_u8(rest.to_le_bytes()[0] | 0x80);
-            rest >>= 7;
-        }
-        self.out.put_u8(rest.to_le_bytes()[0]);
     }
 
     fn put_empty_tagged_fields(&mut self) {

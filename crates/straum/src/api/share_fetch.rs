@@ -1,0 +1,765 @@
+//! `ShareFetch` and `ShareAcknowledge` (KIP-932), which any broker serves. The acknowledgements and
+//! acquisitions of a request are one write, and the response follows when that is durable. If there
+//! is nothing to acquire, the acknowledgements are written at once and the request then waits.
+
+pub(super) mod selection;
+pub(super) mod sessions;
+mod start_offsets;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::ApiKey;
+use kafka_protocol::protocol::StrBytes;
+use straum_engine::{
+    Command, DeliveryRules, MAX_SHARE_MEMBER_BYTES, Offset, Outcome, ReadBudget, RecordState,
+    Rejection, ShareAction, ShareCommand, SharePartition, ShareRanges, Transition, WriteBatch,
+};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use self::selection::{Allowance, Proposed, Selection, Transitions, is_sparse, push_transition};
+use self::sessions::{FINAL_EPOCH, INITIAL_EPOCH, ShareSession};
+use super::call::{
+    ApiCall, CloseConnection, FramePart, PendingResponse, ResponseFramer, ResponseResult,
+};
+use super::decompression::run_decompression;
+use super::error_codes::ResponseErrors;
+use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
+use super::throttle::Quota;
+use super::{remote_prefetch, size_limited_write_batch};
+use crate::auth::authorizer::Authorizer;
+use crate::broker::delayed_fetches::DelayedFetch;
+use crate::broker::handle::run_blocking;
+use crate::broker::{Broker, WriteError};
+use crate::convert::lossless_cast;
+use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES};
+use crate::metadata::client_quotas::QuotaKind;
+use crate::metadata::group_configs::ShareSettings;
+use crate::metadata::image::MetadataImage;
+use crate::metadata::topics::Topic;
+use crate::metrics::ShareEvent;
+use crate::protocol::records::Decompressor;
+use crate::protocol::share::{
+    AcknowledgementBatch, FetchLimits, PartitionId, PartitionResponse, ShareRequest, ShareResponse,
+};
+use crate::shares::{delivery_rules, in_flight_allowance};
+use crate::storage::transactional_read::TransactionalReadPlan;
+
+/// The memory for each partition of a session while a request is served, in bytes.
+const PARTITION_BYTES: usize = 384;
+
+/// The memory for each acknowledgement type in a request, which may become a range, in bytes.
+const ACKNOWLEDGEMENT_BYTES: usize = 64;
+
+/// The number of partitions that one job examines.
+const MAX_PARTITIONS_PER_JOB: usize = 256;
+
+/// The maximum number of partitions that one fetch acquires records in.
+const MAX_CLAIMS: usize = 64;
+
+/// How long a fetch waits for another one to finish reading the same partition.
+const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
+
+/// The pause before planning again after a race, which lets this broker catch up with its winner.
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+
+/// How long a fetch that waits for nothing may still plan again.
+const RETRY_TIME: Duration = Duration::from_millis(500);
+
+/// What is read beyond the estimated size of the wanted records, in bytes.
+const READ_MARGIN_BYTES: u64 = 32 * 1024;
+
+pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
+    let is_fetch = call.key == ApiKey::ShareFetch as i16;
+    let request = ShareRequest::decode(call.body.clone(), call.context.version, is_fetch)
+        .ok_or_else(|| CloseConnection("cannot decode a share group request".into()))?;
+    let (call, received_at) = (call.clone(), Instant::now());
+    Ok(Box::pin(async move {
+        match begin(&call, &request).await? {
+            Ok(session) => Exchange::new(&call, request, session, received_at).respond().await,
+            Err(error) => {
+                encode(&call, &ShareResponse { error_code: error.code(), ..Default::default() })
+            }
+        }
+    }))
+}
+
+/// Validates and authorizes a request as a whole, and returns its session.
+async fn begin(
+    call: &ApiCall,
+    request: &ShareRequest,
+) -> Result<Result<Arc<ShareSession>, ResponseError>, CloseConnection> {
+    let ShareRequest { group, member, limits, is_renewal, .. } = request;
+    let image = call.image_where(|authorizer| authorizer.authorize_group(group).is_ok()).await?;
+    let asks_for_records = limits.is_some_and(|limits| {
+        let FetchLimits { max_wait_ms, min_bytes, max_bytes, max_records, .. } = limits;
+        [max_wait_ms, min_bytes, max_bytes, max_records] != [0; 4]
+    });
+    let is_valid = !group.is_empty()
+        && (1..=MAX_SHARE_MEMBER_BYTES).contains(&member.len())
+        && !(*is_renewal && asks_for_records);
+    let allowed = call.context.authorizer(&image).authorize_group(group);
+    let valid = if is_valid { Ok(()) } else { Err(ResponseError::InvalidRequest) };
+    let sessions = &call.server.share_sessions;
+    Ok(allowed
+        .and(valid)
+        .and_then(|()| sessions.begin_request(call, request, image.max_share_sessions())))
+}
+
+fn encode(call: &ApiCall, response: &ShareResponse) -> ResponseResult {
+    let mut errors = ResponseErrors::default();
+    errors.insert(response.error_code);
+    for partition in response.partitions.values() {
+        errors.insert(partition.fetch_error_code);
+        errors.insert(partition.acknowledge_error_code);
+    }
+    let (head, is_fetch) =
+        (call.response_framer().write_header(true, 256), call.key == ApiKey::ShareFetch as i16);
+    let (head, rest) = response.encode(head, call.context.version, is_fetch);
+    ResponseFramer::finish(head, rest.into_iter().map(FramePart::Bytes).collect(), errors)
+}
+
+fn find_partition<'a>(
+    authorizer: &Authorizer<'a>,
+    (topic, index): PartitionId,
+) -> Result<(&'a Topic, &'a str), ResponseError> {
+    let topic = authorizer.topic_by_id(topic)?;
+    Ok((topic, topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)?))
+}
+
+/// Converts a partition's acknowledgements. Returns `None` if they are invalid.
+fn parse_acknowledgements(
+    batches: &[AcknowledgementBatch],
+    may_renew: bool,
+) -> Option<Transitions> {
+    let (mut transitions, mut end) = (Transitions::new(), 0);
+    for AcknowledgementBatch { first_offset, last_offset, types } in batches {
+        let first = u64::try_from(*first_offset).ok().filter(|first| *first >= end)?;
+        end = u64::try_from(*last_offset).ok().filter(|last| *last >= first)? + 1;
+        let step = match types.len() as u64 {
+            1 => end - first,
+            count => (count == end - first).then_some(1)?,
+        };
+        for (kind, index) in types.iter().zip(0..) {
+            let transition = match kind {
+                0 | 1 => Transition::Accept, // Type 0 marks a gap, which needs no dead letter.
+                2 => Transition::Release,
+                3 => Transition::Reject,
+                4 if may_renew => Transition::Renew,
+                _ => return None,
+            };
+            push_transition(&mut transitions, first + index..first + index + step, transition);
+        }
+    }
+    Some(transitions)
+}
+
+/// Returns the number of offsets whose transition satisfies a predicate.
+fn count_offsets(transitions: &Transitions, predicate: impl Fn(Transition) -> bool) -> u64 {
+    let matching = transitions.iter().filter(|(_, transition)| predicate(*transition));
+    matching.map(|(offsets, _)| offsets.end - offsets.start).sum()
+}
+
+/// The group of a request, with its configs as of one attempt.
+#[derive(Debug)]
+struct Group {
+    id: StrBytes,
+    settings: ShareSettings,
+    /// What the request waits for if it acquires nothing.
+    delayed: Arc<DelayedFetch>,
+}
+
+/// A partition that a fetch may acquire records in.
+#[derive(Debug)]
+struct Candidate {
+    id: PartitionId,
+    log: Box<str>,
+    /// The number of its records that the request accepts, which makes room for others.
+    accepted: u64,
+}
+
+/// The records that a fetch has selected in a partition.
+struct Claim {
+    id: PartitionId,
+    selection: Selection,
+    turn: OwnedMutexGuard<Vec<Weak<Transitions>>>,
+}
+
+/// Planning, on the broker's thread.
+impl Group {
+    fn readable(&self, broker: &Broker, log: &str) -> Range<Offset> {
+        broker.engine().bounds(log).map_or(0..0, |bounds| {
+            let is_read_committed = self.settings.is_read_committed;
+            bounds.start_offset..if is_read_committed {
+                bounds.last_stable_offset
+            } else {
+                bounds.high_watermark
+            }
+        })
+    }
+
+    /// Returns how many records a share-partition may have in flight before the request's
+    /// acknowledgements. However scarce memory is, one record can be.
+    fn max_in_flight(&self, broker: &Broker, share: &SharePartition, accepted: u64) -> u64 {
+        let affordable = share.in_flight_count() + in_flight_allowance(broker, &self.id);
+        affordable.clamp(1, self.settings.max_in_flight.into())
+            + accepted.min(share.in_flight_count())
+    }
+
+    fn wait_for(&self, broker: &Broker, log: &str) {
+        let bounds = broker.engine().bounds(log);
+        let is_growing = bounds.is_some_and(|bounds| bounds.next_offset > bounds.high_watermark);
+        broker.delayed_fetches().add_share_fetch(&self.delayed, log, is_growing);
+    }
+
+    /// Returns whether a partition may have records to acquire or skip, and otherwise waits for
+    /// some. One without a share-partition needs attention too.
+    fn examine(&self, broker: &Broker, candidate: &Candidate) -> bool {
+        let Candidate { log, accepted, .. } = candidate;
+        let Some(share) = broker.engine().share_partition(&self.id, log) else { return true };
+        let has_records = share.next_offset() < self.readable(broker, log).end
+            && share.in_flight_count() < self.max_in_flight(broker, share, *accepted)
+            || share.runs().any(|run| run.state == RecordState::Available);
+        if !has_records {
+            self.wait_for(broker, log);
+        }
+        has_records
+    }
+
+    /// Starts a selection and plans its read. Returns `None` if there is no share-partition.
+    fn plan(
+        &self,
+        broker: &Broker,
+        Candidate { log, accepted, .. }: &Candidate,
+        proposed: &[Arc<Transitions>],
+        allowance: Allowance,
+    ) -> Option<(Selection, Option<TransactionalReadPlan>)> {
+        let (engine, readable) = (broker.engine(), self.readable(broker, log));
+        let share = engine.share_partition(&self.id, log)?;
+        let max_in_flight = self.max_in_flight(broker, share, *accepted);
+        let selection = Selection::new(share, proposed, readable, max_in_flight, allowance);
+        let Some((from, bounds)) = selection.next_offset().zip(engine.bounds(log)) else {
+            self.wait_for(broker, log);
+            return Some((selection, None));
+        };
+        // `MaxBytes` is 50 MiB by default, which is far more than `MaxRecords` usually takes.
+        let record_bytes =
+            bounds.size_bytes / (bounds.next_offset - bounds.start_offset).max(1) + 1;
+        let wanted_bytes = (record_bytes + record_bytes / 4).saturating_mul(allowance.records);
+        let max_bytes = wanted_bytes.saturating_add(READ_MARGIN_BYTES).min(allowance.bytes);
+        let budget = &mut ReadBudget::new(max_bytes, 0);
+        let (records, aborted) = if self.settings.is_read_committed {
+            (
+                engine.read_committed(log, from, max_bytes, budget),
+                engine.aborted_transactions(log, from),
+            )
+        } else {
+            (engine.read(log, from, max_bytes, budget), None)
+        };
+        Some((selection, records.map(|records| TransactionalReadPlan { records, aborted })))
+    }
+}
+
+/// A request in progress.
+struct Exchange<'a> {
+    call: &'a ApiCall,
+    request: ShareRequest,
+    session: Arc<ShareSession>,
+    received_at: Instant,
+    /// The partitions to fetch from, without those that have failed.
+    partitions: Vec<PartitionId>,
+    /// The valid acknowledgements that have yet to be written.
+    acknowledgements: BTreeMap<PartitionId, Transitions>,
+    response: ShareResponse,
+    /// Whether the last attempt should be repeated without waiting for records.
+    should_retry: bool,
+}
+
+impl<'a> Exchange<'a> {
+    fn new(
+        call: &'a ApiCall,
+        request: ShareRequest,
+        session: Arc<ShareSession>,
+        received_at: Instant,
+    ) -> Self {
+        let (partitions, acknowledgements, response) = Default::default();
+        Self {
+            call,
+            request,
+            session,
+            received_at,
+            partitions,
+            acknowledgements,
+            response,
+            should_retry: false,
+        }
+    }
+
+    fn partition(&mut self, id: PartitionId) -> &mut PartitionResponse {
+        self.response.partitions.entry(id).or_default()
+    }
+
+    async fn respond(mut self) -> ResponseResult {
+        let call = self.call;
+        let image = self.prepare().await?;
+        let quota = self
+            .request
+            .limits
+            .and_then(|_| Quota::find(call, &image, QuotaKind::ConsumerByteRate));
+        let mut limits = self.request.limits.unwrap_or_default();
+        let broker_limit = image.broker_configs().fetch_max_bytes().unwrap_or(i32::MAX);
+        limits.max_bytes =
+            limits.max_bytes.min(broker_limit.unsigned_abs().into()).min(MAX_FETCH_BYTES);
+        drop(image); // The request may wait long.
+        if let Some(quota) = quota.as_ref().filter(|_| limits.max_records > 0) {
+            limits.max_bytes = limits.max_bytes.min(quota.burst_bytes());
+            if let Err(throttle_time_ms) = quota.admit_fetch(0) {
+                (self.response.throttle_time_ms, limits.max_records) = (throttle_time_ms, 0);
+            }
+        }
+        let served = self.serve(limits).await;
+        if self.request.epoch == FINAL_EPOCH {
+            call.server.share_sessions.close(&self.session).await;
+        }
+        let response = served.and_then(|()| encode(call, &self.response));
+        if let Some(quota) = quota {
+            quota.settle_fetch(0, &response);
+        }
+        response
+    }
+
+    /// Validates the acknowledgements, and confirms that the partitions that seem to be missing or
+    /// forbidden are so.
+    async fn prepare(&mut self) -> Result<Arc<MetadataImage>, CloseConnection> {
+        let (call, count) = (self.call, self.session.partition_count());
+        let types: usize = self.request.acknowledgements().map(|batch| batch.types.len()).sum();
+        call.reserve(count * PARTITION_BYTES + types * ACKNOWLEDGEMENT_BYTES).await?;
+        if call.expect_elements(count + types / 100) {
+            tokio::task::yield_now().await;
+        }
+        if self.request.limits.is_some() && self.request.epoch != FINAL_EPOCH {
+            self.partitions = self.session.partitions();
+            let first = self.request.epoch.unsigned_abs() as usize % self.partitions.len().max(1);
+            self.partitions.rotate_left(first);
+        }
+        let named = self.partitions.iter().chain(self.request.partitions.keys());
+        let image =
+            call.image_where(|it| named.copied().all(|id| find_partition(it, id).is_ok())).await?;
+        let settings = image.group_settings(&self.request.group).share;
+        for (id, batches) in mem::take(&mut self.request.partitions) {
+            if self.request.epoch == INITIAL_EPOCH || self.request.limits.is_none() {
+                self.partition(id);
+            }
+            if batches.is_empty() {
+                continue;
+            }
+            let renews = |it: &Transitions| it.iter().any(|(_, it)| *it == Transition::Renew);
+            match parse_acknowledgements(&batches, self.request.is_renewal) {
+                None => self.fail_acknowledgement(id, ResponseError::InvalidRequest),
+                Some(parsed) if renews(&parsed) && !settings.allows_renewal => {
+                    self.fail_acknowledgement(id, ResponseError::InvalidRecordState);
+                }
+                Some(parsed) => _ = self.acknowledgements.insert(id, parsed),
+            }
+        }
+        Ok(image)
+    }
+
+    fn fail_acknowledgement(&mut self, id: PartitionId, error: ResponseError) {
+        self.partition(id).acknowledge_error_code = error.code();
+    }
+
+    /// Makes attempts until records are acquired or time is up, and the acknowledgements are written.
+    async fn serve(&mut self, limits: FetchLimits) -> Result<(), CloseConnection> {
+        let deadline = self.received_at + Duration::from_millis(limits.max_wait_ms).min(MAX_WAIT);
+        let (call, memory_bytes) = (self.call, self.call.scope.memory.bytes());
+        let (connection, started_at) = (&call.context.producer_history.shares, Instant::now());
+        loop {
+            let (delayed, has_acquired) = self.attempt(limits).await?;
+            if has_acquired {
+                return Ok(());
+            }
+            call.scope.memory.resize(memory_bytes);
+            let can_acquire = limits.max_records > 0 && !self.partitions.is_empty();
+            let may_retry = Instant::now() < deadline.max(started_at + RETRY_TIME);
+            if !self.acknowledgements.is_empty() || self.should_retry && may_retry {
+                continue;
+            }
+            let has_failed = |it: &PartitionResponse| {
+                it.fetch_error_code == ResponseError::KafkaStorageError.code()
+            };
+            // Clients repeat a failed fetch at once, so an early response would make them spin.
+            if !can_acquire && !self.response.partitions.values().any(has_failed) {
+                return Ok(());
+            }
+            let account = call.scope.memory.account();
+            let _blocked = account.blocked(BlockedOn::LongPoll);
+            let is_woken = tokio::select! {
+                woken = timeout_at(deadline, delayed.wait()) => woken.is_ok(),
+                () = connection.disconnected.wait() => false,
+                () = account.interrupted() => false,
+                () = call.server.wait_for_shutdown() => false,
+            };
+            if !is_woken || Instant::now() >= deadline {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Selects records, and writes their acquisition with the pending acknowledgements. Returns
+    /// what to wait for, and whether any record was acquired.
+    async fn attempt(
+        &mut self,
+        limits: FetchLimits,
+    ) -> Result<(Arc<DelayedFetch>, bool), CloseConnection> {
+        let (call, image) = (self.call, self.call.fresh_image().await?);
+        let (id, authorizer) = (self.request.group.clone(), call.context.authorizer(&image));
+        let settings = image.group_settings(&id).share;
+        let group = Arc::new(Group { id, settings, delayed: DelayedFetch::new() });
+        (self.response.lock_duration_ms, self.should_retry) =
+            (group.settings.lock_duration_ms, false);
+        let mut candidates = VecDeque::new();
+        for id in self.partitions.clone() {
+            match authorizer
+                .authorize_group(&group.id)
+                .and_then(|()| find_partition(&authorizer, id))
+            {
+                Ok((_, log)) => {
+                    let accepted = self.acknowledgements.get(&id);
+                    let accepted =
+                        accepted.map_or(0, |it| count_offsets(it, |it| it == Transition::Accept));
+                    candidates.push_back(Candidate { id, log: log.into(), accepted });
+                }
+                Err(ResponseError::GroupAuthorizationFailed) => self.partitions.clear(),
+                Err(error) => self.partition(id).fetch_error_code = error.code(),
+            }
+        }
+        let share_bytes = (call.scope.memory.fair_share_bytes() / 4).max(MIN_FETCH_BYTES);
+        let allowance = Allowance {
+            records: limits.max_records,
+            bytes: limits.max_bytes.min(share_bytes as u64),
+            is_exact: limits.is_exact,
+            is_unused: true,
+            delivery_limit: group.settings.delivery_limit,
+        };
+        let claims = self.claim_records(&authorizer, &group, candidates, allowance).await?;
+        let has_acquired = self.write(&image, &group, claims).await?;
+        self.partitions =
+            self.partitions.iter().copied().filter(|id| !self.has_failed(*id)).collect();
+        Ok((Arc::clone(&group.delayed), has_acquired))
+    }
+
+    /// Selects records in one partition after another. A partition that another fetch is reading is
+    /// waited for only if there is nothing else, so no fetch waits while it holds a turn.
+    async fn claim_records(
+        &mut self,
+        authorizer: &Authorizer<'_>,
+        group: &Arc<Group>,
+        mut candidates: VecDeque<Candidate>,
+        mut allowance: Allowance,
+    ) -> Result<Vec<Claim>, CloseConnection> {
+        let (server, mut claims, mut busy) = (&self.call.server, Vec::new(), Vec::new());
+        while !candidates.is_empty() && !allowance.is_spent() && claims.len() < MAX_CLAIMS {
+            let count = candidates.len().min(MAX_PARTITIONS_PER_JOB);
+            let (mut slice, shared): (Vec<_>, _) =
+                (candidates.drain(..count).collect(), Arc::clone(group));
+            let examined = server.broker.read_local(move |broker| {
+                slice.retain(|candidate| shared.examine(broker, candidate));
+                slice
+            });
+            for candidate in examined.await? {
+                if allowance.is_spent() || claims.len() == MAX_CLAIMS {
+                    break;
+                }
+                let proposed = server.share_acquisitions.get(&group.id, candidate.id);
+                match Arc::clone(&proposed).try_lock_owned() {
+                    Ok(turn) => claims.extend(
+                        self.claim(authorizer, group, candidate, turn, &mut allowance).await?,
+                    ),
+                    Err(_) => busy.push((candidate, proposed)),
+                }
+            }
+        }
+        for (candidate, proposed) in busy {
+            if !claims.is_empty() {
+                break;
+            }
+            let Ok(turn) = timeout(MAX_TURN_WAIT, Proposed::lock_owned(proposed)).await else {
+                self.should_retry = true;
+                break;
+            };
+            claims.extend(self.claim(authorizer, group, candidate, turn, &mut allowance).await?);
+        }
+        Ok(claims)
+    }
+
+    /// Reads a partition and selects its records. Returns `None` if that changes nothing.
+    async fn claim(
+        &mut self,
+        authorizer: &Authorizer<'_>,
+        group: &Arc<Group>,
+        candidate: Candidate,
+        mut turn: OwnedMutexGuard<Vec<Weak<Transitions>>>,
+        allowance: &mut Allowance,
+    ) -> Result<Option<Claim>, CloseConnection> {
+        let (call, id) = (self.call, candidate.id);
+        let Ok((topic, log)) = find_partition(authorizer, id) else { return Ok(None) };
+        turn.retain(|transitions| transitions.strong_count() > 0);
+        let proposed: Vec<_> = turn.iter().filter_map(Weak::upgrade).collect();
+        let (shared, remaining) = (Arc::clone(group), *allowance);
+        let planned = call
+            .server
+            .broker
+            .read_local(move |broker| shared.plan(broker, &candidate, &proposed, remaining));
+        let selected = match planned.await? {
+            Some((selection, None)) => Ok(selection),
+            Some((selection, Some(read))) => {
+                self.should_retry = true; // Unless records are acquired, something was skipped or has changed.
+                read_and_select(call, topic, log, selection, read).await?
+            }
+            None if self.has_failed(id) => return Ok(None),
+            None => {
+                drop(turn);
+                self.initialize(group, topic).await?;
+                return Ok(None);
+            }
+        };
+        let selected = selected.map_err(|error| self.partition(id).fetch_error_code = error.code());
+        let Ok(selection) = selected else { return Ok(None) };
+        *allowance = selection.allowance;
+        Ok((!selection.transitions.is_empty()).then_some(Claim { id, selection, turn }))
+    }
+
+    fn has_failed(&self, id: PartitionId) -> bool {
+        self.response.partitions.get(&id).is_some_and(|partition| partition.fetch_error_code != 0)
+    }
+
+    async fn initialize(&mut self, group: &Group, topic: &Topic) -> Result<(), CloseConnection> {
+        self.should_retry = true;
+        if let Err(error) = start_offsets::initialize(self.call, &group.id, topic).await? {
+            for id in self.partitions.iter().filter(|(id, _)| *id == topic.id) {
+                self.response.partitions.entry(*id).or_default().fetch_error_code = error.code();
+            }
+        }
+        Ok(())
+    }
+
+    fn push_update(
+        &self,
+        batch: &mut WriteBatch,
+        log: &str,
+        rules: DeliveryRules,
+        transitions: &Transitions,
+    ) {
+        let (ShareRequest { group, member, .. }, mut buffer) = (&self.request, Vec::new());
+        let ranges = ShareRanges::encode(transitions, &mut buffer);
+        let action = ShareAction::Update { member, session: self.session.id, rules, ranges };
+        batch.push(&Command::Share(ShareCommand { group, log, action }));
+    }
+
+    /// Writes the pending acknowledgements and the claims, and adds the results to the response.
+    /// Returns whether any record was acquired.
+    async fn write(
+        &mut self,
+        image: &MetadataImage,
+        group: &Group,
+        claims: Vec<Claim>,
+    ) -> Result<bool, CloseConnection> {
+        let (call, rules) = (self.call, delivery_rules(&group.settings));
+        let (authorizer, mut batch) = (call.context.authorizer(image), size_limited_write_batch());
+        image.require_group_configs(&mut batch, &group.id);
+        for (id, transitions) in mem::take(&mut self.acknowledgements) {
+            match find_partition(&authorizer, id) {
+                Ok((_, log)) => {
+                    self.push_update(&mut batch, log, rules, &transitions);
+                    self.acknowledgements.insert(id, transitions);
+                }
+                Err(error) => self.fail_acknowledgement(id, error),
+            }
+        }
+        if batch.is_empty() && claims.is_empty() {
+            if self.should_retry {
+                sleep(RETRY_PAUSE).await;
+            }
+            return Ok(false);
+        }
+        let (mut acquisitions, mut turns, mut selections) =
+            (WriteBatch::default(), Vec::new(), Vec::new());
+        for Claim { id, mut selection, mut turn } in claims {
+            let Ok((topic, log)) = find_partition(&authorizer, id) else { continue };
+            let transitions = Arc::new(mem::take(&mut selection.transitions));
+            self.push_update(&mut acquisitions, log, rules, &transitions);
+            turn.push(Arc::downgrade(&transitions));
+            selections.push((
+                id,
+                topic,
+                selection,
+                transitions,
+                Arc::clone(OwnedMutexGuard::mutex(&turn)),
+            ));
+            turns.push((id, turn));
+        }
+        let (session, connection) =
+            (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
+        // The turns end in the job, since the jobs of different connections may be reordered.
+        let written = call.server.broker.propose_with(move |_| {
+            let is_wanted = !connection.shares.disconnected.initialized()
+                && turns.into_iter().all(|(id, _turn)| session.begin_acquisition(id));
+            batch.extend(acquisitions.commands().filter(|_| is_wanted));
+            (batch, is_wanted)
+        });
+        let (is_wanted, result) = written.await?;
+        if !is_wanted {
+            self.partitions.clear();
+        }
+        self.should_retry = is_wanted && (self.should_retry || !selections.is_empty());
+        let mut outcomes = match result {
+            Ok(outcomes) => outcomes.into_iter(),
+            Err(error) => {
+                let claimed = selections.into_iter().map(|(id, ..)| id);
+                return self.handle_write_error(&error, claimed).map(|()| false);
+            }
+        };
+        for ((id, transitions), outcome) in
+            mem::take(&mut self.acknowledgements).into_iter().zip(&mut outcomes)
+        {
+            self.finish_acknowledgement(id, &transitions, outcome);
+        }
+        let (mut has_acquired, mut has_lost_race) = (false, false);
+        for ((id, topic, selection, transitions, _), outcome) in
+            selections.into_iter().zip(outcomes)
+        {
+            if matches!(outcome, Outcome::RecordsChanged { .. }) {
+                has_acquired |= self.deliver(id, topic, selection, &transitions);
+            } else {
+                call.server.metrics.record_share_conflict();
+                has_lost_race = true;
+            }
+        }
+        if has_lost_race && !has_acquired {
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(has_acquired)
+    }
+
+    fn handle_write_error(
+        &mut self,
+        error: &WriteError,
+        claimed: impl Iterator<Item = PartitionId>,
+    ) -> Result<(), CloseConnection> {
+        let error = match error {
+            WriteError::Conflict => return Ok(()), // The configs have changed; the next attempt has them.
+            WriteError::Unavailable | WriteError::ShuttingDown => {
+                return Err(CloseConnection(error.to_string())); // No error code means "unknown".
+            }
+            WriteError::Rejected(Rejection::TooLarge { .. }) => ResponseError::InvalidRequest,
+            _ => ResponseError::KafkaStorageError,
+        };
+        for id in mem::take(&mut self.acknowledgements).into_keys() {
+            self.fail_acknowledgement(id, error);
+        }
+        for id in claimed {
+            self.partition(id).fetch_error_code = ResponseError::KafkaStorageError.code();
+        }
+        Ok(())
+    }
+
+    fn finish_acknowledgement(
+        &mut self,
+        id: PartitionId,
+        transitions: &Transitions,
+        outcome: Outcome,
+    ) {
+        let error = match outcome {
+            Outcome::RecordsChanged { exhausted, .. } => {
+                let metrics = &self.call.server.metrics;
+                metrics.record_share_event(ShareEvent::Exhausted, exhausted.into());
+                for (transition, event) in [
+                    (Transition::Accept, ShareEvent::Accepted),
+                    (Transition::Release, ShareEvent::Released),
+                    (Transition::Reject, ShareEvent::Rejected),
+                    (Transition::Renew, ShareEvent::Renewed),
+                ] {
+                    metrics.record_share_event(
+                        event,
+                        count_offsets(transitions, |it| it == transition),
+                    );
+                }
+                self.partition(id);
+                return;
+            }
+            Outcome::NeverAcquired => ResponseError::InvalidRequest,
+            Outcome::UnknownPartition => ResponseError::UnknownTopicId,
+            Outcome::NotFound => ResponseError::UnknownTopicOrPartition,
+            _ => ResponseError::InvalidRecordState,
+        };
+        self.fail_acknowledgement(id, error);
+    }
+
+    /// Adds the records of a successful claim to the response. Returns whether there are any.
+    fn deliver(
+        &mut self,
+        id: PartitionId,
+        topic: &Topic,
+        selection: Selection,
+        transitions: &Transitions,
+    ) -> bool {
+        let count = count_offsets(transitions, |transition| transition != Transition::Skip);
+        self.call.server.metrics.record_share_event(ShareEvent::Deleted, selection.deleted);
+        self.call.server.metrics.record_share_event(ShareEvent::Acquired, count);
+        topic.traffic.fetched.add(selection.batches.len(), count);
+        let acquired = transitions.iter().filter_map(|(offsets, transition)| match transition {
+            Transition::Acquire(deliveries) => Some((offsets.clone(), deliveries + 1)),
+            _ => None,
+        });
+        let partition = self.partition(id);
+        (partition.records, partition.acquired) = (selection.batches.freeze(), acquired.collect());
+        count > 0
+    }
+}
+
+/// Runs a planned read, on a blocking thread if it needs I/O, and completes the selection.
+async fn read_and_select(
+    call: &ApiCall,
+    topic: &Topic,
+    log: &str,
+    selection: Selection,
+    read: TransactionalReadPlan,
+) -> Result<Result<Selection, ResponseError>, CloseConnection> {
+    let (memory, is_remote) = (&call.scope.memory, read.is_remote());
+    let mut bytes: usize = lossless_cast(read.records.size_bytes());
+    if !read.records.is_size_known() {
+        bytes = bytes.max(topic.configs.max_message_bytes()); // The first batch may exceed the limit.
+    }
+    let (held_bytes, needed_bytes) =
+        (memory.bytes(), 3 * bytes + usize::from(is_remote) * READ_THREAD_BYTES);
+    call.reserve(needed_bytes.min(memory.max_growth_bytes())).await?;
+    let fetched = if read.needs_io() { run_blocking(|| read.fetch()).await? } else { read.fetch() };
+    let (payloads, aborted) = match fetched {
+        Ok(fetched) => fetched,
+        Err(error) => {
+            call.server.broker.health().report_corruption(&error);
+            tracing::error!(topic = &*topic.name, %error, "failed to read records");
+            return Ok(Err(ResponseError::KafkaStorageError));
+        }
+    };
+    if let Some(next) = payloads.next_offset().filter(|_| is_remote) {
+        remote_prefetch::prefetch(call, log.into(), next);
+    }
+    let selection = if payloads.iter().any(|stored| is_sparse(&stored)) {
+        let select = move |decompressor: &_| {
+            selection.clone().select(&payloads, aborted.clone(), decompressor)
+        };
+        run_decompression(memory, 0, select).await?
+    } else {
+        selection.select(&payloads, aborted, &Decompressor::new(0))
+    };
+    let ranges_bytes = selection.transitions.len() * 2 * ACKNOWLEDGEMENT_BYTES;
+    memory.resize(held_bytes + selection.batches.capacity() + ranges_bytes);
+    Ok(Ok(selection))
+}

@@ -1,0 +1,265 @@
+//! Selects the records that a fetch acquires in one partition. The engine cannot see batch
+//! boundaries, compaction or aborted records, so the broker reads first and acquires second.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use bytes::{BufMut, BytesMut};
+use straum_engine::{
+    AbortedTransaction, Offset, Payload, Payloads, RecordState, SharePartition, Transition,
+};
+
+use crate::cleaner::compaction::aborted::AbortedBatchFilter;
+use crate::protocol::batch;
+use crate::protocol::records::{Decompressor, RecordIter};
+use crate::protocol::share::PartitionId;
+
+/// The maximum number of ranges that one fetch changes in a partition.
+const MAX_RANGES: usize = 2_000;
+
+/// Ascending ranges of offsets, each with what happens to it.
+pub(super) type Transitions = Vec<(Range<Offset>, Transition)>;
+
+/// The acquisitions that this broker has proposed for a share-partition, in journal order. Each is
+/// dropped with its request, whatever the outcome.
+///
+/// A fetch holds the mutex from planning to proposing, and plans as if the earlier ones had
+/// succeeded, so concurrent fetches share a commit. That is only an optimization: a wrong plan fails.
+pub(super) type Proposed = tokio::sync::Mutex<Vec<Weak<Transitions>>>;
+
+/// The [`Proposed`] acquisitions of the share-partitions that are being fetched.
+#[derive(Debug, Default)]
+pub(in crate::api) struct ProposedAcquisitions {
+    /// By a hash, since group ids may be long.
+    entries: Mutex<HashMap<u64, Weak<Proposed>>>,
+    hasher: RandomState,
+}
+
+impl ProposedAcquisitions {
+    pub(super) fn get(&self, group: &str, partition: PartitionId) -> Arc<Proposed> {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        if entries.len() == entries.capacity() {
+            entries.retain(|_, entry| entry.strong_count() > 0);
+            let live = entries.len();
+            entries.reserve(live.max(64));
+        }
+        let entry = entries.entry(self.hasher.hash_one((group, partition))).or_default();
+        entry.upgrade().unwrap_or_else(|| {
+            let created = Arc::default();
+            *entry = Arc::downgrade(&created);
+            created
+        })
+    }
+}
+
+/// What a fetch may still acquire, in all its partitions.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Allowance {
+    pub(super) records: u64,
+    pub(super) bytes: u64,
+    /// Whether `records` may not be exceeded to finish a batch.
+    pub(super) is_exact: bool,
+    /// Whether nothing has been acquired yet.
+    pub(super) is_unused: bool,
+    pub(super) delivery_limit: u16,
+}
+
+impl Allowance {
+    pub(super) fn is_spent(&self) -> bool {
+        self.records == 0 || self.bytes == 0 && !self.is_unused
+    }
+}
+
+/// The choice of records in one partition, while it is being made.
+#[derive(Clone, Debug)]
+pub(super) struct Selection {
+    /// The offsets that are still available, ascending, with their delivery counts so far.
+    available: VecDeque<(Range<Offset>, u16)>,
+    /// How many more records may be acquired for the first time.
+    capacity: u64,
+    pub(super) allowance: Allowance,
+    pub(super) transitions: Transitions,
+    /// The record batches that have acquired records.
+    pub(super) batches: BytesMut,
+    /// The number of offsets that were deleted before they were delivered.
+    pub(super) deleted: u64,
+}
+
+impl Selection {
+    /// Starts a selection among the `readable` offsets, and skips those before them. The partition
+    /// may have `max_in_flight` records in flight afterward.
+    pub(super) fn new(
+        share: &SharePartition,
+        proposed: &[Arc<Transitions>],
+        readable: Range<Offset>,
+        max_in_flight: u64,
+        allowance: Allowance,
+    ) -> Self {
+        let (mut next_offset, mut in_flight) = (share.next_offset(), share.in_flight_count());
+        let mut reserved = Vec::new();
+        for (offsets, transition) in proposed.iter().flat_map(|transitions| transitions.iter()) {
+            // A range beyond the next offset followed a failed acquisition, and fails too.
+            if offsets.contains(&next_offset) {
+                in_flight +=
+                    u64::from(*transition != Transition::Skip) * (offsets.end - next_offset);
+                next_offset = offsets.end;
+            }
+            reserved.push(offsets);
+        }
+        reserved.sort_unstable_by_key(|offsets| offsets.start);
+        let (mut reserved, mut available) = (reserved.into_iter().peekable(), VecDeque::new());
+        for run in share.runs().filter(|run| run.state == RecordState::Available) {
+            let Range { mut start, end } = run.offsets;
+            while start < end && available.len() < MAX_RANGES {
+                while reserved.next_if(|taken| taken.end <= start).is_some() {}
+                let taken = reserved.peek().filter(|taken| taken.start < end);
+                let (free_end, resume) = taken.map_or((end, end), |taken| (taken.start, taken.end));
+                available
+                    .extend((start < free_end).then_some((start..free_end, run.delivery_count)));
+                start = resume;
+            }
+        }
+        available.push_back((next_offset..Offset::MAX, 0));
+        let (capacity, batches) = (max_in_flight.saturating_sub(in_flight), BytesMut::new());
+        let mut selection =
+            Self { available, capacity, allowance, transitions: Vec::new(), batches, deleted: 0 };
+        selection.skip_before(readable.start);
+        selection.deleted = selection.transitions.iter().map(|(it, _)| it.end - it.start).sum();
+        selection.available.retain(|(offsets, _)| offsets.start < readable.end);
+        selection
+    }
+
+    /// Returns the offset to read from, or `None` if nothing more can be acquired.
+    pub(super) fn next_offset(&self) -> Option<Offset> {
+        let (offsets, delivery_count) = self.available.front()?;
+        let is_allowed = *delivery_count > 0 || self.capacity > 0;
+        (is_allowed && self.transitions.len() < MAX_RANGES).then_some(offsets.start)
+    }
+
+    /// Selects among consecutive stored batches. `aborted` is empty under `read_uncommitted`.
+    pub(super) fn select(
+        mut self,
+        payloads: &Payloads,
+        aborted: Vec<AbortedTransaction>,
+        decompressor: &Decompressor,
+    ) -> Self {
+        let mut aborted = AbortedBatchFilter::new(aborted);
+        for stored in payloads {
+            let (is_aborted, end) = (aborted.is_aborted(&stored), next_offset(&stored));
+            let Some(next) = self.next_offset().filter(|_| !self.allowance.is_spent()) else {
+                break;
+            };
+            if next < stored.offset {
+                break; // The log was truncated after the read was planned.
+            }
+            if next >= end {
+                continue;
+            }
+            if stored.bytes.len() as u64 > self.allowance.bytes && !self.allowance.is_unused {
+                break;
+            }
+            let mut has_acquired = false;
+            if !is_aborted {
+                for records in record_offsets(&stored, decompressor) {
+                    self.skip_before(records.start);
+                    has_acquired |= self.acquire_before(records.end);
+                }
+            }
+            self.skip_before(end);
+            if has_acquired {
+                let rest =
+                    batch::put_prefix(stored.bytes, batch::base_offset(&stored), &mut self.batches);
+                self.batches.put_slice(rest);
+                self.allowance.bytes =
+                    self.allowance.bytes.saturating_sub(stored.bytes.len() as u64);
+            }
+        }
+        self
+    }
+
+    /// Skips the available offsets before `end`.
+    fn skip_before(&mut self, end: Offset) {
+        while let Some((offsets, _)) = self.available.front().filter(|(it, _)| it.start < end) {
+            self.take(offsets.end.min(end) - offsets.start, Transition::Skip);
+        }
+    }
+
+    /// Acquires the available offsets before `end`, and ends the selection if the limits do not
+    /// allow them all. Returns whether any was acquired.
+    fn acquire_before(&mut self, end: Offset) -> bool {
+        let mut has_acquired = false;
+        while let Some((offsets, deliveries)) = self.available.front().cloned()
+            && offsets.start < end
+        {
+            let Allowance { records, is_exact, is_unused, delivery_limit, .. } = self.allowance;
+            // The final attempt is made alone, so that a poison record takes no others with it.
+            let is_final = deliveries.saturating_add(1) >= delivery_limit;
+            let limits = [
+                (is_final, u64::from(is_unused)),
+                (is_exact, records),
+                (deliveries == 0, self.capacity),
+                (self.transitions.len() >= MAX_RANGES, 0),
+            ];
+            let limits = limits.into_iter().filter_map(|(applies, limit)| applies.then_some(limit));
+            let count = limits.fold(offsets.end.min(end) - offsets.start, u64::min);
+            if count > 0 {
+                self.take(count, Transition::Acquire(deliveries));
+                self.capacity -= if deliveries == 0 { count } else { 0 };
+                self.allowance.records = if is_final { 0 } else { records.saturating_sub(count) };
+                (self.allowance.is_unused, has_acquired) = (false, true);
+            }
+            if count == 0 || is_final {
+                self.available.clear();
+            }
+        }
+        has_acquired
+    }
+
+    /// Applies a transition to the first `count` available offsets, which are consecutive.
+    fn take(&mut self, count: u64, transition: Transition) {
+        let Some((offsets, _)) = self.available.front_mut() else { return };
+        let taken = offsets.start..offsets.start + count;
+        offsets.start = taken.end;
+        self.available.pop_front_if(|(offsets, _)| offsets.is_empty());
+        push_transition(&mut self.transitions, taken, transition);
+    }
+}
+
+/// Appends a range, merging it with the last one if possible.
+pub(super) fn push_transition(
+    all: &mut Transitions,
+    offsets: Range<Offset>,
+    transition: Transition,
+) {
+    match all.last_mut() {
+        Some((last, same)) if last.end == offsets.start && *same == transition => {
+            last.end = offsets.end;
+        }
+        _ => all.push((offsets, transition)),
+    }
+}
+
+fn next_offset(stored: &Payload<'_>) -> Offset {
+    stored.offset + u64::from(stored.count)
+}
+
+/// Returns whether compaction has left gaps between the records of a batch, which must then be
+/// decoded. Clients allocate memory for each acquired offset, and a gap may have billions.
+pub(super) fn is_sparse(stored: &Payload<'_>) -> bool {
+    let span = next_offset(stored) - batch::base_offset(stored);
+    batch::read_header(stored.bytes).is_some_and(|header| u64::from(header.count) < span)
+}
+
+/// Returns the offsets at which a batch has records for consumers. If it cannot be decoded, that is
+/// all of them: the client acknowledges the gaps.
+fn record_offsets(stored: &Payload<'_>, decompressor: &Decompressor) -> Vec<Range<Offset>> {
+    let header = batch::read_header(stored.bytes).filter(|_| !batch::is_control(stored.bytes));
+    let Some(header) = header else { return Vec::new() };
+    let all = batch::base_offset(stored)..next_offset(stored);
+    let body = is_sparse(stored).then(|| decompressor.decompress(&header, stored.bytes).ok());
+    let Some(body) = body.flatten() else { return Vec::from([all]) };
+    let offsets = RecordIter::new(header, &body).map(|it| all.start + u64::from(it.offset_delta));
+    offsets.map(|offset| offset..offset + 1).collect()
+}

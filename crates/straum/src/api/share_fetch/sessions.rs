@@ -1,0 +1,272 @@
+//! Share sessions. A session lives in the memory of one broker, and belongs to the connection that
+//! opened it. Its id is what holds locks, so closing it releases them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::future::join_all;
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::protocol::StrBytes;
+use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
+use tokio::runtime::Handle;
+use tokio::sync::SetOnce;
+use uuid::Uuid;
+
+use crate::api::call::ApiCall;
+use crate::broker::Broker;
+use crate::broker::handle::BrokerHandle;
+use crate::limits::memory::Reservation;
+use crate::metrics::{Metrics, ShareEvent};
+use crate::protocol::share::{PartitionId, ShareRequest};
+use crate::shares::{count_releases, delivery_rules};
+
+/// The epoch of the request that opens a session.
+pub(super) const INITIAL_EPOCH: i32 = 0;
+
+/// The epoch of the request that closes a session.
+pub(super) const FINAL_EPOCH: i32 = -1;
+
+/// The memory of a session without its group id and partitions, and of each partition, in bytes.
+const SESSION_BYTES: usize = 1_024;
+const PARTITION_BYTES: usize = 48;
+
+/// The number of partitions whose locks one write releases.
+const MAX_RELEASES_PER_WRITE: usize = 100;
+
+/// A group id and a member id.
+type SessionKey = (StrBytes, StrBytes);
+
+/// The share sessions of a broker.
+#[derive(Debug)]
+pub(in crate::api) struct ShareSessions {
+    sessions: Mutex<HashMap<SessionKey, Arc<ShareSession>>>,
+    broker: BrokerHandle,
+    metrics: Metrics,
+}
+
+#[derive(Debug)]
+pub(super) struct ShareSession {
+    /// Random, since it must differ from that of any session on any broker.
+    pub(super) id: u64,
+    /// The id of the [`ShareConnection`] that owns the session.
+    connection: u64,
+    key: SessionKey,
+    state: Mutex<SessionState>,
+}
+
+#[derive(Debug, Default)]
+struct SessionState {
+    /// The epoch of the next request.
+    next_epoch: i32,
+    partitions: BTreeMap<PartitionId, SessionPartition>,
+    is_closed: bool,
+    memory: Option<Reservation>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SessionPartition {
+    is_fetched: bool,
+    /// Whether the session has ever tried to acquire records here. They stay locked if the
+    /// partition is forgotten.
+    may_hold_locks: bool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn random_id() -> u64 {
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    high ^ low // Each half has a few fixed bits.
+}
+
+/// A connection's part in share sessions. Dropping it closes those that the connection has opened.
+#[derive(Debug, Default)]
+pub(crate) struct ShareConnection {
+    /// The connection's id and the broker's sessions, once it has opened one.
+    owner: SetOnce<(u64, Arc<ShareSessions>)>,
+    pub(super) disconnected: SetOnce<()>,
+}
+
+impl ShareConnection {
+    /// Records that the client has closed the connection. Its pending requests then acquire nothing.
+    pub(crate) fn mark_disconnected(&self) {
+        self.disconnected.set(()).ok();
+    }
+}
+
+impl Drop for ShareConnection {
+    fn drop(&mut self) {
+        let Some((id, sessions)) = self.owner.get() else { return };
+        let is_owned = |session: &&Arc<ShareSession>| session.connection == *id;
+        let owned: Vec<_> = lock(&sessions.sessions).values().filter(is_owned).cloned().collect();
+        for session in owned {
+            sessions.close_in_background(&session);
+        }
+    }
+}
+
+impl ShareSessions {
+    pub(in crate::api) fn new(broker: BrokerHandle, metrics: Metrics) -> Arc<Self> {
+        Arc::new(Self { sessions: Mutex::default(), broker, metrics })
+    }
+
+    /// Returns the session of a request, after opening it or checking the request's epoch, and
+    /// updating its partitions.
+    pub(super) fn begin_request(
+        self: &Arc<Self>,
+        call: &ApiCall,
+        request: &ShareRequest,
+        max_sessions: usize,
+    ) -> Result<Arc<ShareSession>, ResponseError> {
+        let key = (request.group.clone(), request.member.clone());
+        let session = match request.epoch {
+            INITIAL_EPOCH if request.limits.is_none() => {
+                Err(ResponseError::InvalidShareSessionEpoch)
+            }
+            INITIAL_EPOCH if request.acknowledgements().next().is_some() => {
+                Err(ResponseError::InvalidRequest)
+            }
+            INITIAL_EPOCH => self.open(&call.context.producer_history.shares, key, max_sessions),
+            _ => lock(&self.sessions).get(&key).cloned().ok_or(ResponseError::ShareSessionNotFound),
+        }?;
+        if !lock(&session.state).advance(call, request)? {
+            self.close_in_background(&session);
+            return Err(ResponseError::ShareSessionLimitReached);
+        }
+        Ok(session)
+    }
+
+    /// Opens a session. If the member has one already, it keeps that and its locks on the same
+    /// connection. One of another connection is closed.
+    fn open(
+        self: &Arc<Self>,
+        connection: &ShareConnection,
+        key: SessionKey,
+        max_sessions: usize,
+    ) -> Result<Arc<ShareSession>, ResponseError> {
+        connection.owner.set((random_id(), Arc::clone(self))).ok();
+        let connection = connection.owner.get().map_or(0, |(id, _)| *id);
+        let mut sessions = lock(&self.sessions);
+        match sessions.get(&key) {
+            Some(session) if session.connection == connection => return Ok(Arc::clone(session)),
+            None if sessions.len() >= max_sessions => {
+                return Err(ResponseError::ShareSessionLimitReached);
+            }
+            _ => {}
+        }
+        let state = Mutex::default();
+        let session =
+            Arc::new(ShareSession { id: random_id(), connection, key: key.clone(), state });
+        let replaced = sessions.insert(key, Arc::clone(&session));
+        self.metrics.set_share_sessions(sessions.len());
+        drop(sessions);
+        if let Some(replaced) = replaced {
+            self.close_in_background(&replaced);
+        }
+        Ok(session)
+    }
+
+    fn close_in_background(&self, session: &Arc<ShareSession>) {
+        let released = self.close(session);
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(released);
+        }
+    }
+
+    /// Closes a session and proposes to release its locks. Resolves when that has been tried: if it
+    /// fails, the locks expire.
+    pub(super) fn close(&self, session: &Arc<ShareSession>) -> impl Future<Output = ()> + use<> {
+        let mut sessions = lock(&self.sessions);
+        if sessions.get(&session.key).is_some_and(|current| current.id == session.id) {
+            sessions.remove(&session.key);
+        }
+        self.metrics.set_share_sessions(sessions.len());
+        drop(sessions);
+        let closed = SessionState { is_closed: true, ..SessionState::default() };
+        let SessionState { partitions, memory, .. } =
+            mem::replace(&mut *lock(&session.state), closed);
+        let held = partitions.into_iter().filter(|(_, partition)| partition.may_hold_locks);
+        let held: Vec<_> = held.map(|(id, _)| id).collect();
+        let writes = held.chunks(MAX_RELEASES_PER_WRITE).map(|partitions| {
+            let (session, partitions) = (Arc::clone(session), partitions.to_vec());
+            self.broker.propose_with(move |broker| (session.build_release(broker, &partitions), ()))
+        });
+        let (writes, metrics) = (join_all(writes), self.metrics.clone());
+        async move {
+            for outcomes in writes.await.into_iter().flatten().flat_map(|((), result)| result) {
+                count_releases(&metrics, ShareEvent::Released, &outcomes);
+            }
+            drop(memory);
+        }
+    }
+}
+
+impl SessionState {
+    /// Applies a request. Returns whether there is memory for the resulting partitions.
+    fn advance(&mut self, call: &ApiCall, request: &ShareRequest) -> Result<bool, ResponseError> {
+        match request.epoch {
+            _ if self.is_closed => return Err(ResponseError::ShareSessionNotFound),
+            FINAL_EPOCH => return Ok(true),
+            INITIAL_EPOCH => self.partitions.retain(|_, partition| partition.forget()),
+            epoch if epoch == self.next_epoch => {}
+            _ => return Err(ResponseError::InvalidShareSessionEpoch),
+        }
+        self.next_epoch = request.epoch.checked_add(1).unwrap_or(1);
+        if request.limits.is_some() {
+            for id in request.partitions.keys() {
+                self.partitions.entry(*id).or_default().is_fetched = true;
+            }
+        }
+        for id in &request.forgotten {
+            if self.partitions.get_mut(id).is_some_and(|partition| !partition.forget()) {
+                self.partitions.remove(id);
+            }
+        }
+        let bytes = SESSION_BYTES + request.group.len() + self.partitions.len() * PARTITION_BYTES;
+        if self.memory.as_ref().is_none_or(|memory| memory.bytes() < bytes) {
+            self.memory = call.scope.memory.account().try_reserve_spare(bytes);
+        }
+        Ok(self.memory.is_some())
+    }
+}
+
+impl SessionPartition {
+    /// Stops fetching. Returns whether the session must still remember the partition.
+    fn forget(&mut self) -> bool {
+        self.is_fetched = false;
+        self.may_hold_locks
+    }
+}
+
+impl ShareSession {
+    pub(super) fn partition_count(&self) -> usize {
+        lock(&self.state).partitions.len()
+    }
+
+    /// Returns the partitions to fetch from.
+    pub(super) fn partitions(&self) -> Vec<PartitionId> {
+        let state = lock(&self.state);
+        state.partitions.iter().filter(|(_, it)| it.is_fetched).map(|(id, _)| *id).collect()
+    }
+
+    /// Announces an acquisition, and returns whether it may be proposed. Call this in the job that
+    /// proposes it, so that the release of a closing session comes later.
+    pub(super) fn begin_acquisition(&self, id: PartitionId) -> bool {
+        let mut state = lock(&self.state);
+        state.partitions.get_mut(&id).map(|partition| partition.may_hold_locks = true).is_some()
+    }
+
+    fn build_release(&self, broker: &Broker, partitions: &[PartitionId]) -> WriteBatch {
+        let (image, group, mut batch) = (broker.image(), &*self.key.0, WriteBatch::default());
+        image.require_group_configs(&mut batch, group);
+        let rules = delivery_rules(&image.group_settings(group).share);
+        let action = ShareAction::Release { locks: LockSelector::Session(self.id), rules };
+        for (topic, index) in partitions {
+            let log = &partition_log(topic.as_u128(), index.cast_unsigned());
+            batch.push(&Command::Share(ShareCommand { group, log, action }));
+        }
+        batch
+    }
+}

@@ -1,0 +1,190 @@
+//! The background work of share groups (KIP-932): lock expiry and dead letters.
+//!
+//! Each broker does it for the groups that it coordinates, but only to divide the work. Every
+//! command is safe from any broker at any time, so none needs the coordinator epoch.
+
+mod dead_letters;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use straum_engine::{
+    Command, DeliveryRules, LockSelector, Outcome, RecordState, ShareAction, ShareCommand,
+    ShareRun, StateSize, WriteBatch,
+};
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
+
+pub use self::dead_letters::{UnusableDeadLetterTopic, dead_letter_topic};
+use crate::broker::Broker;
+use crate::broker::handle::{BrokerError, BrokerHandle};
+use crate::metadata::group_configs::ShareSettings;
+use crate::metrics::{Metrics, ShareEvent};
+
+/// The interval between sweeps, and thereby the precision of lock expiry.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The longest lock duration that a group can have, in milliseconds.
+const MAX_LOCK_DURATION_MS: u64 = 3_600_000;
+
+/// The work of one job of a sweep: the runs that it visits, plus the cost of their partitions.
+const MAX_SLICE_COST: usize = 20_000;
+
+/// The cost of a share-partition, besides that of its group's name.
+const PARTITION_COST: usize = 20;
+
+/// The records in flight may take this fraction of the state's memory.
+const IN_FLIGHT_DIVISOR: u64 = 4;
+
+/// A share-partition, by group and log name.
+type SharePartitionName = (Box<str>, Box<str>);
+
+/// Returns the configs that the commands of a group depend on. A write batch with such commands
+/// must [require](crate::metadata::image::MetadataImage::require_group_configs) these configs, or a
+/// stale broker could drop a record without its dead letter.
+pub fn delivery_rules(settings: &ShareSettings) -> DeliveryRules {
+    DeliveryRules {
+        delivery_limit: settings.delivery_limit,
+        has_dead_letter_queue: settings.dead_letter_topic.is_some(),
+        max_in_flight: settings.max_in_flight,
+    }
+}
+
+/// Returns how many more records a group has the memory to put in flight. It may hold no more than
+/// it leaves free, so the heaviest group is the first to be limited.
+pub fn in_flight_allowance(broker: &Broker, group: &str) -> u64 {
+    let limit = broker.state_limit_bytes() / IN_FLIGHT_DIVISOR / StateSize::IN_FLIGHT_RECORD_BYTES;
+    let free = limit.saturating_sub(broker.engine().state_size().in_flight_records);
+    free.saturating_sub(broker.engine().in_flight_records(group)) / 2
+}
+
+/// Counts the records that commands have released for the reason `event`, and those of them that
+/// have reached the delivery limit.
+pub fn count_releases(metrics: &Metrics, event: ShareEvent, outcomes: &[Outcome]) {
+    for outcome in outcomes {
+        if let Outcome::RecordsChanged { count, exhausted } = *outcome {
+            metrics.record_share_event(event, count.into());
+            metrics.record_share_event(ShareEvent::Exhausted, exhausted.into());
+        }
+    }
+}
+
+/// Expires locks and writes dead letters until the broker stops.
+pub async fn run_maintenance(broker: BrokerHandle, metrics: Metrics) {
+    // Dead letters may need slow reads, which must not delay lock expiry.
+    let (archiving, pending) = watch::channel(Arc::default());
+    tokio::select! {
+        _ = expire_locks(&broker, &metrics, archiving) => {}
+        () = dead_letters::run(&broker, &metrics, pending) => {}
+    }
+}
+
+/// Sweeps the share-partitions periodically. The next sweep retries a failed write.
+async fn expire_locks(
+    broker: &BrokerHandle,
+    metrics: &Metrics,
+    archiving: watch::Sender<Arc<[SharePartitionName]>>,
+) -> Result<(), BrokerError> {
+    let (mut ticks, mut sweep) = (interval(SWEEP_INTERVAL), Sweep::default());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        sweep.next = Some(SharePartitionName::default());
+        let mut proposals = Vec::new();
+        while sweep.next.is_some() {
+            sweep = broker.read_local(|broker| sweep.visit_slice(broker)).await?;
+            proposals.extend(sweep.releases.drain(..).map(|batch| broker.propose(batch)));
+        }
+        if !sweep.archiving.is_empty() {
+            archiving.send_replace(sweep.archiving.drain(..).collect());
+        }
+        for outcomes in join_all(proposals).await.into_iter().flatten() {
+            count_releases(metrics, ShareEvent::Expired, &outcomes);
+        }
+    }
+}
+
+/// When this broker first saw each lock id. Ids only rise, so that bounds the age of a lock without
+/// comparing the clocks of two brokers.
+#[derive(Debug, Default)]
+struct LockClock(VecDeque<(u64, u64)>);
+
+impl LockClock {
+    fn sample(&mut self, now_ms: u64, last_id: u64) {
+        if self.0.back().is_none_or(|(_, id)| *id != last_id) {
+            self.0.push_back((now_ms, last_id));
+        }
+        while self.0.get(1).is_some_and(|(at_ms, _)| at_ms + MAX_LOCK_DURATION_MS <= now_ms) {
+            self.0.pop_front();
+        }
+    }
+
+    /// Returns the locks that are at least `duration_ms` old.
+    fn expired(&self, now_ms: u64, duration_ms: u32) -> LockSelector {
+        let count = self.0.partition_point(|(at_ms, _)| at_ms + u64::from(duration_ms) <= now_ms);
+        LockSelector::UpTo(count.checked_sub(1).map_or(0, |last| self.0[last].1))
+    }
+}
+
+/// A pass over the share-partitions that have records in flight.
+#[derive(Debug, Default)]
+struct Sweep {
+    clock: LockClock,
+    /// Where the next slice starts; `None` at the end.
+    next: Option<SharePartitionName>,
+    releases: Vec<WriteBatch>,
+    /// The share-partitions with records that wait for their dead letters.
+    archiving: Vec<SharePartitionName>,
+}
+
+impl Sweep {
+    fn visit_slice(mut self, broker: &Broker) -> Self {
+        let (engine, image, now_ms) = (broker.engine(), broker.image(), broker.now().time_ms);
+        self.clock.sample(now_ms, engine.last_version());
+        let ((group, log), mut cost) = (self.next.take().unwrap_or_default(), 0);
+        for (group, log, share) in engine.active_share_partitions_from(&group, &log) {
+            if cost >= MAX_SLICE_COST {
+                self.next = Some((group.into(), log.into()));
+                break;
+            }
+            cost += PARTITION_COST + group.len() / 16;
+            if broker.coordinated_shard(group).is_none() {
+                continue;
+            }
+            cost += share.run_count();
+            let settings = image.group_settings(group).share;
+            let locks = self.clock.expired(now_ms, settings.lock_duration_ms);
+            if share.runs().any(|run| run.is_locked_by(locks)) {
+                let action = ShareAction::Release { locks, rules: delivery_rules(&settings) };
+                let mut batch =
+                    WriteBatch::from(Command::Share(ShareCommand { group, log, action }));
+                image.require_group_configs(&mut batch, group);
+                self.releases.push(batch);
+            }
+            let is_archiving = |run: &ShareRun| matches!(run.state, RecordState::Archiving { .. });
+            if share.runs().any(is_archiving) {
+                self.archiving.push((group.into(), log.into()));
+            }
+        }
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_expires_one_duration_after_it_was_first_seen() {
+        let mut clock = LockClock::default();
+        for (now_ms, last_id) in [(0, 3), (250, 3), (500, 7), (750, 7)] {
+            clock.sample(now_ms, last_id);
+        }
+        let expired = [999, 1_000, 1_499, 1_500].map(|now_ms| clock.expired(now_ms, 1_000));
+        assert_eq!(expired, [0, 3, 3, 7].map(LockSelector::UpTo));
+        clock.sample(2 * MAX_LOCK_DURATION_MS, 9);
+        assert_eq!(clock.0, [(500, 7), (2 * MAX_LOCK_DURATION_MS, 9)]);
+    }
+}
