@@ -293,6 +293,26 @@ tests:
           - exp_labels: {severity: info, job: straum, group: g, topic: t}
             exp_annotations:
               summary: Group g has committed nothing in a partition of t
+  - name: StraumDeadLettersBlocked is silent while dead letters are written
+    interval: 1m
+    input_series:
+      - series: straum_group_topic_archiving_records{instance="b",job="straum",group="g",topic="t"}
+        values: 1+1x4 1+1x4 1+1x4 1+1x4 1+1x4
+    alert_rule_test:
+      - eval_time: 24m
+        alertname: StraumDeadLettersBlocked
+  - name: StraumDeadLettersBlocked fires
+    interval: 1m
+    input_series:
+      - series: straum_group_topic_archiving_records{instance="b",job="straum",group="g",topic="t"}
+        values: 1x24
+    alert_rule_test:
+      - eval_time: 24m
+        alertname: StraumDeadLettersBlocked
+        exp_alerts:
+          - exp_labels: {severity: warning, job: straum, group: g, topic: t}
+            exp_annotations:
+              summary: Share group g cannot write the dead letters of t
   - name: StraumLagIncomplete is silent
     interval: 1m
     input_series:

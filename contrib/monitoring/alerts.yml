@@ -81,6 +81,16 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Group {{ $labels.group }} has committed nothing in a partition of {{ $labels.topic }}"
+      - alert: StraumDeadLettersBlocked
+        expr: |
+          max by (job, group, topic) (
+            straum_group_topic_archiving_records > 0
+            and resets(straum_group_topic_archiving_records[10m]) == 0
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Share group {{ $labels.group }} cannot write the dead letters of {{ $labels.topic }}"
       - alert: StraumLagIncomplete
         expr: straum_omitted_lag_series > 0
         for: 15m

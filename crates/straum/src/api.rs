@@ -8,6 +8,7 @@ mod alter_client_quotas;
 mod alter_configs;
 mod alter_partition_reassignments;
 mod alter_replica_log_dirs;
+mod alter_share_group_offsets;
 mod alter_user_scram_credentials;
 mod api_versions;
 pub mod call;
@@ -22,6 +23,7 @@ mod delegation_tokens;
 mod delete_acls;
 mod delete_groups;
 mod delete_records;
+mod delete_share_group_offsets;
 mod delete_topics;
 mod describe_acls;
 mod describe_client_quotas;
@@ -31,6 +33,7 @@ mod describe_groups;
 mod describe_log_dirs;
 mod describe_producers;
 mod describe_quorum;
+mod describe_share_group_offsets;
 mod describe_topic_partitions;
 mod describe_transactions;
 mod describe_user_scram_credentials;
@@ -69,6 +72,7 @@ pub mod session;
 mod share_fetch;
 mod share_group_describe;
 mod share_group_heartbeat;
+mod share_offset_changes;
 mod slices;
 mod sync_group;
 mod throttle;
@@ -252,6 +256,9 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::ShareGroupDescribe, 1..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(share_group_describe::handle)),
     api_spec(ApiKey::ShareFetch, 1..=2, 0, schemas::SHARE_FETCH, RequiredPermissions::NONE.group(Read).topic(Read), |call| ready_handler(share_fetch::handle(call))),
     api_spec(ApiKey::ShareAcknowledge, 1..=2, 0, schemas::SHARE_ACKNOWLEDGE, RequiredPermissions::NONE.group(Read).topic(Read), |call| ready_handler(share_fetch::handle(call))),
+    api_spec(ApiKey::DescribeShareGroupOffsets, 0..=1, 0, schemas::DESCRIBE_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| ready_handler(describe_share_group_offsets::handle(call))),
+    api_spec(ApiKey::AlterShareGroupOffsets, 0..=0, 0, schemas::ALTER_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_on_connection_task(alter_share_group_offsets::handle)),
+    api_spec(ApiKey::DeleteShareGroupOffsets, 0..=0, 0, schemas::DELETE_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_on_connection_task(delete_share_group_offsets::handle)),
 ];
 
 /// Starts handling a request. `memory` must cover [`frame_memory_bytes`]; everything else that the

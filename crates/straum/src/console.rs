@@ -22,6 +22,7 @@ mod records;
 mod responses;
 mod security;
 mod sessions;
+mod share_groups;
 mod topics;
 mod turns;
 

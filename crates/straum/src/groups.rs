@@ -423,6 +423,25 @@ impl Groups {
         })
     }
 
+    /// Creates an empty share group, for an id that is not in use.
+    ///
+    /// # Errors
+    /// Returns `GROUP_MAX_SIZE_REACHED` if there is no memory for another group.
+    pub fn create_share_group(
+        &mut self,
+        id: &GroupId,
+        client: &ClientInfo,
+        now: Now,
+    ) -> Result<(), ResponseError> {
+        self.update_or_create(id, client.tenant(), now, |group, allowance| {
+            if !allowance.admits(0, size_of::<ShareGroup>(), Growth::NewGroup) {
+                return Err(ResponseError::GroupMaxSizeReached);
+            }
+            *group = AnyGroup::Share(ShareGroup::default());
+            Ok(())
+        })
+    }
+
     /// Looks up the sender of an offset commit, and returns the check of whether it may commit an
     /// offset for a partition. The check fails with the error code for the client.
     pub fn offset_commit_validator(

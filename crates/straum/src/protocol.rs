@@ -9,3 +9,4 @@ pub mod records;
 pub mod schema;
 pub mod schemas;
 pub mod share;
+pub mod share_offsets;

@@ -1,4 +1,5 @@
-//! `DeleteGroups`: deletes empty groups and their committed offsets, in as many jobs as that takes.
+//! `DeleteGroups`: deletes empty groups and their committed offsets or share-partitions, in as many
+//! jobs as that takes.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupId};
-use straum_engine::Command;
+use straum_engine::{Command, ShareAction, ShareCommand};
 
 use super::call::{ApiCall, CloseConnection, with_coordinator_timeout};
 use super::to_error_code;
@@ -102,12 +103,16 @@ fn delete(
     if group.groups.get(id).is_some_and(AnyGroup::has_members) {
         return Err(ResponseError::NonEmptyGroup);
     }
-    let mut offsets = group.engine.committed_offsets(id);
-    let deleted = offsets.by_ref().take(STEP_ITEMS.saturating_sub(*items) / weight + 1);
-    let deleted: Vec<_> =
-        deleted.map(|(log, _)| Command::DeleteOffset { group: id, log }).collect();
+    let offsets = group.engine.committed_offsets(id);
+    let offsets = offsets.map(|(log, _)| Command::DeleteOffset { group: id, log });
+    let shares = group.engine.share_partitions(id).map(|(log, _)| {
+        Command::Share(ShareCommand { group: id, log, action: ShareAction::Delete })
+    });
+    let mut commands = offsets.chain(shares);
+    let count = STEP_ITEMS.saturating_sub(*items) / weight + 1;
+    let deleted: Vec<_> = commands.by_ref().take(count).collect();
     *items += weight * deleted.len();
-    let is_complete = offsets.next().is_none();
+    let is_complete = commands.next().is_none();
     if is_complete {
         group.groups.remove_if_empty(id);
     }

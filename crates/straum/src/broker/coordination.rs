@@ -131,6 +131,7 @@ mod tests {
         ConsumerGroupHeartbeatRequest, JoinGroupRequest, SyncGroupRequest, TopicName,
     };
     use kafka_protocol::protocol::StrBytes;
+    use straum_engine::{Command, ShareAction, ShareCommand};
 
     use super::*;
     use crate::groups::ClientInfo;
@@ -216,6 +217,26 @@ mod tests {
             assert_eq!(counts(&broker), expected, "day {day}");
         }
         assert!(broker.coordinator.groups().get(&consuming).is_none(), "the group is deleted too");
+    }
+
+    #[test]
+    fn empty_share_group_expires_only_without_share_partitions() {
+        let ids @ [started, unused] = &group_ids(["started", "unused"]);
+        let mut broker = Broker::in_memory(Now::default());
+        let log = &broker.create_topic("t");
+        for id in ids {
+            broker.run_in_coordinator(|context| {
+                let GroupContext { groups, now, .. } = context.group(id).unwrap();
+                groups.create_share_group(id, &ClientInfo::default(), now).unwrap();
+            });
+        }
+        let action = ShareAction::Seek { offset: 0, if_absent: false };
+        broker.write(&Command::Share(ShareCommand { group: started, log, action }).into());
+        for (day, expected) in [(6, [true, true]), (7, [true, false])] {
+            expire_offsets_on_day(&mut broker, day);
+            let exists = |id| broker.coordinator.groups().get(id).is_some();
+            assert_eq!([started, unused].map(exists), expected, "day {day}");
+        }
     }
 
     #[test]

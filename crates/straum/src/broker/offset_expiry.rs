@@ -1,6 +1,7 @@
 //! Deletes expired offsets (`offsets.retention.minutes`, KIP-211), and empty groups that have no
-//! offsets left and whose lag is no longer reported. A sweep takes as many jobs as it needs.
-//! Failures are ignored, because the next sweep finds the same offsets again.
+//! offsets left and whose lag is no longer reported. A share group that has share-partitions never
+//! expires. A sweep takes as many jobs as it needs. Failures are ignored, because the next sweep
+//! finds the same offsets again.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -115,6 +116,7 @@ fn remove_empty_groups(
         }
         let is_unused = if group.is_share() {
             groups.has_share_group_expired(id, retention_ms, now)
+                && broker.engine().share_partitions(id).next().is_none()
         } else {
             has_expired != Some(false)
                 && !group.has_members()

@@ -1,4 +1,4 @@
-//! Topic and broker configs.
+//! Topic, group and broker configs.
 
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResult;
@@ -15,6 +15,7 @@ use super::{Client, Results, wire_string};
 /// Kafka's config resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
+const GROUP: i8 = 32;
 
 /// The operations of `IncrementalAlterConfigs` (KIP-339).
 const SET: i8 = 0;
@@ -25,6 +26,8 @@ const DELETE: i8 = 1;
 pub enum ConfigResource<'a> {
     /// The topic with this name.
     Topic(&'a str),
+    /// The group with this id, which need not exist.
+    Group(&'a str),
     /// One broker. Its configs include the cluster-wide defaults.
     Broker(&'a BrokerInfo),
     /// The dynamic defaults of all brokers.
@@ -35,6 +38,7 @@ impl ConfigResource<'_> {
     fn type_and_name(self) -> (i8, String) {
         match self {
             Self::Topic(name) => (TOPIC, name.to_owned()),
+            Self::Group(id) => (GROUP, id.to_owned()),
             Self::Broker(broker) => (BROKER, broker.id.to_string()),
             Self::Cluster => (BROKER, String::new()),
         }
@@ -43,6 +47,7 @@ impl ConfigResource<'_> {
     fn subject(self) -> Subject {
         match self {
             Self::Topic(name) => Subject::topic(name),
+            Self::Group(id) => Subject::group(id),
             Self::Broker(broker) => Subject::new(&format!("broker {}", broker.id)),
             Self::Cluster => Subject::new("cluster config"),
         }
@@ -68,6 +73,8 @@ pub struct Config {
 pub enum ConfigSource {
     /// On the topic.
     Topic,
+    /// On the group.
+    Group,
     /// Dynamically, on one broker.
     Broker,
     /// Dynamically, for all brokers.
@@ -88,6 +95,7 @@ fn to_configs(resource: ConfigResource<'_>, result: &DescribeConfigsResult) -> R
             2 => ConfigSource::Broker,
             3 => ConfigSource::Cluster,
             4 => ConfigSource::Static,
+            8 => ConfigSource::Group,
             _ => ConfigSource::Default,
         },
         is_read_only: config.read_only,

@@ -1,4 +1,6 @@
-//! Consumer groups: members, committed offsets and lag.
+//! Consumer groups and share groups: members, offsets and lag.
+
+mod share;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,7 +20,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::Request;
 use serde::Serialize;
 
-use super::connection::Endpoint;
+use super::connection::{Connection, Endpoint};
 use super::error::{ClientError, Result, Subject, check};
 use super::{Client, Results, TopicPartition, by_topic, group_id, wire_string};
 use crate::groups::consumer_protocol::assigned_partitions;
@@ -52,13 +54,13 @@ pub struct ListedGroup {
     pub state: String,
 }
 
-/// A consumer group.
+/// A consumer group or a share group.
 #[derive(Clone, Debug, Serialize)]
 pub struct Group {
     /// The group id.
     #[serde(rename = "group")]
     pub id: String,
-    /// `classic`, or `consumer` (KIP-848).
+    /// `classic`, `consumer` (KIP-848) or `share` (KIP-932).
     #[serde(rename = "type")]
     pub group_type: &'static str,
     /// The state, such as `Stable` or `Empty`.
@@ -95,7 +97,8 @@ pub struct GroupPartition {
     /// The partition.
     #[serde(flatten)]
     pub partition: TopicPartition,
-    /// The committed offset, if there is one.
+    /// The committed offset, if there is one. For a share group, this is the start offset: that of
+    /// the first record that is not finished.
     pub committed_offset: Option<i64>,
     /// The log start offset, or `None` if it is unknown.
     pub log_start_offset: Option<i64>,
@@ -103,8 +106,9 @@ pub struct GroupPartition {
     pub log_end_offset: Option<i64>,
     /// The number of retained offsets from the committed offset on, or `None` if it is unknown.
     /// Without a commit they all count, so a consumer that hangs on its first record has lag.
+    /// For a share group, the finished ones do not count.
     pub lag: Option<i64>,
-    /// The id of the member that owns the partition.
+    /// The id of the member that owns the partition. In a share group, none does.
     pub member_id: Option<String>,
 }
 
@@ -136,6 +140,11 @@ impl Group {
     /// Returns the total lag, or `None` if that of any partition is unknown.
     pub fn lag(&self) -> Option<i64> {
         self.partitions.iter().try_fold(0_i64, |sum, it| Some(sum.saturating_add(it.lag?)))
+    }
+
+    /// Returns whether this is a share group.
+    pub fn is_share(&self) -> bool {
+        self.group_type == share::GROUP_TYPE
     }
 
     fn new(id: &str, group_type: &'static str, state: &str, members: Vec<Member>) -> Self {
@@ -215,13 +224,13 @@ impl Group {
         self.partitions = partitions.collect();
     }
 
-    /// Fills in the lag, and drops the partitions that no longer exist.
+    /// Fills in the lag unless the broker has reported it, and drops the partitions that no longer exist.
     fn set_lag(&mut self, logs: &Results<TopicPartition, Range<i64>>) {
         self.partitions.retain_mut(|entry| match logs.get(&entry.partition) {
             Some(Ok(Range { start, end })) => {
                 let position = entry.committed_offset.unwrap_or(*start).clamp(*start, *end);
                 (entry.log_start_offset, entry.log_end_offset) = (Some(*start), Some(*end));
-                entry.lag = Some(end.saturating_sub(position));
+                entry.lag = entry.lag.or(Some(end.saturating_sub(position)));
                 true
             }
             Some(Err(error)) if !error.is_not_found() => {
@@ -326,9 +335,14 @@ impl Client {
         request: &R,
         budget: &Budget,
     ) -> Result<R::Response> {
+        self.send_on(self.connect_within(coordinator, budget).await?, request).await
+    }
+
+    /// Returns a connection whose next response must fit in the budget.
+    async fn connect_within(&self, coordinator: &Endpoint, budget: &Budget) -> Result<Connection> {
         let mut connection = self.connect(coordinator).await?;
         connection.limit_response(budget.0.load(Ordering::Relaxed) / DECODING_FACTOR);
-        self.send_on(connection, request).await
+        Ok(connection)
     }
 
     async fn describe_groups_at(
@@ -339,18 +353,27 @@ impl Client {
     ) -> Result<Results<String, Group>> {
         let mut groups = self.describe_members(&coordinator, &ids, budget).await?;
         let mut offsets = self.fetch_offsets(&coordinator, &ids, budget).await?;
+        let share_groups = groups.values().flatten().filter(|group| group.is_share());
+        let share_ids: Vec<_> = share_groups.map(|group| group.id.clone()).collect();
+        let mut shares = self.fetch_share_partitions(&coordinator, &share_ids, budget).await?;
         for (id, result) in &mut groups {
             let Ok(group) = result else { continue };
             group.coordinator = coordinator.id;
-            match offsets.remove(id).unwrap_or_else(|| Ok(Offsets::new())) {
-                Ok(offsets) => group.set_partitions(&offsets),
-                Err(error) => *result = Err(error),
+            let filled = if let Some(partitions) = shares.remove(id) {
+                partitions.map(|partitions| group.partitions = partitions)
+            } else {
+                let offsets = offsets.remove(id).unwrap_or_else(|| Ok(Offsets::new()));
+                offsets.map(|offsets| group.set_partitions(&offsets))
+            };
+            if let Err(error) = filled {
+                *result = Err(error);
             }
         }
         Ok(groups)
     }
 
-    /// Describes groups as consumer groups (KIP-848), and those that are not as classic groups.
+    /// Describes groups as consumer groups (KIP-848), those that are not as classic groups, and the
+    /// rest as share groups.
     async fn describe_members(
         &self,
         coordinator: &Endpoint,
@@ -378,6 +401,10 @@ impl Client {
         for group in self.send_within(coordinator, &request, budget).await?.groups {
             groups.insert(group.group_id.to_string(), Group::from_classic_group(&group, budget));
         }
+        let missing =
+            groups.iter().filter(|(_, it)| it.as_ref().is_err_and(ClientError::is_not_found));
+        let missing: Vec<_> = missing.map(|(id, _)| id.clone()).collect();
+        groups.extend(self.describe_share_groups(coordinator, &missing, budget).await?);
         Ok(groups)
     }
 
@@ -409,17 +436,19 @@ impl Client {
         .await
     }
 
-    /// Replaces committed offsets of a group, and creates the group if necessary. Fails with
-    /// `NON_EMPTY_GROUP` if it has members.
+    /// Replaces committed offsets of a group, or the start offsets of a share group. A group that
+    /// does not exist is created as a consumer group. Fails with `NON_EMPTY_GROUP` if it has members.
     pub async fn reset_offsets(&self, group: &str, offsets: &Offsets) -> Result<()> {
-        self.commit_offsets(group, ("", NO_GENERATION), offsets).await.map_err(|error| {
-            let is_active = error.code() == Some(ResponseError::UnknownMemberId);
-            if is_active {
-                Subject::group(group).error(ResponseError::NonEmptyGroup)
-            } else {
-                error
+        let Err(error) = self.commit_offsets(group, ("", NO_GENERATION), offsets).await else {
+            return Ok(());
+        };
+        match error.code() {
+            Some(ResponseError::GroupIdNotFound) => self.reset_start_offsets(group, offsets).await,
+            Some(ResponseError::UnknownMemberId) => {
+                Err(Subject::group(group).error(ResponseError::NonEmptyGroup))
             }
-        })
+            _ => Err(error),
+        }
     }
 
     /// Commits offsets as the member with this id and epoch.

@@ -18,6 +18,7 @@ use crate::client::{Results, TopicPartition, require_all};
 use crate::console::caller::Caller;
 use crate::console::error::{Result, Unknowns};
 use crate::console::records::{RecordReaders, TopicReader};
+use crate::console::share_groups::ShareStatus;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 
@@ -228,6 +229,8 @@ struct Summary {
     blockage: Option<Blockage>,
     /// Whether the group could be stuck, but has not been watched for long enough.
     is_unchecked: bool,
+    /// `None` for a consumer group.
+    share: Option<ShareStatus>,
 }
 
 impl Summary {
@@ -239,6 +242,7 @@ impl Summary {
             entry.log_end_offset.is_some_and(|end| entry.committed_offset > Some(end))
         };
         let blockage = find_blockage(caller, group, stalls, unknowns).await;
+        // No member owns a share group's partitions, so it is never checked for stalls.
         let is_unchecked = blockage.is_none()
             && lagging().count() > unassigned_count
             && !group.coordinator.is_some_and(|id| stalls.watchers.contains(&id));
@@ -256,6 +260,7 @@ impl Summary {
             lag: group.lag(),
             blockage,
             is_unchecked,
+            share: ShareStatus::read(caller, group).await,
         }
     }
 
@@ -363,7 +368,9 @@ pub(super) async fn describe_group(caller: &Caller, query: GroupQuery) -> Result
     }
     let stalls = read_stalls(caller, &mut unknowns).await?;
     add_abandoned_partitions(caller, &mut group, &stalls).await;
-    let mut description = json!(Summary::new(caller, &group, &stalls, &mut unknowns).await);
+    let summary = Summary::new(caller, &group, &stalls, &mut unknowns).await;
+    let mut description = json!(summary);
+    description["in_flight_ranges"] = json!(summary.share.map(|share| share.ranges));
     let allowed = [Operation::Read, Operation::Delete].into_iter();
     let allowed = allowed.filter(|operation| caller.may(*operation, Resource::Group(&group.id)));
     description["allowed"] = json!(allowed.collect::<Vec<_>>());
@@ -375,6 +382,19 @@ pub(super) async fn describe_group(caller: &Caller, query: GroupQuery) -> Result
     Ok(description)
 }
 
+/// Returns a consumer group's committed offsets, or a share group's start offsets.
+async fn current_offsets(caller: &Caller, id: &str) -> Result<Offsets> {
+    let committed = caller.client.committed_offsets(id).await?;
+    if !committed.is_empty() {
+        return Ok(committed);
+    }
+    let partitions = match caller.client.describe_group_within(id, MAX_GROUP_BYTES).await {
+        Err(error) if error.is_not_found() => Vec::new(),
+        group => group?.partitions,
+    };
+    Ok(partitions.into_iter().filter_map(|it| Some((it.partition, it.committed_offset?))).collect())
+}
+
 /// Returns the current and the new offset of each partition, for the user to confirm.
 pub(super) async fn plan_reset(
     caller: &Caller,
@@ -383,7 +403,7 @@ pub(super) async fn plan_reset(
 ) -> Result {
     let PlanReset { group, topic, partition, to } = plan;
     let partitions = caller.client.describe_topic(&topic).await?.select_partitions(partition)?;
-    let committed = caller.client.committed_offsets(&group).await?;
+    let committed = current_offsets(caller, &group).await?;
     let logs = require_all(caller.client.log_ranges(&partitions).await)?;
     let mut targets = Offsets::new();
     if let Some(to) = to {

@@ -12,7 +12,7 @@ use straum_engine::LogBounds;
 use crate::broker::Broker;
 use crate::broker::handle::{BrokerError, BrokerHandle};
 use crate::cleaner::compaction::dirty_bytes;
-use crate::groups::lag::{LagScan, PartitionLag};
+use crate::groups::lag::{InFlightCounts, LagScan, PartitionLag};
 use crate::metadata::topics::Topic;
 use crate::metrics::TopicTraffic;
 
@@ -34,6 +34,8 @@ enum Source {
     Traffic(fn(&TopicTraffic) -> u64),
     /// From the lag of each group that this broker coordinates, or `None` if it has no value.
     Lag(fn(&PartitionLag) -> Option<u64>),
+    /// From the in-flight records of each share group that this broker coordinates.
+    InFlight(fn(InFlightCounts) -> u64),
 }
 
 /// A metric with a series per topic or per partition.
@@ -45,7 +47,7 @@ pub(super) struct PagedMetric {
 }
 
 /// The metrics whose values are summed over the partitions of each topic.
-const TOPIC_METRICS: [PagedMetric; 8] = [
+const TOPIC_METRICS: [PagedMetric; 11] = [
     PagedMetric {
         name: "straum_topic_produced_bytes_total",
         help: "Bytes of the record batches that were appended to the `topic` through this broker",
@@ -88,6 +90,21 @@ const TOPIC_METRICS: [PagedMetric; 8] = [
             Some(partition.committed_offset.map_or(partition.lag, |_| 0))
         }),
     },
+    PagedMetric {
+        name: "straum_group_topic_acquired_records",
+        help: "Records of the `topic` that members of the share `group` hold",
+        source: Source::InFlight(|records| records.acquired),
+    },
+    PagedMetric {
+        name: "straum_group_topic_released_records",
+        help: "Records of the `topic` that were released or whose locks expired, and that the share `group` will deliver again",
+        source: Source::InFlight(|records| records.available),
+    },
+    PagedMetric {
+        name: "straum_group_topic_archiving_records",
+        help: "Records of the `topic` that the share `group` has given up, and that wait to be written to its dead-letter topic",
+        source: Source::InFlight(|records| records.archiving),
+    },
 ];
 
 const PARTITION_METRICS: [PagedMetric; 7] = [
@@ -124,12 +141,12 @@ const PARTITION_METRICS: [PagedMetric; 7] = [
     },
     PagedMetric {
         name: "straum_group_lag",
-        help: "Lag of the `group` in the partition: the high watermark minus the committed offset, or minus the log start offset if that is greater or an assigned partition has no commit",
+        help: "Lag of the `group` in the partition: the high watermark minus the committed offset, or minus the log start offset if that is greater or an assigned partition has no commit. For a share group, the offsets that are not finished",
         source: Source::Lag(|partition| Some(partition.lag)),
     },
     PagedMetric {
         name: "straum_group_committed_offset",
-        help: "The offset that the `group` has committed in the partition, if any",
+        help: "The offset that the `group` has committed in the partition, if any. For a share group, the start offset",
         source: Source::Lag(|partition| partition.committed_offset?.try_into().ok()),
     },
 ];
@@ -242,9 +259,14 @@ impl MetricScan {
     /// Returns a scan for each metric.
     pub(super) fn all(includes_partitions: bool, max_lag_series: usize) -> Vec<Self> {
         let scan = |metric: PagedMetric, sums| {
-            let is_lag = matches!(metric.source, Source::Lag(_));
+            let is_lag = matches!(metric.source, Source::Lag(_) | Source::InFlight(_));
             let allowed_series = if is_lag { max_lag_series } else { usize::MAX };
-            Self { metric, next: Some(Cursor::default()), sums, allowed_series, omitted_series: 0 }
+            let lag = match metric.source {
+                Source::InFlight(_) => LagScan::of_share_groups(),
+                _ => LagScan::default(),
+            };
+            let next = Some(Cursor { lag, ..Cursor::default() });
+            Self { metric, next, sums, allowed_series, omitted_series: 0 }
         };
         let mut scans = Vec::from(TOPIC_METRICS.map(|it| scan(it, Some(TopicSums::default()))));
         if includes_partitions {
@@ -266,6 +288,10 @@ impl MetricScan {
             }
             Source::Traffic(value) => Ok(read_traffic(broker, &cursor, value)),
             Source::Lag(value) => read_lag(broker, cursor, value, &mut self.omitted_series).await,
+            Source::InFlight(count) => {
+                let value = |partition: &PartitionLag| partition.in_flight.map(count);
+                read_lag(broker, cursor, value, &mut self.omitted_series).await
+            }
         };
         let (samples, next) = page?;
         self.next = next;
@@ -313,7 +339,7 @@ fn read_traffic(broker: &BrokerHandle, cursor: &Cursor, value: fn(&TopicTraffic)
 async fn read_lag(
     broker: &BrokerHandle,
     cursor: Cursor,
-    value: fn(&PartitionLag) -> Option<u64>,
+    value: impl Fn(&PartitionLag) -> Option<u64> + Copy,
     omitted_series: &mut usize,
 ) -> Result<Page, BrokerError> {
     let previously_limited = cursor.lag.limited_groups();

@@ -3,13 +3,16 @@
 //!
 //! A consumer that hangs stops polling, and leaves its group. So that its lag does not disappear, a
 //! group that has become empty counts its last assignments for a while.
+//!
+//! A share group has a lag in each of its share-partitions.
 
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kafka_protocol::messages::GroupId;
-use straum_engine::{CommittedOffset, Engine, LogBounds};
+use straum_engine::{CommittedOffset, Engine, LogBounds, Offset, RecordState, SharePartition};
 
 use super::AnyGroup;
 use super::consumer_protocol::read_assignment;
@@ -26,6 +29,9 @@ const PAGE_WORK: usize = 2_000;
 
 /// A visit counts once more for each this many bytes of its group id.
 const GROUP_ID_BYTES_PER_VISIT: usize = 256;
+
+/// A visit of a share-partition counts once more for each this many runs of in-flight records.
+const RUNS_PER_VISIT: usize = 32;
 
 /// The work of finding the next group, which looks into every shard.
 const GROUP_WORK: usize = 8;
@@ -49,6 +55,36 @@ fn lag(bounds: &LogBounds, committed: Option<&CommittedOffset<'_>>) -> u64 {
     bounds.high_watermark.saturating_sub(next)
 }
 
+/// Returns the offsets of a log from its start offset to its high watermark.
+pub fn retained_offsets(engine: &Engine, log: &str) -> Range<Offset> {
+    engine.bounds(log).map_or(0..0, |bounds| bounds.start_offset..bounds.high_watermark)
+}
+
+/// The number of a share-partition's in-flight records in each state.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct InFlightCounts {
+    /// Those that a member holds.
+    pub acquired: u64,
+    /// Those that wait to be delivered again.
+    pub available: u64,
+    /// Those that wait for their dead letters.
+    pub archiving: u64,
+}
+
+impl InFlightCounts {
+    fn of(share: &SharePartition) -> Self {
+        let mut counts = Self::default();
+        for run in share.runs() {
+            match run.state {
+                RecordState::Acquired(_) => counts.acquired += run.count(),
+                RecordState::Available => counts.available += run.count(),
+                RecordState::Archiving { .. } => counts.archiving += run.count(),
+            }
+        }
+        counts
+    }
+}
+
 /// The lag of a group in a partition.
 #[derive(Debug)]
 pub struct PartitionLag {
@@ -60,10 +96,12 @@ pub struct PartitionLag {
     pub partition: i32,
     /// The number of offsets that the group has yet to consume.
     pub lag: u64,
-    /// The committed offset, if there is one.
+    /// The committed offset, if there is one. For a share group, this is the start offset.
     pub committed_offset: Option<i64>,
     /// Whether a member owns the partition.
     pub is_assigned: bool,
+    /// The in-flight records, if the group is a share group.
+    pub in_flight: Option<InFlightCounts>,
 }
 
 /// The assignments of a group's members, in the forms that are cheap to copy.
@@ -122,6 +160,7 @@ struct GroupScan {
     /// The index of the next range of `assigned`, and how many of its partitions were visited.
     next_assigned: (usize, u16),
     next_log: String,
+    is_share_group: bool,
 }
 
 impl GroupScan {
@@ -135,6 +174,7 @@ impl GroupScan {
             uncommitted_partitions: 0,
             next_assigned: (0, 0),
             next_log: String::new(),
+            is_share_group: false,
         }
     }
 
@@ -153,8 +193,35 @@ impl GroupScan {
         Some((range.topic, number.into()))
     }
 
+    /// Like [`read`](Self::read), for a share group.
+    fn read_share_partitions(&mut self, page: &mut Page<'_>) -> bool {
+        let shares = page.engine.share_partitions_from(&self.id, &self.next_log);
+        for (_, log, share) in shares.take_while(|(group, ..)| **group == *self.id) {
+            if !page.charge(1 + self.id.len() / GROUP_ID_BYTES_PER_VISIT) {
+                log.clone_into(&mut self.next_log);
+                return false;
+            }
+            let Some((topic, partition)) = page.image.partition_for_log(log) else { continue };
+            let retained = retained_offsets(page.engine, log);
+            page.work += share.run_count() / RUNS_PER_VISIT;
+            page.lags.push(PartitionLag {
+                group: Arc::clone(&self.id),
+                topic: Arc::clone(&topic.name),
+                partition,
+                committed_offset: Some(share.start_offset(retained.start).cast_signed()),
+                lag: share.lag(retained),
+                is_assigned: false,
+                in_flight: Some(InFlightCounts::of(share)),
+            });
+        }
+        true
+    }
+
     /// Adds the group's next partitions to the page. Returns whether they were its last.
     fn read(&mut self, page: &mut Page<'_>) -> bool {
+        if self.is_share_group {
+            return self.read_share_partitions(page);
+        }
         let (engine, image) = (page.engine, page.image);
         if !page.charge(self.unresolved.as_ref().map_or(0, Assignments::work)) {
             return false;
@@ -224,6 +291,7 @@ impl Page<'_> {
             lag: bounds.map_or(0, |bounds| lag(&bounds, committed)),
             committed_offset: committed.map(|it| it.offset.cast_signed()),
             is_assigned,
+            in_flight: None,
         });
     }
 }
@@ -251,9 +319,15 @@ pub struct LagScan {
     uncommitted_partitions: usize,
     uncommitted_partitions_of_empty_groups: usize,
     limited_groups: usize,
+    skips_consumer_groups: bool,
 }
 
 impl LagScan {
+    /// Returns a scan of only the share groups.
+    pub fn of_share_groups() -> Self {
+        Self { skips_consumer_groups: true, ..Self::default() }
+    }
+
     /// Returns the number of groups so far whose partitions without a commit were skipped, because
     /// earlier groups had too many.
     pub fn limited_groups(&self) -> usize {
@@ -316,11 +390,20 @@ impl LagScan {
         let (groups, after) = (coordinator.groups(), mem::take(&mut self.last_id));
         if self.phase == Phase::WithMembers {
             let Some((id, group)) = groups.iter_after(after.as_deref()).next() else {
-                self.phase = Phase::WithoutMembers;
+                self.phase = if self.skips_consumer_groups {
+                    Phase::Complete
+                } else {
+                    Phase::WithoutMembers
+                };
                 return None;
             };
             self.last_id = Some(id.to_string());
-            return Some(self.start_group(id, group, groups.last_assignments(id)));
+            if group.is_share() {
+                let scan = GroupScan::new(id, Assignments::default(), group.has_members());
+                return Some(GroupScan { is_share_group: true, ..scan });
+            }
+            return (!self.skips_consumer_groups)
+                .then(|| self.start_group(id, group, groups.last_assignments(id)));
         }
         let Some(id) = engine.groups_after(after.as_deref()).next() else {
             self.phase = Phase::Complete;

@@ -318,6 +318,17 @@ pub const SHARE_FETCH: &[Field] = &[
 /// Group id, member id, session epoch, whether it renews locks, and partitions.
 pub const SHARE_ACKNOWLEDGE: &[Field] = &[STRING, STRING, I32, I8.since_version(2), SHARE_TOPICS];
 
+/// Groups, each with its id and its partitions.
+pub const DESCRIBE_SHARE_GROUP_OFFSETS: &[Field] =
+    &[struct_array(&[STRING, struct_array(&[STRING, int_array(4)])])];
+
+/// Group id, and the start offset for each partition.
+pub const ALTER_SHARE_GROUP_OFFSETS: &[Field] =
+    &[STRING, struct_array(&[STRING, struct_array(&[I32, I64])])];
+
+/// Group id and topics.
+pub const DELETE_SHARE_GROUP_OFFSETS: &[Field] = &[STRING, struct_array(&[STRING])];
+
 /// Resource type, resource name, pattern type, principal, host, operation and permission type.
 pub const DESCRIBE_ACLS: &[Field] = &[I8, STRING, I8, STRING, STRING, I8, I8];
 

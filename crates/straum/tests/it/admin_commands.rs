@@ -25,6 +25,7 @@ use tokio::net::TcpStream;
 use crate::cli::serve_in;
 use crate::common::{Client, NON_IDEMPOTENT, batch, compressed_batch};
 use crate::process::{BrokerProcess, free_port, isolated_command, serve_command};
+use crate::share_groups::membership::heartbeat;
 use crate::tls::CertificateAuthority;
 use crate::transactions::TxnProducer;
 
@@ -182,6 +183,40 @@ async fn stuck_consumer_is_found_and_reset() {
         assert_eq!(sorted_numbers(&(skipped + &first + &remaining)), (1..=100).collect::<Vec<_>>());
         assert_eq!(cluster.run("straum topic consume t --group g1 --until-end"), "");
     }
+}
+
+#[tokio::test]
+async fn share_group_is_configured_described_reset_and_deleted() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.run("straum topic create t --partitions 2");
+    cluster.run("straum group alter g --config share.record.lock.duration.ms=2m");
+    let too_low = "straum group alter g --config share.delivery.count.limit=1";
+    cluster.assert_fails(too_low, 1, "INVALID_CONFIG");
+    let client = &mut cluster.client().await;
+    assert_eq!(heartbeat(client, "m", 0).await.error_code, 0);
+
+    let listed = &cluster.json("group list")[0];
+    assert_eq!((&listed["type"], &listed["members"]), (&json!("share"), &json!(1)));
+    let group = cluster.json("group describe g");
+    assert_eq!(group["members"][0]["assignment"].as_array().unwrap().len(), 2);
+    assert_eq!(group["configs"][0]["value"], "120000");
+    cluster.run("straum group alter g --delete-config share.record.lock.duration.ms");
+    assert_eq!(cluster.json("group describe g")["configs"], json!([]));
+
+    cluster.assert_fails("straum group delete g --yes", 1, "1 active member");
+    heartbeat(client, "m", -1).await;
+    cluster.run("seq 5 | straum topic produce t --partition 1");
+    for (reset, lag) in [
+        ("g --topic t --to earliest", 5),
+        ("g --shift-by 2", 3),
+        ("new --share --topic t --to -1", 1),
+    ] {
+        cluster.run(&format!("straum group reset-offsets {reset} --yes"));
+        let group = cluster.json(&format!("group describe {}", reset.split(' ').next().unwrap()));
+        assert_eq!((&group["type"], &group["lag"]), (&json!("share"), &json!(lag)), "{reset}");
+    }
+    cluster.run("straum group delete g new --yes");
+    assert_eq!(cluster.json("group list"), json!([]));
 }
 
 #[test]

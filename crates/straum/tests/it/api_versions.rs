@@ -7,7 +7,7 @@ use crate::common::{
     Client, NON_IDEMPOTENT, api_versions_request, batch, group_id, in_memory_server,
     produce_request, str_bytes, topic_name,
 };
-use crate::share_groups::membership;
+use crate::share_groups::{membership, offsets};
 use bytes::BytesMut;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
@@ -87,7 +87,8 @@ async fn send_all_versions<Q: Request<Response: Debug>>(
     let ApiSpec { versions, first_flexible_version, schema, .. } =
         APIS.iter().find(served).unwrap();
     let mut responses = Vec::new();
-    for version in versions.clone() {
+    // Versions that `kafka-protocol` cannot encode have tests of their own.
+    for version in versions.clone().filter(|version| *version <= Q::VERSIONS.max) {
         let mut body = BytesMut::new();
         request(version).encode(&mut body, version).unwrap();
         let check = |body: &[u8]| schema::validate(body, schema, version, *first_flexible_version);
@@ -320,6 +321,9 @@ async fn send_share_group_apis(client: &mut Client, results: &mut Vec<ApiRespons
         ShareGroupDescribeRequest::default().with_group_ids(["queue", "none"].map(group_id).into())
     })
     .await;
+    send_all_versions(client, results, |_| offsets::alter_request("idle", &[(0, 0), (7, 0)])).await;
+    send_all_versions(client, results, |_| offsets::describe_request("idle", Some(&[0, 7]))).await;
+    send_all_versions(client, results, |_| offsets::delete_request("idle")).await;
 }
 
 async fn send_transaction_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {

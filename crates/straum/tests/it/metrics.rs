@@ -24,6 +24,7 @@ use crate::common::{
     Client, NON_IDEMPOTENT, batch, fetch_request, group_id, offset_commit_request, produce_request,
     str_bytes, topic_name,
 };
+use crate::share_groups::offsets::alter_request;
 use crate::simulated::requests::{create_partitions, delete_topic, join_group};
 use crate::transactions::TxnProducer;
 use crate::write_path::{TestDeployment, run_in_every_mode, run_standalone};
@@ -57,7 +58,7 @@ impl Scrape {
 }
 
 /// Connects to the coordinator of a group.
-async fn coordinator(brokers: &TestDeployment, group: &'static str) -> Client {
+pub(crate) async fn coordinator(brokers: &TestDeployment, group: &'static str) -> Client {
     for (index, server) in brokers.servers().iter().enumerate() {
         let shard = server.broker.read(move |broker| broker.coordinated_shard(group));
         if shard.await.unwrap().is_some() {
@@ -99,6 +100,20 @@ async fn join_consumer_as(client: &mut Client, group: &str, member: &str) {
         .with_topic_partitions(Some(Vec::new()))
         .with_subscribed_topic_names(Some(vec![topic_name("t")]));
     assert!(client.call(&join, 1).await.assignment.is_some());
+}
+
+#[test]
+fn share_group_has_lag_from_its_start_offsets() {
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 2).await;
+        let records = batch(NON_IDEMPOTENT, &[(1, None, "x"); 5]);
+        brokers.client(0).call(&produce_request("t", vec![(0, records)]), 9).await;
+        coordinator(&brokers, "g").await.call(&alter_request("g", &[(0, 2)]), 0).await;
+        let scrape = Scrape::new(&brokers).await;
+        assert_eq!(scrape.values("straum_group_lag{"), [3, 0]);
+        assert_eq!(scrape.values("straum_group_topic_uncommitted_lag{"), [0]);
+        assert_eq!(scrape.values("straum_group_topic_acquired_records{"), [0]);
+    });
 }
 
 #[test]

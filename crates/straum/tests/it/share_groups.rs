@@ -1,3 +1,4 @@
 //! Share groups (KIP-932). The expected responses are Kafka 4.4's, unless a test says otherwise.
 
 pub(crate) mod membership;
+pub(crate) mod offsets;

@@ -1,4 +1,5 @@
-//! `straum group`: shows consumer groups and their lag, resets their offsets, and deletes them.
+//! `straum group`: shows consumer groups and share groups with their lag, changes their configs,
+//! resets their offsets, and deletes them.
 
 use std::collections::HashMap;
 
@@ -6,7 +7,9 @@ use clap::ArgGroup;
 use serde_json::json;
 
 use super::output::{Output, Table, count, or_none, or_unknown, quoted_list};
+use super::retention::ConfigChange;
 use super::{Action, AdminError, Confirmation, Result, values};
+use crate::client::configs::{ConfigResource, ConfigSource};
 use crate::client::error::ClientError;
 use crate::client::groups::{Group, ListedGroup, Offsets};
 use crate::client::offsets::OffsetSpec;
@@ -23,6 +26,9 @@ pub(in crate::cli) const EXAMPLES: &str = "
   # See what it would mean to process the last hour again
   straum group reset-offsets shop --to 1h --dry-run
 
+  # Before its first worker starts, make a share group read the records that already exist
+  straum group alter workers --config share.auto.offset.reset=earliest
+
   straum group delete shop --yes
 ";
 
@@ -34,13 +40,31 @@ pub enum GroupAction {
 
     /// Show a group's members, and its committed offset and lag in each partition.
     ///
-    /// In an assigned partition without a committed offset, all records count as lag.
+    /// In an assigned partition without a committed offset, all records count as lag. A share
+    /// group has a start offset instead, from its first fetch on, and its unfinished records count.
     Describe {
         /// The group.
         group: String,
     },
 
+    /// Change a group's configs. The group need not exist, and they outlive it.
+    #[command(group = ArgGroup::new("change").required(true).multiple(true))]
+    Alter {
+        /// The group.
+        group: String,
+        /// Set a group config, such as share.record.lock.duration.ms=2m. May be repeated.
+        #[arg(short, long, group = "change", value_name = "NAME=VALUE")]
+        #[arg(value_parser = values::config)]
+        config: Vec<(String, String)>,
+        /// Reset a group config to its default. May be repeated.
+        #[arg(long, group = "change", value_name = "NAME")]
+        delete_config: Vec<String>,
+    },
+
     /// Move the committed offsets of a group that has no active members.
+    ///
+    /// For a share group, this moves the start offsets. Records from there on are delivered again,
+    /// even if they were acknowledged.
     #[command(alias = "reset")]
     ResetOffsets(ResetArgs),
 
@@ -80,6 +104,10 @@ pub struct ResetArgs {
     #[arg(short, long, value_name = "N", requires = "topic")]
     partition: Option<i32>,
 
+    /// If the group does not exist, create a share group rather than a consumer group.
+    #[arg(long)]
+    share: bool,
+
     /// Show the new offsets without committing them.
     #[arg(long)]
     dry_run: bool,
@@ -92,7 +120,12 @@ impl Action for GroupAction {
     async fn run(self, client: &Client, output: &mut Output) -> Result {
         match self {
             Self::List => list(client, output).await,
-            Self::Describe { group } => describe(output, &client.describe_group(&group).await?),
+            Self::Describe { group } => describe(client, output, &group).await,
+            Self::Alter { group, config, delete_config } => {
+                let set = config.into_iter().map(|(name, value)| (name, Some(value)));
+                let reset = delete_config.into_iter().map(|name| (name, None));
+                alter(client, output, &group, &set.chain(reset).collect::<Vec<_>>()).await
+            }
             Self::ResetOffsets(args) => args.run(client, output).await,
             Self::Delete { groups, confirmation } => {
                 delete(client, output, &groups, confirmation).await
@@ -143,7 +176,8 @@ async fn list(client: &Client, output: &mut Output) -> Result {
     output.print(&json, &table)
 }
 
-fn describe(output: &mut Output, group: &Group) -> Result {
+async fn describe(client: &Client, output: &mut Output, id: &str) -> Result {
+    let group = &client.describe_group(id).await?;
     report_unknown_lag(output, group);
     let mut table = Table::default();
     table.row(&[&"Group", &group.id]);
@@ -152,6 +186,37 @@ fn describe(output: &mut Output, group: &Group) -> Result {
     table.row(&[&"Coordinator", &or_unknown(group.coordinator)]);
     table.row(&[&"Lag", &total_lag(group).1]);
 
+    let partition_table =
+        if group.is_share() { share_partition_table } else { consumer_partition_table };
+    table.append(&partition_table(group));
+
+    if !group.members.is_empty() {
+        let mut rows = Table::new(["MEMBER-ID", "CLIENT-ID", "HOST", "PARTITIONS"]);
+        for member in &group.members {
+            rows.row(&[
+                &member.member_id,
+                &member.client_id,
+                &member.host,
+                &member.assignment.len(),
+            ]);
+        }
+        table.append(&rows);
+    }
+    // Kafka has group configs only from 4.0 on, and they need a permission of their own.
+    let mut configs = client.describe_configs(ConfigResource::Group(id)).await.ok();
+    if let Some(configs) = &mut configs {
+        configs.retain(|config| config.source == ConfigSource::Group);
+    }
+    if let Some(configs) = configs.as_ref().filter(|configs| !configs.is_empty()) {
+        table.append(&Table::of_configs(configs));
+    }
+    let mut json = json!(group);
+    json["configs"] = json!(configs);
+    json["lag"] = json!(total_lag(group).0);
+    output.print(&json, &table)
+}
+
+fn consumer_partition_table(group: &Group) -> Table {
     let members: HashMap<_, _> = group.members.iter().map(|it| (&it.member_id, it)).collect();
     let mut rows =
         Table::new(["TOPIC", "PARTITION", "COMMITTED", "LOG-END", "LAG", "CLIENT-ID", "HOST"]);
@@ -167,23 +232,30 @@ fn describe(output: &mut Output, group: &Group) -> Result {
             &or_none(owner.map(|member| &member.host)),
         ]);
     }
-    table.append(&rows);
+    rows
+}
 
-    if !group.members.is_empty() {
-        let mut rows = Table::new(["MEMBER-ID", "CLIENT-ID", "HOST", "PARTITIONS"]);
-        for member in &group.members {
-            rows.row(&[
-                &member.member_id,
-                &member.client_id,
-                &member.host,
-                &member.assignment.len(),
-            ]);
-        }
-        table.append(&rows);
+fn share_partition_table(group: &Group) -> Table {
+    let mut rows = Table::new(["TOPIC", "PARTITION", "START-OFFSET", "LOG-END", "LAG"]);
+    for entry in &group.partitions {
+        rows.row(&[
+            &entry.partition.topic,
+            &entry.partition.partition,
+            &or_none(entry.committed_offset),
+            &or_unknown(entry.log_end_offset),
+            &or_unknown(entry.lag),
+        ]);
     }
-    let mut json = json!(group);
-    json["lag"] = json!(total_lag(group).0);
-    output.print(&json, &table)
+    rows
+}
+
+async fn alter(client: &Client, output: &Output, id: &str, changes: &[ConfigChange]) -> Result {
+    client.alter_configs(ConfigResource::Group(id), changes).await?;
+    let sentences = changes.iter().map(|(config, value)| match value {
+        Some(value) => format!("Set {config} of group {id:?} to {value}."),
+        None => format!("Reset {config} of group {id:?} to its default."),
+    });
+    output.report(&json!({ "group": id }), sentences)
 }
 
 fn require_empty(group: &Group) -> Result {
@@ -210,7 +282,10 @@ impl ResetArgs {
             }
             // A group whose consumers never committed is forgotten when the last one leaves.
             Err(error) if error.is_not_found() && self.topic.is_some() => {
-                output.warn(&format!("group {id:?} does not exist, and is created by a reset"));
+                let kind = if self.share { "share" } else { "consumer" };
+                output.warn(&format!(
+                    "group {id:?} does not exist, and is created by a reset, as a {kind} group"
+                ));
                 Offsets::new()
             }
             Err(error) if error.is_not_found() => {
@@ -244,7 +319,11 @@ impl ResetArgs {
         if !self.dry_run {
             let question = format!("Reset {} of group {id:?}?", count(offsets.len(), "offset"));
             self.confirmation.ask(&table, &question)?;
-            client.reset_offsets(id, &offsets).await?;
+            if self.share {
+                client.reset_start_offsets(id, &offsets).await?;
+            } else {
+                client.reset_offsets(id, &offsets).await?;
+            }
         }
         output.print(&json, &table)
     }

@@ -48,6 +48,7 @@ impl Table {
         for Config { name, value, source, .. } in configs {
             let source = match source {
                 ConfigSource::Topic => "topic",
+                ConfigSource::Group => "group",
                 ConfigSource::Broker => "broker",
                 ConfigSource::Cluster => "cluster",
                 ConfigSource::Static => "static",

@@ -1,4 +1,4 @@
-// The page of one consumer group: its lag, partitions and members, offset resets, and deletion.
+// The page of one consumer group or share group: its lag, partitions and members, offset resets, and deletion.
 import { allows, callApi } from './api.js'
 import { chartPanel, CHARTS } from './charts.js'
 import { confirmDestruction, openDialog, optionalNumber } from './dialogs.js'
@@ -24,15 +24,15 @@ export function showGroup(container, id) {
     updateContent(summary,
       pageHeader(id, [
         action('Reset offsets', () => openResetDialog(group), hasMembers || !allows(group, 'READ') && 'This needs the Read permission on the group.'),
-        action('Delete group', () => confirmDeletion(id), hasMembers || !allows(group, 'DELETE') && 'This needs the Delete permission on the group.', 'danger'),
+        action('Delete group', () => confirmDeletion(group), hasMembers || !allows(group, 'DELETE') && 'This needs the Delete permission on the group.', 'danger'),
       ], link('Consumer groups', 'groups')),
       unknownsNotice(group.unknowns),
       notice(tone, element('b', {}, `${label}. `), explanation, missedNote(group), advice),
       stats([
-        ['Lag', formatLag(group)], ['State', group.state], ['Members', formatNumber(group.member_count)],
+        ['Lag', formatLag(group)], group.share && ['In flight', formatNumber(group.share.in_flight)], ['State', group.state], ['Members', formatNumber(group.member_count)],
         ['Protocol', group.type], ['Coordinator', String(group.coordinator)],
       ]))
-    updateContent(details, card('Partitions', partitionTable(group)), footnote(lagNote()), card('Members', memberTable(group)))
+    updateContent(details, card('Partitions', partitionTable(group)), footnote(lagNote()), group.share && inFlightCard(group), card('Members', memberTable(group)))
   }
 }
 
@@ -41,19 +41,36 @@ function missedNote({ partitions }) {
   return missed > 0 && ` Before the group read them, ${pluralize(missed, 'offset')} ${missed === 1 ? 'was' : 'were'} deleted.`
 }
 
-function partitionTable({ partitions, members, blockage }) {
+const offsetLabel = share => share ? 'Start offset' : 'Committed offset'
+
+function partitionTable({ partitions, members, blockage, share }) {
   if (!partitions.length) return emptyState('No partitions', 'Resetting offsets gives the group a position in a topic.')
-  const columns = [['Topic', 'name'], ['Partition', 'number'], ['Committed offset', 'number'], ['End offset', 'number'], ['Lag', 'number'], ['Consumer'], ['', 'controls']]
+  const columns = [['Topic', 'name'], ['Partition', 'number'], [offsetLabel(share), 'number'], ['End offset', 'number'], ['Lag', 'number'], ['Consumer'], ['', 'controls']]
   const clients = new Map(members.map(member => [member.member_id, member.client_id || member.host]))
   const stuck = new Set(blockage?.partitions?.map(({ topic, partition }) => `${topic}/${partition}`))
   return table(columns, partitions.map(({ topic, partition, committed_offset, log_start_offset, log_end_offset, lag, member_id }) => {
     const query = new URLSearchParams({ from: 'offset', offset: Math.max(committed_offset ?? 0, log_start_offset), partition })
     return [
       link(topic, 'topic', topic), String(partition), committed_offset == null ? muted('none') : formatNumber(committed_offset),
-      formatNumber(log_end_offset), formatNumber(lag), [clients.get(member_id) ?? '–', ' ', stuck.has(`${topic}/${partition}`) && badge('Stuck', 'bad')],
+      formatNumber(log_end_offset), formatNumber(lag), [clients.get(member_id) ?? (share && members.length ? muted('any') : '–'), ' ', stuck.has(`${topic}/${partition}`) && badge('Stuck', 'bad')],
       lag > 0 && element('a', { href: `${routeUrl('topic', topic)}?${query}` }, 'Next message'),
     ]
   }))
+}
+
+const RECORD_STATES = { acquired: 'Held', available: 'Waiting for redelivery', archiving: 'Waiting for its dead letter' }
+
+function inFlightCard({ in_flight_ranges: ranges, members, share }) {
+  if (!ranges.length) return card('In flight', emptyState('No messages in flight'))
+  const columns = [['Topic', 'name'], ['Partition', 'number'], ['Offsets', 'number'], ['State'], ['Deliveries', 'number'], ['Held by']]
+  const clients = new Map(members.map(member => [member.member_id, member.client_id || member.host]))
+  const rows = ranges.map(({ topic, partition, first_offset: first, last_offset: last, state, delivery_count, member_id }) => {
+    const query = new URLSearchParams({ from: 'offset', offset: first, partition })
+    const offsets = element('a', { href: `${routeUrl('topic', topic)}?${query}` }, formatNumber(first), last > first && `–${formatNumber(last)}`)
+    const holder = member_id == null ? '–' : [clients.get(member_id), ' ', muted(member_id)]
+    return [link(topic, 'topic', topic), String(partition), offsets, RECORD_STATES[state], String(delivery_count), holder]
+  })
+  return [card('In flight', table(columns, rows)), share.has_more_ranges && footnote('Showing only the first ranges.')]
 }
 
 function memberTable({ members }) {
@@ -63,9 +80,11 @@ function memberTable({ members }) {
   ]))
 }
 
-const confirmDeletion = id => confirmDestruction({
+const confirmDeletion = ({ id, share }) => confirmDestruction({
   title: `Delete group ${id}?`,
-  consequence: 'Its committed offsets are deleted. Consumers that use this group ID again start from their auto.offset.reset.',
+  consequence: share
+    ? 'It forgets which messages were acknowledged. Consumers that use this group ID again start from its share.auto.offset.reset.'
+    : 'Its committed offsets are deleted. Consumers that use this group ID again start from their auto.offset.reset.',
   submitLabel: 'Delete group',
   submit: async () => {
     await callApi('delete-group', { group: id })
@@ -77,7 +96,7 @@ const confirmDeletion = id => confirmDestruction({
 const RESET_TARGETS = [['skip', 'Skip one message'], ['earliest', 'Earliest'], ['latest', 'Latest'], ['time', 'Timestamp'], ['offset', 'Offset']]
 
 /** Asks for the new position. Any topic may be named, because a stuck consumer may never have committed. */
-function openResetDialog({ id, partitions }) {
+function openResetDialog({ id, partitions, share }) {
   const topics = [...new Set(partitions.map(({ topic }) => topic))]
   const target = dropdown('to', RESET_TARGETS, 'earliest')
   openDialog({
@@ -95,17 +114,17 @@ function openResetDialog({ id, partitions }) {
       if (to === 'skip' && !partition) throw new Error('Enter the partition in which to skip a message.')
       if (to === 'time' && !time) throw new Error('The timestamp is incomplete.')
       const positions = { skip: null, earliest: to, latest: to, time: { time: Date.parse(time) }, offset: { offset: Number(offset) } }
-      confirmReset(id, topic, await callApi('plan-reset', { group: id, topic, partition: optionalNumber(partition), to: positions[to] }))
+      confirmReset({ id, share }, topic, await callApi('plan-reset', { group: id, topic, partition: optionalNumber(partition), to: positions[to] }))
     },
   })
 }
 
-function confirmReset(id, topic, changes) {
-  const columns = [['Partition', 'number'], ['Committed offset', 'number'], ['New offset', 'number'], ['New lag', 'number']]
+function confirmReset({ id, share }, topic, changes) {
+  const columns = [['Partition', 'number'], [offsetLabel(share), 'number'], ['New offset', 'number'], ['New lag', 'number']]
   const rows = changes.map(({ partition, from, to, lag }) => [String(partition), from == null ? muted('none') : formatNumber(from), formatNumber(to), formatNumber(lag)])
   openDialog({
     title: `Reset offsets of ${id} in ${topic}?`,
-    content: [element('p', {}, 'The group will skip or repeat the messages in between.'), element('div', { class: 'card scroll' }, table(columns, rows))],
+    content: [element('p', {}, share ? 'The group will deliver all messages from the new offset on, even those that were acknowledged.' : 'The group will skip or repeat the messages in between.'), element('div', { class: 'card scroll' }, table(columns, rows))],
     submitLabel: 'Reset offsets',
     isDestructive: true,
     submit: async () => {

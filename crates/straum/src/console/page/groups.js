@@ -30,9 +30,21 @@ function isFallingBehind({ id, lag }, scope) {
  * "The group …". `topic` is set if the figures cover only that topic.
  */
 export function diagnose(group, topic = '') {
-  const { lag, blockage, member_count, partition_count, uncommitted_count, unassigned_count, ahead_count, is_unchecked } = group
+  const { lag, blockage, member_count, partition_count, uncommitted_count, unassigned_count, ahead_count, is_unchecked, share } = group
   const status = (label, tone, explanation, predicate, advice) => ({ label, tone, explanation, predicate, advice })
   const [withLag, isGrowing] = [`a lag of ${formatNumber(lag)}`, isFallingBehind(group, topic)]
+  if (share?.dead_letter_problem) {
+    const explanation = `Its dead-letter topic cannot be used: ${share.dead_letter_problem}. Messages that are rejected or reach the delivery limit stay in flight until it can.`
+    return status('Dead letters blocked', 'bad', explanation, 'cannot write to its dead-letter topic')
+  }
+  if (share?.full_count) {
+    const explanation = `In ${pluralize(share.full_count, 'partition')}, no new messages are delivered until some in flight are finished.`
+    return status('At the limit', 'warning', explanation, 'has reached its limit of messages in flight', ' The limit is share.partition.max.record.locks.')
+  }
+  if (share?.endangered_count) {
+    const explanation = `The last delivery of ${pluralize(share.endangered_count, 'message')} is under way. The group has no dead-letter topic, so a message that fails again is skipped.`
+    return status('Last attempt', 'warning', explanation, 'is about to skip messages', ' Set errors.deadletterqueue.topic.name to keep such messages.')
+  }
   if (blockage?.cause === 'stuck') {
     const where = formatPartitions(blockage.partitions.slice(0, 10)) + (blockage.partitions.length > 10 ? ', …' : '')
     const explanation = `It has committed nothing for at least ${formatAge(blockage.duration_ms)} in ${pluralize(blockage.partitions.length, 'partition')} with messages to read (${where}).` +
@@ -42,12 +54,13 @@ export function diagnose(group, topic = '') {
   }
   if (lag == null) return status('Unknown', 'warning', 'The lag of some partitions is unknown.')
   const visible = isRestricted() ? ' in the topics that you may describe' : ''
+  if (!partition_count && share) return status('No offsets', 'neutral', `The group has not fetched yet${visible}.`)
   if (!partition_count) return status('No offsets', 'neutral', `The group has no assigned partitions and no committed offsets${visible}.`)
   if (ahead_count) {
     const explanation = `In ${pluralize(ahead_count, 'partition')}, its consumers will skip messages or start from their auto.offset.reset.`
     return status('Past the end', 'warning', explanation, 'has committed an offset past the end of the log')
   }
-  if (!lag) return status('Up to date', 'good', `The group has committed the end of every partition${visible}.`)
+  if (!lag) return status('Up to date', 'good', `The group has ${share ? 'finished every message' : 'committed the end of every partition'}${visible}.`)
   if (!member_count && uncommitted_count) {
     const explanation = `Its consumers left without ever committing in ${pluralize(uncommitted_count, 'partition')}. One that hangs is removed after its max.poll.interval.ms.`
     return status('No consumers', 'warning', explanation, `has ${withLag} and no consumers`)
@@ -57,6 +70,7 @@ export function diagnose(group, topic = '') {
     return status('Blocked', 'warning', 'The remaining messages are hidden from read_committed consumers.', 'waits for an open transaction')
   }
   if (isGrowing) return status('Falling behind', 'warning', 'Its lag has grown steadily for a minute.', `is falling behind, with ${withLag}`)
+  if (share) return status('Active', 'good', 'The group has members.')
   if (uncommitted_count) {
     const explanation = `It has never committed an offset in ${pluralize(uncommitted_count, 'partition')} with messages, so it is either starting or stuck.`
     return status('No commit yet', 'warning', explanation, `has ${withLag}`)
@@ -74,7 +88,7 @@ export function groupTable(groups, topic) {
   const columns = [['Group', 'name'], ['Status'], ['State'], ['Members', 'number'], ['Partitions', 'number'], ['Lag', 'number']]
   return table(columns, groups.map(group => {
     const { label, tone } = diagnose(group, topic)
-    return [link(group.id, 'group', group.id), badge(label, tone), group.state, formatNumber(group.member_count), formatNumber(group.partition_count), formatLag(group)]
+    return [[link(group.id, 'group', group.id), ' ', group.share && badge('Share')], badge(label, tone), group.state, formatNumber(group.member_count), formatNumber(group.partition_count), formatLag(group)]
   }))
 }
 

@@ -58,7 +58,7 @@ pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
         ApiKey::DescribeLogDirs | ApiKey::DescribeProducers => "$topic $partition",
         ApiKey::CreatePartitions => "$topic 1000|10000 !1 30000 0|1|0",
         ApiKey::DeleteGroups => "$group",
-        ApiKey::OffsetDelete => "$group $topic $partition",
+        ApiKey::OffsetDelete | ApiKey::DescribeShareGroupOffsets => "$group $topic $partition",
         ApiKey::DescribeClientQuotas => "client-id 2|0 null|$name 0|1",
         // The number has the bits of 1e6.
         ApiKey::AlterClientQuotas => {
@@ -80,6 +80,8 @@ pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
         }
         ApiKey::DescribeTopicPartitions => "$topic 2000|max $topic 0",
         ApiKey::ShareGroupHeartbeat => "$name|$group member|$name 0 null|$name $topic",
+        ApiKey::AlterShareGroupOffsets => "$name|$group|$name $topic $partition 0|max",
+        ApiKey::DeleteShareGroupOffsets => "$group $topic",
         _ => return None,
     })
 }

@@ -1,0 +1,125 @@
+//! What `AlterShareGroupOffsets` and `DeleteShareGroupOffsets` have in common. They change the
+//! share-partitions of an empty group in steps, each of which is one short job and one write batch.
+//! A change of up to 1,000 partitions is therefore atomic.
+
+use std::sync::Arc;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::GroupId;
+use straum_engine::{Command, LogBounds, ShareAction, ShareCommand, WriteBatch};
+
+use super::admin::ApiError;
+use super::share_group_heartbeat::not_a_share_group;
+use super::{to_api_error, validate_group_id};
+use crate::api::call::{ApiCall, CloseConnection, with_coordinator_timeout};
+use crate::api::slices::Owning;
+use crate::broker::coordination::GroupContext;
+use crate::groups::AnyGroup;
+use crate::metadata::image::MetadataImage;
+use crate::metadata::topics::Topic;
+
+/// The number of share-partitions that one job changes.
+const STEP_ITEMS: usize = 1_000;
+
+/// A share-partition counts once more for each this many bytes of its group id, which its command
+/// repeats.
+const GROUP_ID_BYTES_PER_ITEM: usize = 256;
+
+/// The memory of a partition that is read and then changed, in bytes.
+const PARTITION_BYTES: usize = 384;
+
+/// A log, and the change of a group's share-partition in it.
+pub(super) type Change = (String, ShareAction<'static>);
+
+/// A partition of a requested topic.
+pub(super) struct PartitionState {
+    pub(super) log: String,
+    /// Whether the group has a share-partition in it.
+    pub(super) is_started: bool,
+    /// `None` if nothing was ever appended.
+    pub(super) bounds: Option<LogBounds>,
+}
+
+/// Authorizes a request, and checks that its group is an empty share group. If `may_create`, a group
+/// that does not exist is created, durably. Returns an image that is up to date.
+pub(super) async fn prepare_group(
+    call: &ApiCall,
+    id: &GroupId,
+    may_create: bool,
+) -> Result<Arc<MetadataImage>, ApiError> {
+    let barrier =
+        async { call.read_barrier().await.map_err(|_| ResponseError::CoordinatorNotAvailable) };
+    let image = with_coordinator_timeout(barrier).await.map_err(to_api_error)?;
+    let authorized = call.context.authorizer(&image).authorize_group(id);
+    authorized.and_then(|()| validate_group_id(id)).map_err(to_api_error)?;
+    let (id, client) = (id.clone(), call.context.client_info());
+    let prepared = call.server.broker.run_in_coordinator(move |coordinator| {
+        let group = coordinator.group(&id).map_err(to_api_error)?;
+        if may_create && !group.exists(&id) {
+            group.groups.create_share_group(&id, &client, group.now).map_err(to_api_error)?;
+        }
+        require_empty_share_group(&group, &id)
+    });
+    with_coordinator_timeout(prepared).await.map_err(to_api_error)??;
+    Ok(image)
+}
+
+fn require_empty_share_group(group: &GroupContext<'_>, id: &GroupId) -> Result<(), ApiError> {
+    match group.groups.get(id) {
+        Some(share @ AnyGroup::Share(_)) if share.has_members() => {
+            Err(to_api_error(ResponseError::NonEmptyGroup))
+        }
+        Some(AnyGroup::Share(_)) => Ok(()),
+        _ => Err(not_a_share_group(group, id)),
+    }
+}
+
+/// Reads all partitions of each topic.
+pub(super) async fn read_topics(
+    call: &ApiCall,
+    id: &GroupId,
+    topics: &[&Topic],
+) -> Result<Vec<Vec<PartitionState>>, CloseConnection> {
+    let count = topics.iter().map(|topic| topic.partition_count() as usize).sum::<usize>();
+    call.expect_elements(count);
+    call.reserve(count * PARTITION_BYTES).await?;
+    tokio::task::yield_now().await; // A large request moves to its runtime here.
+    let mut logs = Vec::new();
+    for topic in topics {
+        let names = (0..).map_while(|index| topic.log_name(index));
+        logs.push((id.clone(), names.map(str::to_owned).collect()));
+    }
+    let read = call.read_each_partition(logs.into_iter(), |broker, _, id, log: &String| {
+        let is_started = broker.engine().share_partition(id, log).is_some();
+        let bounds = broker.engine().bounds(log);
+        Owning(PartitionState { log: log.clone(), is_started, bounds }, 0)
+    });
+    let topics = read.await?.map(|(_, states)| states.into_iter().map(|it| it.0).collect());
+    Ok(topics.collect())
+}
+
+/// Makes changes durable, in order. Stops if a member joins the group.
+pub(super) async fn write_changes(
+    call: &ApiCall,
+    id: &GroupId,
+    changes: &[Change],
+) -> Result<(), ApiError> {
+    let weight = 1 + id.len() / GROUP_ID_BYTES_PER_ITEM;
+    for step in changes.chunks(STEP_ITEMS.div_ceil(weight)) {
+        let (id, step) = (id.clone(), step.to_vec());
+        let sender = call.context.client.sender(&call.context.client_id);
+        let proposed = call.server.broker.run_in_coordinator(move |coordinator| {
+            let mut group = coordinator.group(&id).map_err(to_api_error)?;
+            require_empty_share_group(&group, &id)?;
+            let commands = step.iter().map(|(log, action)| {
+                Command::Share(ShareCommand { group: &id, log, action: *action })
+            });
+            let mut batch: WriteBatch = commands.collect();
+            batch.sender = sender;
+            Ok::<_, ApiError>(group.propose(batch))
+        });
+        let written = with_coordinator_timeout(proposed).await.map_err(to_api_error)??;
+        with_coordinator_timeout(written).await.map_err(to_api_error)?;
+    }
+    Ok(())
+}
