@@ -83,17 +83,20 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         let address = listener.local_addr().unwrap();
         let server = in_memory_server();
         runtime.spawn(enforce_timeouts(server.broker.clone())); // Some producers crash mid-transaction.
+        runtime
+            .spawn(straum::shares::run_maintenance(server.broker.clone(), server.metrics.clone()));
         runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
         crate::faulty_broker::start_proxy(address, bug)
     };
-    let check_run = |bug: Option<Bug>, transactions, address, seed| {
+    let check_run = |bug: Option<Bug>, (transactions, share), address, seed| {
         // This bug is only visible if the producer has further batches in flight to the partition.
         let rate = if bug == Some(Bug::RejectAndContinue) { 1_000.0 } else { 100.0 };
         // A resurrected record only counts as an anomaly if it was absent for 5 seconds.
         let time_limit_ns =
             if bug == Some(Bug::ResurrectRecord) { 3 * TIME_LIMIT } else { TIME_LIMIT };
         let broker = &mut BrokersUnderTest::External(vec![address]);
-        let settings = KafkaRunSettings { time_limit_ns, transactions, ..settings(rate, seed) };
+        let settings =
+            KafkaRunSettings { time_limit_ns, transactions, share, ..settings(rate, seed) };
         match bug {
             Some(_) => run_and_check_with(&settings, broker, &mut HangWatchdog::default()),
             None => run_and_check_with(&settings, broker, &mut ()), // Finishes even on a busy machine.
@@ -101,7 +104,8 @@ fn checker_detects_every_injected_bug_without_false_positives() {
     };
     let assert_detected = |bug: Bug, address| {
         let is_detected = |seed| {
-            let findings = check_run(Some(bug), bug.needs_transactions(), address, seed).findings;
+            let workload = (bug.needs_transactions(), bug.needs_share_groups());
+            let findings = check_run(Some(bug), workload, address, seed).findings;
             let names: Vec<_> = findings.iter().map(|finding| finding.name).collect();
             println!("{bug:?}, seed {seed}: {names:?}");
             names.iter().any(|name| bug.expected_anomalies().contains(name))
@@ -114,10 +118,10 @@ fn checker_detects_every_injected_bug_without_false_positives() {
             let address = start(Some(bug));
             scope.spawn(move || assert_detected(bug, address));
         }
-        for transactions in [false, true] {
+        for workload in [(false, false), (true, false), (false, true), (true, true)] {
             let address = start(None);
             scope.spawn(move || {
-                let verdict = check_run(None, transactions, address, 1);
+                let verdict = check_run(None, workload, address, 1);
                 assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
             });
         }

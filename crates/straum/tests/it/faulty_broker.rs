@@ -16,6 +16,7 @@ mod connection;
 mod fetch;
 mod offsets;
 mod produce;
+mod share;
 mod state;
 mod topics;
 mod transactions;

@@ -54,6 +54,18 @@ pub(crate) enum Bug {
     LeakDeletedBatch,
     /// A deleted topic is recreated after two `ListOffsets` requests for it have failed.
     ResurrectTopic,
+    /// A Release that ends a `ShareAcknowledge` request is applied as an Accept.
+    AcceptReleased,
+    /// An Accept that ends a `ShareAcknowledge` request is applied as a Release.
+    ReleaseAccepted,
+    /// A Reject that ends a `ShareAcknowledge` request is applied as an Accept.
+    AcceptRejected,
+    /// An Accept that ends a `ShareAcknowledge` request is applied as a Reject.
+    RejectAccepted,
+    /// Every delivery count is reported as 1.
+    FreezeDeliveryCount,
+    /// Every delivery raises the count by the delivery limit instead of by 1.
+    InflateDeliveryCount,
     /// `read_committed` exposes open transactions: the last stable offset equals the high
     /// watermark.
     ExposeOpenTransactions,
@@ -75,7 +87,7 @@ pub(crate) enum Bug {
 /// must report at least one of them.
 type BugSpec = (Bug, &'static [ApiKey], u64, &'static [&'static str]);
 
-const BUG_SPECS: [BugSpec; 27] = [
+const BUG_SPECS: [BugSpec; 33] = [
     (Bug::DropRecord, &[ApiKey::Fetch], 1, &["lost-write"]),
     (Bug::SwallowProduce, &[ApiKey::Produce], 20, &["lost-write", "unseen"]),
     (Bug::RejectAndContinue, &[ApiKey::Produce], 50, &["sequence-gap"]),
@@ -107,6 +119,12 @@ const BUG_SPECS: [BugSpec; 27] = [
     ),
     (Bug::LeakDeletedBatch, &[ApiKey::Produce, ApiKey::CreateTopics], 1, &["resurrected-topic"]),
     (Bug::ResurrectTopic, &[ApiKey::ListOffsets], 2, &["resurrected-topic"]),
+    (Bug::AcceptReleased, &[ApiKey::ShareAcknowledge], 1, &["share-lost"]),
+    (Bug::ReleaseAccepted, &[ApiKey::ShareAcknowledge], 1, &["delivered-after-ack"]),
+    (Bug::AcceptRejected, &[ApiKey::ShareAcknowledge], 1, &["dead-letter-lost"]),
+    (Bug::RejectAccepted, &[ApiKey::ShareAcknowledge], 1, &["dead-letter-spurious"]),
+    (Bug::FreezeDeliveryCount, &[ApiKey::ShareFetch], 1, &["duplicate-delivery-count"]),
+    (Bug::InflateDeliveryCount, &[ApiKey::ShareFetch], 1, &["over-limit"]),
     (Bug::ExposeOpenTransactions, &[ApiKey::Fetch], 1, &["read-before-commit"]),
     (Bug::OmitAbortedList, &[ApiKey::Fetch], 1, &["G1a"]),
     (Bug::AbortInOnePartition, &[ApiKey::Produce, ApiKey::Fetch], 20, &["lost-write", "unseen"]),
@@ -128,6 +146,11 @@ impl Bug {
     /// Returns whether only a transactional workload can expose the bug.
     pub(crate) fn needs_transactions(self) -> bool {
         self as usize >= Self::ExposeOpenTransactions as usize
+    }
+
+    /// Returns whether only the queue workload can expose the bug.
+    pub(crate) fn needs_share_groups(self) -> bool {
+        matches!(self.spec().1, [ApiKey::ShareFetch | ApiKey::ShareAcknowledge])
     }
 
     /// Returns the API with this key, if the bug intercepts it.

@@ -12,7 +12,7 @@ use kafka_protocol::protocol::{
 
 use super::bugs::Bug;
 use super::state::BugInjector;
-use super::{assignments, commits, fetch, offsets, produce, topics, transactions};
+use super::{assignments, commits, fetch, offsets, produce, share, topics, transactions};
 
 /// The reason why a client gets no response.
 #[derive(Debug)]
@@ -135,6 +135,8 @@ fn handle_request(
             write_frame(broker, &request)?;
             Ok(read_frame(broker)?)
         }
+        ApiKey::ShareFetch => Ok(share::falsify_delivery_counts(bug, broker, &request)?),
+        ApiKey::ShareAcknowledge => Ok(share::swap_acknowledgement(bug, broker, &request)?),
         ApiKey::EndTxn => intercept(broker, request, |request, forward| {
             transactions::abort_instead_of_commit(injector, request, forward)
         }),
