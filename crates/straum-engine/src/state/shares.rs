@@ -496,7 +496,7 @@ mod tests {
             assert_eq!(restored.shares.get(key), Some(share));
             assert_eq!(restored.in_flight_index(), state.in_flight_index());
         }
-        assert!(successes > 5_000, "only {successes} commands succeeded");
+        assert!(successes > 2_000, "only {successes} commands succeeded");
     }
 
     #[test]

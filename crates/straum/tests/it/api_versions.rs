@@ -321,6 +321,33 @@ async fn send_share_group_apis(client: &mut Client, results: &mut Vec<ApiRespons
         ShareGroupDescribeRequest::default().with_group_ids(["queue", "none"].map(group_id).into())
     })
     .await;
+    send_all_versions(client, results, |_| {
+        use kafka_protocol::messages::share_fetch_request::{
+            FetchPartition, FetchTopic, ForgottenTopic,
+        };
+        kafka_protocol::messages::ShareFetchRequest::default()
+            .with_group_id(Some(group_id("queue")))
+            .with_member_id(Some(str_bytes("m")))
+            .with_topics(vec![
+                FetchTopic::default().with_partitions(vec![FetchPartition::default()]),
+            ])
+            .with_forgotten_topics_data(vec![ForgottenTopic::default().with_partitions(vec![7])])
+    })
+    .await;
+    send_all_versions(client, results, |_| {
+        use kafka_protocol::messages::share_acknowledge_request::{
+            AcknowledgePartition, AcknowledgeTopic, AcknowledgementBatch,
+        };
+        let batch =
+            AcknowledgementBatch::default().with_last_offset(1).with_acknowledge_types(vec![1, 2]);
+        let partition = AcknowledgePartition::default().with_acknowledgement_batches(vec![batch]);
+        kafka_protocol::messages::ShareAcknowledgeRequest::default()
+            .with_group_id(Some(group_id("queue")))
+            .with_member_id(Some(str_bytes("m")))
+            .with_share_session_epoch(-1)
+            .with_topics(vec![AcknowledgeTopic::default().with_partitions(vec![partition])])
+    })
+    .await;
     send_all_versions(client, results, |_| offsets::alter_request("idle", &[(0, 0), (7, 0)])).await;
     send_all_versions(client, results, |_| offsets::describe_request("idle", Some(&[0, 7]))).await;
     send_all_versions(client, results, |_| offsets::delete_request("idle")).await;

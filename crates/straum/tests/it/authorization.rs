@@ -152,7 +152,7 @@ fn expected_denial_codes(key: i16) -> &'static [i16] {
     match key {
         2 | 3 | 19 | 20 | 21 | 23 | 37 | 61 | 75 => &[TOPIC],
         0 | 1 => &[TOPIC, UNKNOWN_ID],
-        8 | 9 | 11..=15 | 42 | 47 | 68 | 69 | 76 | 77 | 90..=92 => &[GROUP],
+        8 | 9 | 11..=15 | 42 | 47 | 68 | 69 | 76..=79 | 90..=92 => &[GROUP],
         10 => &[GROUP, TRANSACTIONAL_ID],
         22 | 27 | 29 | 30 | 31 | 34 | 35 | 43 | 45 | 46 | 48..=51 | 55 | 57 | 64 | 74 => &[CLUSTER],
         24 | 25 | 26 | 28 | 65 => &[TRANSACTIONAL_ID],

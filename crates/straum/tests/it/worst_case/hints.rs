@@ -82,6 +82,13 @@ pub(super) fn hints(key: ApiKey) -> Option<&'static str> {
         ApiKey::ShareGroupHeartbeat => "$name|$group member|$name 0 null|$name $topic",
         ApiKey::AlterShareGroupOffsets => "$name|$group|$name $topic $partition 0|max",
         ApiKey::DeleteShareGroupOffsets => "$group $topic",
+        ApiKey::ShareFetch => {
+            "$group|$name member 0 0 0 max 500|max 500 0|1 0 $topic $partition ?0 0|max $name|$4kB \
+             ?$topic $partition"
+        }
+        ApiKey::ShareAcknowledge => {
+            "$group|$name member 1|-1 0|1 $topic $partition 0 0|max $name|$4kB"
+        }
         _ => return None,
     })
 }
