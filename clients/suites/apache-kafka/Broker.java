@@ -166,6 +166,7 @@ public final class Broker {
     properties.put("log.cleaner.dedupe.buffer.size", "2097152");
     properties.put("group.initial.rebalance.delay.ms", "200");
     properties.put("group.consumer.assignment.interval.ms", "0"); // Straum does not delay assignments.
+    properties.put("group.share.assignment.interval.ms", "0");
     for (String topic : List.of("offsets.topic", "transaction.state.log", "share.coordinator.state.topic")) {
       properties.put(topic + ".num.partitions", "1");
       properties.put(topic + ".replication.factor", "1");
