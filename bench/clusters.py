@@ -48,6 +48,7 @@ class Cluster:
         first = next(port for port in firsts if all(map(is_port_free, range(port, port + 10))))
         self.ports, self.other_ports = range(first, first + 3), range(first + 3, first + 10)
         self.addresses = [f"127.0.0.1:{port}" for port in self.ports]
+        self.address = ",".join(self.addresses)
 
     def __enter__(self):
         WORK_DIR.mkdir(parents=True, exist_ok=True)
@@ -203,6 +204,10 @@ class StraumCluster(Cluster):
 class KafkaCluster(Cluster):
     """Three combined brokers and controllers. Topics have three replicas, of which two must be in sync."""
 
+    def __init__(self, name, properties=()):
+        super().__init__(name)
+        self.properties = list(properties)
+
     def start_broker(self, index):
         controllers = [f"127.0.0.1:{port}" for port in self.other_ports[:3]]
         properties = {
@@ -214,6 +219,8 @@ class KafkaCluster(Cluster):
             "offsets.topic.replication.factor": 3,
             "transaction.state.log.replication.factor": 3,
             "transaction.state.log.min.isr": 2,
+            "share.coordinator.state.topic.replication.factor": 3,
+            "share.coordinator.state.topic.min.isr": 2,
         }
-        arguments = [f"{name}={value}" for name, value in properties.items()]
+        arguments = [f"{name}={value}" for name, value in properties.items()] + self.properties
         self.spawn(index, [ROOT / "clients/kafka", self.data / f"kafka-{index}", self.ports[index], *arguments])
