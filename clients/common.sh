@@ -37,6 +37,10 @@ install_client() {
         com.fasterxml.jackson.core:jackson-databind:2.21.7 org.bitbucket.b_c:jose4j:0.9.6 # For OAUTHBEARER.
       javac -d "$install_dir" -cp "$install_dir/lib/*" "$root/clients/records/Records.java" "$source_dir"/*.java
       ;;
+    spring-kafka)
+      maven spring-kafka org.springframework.kafka:spring-kafka:4.2.1 org.slf4j:slf4j-simple:2.0.17
+      javac -d "$install_dir" -cp "$install_dir/lib/*" "$root"/clients/tools/spring-kafka.d/*.java
+      ;;
     franz-go | sarama)
       mkdir -p "$install_dir"
       go build -C "$root/clients" -o "$install_dir/" "./$1/..."
@@ -60,7 +64,7 @@ set_program() {
     confluent-kafka-python | kafka-python | aiokafka | conformance)
       program=(env PYTHONDONTWRITEBYTECODE=1 PYTHONPATH="$root/clients/records" "$install_dir/bin/python" "$source_dir/$2.py")
       ;;
-    java) program=(java "${java_auth[@]}" -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$install_dir:$install_dir/lib/*" "${2^}") ;;
+    java | spring-kafka) program=(java "${java_auth[@]}" -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$install_dir:$install_dir/lib/*" "${2^}") ;;
     franz-go | sarama) program=("$install_dir/$2") ;;
     kafkajs) program=(node "$install_dir/$2.mjs") ;;
     platformatic) program=("$install_dir/node_modules/.bin/node" "$install_dir/$2.mjs") ;; # A newer Node.js, from npm.
