@@ -52,12 +52,10 @@ pub fn delivery_rules(settings: &ShareSettings) -> DeliveryRules {
     }
 }
 
-/// Returns how many more records a group has the memory to put in flight. It may hold no more than
-/// it leaves free, so the heaviest group is the first to be limited.
-pub fn in_flight_allowance(broker: &Broker, group: &str) -> u64 {
-    let limit = broker.state_limit_bytes() / IN_FLIGHT_DIVISOR / StateSize::IN_FLIGHT_RECORD_BYTES;
-    let free = limit.saturating_sub(broker.engine().state_size().in_flight_records);
-    free.saturating_sub(broker.engine().in_flight_records(group)) / 2
+/// Returns the number of records that all groups together have the memory to keep in flight, given
+/// the state's share of `--memory`.
+pub fn in_flight_budget(state_limit_bytes: u64) -> u64 {
+    state_limit_bytes / IN_FLIGHT_DIVISOR / StateSize::IN_FLIGHT_RECORD_BYTES
 }
 
 /// Counts the records that commands have released for the reason `event`, and those of them that

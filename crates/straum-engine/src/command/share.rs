@@ -1,12 +1,12 @@
 //! The commands of share groups (KIP-932), and their encoding.
 //!
 //! ```text
-//! command = 20 group log if-absent offset                seek
-//!         | 21 group log rules member session ranges     update
-//!         | 22 group log rules session                   release the locks of a session
-//!         | 23 group log rules lock-id                   release the locks up to an id
-//!         | 24 group log ranges count (dlq-log payload)? archive; the group is present if count > 0
-//!         | 25 group log                                 delete
+//! command = 20 group log if-absent offset                     seek
+//!         | 21 group log rules budget member session ranges   update
+//!         | 22 group log rules session                        release the locks of a session
+//!         | 23 group log rules lock-id                        release the locks up to an id
+//!         | 24 group log ranges count (dlq-log payload)?      archive; the end only if count > 0
+//!         | 25 group log                                      delete
 //! rules   = delivery-limit has-dlq max-in-flight
 //! range   = distance-from-previous length transition
 //! ```
@@ -70,6 +70,10 @@ pub enum ShareAction<'a> {
         session: u64,
         /// The group's limits.
         rules: DeliveryRules,
+        /// The number of records that all groups together may have in flight. A share-partition
+        /// grows beyond one record only within its group's
+        /// [allowance](crate::Engine::in_flight_allowance).
+        budget: u64,
         /// The records, and what happens to them.
         ranges: ShareRanges<'a>,
     },
@@ -228,9 +232,10 @@ pub(super) fn encode(command: &ShareCommand<'_>, out: &mut Vec<u8>) {
             out.push(if_absent.into());
             put_varint(offset, out);
         }
-        ShareAction::Update { member, session, rules, ranges } => {
+        ShareAction::Update { member, session, rules, budget, ranges } => {
             start(UPDATE, out);
             put_rules(rules, out);
+            put_varint(budget, out);
             put_bytes(member.as_bytes(), out);
             put_varint(session, out);
             put_bytes(ranges.0, out);
@@ -270,6 +275,7 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<ShareC
         SEEK => ShareAction::Seek { if_absent: read_flag(reader)?, offset: reader.varint()? },
         UPDATE => ShareAction::Update {
             rules: read_rules(reader)?,
+            budget: reader.varint()?,
             member: reader.string()?,
             session: reader.varint()?,
             ranges: ShareRanges::decode(reader.length_prefixed_bytes()?)?,
@@ -318,7 +324,7 @@ pub(super) fn sample_actions() -> [ShareAction<'static>; 7] {
     let dead_letters = Some(DeadLetters { log: "d", payload: b"p", count: 2 });
     [
         ShareAction::Seek { offset: 300, if_absent: true },
-        ShareAction::Update { member: "m", session: 1 << 60, rules, ranges },
+        ShareAction::Update { member: "m", session: 1 << 60, rules, budget: 300, ranges },
         ShareAction::Release { locks: LockSelector::Session(300), rules },
         ShareAction::Release { locks: LockSelector::UpTo(300), rules },
         ShareAction::Archive { ranges, dead_letters },

@@ -397,9 +397,11 @@ impl<F: FileSystem> Engine<F> {
         })
     }
 
-    /// Returns the number of records that a share group has in flight, in all its logs.
-    pub fn in_flight_records(&self, group: &str) -> u64 {
-        self.state.in_flight_index().by_group.get(group).copied().unwrap_or(0)
+    /// Returns how many more records a share group may put in flight, if all groups together may
+    /// have `budget`. It may hold no more than it leaves free, so the heaviest group is the first
+    /// to be limited.
+    pub fn in_flight_allowance(&self, group: &str, budget: u64) -> u64 {
+        self.state.in_flight_index().allowance(group, budget)
     }
 
     /// Returns an upper bound on all register versions and lock ids so far. Later ones are higher.

@@ -143,7 +143,7 @@ impl SharePartition {
     }
 
     /// Checks that all transitions are allowed. The error is the command's outcome.
-    fn check(&self, ranges: ShareRanges<'_>, session: u64, max_count: u32) -> Result<(), Outcome> {
+    fn check(&self, ranges: ShareRanges<'_>, session: u64, max_count: u64) -> Result<(), Outcome> {
         let (mut next_offset, mut in_flight, mut result) =
             (self.next_offset, self.in_flight, Ok(()));
         for (offsets, transition) in ranges.iter() {
@@ -151,7 +151,7 @@ impl SharePartition {
                 Transition::Skip => offsets.start <= next_offset,
                 Transition::Acquire(0) => {
                     in_flight = in_flight.saturating_add(offsets.end - offsets.start);
-                    offsets.start == next_offset && in_flight <= max_count.into()
+                    offsets.start == next_offset && in_flight <= max_count
                 }
                 Transition::Acquire(count) => self.all(&offsets, |run| {
                     run.state == RecordState::Available && run.delivery_count == count
@@ -261,6 +261,12 @@ pub(crate) struct InFlightIndex {
 }
 
 impl InFlightIndex {
+    /// See [`Engine::in_flight_allowance`](crate::Engine::in_flight_allowance).
+    pub(crate) fn allowance(&self, group: &str, budget: u64) -> u64 {
+        let held = self.by_group.get(group).copied().unwrap_or(0);
+        budget.saturating_sub(self.total).saturating_sub(held) / 2
+    }
+
     /// Records that the number of a share-partition's in-flight records has changed.
     pub(super) fn update(&mut self, key: &[u8], before: u64, after: u64) {
         match (before, after) {
@@ -298,11 +304,13 @@ impl State {
                 }
                 Ok(Outcome::Done)
             }
-            ShareAction::Update { member, session, rules, ranges } => {
+            ShareAction::Update { member, session, rules, budget, ranges } => {
+                let allowance = self.topics.in_flight.allowance(group, budget);
                 let lock =
                     Arc::new(ShareLock { id: self.last_version, session, member: member.into() });
                 self.change_share_partition(&key, |share| {
-                    share.check(ranges, session, rules.max_in_flight)?;
+                    let max_count = (share.in_flight + allowance).max(1);
+                    share.check(ranges, session, max_count.min(rules.max_in_flight.into()))?;
                     Ok(share.apply(ranges.iter(), Some(&lock), rules))
                 })
             }
@@ -456,8 +464,10 @@ mod tests {
             } else {
                 let list = random_ranges(&mut rng, &model);
                 let ranges = ShareRanges::encode(&list, &mut buffer);
-                let outcome =
-                    apply(&mut state, ShareAction::Update { member: "m", session, rules, ranges });
+                let outcome = apply(
+                    &mut state,
+                    ShareAction::Update { member: "m", session, rules, budget: 99, ranges },
+                );
                 let mut changed = model.clone();
                 let mut steps =
                     list.iter().flat_map(|(range, it)| range.clone().map(|at| (at, *it)));
@@ -507,7 +517,10 @@ mod tests {
         apply(&mut state, ShareAction::Seek { offset: 0, if_absent: false });
         for transition in [Transition::Acquire(0), Transition::Reject] {
             let ranges = ShareRanges::encode(&[(0..2, transition)], &mut buffer);
-            apply(&mut state, ShareAction::Update { member: "m", session: 1, rules, ranges });
+            apply(
+                &mut state,
+                ShareAction::Update { member: "m", session: 1, rules, budget: 99, ranges },
+            );
         }
         let ranges = ShareRanges::encode(&[(0..2, Transition::Archive)], &mut buffer);
         let missing = crate::partition_log(1, 0);

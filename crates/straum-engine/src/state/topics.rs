@@ -264,7 +264,13 @@ mod tests {
                 12..15 => Command::StageOffset { issuer, group, log, offset, metadata },
                 15 => share(ShareAction::Seek { offset: 0, if_absent: rng.bool() }),
                 16 => share(ShareAction::Delete),
-                17..19 => share(ShareAction::Update { member: "m", session: 1, rules, ranges }),
+                17..19 => share(ShareAction::Update {
+                    member: "m",
+                    session: 1,
+                    rules,
+                    budget: 99,
+                    ranges,
+                }),
                 _ => Command::EndTransaction(TransactionEnd {
                     issuer,
                     is_commit: rng.bool(),

@@ -47,7 +47,7 @@ use crate::protocol::records::Decompressor;
 use crate::protocol::share::{
     AcknowledgementBatch, FetchLimits, PartitionId, PartitionResponse, ShareRequest, ShareResponse,
 };
-use crate::shares::{delivery_rules, in_flight_allowance};
+use crate::shares::{delivery_rules, in_flight_budget};
 use crate::storage::transactional_read::TransactionalReadPlan;
 
 /// The memory for each partition of a session while a request is served, in bytes.
@@ -206,7 +206,9 @@ impl Group {
     /// Returns how many records a share-partition may have in flight before the request's
     /// acknowledgements. However scarce memory is, one record can be.
     fn max_in_flight(&self, broker: &Broker, share: &SharePartition, accepted: u64) -> u64 {
-        let affordable = share.in_flight_count() + in_flight_allowance(broker, &self.id);
+        let budget = in_flight_budget(broker.state_limit_bytes());
+        let affordable =
+            share.in_flight_count() + broker.engine().in_flight_allowance(&self.id, budget);
         affordable.clamp(1, self.settings.max_in_flight.into())
             + accepted.min(share.in_flight_count())
     }
@@ -558,7 +560,9 @@ impl<'a> Exchange<'a> {
     ) {
         let (ShareRequest { group, member, .. }, mut buffer) = (&self.request, Vec::new());
         let ranges = ShareRanges::encode(transitions, &mut buffer);
-        let action = ShareAction::Update { member, session: self.session.id, rules, ranges };
+        let budget = in_flight_budget(self.call.server.broker.memory().state_bytes as u64);
+        let action =
+            ShareAction::Update { member, session: self.session.id, rules, budget, ranges };
         batch.push(&Command::Share(ShareCommand { group, log, action }));
     }
 
