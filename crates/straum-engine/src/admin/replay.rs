@@ -13,7 +13,7 @@ use super::{Damage, RecordFormat};
 use crate::chunk::PayloadLocation;
 use crate::command::encoding::SEQUENCE_MODULUS;
 use crate::command::partition_log::{owning_partition, partition_log};
-use crate::command::share::{ShareAction, ShareCommand};
+use crate::command::share::{DeadLetters, ShareAction, ShareCommand};
 use crate::command::write_batch::{Condition, DecodedWriteBatch};
 use crate::command::{
     ABORTED_INDEX_SUFFIX, Append, Command, Outcome, PayloadRef, ProducerEpoch, ProducerSequence,
@@ -286,6 +286,7 @@ impl<'a> Replay<'a> {
             Command::Truncate { log, before } if self.findings.has_unknown_losses => {
                 self.reserve_offsets(log, before);
             }
+            Command::Share(share) if self.is_degraded => return self.apply_share_command(share),
             // The log still has the payloads that an incomplete prefix would replace.
             Command::Compact { prefix, .. } if self.is_degraded => {
                 let is_unnamed = self.unnamed_ends.remove(&log_name_crc(prefix)).is_some();
@@ -299,11 +300,20 @@ impl<'a> Replay<'a> {
         let outcome = self.state.apply(command, PayloadLocation::Memory);
         self.has_rejection |= match command {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
-            Command::Share(ShareCommand { action: ShareAction::Archive { .. }, .. }) => {
-                !matches!(outcome, Outcome::RecordsChanged { .. })
-            }
             _ => append.is_some() && !matches!(outcome, Outcome::Appended(_)),
         };
+    }
+
+    /// Applies a command to a share-partition that may lack the effects of lost entries. Dead letters
+    /// are appended regardless: that is the likely outcome, and the next entry confirms it.
+    fn apply_share_command(&mut self, mut command: ShareCommand<'_>) {
+        self.state.bridge_share_gap(&command);
+        if let ShareAction::Archive { dead_letters, .. } = &mut command.action
+            && let Some(DeadLetters { log, payload, count }) = dead_letters.take()
+        {
+            self.apply_command(&Command::Append(Append { count, ..Append::new(log, payload) }));
+        }
+        self.state.apply(&Command::Share(command), PayloadLocation::Memory);
     }
 
     /// Restores what an append relies on and a lost entry may have provided.

@@ -365,6 +365,34 @@ impl State {
         self.shares.remove(&key.into())
     }
 
+    /// Prepares for an update that follows lost ones, in a repair. The records that those may have
+    /// acquired become available, since their fate is unknown. Otherwise they would leave a gap, and
+    /// all later commands of the share-partition would fail.
+    pub(crate) fn bridge_share_gap(&mut self, command: &ShareCommand<'_>) {
+        let ShareAction::Update { rules, ranges, .. } = command.action else { return };
+        let mut new = ranges.iter().filter(|(_, transition)| *transition == Transition::Acquire(0));
+        let Some((Range { start: offset, .. }, _)) = new.next() else { return };
+        let action = ShareAction::Seek { offset, if_absent: true };
+        self.apply_share_command(&ShareCommand { action, ..*command });
+        let bridge = |share: &mut SharePartition| {
+            // The update itself covers the offsets from its first range on.
+            let starts =
+                ranges.iter().map(|(range, _)| range).find(|it| it.end > share.next_offset);
+            let offsets = share.next_offset..starts.map_or(0, |range| range.start);
+            let capacity = u64::from(rules.max_in_flight).saturating_sub(share.in_flight);
+            if !offsets.is_empty() && offsets.end - offsets.start <= capacity {
+                share.next_offset = offsets.end;
+                share.insert(ShareRun {
+                    offsets,
+                    delivery_count: 1,
+                    state: RecordState::Available,
+                });
+            }
+            Ok(Outcome::Done)
+        };
+        self.change_share_partition(&offset_key(command.group, command.log), bridge).ok();
+    }
+
     pub(crate) fn in_flight_index(&self) -> &InFlightIndex {
         &self.topics.in_flight
     }

@@ -14,6 +14,8 @@ use straum_engine::{
     TransactionalProducer,
 };
 
+use crate::shares;
+
 fn verify(location: &Location) -> Report {
     admin::verify(&location.storage(), &format(), &|_, _| ()).unwrap().report()
 }
@@ -247,6 +249,44 @@ fn lost_entry_costs_only_its_own_records() {
     }
 }
 
+#[test]
+fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
+    use straum_engine::{
+        DeadLetters, DeliveryRules, ShareAction, ShareCommand, ShareRanges, Transition,
+    };
+    let (location, mut journal, _) = populate(false, 1, 0);
+    let (log, queue, mut buffer) = (&topic_log(1, 0), &topic_log(1, 1), Vec::new());
+    let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: true, max_in_flight: 9 };
+    let share = |action| Command::Share(ShareCommand { group: "g", log, action });
+    journal.write(&[share(ShareAction::Seek { offset: 0, if_absent: true })]);
+    for (member, offset, transition) in [
+        ("LOST", 0, Transition::Acquire(0)),
+        ("m", 1, Transition::Acquire(0)),
+        ("m", 1, Transition::Reject),
+        ("m", 1, Transition::Archive),
+    ] {
+        let ranges = ShareRanges::encode(&[(offset..offset + 1, transition)], &mut buffer);
+        let dead_letters = Some(DeadLetters { log: queue, payload: b"p0 letter", count: 1 });
+        let action = match transition {
+            Transition::Archive => ShareAction::Archive { ranges, dead_letters },
+            _ => ShareAction::Update { member, session: 1, rules, budget: 99, ranges },
+        };
+        journal.write(&[Command::Share(ShareCommand { group: "g", log, action })]);
+    }
+    journal.shut_down();
+    drop(journal);
+    let mut files = location.files();
+    for bytes in files.values_mut() {
+        bytes.windows(4).position(|window| window == b"LOST").inspect(|pos| bytes[*pos] ^= 1);
+    }
+    let location = Location::new(false, &files);
+    repair(&location);
+    let journal = location.start(false).unwrap();
+    assert_eq!(journal.contents().payloads[&(queue.clone(), 0)], b"p0 letter");
+    let share = journal.engine().share_partition("g", log).unwrap();
+    assert_eq!((share.start_offset(0), share.in_flight_count(), share.next_offset()), (0, 1, 2));
+}
+
 /// Two copies of one journal diverge, and a restore mixes their files.
 #[test]
 fn files_of_a_diverged_copy_are_rejected() {
@@ -294,6 +334,31 @@ fn copies_are_equal_and_incremental_between_all_kinds_of_storage() {
                 assert_eq!(verify(&location).damage, []);
                 assert!(matches!(copy(&source, &location), Err(AdminError::ForeignDestination)));
             }
+        }
+    }
+}
+
+#[test]
+fn share_partitions_survive_snapshots_copies_and_repairs() {
+    for is_bucket in [false, true] {
+        let (source, mut journal, mut workload) = populate(is_bucket, 3, 0);
+        let (mut rng, mut buffer, log) = (fastrand::Rng::with_seed(1), Vec::new(), topic_log(1, 0));
+        for _ in 0..150 {
+            let command = shares::random_command(&mut rng, journal.engine(), &log, &mut buffer);
+            journal.write(&[command]);
+        }
+        workload.run(&mut journal, 25);
+        journal.shut_down();
+        let expected = shares::observe(journal.engine());
+        assert_ne!(expected.1[1], 0, "records are in flight");
+        let (restarted, backup) =
+            (Location::new(is_bucket, &source.files()), Location::new(!is_bucket, &Files::new()));
+        copy(&source, &backup).unwrap();
+        let repaired = Location::new(is_bucket, &source.files());
+        repair(&repaired);
+        for location in [restarted, backup, repaired] {
+            assert_eq!(verify(&location).damage, []);
+            assert_eq!(shares::observe(location.start(false).unwrap().engine()), expected);
         }
     }
 }

@@ -1,0 +1,89 @@
+//! Share-partitions across crashes and sorted segments. The unit tests check the transitions.
+
+use fastrand::Rng;
+use straum_engine::files::FileSystem;
+use straum_engine::files::simulated::SimulatedFileSystem;
+use straum_engine::{
+    Command, DeadLetters, DeliveryRules, Engine, LockSelector, Outcome, ShareAction, ShareCommand,
+    SharePartition, ShareRanges, Transition,
+};
+
+use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC, now, open, options};
+
+const RULES: DeliveryRules =
+    DeliveryRules { delivery_limit: 2, has_dead_letter_queue: true, max_in_flight: 30 };
+
+/// Returns a command that has a fair chance to succeed in the engine's state.
+pub(crate) fn random_command<'a, F: FileSystem>(
+    rng: &mut Rng,
+    engine: &Engine<F>,
+    log: &'a str,
+    buffer: &'a mut Vec<u8>,
+) -> Command<'a> {
+    use Transition as T;
+    let (group, session) = (["g", "h"][rng.usize(..2)], rng.u64(..2));
+    let share = engine.share_partition(group, log).cloned().unwrap_or_default();
+    let runs: Vec<_> = share.runs().collect();
+    let old = rng.choice(runs).map_or(0, |run| rng.u64(run.offsets.clone()));
+    let next = share.next_offset();
+    let update =
+        |ranges| ShareAction::Update { member: "m", session, rules: RULES, budget: 999, ranges };
+    let action = match rng.u8(..40) {
+        0 => ShareAction::Delete,
+        1..4 => ShareAction::Seek { offset: 0, if_absent: true },
+        4 => ShareAction::Release { locks: LockSelector::Session(session), rules: RULES },
+        5..12 => ShareAction::Archive {
+            ranges: ShareRanges::encode(&[(old..old + 1, T::Archive)], buffer),
+            dead_letters: Some(DeadLetters { log: "dlq", payload: b"letter", count: 1 }),
+        },
+        12..18 => update(ShareRanges::encode(&[(next..next + 4, T::Acquire(0))], buffer)),
+        _ => {
+            let transitions = [T::Accept, T::Release, T::Reject, T::Renew, T::Acquire(1)];
+            update(ShareRanges::encode(&[(old..old + 1, transitions[rng.usize(..5)])], buffer))
+        }
+    };
+    Command::Share(ShareCommand { group, log, action })
+}
+
+/// Returns the share-partitions, what is derived from them, and the number of dead letters.
+pub(crate) fn observe<F: FileSystem>(
+    engine: &Engine<F>,
+) -> (Vec<(&str, &str, &SharePartition)>, [u64; 3]) {
+    let active = engine.active_share_partitions_from("", "").count() as u64;
+    let dead_letters = engine.bounds("dlq").map_or(0, |bounds| bounds.next_offset);
+    let counts = [active, engine.state_size().in_flight_records, dead_letters];
+    (engine.share_partitions_from("", "").collect(), counts)
+}
+
+#[test]
+fn crash_keeps_a_prefix_of_the_commands_with_exactly_its_dead_letters() {
+    let (files, mut rng) = (SimulatedFileSystem::new(1), Rng::with_seed(1));
+    let (mut engine, mut durable) = (open(&files, options(2_048)), Engine::in_memory());
+    let (mut buffer, mut changes) = (Vec::new(), 0);
+    for step in 0..3_000 {
+        let log = PARTITIONS[rng.usize(..2)];
+        let command = match step % 1_000 {
+            0 => PUT_TOPIC,
+            999 => DELETE_TOPIC,
+            _ => random_command(&mut rng, &durable, log, &mut buffer),
+        };
+        let outcome = engine.apply(&command).unwrap();
+        let before = format!("{:?}", observe(&durable));
+        if rng.u8(..25) == 0 {
+            drop(engine);
+            files.crash();
+            engine = open(&files, options(2_048));
+            if format!("{:?}", observe(&engine)) == before
+                && engine.last_version() == durable.last_version()
+            {
+                engine.apply(&command).unwrap(); // It was not durable.
+            }
+        }
+        engine.sync(now(1_000)).unwrap();
+        assert_eq!(durable.apply(&command).unwrap(), outcome);
+        assert_eq!(observe(&engine), observe(&durable), "after {command:?}");
+        changes += u32::from(matches!(outcome, Outcome::RecordsChanged { .. }));
+    }
+    assert!(changes > 500 && engine.bounds("dlq").is_some(), "only {changes} commands succeeded");
+    assert_eq!(engine.share_partitions_from("", "").count(), 0, "the topic is deleted");
+}
