@@ -280,6 +280,7 @@ struct Exchange<'a> {
     response: ShareResponse,
     /// Whether the last attempt should be repeated without waiting for records.
     should_retry: bool,
+    has_waited: bool,
 }
 
 impl<'a> Exchange<'a> {
@@ -299,6 +300,7 @@ impl<'a> Exchange<'a> {
             acknowledgements,
             response,
             should_retry: false,
+            has_waited: false,
         }
     }
 
@@ -344,10 +346,9 @@ impl<'a> Exchange<'a> {
         if call.expect_elements(count + types / 100) {
             tokio::task::yield_now().await;
         }
-        if self.request.limits.is_some() && self.request.epoch != FINAL_EPOCH {
-            self.partitions = self.session.partitions();
-            let first = self.request.epoch.unsigned_abs() as usize % self.partitions.len().max(1);
-            self.partitions.rotate_left(first);
+        let wants_records = |limits: FetchLimits| limits.max_records > 0 && limits.max_bytes > 0;
+        if self.request.limits.is_some_and(wants_records) && self.request.epoch != FINAL_EPOCH {
+            self.partitions = self.session.next_partitions();
         }
         let named = self.partitions.iter().chain(self.request.partitions.keys());
         let image =
@@ -356,6 +357,9 @@ impl<'a> Exchange<'a> {
         for (id, batches) in mem::take(&mut self.request.partitions) {
             if self.request.epoch == INITIAL_EPOCH || self.request.limits.is_none() {
                 self.partition(id);
+            }
+            if let Err(error) = find_partition(&call.context.authorizer(&image), id) {
+                self.partition(id).fetch_error_code = error.code();
             }
             if batches.is_empty() {
                 continue;
@@ -410,6 +414,7 @@ impl<'a> Exchange<'a> {
             if !is_woken || Instant::now() >= deadline {
                 return Ok(());
             }
+            self.has_waited = true;
         }
     }
 
@@ -523,6 +528,11 @@ impl<'a> Exchange<'a> {
             Some((selection, Some(read))) => {
                 self.should_retry = true; // Unless records are acquired, something was skipped or has changed.
                 read_and_select(call, topic, log, selection, read).await?
+            }
+            // A pending poll must not bring back what an administrator has just deleted.
+            None if self.has_waited => {
+                self.partitions.clear();
+                return Ok(None);
             }
             None if self.has_failed(id) => return Ok(None),
             None => {

@@ -1,6 +1,7 @@
 //! Dead letters (KIP-1191). One command appends them and finishes their records, so a retry or a
 //! second broker cannot duplicate one. Records wait for as long as the topic is unusable.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
@@ -24,14 +25,16 @@ use crate::metadata::topics::Topic;
 use crate::metrics::{Metrics, ShareEvent};
 use crate::protocol::batch::{self, BatchHeader, EMPTY_HEADER, HEADER_BYTES};
 use crate::protocol::record_content::{RecordContent, encode_content};
-use crate::protocol::records::{Decompressor, RecordIter, put_record};
+use crate::protocol::records::{Decompressor, MAX_DECOMPRESSED_BYTES, RecordIter, put_record};
 
 /// The maximum number of dead letters in one write.
 const MAX_LETTERS: usize = 4_096;
 
-/// The maximum size of a batch of dead letters, and of a decompressed batch from which records are
-/// copied, in bytes.
+/// The maximum size of a batch of dead letters, in bytes.
 const MAX_BATCH_BYTES: usize = 8 << 20;
+
+/// A batch from which records are copied may decompress to this fraction of the clients' memory.
+const DECOMPRESSION_DIVISOR: usize = 8;
 
 /// The size at which a batch takes no further dead letters, in bytes.
 const FULL_BATCH_BYTES: usize = 1 << 20;
@@ -55,6 +58,9 @@ pub enum UnusableDeadLetterTopic {
     /// The topic has not opted in.
     #[error("the dead-letter topic {0} needs errors.deadletterqueue.group.enable=true")]
     NotEnabled(String),
+    /// Compaction would delete dead letters: they have no key, or that of the original record.
+    #[error("the dead-letter topic {0} must not be compacted; set cleanup.policy=delete")]
+    Compacted(String),
 }
 
 /// Returns a group's dead-letter topic, or `None` if it has none.
@@ -71,6 +77,9 @@ pub fn dead_letter_topic<'a>(
     match image.topic(&name) {
         _ if !name.starts_with(&prefix) => Err(UnusableDeadLetterTopic::WrongPrefix(name, prefix)),
         None => Err(UnusableDeadLetterTopic::Missing(name)),
+        Some(topic) if topic.configs.is_compacted() => {
+            Err(UnusableDeadLetterTopic::Compacted(name))
+        }
         Some(topic) if topic.configs.accepts_dead_letters() => Ok(Some(topic)),
         Some(_) => Err(UnusableDeadLetterTopic::NotEnabled(name)),
     }
@@ -151,8 +160,10 @@ async fn build_write(
             archival.add_letter(None);
             continue;
         };
+        let max_bytes = broker.memory().clients_bytes / DECOMPRESSION_DIVISOR;
         let copy = move || {
-            archival.add_letters_from(read.fetch()?.iter().next());
+            let decompressor = Decompressor::new(max_bytes.min(MAX_DECOMPRESSED_BYTES));
+            archival.add_letters_from(read.fetch()?.iter().next(), &decompressor);
             Ok::<_, ReadError>(archival)
         };
         archival = run_blocking(copy).await??;
@@ -236,12 +247,15 @@ impl Archival {
     }
 
     /// Adds the letters for the pending records that a stored batch covers, and at least one.
-    fn add_letters_from(&mut self, stored: Option<Payload<'_>>) {
+    fn add_letters_from(&mut self, stored: Option<Payload<'_>>, decompressor: &Decompressor) {
         let Some(stored) = stored else { return self.add_letter(None) };
         let (base, end) = (batch::base_offset(&stored), stored.offset + u64::from(stored.count));
         let header = batch::read_header(stored.bytes).unwrap_or(EMPTY_HEADER);
-        let body = Decompressor::new(MAX_BATCH_BYTES).decompress(&header, stored.bytes);
-        let body = body.unwrap_or_default();
+        let body = decompressor.decompress(&header, stored.bytes).unwrap_or_else(|error| {
+            let (topic, partition) = (&*self.topic, self.partition);
+            tracing::warn!(topic, partition, %error, "cannot decompress records; their dead letters have only headers");
+            Cow::default()
+        });
         let records = RecordIter::new(header, &body);
         let mut records =
             records.map(|it| (base + u64::from(it.offset_delta), it.content)).peekable();

@@ -67,6 +67,12 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
+    /// Returns whether the attempt after this many deliveries is the last. It is made alone, so that
+    /// a poison record takes no others with it.
+    fn is_final(&self, deliveries: u16) -> bool {
+        deliveries.saturating_add(1) >= self.delivery_limit
+    }
+
     pub(super) fn is_spent(&self) -> bool {
         self.records == 0 || self.bytes == 0 && !self.is_unused
     }
@@ -134,7 +140,8 @@ impl Selection {
     /// Returns the offset to read from, or `None` if nothing more can be acquired.
     pub(super) fn next_offset(&self) -> Option<Offset> {
         let (offsets, delivery_count) = self.available.front()?;
-        let is_allowed = *delivery_count > 0 || self.capacity > 0;
+        let is_allowed = (*delivery_count > 0 || self.capacity > 0)
+            && (self.allowance.is_unused || !self.allowance.is_final(*delivery_count));
         (is_allowed && self.transitions.len() < MAX_RANGES).then_some(offsets.start)
     }
 
@@ -158,6 +165,7 @@ impl Selection {
                 continue;
             }
             if stored.bytes.len() as u64 > self.allowance.bytes && !self.allowance.is_unused {
+                self.allowance.bytes = 0; // Or each further partition would read a batch in vain.
                 break;
             }
             let mut has_acquired = false;
@@ -193,9 +201,8 @@ impl Selection {
         while let Some((offsets, deliveries)) = self.available.front().cloned()
             && offsets.start < end
         {
-            let Allowance { records, is_exact, is_unused, delivery_limit, .. } = self.allowance;
-            // The final attempt is made alone, so that a poison record takes no others with it.
-            let is_final = deliveries.saturating_add(1) >= delivery_limit;
+            let Allowance { records, is_exact, is_unused, .. } = self.allowance;
+            let is_final = self.allowance.is_final(deliveries);
             let limits = [
                 (is_final, u64::from(is_unused)),
                 (is_exact, records),

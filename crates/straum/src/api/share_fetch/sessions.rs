@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError;
@@ -31,6 +31,9 @@ pub(super) const FINAL_EPOCH: i32 = -1;
 const SESSION_BYTES: usize = 1_024;
 const PARTITION_BYTES: usize = 48;
 
+/// Clients open one session per connection. The limit keeps one from taking those of all others.
+const MAX_SESSIONS_PER_CONNECTION: usize = 8;
+
 /// The number of partitions whose locks one write releases.
 const MAX_RELEASES_PER_WRITE: usize = 100;
 
@@ -49,8 +52,6 @@ pub(in crate::api) struct ShareSessions {
 pub(super) struct ShareSession {
     /// Random, since it must differ from that of any session on any broker.
     pub(super) id: u64,
-    /// The id of the [`ShareConnection`] that owns the session.
-    connection: u64,
     key: SessionKey,
     state: Mutex<SessionState>,
 }
@@ -60,6 +61,8 @@ struct SessionState {
     /// The epoch of the next request.
     next_epoch: i32,
     partitions: BTreeMap<PartitionId, SessionPartition>,
+    /// The number of fetches so far. The epoch would not do: acknowledgements advance it too.
+    fetch_count: usize,
     is_closed: bool,
     memory: Option<Reservation>,
 }
@@ -76,16 +79,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn random_id() -> u64 {
-    let (high, low) = Uuid::new_v4().as_u64_pair();
-    high ^ low // Each half has a few fixed bits.
-}
-
 /// A connection's part in share sessions. Dropping it closes those that the connection has opened.
 #[derive(Debug, Default)]
 pub(crate) struct ShareConnection {
-    /// The connection's id and the broker's sessions, once it has opened one.
-    owner: SetOnce<(u64, Arc<ShareSessions>)>,
+    /// The broker's sessions, once the connection has opened one.
+    registry: OnceLock<Arc<ShareSessions>>,
+    opened: Mutex<Vec<Arc<ShareSession>>>,
     pub(super) disconnected: SetOnce<()>,
 }
 
@@ -98,11 +97,8 @@ impl ShareConnection {
 
 impl Drop for ShareConnection {
     fn drop(&mut self) {
-        let Some((id, sessions)) = self.owner.get() else { return };
-        let is_owned = |session: &&Arc<ShareSession>| session.connection == *id;
-        let owned: Vec<_> = lock(&sessions.sessions).values().filter(is_owned).cloned().collect();
-        for session in owned {
-            sessions.close_in_background(&session);
+        if let Some(registry) = self.registry.get() {
+            lock(&self.opened).iter().for_each(|session| registry.close_in_background(session));
         }
     }
 }
@@ -146,19 +142,22 @@ impl ShareSessions {
         key: SessionKey,
         max_sessions: usize,
     ) -> Result<Arc<ShareSession>, ResponseError> {
-        connection.owner.set((random_id(), Arc::clone(self))).ok();
-        let connection = connection.owner.get().map_or(0, |(id, _)| *id);
-        let mut sessions = lock(&self.sessions);
-        match sessions.get(&key) {
-            Some(session) if session.connection == connection => return Ok(Arc::clone(session)),
-            None if sessions.len() >= max_sessions => {
-                return Err(ResponseError::ShareSessionLimitReached);
-            }
-            _ => {}
+        connection.registry.get_or_init(|| Arc::clone(self));
+        let mut opened = lock(&connection.opened);
+        opened.retain(|session| !lock(&session.state).is_closed);
+        if let Some(session) = opened.iter().find(|session| session.key == key) {
+            return Ok(Arc::clone(session));
         }
-        let state = Mutex::default();
-        let session =
-            Arc::new(ShareSession { id: random_id(), connection, key: key.clone(), state });
+        let mut sessions = lock(&self.sessions);
+        if opened.len() >= MAX_SESSIONS_PER_CONNECTION
+            || sessions.len() >= max_sessions && !sessions.contains_key(&key)
+        {
+            return Err(ResponseError::ShareSessionLimitReached);
+        }
+        // Each half of a UUID has a few fixed bits.
+        let ((high, low), state) = (Uuid::new_v4().as_u64_pair(), Mutex::default());
+        let session = Arc::new(ShareSession { id: high ^ low, key: key.clone(), state });
+        opened.push(Arc::clone(&session));
         let replaced = sessions.insert(key, Arc::clone(&session));
         self.metrics.set_share_sessions(sessions.len());
         drop(sessions);
@@ -245,10 +244,15 @@ impl ShareSession {
         lock(&self.state).partitions.len()
     }
 
-    /// Returns the partitions to fetch from.
-    pub(super) fn partitions(&self) -> Vec<PartitionId> {
-        let state = lock(&self.state);
-        state.partitions.iter().filter(|(_, it)| it.is_fetched).map(|(id, _)| *id).collect()
+    /// Returns the partitions for the next fetch. Each takes its turn at being the first.
+    pub(super) fn next_partitions(&self) -> Vec<PartitionId> {
+        let mut state = lock(&self.state);
+        let fetched = state.partitions.iter().filter(|(_, partition)| partition.is_fetched);
+        let mut partitions: Vec<_> = fetched.map(|(id, _)| *id).collect();
+        let first = state.fetch_count % partitions.len().max(1);
+        partitions.rotate_left(first);
+        state.fetch_count += 1;
+        partitions
     }
 
     /// Announces an acquisition, and returns whether it may be proposed. Call this in the job that

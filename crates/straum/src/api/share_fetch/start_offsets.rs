@@ -60,6 +60,10 @@ pub(super) async fn initialize(
     batch.sender = call.context.client.sender(&call.context.client_id);
     Ok(match call.server.broker.propose(batch).await {
         Ok(_) | Err(WriteError::Conflict) => Ok(()),
-        Err(_) => Err(ResponseError::KafkaStorageError),
+        Err(error) => {
+            let (group, topic) = (&group[..group.floor_char_boundary(200)], &*topic.name);
+            tracing::warn!(group, topic, %error, "cannot store the start offsets of a share group");
+            Err(ResponseError::KafkaStorageError)
+        }
     })
 }
