@@ -225,6 +225,11 @@ impl Simulation {
         self.brokers.get_mut(&port).unwrap().paused_until = Instant::now() + duration;
     }
 
+    /// Returns a broker's view of object storage.
+    pub(crate) fn store(&self, port: u16) -> Arc<FaultyStore> {
+        Arc::clone(&self.brokers[&port].store)
+    }
+
     /// Disconnects a broker from object storage, or reconnects it.
     pub(crate) fn set_store_unreachable(&self, port: u16, is_unreachable: bool) {
         self.brokers[&port].store.is_unreachable.store(is_unreachable, Ordering::Relaxed);

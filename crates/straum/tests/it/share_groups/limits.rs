@@ -1,0 +1,129 @@
+//! ACLs, quotas, the memory budget and a full disk, as share consumers see them.
+
+use std::sync::Arc;
+
+use kafka_protocol::error::ResponseError::{
+    GroupAuthorizationFailed, KafkaStorageError, TopicAuthorizationFailed,
+};
+use straum::broker::BrokerOptions;
+use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
+use straum::metadata::registers::set_register;
+use straum_engine::{Engine, StateSize};
+
+use super::queue::{ACCEPT, Queue, acquired, partition};
+use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, in_memory_server, open_broker, server_with_super_user,
+    start_server,
+};
+use crate::process::SmallDisk;
+use crate::quotas::alter_request;
+
+#[tokio::test]
+async fn consumer_needs_read_permission_on_the_group_and_the_topic() {
+    let mut queue = Queue::create(&[server_with_super_user(ADMIN, true)], 1).await;
+    let mut a = queue.consumer(0, "a").await;
+    a.client = Client::authenticated_as(&a.server, ALICE);
+    assert_eq!(a.fetch().await.error_code, GroupAuthorizationFailed.code());
+    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, GroupAuthorizationFailed.code());
+
+    let group = (ResourceType::Group, PatternType::Literal, "g");
+    allow(&mut queue.admin, ALICE, Operation::Read, group).await;
+    allow(&mut queue.admin, ALICE, Operation::Describe, topic_resource("t")).await;
+    a.epoch = 0;
+    assert_eq!(partition(&a.fetch().await).error_code, TopicAuthorizationFailed.code());
+    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, TopicAuthorizationFailed.code());
+    let response = a.long_poll(&[(0, 0, ACCEPT)]).await;
+    assert_eq!(partition(&response).acknowledge_error_code, TopicAuthorizationFailed.code());
+    assert_eq!(queue.progress().await, None);
+
+    allow(&mut queue.admin, ALICE, Operation::Read, topic_resource("t")).await;
+    assert_eq!(a.poll().await, [(0, 0, 1)]);
+    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, 0);
+}
+
+#[tokio::test]
+async fn throttled_consumer_acquires_only_what_it_is_sent() {
+    let mut queue = Queue::create(&[in_memory_server()], 500).await;
+    queue.produce(500).await;
+    let quota = alter_request(&[("user", Some("alice"))], &[("consumer_byte_rate", Some(10.0))]);
+    assert_eq!(queue.admin.call(&quota, 1).await.entries[0].error_code, 0);
+    let mut a = queue.consumer(0, "a").await;
+    a.client = Client::authenticated_as(&a.server, ALICE);
+    a.max_records = 1_000;
+    let response = a.fetch().await;
+    assert_eq!(acquired(&response), [(0, 499, 1)]);
+    // A new connection does not escape the quota.
+    let mut b = queue.consumer(0, "b").await;
+    b.client = Client::authenticated_as(&b.server, ALICE);
+    let response = b.fetch().await;
+    assert!(response.throttle_time_ms > 100_000);
+    assert_eq!(acquired(&response), []);
+    assert_eq!(queue.consumer(0, "c").await.poll().await, [(500, 999, 1)]);
+}
+
+#[tokio::test]
+async fn groups_that_never_acknowledge_stay_within_the_budget_and_starve_nobody() {
+    const STATE_BYTES: u64 = 1 << 20;
+    const BUDGET: u64 = STATE_BYTES / 4 / StateSize::IN_FLIGHT_RECORD_BYTES;
+    let mut options = BrokerOptions::default();
+    options.memory.state_bytes = STATE_BYTES.try_into().unwrap();
+    let mut queue = Queue::create(&[start_server(Engine::in_memory(), options).0], 0).await;
+    for _ in 0..20 {
+        queue.produce(100).await;
+    }
+    let (mut consumers, mut held) = (Vec::new(), Vec::new());
+    for number in 0..16 {
+        let mut consumer = queue.consumer(0, "a").await;
+        (consumer.group, consumer.max_records) = (format!("g{number}"), 100);
+        queue.create_group(&consumer.group).await;
+        let mut count = 0;
+        while let [(_, last, _)] = consumer.try_poll().await[..] {
+            count = last.cast_unsigned() + 1;
+        }
+        held.push(count);
+        consumers.push(consumer);
+    }
+    // Each group takes about half of what is free, and at least one record.
+    assert!(held[0].abs_diff(BUDGET / 2) <= 100 && held[1] > BUDGET / 8, "{held:?}");
+    assert!(!held.contains(&0) && held.iter().sum::<u64>() <= BUDGET + 16, "{held:?}");
+    // An acknowledgement that fails makes no room.
+    let request = consumers[0].fetch_request(&[(0, 1_999, ACCEPT)]);
+    assert_eq!(acquired(&consumers[0].client.call(&request, 1).await), []);
+    assert_eq!(consumers[0].acknowledge(&[(0, 499, ACCEPT)]).await, 0);
+    assert_ne!(consumers[15].try_poll().await, []);
+}
+
+#[tokio::test]
+async fn full_disk_fails_acquisitions_and_acknowledgements_and_loses_nothing() {
+    let Some(disk) = SmallDisk::mount(150) else {
+        println!("skipped: mounting is not permitted");
+        return;
+    };
+    let (server, exit) = open_broker(disk.0.path(), 32 << 20);
+    let mut queue = Queue::create(&[Arc::clone(&server)], 1).await;
+    let mut a = queue.consumer(0, "a").await;
+    assert_eq!(a.poll().await, [(0, 0, 1)]);
+    queue.produce(1).await;
+    // Consumers can still work on a disk that only the broker has filled.
+    let mut foreign = std::fs::File::create(disk.0.path().join("foreign")).unwrap();
+    std::io::copy(&mut std::io::repeat(0), &mut foreign).unwrap_err();
+    drop(foreign);
+    for size in [1_000_000, 30_000, 1_000, 1] {
+        let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
+        while queue.admin.produce("full", filler.clone()).await.error_code == 0 {}
+    }
+    while server.broker.propose(set_register("filler", b"").into()).await.is_ok() {}
+
+    let refused = a.fetch().await;
+    assert_eq!(partition(&refused).error_code, KafkaStorageError.code());
+    assert_eq!(partition(&refused).acquired_records, []);
+    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, KafkaStorageError.code());
+    disk.grow(400);
+    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, 0);
+    assert_eq!(a.poll().await, [(1, 1, 1)]);
+    drop((queue, a));
+    server.shut_down().await;
+    drop(server);
+    exit.await.unwrap().unwrap(); // Closes all files before the unmount.
+}
