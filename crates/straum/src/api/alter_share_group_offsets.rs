@@ -1,6 +1,8 @@
 //! `AlterShareGroupOffsets`: moves the start offsets of a share group that has no members, and
 //! creates the group if necessary (KIP-932). The partitions' in-flight records are forgotten.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::alter_share_group_offsets_request::{
     AlterShareGroupOffsetsRequestPartition as RequestedPartition,
@@ -9,17 +11,18 @@ use kafka_protocol::messages::alter_share_group_offsets_request::{
 use kafka_protocol::messages::alter_share_group_offsets_response::{
     AlterShareGroupOffsetsResponsePartition, AlterShareGroupOffsetsResponseTopic,
 };
-use kafka_protocol::messages::{AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse};
+use kafka_protocol::messages::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, GroupId,
+};
 use straum_engine::ShareAction;
 
 use super::admin::ApiError;
-use super::share_offset_changes::{Change, prepare_group, read_topics, write_changes};
-use super::{distinct, error_code_and_message, to_api_error};
+use super::share_fetch::start_offsets;
+use super::share_offset_changes::{Change, prepare_group, write_changes};
+use super::{error_code_and_message, to_api_error};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::audit::{self, RateLimit};
 use crate::metadata::acls::Resource;
-use crate::metadata::group_configs::OffsetReset;
-use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
 
 pub(crate) async fn handle(
@@ -35,13 +38,13 @@ pub(crate) async fn handle(
     let authorizer = call.context.authorizer(&image);
     let topics = request.topics.iter().map(|it| plan.add(it, authorizer.topic(&it.topic_name)));
     let topics = topics.collect();
-    let details = audit::list(&plan.details);
-    let mut changes = start_other_partitions(&call, &request, &image, &plan.topic_names).await?;
-    changes.append(&mut plan.changes);
+    if let Err(error) = start_other_partitions(&call, id, &plan).await? {
+        return Ok(error_response(error));
+    }
 
-    let audit = call.context.audit(Resource::Group(id), details).unless(changes.is_empty());
-    let audit = audit.with_rate_limit(Some(RateLimit::Generous));
-    let response = match write_changes(&call, id, &changes).await {
+    let audit = call.context.audit(Resource::Group(id), audit::list(&plan.details));
+    let audit = audit.unless(plan.changes.is_empty()).with_rate_limit(Some(RateLimit::Generous));
+    let response = match write_changes(&call, id, &plan.changes).await {
         Ok(()) => AlterShareGroupOffsetsResponse::default().with_responses(topics),
         Err(error) => error_response(error),
     };
@@ -53,9 +56,10 @@ pub(crate) async fn handle(
 #[derive(Default)]
 struct Plan<'a> {
     changes: Vec<Change>,
-    /// The topic of each change, and its description for the audit log.
-    topic_names: Vec<&'a str>,
+    /// The description of each change, for the audit log.
     details: Vec<String>,
+    /// The topics by name, each with the indexes of the partitions that change.
+    topics: BTreeMap<&'a str, (&'a Topic, BTreeSet<i32>)>,
 }
 
 impl<'a> Plan<'a> {
@@ -88,38 +92,27 @@ impl<'a> Plan<'a> {
         let log = topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)?;
         let offset = requested.start_offset.try_into().or(Err(ResponseError::InvalidRequest))?;
         self.changes.push((log.to_owned(), ShareAction::Seek { offset, if_absent: false }));
-        self.topic_names.push(&topic.name);
+        self.topics.entry(&topic.name).or_insert((topic, BTreeSet::new())).1.insert(index);
         self.details.push(format!("{}-{index}={offset}", topic.name));
         Ok(())
     }
 }
 
-/// Returns the changes that start the group at the end of those topics that are new to it, if
-/// `share.auto.offset.reset` says so. Otherwise the partitions that the request does not name would
-/// count as added later, and be read from their beginning.
+/// Starts the group in the partitions that the request does not name, as a first fetch would.
+/// Otherwise they would count as added later, and be read from their beginning.
 async fn start_other_partitions(
     call: &ApiCall,
-    request: &AlterShareGroupOffsetsRequest,
-    image: &MetadataImage,
-    topic_names: &[&str],
-) -> Result<Vec<Change>, CloseConnection> {
-    let settings = image.group_settings(&request.group_id).share;
-    if settings.offset_reset != OffsetReset::Latest {
-        return Ok(Vec::new());
+    id: &GroupId,
+    plan: &Plan<'_>,
+) -> Result<Result<(), ApiError>, CloseConnection> {
+    for (topic, named) in plan.topics.values() {
+        if named.len() < topic.partition_count() as usize
+            && let Err(error) = start_offsets::initialize(call, id, topic).await?
+        {
+            return Ok(Err(to_api_error(error)));
+        }
     }
-    let names = distinct(topic_names);
-    let topics: Vec<_> = names.into_iter().filter_map(|name| image.topic(name)).collect();
-    let mut topics = read_topics(call, &request.group_id, &topics).await?;
-    topics.retain(|partitions| partitions.iter().all(|partition| !partition.is_started));
-    let changes = topics.into_iter().flatten().map(|partition| {
-        let offset = match partition.bounds {
-            Some(bounds) if settings.is_read_committed => bounds.last_stable_offset,
-            Some(bounds) => bounds.high_watermark,
-            None => 0,
-        };
-        (partition.log, ShareAction::Seek { offset, if_absent: true })
-    });
-    Ok(changes.collect())
+    Ok(Ok(()))
 }
 
 fn error_response(error: ApiError) -> AlterShareGroupOffsetsResponse {

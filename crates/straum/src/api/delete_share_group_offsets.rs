@@ -3,15 +3,22 @@
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_share_group_offsets_response::DeleteShareGroupOffsetsResponseTopic;
-use kafka_protocol::messages::{DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse};
+use kafka_protocol::messages::{
+    DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, GroupId,
+};
 use straum_engine::ShareAction;
 
 use super::admin::ApiError;
-use super::share_offset_changes::{prepare_group, read_topics, write_changes};
+use super::share_offset_changes::{prepare_group, write_changes};
 use super::{distinct, error_code_and_message, to_api_error};
 use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::slices::Owning;
 use crate::audit;
 use crate::metadata::acls::Resource;
+use crate::metadata::topics::Topic;
+
+/// The memory of a partition that is read and then deleted, in bytes.
+const PARTITION_BYTES: usize = 384;
 
 pub(crate) async fn handle(
     call: ApiCall,
@@ -28,18 +35,17 @@ pub(crate) async fn handle(
         names.iter().map(|name| authorizer.topic(name)).collect()
     };
     let found: Vec<_> = topics.iter().flatten().copied().collect();
-    let mut states = read_topics(&call, id, &found).await?.into_iter();
+    let mut started = find_started_logs(&call, id, &found).await?.into_iter();
 
     let (mut changes, mut responses) = (Vec::new(), Vec::new());
     for (name, topic) in names.into_iter().zip(topics) {
         let result = topic.map_err(to_api_error).and_then(|_| {
-            let mut partitions = states.next().unwrap_or_default();
-            partitions.retain(|partition| partition.is_started);
-            if partitions.is_empty() {
+            let logs = started.next().unwrap_or_default();
+            if logs.is_empty() {
                 let reason = "There is no offset information to delete.";
                 return Err((ResponseError::UnknownTopicOrPartition, reason.to_owned()));
             }
-            changes.extend(partitions.into_iter().map(|it| (it.log, ShareAction::Delete)));
+            changes.extend(logs.into_iter().map(|log| (log, ShareAction::Delete)));
             Ok(())
         });
         let (error_code, message) = error_code_and_message(result);
@@ -61,6 +67,27 @@ pub(crate) async fn handle(
     };
     audit.finish(response.error_code);
     Ok(response)
+}
+
+/// Returns for each topic the logs in which the group has a share-partition.
+async fn find_started_logs(
+    call: &ApiCall,
+    id: &GroupId,
+    topics: &[&Topic],
+) -> Result<Vec<Vec<String>>, CloseConnection> {
+    let count = topics.iter().map(|topic| topic.partition_count() as usize).sum::<usize>();
+    call.expect_elements(count);
+    call.reserve(count * PARTITION_BYTES).await?;
+    tokio::task::yield_now().await; // A large request moves to its runtime here.
+    let mut logs = Vec::new();
+    for topic in topics {
+        logs.push((id.clone(), topic.logs.iter().map(ToString::to_string).collect()));
+    }
+    let read = call.read_each_partition(logs.into_iter(), |broker, _, id, log: &String| {
+        Owning(broker.engine().share_partition(id, log).map(|_| log.clone()), 0)
+    });
+    let topics = read.await?.map(|(_, logs)| logs.into_iter().filter_map(|it| it.0).collect());
+    Ok(topics.collect())
 }
 
 fn error_response(error: ApiError) -> DeleteShareGroupOffsetsResponse {

@@ -4,7 +4,7 @@
 
 pub(super) mod selection;
 pub(super) mod sessions;
-mod start_offsets;
+pub(super) mod start_offsets;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;

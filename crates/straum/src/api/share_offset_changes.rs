@@ -6,17 +6,15 @@ use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
-use straum_engine::{Command, LogBounds, ShareAction, ShareCommand, WriteBatch};
+use straum_engine::{Command, ShareAction, ShareCommand, WriteBatch};
 
 use super::admin::ApiError;
 use super::share_group_heartbeat::not_a_share_group;
 use super::{to_api_error, validate_group_id};
-use crate::api::call::{ApiCall, CloseConnection, with_coordinator_timeout};
-use crate::api::slices::Owning;
+use crate::api::call::{ApiCall, with_coordinator_timeout};
 use crate::broker::coordination::GroupContext;
 use crate::groups::AnyGroup;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::topics::Topic;
 
 /// The number of share-partitions that one job changes.
 const STEP_ITEMS: usize = 1_000;
@@ -25,20 +23,8 @@ const STEP_ITEMS: usize = 1_000;
 /// repeats.
 const GROUP_ID_BYTES_PER_ITEM: usize = 256;
 
-/// The memory of a partition that is read and then changed, in bytes.
-const PARTITION_BYTES: usize = 384;
-
 /// A log, and the change of a group's share-partition in it.
 pub(super) type Change = (String, ShareAction<'static>);
-
-/// A partition of a requested topic.
-pub(super) struct PartitionState {
-    pub(super) log: String,
-    /// Whether the group has a share-partition in it.
-    pub(super) is_started: bool,
-    /// `None` if nothing was ever appended.
-    pub(super) bounds: Option<LogBounds>,
-}
 
 /// Authorizes a request, and checks that its group is an empty share group. If `may_create`, a group
 /// that does not exist is created, durably. Returns an image that is up to date.
@@ -72,30 +58,6 @@ fn require_empty_share_group(group: &GroupContext<'_>, id: &GroupId) -> Result<(
         Some(AnyGroup::Share(_)) => Ok(()),
         _ => Err(not_a_share_group(group, id)),
     }
-}
-
-/// Reads all partitions of each topic.
-pub(super) async fn read_topics(
-    call: &ApiCall,
-    id: &GroupId,
-    topics: &[&Topic],
-) -> Result<Vec<Vec<PartitionState>>, CloseConnection> {
-    let count = topics.iter().map(|topic| topic.partition_count() as usize).sum::<usize>();
-    call.expect_elements(count);
-    call.reserve(count * PARTITION_BYTES).await?;
-    tokio::task::yield_now().await; // A large request moves to its runtime here.
-    let mut logs = Vec::new();
-    for topic in topics {
-        let names = (0..).map_while(|index| topic.log_name(index));
-        logs.push((id.clone(), names.map(str::to_owned).collect()));
-    }
-    let read = call.read_each_partition(logs.into_iter(), |broker, _, id, log: &String| {
-        let is_started = broker.engine().share_partition(id, log).is_some();
-        let bounds = broker.engine().bounds(log);
-        Owning(PartitionState { log: log.clone(), is_started, bounds }, 0)
-    });
-    let topics = read.await?.map(|(_, states)| states.into_iter().map(|it| it.0).collect());
-    Ok(topics.collect())
 }
 
 /// Makes changes durable, in order. Stops if a member joins the group.

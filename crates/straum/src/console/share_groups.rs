@@ -10,6 +10,7 @@ use crate::client::groups::Group;
 use crate::console::caller::Caller;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
+use crate::shares::dead_letter_topic;
 
 /// The number of partitions with in-flight records that are checked, and of their runs.
 const MAX_CHECKED_PARTITIONS: usize = 2_000;
@@ -79,7 +80,7 @@ impl ShareStatus {
         let mut status = read.await.ok()?;
         status.ranges.sort_by(|a, b| a.partition.cmp(&b.partition));
         if !caller.may(Operation::DescribeConfigs, Resource::Group(&group.id)) {
-            let vague = "its configuration is incomplete";
+            let vague = "the dead-letter topic cannot be used";
             status.dead_letter_problem = status.dead_letter_problem.map(|_| vague.to_owned());
         }
         Some(status)
@@ -89,7 +90,9 @@ impl ShareStatus {
     fn of(broker: &Broker, id: &str, visible: &[TopicPartition]) -> Self {
         let (image, mut unchecked_runs) = (broker.image(), MAX_CHECKED_RUNS);
         let settings = image.group_settings(id).share;
-        let mut status = Self { dead_letter_problem: None, ..Self::default() };
+        let dead_letter_problem =
+            dead_letter_topic(image, &settings).err().map(|it| it.to_string());
+        let mut status = Self { dead_letter_problem, ..Self::default() };
         let is_endangered = |run: &&ShareRun| {
             settings.dead_letter_topic.is_none() && run.delivery_count >= settings.delivery_limit
         };

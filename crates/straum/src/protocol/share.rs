@@ -112,14 +112,14 @@ impl ShareRequest {
 }
 
 /// Reads the fields of a flexible version (KIP-482). Null reads as empty.
-struct Reader(Bytes);
+pub(super) struct Reader(pub(super) Bytes);
 
 impl Reader {
-    fn i32(&mut self) -> Option<i32> {
+    pub(super) fn i32(&mut self) -> Option<i32> {
         self.0.try_get_i32().ok()
     }
 
-    fn uuid(&mut self) -> Option<Uuid> {
+    pub(super) fn uuid(&mut self) -> Option<Uuid> {
         self.0.try_get_u128().ok().map(Uuid::from_u128)
     }
 
@@ -148,12 +148,15 @@ impl Reader {
     }
 
     /// Copies a string, since a session would otherwise keep the whole request in memory.
-    fn string(&mut self) -> Option<StrBytes> {
+    pub(super) fn string(&mut self) -> Option<StrBytes> {
         StrBytes::from_utf8(Bytes::copy_from_slice(&self.bytes()?)).ok()
     }
 
     /// Reads an array of structs, and skips their tagged fields.
-    fn for_each_struct(&mut self, mut read: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
+    pub(super) fn for_each_struct(
+        &mut self,
+        mut read: impl FnMut(&mut Self) -> Option<()>,
+    ) -> Option<()> {
         for _ in 0..self.length()? {
             read(self)?;
             for _ in 0..self.varint()? {

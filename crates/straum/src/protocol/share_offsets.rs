@@ -5,6 +5,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
+use super::share::{Reader, put_length};
+
 /// The first version that has the lag.
 const FIRST_VERSION_WITH_LAG: i16 = 1;
 
@@ -79,16 +81,6 @@ fn encode_topic(topic: &TopicOffsets, version: i16, out: &mut BytesMut) {
     out.put_u8(NONE);
 }
 
-/// Writes the length of a compact string or array.
-fn put_length(length: usize, out: &mut BytesMut) {
-    let mut rest = length + 1;
-    while rest >= 0x80 {
-        out.put_u8(rest.to_le_bytes()[0] | 0x80);
-        rest >>= 7;
-    }
-    out.put_u8(rest.to_le_bytes()[0]);
-}
-
 fn put_string(text: &str, out: &mut BytesMut) {
     put_length(text.len(), out);
     out.put_slice(text.as_bytes());
@@ -96,73 +88,34 @@ fn put_string(text: &str, out: &mut BytesMut) {
 
 /// Decodes the body of a response. Returns `None` if it is malformed.
 pub fn decode_response(body: Bytes, version: i16) -> Option<Vec<GroupOffsets>> {
-    let mut reader = Reader { rest: body, version };
-    reader.take(size_of::<i32>())?; // The throttle time.
-    reader.structures(Reader::group)
+    let mut reader = Reader(body);
+    reader.i32()?; // The throttle time.
+    read_structs(&mut reader, |reader| {
+        let id = reader.string()?;
+        let topics = read_structs(reader, |reader| read_topic(reader, version))?;
+        Some(GroupOffsets { id, topics, error_code: read_error_code(reader)? })
+    })
 }
 
-struct Reader {
-    rest: Bytes,
-    version: i16,
+fn read_topic(reader: &mut Reader, version: i16) -> Option<TopicOffsets> {
+    let (name, id) = (reader.string()?, reader.uuid()?);
+    let partitions = read_structs(reader, |reader| {
+        let (index, start_offset) = (reader.i32()?, reader.0.try_get_i64().ok()?);
+        reader.i32()?; // The leader epoch.
+        let lag = if version >= FIRST_VERSION_WITH_LAG { reader.0.try_get_i64().ok()? } else { -1 };
+        Some(PartitionOffsets { index, start_offset, lag, error_code: read_error_code(reader)? })
+    })?;
+    Some(TopicOffsets { name, id, partitions })
 }
 
-impl Reader {
-    fn group(&mut self) -> Option<GroupOffsets> {
-        let (id, topics) = (self.string()?, self.structures(Self::topic)?);
-        Some(GroupOffsets { id, topics, error_code: self.error_code()? })
-    }
+/// Reads an error code, and skips its message.
+fn read_error_code(reader: &mut Reader) -> Option<i16> {
+    let code = reader.0.try_get_i16().ok()?;
+    reader.string().map(|_| code)
+}
 
-    fn topic(&mut self) -> Option<TopicOffsets> {
-        let (name, id) = (self.string()?, Uuid::from_u128(self.rest.try_get_u128().ok()?));
-        Some(TopicOffsets { name, id, partitions: self.structures(Self::partition)? })
-    }
-
-    fn partition(&mut self) -> Option<PartitionOffsets> {
-        let (index, start_offset) = (self.rest.try_get_i32().ok()?, self.rest.try_get_i64().ok()?);
-        self.take(size_of::<i32>())?; // The leader epoch.
-        let has_lag = self.version >= FIRST_VERSION_WITH_LAG;
-        let lag = if has_lag { self.rest.try_get_i64().ok()? } else { -1 };
-        Some(PartitionOffsets { index, start_offset, lag, error_code: self.error_code()? })
-    }
-
-    /// Reads an error code, and skips its message.
-    fn error_code(&mut self) -> Option<i16> {
-        let code = self.rest.try_get_i16().ok()?;
-        self.string().map(|_| code)
-    }
-
-    /// Reads an array of structures, and skips their tagged fields.
-    fn structures<T>(&mut self, read: fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        let mut items = Vec::new();
-        for _ in 1..self.varint()? {
-            items.push(read(self)?);
-            for _ in 0..self.varint()? {
-                let (_tag, length) = (self.varint()?, self.varint()?);
-                self.take(length)?;
-            }
-        }
-        Some(items)
-    }
-
-    /// Reads a compact string. A null one is empty.
-    fn string(&mut self) -> Option<StrBytes> {
-        let length = self.varint()?.saturating_sub(1);
-        StrBytes::from_utf8(self.take(length)?).ok()
-    }
-
-    fn varint(&mut self) -> Option<usize> {
-        let mut value = 0;
-        for shift in (0..u32::BITS).step_by(7) {
-            let byte = self.rest.try_get_u8().ok()?;
-            value |= usize::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Some(value);
-            }
-        }
-        None
-    }
-
-    fn take(&mut self, length: usize) -> Option<Bytes> {
-        (length <= self.rest.len()).then(|| self.rest.split_to(length))
-    }
+fn read_structs<T>(reader: &mut Reader, read: impl Fn(&mut Reader) -> Option<T>) -> Option<Vec<T>> {
+    let mut items = Vec::new();
+    reader.for_each_struct(|reader| read(reader).map(|item| items.push(item)))?;
+    Some(items)
 }

@@ -24,7 +24,7 @@ use crate::common::{
     Client, NON_IDEMPOTENT, batch, fetch_request, group_id, offset_commit_request, produce_request,
     str_bytes, topic_name,
 };
-use crate::share_groups::offsets::alter_request;
+use crate::share_groups::offsets::{alter_request, join_and_acquire};
 use crate::simulated::requests::{create_partitions, delete_topic, join_group};
 use crate::transactions::TxnProducer;
 use crate::write_path::{TestDeployment, run_in_every_mode, run_standalone};
@@ -103,16 +103,19 @@ async fn join_consumer_as(client: &mut Client, group: &str, member: &str) {
 }
 
 #[test]
-fn share_group_has_lag_from_its_start_offsets() {
+fn share_group_has_lag_and_in_flight_records() {
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 2).await;
         let records = batch(NON_IDEMPOTENT, &[(1, None, "x"); 5]);
         brokers.client(0).call(&produce_request("t", vec![(0, records)]), 9).await;
-        coordinator(&brokers, "g").await.call(&alter_request("g", &[(0, 2)]), 0).await;
+        let client = &mut coordinator(&brokers, "g").await;
+        client.call(&alter_request("g", &[(0, 2)]), 0).await;
+        join_and_acquire(client, "m").await;
         let scrape = Scrape::new(&brokers).await;
         assert_eq!(scrape.values("straum_group_lag{"), [3, 0]);
         assert_eq!(scrape.values("straum_group_topic_uncommitted_lag{"), [0]);
-        assert_eq!(scrape.values("straum_group_topic_acquired_records{"), [0]);
+        assert_eq!(scrape.values("straum_group_topic_acquired_records{"), [3]);
+        assert_eq!(scrape.values("straum_group_topic_released_records{"), [0]);
     });
 }
 

@@ -18,7 +18,7 @@ use crate::metadata::topics::Topic;
 /// group already has some, the others were added later, and start at their first record.
 ///
 /// Success does not mean that they exist: the caller looks again, and retries after a conflict.
-pub(super) async fn initialize(
+pub(in crate::api) async fn initialize(
     call: &ApiCall,
     group: &StrBytes,
     topic: &Topic,

@@ -1,7 +1,7 @@
 // The consumer group list, and the diagnosis of a group's lag.
 import { callApi, isRestricted } from './api.js'
 import { badge, card, element, emptyState, filterBox, footnote, link, pageHeader, requestRefresh, table, unknownsNotice, updateContent } from './dom.js'
-import { formatAge, formatNumber, formatPartitions, pluralize } from './format.js'
+import { formatAge, formatNumber, formatPartitions, pluralize, toSentence } from './format.js'
 
 export const lagNote = () => 'Lag is counted in offsets, which include transaction markers and compacted records. ' +
   'In a partition without a committed offset, the whole log counts.' +
@@ -34,7 +34,7 @@ export function diagnose(group, topic = '') {
   const status = (label, tone, explanation, predicate, advice) => ({ label, tone, explanation, predicate, advice })
   const [withLag, isGrowing] = [`a lag of ${formatNumber(lag)}`, isFallingBehind(group, topic)]
   if (share?.dead_letter_problem) {
-    const explanation = `Its dead-letter topic cannot be used: ${share.dead_letter_problem}. Messages that are rejected or reach the delivery limit stay in flight until it can.`
+    const explanation = `${toSentence(share.dead_letter_problem)} Until that is fixed, messages that are rejected or reach the delivery limit stay in flight.`
     return status('Dead letters blocked', 'bad', explanation, 'cannot write to its dead-letter topic')
   }
   if (share?.full_count) {

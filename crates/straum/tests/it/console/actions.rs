@@ -10,6 +10,9 @@ use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, in_memory_server, offset_commit_request, server_with_super_user,
 };
+use crate::configs::alter_config;
+use crate::share_groups::membership::heartbeat;
+use crate::share_groups::offsets::join_and_acquire;
 use crate::transactions::TxnProducer;
 
 #[tokio::test]
@@ -36,6 +39,40 @@ async fn topic_is_created_configured_grown_emptied_and_deleted() {
     assert_eq!(message_texts(&tab.call("search", topic.clone()).await, "value"), [""; 0]);
     tab.call("delete-topic", topic.clone()).await;
     assert_eq!(tab.try_call("topic", &topic).await.0, 404);
+}
+
+#[tokio::test]
+async fn share_group_is_shown_with_its_problems_and_is_reset_and_deleted() {
+    let server = in_memory_server();
+    let client = &mut Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v"); 150])).await;
+    for (name, value) in [
+        ("share.auto.offset.reset", "earliest"),
+        ("share.partition.max.record.locks", "100"),
+        ("errors.deadletterqueue.topic.name", "dlq.missing"),
+    ] {
+        alter_config(client, (32, "g"), name, Some(value)).await;
+    }
+    join_and_acquire(client, "m").await;
+    let (tab, group) = (BrowserTab::open(&server).await, json!({ "group": "g" }));
+    let listed = &tab.call("groups", json!({})).await["groups"][0];
+    assert_eq!((&listed["lag"], &listed["share"]["full_count"]), (&json!(150), &json!(1)));
+    assert!(listed["share"]["dead_letter_problem"].as_str().unwrap().contains("dlq.missing"));
+    let range = json!({
+        "topic": "t", "partition": 0, "first_offset": 0, "last_offset": 99,
+        "state": "acquired", "delivery_count": 1, "member_id": "m",
+    });
+    assert_eq!(tab.call("group", group.clone()).await["in_flight_ranges"], json!([range]));
+
+    heartbeat(client, "m", -1).await;
+    let plan = tab.call("plan-reset", json!({ "group": "g", "topic": "t" })).await;
+    assert_eq!((&plan[0]["from"], &plan[0]["to"]), (&json!(0), &json!(1)));
+    tab.call("reset-offsets", json!({ "group": "g", "topic": "t", "offsets": [[0, 1]] })).await;
+    let reset = tab.call("group", group.clone()).await;
+    assert_eq!((&reset["lag"], &reset["share"]["in_flight"]), (&json!(149), &json!(0)));
+    tab.call("delete-group", group.clone()).await;
+    assert_eq!(tab.try_call("group", &group).await.0, 404);
 }
 
 #[tokio::test]

@@ -11,16 +11,17 @@ use kafka_protocol::messages::delete_share_group_offsets_request::DeleteShareGro
 use kafka_protocol::messages::describe_share_group_offsets_request::{
     DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsRequestTopic,
 };
+use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::{
     AlterShareGroupOffsetsRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
-    DescribeShareGroupOffsetsRequest,
+    DescribeShareGroupOffsetsRequest, ShareFetchRequest,
 };
 use straum::protocol::share_offsets;
 
 use super::membership::heartbeat;
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, encode_frame, group_id, in_memory_server, offset_commit_request,
-    produce_request, topic_name,
+    produce_request, str_bytes, topic_name,
 };
 use crate::metrics::coordinator;
 use crate::write_path::run_in_every_mode;
@@ -73,6 +74,24 @@ pub(crate) async fn start_offsets_and_lags(
     partitions.map(|partition| (partition.start_offset, partition.lag)).collect()
 }
 
+/// Joins the group `g`, and acquires records of partition 0 of `t` in a new share session. Returns
+/// the first offset and the delivery count of each range.
+pub(crate) async fn join_and_acquire(client: &mut Client, member: &str) -> Vec<(i64, i16)> {
+    let assignment = heartbeat(client, member, 0).await.assignment.unwrap();
+    let topic = FetchTopic::default()
+        .with_topic_id(assignment.topic_partitions[0].topic_id)
+        .with_partitions(vec![FetchPartition::default()]);
+    let request = ShareFetchRequest::default()
+        .with_group_id(Some(group_id("g")))
+        .with_member_id(Some(str_bytes(member)))
+        .with_max_records(500)
+        .with_max_bytes(1 << 20)
+        .with_topics(vec![topic]);
+    let response = client.call(&request, 1).await;
+    let acquired = &response.responses[0].partitions[0].acquired_records;
+    acquired.iter().map(|range| (range.first_offset, range.delivery_count)).collect()
+}
+
 async fn delete_group(client: &mut Client) -> i16 {
     let request = DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]);
     client.call(&request, 2).await.results[0].error_code
@@ -109,6 +128,26 @@ fn offsets_are_reset_described_and_deleted() {
             );
             assert_eq!(start_offsets_and_lags(client, None).await, []);
         }
+    });
+}
+
+#[test]
+fn first_fetch_decides_the_start_and_a_reset_clears_delivery_counts() {
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 1).await;
+        let client = &mut coordinator(&brokers, "g").await;
+        heartbeat(client, "m", 0).await;
+        client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x"); 2])).await;
+        assert_eq!(start_offsets_and_lags(client, Some(&[0])).await, [(-1, -1)]);
+        assert_eq!(join_and_acquire(client, "m").await, []);
+        assert_eq!(start_offsets_and_lags(client, None).await, [(2, 0)]);
+
+        client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x"); 3])).await;
+        assert_eq!(join_and_acquire(client, "m").await, [(2, 1)]);
+        assert_eq!(start_offsets_and_lags(client, None).await, [(2, 3)]);
+        heartbeat(client, "m", -1).await;
+        assert_eq!(client.call(&alter_request("g", &[(0, 3)]), 0).await.error_code, 0);
+        assert_eq!(join_and_acquire(client, "m").await, [(3, 1)]);
     });
 }
 
