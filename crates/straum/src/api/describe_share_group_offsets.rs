@@ -9,7 +9,7 @@ use kafka_protocol::messages::{DescribeShareGroupOffsetsRequest, GroupId, TopicN
 use kafka_protocol::protocol::Decodable;
 
 use super::error_codes::ResponseErrors;
-use super::{saturating_i64, to_error_code, to_wire_string, validate_group_id};
+use super::{saturating_i64, to_error_code, to_wire_string};
 use crate::api::call::{
     ApiCall, CloseConnection, GroupReadError, PendingResponse, RequestContext, ResponseFramer,
     ResponseResult, with_coordinator_timeout,
@@ -102,7 +102,6 @@ fn select_partitions(
 ) -> Result<Partitions, ResponseError> {
     let id = &requested.group_id;
     context.authorizer(coordinator.broker().image()).authorize_group(id)?;
-    validate_group_id(id)?;
     let group = coordinator.group(id)?;
     if let Some(topics) = &requested.topics {
         return Ok(topics
