@@ -97,7 +97,8 @@ fn delete(
     let weight = 1 + id.len() / GROUP_ID_BYTES_PER_ITEM;
     *items += weight;
     let mut group = coordinator.group(id)?;
-    if !group.exists(id) {
+    // A first fetch at another broker may have left share-partitions while the group was deleted.
+    if !group.exists(id) && group.engine.share_partitions(id).next().is_none() {
         return Err(ResponseError::GroupIdNotFound);
     }
     if group.groups.get(id).is_some_and(AnyGroup::has_members) {
