@@ -21,7 +21,9 @@ pub struct SharePartition {
     /// The unfinished records, by first offset. Invariant: they are disjoint and below
     /// `next_offset`, and adjacent runs differ.
     runs: BTreeMap<Offset, ShareRun>,
+    /// The number of records in `runs`, and of those that are available.
     in_flight: u64,
+    available: u64,
 }
 
 /// Consecutive in-flight records that have the same state.
@@ -67,6 +69,10 @@ impl ShareRun {
         self.offsets.end - self.offsets.start
     }
 
+    fn available_count(&self) -> u64 {
+        if self.state == RecordState::Available { self.count() } else { 0 }
+    }
+
     /// Returns whether the records are under one of these locks.
     pub fn is_locked_by(&self, locks: LockSelector) -> bool {
         match (&self.state, locks) {
@@ -88,6 +94,11 @@ impl SharePartition {
     /// Returns the number of in-flight records: those below the next offset that are not finished.
     pub fn in_flight_count(&self) -> u64 {
         self.in_flight
+    }
+
+    /// Returns the number of in-flight records that can be acquired again.
+    pub fn available_count(&self) -> u64 {
+        self.available
     }
 
     /// Returns the in-flight records, in offset order.
@@ -229,12 +240,14 @@ impl SharePartition {
         let runs = self.runs.extract_if(offsets.clone(), |_, _| true).map(|(_, run)| run);
         let runs: Vec<_> = runs.collect();
         self.in_flight -= runs.iter().map(ShareRun::count).sum::<u64>();
+        self.available -= runs.iter().map(ShareRun::available_count).sum::<u64>();
         runs
     }
 
     /// Adds a run, and merges it with equal neighbors.
     fn insert(&mut self, mut run: ShareRun) {
         self.in_flight += run.count();
+        self.available += run.available_count();
         let Range { start, end } = run.offsets;
         let is_equal = |other: &ShareRun| {
             other.delivery_count == run.delivery_count && other.state == run.state

@@ -16,8 +16,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{
-    Command, DeliveryRules, MAX_SHARE_MEMBER_BYTES, Offset, Outcome, ReadBudget, RecordState,
-    Rejection, ShareAction, ShareCommand, SharePartition, ShareRanges, Transition, WriteBatch,
+    Command, DeliveryRules, MAX_SHARE_MEMBER_BYTES, Offset, Outcome, ReadBudget, Rejection,
+    ShareAction, ShareCommand, SharePartition, ShareRanges, Transition, WriteBatch,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -226,7 +226,7 @@ impl Group {
         let Some(share) = broker.engine().share_partition(&self.id, log) else { return true };
         let has_records = share.next_offset() < self.readable(broker, log).end
             && share.in_flight_count() < self.max_in_flight(broker, share, *accepted)
-            || share.runs().any(|run| run.state == RecordState::Available);
+            || share.available_count() > 0;
         if !has_records {
             self.wait_for(broker, log);
         }
