@@ -137,7 +137,7 @@ impl<W: Write> Printer<W> {
             };
             writeln!(
                 out,
-                "  any changes that {entries} made to topics, configs, users, ACLs, committed offsets and transactions"
+                "  any changes that {entries} made to topics, configs, users, ACLs, committed offsets, share groups and transactions"
             )?;
         }
         for topic in recovered_topics {
