@@ -221,7 +221,7 @@ fn fetch_stays_within_its_limits() {
         let request = a.fetch_request(&[]);
         let response = a.fetch_v2(&request, FetchMode::RecordLimit).await;
         assert_eq!(acquired(&response), [(100, 109, 1)]);
-        assert_eq!(sent_offsets(&response), Vec::from_iter(100..200));
+        assert_eq!(sent_offsets(&response), (100..200).collect::<Vec<_>>());
         // The first batch is sent even if it exceeds `MaxBytes`.
         a.max_records = 500;
         let request = a.fetch_request(&[]).with_max_bytes(1);
