@@ -385,6 +385,8 @@ impl State {
         let ShareAction::Update { rules, ranges, .. } = command.action else { return };
         let mut new = ranges.iter().filter(|(_, transition)| *transition == Transition::Acquire(0));
         let Some((Range { start: offset, .. }, _)) = new.next() else { return };
+        // If the seek is lost too, the start is unknown. A repeated delivery is the lesser harm.
+        let offset = offset.saturating_sub(u64::from(rules.max_in_flight / 2));
         let action = ShareAction::Seek { offset, if_absent: true };
         self.apply_share_command(&ShareCommand { action, ..*command });
         let bridge = |share: &mut SharePartition| {
