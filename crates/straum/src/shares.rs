@@ -9,10 +9,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use straum_engine::{
     Command, DeliveryRules, LockSelector, Outcome, RecordState, ShareAction, ShareCommand,
-    ShareRun, StateSize, WriteBatch,
+    ShareRanges, ShareRun, StateSize, Transition, WriteBatch,
 };
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
@@ -58,8 +59,8 @@ pub fn in_flight_budget(state_limit_bytes: u64) -> u64 {
     state_limit_bytes / IN_FLIGHT_DIVISOR / StateSize::IN_FLIGHT_RECORD_BYTES
 }
 
-/// Counts the records that commands have released for the reason `event`, and those of them that
-/// have reached the delivery limit.
+/// Counts the records that commands have changed as `event`, and those of them that have reached
+/// the delivery limit.
 pub fn count_releases(metrics: &Metrics, event: ShareEvent, outcomes: &[Outcome]) {
     for outcome in outcomes {
         if let Outcome::RecordsChanged { count, exhausted } = *outcome {
@@ -93,13 +94,18 @@ async fn expire_locks(
         let mut proposals = Vec::new();
         while sweep.next.is_some() {
             sweep = broker.read_local(|broker| sweep.visit_slice(broker)).await?;
-            proposals.extend(sweep.releases.drain(..).map(|batch| broker.propose(batch)));
+            proposals.extend(
+                sweep
+                    .writes
+                    .drain(..)
+                    .map(|(event, batch)| broker.propose(batch).map(move |result| (event, result))),
+            );
         }
         if !sweep.archiving.is_empty() {
             archiving.send_replace(sweep.archiving.drain(..).collect());
         }
-        for outcomes in join_all(proposals).await.into_iter().flatten() {
-            count_releases(metrics, ShareEvent::Expired, &outcomes);
+        for (event, outcomes) in join_all(proposals).await {
+            count_releases(metrics, event, &outcomes.unwrap_or_default());
         }
     }
 }
@@ -132,7 +138,8 @@ struct Sweep {
     clock: LockClock,
     /// Where the next slice starts; `None` at the end.
     next: Option<SharePartitionName>,
-    releases: Vec<WriteBatch>,
+    /// The writes to propose, each with the event that it causes.
+    writes: Vec<(ShareEvent, WriteBatch)>,
     /// The share-partitions with records that wait for their dead letters.
     archiving: Vec<SharePartitionName>,
 }
@@ -154,12 +161,24 @@ impl Sweep {
             cost += share.run_count();
             let settings = image.group_settings(group).share;
             let locks = self.clock.expired(now_ms, settings.lock_duration_ms);
-            if share.runs().any(|run| run.is_locked_by(locks)) {
-                let action = ShareAction::Release { locks, rules: delivery_rules(&settings) };
+            let (rules, mut buffer) = (delivery_rules(&settings), Vec::new());
+            let mut write = |event, action| {
                 let mut batch =
                     WriteBatch::from(Command::Share(ShareCommand { group, log, action }));
                 image.require_group_configs(&mut batch, group);
-                self.releases.push(batch);
+                self.writes.push((event, batch));
+            };
+            if share.runs().any(|run| run.is_locked_by(locks)) {
+                write(ShareEvent::Expired, ShareAction::Release { locks, rules });
+            }
+            // A group that never fetches again would otherwise keep the memory of deleted records.
+            let log_start = engine.bounds(log).map_or(0, |bounds| bounds.start_offset);
+            let mut deleted = share.runs().take_while(|run| run.offsets.start < log_start);
+            if deleted.any(|run| run.state == RecordState::Available) {
+                let ranges = ShareRanges::encode(&[(0..log_start, Transition::Skip)], &mut buffer);
+                let action =
+                    ShareAction::Update { member: "", session: 0, rules, budget: 0, ranges };
+                write(ShareEvent::Deleted, action);
             }
             let is_archiving = |run: &ShareRun| matches!(run.state, RecordState::Archiving { .. });
             if share.runs().any(is_archiving) {

@@ -17,7 +17,7 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{
     Command, DeliveryRules, MAX_SHARE_MEMBER_BYTES, Offset, Outcome, ReadBudget, Rejection,
-    ShareAction, ShareCommand, SharePartition, ShareRanges, Transition, WriteBatch,
+    ShareAction, ShareCommand, SharePartition, ShareRanges, Transition, WriteBatch, partition_log,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -31,7 +31,7 @@ use super::decompression::run_decompression;
 use super::error_codes::ResponseErrors;
 use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use super::throttle::Quota;
-use super::{remote_prefetch, size_limited_write_batch};
+use super::{remote_prefetch, size_limited_write_batch, to_error_code};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::delayed_fetches::DelayedFetch;
 use crate::broker::handle::run_blocking;
@@ -73,6 +73,9 @@ const RETRY_TIME: Duration = Duration::from_millis(500);
 
 /// What is read beyond the estimated size of the wanted records, in bytes.
 const READ_MARGIN_BYTES: u64 = 32 * 1024;
+
+/// The factor by which that grows after each attempt in vain, as within a large aborted transaction.
+const READ_MARGIN_GROWTH: u64 = 8;
 
 pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let is_fetch = call.key == ApiKey::ShareFetch as i16;
@@ -170,6 +173,7 @@ fn count_offsets(transitions: &Transitions, predicate: impl Fn(Transition) -> bo
 struct Group {
     id: StrBytes,
     settings: ShareSettings,
+    read_margin_bytes: u64,
     /// What the request waits for if it acquires nothing.
     delayed: Arc<DelayedFetch>,
 }
@@ -253,7 +257,7 @@ impl Group {
         let record_bytes =
             bounds.size_bytes / (bounds.next_offset - bounds.start_offset).max(1) + 1;
         let wanted_bytes = (record_bytes + record_bytes / 4).saturating_mul(allowance.records);
-        let max_bytes = wanted_bytes.saturating_add(READ_MARGIN_BYTES).min(allowance.bytes);
+        let max_bytes = wanted_bytes.saturating_add(self.read_margin_bytes).min(allowance.bytes);
         let budget = &mut ReadBudget::new(max_bytes, 0);
         let (records, aborted) = if self.settings.is_read_committed {
             (
@@ -281,6 +285,7 @@ struct Exchange<'a> {
     /// Whether the last attempt should be repeated without waiting for records.
     should_retry: bool,
     has_waited: bool,
+    read_margin_bytes: u64,
 }
 
 impl<'a> Exchange<'a> {
@@ -301,6 +306,7 @@ impl<'a> Exchange<'a> {
             response,
             should_retry: false,
             has_waited: false,
+            read_margin_bytes: READ_MARGIN_BYTES,
         }
     }
 
@@ -353,6 +359,10 @@ impl<'a> Exchange<'a> {
         let named = self.partitions.iter().chain(self.request.partitions.keys());
         let image =
             call.image_where(|it| named.copied().all(|id| find_partition(it, id).is_ok())).await?;
+        // `latest` must be resolved now, even if other partitions have enough records for a while.
+        if self.request.partitions.values().any(Vec::is_empty) {
+            self.initialize(&call.context.authorizer(&image)).await?;
+        }
         let settings = image.group_settings(&self.request.group).share;
         for (id, batches) in mem::take(&mut self.request.partitions) {
             if self.request.epoch == INITIAL_EPOCH || self.request.limits.is_none() {
@@ -427,7 +437,12 @@ impl<'a> Exchange<'a> {
         let (call, image) = (self.call, self.call.fresh_image().await?);
         let (id, authorizer) = (self.request.group.clone(), call.context.authorizer(&image));
         let settings = image.group_settings(&id).share;
-        let group = Arc::new(Group { id, settings, delayed: DelayedFetch::new() });
+        let group = Arc::new(Group {
+            id,
+            settings,
+            read_margin_bytes: self.read_margin_bytes,
+            delayed: DelayedFetch::new(),
+        });
         (self.response.lock_duration_ms, self.should_retry) =
             (group.settings.lock_duration_ms, false);
         let mut candidates = VecDeque::new();
@@ -455,6 +470,9 @@ impl<'a> Exchange<'a> {
             delivery_limit: group.settings.delivery_limit,
         };
         let claims = self.claim_records(&authorizer, &group, candidates, allowance).await?;
+        if !claims.is_empty() {
+            self.read_margin_bytes = self.read_margin_bytes.saturating_mul(READ_MARGIN_GROWTH);
+        }
         let has_acquired = self.write(&image, &group, claims).await?;
         self.partitions =
             self.partitions.iter().copied().filter(|id| !self.has_failed(*id)).collect();
@@ -515,7 +533,9 @@ impl<'a> Exchange<'a> {
         allowance: &mut Allowance,
     ) -> Result<Option<Claim>, CloseConnection> {
         let (call, id) = (self.call, candidate.id);
-        let Ok((topic, log)) = find_partition(authorizer, id) else { return Ok(None) };
+        // Clients discard the records of a partition that has an error.
+        let found = find_partition(authorizer, id).ok().filter(|_| !self.has_failed(id));
+        let Some((topic, log)) = found else { return Ok(None) };
         turn.retain(|transitions| transitions.strong_count() > 0);
         let proposed: Vec<_> = turn.iter().filter_map(Weak::upgrade).collect();
         let (shared, remaining) = (Arc::clone(group), *allowance);
@@ -534,10 +554,10 @@ impl<'a> Exchange<'a> {
                 self.partitions.clear();
                 return Ok(None);
             }
-            None if self.has_failed(id) => return Ok(None),
             None => {
                 drop(turn);
-                self.initialize(group, topic).await?;
+                self.should_retry = true;
+                self.initialize(authorizer).await?;
                 return Ok(None);
             }
         };
@@ -551,11 +571,27 @@ impl<'a> Exchange<'a> {
         self.response.partitions.get(&id).is_some_and(|partition| partition.fetch_error_code != 0)
     }
 
-    async fn initialize(&mut self, group: &Group, topic: &Topic) -> Result<(), CloseConnection> {
-        self.should_retry = true;
-        if let Err(error) = start_offsets::initialize(self.call, &group.id, topic).await? {
-            for id in self.partitions.iter().filter(|(id, _)| *id == topic.id) {
-                self.response.partitions.entry(*id).or_default().fetch_error_code = error.code();
+    /// Creates the share-partitions that are missing. If that fails, so do only those partitions.
+    async fn initialize(&mut self, authorizer: &Authorizer<'_>) -> Result<(), CloseConnection> {
+        let mut missing: BTreeMap<_, (&Topic, Vec<_>)> = BTreeMap::new();
+        for slice in self.partitions.chunks(MAX_PARTITIONS_PER_JOB) {
+            let (group, mut ids) = (self.request.group.clone(), slice.to_vec());
+            let found = self.call.server.broker.read_local(move |broker| {
+                ids.retain(|(topic, index)| {
+                    let log = partition_log(topic.as_u128(), index.cast_unsigned());
+                    broker.engine().share_partition(&group, &log).is_none()
+                });
+                ids
+            });
+            for id in found.await?.into_iter().filter(|id| !self.has_failed(*id)) {
+                let Ok((topic, _)) = find_partition(authorizer, id) else { continue };
+                missing.entry(topic.id).or_insert((topic, Vec::new())).1.push(id);
+            }
+        }
+        for (topic, ids) in missing.into_values() {
+            let result = start_offsets::initialize(self.call, &self.request.group, topic).await?;
+            for id in ids.into_iter().filter(|_| result.is_err()) {
+                self.partition(id).fetch_error_code = to_error_code(&result);
             }
         }
         Ok(())

@@ -133,15 +133,17 @@ impl Selection {
             Self { available, capacity, allowance, transitions: Vec::new(), batches, deleted: 0 };
         selection.skip_before(readable.start);
         selection.deleted = selection.transitions.iter().map(|(it, _)| it.end - it.start).sum();
-        selection.available.retain(|(offsets, _)| offsets.start < readable.end);
+        selection.available.retain(|(offsets, deliveries)| {
+            offsets.start < readable.end
+                && (allowance.is_unused || !allowance.is_final(*deliveries))
+        });
         selection
     }
 
     /// Returns the offset to read from, or `None` if nothing more can be acquired.
     pub(super) fn next_offset(&self) -> Option<Offset> {
         let (offsets, delivery_count) = self.available.front()?;
-        let is_allowed = (*delivery_count > 0 || self.capacity > 0)
-            && (self.allowance.is_unused || !self.allowance.is_final(*delivery_count));
+        let is_allowed = *delivery_count > 0 || self.capacity > 0;
         (is_allowed && self.transitions.len() < MAX_RANGES).then_some(offsets.start)
     }
 
@@ -203,8 +205,12 @@ impl Selection {
         {
             let Allowance { records, is_exact, is_unused, .. } = self.allowance;
             let is_final = self.allowance.is_final(deliveries);
+            if is_final && !is_unused {
+                self.available.pop_front();
+                continue;
+            }
             let limits = [
-                (is_final, u64::from(is_unused)),
+                (is_final, 1),
                 (is_exact, records),
                 (deliveries == 0, self.capacity),
                 (self.transitions.len() >= MAX_RANGES, 0),

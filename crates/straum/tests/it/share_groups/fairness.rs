@@ -1,11 +1,21 @@
 //! No partition, consumer or administrator is crowded out by another.
 
-use kafka_protocol::error::ResponseError::ShareSessionLimitReached;
-use kafka_protocol::messages::share_fetch_request::FetchPartition;
+use std::time::Duration;
+
+use kafka_protocol::error::ResponseError::{KafkaStorageError, ShareSessionLimitReached};
+use kafka_protocol::messages::ShareFetchRequest;
+use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic};
+use straum::broker::BrokerOptions;
+use straum_engine::{Command, Engine};
+use tokio::time::{sleep, timeout};
+use uuid::Uuid;
 
 use super::offsets::delete_request;
-use super::queue::{ACCEPT, Queue, acquired};
-use crate::common::{NON_IDEMPOTENT, batch, in_memory_server, produce_request, str_bytes};
+use super::queue::{ACCEPT, Consumer, Queue, RELEASE, acquired};
+use crate::common::{
+    NON_IDEMPOTENT, batch, in_memory_server, partition_log_name, produce_request, start_server,
+    str_bytes,
+};
 use crate::simulated::requests::create_partitions;
 use crate::write_path::run_in_every_mode;
 
@@ -65,4 +75,75 @@ async fn pending_poll_does_not_undo_the_deletion_of_offsets() {
     assert_eq!(queue.admin.call(&delete_request("g"), 0).await.error_code, 0);
     assert_eq!(acquired(&poll.await.unwrap()), []);
     assert_eq!(queue.progress().await, None);
+}
+
+/// Returns a fetch of one record from partitions 0 and 1 of a topic, and of the consumer's own.
+fn fetch_with_topic(consumer: &mut Consumer, topic: Uuid) -> ShareFetchRequest {
+    let mut request = consumer.fetch_request(&[]).with_max_records(1);
+    let partitions = [0, 1].map(|index| FetchPartition::default().with_partition_index(index));
+    request
+        .topics
+        .push(FetchTopic::default().with_topic_id(topic).with_partitions(partitions.into()));
+    request
+}
+
+#[tokio::test]
+async fn first_fetch_starts_every_topic_although_one_has_a_backlog() {
+    let mut queue = Queue::create(&[in_memory_server()], 1).await;
+    queue.admin.create_topic("u", 2, &[]).await;
+    for partition in 0..2 {
+        let records = batch(NON_IDEMPOTENT, &[(1, None, "value")]);
+        queue.admin.call(&produce_request("u", vec![(partition, records)]), 9).await;
+    }
+    let mut a = queue.consumer(0, "a").await;
+    let broker = queue.servers[0].broker.clone();
+    // Either topic may come first, so each is the one with a start offset in one group.
+    for (group, started) in [("g", "t"), ("h", "u")] {
+        queue.create_group(group).await;
+        let id = |name| broker.image().topic(name).unwrap().id;
+        (a.group, a.epoch, a.topic_id) = (group.into(), 0, id(started));
+        let request = a.fetch_request(&[]).with_max_records(1);
+        let response = a.client.call(&request, 1).await;
+        assert_eq!(acquired(&response), [(0, 0, 1)]);
+        assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
+        (a.epoch, a.topic_id) = (0, id("t"));
+        let request = fetch_with_topic(&mut a, id("u"));
+        a.client.call(&request, 1).await;
+        let count = broker.read(move |broker| broker.engine().share_partitions(group).count());
+        assert_eq!(count.await.unwrap(), 3);
+    }
+}
+
+#[tokio::test]
+async fn partition_that_cannot_be_started_fails_alone() {
+    let mut options = BrokerOptions::default();
+    options.memory.state_bytes = 1 << 20;
+    let mut queue = Queue::create(&[start_server(Engine::in_memory(), options).0], 0).await;
+    let mut a = queue.consumer(0, "a").await;
+    assert_eq!(a.try_poll().await, []);
+    queue.produce(1).await;
+    assert_eq!(queue.admin.call(&create_partitions("t", 1_500), 3).await.results[0].error_code, 0);
+    let topic = a.topic_id;
+    let request = fetch_with_topic(&mut a, topic);
+    let partitions = a.client.call(&request, 1).await.responses.remove(0).partitions;
+    let results = partitions.iter().map(|it| (it.error_code, it.acquired_records.len()));
+    assert_eq!(results.collect::<Vec<_>>(), [(0, 1), (KafkaStorageError.code(), 0)]);
+}
+
+#[tokio::test]
+async fn released_records_stop_taking_memory_when_they_are_deleted() {
+    let mut queue = Queue::create(&[in_memory_server()], 3).await;
+    let mut a = queue.consumer(0, "a").await;
+    assert_eq!(a.poll().await, [(0, 2, 1)]);
+    assert_eq!(a.acknowledge(&[(0, 2, RELEASE)]).await, 0);
+    let (broker, log) = (&queue.servers[0].broker, &partition_log_name(&queue.servers[0], "t"));
+    broker.propose(Command::Truncate { log, before: 2 }.into()).await.unwrap();
+    queue.start_maintenance();
+    let in_flight = || broker.read(|broker| broker.engine().state_size().in_flight_records);
+    let freed = async {
+        while in_flight().await.unwrap() != 1 {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(Duration::from_mins(1), freed).await.unwrap();
 }
