@@ -7,11 +7,11 @@ use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{GroupId, ShareGroupDescribeRequest, ShareGroupDescribeResponse};
 
 use super::admin::ApiError;
+use super::consumer_group_describe::authorize_topics;
 use super::share_group_heartbeat::not_a_share_group;
 use super::{distinct, to_api_error, to_wire_message, validate_group_id};
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
 use crate::api::slices::Owning;
-use crate::auth::authorizer::Authorizer;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::groups::share::ShareGroupSnapshot;
@@ -33,7 +33,13 @@ pub(crate) async fn handle(
     for Owning((id, snapshot), _) in snapshots {
         call.reserve(snapshot.as_ref().map_or(0, |it| it.description_bytes(&image))).await?;
         let authorizer = call.context.authorizer(&image);
-        let described = match snapshot.and_then(|it| authorize(it.describe(&image), &authorizer)) {
+        let described = snapshot.and_then(|snapshot| {
+            let described = snapshot.describe(&image);
+            let topics = described.members.iter().flat_map(|member| &member.subscribed_topic_names);
+            authorize_topics(topics, &authorizer)?;
+            Ok(described)
+        });
+        let described = match described {
             Ok(described) if request.include_authorized_operations => described
                 .with_authorized_operations(authorizer.authorized_operations(Resource::Group(&id))),
             Ok(described) => described,
@@ -58,18 +64,6 @@ fn take_snapshot(
         Some(AnyGroup::Share(group)) => Ok(Box::new(group.snapshot())),
         _ => Err(not_a_share_group(&group, id)),
     }
-}
-
-/// Fails if a member subscribes to a topic that the client is not authorized to describe.
-fn authorize(
-    described: DescribedGroup,
-    authorizer: &Authorizer<'_>,
-) -> Result<DescribedGroup, ApiError> {
-    let reason = "the group uses topics that the client is not authorized to describe";
-    for name in described.members.iter().flat_map(|member| &member.subscribed_topic_names) {
-        authorizer.authorize_topic(name).map_err(|error| (error, reason.to_owned()))?;
-    }
-    Ok(described)
 }
 
 impl CoordinatorRequest for ShareGroupDescribeRequest {
