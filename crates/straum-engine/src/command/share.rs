@@ -70,9 +70,8 @@ pub enum ShareAction<'a> {
         session: u64,
         /// The group's limits.
         rules: DeliveryRules,
-        /// The number of records that all groups together may have in flight. A share-partition
-        /// grows beyond one record only within its group's
-        /// [allowance](crate::Engine::in_flight_allowance).
+        /// The number of records that all groups together may have in flight. It limits
+        /// acquisitions to the [affordable](crate::SharePartition::affordable_count) count.
         budget: u64,
         /// The records, and what happens to them.
         ranges: ShareRanges<'a>,

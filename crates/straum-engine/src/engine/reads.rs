@@ -397,9 +397,9 @@ impl<F: FileSystem> Engine<F> {
         })
     }
 
-    /// Returns how many more records a share group may put in flight, if all groups together may
-    /// have `budget`. It may hold no more than it leaves free, so the heaviest group is the first
-    /// to be limited.
+    /// Returns how many more records a share group may acquire, if all groups together may have
+    /// `budget` [in flight](StateSize::in_flight_records). It may hold no more than it leaves free,
+    /// so the heaviest group is the first to be limited.
     pub fn in_flight_allowance(&self, group: &str, budget: u64) -> u64 {
         self.state.in_flight_index().allowance(group, budget)
     }

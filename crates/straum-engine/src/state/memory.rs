@@ -45,7 +45,8 @@ pub struct StateSize {
     pub open_transaction_bytes: u64,
     /// The part of `bytes` that the registers take whose names start with `groups`.
     pub group_register_bytes: u64,
-    /// The number of records that share groups have in flight.
+    /// The number of records that share groups have in flight. Consecutive ones in the same state
+    /// count as one, unless they are locked.
     pub in_flight_records: u64,
 }
 
@@ -65,7 +66,7 @@ impl StateSize {
     pub const MAX_APPEND_GROWTH_BYTES: u64 = PRODUCER_BYTES + TRANSACTION_LOG_BYTES;
 
     /// The most that an in-flight record of a share group takes, in bytes: a run and a lock of its
-    /// own. It is always charged that much, since any acknowledgement can split a run.
+    /// own. A locked record is charged that much, since an acknowledgement can split its run.
     pub const IN_FLIGHT_RECORD_BYTES: u64 = 192;
 
     /// The least that an item of an open transaction takes, in bytes.

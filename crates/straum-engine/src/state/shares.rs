@@ -24,6 +24,8 @@ pub struct SharePartition {
     /// The number of records in `runs`, and of those that are available.
     in_flight: u64,
     available: u64,
+    /// The sum of the runs' [weights](ShareRun::weight).
+    weight: u64,
 }
 
 /// Consecutive in-flight records that have the same state.
@@ -73,6 +75,12 @@ impl ShareRun {
         if self.state == RecordState::Available { self.count() } else { 0 }
     }
 
+    /// Returns the number of runs that this one can become without an acquisition. Acknowledgements
+    /// can split a locked run anywhere; the others only shrink from their start.
+    fn weight(&self) -> u64 {
+        if matches!(self.state, RecordState::Acquired(_)) { self.count() } else { 1 }
+    }
+
     /// Returns whether the records are under one of these locks.
     pub fn is_locked_by(&self, locks: LockSelector) -> bool {
         match (&self.state, locks) {
@@ -99,6 +107,18 @@ impl SharePartition {
     /// Returns the number of in-flight records that can be acquired again.
     pub fn available_count(&self) -> u64 {
         self.available
+    }
+
+    /// Returns how many records can be acquired, given the group's
+    /// [allowance](crate::Engine::in_flight_allowance). However scarce memory is, the records can
+    /// be worked off one at a time.
+    pub fn affordable_count(&self, allowance: u64) -> u64 {
+        allowance.max(u64::from(self.in_flight == self.available))
+    }
+
+    /// Returns what the in-flight records count toward the budget.
+    pub(super) fn weight(&self) -> u64 {
+        self.weight
     }
 
     /// Returns the in-flight records, in offset order.
@@ -154,15 +174,26 @@ impl SharePartition {
     }
 
     /// Checks that all transitions are allowed. The error is the command's outcome.
-    fn check(&self, ranges: ShareRanges<'_>, session: u64, max_count: u64) -> Result<(), Outcome> {
-        let (mut next_offset, mut in_flight, mut result) =
-            (self.next_offset, self.in_flight, Ok(()));
+    fn check(
+        &self,
+        ranges: ShareRanges<'_>,
+        session: u64,
+        max_in_flight: u64,
+        affordable: u64,
+    ) -> Result<(), Outcome> {
+        let (mut next_offset, mut in_flight) = (self.next_offset, self.in_flight);
+        let (mut acquired, mut result) = (0_u64, Ok(()));
         for (offsets, transition) in ranges.iter() {
+            let count = offsets.end - offsets.start;
+            if matches!(transition, Transition::Acquire(_)) {
+                acquired = acquired.saturating_add(count);
+            }
             let is_allowed = match transition {
                 Transition::Skip => offsets.start <= next_offset,
+                Transition::Acquire(_) if acquired > affordable => false,
                 Transition::Acquire(0) => {
-                    in_flight = in_flight.saturating_add(offsets.end - offsets.start);
-                    offsets.start == next_offset && in_flight <= max_count
+                    in_flight = in_flight.saturating_add(count);
+                    offsets.start == next_offset && in_flight <= max_in_flight
                 }
                 Transition::Acquire(count) => self.all(&offsets, |run| {
                     run.state == RecordState::Available && run.delivery_count == count
@@ -233,7 +264,9 @@ impl SharePartition {
             let before = self.runs.range_mut(..at).next_back();
             if let Some((_, run)) = before.filter(|(_, run)| run.offsets.end > at) {
                 let rest = ShareRun { offsets: at..run.offsets.end, ..run.clone() };
+                self.weight -= run.weight();
                 run.offsets.end = at;
+                self.weight += run.weight() + rest.weight();
                 self.runs.insert(at, rest);
             }
         }
@@ -241,6 +274,7 @@ impl SharePartition {
         let runs: Vec<_> = runs.collect();
         self.in_flight -= runs.iter().map(ShareRun::count).sum::<u64>();
         self.available -= runs.iter().map(ShareRun::available_count).sum::<u64>();
+        self.weight -= runs.iter().map(ShareRun::weight).sum::<u64>();
         runs
     }
 
@@ -255,9 +289,12 @@ impl SharePartition {
         let before = self.runs.range(..start).next_back().map(|(_, before)| before);
         let before = before.filter(|before| before.offsets.end == start && is_equal(before));
         let start = before.map_or(start, |before| before.offsets.start);
+        self.weight -= before.map_or(0, ShareRun::weight);
         let merges_after = self.runs.get(&end).is_some_and(is_equal);
         let after = if merges_after { self.runs.remove(&end) } else { None };
+        self.weight -= after.as_ref().map_or(0, ShareRun::weight);
         run.offsets = start..after.map_or(end, |after| after.offsets.end);
+        self.weight += run.weight();
         self.runs.insert(start, run);
     }
 }
@@ -268,7 +305,7 @@ impl SharePartition {
 pub(crate) struct InFlightIndex {
     /// Their keys.
     pub(crate) keys: BTreeSet<Box<[u8]>>,
-    /// The number of records, by group and in total.
+    /// Their [weight](SharePartition::weight), by group and in total.
     pub(crate) by_group: BTreeMap<Box<str>, u64>,
     pub(crate) total: u64,
 }
@@ -280,7 +317,7 @@ impl InFlightIndex {
         budget.saturating_sub(self.total).saturating_sub(held) / 2
     }
 
-    /// Records that the number of a share-partition's in-flight records has changed.
+    /// Records that a share-partition's weight has changed.
     pub(super) fn update(&mut self, key: &[u8], before: u64, after: u64) {
         match (before, after) {
             _ if before == after => return,
@@ -322,8 +359,8 @@ impl State {
                 let lock =
                     Arc::new(ShareLock { id: self.last_version, session, member: member.into() });
                 self.change_share_partition(&key, |share| {
-                    let max_count = (share.in_flight + allowance).max(1);
-                    share.check(ranges, session, max_count.min(rules.max_in_flight.into()))?;
+                    let affordable = share.affordable_count(allowance);
+                    share.check(ranges, session, rules.max_in_flight.into(), affordable)?;
                     Ok(share.apply(ranges.iter(), Some(&lock), rules))
                 })
             }
@@ -348,7 +385,7 @@ impl State {
         ranges: ShareRanges<'_>,
         dead_letters: Option<DeadLetters<'_>>,
     ) -> Result<Outcome, Outcome> {
-        self.shares.get(key).ok_or(Outcome::NotFound)?.check(ranges, 0, 0)?;
+        self.shares.get(key).ok_or(Outcome::NotFound)?.check(ranges, 0, 0, 0)?;
         if let Some(DeadLetters { log, payload, count }) = dead_letters {
             let append = Append { count, ..Append::new(log, payload) };
             let outcome = self.append(&append, PayloadLocation::Memory);
@@ -364,16 +401,16 @@ impl State {
         change: impl FnOnce(&mut SharePartition) -> Result<Outcome, Outcome>,
     ) -> Result<Outcome, Outcome> {
         let share = self.shares.get_mut(key).ok_or(Outcome::NotFound)?;
-        let before = share.in_flight;
+        let before = share.weight;
         let result = change(share);
-        self.topics.in_flight.update(key, before, share.in_flight);
+        self.topics.in_flight.update(key, before, share.weight);
         result
     }
 
     /// Deletes a share-partition, and returns whether it existed.
     pub(super) fn remove_share_partition(&mut self, key: &[u8]) -> bool {
         let Some(share) = self.shares.get(key) else { return false };
-        self.topics.in_flight.update(key, share.in_flight, 0);
+        self.topics.in_flight.update(key, share.weight, 0);
         self.topics.shares.remove_key(key);
         self.shares.remove(&key.into())
     }
@@ -533,7 +570,8 @@ mod tests {
             };
             assert_eq!(share.runs().flat_map(expand).collect::<BTreeMap<_, _>>(), model.records);
             assert_eq!(share.next_offset, model.next_offset);
-            assert_eq!(state.in_flight_index().total, model.records.len() as u64);
+            assert_eq!(share.in_flight, model.records.len() as u64);
+            assert_eq!(state.in_flight_index().total, share.runs().map(ShareRun::weight).sum());
             let start = model.next_offset.saturating_sub(rng.u64(..30));
             let mut retained = model.records.range(start..).map(|(offset, _)| *offset);
             assert_eq!(

@@ -195,7 +195,7 @@ impl State {
         }
         for (key, share) in self.shares.range(..) {
             self.topics.shares.insert_key(key);
-            self.topics.in_flight.update(key, 0, share.in_flight_count());
+            self.topics.in_flight.update(key, 0, share.weight());
         }
         for (_, prefix) in self.compacted_prefixes.range(..) {
             self.logs.mark_attached(&prefix.log_name);

@@ -22,7 +22,9 @@ use straum_engine::{
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use self::selection::{Allowance, Proposed, Selection, Transitions, is_sparse, push_transition};
+use self::selection::{
+    Allowance, Capacity, Proposed, Selection, Transitions, is_sparse, push_transition,
+};
 use self::sessions::{FINAL_EPOCH, INITIAL_EPOCH, ShareSession};
 use super::call::{
     ApiCall, CloseConnection, FramePart, PendingResponse, ResponseFramer, ResponseResult,
@@ -178,6 +180,9 @@ struct Group {
     delayed: Arc<DelayedFetch>,
 }
 
+/// The exclusive right, at this broker, to plan an acquisition in a share-partition.
+type Turn = OwnedMutexGuard<Vec<Weak<Transitions>>>;
+
 /// A partition that a fetch may acquire records in.
 #[derive(Debug)]
 struct Candidate {
@@ -188,10 +193,31 @@ struct Candidate {
 }
 
 /// The records that a fetch has selected in a partition.
-struct Claim {
+struct Claim<'a> {
     id: PartitionId,
+    topic: &'a Topic,
+    log: &'a str,
     selection: Selection,
-    turn: OwnedMutexGuard<Vec<Weak<Transitions>>>,
+    turn: Turn,
+}
+
+/// A claim that is being written. Other fetches plan around it until it is dropped.
+struct Acquisition<'a> {
+    id: PartitionId,
+    topic: &'a Topic,
+    selection: Selection,
+    transitions: Arc<Transitions>,
+    _proposed: Arc<Proposed>,
+}
+
+impl<'a> Claim<'a> {
+    fn into_acquisition(self) -> (Acquisition<'a>, Turn) {
+        let Self { id, topic, mut selection, mut turn, .. } = self;
+        let transitions = Arc::new(mem::take(&mut selection.transitions));
+        turn.push(Arc::downgrade(&transitions));
+        let proposed = Arc::clone(Turn::mutex(&turn));
+        (Acquisition { id, topic, selection, transitions, _proposed: proposed }, turn)
+    }
 }
 
 /// Planning, on the broker's thread.
@@ -207,14 +233,16 @@ impl Group {
         })
     }
 
-    /// Returns how many records a share-partition may have in flight before the request's
-    /// acknowledgements. However scarce memory is, one record can be.
-    fn max_in_flight(&self, broker: &Broker, share: &SharePartition, accepted: u64) -> u64 {
+    /// Returns the capacity of a share-partition once the request has `accepted` some records.
+    fn capacity(&self, broker: &Broker, share: &SharePartition, accepted: u64) -> Capacity {
         let budget = in_flight_budget(broker.state_limit_bytes());
-        let affordable =
-            share.in_flight_count() + broker.engine().in_flight_allowance(&self.id, budget);
-        affordable.clamp(1, self.settings.max_in_flight.into())
-            + accepted.min(share.in_flight_count())
+        let allowance = broker.engine().in_flight_allowance(&self.id, budget);
+        let accepted = accepted.min(share.in_flight_count());
+        let max_in_flight = u64::from(self.settings.max_in_flight);
+        Capacity {
+            new: max_in_flight.saturating_sub(share.in_flight_count() - accepted),
+            total: share.affordable_count(allowance) + accepted,
+        }
     }
 
     fn wait_for(&self, broker: &Broker, log: &str) {
@@ -228,9 +256,9 @@ impl Group {
     fn examine(&self, broker: &Broker, candidate: &Candidate) -> bool {
         let Candidate { log, accepted, .. } = candidate;
         let Some(share) = broker.engine().share_partition(&self.id, log) else { return true };
-        let has_records = share.next_offset() < self.readable(broker, log).end
-            && share.in_flight_count() < self.max_in_flight(broker, share, *accepted)
-            || share.available_count() > 0;
+        let has_records = share.available_count() > 0
+            || share.next_offset() < self.readable(broker, log).end
+                && self.capacity(broker, share, *accepted).after(0) > 0;
         if !has_records {
             self.wait_for(broker, log);
         }
@@ -247,8 +275,8 @@ impl Group {
     ) -> Option<(Selection, Option<TransactionalReadPlan>)> {
         let (engine, readable) = (broker.engine(), self.readable(broker, log));
         let share = engine.share_partition(&self.id, log)?;
-        let max_in_flight = self.max_in_flight(broker, share, *accepted);
-        let selection = Selection::new(share, proposed, readable, max_in_flight, allowance);
+        let capacity = self.capacity(broker, share, *accepted);
+        let selection = Selection::new(share, proposed, readable, capacity, allowance);
         let Some((from, bounds)) = selection.next_offset().zip(engine.bounds(log)) else {
             self.wait_for(broker, log);
             return Some((selection, None));
@@ -481,13 +509,13 @@ impl<'a> Exchange<'a> {
 
     /// Selects records in one partition after another. A partition that another fetch is reading is
     /// waited for only if there is nothing else, so no fetch waits while it holds a turn.
-    async fn claim_records(
+    async fn claim_records<'i>(
         &mut self,
-        authorizer: &Authorizer<'_>,
+        authorizer: &Authorizer<'i>,
         group: &Arc<Group>,
         mut candidates: VecDeque<Candidate>,
         mut allowance: Allowance,
-    ) -> Result<Vec<Claim>, CloseConnection> {
+    ) -> Result<Vec<Claim<'i>>, CloseConnection> {
         let (server, mut claims, mut busy) = (&self.call.server, Vec::new(), Vec::new());
         while !candidates.is_empty() && !allowance.is_spent() && claims.len() < MAX_CLAIMS {
             let count = candidates.len().min(MAX_PARTITIONS_PER_JOB);
@@ -524,14 +552,14 @@ impl<'a> Exchange<'a> {
     }
 
     /// Reads a partition and selects its records. Returns `None` if that changes nothing.
-    async fn claim(
+    async fn claim<'i>(
         &mut self,
-        authorizer: &Authorizer<'_>,
+        authorizer: &Authorizer<'i>,
         group: &Arc<Group>,
         candidate: Candidate,
-        mut turn: OwnedMutexGuard<Vec<Weak<Transitions>>>,
+        mut turn: Turn,
         allowance: &mut Allowance,
-    ) -> Result<Option<Claim>, CloseConnection> {
+    ) -> Result<Option<Claim<'i>>, CloseConnection> {
         let (call, id) = (self.call, candidate.id);
         // Clients discard the records of a partition that has an error.
         let found = find_partition(authorizer, id).ok().filter(|_| !self.has_failed(id));
@@ -564,7 +592,7 @@ impl<'a> Exchange<'a> {
         let selected = selected.map_err(|error| self.partition(id).fetch_error_code = error.code());
         let Ok(selection) = selected else { return Ok(None) };
         *allowance = selection.allowance;
-        Ok((!selection.transitions.is_empty()).then_some(Claim { id, selection, turn }))
+        Ok((!selection.transitions.is_empty()).then_some(Claim { id, topic, log, selection, turn }))
     }
 
     fn has_failed(&self, id: PartitionId) -> bool {
@@ -618,7 +646,7 @@ impl<'a> Exchange<'a> {
         &mut self,
         image: &MetadataImage,
         group: &Group,
-        claims: Vec<Claim>,
+        claims: Vec<Claim<'_>>,
     ) -> Result<bool, CloseConnection> {
         let (call, rules) = (self.call, delivery_rules(&group.settings));
         let (authorizer, mut batch) = (call.context.authorizer(image), size_limited_write_batch());
@@ -638,40 +666,32 @@ impl<'a> Exchange<'a> {
             }
             return Ok(false);
         }
-        let (mut acquisitions, mut turns, mut selections) =
-            (WriteBatch::default(), Vec::new(), Vec::new());
-        for Claim { id, mut selection, mut turn } in claims {
-            let Ok((topic, log)) = find_partition(&authorizer, id) else { continue };
-            let transitions = Arc::new(mem::take(&mut selection.transitions));
-            self.push_update(&mut acquisitions, log, rules, &transitions);
-            turn.push(Arc::downgrade(&transitions));
-            selections.push((
-                id,
-                topic,
-                selection,
-                transitions,
-                Arc::clone(OwnedMutexGuard::mutex(&turn)),
-            ));
-            turns.push((id, turn));
+        let mut updates = WriteBatch::default();
+        for claim in &claims {
+            self.push_update(&mut updates, claim.log, rules, &claim.selection.transitions);
         }
+        let ids: Vec<_> = claims.iter().map(|claim| claim.id).collect();
+        let (acquisitions, turns): (Vec<_>, Vec<_>) =
+            claims.into_iter().map(Claim::into_acquisition).unzip();
         let (session, connection) =
             (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
         // The turns end in the job, since the jobs of different connections may be reordered.
         let written = call.server.broker.propose_with(move |_| {
             let is_wanted = !connection.shares.disconnected.initialized()
-                && turns.into_iter().all(|(id, _turn)| session.begin_acquisition(id));
-            batch.extend(acquisitions.commands().filter(|_| is_wanted));
+                && ids.into_iter().all(|id| session.begin_acquisition(id));
+            drop(turns);
+            batch.extend(updates.commands().filter(|_| is_wanted));
             (batch, is_wanted)
         });
         let (is_wanted, result) = written.await?;
         if !is_wanted {
             self.partitions.clear();
         }
-        self.should_retry = is_wanted && (self.should_retry || !selections.is_empty());
+        self.should_retry = is_wanted && (self.should_retry || !acquisitions.is_empty());
         let mut outcomes = match result {
             Ok(outcomes) => outcomes.into_iter(),
             Err(error) => {
-                let claimed = selections.into_iter().map(|(id, ..)| id);
+                let claimed = acquisitions.iter().map(|acquisition| acquisition.id);
                 return self.handle_write_error(&error, claimed).map(|()| false);
             }
         };
@@ -681,11 +701,9 @@ impl<'a> Exchange<'a> {
             self.finish_acknowledgement(id, &transitions, outcome);
         }
         let (mut has_acquired, mut has_lost_race) = (false, false);
-        for ((id, topic, selection, transitions, _), outcome) in
-            selections.into_iter().zip(outcomes)
-        {
+        for (acquisition, outcome) in acquisitions.into_iter().zip(outcomes) {
             if matches!(outcome, Outcome::RecordsChanged { .. }) {
-                has_acquired |= self.deliver(id, topic, selection, &transitions);
+                has_acquired |= self.deliver(acquisition);
             } else {
                 call.server.metrics.record_share_conflict();
                 has_lost_race = true;
@@ -752,14 +770,9 @@ impl<'a> Exchange<'a> {
     }
 
     /// Adds the records of a successful claim to the response. Returns whether there are any.
-    fn deliver(
-        &mut self,
-        id: PartitionId,
-        topic: &Topic,
-        selection: Selection,
-        transitions: &Transitions,
-    ) -> bool {
-        let count = count_offsets(transitions, |transition| transition != Transition::Skip);
+    fn deliver(&mut self, acquisition: Acquisition<'_>) -> bool {
+        let Acquisition { id, topic, selection, transitions, .. } = acquisition;
+        let count = count_offsets(&transitions, |transition| transition != Transition::Skip);
         self.call.server.metrics.record_share_event(ShareEvent::Deleted, selection.deleted);
         self.call.server.metrics.record_share_event(ShareEvent::Acquired, count);
         topic.traffic.fetched.add(selection.batches.len(), count);

@@ -78,13 +78,35 @@ impl Allowance {
     }
 }
 
+/// How many records a share-partition has the room for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Capacity {
+    /// By the group's in-flight limit, which only first deliveries count toward.
+    pub(super) new: u64,
+    /// By the memory budget, which all deliveries count toward.
+    pub(super) total: u64,
+}
+
+impl Capacity {
+    /// Returns how many records can be acquired that have been delivered this often.
+    pub(super) fn after(self, deliveries: u16) -> u64 {
+        if deliveries == 0 { self.new.min(self.total) } else { self.total }
+    }
+
+    fn take(&mut self, count: u64, deliveries: u16) {
+        self.total = self.total.saturating_sub(count);
+        if deliveries == 0 {
+            self.new = self.new.saturating_sub(count);
+        }
+    }
+}
+
 /// The choice of records in one partition, while it is being made.
 #[derive(Clone, Debug)]
 pub(super) struct Selection {
     /// The offsets that are still available, ascending, with their delivery counts so far.
     available: VecDeque<(Range<Offset>, u16)>,
-    /// How many more records may be acquired for the first time.
-    capacity: u64,
+    capacity: Capacity,
     pub(super) allowance: Allowance,
     pub(super) transitions: Transitions,
     /// The record batches that have acquired records.
@@ -94,22 +116,22 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// Starts a selection among the `readable` offsets, and skips those before them. The partition
-    /// may have `max_in_flight` records in flight afterward.
+    /// Starts a selection among the `readable` offsets, and skips those before them. It leaves
+    /// out the `proposed` acquisitions, which take up some of the `capacity`.
     pub(super) fn new(
         share: &SharePartition,
         proposed: &[Arc<Transitions>],
         readable: Range<Offset>,
-        max_in_flight: u64,
+        mut capacity: Capacity,
         allowance: Allowance,
     ) -> Self {
-        let (mut next_offset, mut in_flight) = (share.next_offset(), share.in_flight_count());
-        let mut reserved = Vec::new();
+        let (mut next_offset, mut reserved) = (share.next_offset(), Vec::new());
         for (offsets, transition) in proposed.iter().flat_map(|transitions| transitions.iter()) {
             // A range beyond the next offset followed a failed acquisition, and fails too.
             if offsets.contains(&next_offset) {
-                in_flight +=
-                    u64::from(*transition != Transition::Skip) * (offsets.end - next_offset);
+                if *transition != Transition::Skip {
+                    capacity.take(offsets.end - next_offset, 0);
+                }
                 next_offset = offsets.end;
             }
             reserved.push(offsets);
@@ -128,7 +150,7 @@ impl Selection {
             }
         }
         available.push_back((next_offset..Offset::MAX, 0));
-        let (capacity, batches) = (max_in_flight.saturating_sub(in_flight), BytesMut::new());
+        let batches = BytesMut::new();
         let mut selection =
             Self { available, capacity, allowance, transitions: Vec::new(), batches, deleted: 0 };
         selection.skip_before(readable.start);
@@ -143,7 +165,7 @@ impl Selection {
     /// Returns the offset to read from, or `None` if nothing more can be acquired.
     pub(super) fn next_offset(&self) -> Option<Offset> {
         let (offsets, delivery_count) = self.available.front()?;
-        let is_allowed = *delivery_count > 0 || self.capacity > 0;
+        let is_allowed = self.capacity.after(*delivery_count) > 0;
         (is_allowed && self.transitions.len() < MAX_RANGES).then_some(offsets.start)
     }
 
@@ -212,14 +234,14 @@ impl Selection {
             let limits = [
                 (is_final, 1),
                 (is_exact, records),
-                (deliveries == 0, self.capacity),
+                (true, self.capacity.after(deliveries)),
                 (self.transitions.len() >= MAX_RANGES, 0),
             ];
             let limits = limits.into_iter().filter_map(|(applies, limit)| applies.then_some(limit));
             let count = limits.fold(offsets.end.min(end) - offsets.start, u64::min);
             if count > 0 {
                 self.take(count, Transition::Acquire(deliveries));
-                self.capacity -= if deliveries == 0 { count } else { 0 };
+                self.capacity.take(count, deliveries);
                 self.allowance.records = if is_final { 0 } else { records.saturating_sub(count) };
                 (self.allowance.is_unused, has_acquired) = (false, true);
             }

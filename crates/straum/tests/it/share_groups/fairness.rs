@@ -135,7 +135,7 @@ async fn released_records_stop_taking_memory_when_they_are_deleted() {
     let mut queue = Queue::create(&[in_memory_server()], 3).await;
     let mut a = queue.consumer(0, "a").await;
     assert_eq!(a.poll().await, [(0, 2, 1)]);
-    assert_eq!(a.acknowledge(&[(0, 2, RELEASE)]).await, 0);
+    assert_eq!(a.acknowledge(&[(0, 0, RELEASE), (1, 1, ACCEPT), (2, 2, RELEASE)]).await, 0);
     let (broker, log) = (&queue.servers[0].broker, &partition_log_name(&queue.servers[0], "t"));
     broker.propose(Command::Truncate { log, before: 2 }.into()).await.unwrap();
     queue.start_maintenance();

@@ -10,7 +10,7 @@ use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
 use straum::metadata::registers::set_register;
 use straum_engine::{Engine, StateSize};
 
-use super::queue::{ACCEPT, Queue, acquired, partition};
+use super::queue::{ACCEPT, Queue, RELEASE, acquired, partition};
 use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, in_memory_server, open_broker, server_with_super_user,
@@ -92,6 +92,16 @@ async fn groups_that_never_acknowledge_stay_within_the_budget_and_starve_nobody(
     assert_eq!(acquired(&consumers[0].client.call(&request, 1).await), []);
     assert_eq!(consumers[0].acknowledge(&[(0, 499, ACCEPT)]).await, 0);
     assert_ne!(consumers[15].try_poll().await, []);
+
+    // Released records do not keep their share of the budget.
+    for (consumer, count) in consumers.iter_mut().zip(&held).take(15) {
+        let first = if consumer.group == "g0" { 500 } else { 0 };
+        assert_eq!(consumer.acknowledge(&[(first, count.cast_signed() - 1, RELEASE)]).await, 0);
+    }
+    let mut late = queue.consumer(0, "a").await;
+    (late.group, late.max_records) = ("late".into(), 400);
+    queue.create_group(&late.group).await;
+    assert_eq!(late.poll().await, [(0, 399, 1)]);
 }
 
 #[tokio::test]
