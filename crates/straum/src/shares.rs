@@ -173,9 +173,14 @@ impl Sweep {
             }
             // A group that never fetches again would otherwise keep the memory of deleted records.
             let log_start = engine.bounds(log).map_or(0, |bounds| bounds.start_offset);
-            let mut deleted = share.runs().take_while(|run| run.offsets.start < log_start);
-            if deleted.any(|run| run.state == RecordState::Available) {
-                let ranges = ShareRanges::encode(&[(0..log_start, Transition::Skip)], &mut buffer);
+            let deleted: Vec<_> = share
+                .runs()
+                .take_while(|run| run.offsets.start < log_start)
+                .filter(|run| run.state == RecordState::Available)
+                .map(|run| (run.offsets.start..run.offsets.end.min(log_start), Transition::Skip))
+                .collect();
+            if !deleted.is_empty() {
+                let ranges = ShareRanges::encode(&deleted, &mut buffer);
                 let action =
                     ShareAction::Update { member: "", session: 0, rules, budget: 0, ranges };
                 write(ShareEvent::Deleted, action);

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::{FutureExt, StreamExt, stream};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
@@ -616,8 +617,14 @@ impl<'a> Exchange<'a> {
                 missing.entry(topic.id).or_insert((topic, Vec::new())).1.push(id);
             }
         }
-        for (topic, ids) in missing.into_values() {
-            let result = start_offsets::initialize(self.call, &self.request.group, topic).await?;
+        let (call, group) = (self.call, &self.request.group.clone());
+        let started = missing.into_values().map(|(topic, ids)| {
+            start_offsets::initialize(call, group, topic).map(|result| (ids, result))
+        });
+        let started: Vec<_> = started.collect();
+        let mut started = stream::iter(started).buffer_unordered(start_offsets::CONCURRENCY);
+        while let Some((ids, result)) = started.next().await {
+            let result = result?;
             for id in ids.into_iter().filter(|_| result.is_err()) {
                 self.partition(id).fetch_error_code = to_error_code(&result);
             }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use futures_util::future::join_all;
@@ -44,6 +45,8 @@ type SessionKey = (StrBytes, StrBytes);
 #[derive(Debug)]
 pub(in crate::api) struct ShareSessions {
     sessions: Mutex<HashMap<SessionKey, Arc<ShareSession>>>,
+    /// The number of sessions so far. Each starts at the next partition, since it may fetch only once.
+    opened_count: AtomicUsize,
     broker: BrokerHandle,
     metrics: Metrics,
 }
@@ -61,8 +64,9 @@ struct SessionState {
     /// The epoch of the next request.
     next_epoch: i32,
     partitions: BTreeMap<PartitionId, SessionPartition>,
-    /// The number of fetches so far. The epoch would not do: acknowledgements advance it too.
-    fetch_count: usize,
+    /// Selects the first partition of the next fetch. The epoch would not do: acknowledgements
+    /// advance it too.
+    rotation: usize,
     is_closed: bool,
     memory: Option<Reservation>,
 }
@@ -105,7 +109,7 @@ impl Drop for ShareConnection {
 
 impl ShareSessions {
     pub(in crate::api) fn new(broker: BrokerHandle, metrics: Metrics) -> Arc<Self> {
-        Arc::new(Self { sessions: Mutex::default(), broker, metrics })
+        Arc::new(Self { sessions: Mutex::default(), opened_count: 0.into(), broker, metrics })
     }
 
     /// Returns the session of a request, after opening it or checking the request's epoch, and
@@ -154,8 +158,9 @@ impl ShareSessions {
         {
             return Err(ResponseError::ShareSessionLimitReached);
         }
-        // Each half of a UUID has a few fixed bits.
-        let ((high, low), state) = (Uuid::new_v4().as_u64_pair(), Mutex::default());
+        let rotation = self.opened_count.fetch_add(1, Ordering::Relaxed);
+        let state = Mutex::new(SessionState { rotation, ..SessionState::default() });
+        let (high, low) = Uuid::new_v4().as_u64_pair(); // Each half has a few fixed bits.
         let session = Arc::new(ShareSession { id: high ^ low, key: key.clone(), state });
         opened.push(Arc::clone(&session));
         let replaced = sessions.insert(key, Arc::clone(&session));
@@ -249,9 +254,9 @@ impl ShareSession {
         let mut state = lock(&self.state);
         let fetched = state.partitions.iter().filter(|(_, partition)| partition.is_fetched);
         let mut partitions: Vec<_> = fetched.map(|(id, _)| *id).collect();
-        let first = state.fetch_count % partitions.len().max(1);
+        let first = state.rotation % partitions.len().max(1);
         partitions.rotate_left(first);
-        state.fetch_count += 1;
+        state.rotation += 1;
         partitions
     }
 

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
-use straum_engine::{Command, ShareAction, ShareCommand};
+use straum_engine::{Command, LogBounds, Offset, ShareAction, ShareCommand, WriteBatch};
 
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::list_offsets::{SearchedPartition, find_by_timestamp};
@@ -14,10 +15,18 @@ use crate::groups::share_group_register;
 use crate::metadata::group_configs::OffsetReset;
 use crate::metadata::topics::Topic;
 
+/// The number of topics that a request starts at a time, and of lookups by timestamp in each.
+pub(super) const CONCURRENCY: usize = 8;
+
+/// The number of times that a write is proposed while members keep joining or leaving.
+const MAX_ATTEMPTS: usize = 100;
+
+/// The error for a group that does not exist, as in Kafka. Java throws an exception at the more
+/// fitting `GROUP_ID_NOT_FOUND`.
+const UNKNOWN_GROUP: ResponseError = ResponseError::UnknownServerError;
+
 /// Creates the missing share-partitions of a topic, where `share.auto.offset.reset` says. If the
 /// group already has some, the others were added later, and start at their first record.
-///
-/// Success does not mean that they exist: the caller looks again, and retries after a conflict.
 pub(in crate::api) async fn initialize(
     call: &ApiCall,
     group: &StrBytes,
@@ -25,45 +34,84 @@ pub(in crate::api) async fn initialize(
 ) -> Result<Result<(), ResponseError>, CloseConnection> {
     let (id, logs) = (group.clone(), Arc::clone(&topic.logs));
     let plan = call.server.broker.read(move |broker: &Broker| {
-        let (engine, mut batch) = (broker.engine(), size_limited_write_batch());
-        let (register, version) = share_group_register(engine, &id)?;
-        batch.require_version(&register, version);
+        let engine = broker.engine();
+        share_group_register(engine, &id)?;
         let missing =
             logs.iter().zip(0..).filter(|(log, _)| engine.share_partition(&id, log).is_none());
         let missing: Vec<_> = missing.map(|(log, index)| (index, engine.bounds(log))).collect();
         let is_new = missing.len() == logs.len();
         let reset = broker.image().group_settings(&id).share.offset_reset;
-        let reset = if is_new { reset } else { OffsetReset::Earliest };
-        Some((batch, missing, reset, broker.now().time_ms))
+        Some((missing, if is_new { reset } else { OffsetReset::Earliest }, broker.now().time_ms))
     });
-    // As in Kafka. Java throws an exception at the more fitting `GROUP_ID_NOT_FOUND`.
-    let Some((mut batch, missing, reset, now_ms)) = plan.await? else {
-        return Ok(Err(ResponseError::UnknownServerError));
-    };
-    for (index, bounds) in missing {
-        let Some(log) = topic.log_name(index) else { continue };
-        let offset = match (bounds, reset) {
-            (None, _) => 0,
-            (Some(bounds), OffsetReset::Earliest) => bounds.start_offset,
-            (Some(bounds), OffsetReset::Latest) => bounds.high_watermark,
-            (Some(bounds), OffsetReset::ByDuration { ms }) => {
-                let partition = SearchedPartition { topic: &topic.name, index, log: log.into() };
-                match find_by_timestamp(call, &partition, now_ms.saturating_sub(ms)).await? {
-                    Ok((_, offset)) => u64::try_from(offset).unwrap_or(bounds.high_watermark),
-                    Err(error) => return Ok(Err(error)),
-                }
-            }
+    let Some((missing, reset, now_ms)) = plan.await? else { return Ok(Err(UNKNOWN_GROUP)) };
+    let lookups = stream::iter(missing).map(|(index, bounds)| async move {
+        let found = find_start(call, topic, index, bounds, reset, now_ms).await?;
+        Ok::<_, CloseConnection>((index, found))
+    });
+    let found: Vec<_> = lookups.buffered(CONCURRENCY).try_collect().await?;
+    let mut seeks = size_limited_write_batch();
+    for (index, offset) in found {
+        let action = match offset {
+            Ok(offset) => ShareAction::Seek { offset, if_absent: true },
+            Err(error) => return Ok(Err(error)),
         };
-        let action = ShareAction::Seek { offset, if_absent: true };
-        batch.push(&Command::Share(ShareCommand { group, log, action }));
+        seeks.extend(
+            topic.log_name(index).map(|log| Command::Share(ShareCommand { group, log, action })),
+        );
     }
-    batch.sender = call.context.client.sender(&call.context.client_id);
-    Ok(match call.server.broker.propose(batch).await {
-        Ok(_) | Err(WriteError::Conflict) => Ok(()),
-        Err(error) => {
-            let (group, topic) = (&group[..group.floor_char_boundary(200)], &*topic.name);
-            tracing::warn!(group, topic, %error, "cannot store the start offsets of a share group");
-            Err(ResponseError::KafkaStorageError)
+    seeks.sender = call.context.client.sender(&call.context.client_id);
+    write(call, group, topic, &seeks).await
+}
+
+async fn find_start(
+    call: &ApiCall,
+    topic: &Topic,
+    index: i32,
+    bounds: Option<LogBounds>,
+    reset: OffsetReset,
+    now_ms: u64,
+) -> Result<Result<Offset, ResponseError>, CloseConnection> {
+    let Some((bounds, log)) = bounds.zip(topic.log_name(index)) else { return Ok(Ok(0)) };
+    Ok(match reset {
+        OffsetReset::Earliest => Ok(bounds.start_offset),
+        OffsetReset::Latest => Ok(bounds.high_watermark),
+        OffsetReset::ByDuration { ms } => {
+            let partition = SearchedPartition { topic: &topic.name, index, log: log.into() };
+            let found = find_by_timestamp(call, &partition, now_ms.saturating_sub(ms)).await?;
+            found.map(|(_, offset)| u64::try_from(offset).unwrap_or(bounds.high_watermark))
         }
     })
+}
+
+/// Writes the seeks, provided that the group still exists. Its register also changes with its
+/// members. The offsets are kept then: `latest` would otherwise skip what has been produced since.
+async fn write(
+    call: &ApiCall,
+    group: &StrBytes,
+    topic: &Topic,
+    seeks: &WriteBatch,
+) -> Result<Result<(), ResponseError>, CloseConnection> {
+    let mut error = WriteError::Conflict;
+    for _ in 0..MAX_ATTEMPTS {
+        let (id, mut batch) = (group.clone(), seeks.clone());
+        let proposed = call.server.broker.propose_with(move |broker| {
+            let Some((register, version)) = share_group_register(broker.engine(), &id) else {
+                return (WriteBatch::default(), false);
+            };
+            batch.require_version(&register, version);
+            (batch, true)
+        });
+        match proposed.await? {
+            (false, _) => return Ok(Err(UNKNOWN_GROUP)),
+            (true, Ok(_)) => return Ok(Ok(())),
+            (true, Err(WriteError::Conflict)) => {}
+            (true, Err(other)) => {
+                error = other;
+                break;
+            }
+        }
+    }
+    let (group, topic) = (&group[..group.floor_char_boundary(200)], &*topic.name);
+    tracing::warn!(group, topic, %error, "cannot store the start offsets of a share group");
+    Ok(Err(ResponseError::KafkaStorageError))
 }

@@ -46,6 +46,26 @@ fn partitions_take_turns_when_fetches_alternate_with_acknowledgements() {
 }
 
 #[tokio::test]
+async fn partitions_take_turns_when_each_session_fetches_once() {
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    queue.admin.call(&create_partitions("t", 2), 3).await;
+    let records = batch(NON_IDEMPOTENT, &[(1, None, "value")]);
+    queue.admin.call(&produce_request("t", vec![(0, records.clone()), (1, records)]), 9).await;
+    let mut served = Vec::new();
+    for member in ["a", "b"] {
+        let mut worker = queue.consumer(0, member).await;
+        let mut request = worker.fetch_request(&[]).with_max_records(1);
+        request.topics[0].partitions.push(FetchPartition::default().with_partition_index(1));
+        let mut partitions = worker.client.call(&request, 1).await.responses.remove(0).partitions;
+        partitions.retain(|partition| !partition.acquired_records.is_empty());
+        worker.partition = partitions[0].partition_index;
+        assert_eq!(worker.acknowledge(&[(0, 0, RELEASE)]).await, 0);
+        served.push(worker.partition);
+    }
+    assert_ne!(served[0], served[1]);
+}
+
+#[tokio::test]
 async fn one_connection_cannot_take_all_sessions() {
     let mut queue = Queue::create(&[in_memory_server()], 1).await;
     let (mut greedy, mut codes) = (queue.consumer(0, "a").await, Vec::new());
