@@ -17,7 +17,8 @@
 //!          location          `length` bytes; see `objects.rs`
 //! ```
 //!
-//! The first frame's timestamp is relative to the chunk's base time.
+//! The first frame's timestamp is relative to the chunk's base time. In memory, the location may
+//! also be a [`WalRef`].
 
 pub(crate) mod budget;
 pub(crate) mod frames;
@@ -34,7 +35,7 @@ use self::frames::{
 use self::thin_vec::ThinVec;
 use self::threshold::{PayloadMatch, SearchThreshold};
 use crate::bytes::{ByteReader, put_varint};
-use crate::offset::Offset;
+use crate::offset::{Offset, Position};
 
 /// The maximum size of a chunk's frames, unless the chunk is a single oversized payload. It is
 /// small enough that reading a whole chunk from disk for one payload is cheap.
@@ -90,6 +91,8 @@ pub(crate) enum PayloadLocation {
     Memory,
     /// In memory and in the active WAL segment.
     Wal(WalLocation),
+    /// Only in the active WAL segment. Memory holds the reference.
+    WalOnly(WalRef),
     /// In a data object, with this size in bytes. Memory holds only the encoded object location.
     Object(u32),
 }
@@ -102,6 +105,27 @@ pub(crate) struct WalLocation {
     /// The checksum of the position and the payload, computed while the payload is still in the CPU
     /// cache.
     pub(crate) crc: u32,
+}
+
+/// What a frame in memory holds instead of a payload that is only in a WAL segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WalRef {
+    /// The first position of the segment.
+    pub(crate) segment: Position,
+    pub(crate) location: WalLocation,
+}
+
+impl WalRef {
+    pub(crate) fn encode(&self) -> [u8; 16] {
+        let WalLocation { pos, crc } = self.location;
+        (u128::from(self.segment) | u128::from(pos) << 64 | u128::from(crc) << 96).to_le_bytes()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = ByteReader(bytes);
+        let segment = reader.u64()?;
+        Some(Self { segment, location: WalLocation { pos: reader.u32()?, crc: reader.u32()? } })
+    }
 }
 
 impl Chunk {
@@ -274,6 +298,13 @@ impl Chunk {
 
     pub(crate) fn frames(&self) -> &[u8] {
         &self.frames
+    }
+
+    /// Returns the reference, if that is all that this chunk of a journal on disk holds.
+    pub(crate) fn wal_ref(&self) -> Option<WalRef> {
+        let mut payloads = self.payloads(&self.start_cursor(), &self.end);
+        let (payload, object_size) = payloads.next_with_object_size()?;
+        object_size.and_then(|_| WalRef::decode(payload.bytes))
     }
 
     pub(crate) fn offset_at(&self, cursor: &ChunkCursor) -> Offset {

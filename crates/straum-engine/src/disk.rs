@@ -4,9 +4,9 @@
 //! This module coordinates its submodules. Commands are appended to the write-ahead log (`wal.rs`).
 //! A full WAL segment is sorted while the next one fills (`sorting.rs`). The sorted segment then
 //! replaces the WAL segment, or refers to it if most of its payloads are large. At most two
-//! segments are therefore unsorted, and only their payloads are in memory. Sorted segments with
-//! many dead payloads are rewritten (`rewriting.rs`). Startup is handled by `recovery.rs`, and a
-//! full disk by `space.rs`.
+//! segments are therefore unsorted, and only their payloads are in memory, except for large ones that
+//! nobody is reading (`wal_refs.rs`). Sorted segments with many dead payloads are rewritten
+//! (`rewriting.rs`). Startup is handled by `recovery.rs`, and a full disk by `space.rs`.
 
 mod cache_policy;
 mod entry_buffer;
@@ -16,6 +16,7 @@ pub(crate) mod sorting;
 mod space;
 pub(crate) mod wal;
 pub(crate) mod wal_format;
+mod wal_refs;
 mod zero_fill;
 
 use std::collections::VecDeque;
@@ -28,7 +29,8 @@ use self::rewriting::{RewriteLimits, SegmentRewriter};
 use self::sorting::SortJob;
 use self::space::{DiskSpace, WriteClass, shrinks_snapshot};
 use self::wal::{ActiveSegment, Wal, WalFlush};
-use crate::chunk::{PayloadLocation, WalLocation};
+use self::wal_refs::{RecentReaders, WalRefReader};
+use crate::chunk::{PayloadLocation, WalLocation, WalRef};
 use crate::command::encoding::encoded_len;
 use crate::command::{Append, Command, Outcome};
 use crate::errors::{JournalFailure, ReadError, Rejection};
@@ -113,6 +115,13 @@ pub(crate) struct DiskStorage<F: FileSystem> {
     rewrite_debt_bytes: usize,
     /// Sorted segments that have been replaced but may still be in use by reads.
     retired: VecDeque<Arc<SortedSegment>>,
+    /// The names of the WAL segments of which the same is true.
+    retired_wal: Vec<String>,
+    pub(crate) readers: RecentReaders,
+    pub(crate) wal_refs: Arc<WalRefReader<F>>,
+    /// Whether the active segment will probably be retained, because the previous one was. Otherwise
+    /// sorting needs its large payloads, and would have to read them back.
+    expects_retention: bool,
     /// Whether the sort ran out of disk space in the last round of maintenance.
     is_sort_stalled: bool,
     space: DiskSpace,
@@ -160,6 +169,7 @@ impl<F: FileSystem> DiskStorage<F> {
         }
         let storage = Self {
             wal,
+            wal_refs: Arc::new(WalRefReader { files: Arc::clone(&files), journal_id }),
             files,
             settings,
             cache_policy: PageCachePolicy::default(),
@@ -170,6 +180,9 @@ impl<F: FileSystem> DiskStorage<F> {
             rewriter: SegmentRewriter::default(),
             rewrite_debt_bytes: 0,
             retired: VecDeque::new(),
+            retired_wal: Vec::new(),
+            readers: RecentReaders::default(),
+            expects_retention: true,
             is_sort_stalled: false,
             space,
             failure: None,
@@ -226,13 +239,29 @@ impl<F: FileSystem> DiskStorage<F> {
             }
             self.space.has_pinned_garbage |= shrinks_snapshot(command);
             let end = self.wal.push(command, state.time_ms);
-            on_outcome(state.apply(
-                command,
-                self.settings.payload_location(command, end, &self.wal.journal_id),
-            ));
+            let location = self.payload_location(state, command, end);
+            on_outcome(state.apply(command, location));
         }
         self.marker_bytes += std::mem::take(&mut state.marker_bytes);
         Ok(())
+    }
+
+    /// Like [`DiskSettings::payload_location`], but keeps a large payload out of memory if it will
+    /// probably not be needed there. A consumer may be waiting for a log that does not exist yet.
+    fn payload_location(&self, state: &State, command: &Command<'_>, end: u64) -> PayloadLocation {
+        let location = self.settings.payload_location(command, end, &self.wal.journal_id);
+        if let (PayloadLocation::Wal(location), Command::Append(append)) = (location, command)
+            && self.expects_retention
+            && let Some(active) = self.wal.active_segment()
+            && let Some((slot, _)) = state.logs.find(append.log)
+            && !self.readers.has_reader(slot, state.time_ms)
+        {
+            return PayloadLocation::WalOnly(WalRef {
+                segment: active.header.first_position,
+                location,
+            });
+        }
+        location
     }
 
     /// Rolls to a new segment if the commands do not fit into the active one.
@@ -417,6 +446,7 @@ impl<F: FileSystem> DiskStorage<F> {
         let (end, use_incremental_producers) =
             (self.wal.end(), self.use_incremental_producers(state));
         let sort_job = SortJob::start(state, header, segments, end, use_incremental_producers);
+        self.expects_retention = sort_job.retains_wal();
         self.space.has_pinned_garbage &= sort_job.retains_wal();
         self.sort_job = Some(sort_job);
         self.sort_debt_bytes = 0;
@@ -483,12 +513,11 @@ impl<F: FileSystem> DiskStorage<F> {
             self.finish_sync(ops)?;
         }
         let Some(sort_job) = &mut self.sort_job else { return Ok(()) };
-        let slice = sort_job.run_slice(&*self.files, state, slice_bytes);
+        let slice = sort_job.run_slice(&*self.files, &self.wal_refs, state, slice_bytes);
         if sort_job.is_written() && sort_job.required_ops.is_none() {
             self.wal.seal_commit_group();
             sort_job.required_ops = Some(self.wal.queued_op_count());
         }
-        let is_done = sort_job.is_done();
         let slice = slice.map_err(|error| self.classify_io_error("sort a segment", &error))?;
         self.sort_debt_bytes = self.sort_debt_bytes.saturating_sub(slice.worked_bytes);
         if let Some(sorted) = slice.installed {
@@ -504,8 +533,10 @@ impl<F: FileSystem> DiskStorage<F> {
                 self.rewriter.request_pass();
             }
         }
-        if is_done {
-            self.sort_job = None;
+        // Until then, frozen chunks may still refer to the WAL.
+        if let Some(done) = self.sort_job.take_if(|sort_job| sort_job.is_done()) {
+            self.retired_wal.extend(done.replaced_wal_names());
+            self.delete_retired_segments()?;
         }
         Ok(())
     }
@@ -544,6 +575,11 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Deletes the files of retired segments that no read uses anymore. They are deleted in order,
     /// so that there is never a gap.
     fn delete_retired_segments(&mut self) -> Result<(), Rejection> {
+        if Arc::strong_count(&self.wal_refs) > 1 {
+            return Ok(());
+        }
+        let wal_names = std::mem::take(&mut self.retired_wal);
+        self.delete_files(wal_names)?;
         while let Some(oldest) = self.retired.pop_front() {
             let oldest = match Arc::try_unwrap(oldest) {
                 Ok(oldest) => oldest,
@@ -552,13 +588,17 @@ impl<F: FileSystem> DiskStorage<F> {
                     break;
                 }
             };
-            let removed = oldest.file_names().try_for_each(|name| {
-                ignore_not_found(self.files.remove(&name))?;
-                self.files.sync_dir()
-            });
-            removed.map_err(|error| self.mark_failed("delete a segment", &error))?;
+            self.delete_files(oldest.file_names())?;
         }
         Ok(())
+    }
+
+    fn delete_files(&mut self, names: impl IntoIterator<Item = String>) -> Result<(), Rejection> {
+        let removed = names.into_iter().try_for_each(|name| {
+            ignore_not_found(self.files.remove(&name))?;
+            self.files.sync_dir()
+        });
+        Ok(removed.map_err(|error| self.mark_failed("delete a segment", &error))?)
     }
 
     fn check_healthy(&self) -> Result<(), JournalFailure> {

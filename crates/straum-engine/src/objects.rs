@@ -26,7 +26,7 @@ use crate::files::{Directory, ReadFile};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Offset;
 use crate::read::located::LocatedPayloads;
-use crate::read::{ChunkSlice, ColdLogId, ColdStorage, Payloads};
+use crate::read::{ChunkSlice, ColdLogId, ColdStorage, Payloads, RefResolver};
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
 
@@ -170,7 +170,7 @@ impl ColdStorage for ObjectColdStorage {
         from: Offset,
         budget: LogBudget,
     ) -> Result<LocatedPayloads, ReadError> {
-        Ok(self.resolve_object_refs(self.sorted.locate(log, from, budget)?.read_all()?)?.into())
+        Ok(self.resolve(self.sorted.locate(log, from, budget)?.read_all()?)?.into())
     }
 
     fn search(
@@ -188,11 +188,17 @@ impl ColdStorage for ObjectColdStorage {
     fn is_remote(&self) -> bool {
         true
     }
+}
 
-    fn resolve_object_refs(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
+impl RefResolver for ObjectColdStorage {
+    fn is_remote(&self) -> bool {
+        true
+    }
+
+    fn resolve(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
         let mut resolved = Payloads::default();
         for mut slice in payloads.into_chunk_slices() {
-            if !slice.has_object_refs() {
+            if !slice.has_refs() {
                 resolved.push(slice);
                 continue;
             }

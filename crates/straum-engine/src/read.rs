@@ -42,11 +42,16 @@ pub(crate) trait ColdStorage: fmt::Debug + Send + Sync {
     fn is_remote(&self) -> bool {
         false
     }
+}
 
-    /// Fetches the bytes of the payloads that are stored in data objects.
-    fn resolve_object_refs(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
-        Ok(payloads)
-    }
+/// Storage for the payloads whose frames in memory hold only a reference.
+pub(crate) trait RefResolver: fmt::Debug + Send + Sync {
+    /// Replaces the references with their payloads. The result ends before an unreadable payload,
+    /// unless that is the first.
+    fn resolve(&self, payloads: Payloads) -> Result<Payloads, ReadError>;
+
+    /// Returns whether this is object storage.
+    fn is_remote(&self) -> bool;
 }
 
 /// The identifiers by which cold storage looks up a log.
@@ -72,8 +77,8 @@ impl ChunkSlice {
         Self::Shared { chunk: Arc::new(chunk), from, to }
     }
 
-    /// Returns whether any of the payloads is stored in a data object.
-    pub(crate) fn has_object_refs(&self) -> bool {
+    /// Returns whether any of the frames holds only a reference to its payload.
+    pub(crate) fn has_refs(&self) -> bool {
         let mut payloads = self.payloads();
         iter::from_fn(|| payloads.next_with_object_size())
             .any(|(_, object_size)| object_size.is_some())
@@ -132,8 +137,8 @@ pub struct ReadPlan(ReadSource);
 #[derive(Debug)]
 enum ReadSource {
     Memory(Payloads),
-    /// The bytes of some payloads are stored in data objects.
-    WithObjectRefs(Arc<dyn ColdStorage>, Payloads),
+    /// Some frames hold only a reference to their payload.
+    WithRefs(Arc<dyn RefResolver>, Payloads),
     Cold {
         storage: Arc<dyn ColdStorage>,
         log: ColdLogId,
@@ -149,10 +154,10 @@ impl ReadPlan {
         Self(ReadSource::Memory(payloads))
     }
 
-    /// Creates a plan from in-memory payloads, some of which may be references to data objects.
-    pub(crate) fn with_object_refs(storage: Arc<dyn ColdStorage>, payloads: Payloads) -> Self {
-        if payloads.chunk_slices().any(ChunkSlice::has_object_refs) {
-            Self(ReadSource::WithObjectRefs(storage, payloads))
+    /// Creates a plan from in-memory payloads, some of which may be references.
+    pub(crate) fn with_refs(storage: &Arc<impl RefResolver + 'static>, payloads: Payloads) -> Self {
+        if payloads.chunk_slices().any(ChunkSlice::has_refs) {
+            Self(ReadSource::WithRefs(Arc::clone(storage) as _, payloads))
         } else {
             Self::from_memory(payloads)
         }
@@ -178,9 +183,8 @@ impl ReadPlan {
     pub fn is_remote(&self) -> bool {
         match &self.0 {
             ReadSource::Memory(_) => false,
-            ReadSource::WithObjectRefs(storage, _) | ReadSource::Cold { storage, .. } => {
-                storage.is_remote()
-            }
+            ReadSource::WithRefs(storage, _) => storage.is_remote(),
+            ReadSource::Cold { storage, .. } => storage.is_remote(),
         }
     }
 
@@ -193,7 +197,7 @@ impl ReadPlan {
     /// Returns the offset after the last payload, or `None` if only storage knows it.
     pub fn next_offset(&self) -> Option<Offset> {
         match &self.0 {
-            ReadSource::Memory(payloads) | ReadSource::WithObjectRefs(_, payloads) => {
+            ReadSource::Memory(payloads) | ReadSource::WithRefs(_, payloads) => {
                 payloads.next_offset()
             }
             ReadSource::Cold { .. } => None,
@@ -204,7 +208,7 @@ impl ReadPlan {
     /// payload charged to a budget may exceed that limit.
     pub fn size_bytes(&self) -> u64 {
         match &self.0 {
-            ReadSource::Memory(payloads) | ReadSource::WithObjectRefs(_, payloads) => {
+            ReadSource::Memory(payloads) | ReadSource::WithRefs(_, payloads) => {
                 payloads.chunk_slices().map(ChunkSlice::size_bytes).sum()
             }
             ReadSource::Cold { budget, .. } => budget.remaining_bytes(),
@@ -222,7 +226,7 @@ impl ReadPlan {
     pub fn fetch(self) -> Result<Payloads, ReadError> {
         match self.0 {
             ReadSource::Memory(payloads) => Ok(payloads),
-            ReadSource::WithObjectRefs(..) => self.locate()?.read_all(),
+            ReadSource::WithRefs(..) => self.locate()?.read_all(),
             ReadSource::Cold { ref storage, .. } => {
                 let _files = Arc::clone(storage); // Prevents file deletion during the read.
                 self.locate()?.read_all()
@@ -238,9 +242,7 @@ impl ReadPlan {
     pub fn locate(self) -> Result<LocatedPayloads, ReadError> {
         match self.0 {
             ReadSource::Memory(payloads) => Ok(payloads.into()),
-            ReadSource::WithObjectRefs(storage, payloads) => {
-                Ok(storage.resolve_object_refs(payloads)?.into())
-            }
+            ReadSource::WithRefs(storage, payloads) => Ok(storage.resolve(payloads)?.into()),
             ReadSource::Cold { storage, log, from, end, budget } => {
                 let mut payloads = storage.locate(&log, from, budget)?;
                 payloads.truncate_from(end);
@@ -272,6 +274,14 @@ impl Payloads {
 
     fn chunk_slices(&self) -> impl Iterator<Item = &ChunkSlice> {
         self.first.iter().chain(&self.rest)
+    }
+
+    /// Returns whether payloads of a journal on disk include references. Those are alone in their
+    /// chunks, so this is faster than looking at every frame.
+    pub(crate) fn has_wal_refs(&self) -> bool {
+        self.chunk_slices().any(
+            |slice| matches!(slice, ChunkSlice::Shared { chunk, .. } if chunk.wal_ref().is_some()),
+        )
     }
 
     pub(crate) fn into_chunk_slices(self) -> impl Iterator<Item = ChunkSlice> {

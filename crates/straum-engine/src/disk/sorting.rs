@@ -5,8 +5,9 @@
 
 use std::io;
 
+use super::wal_refs::WalRefReader;
 use crate::files::names::{sorted_segment_name, wal_segment_name};
-use crate::files::{File, FileSystem, ignore_not_found};
+use crate::files::{File, FileSystem};
 use crate::offset::Position;
 use crate::predecessor::JournalEnd;
 use crate::sorted::file::SortedSegment;
@@ -110,6 +111,12 @@ impl<T: File> SortJob<T> {
         self.header.retained_wal_bytes > 0
     }
 
+    /// Returns the names of the WAL segments that the new file makes obsolete.
+    pub(crate) fn replaced_wal_names(&self) -> impl Iterator<Item = String> {
+        let replaced = self.segments.iter().filter(|_| !self.retains_wal());
+        replaced.map(|(first, _)| wal_segment_name(*first))
+    }
+
     pub(crate) fn is_done(&self) -> bool {
         matches!(self.phase, SortPhase::Done)
     }
@@ -129,13 +136,14 @@ impl<T: File> SortJob<T> {
     ///
     /// # Errors
     /// Returns any file system error. If the disk is full, the same slice can be retried.
-    pub(crate) fn run_slice(
+    pub(crate) fn run_slice<F: FileSystem<File = T>>(
         &mut self,
-        files: &impl FileSystem<File = T>,
+        files: &F,
+        wal_refs: &WalRefReader<F>,
         state: &mut State,
         slice_bytes: usize,
     ) -> io::Result<SortProgress> {
-        let mut worked_bytes = 0;
+        let (mut worked_bytes, mut open_wal) = (0, None);
         while worked_bytes < slice_bytes {
             match &mut self.phase {
                 SortPhase::Verify => {
@@ -156,6 +164,13 @@ impl<T: File> SortJob<T> {
                 }
                 SortPhase::Done => break,
                 _ => {
+                    if !self.retains_wal()
+                        && let Some(chunk) = self.state_writer.next_chunk_mut()
+                        && let Some(loaded) =
+                            wal_refs.load(chunk, &mut open_wal).map_err(io::Error::other)?
+                    {
+                        *chunk = loaded.into();
+                    }
                     worked_bytes +=
                         VISIT_COST_BYTES + self.write_next(files, state, slice_bytes)?;
                 }
@@ -198,18 +213,11 @@ impl<T: File> SortJob<T> {
         Ok(worked_bytes)
     }
 
-    /// Replaces the WAL segments with the complete, verified file.
+    /// Makes the complete, verified file live.
     fn install(&mut self, files: &impl FileSystem) -> io::Result<Option<SortedSegment>> {
         let Some((_, trailer)) = &self.verifier else { return Ok(None) };
         let sorted = SortedSegment { header: self.header, trailer: *trailer };
         install_segment(files, &sorted)?;
-        let segments = std::mem::take(&mut self.segments);
-        if self.header.retained_wal_bytes == 0 {
-            for (first, _) in segments {
-                ignore_not_found(files.remove(&wal_segment_name(first)))?;
-            }
-            files.sync_dir()?;
-        }
         self.verifier = None;
         self.phase = SortPhase::Release(0);
         Ok(Some(sorted))

@@ -155,6 +155,9 @@ impl<F: FileSystem> Engine<F> {
         {
             (slot, log) = (prefix_slot, prefix);
         }
+        if let Storage::Disk(disk) = &self.storage {
+            disk.readers.record_read(slot, self.state.time_ms);
+        }
         let from = from.max(log.start_offset());
         let end = end.min(log.high_watermark);
         let mut log_budget = budget.for_log(max_bytes);
@@ -180,12 +183,13 @@ impl<F: FileSystem> Engine<F> {
             return None;
         }
         budget.spend(log_budget.spent_bytes());
-        match &self.storage {
-            Storage::Shared(object_storage) => {
-                Some(ReadPlan::with_object_refs(Arc::clone(object_storage) as _, payloads))
+        Some(match &self.storage {
+            Storage::Shared(object_storage) => ReadPlan::with_refs(object_storage, payloads),
+            Storage::Disk(disk) if payloads.has_wal_refs() => {
+                ReadPlan::with_refs(&disk.wal_refs, payloads)
             }
-            _ => Some(ReadPlan::from_memory(payloads)),
-        }
+            _ => ReadPlan::from_memory(payloads),
+        })
     }
 
     /// Returns a plan to list the aborted transactions of a log from offset `from` on, or `None` if

@@ -12,6 +12,7 @@ use super::state_items::{
 };
 use super::transaction_item::put_transaction;
 use super::writer::{SegmentTotals, SegmentWriter};
+use crate::chunk::Chunk;
 use crate::predecessor::JournalEnd;
 use crate::state::State;
 use crate::state::log::{ClosedChunk, LogId};
@@ -52,6 +53,11 @@ impl StateWriter {
     pub(crate) fn new(state: &State, end: JournalEnd) -> Self {
         let totals = SegmentTotals::new(state, end);
         Self { totals, cursor: WriteCursor::Logs(0), chunks: VecDeque::new(), producers: None }
+    }
+
+    /// Returns the chunk that is written next, if any.
+    pub(crate) fn next_chunk_mut(&mut self) -> Option<&mut Arc<Chunk>> {
+        self.chunks.front_mut().map(|closed| &mut closed.chunk)
     }
 
     /// Writes one log, chunk or block of items. At the end, writes the trailer and returns it.

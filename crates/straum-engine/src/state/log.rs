@@ -135,10 +135,15 @@ impl Log {
         if self.frozen.epoch != epoch {
             self.freeze_for_epoch(epoch);
         }
-        let (wal_location, object_size) = match location {
-            PayloadLocation::Memory => (None, None),
-            PayloadLocation::Wal(location) => (Some(location), None),
-            PayloadLocation::Object(size_bytes) => (None, Some(size_bytes)),
+        let encoded_ref;
+        let (payload, wal_location, object_size) = match location {
+            PayloadLocation::Memory => (payload, None, None),
+            PayloadLocation::Wal(location) => (payload, Some(location), None),
+            PayloadLocation::WalOnly(wal_ref) => {
+                encoded_ref = wal_ref.encode();
+                (&encoded_ref[..], Some(wal_ref.location), u32::try_from(payload.len()).ok())
+            }
+            PayloadLocation::Object(size_bytes) => (payload, None, Some(size_bytes)),
         };
         if wal_location.is_some()
             || !self.open.can_fit(payload.len(), count)

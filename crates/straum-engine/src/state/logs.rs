@@ -178,7 +178,7 @@ impl LogTable {
             self.appended.push(slot);
         }
         self.framed_payload_bytes += payload.len() as u64 + MAX_FRAMING_BYTES;
-        if let PayloadLocation::Wal(_) = location {
+        if let PayloadLocation::Wal(_) | PayloadLocation::WalOnly(_) = location {
             self.large_payload_bytes += payload.len() as u64;
         }
         Some(offset)

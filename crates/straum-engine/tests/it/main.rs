@@ -20,3 +20,4 @@ mod threads;
 mod topics;
 mod transactions;
 mod unreadable;
+mod wal_refs;
