@@ -93,11 +93,14 @@ impl ServerState {
         self.has_left.subscribe().wait_for(|has_left| *has_left).await.ok();
     }
 
-    /// Stops accepting requests. Resolves when all responses are written and the broker has left
-    /// its cluster, or after eight seconds.
+    /// Stops accepting requests. Resolves when all responses are written, the records that share
+    /// consumers hold are released, and the broker has left its cluster, or after eight seconds.
     pub async fn shut_down(&self) {
         self.is_stopping.send_replace(true);
-        let clients = self.limits.connections.wait_until_closed();
+        let clients = async {
+            self.limits.connections.wait_until_closed().await;
+            self.share_sessions.wait_until_released().await;
+        };
         let leave = async {
             let deregistered = timeout(SHUTDOWN_TIMEOUT, self.broker.leave_cluster()).await;
             self.has_left.send_replace(true);

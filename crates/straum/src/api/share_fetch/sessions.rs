@@ -11,7 +11,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
 use tokio::runtime::Handle;
-use tokio::sync::SetOnce;
+use tokio::sync::{SetOnce, watch};
 use uuid::Uuid;
 
 use crate::api::call::ApiCall;
@@ -47,6 +47,8 @@ pub(in crate::api) struct ShareSessions {
     sessions: Mutex<HashMap<SessionKey, Arc<ShareSession>>>,
     /// The number of sessions so far. Each starts at the next partition, since it may fetch only once.
     opened_count: AtomicUsize,
+    /// Has a receiver for each session, until it is closed and its release has been tried.
+    unreleased: watch::Sender<()>,
     broker: BrokerHandle,
     metrics: Metrics,
 }
@@ -57,6 +59,7 @@ pub(super) struct ShareSession {
     pub(super) id: u64,
     key: SessionKey,
     state: Mutex<SessionState>,
+    _unreleased: watch::Receiver<()>,
 }
 
 #[derive(Debug, Default)]
@@ -109,7 +112,13 @@ impl Drop for ShareConnection {
 
 impl ShareSessions {
     pub(in crate::api) fn new(broker: BrokerHandle, metrics: Metrics) -> Arc<Self> {
-        Arc::new(Self { sessions: Mutex::default(), opened_count: 0.into(), broker, metrics })
+        let (sessions, opened_count, unreleased) = Default::default();
+        Arc::new(Self { sessions, opened_count, unreleased, broker, metrics })
+    }
+
+    /// Resolves when every session has ended, and the write that releases its locks is complete.
+    pub(in crate::api) async fn wait_until_released(&self) {
+        self.unreleased.closed().await;
     }
 
     /// Returns the session of a request, after opening it or checking the request's epoch, and
@@ -161,7 +170,12 @@ impl ShareSessions {
         let rotation = self.opened_count.fetch_add(1, Ordering::Relaxed);
         let state = Mutex::new(SessionState { rotation, ..SessionState::default() });
         let (high, low) = Uuid::new_v4().as_u64_pair(); // Each half has a few fixed bits.
-        let session = Arc::new(ShareSession { id: high ^ low, key: key.clone(), state });
+        let session = Arc::new(ShareSession {
+            id: high ^ low,
+            key: key.clone(),
+            state,
+            _unreleased: self.unreleased.subscribe(),
+        });
         opened.push(Arc::clone(&session));
         let replaced = sessions.insert(key, Arc::clone(&session));
         self.metrics.set_share_sessions(sessions.len());
@@ -198,11 +212,12 @@ impl ShareSessions {
             self.broker.propose_with(move |broker| (session.build_release(broker, &partitions), ()))
         });
         let (writes, metrics) = (join_all(writes), self.metrics.clone());
+        let session = Arc::clone(session);
         async move {
             for outcomes in writes.await.into_iter().flatten().flat_map(|((), result)| result) {
                 count_releases(&metrics, ShareEvent::Released, &outcomes);
             }
-            drop(memory);
+            drop((session, memory));
         }
     }
 }
