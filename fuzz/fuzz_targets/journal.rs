@@ -15,7 +15,6 @@ use straum_engine::files::{File, FileSystem};
 use straum_engine::{Engine, JournalId, Now, Options, ReadBudget};
 
 const JOURNAL_ID: [u8; 16] = *b"identity of test";
-const VERSION: u32 = 8;
 const WAL: &str = "00000000000000000000.wal";
 const SORTED: &str = "00000000000000000000-0000000000.sorted";
 const RETAINED_WAL: &[u8] =
@@ -126,7 +125,7 @@ fn set_crc(bytes: &mut [u8], at: usize, parts: &[&[u8]]) {
 
 fn fix_up_header(bytes: &mut [u8], magic: &[u8], size: usize) {
     bytes[..8].copy_from_slice(magic);
-    bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    bytes[8..12].copy_from_slice(&RETAINED_WAL[8..12]); // The format version.
     bytes[12..16].copy_from_slice(&u32::try_from(size).unwrap_or(0).to_le_bytes());
     bytes[16..32].copy_from_slice(&JOURNAL_ID);
     let head = bytes[..60].to_vec();
