@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use journal::{Contents, Files, Journal, Location, Workload, format, topic_log};
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
 use straum_engine::{
-    Append, COMPACTED_PREFIX, Command, OpenError, ProducerSequence, TransactionEnd,
-    TransactionalProducer,
+    Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OpenError, ProducerSequence,
+    ShareAction, ShareCommand, ShareRanges, TransactionEnd, TransactionalProducer, Transition,
 };
 
 use crate::shares;
@@ -251,9 +251,6 @@ fn lost_entry_costs_only_its_own_records() {
 
 #[test]
 fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
-    use straum_engine::{
-        DeadLetters, DeliveryRules, ShareAction, ShareCommand, ShareRanges, Transition,
-    };
     let (location, mut journal, _) = populate(false, 1, 0);
     let (log, queue, mut buffer) = (&topic_log(1, 0), &topic_log(1, 1), Vec::new());
     let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: true, max_in_flight: 9 };
@@ -285,6 +282,27 @@ fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
     assert_eq!(journal.contents().payloads[&(queue.clone(), 0)], b"p0 letter");
     let share = journal.engine().share_partition("g", log).unwrap();
     assert_eq!((share.start_offset(0), share.in_flight_count(), share.next_offset()), (0, 1, 2));
+}
+
+#[test]
+fn records_before_the_first_known_acquisition_are_offered_again_if_the_seek_is_lost() {
+    let (location, mut journal, _) = populate(false, 1, 0);
+    let (log, mut buffer) = (&topic_log(1, 0), Vec::new());
+    let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: false, max_in_flight: 9 };
+    for (member, offsets) in [("LOST", 0..3), ("m", 3..4)] {
+        let ranges = ShareRanges::encode(&[(offsets, Transition::Acquire(0))], &mut buffer);
+        let update = ShareAction::Update { member, session: 1, rules, budget: 99, ranges };
+        let seek = (member == "LOST").then_some(ShareAction::Seek { offset: 0, if_absent: true });
+        let share = |action| Command::Share(ShareCommand { group: "g", log, action });
+        journal.write(&seek.into_iter().chain([update]).map(share).collect::<Vec<_>>());
+    }
+    journal.shut_down();
+    drop(journal);
+    let location = destroy(&location, ".wal", b"LOST");
+    repair(&location);
+    let journal = location.start(false).unwrap();
+    let share = journal.engine().share_partition("g", log).unwrap();
+    assert_eq!((share.start_offset(0), share.available_count(), share.next_offset()), (0, 3, 4));
 }
 
 /// Two copies of one journal diverge, and a restore mixes their files.

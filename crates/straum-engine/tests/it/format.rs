@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use crate::common::{
@@ -12,8 +13,10 @@ use crate::common::{
 use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::files::{Directory, File, FileSystem, ReadFile};
 use straum_engine::{
-    AbortedTransaction, Append, Command, JournalId, OffsetCommitMode, Options, ProducerEpoch,
-    ProducerSequence, TransactionEnd, TransactionParticipant, TransactionalProducer, partition_log,
+    AbortedTransaction, Append, Command, DeadLetters, DeliveryRules, JournalId, LockSelector,
+    OffsetCommitMode, Options, Outcome, ProducerEpoch, ProducerSequence, RecordState, ShareAction,
+    ShareCommand, ShareLock, ShareRanges, TransactionEnd, TransactionParticipant,
+    TransactionalProducer, Transition, partition_log,
 };
 
 const WAL: &str = "00000000000000000000.wal";
@@ -80,6 +83,7 @@ fn generate_fixtures() -> Vec<(String, Vec<u8>)> {
         files.chain(generate_retained_wal_fixtures().into_iter().map(in_scenario("retained")));
     let files =
         files.chain(generate_compaction_fixtures().into_iter().map(in_scenario("compacted")));
+    let files = files.chain(generate_share_fixtures().into_iter().map(in_scenario("shares")));
     files
         .chain(generate_transaction_fixtures().into_iter().map(in_scenario("transactions")))
         .collect()
@@ -237,6 +241,58 @@ fn generate_transaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
     vec![(WAL, wal), (SORTED, read_file(&files, SORTED)), (WAL_AT_1, read_file(&files, WAL_AT_1))]
 }
 
+const SHARE_RULES: DeliveryRules =
+    DeliveryRules { delivery_limit: 2, has_dead_letter_queue: true, max_in_flight: 200 };
+
+fn apply_share_action(engine: &mut SimulatedEngine, group: &str, action: ShareAction<'_>) {
+    let outcome = engine.apply(&Command::Share(ShareCommand { group, log: "k", action })).unwrap();
+    assert!(matches!(outcome, Outcome::Done | Outcome::RecordsChanged { .. }), "{action:?}");
+}
+
+fn update_share(engine: &mut SimulatedEngine, session: u64, ranges: &[(Range<u64>, Transition)]) {
+    let (rules, mut buffer) = (SHARE_RULES, Vec::new());
+    let ranges = ShareRanges::encode(ranges, &mut buffer);
+    let update = ShareAction::Update { member: "m", session, rules, budget: 999, ranges };
+    apply_share_action(engine, "g", update);
+}
+
+/// Writes share commands of every kind and with every transition. They leave runs in every state.
+fn write_share_commands(engine: &mut SimulatedEngine) {
+    use Transition::{Accept, Acquire, Archive, Reject, Release, Renew, Skip};
+    let release = |locks| ShareAction::Release { locks, rules: SHARE_RULES };
+    apply_share_action(engine, "gone", ShareAction::Seek { offset: 300, if_absent: false });
+    apply_share_action(engine, "gone", ShareAction::Delete);
+    apply_share_action(engine, "g", ShareAction::Seek { offset: 1, if_absent: true });
+    update_share(engine, 300, &[(1..2, Skip), (2..12, Acquire(0))]);
+    update_share(engine, 300, &[(2..3, Accept), (3..6, Reject), (6..7, Release), (8..10, Renew)]);
+    apply_share_action(engine, "g", release(LockSelector::UpTo(1)));
+    update_share(engine, 301, &[(6..7, Acquire(1))]);
+    apply_share_action(engine, "g", release(LockSelector::Session(301)));
+    let letters = DeadLetters { log: "dlq", payload: b"letter", count: 1 };
+    for (offsets, dead_letters) in [(3..4, Some(letters)), (4..5, None)] {
+        let mut buffer = Vec::new();
+        let ranges = ShareRanges::encode(&[(offsets, Archive)], &mut buffer);
+        apply_share_action(engine, "g", ShareAction::Archive { ranges, dead_letters });
+    }
+}
+
+/// Returns a WAL segment with share commands, the sorted segment built from it, and the next WAL
+/// segment.
+fn generate_share_fixtures() -> Vec<(&'static str, Vec<u8>)> {
+    let files = SimulatedFileSystem::new(1);
+    let (mut engine, _) = small_segment_options()
+        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
+        .unwrap();
+    write_share_commands(&mut engine);
+    engine.sync(now(TIME_MS + 20)).unwrap();
+    let wal = read_file(&files, WAL);
+    engine.append("other", &[b'x'; 400]).unwrap(); // Forces a new segment.
+    for _ in 0..200 {
+        engine.sync(now(TIME_MS + 30)).unwrap();
+    }
+    vec![(WAL, wal), (SORTED, read_file(&files, SORTED)), (WAL_AT_1, read_file(&files, WAL_AT_1))]
+}
+
 fn read_file(files: &SimulatedFileSystem, name: &str) -> Vec<u8> {
     let file = files.open(name).unwrap();
     let mut bytes = vec![0; usize::try_from(file.size_bytes().unwrap()).unwrap()];
@@ -257,7 +313,9 @@ fn read_fixture(name: &str) -> Vec<u8> {
 #[ignore = "writes the fixtures"]
 fn regenerate_fixtures() {
     for (name, bytes) in generate_fixtures() {
-        fs::write(fixture_path(&name), bytes).unwrap();
+        let path = fixture_path(&name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
     }
 }
 
@@ -305,7 +363,7 @@ fn entries_record_effects_of_predecessor_across_segments() {
 
 #[test]
 fn entries_and_sorted_segments_form_one_chain() {
-    for scenario in ["base", "basic", "compacted", "retained", "topics", "transactions"] {
+    for scenario in ["base", "basic", "compacted", "retained", "shares", "topics", "transactions"] {
         let mut checksums = BTreeMap::from([(0, 0)]);
         for file in fs::read_dir(fixture_path(scenario)).unwrap() {
             let path = file.unwrap().path();
@@ -356,6 +414,27 @@ fn transaction_state_is_recovered_before_and_after_sorting() {
         assert_eq!(engine.bounds("k").unwrap().last_stable_offset, 2);
         let aborted = engine.aborted_transactions("k", 0).unwrap().execute(2).unwrap();
         assert_eq!(aborted, [AbortedTransaction { producer: 300, first_offset: 0 }]);
+    }
+}
+
+#[test]
+fn share_partition_is_recovered_before_and_after_sorting() {
+    let lock = ShareLock { id: 2, session: 300, member: "m".into() };
+    let expected = [
+        (5..6, 1, RecordState::Archiving { was_rejected: true }),
+        (6..7, 2, RecordState::Archiving { was_rejected: false }),
+        (7..8, 1, RecordState::Available),
+        (8..10, 1, RecordState::Acquired(lock.into())),
+        (10..12, 1, RecordState::Available),
+    ];
+    for names in [&[WAL][..], &[SORTED, WAL_AT_1]] {
+        let engine = open_fixtures("shares", names);
+        let share = engine.share_partition("g", "k").unwrap();
+        let runs = share.runs().cloned().map(|run| (run.offsets, run.delivery_count, run.state));
+        assert_eq!(runs.collect::<Vec<_>>(), expected);
+        assert_eq!((share.next_offset(), engine.last_version()), (12, 3));
+        assert_eq!(engine.share_partition("gone", "k"), None);
+        assert_eq!(observe(&engine, &GROUPS).logs["dlq"].2, [(0, 1, b"letter".to_vec())]);
     }
 }
 
