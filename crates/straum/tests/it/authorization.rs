@@ -73,7 +73,7 @@ pub(crate) async fn allow(
 }
 
 /// Deletes all ACLs for an operation and returns their count.
-async fn delete_acls(admin: &mut Client, operation: Operation) -> usize {
+pub(crate) async fn delete_acls(admin: &mut Client, operation: Operation) -> usize {
     let filter = DeleteAclsFilter::default()
         .with_resource_type_filter(1)
         .with_resource_name_filter(None)

@@ -7,3 +7,4 @@ pub(crate) mod membership;
 pub(crate) mod offsets;
 mod queue;
 mod races;
+mod restarts;

@@ -32,6 +32,7 @@ use straum::metadata::shards::Shard;
 use straum::metrics::Metrics;
 use straum::storage::Store;
 use straum::storage::cluster_storage::ClusterStorage;
+use straum_engine::shared::JournalProfile;
 use straum_engine::{Now, WriteBatch};
 use tokio::runtime::{self, Runtime};
 use tokio::task::AbortHandle;
@@ -156,6 +157,16 @@ impl Simulation {
         simulation
     }
 
+    /// Runs a scenario on a balanced cluster with its journal in a bucket, and then on one with its
+    /// journal in a database.
+    pub(crate) fn run_on_each_journal(broker_count: usize, scenario: impl Fn(&mut Self)) {
+        println!("on object storage");
+        scenario(&mut Self::start_balanced(broker_count));
+        println!("on a database");
+        let database = SimulatedDatabase::new(JournalProfile::Database);
+        scenario(&mut Self::start_balanced_on(broker_count, Some(database)));
+    }
+
     pub(crate) fn now(&self) -> Now {
         let _entered = self.runtime.enter();
         let elapsed_ms = self.started_at.elapsed().as_millis().try_into().unwrap();
@@ -163,7 +174,7 @@ impl Simulation {
     }
 
     /// Starts a broker and returns its port.
-    fn start_broker(&mut self) -> u16 {
+    pub(crate) fn start_broker(&mut self) -> u16 {
         self.last_port += 1;
         self.start_broker_at(self.last_port);
         self.last_port
@@ -207,14 +218,14 @@ impl Simulation {
     }
 
     /// Kills a broker without a graceful shutdown, closing its connections.
-    fn kill(&mut self, port: u16) {
+    pub(crate) fn kill(&mut self, port: u16) {
         self.network.lock().unwrap().remove(&port);
         let _entered = self.runtime.enter();
         self.brokers.remove(&port);
     }
 
     /// Shuts a broker down gracefully, as SIGTERM does.
-    fn stop(&mut self, port: u16) {
+    pub(crate) fn stop(&mut self, port: u16) {
         let server = self.network.lock().unwrap().remove(&port).unwrap();
         self.wait_for(async move { server.shut_down().await });
         self.kill(port);

@@ -298,3 +298,93 @@ fn record_offsets(stored: &Payload<'_>, decompressor: &Decompressor) -> Vec<Rang
     let offsets = RecordIter::new(header, &body).map(|it| all.start + u64::from(it.offset_delta));
     offsets.map(|offset| offset..offset + 1).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use straum_engine::{
+        Append, Command, DeliveryRules, Engine, Now, ReadBudget, ShareAction, ShareCommand,
+        ShareRanges,
+    };
+
+    use super::Transition::{Acquire, Release};
+    use super::*;
+    use crate::protocol::batch::{BatchHeader, EMPTY_HEADER, HEADER_BYTES};
+
+    /// The number of deliveries after which the next is the last.
+    const FINAL: u16 = 2;
+
+    const UNUSED: Allowance = Allowance {
+        records: 100,
+        bytes: 1 << 20,
+        is_exact: false,
+        is_unused: true,
+        delivery_limit: FINAL + 1,
+    };
+
+    fn apply(engine: &mut Engine, action: ShareAction<'_>) {
+        engine.apply(&Command::Share(ShareCommand { group: "g", log: "t", action })).unwrap();
+    }
+
+    fn deliver_and_release(engine: &mut Engine, offset: Offset, times: u16) {
+        let rules = DeliveryRules { delivery_limit: 9, max_in_flight: 9, ..Default::default() };
+        let mut buffer = Vec::new();
+        for transition in (0..times).flat_map(|count| [Acquire(count), Release]) {
+            let ranges = ShareRanges::encode(&[(offset..offset + 1, transition)], &mut buffer);
+            let update = ShareAction::Update { member: "m", session: 1, rules, budget: 99, ranges };
+            apply(engine, update);
+        }
+    }
+
+    /// Selects among batches of [`HEADER_BYTES`] that have these numbers of records. The first
+    /// records have been released after these numbers of deliveries.
+    fn select(batches: &[u32], deliveries: &[u16], allowance: Allowance) -> Selection {
+        let mut engine = Engine::in_memory();
+        for &count in batches {
+            let header = batch::encode_header(&BatchHeader { count, ..EMPTY_HEADER }, count - 1);
+            let batch = batch::rebuild_with_records(&header, 0, &[]).unwrap();
+            engine.apply(&Command::Append(Append { count, ..Append::new("t", &batch) })).unwrap();
+        }
+        apply(&mut engine, ShareAction::Seek { offset: 0, if_absent: true });
+        for (offset, &times) in (0..).zip(deliveries) {
+            deliver_and_release(&mut engine, offset, times);
+        }
+        engine.sync(Now::default()).unwrap();
+        let readable = 0..engine.bounds("t").unwrap().high_watermark;
+        let share = engine.share_partition("g", "t").unwrap();
+        let read = engine.read("t", 0, u64::MAX, &mut ReadBudget::new(1 << 20, 0)).unwrap();
+        let capacity = Capacity { new: 100, total: 100 };
+        let selection = Selection::new(share, &[], readable, capacity, allowance);
+        selection.select(&read.fetch().unwrap(), Vec::new(), &Decompressor::new(0))
+    }
+
+    #[test]
+    fn batch_that_exceeds_the_remaining_bytes_spends_the_allowance() {
+        let allowance = Allowance { bytes: HEADER_BYTES as u64 + 1, ..UNUSED };
+        assert!(!select(&[1], &[], allowance).allowance.is_spent());
+        let selection = select(&[1, 1], &[], allowance);
+        assert_eq!(selection.transitions, [(0..1, Acquire(0))]);
+        assert!(selection.allowance.is_spent());
+    }
+
+    #[test]
+    fn final_attempt_is_made_alone() {
+        let selection = select(&[3], &[FINAL, FINAL], UNUSED);
+        assert_eq!(selection.transitions, [(0..1, Acquire(FINAL))]);
+        assert!(selection.allowance.is_spent());
+    }
+
+    #[test]
+    fn final_attempts_are_passed_over_after_another_record() {
+        for batches in [&[5][..], &[2, 3], &[1; 5]] {
+            let selection = select(batches, &[1, FINAL, FINAL, 1], UNUSED);
+            let expected = [(0..1, Acquire(1)), (3..4, Acquire(1)), (4..5, Acquire(0))];
+            assert_eq!(selection.transitions, expected, "{batches:?}");
+        }
+    }
+
+    #[test]
+    fn final_attempts_are_passed_over_after_another_partition() {
+        let used = Allowance { is_unused: false, ..UNUSED };
+        assert_eq!(select(&[2], &[FINAL], used).transitions, [(1..2, Acquire(0))]);
+    }
+}

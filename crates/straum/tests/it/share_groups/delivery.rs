@@ -1,6 +1,5 @@
 //! Share sessions, acquisitions and acknowledgements.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +9,6 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::ShareFetchResponse;
 use kafka_protocol::messages::share_fetch_request::ForgottenTopic;
-use kafka_protocol::records::Record;
 use straum::broker::Broker;
 use straum::protocol::records::put_record;
 use straum_engine::{Append, Command, WriteBatch};
@@ -18,14 +16,14 @@ use tokio::time::timeout;
 
 use super::queue::{
     ACCEPT, Acknowledgement, DEAD_LETTER_TOPIC, FetchMode, GAP, LOCK_DURATION, OFFSET_RESET, Queue,
-    REJECT, RELEASE, RENEW, acquired, partition,
+    REJECT, RELEASE, RENEW, acquired, header, partition,
 };
 use crate::client_scenarios::delete_records;
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, decode_fetched, in_memory_server,
-    open_broker, partition_log_name, produce_request, str_bytes,
+    Client, NON_IDEMPOTENT, batch, batch_from_body, compressed_batch, decode_fetched,
+    in_memory_server, partition_log_name, produce_request,
 };
-use crate::compaction::{COMPACTED, DAY_MS, advance_and_compact, produce_keyed};
+use crate::compaction::{COMPACTED, new_compactor, produce_keyed};
 use crate::configs::{TOPIC, alter_config};
 use crate::simulated::requests::{create_partitions, delete_topic};
 use crate::transactions::TxnProducer;
@@ -35,11 +33,6 @@ use crate::write_path::run_in_every_mode;
 fn sent_offsets(response: &ShareFetchResponse) -> Vec<u64> {
     let records = decode_fetched(partition(response).records.as_ref().unwrap());
     records.into_iter().map(|(offset, _)| offset).collect()
-}
-
-fn header<'a>(dead_letter: &'a Record, name: &str) -> &'a str {
-    let value = &dead_letter.headers[&str_bytes(&format!("__dlq.errors.{name}"))];
-    str::from_utf8(value.as_ref().unwrap()).unwrap()
 }
 
 #[test]
@@ -181,27 +174,29 @@ fn locks_expire_unless_renewed() {
     });
 }
 
-#[tokio::test]
-async fn renewal_must_be_declared_and_enabled() {
-    let mut queue = Queue::create(&[in_memory_server()], 1).await;
-    let mut a = queue.consumer(0, "a").await;
-    assert_eq!(a.poll().await, [(0, 0, 1)]);
-    queue.produce(1).await;
-    let renewal = &[(0, 0, RENEW)];
-    assert_eq!(a.acknowledge(renewal).await, InvalidRequest.code());
-    assert_eq!(a.acknowledge_v2(renewal, false).await, InvalidRequest.code());
-    // A `ShareFetch` that renews must have zero limits, and acquires nothing.
-    let request = a.fetch_request(renewal);
-    assert_eq!(a.fetch_v2(&request, FetchMode::Renew).await.error_code, InvalidRequest.code());
-    a.epoch = 0;
-    a.max_records = 0;
-    assert_eq!(a.try_poll().await, []);
-    let request = a.fetch_request(renewal).with_max_bytes(0);
-    let response = a.fetch_v2(&request, FetchMode::Renew).await;
-    assert_eq!((partition(&response).acknowledge_error_code, acquired(&response)), (0, vec![]));
-    queue.set("share.renew.acknowledge.enable", "false").await;
-    assert_eq!(a.renew(0).await, InvalidRecordState.code());
-    assert_eq!(a.acknowledge_v2(&[(0, 0, ACCEPT)], false).await, 0);
+#[test]
+fn renewal_must_be_declared_and_enabled() {
+    run_in_every_mode(|brokers| async move {
+        let mut queue = Queue::create(brokers.servers(), 1).await;
+        let mut a = queue.consumer(1, "a").await;
+        assert_eq!(a.poll().await, [(0, 0, 1)]);
+        queue.produce(1).await;
+        let renewal = &[(0, 0, RENEW)];
+        assert_eq!(a.acknowledge(renewal).await, InvalidRequest.code());
+        assert_eq!(a.acknowledge_v2(renewal, false).await, InvalidRequest.code());
+        // A `ShareFetch` that renews must have zero limits, and acquires nothing.
+        let request = a.fetch_request(renewal);
+        assert_eq!(a.fetch_v2(&request, FetchMode::Renew).await.error_code, InvalidRequest.code());
+        a.epoch = 0;
+        a.max_records = 0;
+        assert_eq!(a.try_poll().await, []);
+        let request = a.fetch_request(renewal).with_max_bytes(0);
+        let response = a.fetch_v2(&request, FetchMode::Renew).await;
+        assert_eq!((partition(&response).acknowledge_error_code, acquired(&response)), (0, vec![]));
+        queue.set("share.renew.acknowledge.enable", "false").await;
+        assert_eq!(a.renew(0).await, InvalidRecordState.code());
+        assert_eq!(a.acknowledge_v2(&[(0, 0, ACCEPT)], false).await, 0);
+    });
 }
 
 #[test]
@@ -257,30 +252,6 @@ fn released_record_is_delivered_five_times_and_the_last_time_alone() {
     });
 }
 
-/// Kafka repeats the delivery count of the records that were held.
-#[tokio::test]
-async fn acknowledgements_and_delivery_counts_survive_a_crash() {
-    let [dir, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let mut queue = Queue::create(&[open_broker(dir.path(), 1 << 20).0], 5).await;
-    let mut a = queue.consumer(0, "a").await;
-    assert_eq!(a.poll().await, [(0, 4, 1)]);
-    assert_eq!(a.acknowledge(&[(1, 3, &[1, 2, 3])]).await, 0);
-    for file in std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap) {
-        std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
-    }
-
-    let mut queue = Queue::open(&[open_broker(copy.path(), 1 << 20).0]);
-    queue.start_maintenance();
-    let mut a = queue.consumer(0, "a").await;
-    assert_eq!(a.poll().await, [(2, 2, 2)]);
-    assert_eq!(a.acknowledge(&[(2, 2, ACCEPT)]).await, 0);
-    let waiting = tokio::spawn(async move { a.poll().await });
-    while !waiting.is_finished() {
-        queue.pass_second().await;
-    }
-    assert_eq!(waiting.await.unwrap(), [(0, 0, 2), (4, 4, 2)]);
-}
-
 /// Kafka hands out the offsets of transaction markers, for the client to acknowledge as gaps.
 #[test]
 fn transaction_markers_are_skipped_and_read_committed_gets_only_committed_records() {
@@ -309,45 +280,73 @@ fn transaction_markers_are_skipped_and_read_committed_gets_only_committed_record
 }
 
 #[tokio::test]
-async fn records_that_compaction_removed_are_skipped() {
-    let broker = OnDiskBroker::new();
-    let mut queue = Queue::create(&[Arc::clone(broker.server())], 0).await;
-    for (name, value) in COMPACTED {
-        alter_config(&mut queue.admin, (TOPIC, "t"), name, Some(value)).await;
+async fn large_aborted_transaction_is_skipped_in_few_writes() {
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    queue.set("share.isolation.level", "read_committed").await;
+    let mut producer = TxnProducer::new(&mut queue.admin, "aborted", 2).await;
+    let value = format!("key:{}", "x".repeat(40_000));
+    for _ in 0..16 {
+        producer.send(&mut queue.admin, "t", &value).await;
     }
-    let records = |keys: [&'static str; 3]| keys.map(|key| (key, Some("value")));
-    produce_keyed(&mut queue.admin, "t", &records(["a", "b", "c"])).await;
+    assert_eq!(producer.end_txn(&mut queue.admin, false).await, 0);
+    queue.produce(1).await;
     let mut a = queue.consumer(0, "a").await;
-    assert_eq!(a.poll().await, [(0, 2, 1)]);
-    assert_eq!(a.acknowledge(&[(0, 1, RELEASE)]).await, 0);
-    produce_keyed(&mut queue.admin, "t", &records(["a", "a", "c"])).await;
-    advance_and_compact(&broker, DAY_MS).await;
-    assert_eq!(a.poll().await, [(1, 1, 2), (4, 5, 1)]);
-    assert_eq!(a.acknowledge(&[(1, 2, ACCEPT), (4, 5, ACCEPT)]).await, 0);
-    assert_eq!(queue.progress().await, Some((6, 0)));
+    a.max_records = 1; // The first read has room for only one of the batches.
+    let last_version = || queue.servers[0].broker.read(|broker| broker.engine().last_version());
+    let before = last_version().await.unwrap();
+    assert_eq!(a.poll().await, [(17, 17, 1)]);
+    let writes = last_version().await.unwrap() - before;
+    assert!((2..=4).contains(&writes), "{writes} writes");
+}
+
+#[test]
+fn records_that_compaction_removed_are_skipped() {
+    run_in_every_mode(|brokers| async move {
+        let mut queue = Queue::create(brokers.servers(), 0).await;
+        for (name, value) in COMPACTED {
+            alter_config(&mut queue.admin, (TOPIC, "t"), name, Some(value)).await;
+        }
+        let records = |keys: [&'static str; 3]| keys.map(|key| (key, Some("value")));
+        produce_keyed(&mut queue.admin, "t", &records(["a", "b", "c"])).await;
+        let mut a = queue.consumer(1, "a").await;
+        assert_eq!(a.poll().await, [(0, 2, 1)]);
+        assert_eq!(a.acknowledge(&[(0, 1, RELEASE)]).await, 0);
+        produce_keyed(&mut queue.admin, "t", &records(["a", "a", "c"])).await;
+        queue.pass_second().await;
+        for server in brokers.servers() {
+            server.broker.read_barrier().await.unwrap();
+            new_compactor(server).compact_due_partitions().await.unwrap();
+        }
+        a.server.broker.read_barrier().await.unwrap();
+        assert_eq!(a.poll().await, [(1, 1, 2), (4, 5, 1)]);
+        assert_eq!(a.acknowledge(&[(1, 2, ACCEPT), (4, 5, ACCEPT)]).await, 0);
+        assert_eq!(queue.progress().await, Some((6, 0)));
+    });
 }
 
 /// Java's consumer allocates an object for each acquired offset.
-#[tokio::test]
-async fn only_the_records_of_a_sparse_batch_are_acquired() {
-    let mut queue = Queue::create(&[in_memory_server()], 0).await;
-    let offsets = (1..=10).map(|number| number * 100_000 - 1);
-    let mut body = Vec::new();
-    for offset in offsets.clone() {
-        put_record(0, offset, &[1, 1, 0], &mut body); // No key, no value and no headers.
-    }
-    let mut sparse = batch_from_body(NON_IDEMPOTENT, 1_000_000, (1, 1), 0, &body).to_vec();
-    sparse[57..61].copy_from_slice(&10_i32.to_be_bytes()); // The record count.
-    let checksum = crc32c::crc32c(&sparse[21..]);
-    sparse[17..21].copy_from_slice(&checksum.to_be_bytes());
-    let log = partition_log_name(&queue.servers[0], "t");
-    let append = Command::Append(Append { count: 1_000_000, ..Append::new(&log, &sparse) });
-    queue.servers[0].broker.propose(WriteBatch::from(append)).await.unwrap();
+#[test]
+fn only_the_records_of_a_sparse_batch_are_acquired() {
+    run_in_every_mode(|brokers| async move {
+        let mut queue = Queue::create(brokers.servers(), 0).await;
+        let offsets = (1..=10).map(|number| number * 100_000 - 1);
+        let mut body = Vec::new();
+        for offset in offsets.clone() {
+            put_record(0, offset, &[1, 1, 0], &mut body); // No key, no value and no headers.
+        }
+        let mut sparse = batch_from_body(NON_IDEMPOTENT, 1_000_000, (1, 1), 0, &body).to_vec();
+        sparse[57..61].copy_from_slice(&10_i32.to_be_bytes()); // The record count.
+        let checksum = crc32c::crc32c(&sparse[21..]);
+        sparse[17..21].copy_from_slice(&checksum.to_be_bytes());
+        let log = partition_log_name(&queue.servers[0], "t");
+        let append = Command::Append(Append { count: 1_000_000, ..Append::new(&log, &sparse) });
+        queue.servers[0].broker.propose(WriteBatch::from(append)).await.unwrap();
 
-    let mut a = queue.consumer(0, "a").await;
-    let expected: Vec<_> = offsets.map(|offset| (offset.into(), offset.into(), 1)).collect();
-    assert_eq!(a.poll().await, expected);
-    assert_eq!(queue.progress().await, Some((99_999, 10)));
+        let mut a = queue.consumer(1, "a").await;
+        let expected: Vec<_> = offsets.map(|offset| (offset.into(), offset.into(), 1)).collect();
+        assert_eq!(a.poll().await, expected);
+        assert_eq!(queue.progress().await, Some((99_999, 10)));
+    });
 }
 
 #[test]
@@ -443,4 +442,22 @@ fn rejected_and_exhausted_records_get_one_dead_letter_each() {
         assert_eq!((rejected.key, rejected.value), (None, None));
         assert_eq!([exhausted.key, exhausted.value], ["k", "v"].map(|it| Some(Bytes::from(it))));
     });
+}
+
+#[tokio::test]
+async fn dead_letters_copy_the_records_that_fit_from_a_batch_of_many_megabytes() {
+    const ZSTD: i16 = 4;
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    queue.create_dead_letter_topic().await;
+    queue.set(DEAD_LETTER_TOPIC, "dlq.t").await;
+    queue.set("errors.deadletterqueue.copy.record.enable", "true").await;
+    queue.start_maintenance();
+    let large = "x".repeat(9 << 20);
+    let records = compressed_batch(ZSTD, &[(1, None, Some(&large)), (1, None, Some("small"))]);
+    assert_eq!(queue.admin.produce("t", records).await.error_code, 0);
+    let mut a = queue.consumer(0, "a").await;
+    assert_eq!(a.poll().await, [(0, 1, 1)]);
+    assert_eq!(a.acknowledge(&[(0, 1, REJECT)]).await, 0);
+    let values: Vec<_> = queue.dead_letters().await.into_iter().map(|it| it.value).collect();
+    assert_eq!(values, [None, Some("small".into())]);
 }

@@ -10,56 +10,86 @@ use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
 use straum::metadata::registers::set_register;
 use straum_engine::{Engine, StateSize};
 
+use super::membership::heartbeat;
 use super::queue::{ACCEPT, Queue, RELEASE, acquired, partition};
-use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
-use crate::common::{
-    Client, NON_IDEMPOTENT, batch, in_memory_server, open_broker, server_with_super_user,
-    start_server,
-};
+use crate::authorization::{ALICE, allow, delete_acls, topic_resource};
+use crate::common::{Client, NON_IDEMPOTENT, batch, enforce_acls, open_broker, start_server};
 use crate::process::SmallDisk;
 use crate::quotas::alter_request;
+use crate::write_path::run_in_every_mode;
 
-#[tokio::test]
-async fn consumer_needs_read_permission_on_the_group_and_the_topic() {
-    let mut queue = Queue::create(&[server_with_super_user(ADMIN, true)], 1).await;
-    let mut a = queue.consumer(0, "a").await;
-    a.client = Client::authenticated_as(&a.server, ALICE);
-    assert_eq!(a.fetch().await.error_code, GroupAuthorizationFailed.code());
-    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, GroupAuthorizationFailed.code());
+#[test]
+fn consumer_needs_read_permission_on_the_group_and_the_topic() {
+    run_in_every_mode(|brokers| async move {
+        let mut queue = Queue::create(brokers.servers(), 1).await;
+        enforce_acls(brokers.server(0)).await;
+        let mut a = queue.consumer(1, "a").await;
+        a.client = Client::authenticated_as(&a.server, ALICE);
+        assert_eq!(a.fetch().await.error_code, GroupAuthorizationFailed.code());
+        assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, GroupAuthorizationFailed.code());
 
-    let group = (ResourceType::Group, PatternType::Literal, "g");
-    allow(&mut queue.admin, ALICE, Operation::Read, group).await;
-    allow(&mut queue.admin, ALICE, Operation::Describe, topic_resource("t")).await;
-    a.epoch = 0;
-    assert_eq!(partition(&a.fetch().await).error_code, TopicAuthorizationFailed.code());
-    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, TopicAuthorizationFailed.code());
-    let response = a.long_poll(&[(0, 0, ACCEPT)]).await;
-    assert_eq!(partition(&response).acknowledge_error_code, TopicAuthorizationFailed.code());
-    assert_eq!(queue.progress().await, None);
+        let group = (ResourceType::Group, PatternType::Literal, "g");
+        allow(&mut queue.admin, ALICE, Operation::Read, group).await;
+        allow(&mut queue.admin, ALICE, Operation::Describe, topic_resource("t")).await;
+        a.epoch = 0;
+        assert_eq!(partition(&a.fetch().await).error_code, TopicAuthorizationFailed.code());
+        assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, TopicAuthorizationFailed.code());
+        let response = a.long_poll(&[(0, 0, ACCEPT)]).await;
+        assert_eq!(partition(&response).acknowledge_error_code, TopicAuthorizationFailed.code());
+        assert_eq!(queue.progress().await, None);
 
-    allow(&mut queue.admin, ALICE, Operation::Read, topic_resource("t")).await;
-    assert_eq!(a.poll().await, [(0, 0, 1)]);
-    assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, 0);
+        allow(&mut queue.admin, ALICE, Operation::Read, topic_resource("t")).await;
+        assert_eq!(a.poll().await, [(0, 0, 1)]);
+        assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, 0);
+    });
 }
 
-#[tokio::test]
-async fn throttled_consumer_acquires_only_what_it_is_sent() {
-    let mut queue = Queue::create(&[in_memory_server()], 500).await;
-    queue.produce(500).await;
-    let quota = alter_request(&[("user", Some("alice"))], &[("consumer_byte_rate", Some(10.0))]);
-    assert_eq!(queue.admin.call(&quota, 1).await.entries[0].error_code, 0);
-    let mut a = queue.consumer(0, "a").await;
-    a.client = Client::authenticated_as(&a.server, ALICE);
-    a.max_records = 1_000;
-    let response = a.fetch().await;
-    assert_eq!(acquired(&response), [(0, 499, 1)]);
-    // A new connection does not escape the quota.
-    let mut b = queue.consumer(0, "b").await;
-    b.client = Client::authenticated_as(&b.server, ALICE);
-    let response = b.fetch().await;
-    assert!(response.throttle_time_ms > 100_000);
-    assert_eq!(acquired(&response), []);
-    assert_eq!(queue.consumer(0, "c").await.poll().await, [(500, 999, 1)]);
+#[test]
+fn topics_that_a_member_may_not_describe_are_not_assigned() {
+    run_in_every_mode(|brokers| async move {
+        let mut queue = Queue::create(brokers.servers(), 0).await;
+        let coordinator = queue.heartbeat("g", "a", 0).await;
+        enforce_acls(brokers.server(coordinator)).await;
+        let kept = brokers.create_topic(coordinator, "later", 1).await;
+        let admin = &mut brokers.client(coordinator);
+        let alice = &mut Client::authenticated_as(brokers.server(coordinator), ALICE);
+        let group = (ResourceType::Group, PatternType::Literal, "g");
+        allow(admin, ALICE, Operation::Read, group).await;
+        allow(admin, ALICE, Operation::Read, topic_resource("later")).await;
+        assert_eq!(heartbeat(alice, "m", 0).await.error_code, TopicAuthorizationFailed.code());
+        allow(admin, ALICE, Operation::Describe, topic_resource("t")).await;
+        let joined = heartbeat(alice, "m", 0).await;
+        assert_eq!(joined.assignment.unwrap().topic_partitions.len(), 2);
+
+        // Later heartbeats do not repeat the subscription, so nothing in them is denied.
+        assert_eq!(delete_acls(admin, Operation::Describe).await, 1);
+        let assignment = heartbeat(alice, "m", joined.member_epoch).await.assignment.unwrap();
+        let topics: Vec<_> = assignment.topic_partitions.iter().map(|it| it.topic_id).collect();
+        assert_eq!(topics, [kept]);
+    });
+}
+
+#[test]
+fn throttled_consumer_acquires_only_what_it_is_sent() {
+    run_in_every_mode(|brokers| async move {
+        let mut queue = Queue::create(brokers.servers(), 500).await;
+        queue.produce(500).await;
+        let quota =
+            alter_request(&[("user", Some("alice"))], &[("consumer_byte_rate", Some(10.0))]);
+        assert_eq!(queue.admin.call(&quota, 1).await.entries[0].error_code, 0);
+        let mut a = queue.consumer(1, "a").await;
+        a.client = Client::authenticated_as(&a.server, ALICE);
+        a.max_records = 1_000;
+        let response = a.fetch().await;
+        assert_eq!(acquired(&response), [(0, 499, 1)]);
+        // A new connection does not escape the quota.
+        let mut b = queue.consumer(1, "b").await;
+        b.client = Client::authenticated_as(&b.server, ALICE);
+        let response = b.fetch().await;
+        assert!(response.throttle_time_ms > 100_000);
+        assert_eq!(acquired(&response), []);
+        assert_eq!(queue.consumer(2, "c").await.poll().await, [(500, 999, 1)]);
+    });
 }
 
 #[tokio::test]

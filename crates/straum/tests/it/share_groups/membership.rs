@@ -13,12 +13,15 @@ use kafka_protocol::messages::{
 };
 use straum::groups::share_group_register;
 
+use super::offsets::alter_request;
 use crate::clustered::{ClusteredBroker, order_coordinator_first, run_scenario};
 use crate::common::{
     Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
 };
 use crate::configs::{BROKER, alter_config};
 use crate::group_scenarios::{consumer_heartbeat_request, join_request};
+use crate::metrics::coordinator;
+use crate::write_path::run_in_every_mode;
 
 /// Returns a heartbeat. With epoch 0 it joins, and subscribes to the topics `t` and `later`.
 pub(crate) fn heartbeat_request(
@@ -106,33 +109,39 @@ async fn rejected_heartbeats_create_no_group_and_no_member() {
     }
 }
 
-#[tokio::test]
-async fn group_ids_are_one_namespace() {
-    let client = &mut Client::new(&in_memory_server());
-    let not_found = GroupIdNotFound.code();
-    client.create_topic("t", 1, &[]).await;
-    client.call(&consumer_heartbeat_request("consumer", "m", 0), 1).await;
-    client.call(&offset_commit_request("offsets", 1), 9).await;
-    for id in ["consumer", "offsets"] {
-        assert_eq!(client.call(&heartbeat_request(id, "m", 0), 1).await.error_code, not_found);
-        assert_eq!(describe(client, id).await.error_code, not_found);
-    }
+#[test]
+fn group_ids_are_one_namespace() {
+    run_in_every_mode(|brokers| async move {
+        let not_found = GroupIdNotFound.code();
+        brokers.create_topic(0, "t", 1).await;
+        let client = &mut coordinator(&brokers, "consumer").await;
+        client.call(&consumer_heartbeat_request("consumer", "m", 0), 1).await;
+        let client = &mut coordinator(&brokers, "offsets").await;
+        client.call(&offset_commit_request("offsets", 1), 9).await;
+        for id in ["consumer", "offsets"] {
+            let client = &mut coordinator(&brokers, id).await;
+            assert_eq!(client.call(&heartbeat_request(id, "m", 0), 1).await.error_code, not_found);
+            assert_eq!(describe(client, id).await.error_code, not_found);
+            assert_eq!(client.call(&alter_request(id, &[(0, 0)]), 0).await.error_code, not_found);
+        }
 
-    heartbeat(client, "m", 0).await;
-    heartbeat(client, "m", -1).await;
-    let joined = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await;
-    let committed = client.call(&offset_commit_request("g", 1), 9).await;
-    let deleted =
-        client.call(&OffsetDeleteRequest::default().with_group_id(group_id("g")), 0).await;
-    let codes =
-        [joined.error_code, committed.topics[0].partitions[0].error_code, deleted.error_code];
-    assert_eq!(codes, [not_found; 3]);
-    let joined = client.call(&join_request(b""), 1).await;
-    assert_eq!(joined.error_code, InconsistentGroupProtocol.code());
-    let list = ListGroupsRequest::default().with_types_filter(vec![str_bytes("Share")]);
-    let listed = client.call(&list, 5).await.groups;
-    let listed: Vec<_> = listed.iter().map(|it| (&**it.group_id, &*it.protocol_type)).collect();
-    assert_eq!(listed, [("g", "share")]);
+        let client = &mut coordinator(&brokers, "g").await;
+        heartbeat(client, "m", 0).await;
+        heartbeat(client, "m", -1).await;
+        let joined = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await;
+        let committed = client.call(&offset_commit_request("g", 1), 9).await;
+        let deleted =
+            client.call(&OffsetDeleteRequest::default().with_group_id(group_id("g")), 0).await;
+        let codes =
+            [joined.error_code, committed.topics[0].partitions[0].error_code, deleted.error_code];
+        assert_eq!(codes, [not_found; 3]);
+        let joined = client.call(&join_request(b""), 1).await;
+        assert_eq!(joined.error_code, InconsistentGroupProtocol.code());
+        let list = ListGroupsRequest::default().with_types_filter(vec![str_bytes("Share")]);
+        let listed = client.call(&list, 5).await.groups;
+        let listed: Vec<_> = listed.iter().map(|it| (&**it.group_id, &*it.protocol_type)).collect();
+        assert_eq!(listed, [("g", "share")]);
+    });
 }
 
 #[tokio::test]

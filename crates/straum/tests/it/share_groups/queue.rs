@@ -346,3 +346,9 @@ pub(super) fn acquired(response: &ShareFetchResponse) -> Vec<Acquired> {
     }
     ranges
 }
+
+/// Returns the value of a header that starts with `__dlq.errors.`.
+pub(super) fn header<'a>(dead_letter: &'a Record, name: &str) -> &'a str {
+    let value = &dead_letter.headers[&str_bytes(&format!("__dlq.errors.{name}"))];
+    str::from_utf8(value.as_ref().unwrap()).unwrap()
+}

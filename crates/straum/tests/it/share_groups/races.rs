@@ -30,22 +30,23 @@ const COORDINATOR: usize = 2;
 const OTHER: usize = 1;
 
 /// Runs a scenario on three brokers, with two records in the queue and locks of three seconds.
-fn run_with_slow_broker<F: Future<Output = ()> + Send>(
+fn run_with_slow_broker<F: Future<Output = ()> + Send + 'static>(
     slow: usize,
-    scenario: impl FnOnce(Queue, SlowBroker) -> F + Send + 'static,
+    scenario: fn(Queue, SlowBroker) -> F,
 ) {
-    let mut simulation = Simulation::start_balanced(3);
-    let servers = [1, 2, 3].map(|port| simulation.server(port));
-    let mut stores = [1, 2, 3].map(|port| simulation.store(port));
-    simulation.wait_for(async move {
-        let mut queue = Queue::create(&servers, 2).await;
-        let coordinator = queue.heartbeat("g", "a", 0).await;
-        queue.servers.swap(coordinator, COORDINATOR);
-        stores.swap(coordinator, COORDINATOR);
-        let mut queue = Queue::open(&queue.servers);
-        queue.set(LOCK_DURATION, "3000").await;
-        queue.start_maintenance();
-        scenario(queue, SlowBroker(Arc::clone(&stores[slow]))).await;
+    Simulation::run_on_each_journal(3, |simulation| {
+        let servers = [1, 2, 3].map(|port| simulation.server(port));
+        let mut stores = [1, 2, 3].map(|port| simulation.store(port));
+        simulation.wait_for(async move {
+            let mut queue = Queue::create(&servers, 2).await;
+            let coordinator = queue.heartbeat("g", "a", 0).await;
+            queue.servers.swap(coordinator, COORDINATOR);
+            stores.swap(coordinator, COORDINATOR);
+            let mut queue = Queue::open(&queue.servers);
+            queue.set(LOCK_DURATION, "3000").await;
+            queue.start_maintenance();
+            scenario(queue, SlowBroker(Arc::clone(&stores[slow]))).await;
+        });
     });
 }
 
