@@ -485,6 +485,30 @@ tests:
           - exp_labels: {severity: critical, instance: b, job: straum}
             exp_annotations:
               summary: Writes of b wait for a PostgreSQL standby
+  - name: StraumSegmentListLong is silent
+    interval: 1m
+    input_series:
+      - series: straum_segment_list_bytes{instance="b",job="straum"}
+        values: 50x90
+      - series: straum_segment_list_limit_bytes{instance="b",job="straum"}
+        values: 100x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumSegmentListLong
+  - name: StraumSegmentListLong fires
+    interval: 1m
+    input_series:
+      - series: straum_segment_list_bytes{instance="b",job="straum"}
+        values: 90x90
+      - series: straum_segment_list_limit_bytes{instance="b",job="straum"}
+        values: 100x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumSegmentListLong
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b, job: straum}
+            exp_annotations:
+              summary: The cluster of b retains nearly as much data as it can
   - name: StraumStateMemoryHigh is silent
     interval: 1m
     input_series:

@@ -144,6 +144,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Writes of {{ $labels.instance }} wait for a PostgreSQL standby"
+      - alert: StraumSegmentListLong
+        expr: straum_segment_list_bytes > 0.8 * straum_segment_list_limit_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} retains nearly as much data as it can"
       - alert: StraumStateMemoryHigh
         expr: straum_state_bytes > 0.8 * straum_state_limit_bytes
         for: 10m

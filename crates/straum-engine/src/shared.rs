@@ -42,6 +42,7 @@ pub(crate) mod format;
 mod garbage_collection;
 mod interface;
 mod local_requests;
+mod merge_policy;
 mod pacing;
 pub(crate) mod packing;
 mod peers;
@@ -71,6 +72,7 @@ pub use interface::{
 pub use pacing::PacingSettings;
 pub use profile::JournalProfile;
 pub use rewriting::{RewrittenSegments, SegmentRewriteJob};
+pub use segments::{MAX_SEGMENT_LIST_BYTES, SegmentListSize};
 pub use snapshot::Snapshot;
 
 use std::collections::BTreeMap;
@@ -175,6 +177,7 @@ pub struct Replica {
     created_last_entry: bool,
     /// The number of entries that the store retains.
     retained_entries: u64,
+    segment_list_limit_bytes: usize,
     peers: PeerTracker,
     pacer: Pacer,
     latency: StoreLatency,
@@ -245,6 +248,8 @@ impl Replica {
             created_last_entry: false,
             retained_entries: objects
                 .map_or(u64::MAX, |object_settings| object_settings.retained_entries),
+            segment_list_limit_bytes: objects
+                .map_or(usize::MAX, |object_settings| object_settings.segment_list_bytes),
             peers: PeerTracker::new(now_ns, settings.peer_count),
             pacer: Pacer::new(settings.pacing, profile),
             latency: StoreLatency::new(settings.seed),
@@ -283,13 +288,7 @@ impl Replica {
             self.outcomes.extend(std::iter::repeat_n((token, Outcome::Done), write_batch.len()));
             return Ok(());
         }
-        if self.has_sorting_backlog()
-            || self.rejects_appends() && write_batch.appended_logs().next().is_some()
-        {
-            return Err(Rejection::NoCapacity(
-                "too many journal entries are waiting to be written to a segment".into(),
-            ));
-        }
+        self.check_capacity(write_batch)?;
         if let Some(request_buffer) = &mut self.request_buffer {
             request_buffer.push(now_ns, token, write_batch, &mut self.local_requests)?;
         } else {
@@ -301,6 +300,30 @@ impl Replica {
         self.pacer.record_command(now_ns);
         self.advance(now_ns);
         Ok(())
+    }
+
+    /// Fails if the segment list or the unsorted entries have no capacity for a write batch. As on
+    /// a full disk, appends are rejected first, and the writes that free space last.
+    fn check_capacity(&self, write_batch: &WriteBatch) -> Result<(), Rejection> {
+        let has_appends = || write_batch.appended_logs().next().is_some();
+        if self.segment_list_size().is_full() && has_appends() {
+            return Err(Rejection::NoCapacity("the segment list is full".into()));
+        }
+        let may_use_reserve = || write_batch.may_use_reserve || write_batch.only_deletes_logs();
+        if self.rejects_appends() && has_appends()
+            || self.has_sorting_backlog() && (self.is_capacity_reserved() || !may_use_reserve())
+        {
+            return Err(Rejection::NoCapacity(
+                "too many journal entries are waiting to be written to a segment".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the segment list, and its limit.
+    pub fn segment_list_size(&self) -> SegmentListSize {
+        let bytes = self.applied.segment_tracker().map_or(0, |segments| segments.list_bytes);
+        SegmentListSize { bytes, limit_bytes: self.segment_list_limit_bytes }
     }
 
     /// Returns whether the backlog of entries that are not yet in a sorted segment is large enough

@@ -27,6 +27,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kafka_protocol::error::ResponseError;
 use straum_engine::admin::ORIGIN_REGISTER;
+use straum_engine::shared::SegmentListSize;
 use straum_engine::{Engine, JournalFailure, Now, Outcome, Rejection, WriteBatch};
 use uuid::Uuid;
 
@@ -388,6 +389,12 @@ impl Broker {
     /// use it, because they must not depend on the storage mode.
     pub fn membership(&self) -> Option<&Membership> {
         self.journal.membership()
+    }
+
+    /// Returns the size of a cluster's segment list, or `None` for a standalone broker.
+    pub fn segment_list_size(&self) -> Option<SegmentListSize> {
+        let JournalBackend::Cluster(cluster) = &self.journal else { return None };
+        Some(cluster.journal.segment_list_size())
     }
 
     /// Returns the id of this process, which identifies it as a shard owner and to other brokers.

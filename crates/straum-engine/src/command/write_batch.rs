@@ -71,8 +71,9 @@ impl WriteBatch {
         self.conditions.push(Condition { register: register.into(), version });
     }
 
-    /// Lets the write batch use the disk space that is reserved for deletions. This is for small
-    /// writes that an operator needs in order to empty a full disk, such as a shorter retention.
+    /// Lets the write batch use the disk space, or the capacity of a shared journal, that is
+    /// reserved for deletions. This is for small writes that are needed in order to free space,
+    /// such as a shorter retention.
     pub fn allow_reserve(&mut self) {
         self.may_use_reserve = true;
     }
@@ -182,6 +183,16 @@ impl WriteBatch {
                 append.payload = payload;
             }
             Some(command)
+        })
+    }
+
+    /// Returns whether every command deletes a topic, a log or the start of a log.
+    pub(crate) fn only_deletes_logs(&self) -> bool {
+        self.commands().all(|command| {
+            matches!(
+                command,
+                Command::DeleteTopic { .. } | Command::DeleteLog { .. } | Command::Truncate { .. }
+            )
         })
     }
 

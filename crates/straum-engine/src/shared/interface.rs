@@ -37,6 +37,9 @@ pub struct ObjectStorageSettings {
     /// The approximate size of the commands held in memory, in bytes. Memory use doubles while they
     /// are being sorted.
     pub segment_bytes: u64,
+    /// The size of the segment list at which appends are rejected, in bytes. At most
+    /// [`MAX_SEGMENT_LIST_BYTES`](super::MAX_SEGMENT_LIST_BYTES).
+    pub segment_list_bytes: usize,
 }
 
 /// The settings of a replica.

@@ -11,8 +11,9 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use super::Replica;
+use super::merge_policy::{MERGE_FAN_IN, MergeCandidate, select_merge};
 use super::packing::{MAX_OBJECT_RANGES, pack_segment, payload_pointers};
-use super::segments::{DataObjectRange, ListedSegment, SegmentList};
+use super::segments::{DataObjectRange, ListedSegment, SegmentList, SegmentListSize};
 use crate::chunk::Chunk;
 use crate::command::RegisterVersion;
 use crate::errors::ReadError;
@@ -25,16 +26,13 @@ use crate::sorted::inference::infer_dead_rows;
 use crate::sorted::merging::{LogStartLookup, SegmentMerge};
 use crate::sorted::writer::SegmentWriter;
 
-/// The number of segments merged at once.
-const MERGE_FAN_IN: usize = 8;
-
 /// The number of segments above which merging takes priority over packing.
 const MERGE_PRIORITY_THRESHOLD: usize = 2 * MERGE_FAN_IN;
 
-/// The maximum size of a segment, in bytes, the same as on disk.
-const MAX_SEGMENT_BYTES: u64 = 1 << 30;
+/// The segment list is long once it has this fraction of its limit.
+const LONG_LIST_DIVISOR: usize = 8;
 
-/// The maximum size of a segment that is packed, in bytes. Packing holds it in memory.
+/// The maximum [`copied_bytes`] of a segment that is packed. Packing holds it in memory.
 const MAX_PACKABLE_BYTES: u64 = 64 << 20;
 
 /// The part size for uploading a segment, in bytes.
@@ -50,6 +48,7 @@ pub struct SegmentRewriteJob {
     list: SegmentList,
     /// Whether there are enough segments to merge some.
     may_merge: bool,
+    list_size: SegmentListSize,
     /// The position after the last segment that this replica rewrote on its own.
     resume_at: Option<Position>,
     /// An instance dedicated to this job. It protects the job's objects from garbage collection as
@@ -146,16 +145,15 @@ impl SegmentRewriteJob {
         Ok(None)
     }
 
-    /// Turns corruption into `None`, and keeps the corrupt segment out of later merges.
+    /// Turns corruption into `None`. After any error, later jobs leave the segment out for a while.
     fn step_over<T>(&self, result: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
-        match result {
-            Err(error) if error.is_corruption() => {
-                lock(&self.unreadable).insert(error.file().into());
-                self.record_corruption(error);
-                Ok(None)
-            }
-            result => result.map(Some),
+        let Err(error) = result else { return result.map(Some) };
+        lock(&self.unreadable).insert(error.file().into());
+        if !error.is_corruption() {
+            return Err(error);
         }
+        self.record_corruption(error);
+        Ok(None)
     }
 
     fn record_corruption(&self, error: ReadError) {
@@ -184,31 +182,27 @@ impl SegmentRewriteJob {
 
     /// Selects adjacent segments to merge, or one segment to pack.
     fn select_segments(&self) -> Option<Range<usize>> {
-        let size = |listed: &ListedSegment| listed.sorted.size_bytes();
         let segments = &self.list.segments[..self.list.segments.len() - 1];
         let unreadable = lock(&self.unreadable);
-        let is_readable = |listed: &ListedSegment| !unreadable.contains(&listed.sorted.name());
-        let is_small = |listed: &ListedSegment| {
-            size(listed) <= MAX_SEGMENT_BYTES / MERGE_FAN_IN as u64 && is_readable(listed)
+        let to_candidate = |ListedSegment { sorted, .. }: &ListedSegment| MergeCandidate {
+            size_bytes: sorted.size_bytes(),
+            copied_bytes: copied_bytes(sorted),
+            is_readable: !unreadable.contains(&sorted.name()),
         };
-        // The largest input is at most half of the output, which bounds write amplification.
-        let is_balanced = |window: &[ListedSegment]| {
-            let sizes = window.iter().map(size);
-            2 * sizes.clone().max().unwrap_or(0) <= sizes.sum()
+        let candidates: Vec<_> = segments.iter().map(to_candidate).collect();
+        let is_long = self.list_size.bytes > self.list_size.limit_bytes / LONG_LIST_DIVISOR;
+        let merge = select_merge(&candidates, is_long).filter(|_| self.may_merge);
+        // Packing adds data objects to the list.
+        if self.list_size.is_full() || merge.is_some() && segments.len() > MERGE_PRIORITY_THRESHOLD
+        {
+            return merge;
+        }
+        let needs_packing = |index: &usize| {
+            let MergeCandidate { copied_bytes, is_readable, .. } = candidates[*index];
+            !segments[*index].is_packed && copied_bytes <= MAX_PACKABLE_BYTES && is_readable
         };
-        let mergeable = segments.windows(MERGE_FAN_IN).enumerate().filter(|_| self.may_merge);
-        let mergeable =
-            mergeable.filter(|(_, window)| window.iter().all(is_small) && is_balanced(window));
-        let mergeable: Vec<_> = mergeable.map(|(index, _)| index..index + MERGE_FAN_IN).collect();
-        let needs_packing = |listed: &ListedSegment| {
-            !listed.is_packed && size(listed) <= MAX_PACKABLE_BYTES && is_readable(listed)
-        };
-        let packable = segments.iter().enumerate().filter(|(_, listed)| needs_packing(listed));
-        let packable: Vec<_> = packable.map(|(index, _)| index..index + 1).collect();
-        let prefer_merge = packable.is_empty()
-            || (segments.len() > MERGE_PRIORITY_THRESHOLD && !mergeable.is_empty());
-        let candidates = if prefer_merge { mergeable } else { packable };
-        candidates.get(self.random_index(candidates.len())).cloned()
+        let packable: Vec<_> = (0..segments.len()).filter(needs_packing).collect();
+        packable.get(self.random_index(packable.len())).map(|index| *index..index + 1).or(merge)
     }
 
     fn log_start(&self, slot: u32, id: u64) -> Option<(Offset, u64)> {
@@ -269,7 +263,7 @@ impl SegmentRewriteJob {
         let starts: &LogStartLookup<'_> = &|slot, id| self.log_start(slot, id);
         let mut builder = SegmentBuilder::new(self, range.clone())?;
         if let [listed] = sources
-            && listed.sorted.size_bytes() <= MAX_PACKABLE_BYTES
+            && copied_bytes(&listed.sorted) <= MAX_PACKABLE_BYTES
         {
             let bytes = builder.next_part(usize::MAX)?.unwrap_or_default();
             let (mut sorted, referenced_objects) = builder.finish()?;
@@ -419,6 +413,7 @@ impl Replica {
             segments: list.segments.iter().map(|listed| Arc::new(listed.sorted)).collect(),
             object_store,
             may_merge: list.segments.len() > self.profile.unmerged_segments(),
+            list_size: self.segment_list_size(),
             resume_at: self.last_rewritten_end,
             list,
             instance,
@@ -467,6 +462,11 @@ impl Replica {
             self.pending_rewrite = None;
         }
     }
+}
+
+/// Returns the size of what a rewrite copies at most: everything before the snapshot.
+fn copied_bytes(sorted: &SortedSegment) -> u64 {
+    sorted.trailer.state_pos
 }
 
 pub(super) fn segment_location(sorted: &SortedSegment) -> ObjectLocation {

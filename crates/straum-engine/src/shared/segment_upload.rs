@@ -151,8 +151,8 @@ impl Replica {
 
     /// Proposes to replace the segment list, conditional on its current version. The commit group
     /// uses a separate instance so that it does not queue behind client commands. Returns `false`
-    /// if the list is too large. In that case sorting stops, and commands are eventually rejected,
-    /// until there are fewer segments.
+    /// if the list exceeds its register. Appends stop long before, so that takes hundreds of
+    /// segments without a merge. Sorting then waits for one.
     pub(super) fn propose_segment_list_with_id(
         &mut self,
         list: &SegmentList,

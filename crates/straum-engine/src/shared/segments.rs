@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use crate::bytes::{ByteReader, put_varint};
-use crate::command::RegisterVersion;
+use crate::command::{MAX_VALUE_BYTES, RegisterVersion};
 use crate::identity::JournalId;
 use crate::objects::{BlockingObjectStore, ObjectColdStorage};
 use crate::offset::Position;
@@ -24,6 +24,26 @@ use crate::state::instances::ReplicaInstance;
 
 /// The name of the register that holds the segment list.
 pub(crate) const SEGMENT_LIST_REGISTER: &str = "segments";
+
+/// The highest limit for the segment list, in bytes (896 KiB). The rest of its register is for the
+/// segments that other commands than appends go on creating.
+pub const MAX_SEGMENT_LIST_BYTES: usize = MAX_VALUE_BYTES / 8 * 7;
+
+/// How much of its limit the segment list takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SegmentListSize {
+    /// The size of the encoded list.
+    pub bytes: usize,
+    /// The size at which appends are rejected.
+    pub limit_bytes: usize,
+}
+
+impl SegmentListSize {
+    /// Returns whether appends are rejected until merges or deletions have shortened the list.
+    pub fn is_full(self) -> bool {
+        self.bytes >= self.limit_bytes
+    }
+}
 
 /// The thresholds at which the state is frozen. They bound the number of entries replayed at
 /// startup and the approximate size of the commands held in memory.
@@ -172,6 +192,8 @@ pub(crate) struct SegmentTracker {
     pub(crate) unreadable: Arc<Mutex<BTreeSet<String>>>,
     limits: FreezeThresholds,
     pub(crate) list: SegmentList,
+    /// The size of the encoded `list`.
+    pub(crate) list_bytes: usize,
     version: RegisterVersion,
     frozen: Option<FrozenSegment>,
     /// The position after the frozen entries, or after the sorted entries if nothing is frozen.
@@ -196,6 +218,7 @@ impl SegmentTracker {
             unreadable: Arc::default(),
             limits,
             list: SegmentList::default(),
+            list_bytes: 0,
             version: 0,
             frozen: None,
             first_position: 0,
@@ -260,8 +283,8 @@ impl SegmentTracker {
     }
 
     /// Returns whether the entries since the last freeze are worth a segment. Each segment holds the
-    /// whole state, so a large state waits for commands of about its own size. Otherwise a trickle
-    /// of writes would cost as much as the state is large.
+    /// whole state, so a large state waits for more entries. Otherwise a trickle of writes would
+    /// cost as much as the state is large.
     fn is_full(&self, state: &State, end: JournalEnd) -> bool {
         let FreezeThresholds { entries, bytes } = self.limits;
         let (open_entries, open_bytes) = (end.position - self.first_position, self.open_bytes.all);
@@ -276,7 +299,7 @@ impl SegmentTracker {
     /// from memory.
     fn reload_list(&mut self, state: &mut State) -> Option<()> {
         let Some(register) = state.registers.get(SEGMENT_LIST_REGISTER) else { return Some(()) };
-        self.version = register.version;
+        (self.version, self.list_bytes) = (register.version, register.value.len());
         self.list = SegmentList::decode(&register.value)?;
         if self.frozen.take_if(|_| self.list.end_position() >= self.first_position).is_some() {
             state.release_frozen();

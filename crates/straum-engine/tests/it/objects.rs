@@ -13,6 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use simulation::{FaultRates, Simulation};
 use store::InjectedBug;
 use straum_engine::shared::{ObjectLocation, ReplicaFailure};
+use straum_engine::{Append, Command, WriteBatch};
 
 use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC};
 
@@ -62,6 +63,63 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
     let counts = [segments, removed, packed, passes, wasted_passes, committed, aborted];
     let counts = [&counts[..], &rejections].concat();
     assert!(ring_wraps > 0 && !counts.contains(&0), "the seeds did not cover every case");
+}
+
+#[test]
+fn replicas_with_a_small_segment_list_survive_faults() {
+    for seed in seeds_to_run(1) {
+        let faults = FaultRates { segment_list_bytes: 12_000, ..FaultRates::all() };
+        let mut sim = Simulation::new(seed, faults);
+        sim.run_for_ms(200_000);
+        sim.heal_and_settle();
+        sim.check_final_state().unwrap_or_else(|error| panic!("STRAUM_SEED={seed}: {error}"));
+    }
+}
+
+const SET_REGISTER: Command<'_> = Command::SetRegister { name: "r", value: Some(b"") };
+
+/// Appends to the log `a` until that is rejected. Returns the number of payloads, and the reason.
+fn append_until_rejected(sim: &mut Simulation) -> (u64, String) {
+    for count in 0..200 {
+        let message = format!("{}:", 1_000 + count);
+        let append = Command::Append(Append::new("a", message.as_bytes()));
+        sim.run_for_ms(200);
+        if let Err(rejection) = sim.try_propose(0, &append.into()) {
+            return (count, rejection.to_string());
+        }
+    }
+    panic!("no append was rejected");
+}
+
+#[test]
+fn full_segment_list_stops_only_appends_until_it_is_shortened() {
+    let faults = FaultRates { segment_list_bytes: 4_000, ..FaultRates::none() };
+    let mut sim = Simulation::new(1, faults);
+    let (count, reason) = append_until_rejected(&mut sim);
+    assert!(reason.contains("the segment list is full"), "{reason}");
+    for _ in 0..store::RETAINED_ENTRIES {
+        sim.propose(0, SET_REGISTER);
+        sim.run_for_ms(200);
+    }
+    (0..3).for_each(|node| sim.start_replica(node));
+    sim.run_for_ms(60_000);
+    assert_eq!(append_until_rejected(&mut sim), (0, reason));
+    sim.truncate_before(0, "a", count - 1);
+    sim.heal_and_settle();
+    assert_eq!(sim.message_numbers(1, "a").len(), 1 + 3, "one is left, and each replica adds one");
+}
+
+#[test]
+fn sorting_backlog_admits_deletions_and_writes_that_may_use_the_reserve() {
+    let mut sim = Simulation::new(1, FaultRates { has_segment_outage: true, ..FaultRates::none() });
+    let (count, _) = append_until_rejected(&mut sim);
+    let mut heartbeat = WriteBatch::from(SET_REGISTER);
+    sim.try_propose(0, &heartbeat).unwrap_err();
+    heartbeat.allow_reserve();
+    sim.try_propose(0, &heartbeat).unwrap();
+    sim.truncate_before(0, "a", count - 1);
+    sim.run_for_ms(1_000);
+    assert_eq!(sim.message_numbers(1, "a").len(), 1);
 }
 
 /// Shows that the checker can fail. With `STRAUM_SEEDS=n`, prints how many of the seeds detect each

@@ -111,6 +111,7 @@ impl SharedJournal {
             linger_ns: 0,
             retained_entries: 1 << 16,
             segment_bytes: if recovery_mode == RecoveryMode::Replay { u64::MAX } else { 50_000 },
+            segment_list_bytes: straum_engine::shared::MAX_SEGMENT_LIST_BYTES,
         };
         let settings = ReplicaSettings {
             instance: 1 << 32,

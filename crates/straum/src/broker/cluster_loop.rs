@@ -414,7 +414,8 @@ impl ClusterLoop {
             }
             batches.extend(bootstrap);
             let is_due = !batches.is_empty();
-            for batch in batches {
+            for mut batch in batches {
+                batch.allow_reserve(); // Only the owner of a shard merges and deletes segments.
                 self.broker.propose(&batch, ProposalRecipient::Maintenance);
             }
             if is_due && self.cluster().maintenance.is_none() {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use straum_engine::shared::{
-    AppliedChanges, ChainFault, Effect, GetResponse, JournalProfile, ObjectLocation,
-    ObjectStorageSettings, PacingSettings, PutResponse, Replica, ReplicaFailure, ReplicaSettings,
-    RewrittenSegments, Snapshot,
+    AppliedChanges, ChainFault, Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES,
+    ObjectLocation, ObjectStorageSettings, PacingSettings, PutResponse, Replica, ReplicaFailure,
+    ReplicaSettings, RewrittenSegments, SegmentListSize, Snapshot,
 };
 use straum_engine::{
     Engine, JournalId, Now, OpenError, Outcome, Position, ReadError, Rejection, RequestToken,
@@ -177,6 +177,7 @@ impl SharedJournal {
             linger_ns: linger_ms * NANOS_PER_MS,
             retained_entries: limits.retained_entries,
             segment_bytes: limits.segment_bytes,
+            segment_list_bytes: MAX_SEGMENT_LIST_BYTES,
         };
         let initial_segments: HashSet<_> = segments.iter().map(|(location, _)| *location).collect();
         let may_lack_snapshot = !store.profile.has_database()
@@ -273,11 +274,19 @@ impl SharedJournal {
             (true, _) => "object storage is unreachable",
             (_, true) if has_database => "a write to PostgreSQL has not succeeded for 25 seconds",
             (_, true) => "a write to object storage has not succeeded for 25 seconds",
+            _ if self.segment_list_size().is_full() => {
+                "the segment list is full; delete topics or reduce their retention"
+            }
             _ if self.replica.rejects_appends() => {
                 "too many writes are waiting for a segment upload"
             }
             _ => return None,
         })
+    }
+
+    /// Returns the size of the segment list, which limits how much a cluster retains.
+    pub fn segment_list_size(&self) -> SegmentListSize {
+        self.replica.segment_list_size()
     }
 
     /// Sets the time of future entries. Brokers should agree on it, since retention depends on it.
@@ -594,9 +603,21 @@ impl SharedJournal {
             return;
         }
         if now_ns >= self.gc_at_ns {
+            self.warn_of_long_segment_list();
             self.collect_garbage();
         } else if now_ns >= self.rewrite_at_ns {
             self.rewrite_segments(report);
+        }
+    }
+
+    fn warn_of_long_segment_list(&self) {
+        let SegmentListSize { bytes, limit_bytes } = self.segment_list_size();
+        if bytes > limit_bytes / 5 * 4 {
+            tracing::warn!(
+                bytes,
+                limit_bytes,
+                "produce requests fail once the segment list is full; delete topics or reduce their retention"
+            );
         }
     }
 

@@ -257,6 +257,8 @@ fn measure_broker(broker: &Broker) -> Measurements {
     let groups = broker.coordinator().groups();
     out.add("straum_live_brokers", broker.live_broker_count(), "Brokers that this one considers alive, including itself");
     out.add("straum_partitions", broker.image().total_partitions(), "Partitions in the cluster");
+    out.add_if_known("straum_segment_list_bytes", broker.segment_list_size().map(|size| size.bytes), "Size of a cluster's segment list, which grows with the retained data, in bytes");
+    out.add_if_known("straum_segment_list_limit_bytes", broker.segment_list_size().map(|size| size.limit_bytes), "The size of the segment list at which produce requests fail, in bytes");
     out.add("straum_rebalances_total", groups.rebalance_count(), "Rebalances of the groups that this broker coordinates: new generations of classic groups, and new epochs of consumer groups");
     out.add("straum_rebalancing_groups", groups.rebalancing_count(), "Groups that this broker coordinates and that are rebalancing");
     out.add("straum_group_memory_bytes", groups.memory().used_bytes(), "Estimated memory of the members, subscriptions and assignments of the groups that this broker coordinates, in bytes");

@@ -147,6 +147,7 @@ impl Simulation {
             linger_ns,
             retained_entries: 1 << 16,
             segment_bytes: 16 << 20,
+            segment_list_bytes: crate::shared::MAX_SEGMENT_LIST_BYTES,
         });
         let identity = JournalId::new([u8::try_from(self.last_instance).unwrap(); 16]);
         let settings = ReplicaSettings {

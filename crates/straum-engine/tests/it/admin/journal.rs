@@ -247,6 +247,7 @@ impl Location {
             linger_ns: 0,
             retained_entries: 64 * 12,
             segment_bytes: 1 << 20,
+            segment_list_bytes: straum_engine::shared::MAX_SEGMENT_LIST_BYTES,
         };
         let snapshot = Snapshot::load_newest(&objects, bucket.list_segments().unwrap())
             .map_err(|error| error.to_string())?;

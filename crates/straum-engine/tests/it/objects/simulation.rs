@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use straum_engine::shared::{
-    Effect, GetResponse, ObjectLocation, ObjectStorageSettings, PacingSettings, Peer, PutResponse,
-    Replica, ReplicaFailure, ReplicaOutput, ReplicaSettings, SegmentRewriteJob, Snapshot,
+    Effect, GetResponse, MAX_SEGMENT_LIST_BYTES, ObjectLocation, ObjectStorageSettings,
+    PacingSettings, Peer, PutResponse, Replica, ReplicaFailure, ReplicaOutput, ReplicaSettings,
+    SegmentRewriteJob, Snapshot,
 };
 use straum_engine::{Engine, JournalId, Offset, Outcome, RegisterVersion};
 
@@ -51,6 +52,10 @@ pub(crate) struct FaultRates {
     pub(crate) error: u64,
     /// The mean interval between crashes, pauses and partitions, in milliseconds.
     pub(crate) node_fault_interval_ms: u64,
+    /// Whether every put of a new segment fails.
+    pub(crate) has_segment_outage: bool,
+    /// The limit of the segment list. Healing does not change it.
+    pub(crate) segment_list_bytes: usize,
     pub(crate) bug: Option<InjectedBug>,
 }
 
@@ -62,7 +67,7 @@ impl FaultRates {
             duplicate: 30,
             error: 20,
             node_fault_interval_ms: 3_000,
-            bug: None,
+            ..Self::none()
         }
     }
 
@@ -73,6 +78,8 @@ impl FaultRates {
             duplicate: 0,
             error: 0,
             node_fault_interval_ms: 0,
+            has_segment_outage: false,
+            segment_list_bytes: MAX_SEGMENT_LIST_BYTES,
             bug: None,
         }
     }
@@ -240,6 +247,7 @@ impl Simulation {
             linger_ns: 20 * MS,
             retained_entries: RETAINED_ENTRIES,
             segment_bytes: 200_000,
+            segment_list_bytes: self.faults.segment_list_bytes,
         };
         let fails_one_in = std::mem::take(&mut self.store.contents().fails_one_in);
         let snapshot = Snapshot::load_newest(&objects, self.store.segments()).unwrap();
@@ -379,7 +387,9 @@ impl Simulation {
 
     fn send_put(&mut self, node: usize, location: ObjectLocation, bytes: Arc<[u8]>) {
         let unknown = NetworkEvent::PutResponse { location, response: PutResponse::Unknown };
-        if self.is_partitioned(node) || self.one_in(self.faults.error) {
+        let is_down =
+            self.faults.has_segment_outage && matches!(location, ObjectLocation::Segment { .. });
+        if is_down || self.is_partitioned(node) || self.one_in(self.faults.error) {
             return self.schedule(5 * MS, node, unknown);
         }
         if self.has_bug(InjectedBug::AcknowledgesEarly)
@@ -539,9 +549,16 @@ impl Simulation {
     /// Stops injecting faults, checks that every replica acknowledges an append, and lets all
     /// replicas catch up.
     pub(crate) fn heal_and_settle(&mut self) {
-        self.faults = FaultRates::none();
+        let segment_list_bytes = self.faults.segment_list_bytes;
+        self.faults = FaultRates { segment_list_bytes, ..FaultRates::none() };
         self.store.contents().fails_one_in = 0;
         self.run_for_ms(200_000);
+        if segment_list_bytes < MAX_SEGMENT_LIST_BYTES {
+            for _ in 0..100 {
+                self.rewrite_segments(0);
+                self.run_for_ms(1_000);
+            }
+        }
         for node in 0..REPLICAS {
             self.nodes[node].pending_appends.clear();
             self.append(node, LOGS[0], 10);

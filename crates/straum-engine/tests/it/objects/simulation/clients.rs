@@ -1,7 +1,7 @@
 //! Client operations, segment rewriting and garbage collection.
 
 use straum_engine::shared::ObjectLocation;
-use straum_engine::{Append, Command, Offset, ReadBudget, ReadError, WriteBatch};
+use straum_engine::{Append, Command, Offset, ReadBudget, ReadError, Rejection, WriteBatch};
 
 use super::{
     COUNTER, GC_TOKEN, IGNORED_TOKEN, LOGS, READ_TOKEN, REPLICAS, SimulatedNode, Simulation,
@@ -147,9 +147,14 @@ impl Simulation {
     }
 
     pub(crate) fn propose(&mut self, node: usize, command: Command<'_>) {
+        self.try_propose(node, &command.into()).unwrap();
+    }
+
+    pub(crate) fn try_propose(&mut self, node: usize, batch: &WriteBatch) -> Result<(), Rejection> {
         let replica = self.nodes[node].replica.as_mut().unwrap();
-        replica.propose(self.now_ns, IGNORED_TOKEN, &command.into()).unwrap();
+        let result = replica.propose(self.now_ns, IGNORED_TOKEN, batch);
         self.poll_replica(node);
+        result
     }
 
     /// Rewrites segments and starts garbage collection.
