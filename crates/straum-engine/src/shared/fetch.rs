@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Effect;
 use super::read_barriers::{BarrierReason, ReadBarriers};
 use super::runs::RUN_ENTRIES;
 use super::store_latency::{InFlightRequest, StoreLatency};
+use super::{Effect, SECOND_NS};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 
@@ -19,9 +19,13 @@ const MAX_ENTRY_WINDOW: u64 = 64;
 /// The maximum number of concurrent requests for runs.
 const MAX_RUN_WINDOW: u64 = 16;
 
-/// The maximum total size of buffered out-of-order entries, in bytes (16 MiB). Entries that do not
-/// fit are fetched again later.
+/// The maximum total size of buffered out-of-order entries, in bytes (16 MiB). The last ones are
+/// dropped if they do not fit, and fetched again later.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
+
+/// A read gets another second for each this many bytes that it is expected to return. Repeating a
+/// slow download would only slow it further.
+const MIN_BYTES_PER_SECOND: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct EntryFetcher {
@@ -29,6 +33,8 @@ pub(super) struct EntryFetcher {
     buffered: BTreeMap<Position, Arc<[u8]>>,
     /// The total size of the buffered entries.
     buffered_bytes: usize,
+    /// The size of the largest recent entry. It decays with each smaller one.
+    expected_entry_bytes: usize,
     /// All entries before this position are believed to exist, as of `known_since_ns`.
     known_end: Position,
     known_since_ns: u64,
@@ -57,6 +63,7 @@ impl EntryFetcher {
             has_runs,
             buffered: BTreeMap::new(),
             buffered_bytes: 0,
+            expected_entry_bytes: 0,
             known_end: 0,
             known_since_ns: 0,
             behind_since_ns: None,
@@ -111,11 +118,16 @@ impl EntryFetcher {
         now_ns: u64,
     ) {
         self.mark_exists(position, now_ns);
-        let fits = self.buffered_bytes + entry.len() <= MAX_BUFFERED_BYTES;
-        if (position == next || (position > next && fits)) && !self.buffered.contains_key(&position)
+        self.expected_entry_bytes = entry.len().max(self.expected_entry_bytes / 8 * 7);
+        if position < next || self.buffered.contains_key(&position) {
+            return;
+        }
+        self.buffered_bytes += entry.len();
+        self.buffered.insert(position, entry.into());
+        while self.buffered_bytes > MAX_BUFFERED_BYTES
+            && let Some(last) = self.buffered.last_entry().filter(|last| *last.key() > next)
         {
-            self.buffered_bytes += entry.len();
-            self.buffered.insert(position, entry.into());
+            self.buffered_bytes -= last.remove().len();
         }
     }
 
@@ -215,16 +227,20 @@ impl EntryFetcher {
         effects: &mut Vec<Effect>,
     ) {
         self.discard_applied(next);
+        let transfer_ns = (self.expected_entry_bytes / MIN_BYTES_PER_SECOND) as u64 * SECOND_NS;
         for (location, request) in &mut self.in_flight {
             if request.deadline_ns <= now_ns {
                 latency.retry_request(request, now_ns);
+                request.deadline_ns += transfer_ns;
                 effects.push(Effect::Get { location: *location });
             }
         }
         self.update_gap(next, now_ns);
         let gap = self.gap_fetch_at_ns(grace_ns).is_some_and(|at_ns| at_ns <= now_ns);
         for location in self.locations_to_fetch(next, gap) {
-            self.in_flight.insert(location, latency.start_request(now_ns));
+            let mut request = latency.start_request(now_ns);
+            request.deadline_ns += transfer_ns;
+            self.in_flight.insert(location, request);
             effects.push(Effect::Get { location });
         }
     }
@@ -257,6 +273,9 @@ impl EntryFetcher {
         let gap_end = if gap { self.known_end.min(next + MAX_ENTRY_WINDOW) } else { next };
         let probe_end = next + u64::from(std::mem::take(&mut self.probe_next));
         let end = gap_end.max(probe_end).max(self.read_barrier_end_position(next));
+        // The responses must fit in the buffer.
+        let fitting = (MAX_BUFFERED_BYTES / self.expected_entry_bytes.max(1)).max(1);
+        let end = end.min(next + fitting as u64);
         let in_run = |position: &Position| {
             if *position < probe_end {
                 return false; // The proposal is waiting for this entry and requests it only once.
@@ -303,5 +322,25 @@ impl EntryFetcher {
         let retries = self.in_flight.values().map(|request| request.deadline_ns);
         let gap = self.gap_fetch_at_ns(grace_ns).filter(|_| self.in_flight.is_empty());
         retries.chain(gap).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A paused replica resumes, and its peers announce entries far beyond those that it lacks.
+    #[test]
+    fn large_entries_are_fetched_once_and_only_as_many_as_fit() {
+        let (mut fetcher, mut latency) = (EntryFetcher::new(false), StoreLatency::new(1));
+        let (entry, mut effects) = (vec![0; MAX_BUFFERED_BYTES / 4], Vec::new());
+        (100..104).for_each(|position| fetcher.insert_entry(position, 0, &entry, 0));
+        for now_ns in [0, 2 * SECOND_NS] {
+            fetcher.request_missing(0, 0, now_ns, &mut latency, &mut effects);
+        }
+        let get = |position| Effect::Get { location: ObjectLocation::Entry(position) };
+        assert_eq!(effects, [0, 1, 2, 3].map(get));
+        (0..4).rev().for_each(|position| fetcher.insert_entry(position, 0, &entry, 0));
+        assert!(fetcher.buffered.keys().copied().eq(0..4));
     }
 }
