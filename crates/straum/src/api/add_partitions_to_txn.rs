@@ -1,6 +1,7 @@
 //! `AddPartitionsToTxn`: adds partitions to a transaction. If any partition is unknown, none is
 //! added. Producers that bump the epoch per transaction do not send this request.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
@@ -11,6 +12,7 @@ use kafka_protocol::messages::{AddPartitionsToTxnRequest, AddPartitionsToTxnResp
 use straum_engine::{Command, TransactionParticipant, TransactionalProducer};
 
 use super::call::{ApiCall, CloseConnection};
+use super::offset_slices::repeats_long_ids;
 use super::transactional::{producer_from_wire, propose_transaction_write};
 use super::{size_limited_write_batch, to_error_code};
 
@@ -35,8 +37,11 @@ pub(crate) async fn handle(
                 .map(|index| resolve_log(&topic.name, *index).map(str::to_owned)),
         );
     }
-    let added = match logs.into_iter().collect::<Result<Vec<String>, _>>() {
+    let added = match logs.into_iter().collect::<Result<BTreeSet<String>, _>>() {
         Err(_) => Err(ResponseError::OperationNotAttempted),
+        Ok(logs) if repeats_long_ids(transactional_id.len(), logs.len()) => {
+            Err(ResponseError::PolicyViolation)
+        }
         Ok(logs) => {
             let history = Arc::clone(&call.context.producer_history);
             let producer = producer_from_wire(

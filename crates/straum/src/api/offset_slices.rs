@@ -23,6 +23,11 @@ const BYTES_PER_ITEM: usize = 512;
 /// [`BYTES_PER_ITEM`], this limits all their copies, in bytes.
 const MAX_REPEATED_ID_BYTES: usize = 1024 * 1024;
 
+/// Returns whether a write would repeat long ids for too many partitions.
+pub(super) fn repeats_long_ids(id_bytes: usize, partition_count: usize) -> bool {
+    id_bytes > BYTES_PER_ITEM && id_bytes * partition_count > MAX_REPEATED_ID_BYTES
+}
+
 /// A request that commits or deletes offsets.
 pub(super) trait OffsetsRequest: CoordinatorRequest {
     /// Moves the request's topics into at least one slice. Returns `None`, and leaves them, if the
@@ -97,9 +102,7 @@ fn split_topics<T: Clone, P>(
 macro_rules! take_slices {
     ($request:ident, $id_bytes:expr, $metadata:expr) => {{
         let id_bytes = $id_bytes;
-        if id_bytes > BYTES_PER_ITEM
-            && id_bytes * $request.partitions().count() > MAX_REPEATED_ID_BYTES
-        {
+        if repeats_long_ids(id_bytes, $request.partitions().count()) {
             return None;
         }
         let topics = mem::take(&mut $request.topics);

@@ -298,6 +298,24 @@ async fn only_transactional_producers_have_a_coordinator_epoch() {
 }
 
 #[tokio::test]
+async fn long_transactional_id_is_not_written_for_many_or_repeated_partitions() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 100, &[]).await;
+    let producer = TxnProducer::new(&mut client, "a".repeat(30_000).leak(), 1).await;
+    for (partitions, expected) in [(vec![0; 200], 0), ((0..100).collect(), PolicyViolation.code())]
+    {
+        let topic = AddPartitionsToTxnTopic::default().with_name(topic_name("t"));
+        let request = AddPartitionsToTxnRequest::default()
+            .with_v3_and_below_transactional_id(producer.transactional_id())
+            .with_v3_and_below_producer_id(ProducerId(producer.id_and_epoch.0))
+            .with_v3_and_below_producer_epoch(producer.id_and_epoch.1)
+            .with_v3_and_below_topics(vec![topic.with_partitions(partitions)]);
+        let topics = client.call(&request, 3).await.results_by_topic_v3_and_below;
+        assert_eq!(topics[0].results_by_partition[0].partition_error_code, expected);
+    }
+}
+
+#[tokio::test]
 async fn duration_filter_also_lists_ended_transactions() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
