@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::handshake::{
@@ -28,8 +29,13 @@ pub const PEER_API_KEY: i16 = 0x5354;
 /// The version of inter-broker messages. Earlier ones were unauthenticated.
 pub const PEER_API_VERSION: i16 = 2;
 
-/// The maximum number of messages queued for one broker.
+/// The maximum number of messages queued for one broker, and their total size in bytes.
 const MAX_QUEUED_MESSAGES: usize = 64;
+const MAX_QUEUED_BYTES: usize = 32 << 20;
+
+/// A connection is closed if a message takes this long to send. A paused broker would otherwise
+/// keep its queue in memory, even after its eviction.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum size of a response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
@@ -49,6 +55,25 @@ const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(1);
 
 /// A message, shared by all connections that send it.
 type PeerMessage = Arc<[u8]>;
+
+/// A message, and its share of [`MAX_QUEUED_BYTES`].
+type QueuedMessage = (PeerMessage, OwnedSemaphorePermit);
+
+/// The sending end of the queue for one broker.
+struct SendQueue {
+    sender: Sender<QueuedMessage>,
+    free_bytes: Arc<Semaphore>,
+}
+
+impl SendQueue {
+    /// Queues a message, or drops it if the queue is full.
+    fn push(&self, message: PeerMessage) {
+        let free_bytes = Arc::clone(&self.free_bytes);
+        if let Ok(permit) = free_bytes.try_acquire_many_owned(lossless_cast(message.len())) {
+            self.sender.try_send((message, permit)).ok();
+        }
+    }
+}
 
 /// A message between brokers that is not for the replica. It starts with a zero byte, where the
 /// replica's messages have their format version.
@@ -87,7 +112,7 @@ impl ControlMessage {
 pub(super) struct PeerConnections {
     /// The secret that authenticates all connections.
     secret: Option<ClusterSecret>,
-    by_id: BTreeMap<i32, (Peer, Sender<PeerMessage>)>,
+    by_id: BTreeMap<i32, (Peer, SendQueue)>,
 }
 
 /// The peers that were added and removed.
@@ -129,7 +154,8 @@ impl PeerConnections {
                 secret,
             };
             runtime.spawn(connection.run(receiver, on_refusal.clone()));
-            self.by_id.insert(address.id, (peer, sender));
+            let free_bytes = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
+            self.by_id.insert(address.id, (peer, SendQueue { sender, free_bytes }));
             added.push(peer);
         }
         PeerChanges { added, removed }
@@ -141,17 +167,15 @@ impl PeerConnections {
 
     pub(super) fn broadcast(&self, message: &ControlMessage) {
         let message = message.encode();
-        for (_, sender) in self.by_id.values() {
-            sender.try_send(Arc::clone(&message)).ok();
+        for (_, queue) in self.by_id.values() {
+            queue.push(Arc::clone(&message));
         }
     }
 
     pub(super) fn send(&self, peer: Peer, message: PeerMessage) {
-        let Some((_, sender)) = self.by_id.values().find(|(candidate, _)| *candidate == peer)
-        else {
-            return;
-        };
-        sender.try_send(message).ok(); // Dropped if the queue is full.
+        if let Some((_, queue)) = self.by_id.values().find(|(candidate, _)| *candidate == peer) {
+            queue.push(message);
+        }
     }
 }
 
@@ -171,16 +195,21 @@ struct PeerConnection {
 
 impl PeerConnection {
     /// Sends messages until the channel is closed. Reconnects after an error.
-    async fn run(self, mut messages: Receiver<PeerMessage>, on_refusal: impl Fn(i32)) {
+    async fn run(self, mut messages: Receiver<QueuedMessage>, on_refusal: impl Fn(i32)) {
         let (mut was_connected, mut backoff) = (false, RECONNECT_BACKOFF);
         while !messages.is_closed() {
             let started_at = Instant::now();
             match timeout(HANDSHAKE_TIMEOUT, self.connect()).await {
                 Ok(Ok((mut stream, mut session))) => {
                     was_connected = true;
-                    while let Some(message) = next_message(&mut messages, &mut stream).await
-                        && send_frame(&mut stream, &session.sign(&message), &message).await.is_ok()
+                    while let Some((message, _permit)) =
+                        next_message(&mut messages, &mut stream).await
                     {
+                        let mac = session.sign(&message);
+                        let sent = timeout(SEND_TIMEOUT, send_frame(&mut stream, &mac, &message));
+                        if !matches!(sent.await, Ok(Ok(()))) {
+                            break;
+                        }
                     }
                     if started_at.elapsed() >= RECONNECT_BACKOFF {
                         backoff = INITIAL_RECONNECT_BACKOFF;
@@ -253,9 +282,9 @@ pub async fn read_response(stream: &mut impl PeerStream) -> io::Result<Vec<u8>> 
 
 /// Waits for the next message to send. Returns `None` if the channel or the connection is closed.
 async fn next_message(
-    messages: &mut Receiver<PeerMessage>,
+    messages: &mut Receiver<QueuedMessage>,
     stream: &mut impl PeerStream,
-) -> Option<PeerMessage> {
+) -> Option<QueuedMessage> {
     tokio::select! {
         biased;
         message = messages.recv() => message,
@@ -301,6 +330,26 @@ mod tests {
             handshake::respond_to_hello(&secret, 3, &hello, &ChannelBinding::default()).unwrap();
         stream.write_all(&[&[0; 8], &response[..]].concat()).await.unwrap();
         session
+    }
+
+    #[tokio::test]
+    async fn queue_of_paused_peer_is_bounded_and_freed_after_its_removal() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let peers = [PeerAddress { id: 3, host: "127.0.0.1".into(), port, has_tls: false }];
+        let mut connections = PeerConnections::default();
+        let changes = connections.update((2, b""), Some(SECRET), &peers, &Handle::current(), drop);
+        let (mut paused, _) = listener.accept().await.unwrap();
+        accept_handshake(&mut paused, SECRET).await;
+        receive(&mut paused).await;
+
+        let message: PeerMessage = vec![0; MAX_QUEUED_BYTES / 8].into();
+        (0..20).for_each(|_| connections.send(changes.added[0], Arc::clone(&message)));
+        assert_eq!(Arc::strong_count(&message), 1 + 8);
+        connections.update((2, b""), Some(SECRET), &[], &Handle::current(), drop);
+        tokio::time::pause();
+        tokio::time::sleep(10 * SEND_TIMEOUT).await;
+        assert_eq!(Arc::strong_count(&message), 1);
     }
 
     #[tokio::test]
