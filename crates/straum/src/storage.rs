@@ -251,7 +251,7 @@ impl Store {
     async fn list(
         &self,
         kind: &str,
-        filter: impl Fn(&ObjectMeta) -> bool,
+        filter: impl Fn(ObjectLocation, &ObjectMeta) -> bool,
     ) -> object_store::Result<Vec<(ObjectLocation, u64)>> {
         let prefix = self.key_for_name(kind);
         let mut listing = self.inner.list(Some(&prefix));
@@ -260,8 +260,8 @@ impl Store {
             let Some(rest) = meta.location.prefix_match(&prefix) else { continue };
             let rest: Vec<_> = rest.map(|part| part.as_ref().to_owned()).collect();
             let location = ObjectLocation::from_object_key(&format!("{kind}/{}", rest.join("/")));
-            selected
-                .extend(location.filter(|_| filter(&meta)).map(|location| (location, meta.size)));
+            let location = location.filter(|location| filter(*location, &meta));
+            selected.extend(location.map(|location| (location, meta.size)));
         }
         Ok(selected)
     }
@@ -323,20 +323,24 @@ impl Store {
         checks.try_filter_map(|missing| std::future::ready(Ok(missing))).try_collect().await
     }
 
-    /// Lists the data objects and segments that are older than `age` by the storage's clock.
+    /// Lists the data objects and segments that are older than `age` by the storage's clock. It
+    /// leaves out those that are known to be in use, of which there may be millions.
     ///
     /// # Errors
     /// Fails if a request fails.
     pub async fn list_older_than(
         &self,
         age: Duration,
+        is_in_use: impl Fn(ObjectLocation) -> bool,
     ) -> object_store::Result<Vec<ObjectLocation>> {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let now_ms = self.read_clock_ms().await?;
-        let is_old = |meta: &ObjectMeta| now_ms.saturating_sub(last_modified_ms(meta)) >= age_ms;
+        let is_selected = |location, meta: &ObjectMeta| {
+            now_ms.saturating_sub(last_modified_ms(meta)) >= age_ms && !is_in_use(location)
+        };
         let mut old = Vec::new();
         for kind in ["data", "segment"] {
-            let found = self.list(kind, is_old).await?;
+            let found = self.list(kind, is_selected).await?;
             old.extend(found.into_iter().map(|(location, _)| location));
         }
         Ok(old)

@@ -114,6 +114,16 @@ impl Replica {
         garbage
     }
 
+    /// Returns a test for the data objects that are referenced now. They need not be among the
+    /// candidates for [`find_garbage`](Self::find_garbage).
+    pub fn data_objects_in_use(&self) -> impl Fn(ObjectLocation) -> bool + use<> {
+        let live = self.live_objects();
+        move |location| {
+            matches!(location, ObjectLocation::Data { instance, number }
+                if live.contains_data_object(instance, number))
+        }
+    }
+
     /// Returns the objects that the applied state references.
     fn live_objects(&self) -> LiveObjects {
         let mut live = LiveObjects::default();

@@ -655,9 +655,9 @@ impl SharedJournal {
         self.gc_at_ns = self.now_ns() + self.limits.gc_interval_ns;
         self.rewrite_at_ns = self.now_ns() + self.limits.rewrite_pause_ns();
         let (store, events) = (Arc::clone(&self.store.objects), self.event_sender.clone());
-        let age = self.limits.min_garbage_age;
+        let (age, is_in_use) = (self.limits.min_garbage_age, self.replica.data_objects_in_use());
         self.runtime.spawn(async move {
-            match store.list_older_than(age).await {
+            match store.list_older_than(age, is_in_use).await {
                 Ok(locations) => _ = events.send(StorageEvent::OldObjects(locations)),
                 Err(error) => tracing::warn!(?store, %error, "garbage collection failed"),
             }

@@ -279,7 +279,7 @@ impl ClusterStorage {
     /// Fails if a request fails.
     pub async fn list_segments(&self) -> object_store::Result<Vec<(ObjectLocation, u64)>> {
         let snapshot = self.journal.snapshot().await?;
-        let mut segments = self.objects.list("segment", |_| true).await?;
+        let mut segments = self.objects.list("segment", |_, _| true).await?;
         if let Some(snapshot) = snapshot
             && segments.iter().all(|(location, _)| *location != snapshot)
         {
@@ -294,7 +294,7 @@ impl ClusterStorage {
     /// Fails if a request fails.
     pub async fn has_objects_after(&self, position: Position) -> object_store::Result<bool> {
         // The first entry is written before any data object.
-        let has_data = position == 0 && !self.objects.list("data", |_| true).await?.is_empty();
+        let has_data = position == 0 && !self.objects.list("data", |_, _| true).await?.is_empty();
         Ok(has_data || self.journal.find_entry_after(position).await?.is_some())
     }
 

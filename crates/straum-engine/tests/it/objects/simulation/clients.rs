@@ -7,6 +7,7 @@ use super::{
     COUNTER, GC_TOKEN, IGNORED_TOKEN, LOGS, READ_TOKEN, REPLICAS, SimulatedNode, Simulation,
     compaction, read_counter,
 };
+use crate::objects::store::InjectedBug;
 
 impl Simulation {
     /// Runs a random client operation on a random replica.
@@ -170,7 +171,12 @@ impl Simulation {
         *rewrite = replica.next_rewrite();
         // A replica that was paused may not know yet which objects are live.
         replica.read_barrier(now_ns, GC_TOKEN);
-        self.nodes[node].gc_candidates = self.store.objects_older_than(self.grace_ns);
+        let is_in_use = replica.data_objects_in_use();
+        let mut candidates = self.store.objects_older_than(self.grace_ns);
+        if !self.has_bug(InjectedBug::DeletesLiveObjects) {
+            candidates.retain(|location| !is_in_use(*location));
+        }
+        self.nodes[node].gc_candidates = candidates;
         self.poll_replica(node);
     }
 
