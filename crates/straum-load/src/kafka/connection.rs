@@ -15,6 +15,10 @@ use super::{encode_frame, read_frame, tls};
 /// The maximum time to wait for a broker to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The default of the Java client's `send.buffer.bytes`. Left to the kernel, a thousand connections
+/// would fill the machine's TCP memory with unsent requests, and it would drop packets.
+const SEND_BUFFER_BYTES: usize = 128 << 10;
+
 trait Stream: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Stream for T {}
@@ -72,6 +76,7 @@ impl Connection {
         let stream =
             TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
+        rustix::net::sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES)?;
         let stream: Box<dyn Stream> = if use_tls {
             Box::new(tls::handshake(stream).context("TLS handshake failed")?)
         } else {
