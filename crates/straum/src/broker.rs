@@ -37,14 +37,15 @@ use crate::broker::delayed_fetches::DelayedFetches;
 use crate::cluster::handshake;
 use crate::cluster::history::JournalError;
 use crate::cluster::journal::SharedJournal;
-use crate::cluster::membership::{DuplicateAddress, Membership};
+use crate::cluster::membership::{DuplicateAddress, Membership, registered_cluster_versions};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
 use crate::limits::shares::MemoryShares;
 use crate::metadata::acls::AclOptions;
 use crate::metadata::clients::Client;
 use crate::metadata::cluster_name::{self, ClusterNameMismatch};
+use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::configs::ConfigMap;
-use crate::metadata::image::{MetadataImage, SUPPORTED_CLUSTER_VERSION};
+use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{BrokerAddress, Node};
 use crate::metadata::registers::{
     ACLS_ENFORCED, CLUSTER_ID, CLUSTER_NAME, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
@@ -191,6 +192,8 @@ pub struct BrokerOptions {
     pub node_id: Option<i32>,
     /// The memory budget.
     pub memory: MemoryShares,
+    /// The supported cluster versions. Only tests differ from the default, to act as a later release.
+    pub cluster_versions: SupportedVersions,
 }
 
 /// The state of a broker. Its public methods only read.
@@ -288,7 +291,8 @@ impl Broker {
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
         let address = BrokerAddress { id: options.node_id, ..address };
-        let membership = Membership::new(address, options.process.clone(), journal.engine(), now);
+        let (process, versions) = (options.process.clone(), options.cluster_versions);
+        let membership = Membership::new(address, process, versions, journal.engine(), now);
         Self::new(
             JournalBackend::Cluster(Box::new(ClusterState::new(journal, membership))),
             options,
@@ -301,6 +305,7 @@ impl Broker {
         options: BrokerOptions,
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
+        options.cluster_versions.check(journal.engine())?; // This would explain any other error.
         Ok(Self {
             serving_since_ms: matches!(journal, JournalBackend::Local(_)).then_some(now.time_ms),
             image: MetadataImage::load(journal.engine(), options.acl_options.clone())?,
@@ -421,6 +426,14 @@ impl Broker {
         }
     }
 
+    /// Returns the highest cluster version that all registered brokers support, and the node id of
+    /// one that supports no higher.
+    pub fn max_cluster_version(&self) -> (u16, i32) {
+        let registered = registered_cluster_versions(self.engine());
+        let others = registered.filter(|_| self.membership().is_some());
+        others.fold((self.options.cluster_versions.max, self.node_id()), Ord::min)
+    }
+
     /// Returns the number of live brokers, including this one.
     pub fn live_broker_count(&self) -> usize {
         let peers = self.membership().map(|membership| membership.peer_node_ids(self.now));
@@ -527,6 +540,10 @@ impl Broker {
     /// Brings the image up to date with registers that the engine has just changed.
     fn update_image<'a>(&mut self, registers: impl Iterator<Item = &'a str>) {
         for register in registers {
+            if register == CLUSTER_VERSION {
+                let checked = self.options.cluster_versions.check(self.engine());
+                self.failure = self.failure.take().or(checked.err());
+            }
             let name = register.strip_prefix(TOPIC_PREFIX);
             let topic = name.and_then(|name| self.image.topic(name));
             let previous = topic.map(|topic| (topic.id, Arc::clone(&topic.logs)));
@@ -566,10 +583,8 @@ impl Broker {
         if is_new {
             batch.require_version(CLUSTER_ID, 0);
             batch.push(&set_register(CLUSTER_ID, self.proposed_cluster_id.as_bytes()));
-            batch.push(&set_register(
-                CLUSTER_VERSION,
-                SUPPORTED_CLUSTER_VERSION.to_string().as_bytes(),
-            ));
+            let version = self.options.cluster_versions.max.to_string();
+            batch.push(&set_register(CLUSTER_VERSION, version.as_bytes()));
             batch.push(&set_register(FAKE_CREDENTIAL_SECRET, &handshake::random_bytes()));
             if let Some(name) = &self.options.cluster_name {
                 batch.push(&set_register(CLUSTER_NAME, name.as_bytes()));

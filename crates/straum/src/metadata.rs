@@ -6,6 +6,7 @@ pub mod acls;
 pub mod client_quotas;
 pub mod clients;
 pub mod cluster_name;
+pub mod cluster_version;
 pub mod config_defs;
 pub mod configs;
 pub mod credentials;

@@ -1,5 +1,7 @@
 //! `ApiVersions`: lists the supported APIs, their versions, and the features (KIP-584).
 
+use std::iter;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::api_versions_response::{
     ApiVersion, FinalizedFeatureKey, SupportedFeatureKey,
@@ -9,9 +11,9 @@ use kafka_protocol::protocol::StrBytes;
 
 use super::{APIS, ApiSpec};
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult, ready_response};
-use crate::metadata::image::SUPPORTED_CLUSTER_VERSION;
+use crate::metadata::cluster_version::ClusterVersion;
 
-/// The features and their levels, which cannot be changed.
+/// Kafka's features and their levels, which cannot be changed.
 pub(super) const FEATURES: [(&str, i16); 4] = [
     ("group.version", 1),       // The consumer rebalance protocol (KIP-848).
     ("metadata.version", 27),   // 4.1-IV1, the release whose API versions are served.
@@ -33,18 +35,19 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
             return Ok(ready_response(call.response_framer().encode(&response)));
         }
     }
-    let finalized = FEATURES.map(|(name, level)| {
-        let feature = FinalizedFeatureKey::default().with_name(StrBytes::from_static_str(name));
-        feature.with_min_version_level(level).with_max_version_level(level)
-    });
-    let supported = FEATURES.map(|(name, level)| {
-        let feature = SupportedFeatureKey::default().with_name(StrBytes::from_static_str(name));
-        feature.with_min_version(level).with_max_version(level)
-    });
-    let response = supported_apis_response(0)
-        .with_finalized_features_epoch(SUPPORTED_CLUSTER_VERSION.into())
-        .with_finalized_features(finalized.into())
-        .with_supported_features(supported.into());
+    let (broker, mut response) = (&call.server.broker, supported_apis_response(0));
+    let (current, supported) = (broker.image().cluster_version(), broker.cluster_versions());
+    let own_levels = [supported.min, current.level, supported.max].map(u16::cast_signed);
+    let fixed = FEATURES.map(|(name, level)| (name, [level; 3]));
+    for (name, [min, level, max]) in iter::once((ClusterVersion::FEATURE, own_levels)).chain(fixed)
+    {
+        let name = StrBytes::from_static_str(name);
+        let feature = SupportedFeatureKey::default().with_name(name.clone());
+        response.supported_features.push(feature.with_min_version(min).with_max_version(max));
+        let feature = FinalizedFeatureKey::default().with_name(name).with_min_version_level(level);
+        response.finalized_features.push(feature.with_max_version_level(level));
+    }
+    response.finalized_features_epoch = current.level.into();
     Ok(ready_response(call.response_framer().encode(&response)))
 }
 

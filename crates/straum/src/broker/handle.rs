@@ -26,6 +26,7 @@ use crate::broker::{
 };
 use crate::cluster::handshake::{self, ClusterSecret};
 use crate::limits::shares::MemoryShares;
+use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::LeaderHints;
 use crate::metrics::Metrics;
@@ -109,6 +110,7 @@ pub struct BrokerHandle {
     published: watch::Receiver<PublishedImage>,
     health: Arc<StorageHealth>,
     memory: MemoryShares,
+    cluster_versions: SupportedVersions,
 }
 
 /// Runs blocking or long-running work on the runtime's blocking pool. The current request's memory
@@ -160,7 +162,8 @@ impl BrokerHandle {
         let settled_at = Instant::now() + CLUSTER_FORMATION_TIME;
         let mailbox =
             Mailbox { jobs: queued, published: sender, health: Arc::clone(&health), settled_at };
-        (Self { jobs, published, health, memory: broker.options.memory }, mailbox)
+        let (memory, cluster_versions) = (broker.options.memory, broker.options.cluster_versions);
+        (Self { jobs, published, health, memory, cluster_versions }, mailbox)
     }
 
     /// Queues a job that delivers its result through the sender.
@@ -180,6 +183,11 @@ impl BrokerHandle {
     /// Returns the health of the broker's storage.
     pub fn health(&self) -> &Arc<StorageHealth> {
         &self.health
+    }
+
+    /// Returns the cluster versions that the broker supports.
+    pub fn cluster_versions(&self) -> SupportedVersions {
+        self.cluster_versions
     }
 
     /// Returns the broker's memory budget.

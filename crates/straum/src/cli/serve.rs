@@ -34,6 +34,7 @@ use crate::limits::memory::{
 };
 use crate::limits::shares::MemoryShares;
 use crate::metadata::acls::AclOptions;
+use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
 use crate::metadata::nodes::BrokerAddress;
 use crate::metadata::registers::to_json;
@@ -380,6 +381,7 @@ fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOpt
         enforce_acls: settings.acls,
         node_id: settings.node_id,
         memory: settings.memory(),
+        cluster_versions: SupportedVersions::default(),
     }
 }
 

@@ -23,6 +23,7 @@ use crate::cluster::failure_detector::FailureDetector;
 use crate::cluster::handshake;
 use crate::groups::Groups;
 use crate::metadata::clients::CONSOLE_LISTENER;
+use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{BrokerAddress, Node, PeerAddress, leader_weight};
 use crate::metadata::registers::{
@@ -57,8 +58,9 @@ struct Registration {
     #[serde(flatten)]
     address: BrokerAddress,
     /// Identifies the broker to an operator.
-    #[serde(default)]
     process: String,
+    /// The highest cluster version that the broker supports.
+    max_cluster_version: u16,
     /// The broker epoch: the version of the broker's first heartbeat, which orders brokers by age.
     /// `None` in that heartbeat itself.
     epoch: Option<RegisterVersion>,
@@ -91,6 +93,7 @@ pub struct Membership {
     own_address: BrokerAddress,
     /// See [`Registration::process`].
     process: String,
+    cluster_versions: SupportedVersions,
     /// See [`Registration::epoch`].
     epoch: Option<RegisterVersion>,
     /// The newer brokers that must exit, with the time of their last heartbeats.
@@ -127,6 +130,13 @@ fn broker_register(id: i32) -> String {
     format!("{BROKER_PREFIX}{id}")
 }
 
+/// Returns the highest supported cluster version and the node id of each registered broker.
+pub fn registered_cluster_versions(engine: &Engine) -> impl Iterator<Item = (u16, i32)> {
+    let values = engine.registers(BROKER_PREFIX).map(|(_, _, value)| value);
+    let registrations = values.flat_map(serde_json::from_slice::<Registration>);
+    registrations.map(|it| (it.max_cluster_version, it.address.node_id()))
+}
+
 /// Builds the write batch that assigns a shard to a broker, unless it has moved since `image`.
 fn assign_shard(image: &MetadataImage, shard: Shard, broker: i32) -> WriteBatch {
     let mut batch = WriteBatch::default();
@@ -143,13 +153,20 @@ fn assign_shard(image: &MetadataImage, shard: Shard, broker: i32) -> WriteBatch 
 impl Membership {
     /// Creates the membership view of a broker that advertises `own_address`, from the
     /// registrations in the journal. `process` identifies the broker to an operator.
-    pub fn new(own_address: BrokerAddress, process: String, engine: &Engine, now: Now) -> Self {
+    pub fn new(
+        own_address: BrokerAddress,
+        process: String,
+        cluster_versions: SupportedVersions,
+        engine: &Engine,
+        now: Now,
+    ) -> Self {
         let (random, ..) = Uuid::new_v4().as_fields();
         let instance_id = (random >> 1).cast_signed();
         let mut membership = Self {
             instance_id,
             own_address,
             process,
+            cluster_versions,
             epoch: None,
             duplicates: BTreeMap::new(),
             rejection: None,
@@ -340,6 +357,7 @@ impl Membership {
         let registration = Registration {
             address: self.own_address.clone(),
             process: self.process.clone(),
+            max_cluster_version: self.cluster_versions.max,
             epoch: self.epoch,
             duplicates: self.duplicates.keys().copied().collect(),
             lost_contacts: self.lost_contacts.clone(),
@@ -562,7 +580,13 @@ mod tests {
     }
 
     fn join(port: u16, engine: &Engine, now: Now) -> Membership {
-        Membership::new(address_with_port(port), String::new(), engine, now)
+        Membership::new(
+            address_with_port(port),
+            String::new(),
+            SupportedVersions::default(),
+            engine,
+            now,
+        )
     }
 
     fn time_at_ms(elapsed_ms: u64) -> Now {
@@ -638,7 +662,8 @@ mod tests {
 
         let (mut engine, now) = (Engine::in_memory(), time_at_ms(0));
         let address = BrokerAddress { protocols: vec![Ssl], ..address_with_port(2) };
-        let mut own = Membership::new(address, String::new(), &engine, now);
+        let mut own =
+            Membership::new(address, String::new(), SupportedVersions::default(), &engine, now);
         let mut other = join(1, &engine, now);
         engine.write(&other.heartbeat_if_due(now).unwrap()).unwrap();
         own.apply_register_change(&format!("{BROKER_PREFIX}{}", other.instance_id), &engine, now);

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::metadata::acls::{AclOptions, Acls};
 use crate::metadata::client_quotas::ClientQuotas;
+use crate::metadata::cluster_version::ClusterVersion;
 use crate::metadata::configs::{BrokerConfigs, ConfigMap};
 use crate::metadata::credentials::ScramUsers;
 use crate::metadata::group_configs::{GroupConfigs, GroupSettings};
@@ -22,10 +23,6 @@ use crate::metadata::registers::{
 };
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic};
-
-/// The only cluster version that this build supports. A rolling upgrade raises the stored version
-/// once every broker supports the next one; a broker that finds another version stops.
-pub const SUPPORTED_CLUSTER_VERSION: u16 = 1;
 
 /// The memory of a partition in the image and in the cleaner, in bytes.
 const PARTITION_BYTES: u64 = 96;
@@ -62,6 +59,7 @@ struct GroupOverrides {
 #[derive(Clone, Debug)]
 pub struct MetadataImage {
     cluster_id: Option<Arc<str>>,
+    cluster_version: ClusterVersion,
     topics_by_name: RedBlackTreeMapSync<Arc<str>, Arc<Topic>>,
     topics_by_id: HashTrieMapSync<Uuid, Arc<Topic>>,
     total_partitions: u32,
@@ -83,10 +81,11 @@ impl MetadataImage {
     /// and are the same in every image of one process.
     ///
     /// # Errors
-    /// Fails if a register is unreadable or the cluster version is unsupported.
+    /// Fails if a register is unreadable.
     pub fn load(engine: &Engine, acl_options: AclOptions) -> Result<Arc<Self>, UnreadableRegister> {
         let mut image = Arc::new(Self {
             cluster_id: None,
+            cluster_version: ClusterVersion::default(),
             topics_by_name: RedBlackTreeMapSync::default(),
             topics_by_id: HashTrieMapSync::default(),
             total_partitions: 0,
@@ -102,7 +101,6 @@ impl MetadataImage {
             client_quotas: ClientQuotas::default(),
             shards: Arc::new([ShardOwner::default(); SHARD_COUNT]),
         });
-        Self::update(&mut image, engine, CLUSTER_VERSION)?; // First, since a version mismatch would explain any other error.
         for (register, ..) in engine.registers("") {
             Self::update(&mut image, engine, register)?;
         }
@@ -113,7 +111,7 @@ impl MetadataImage {
     /// keep the previous image. A register that is not metadata leaves the pointer unchanged.
     ///
     /// # Errors
-    /// Fails if the register is unreadable or holds an unsupported cluster version.
+    /// Fails if the register is unreadable.
     pub fn update(
         image: &mut Arc<Self>,
         engine: &Engine,
@@ -172,17 +170,9 @@ impl MetadataImage {
             Arc::make_mut(image).set_group_overrides(id, overrides);
         } else if register == CLUSTER_ID {
             Arc::make_mut(image).cluster_id = value.map(|id| String::from_utf8_lossy(id).into());
-        } else if register == CLUSTER_VERSION
-            && let Some(value) = value
-        {
-            let version: u16 = serde_json::from_slice(value).map_err(unreadable)?;
-            if version != SUPPORTED_CLUSTER_VERSION {
-                let reason = format!(
-                    "the cluster has version {version} and this build supports only version \
-                     {SUPPORTED_CLUSTER_VERSION}; upgrade this broker"
-                );
-                return Err(UnreadableRegister::new(register, &reason));
-            }
+        } else if register == CLUSTER_VERSION {
+            Arc::make_mut(image).cluster_version =
+                ClusterVersion::load(engine)?.unwrap_or_default();
         }
         Ok(())
     }
@@ -191,6 +181,11 @@ impl MetadataImage {
     fn count_entries(&mut self, register: &str, before: usize, after: usize) {
         self.memory_bytes += after.saturating_sub(before) as u64 * entry_bytes(register);
         self.memory_bytes -= before.saturating_sub(after) as u64 * entry_bytes(register);
+    }
+
+    /// Returns the cluster version.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.cluster_version
     }
 
     /// Returns the estimated memory of the image, in bytes.
@@ -498,12 +493,5 @@ mod tests {
         let earlier = Arc::clone(&image);
         write(&mut engine, &mut image, &set_register("broker/7", b"{}").into());
         assert!(Arc::ptr_eq(&image, &earlier));
-    }
-
-    #[test]
-    fn newer_cluster_version_is_rejected() {
-        let mut engine = Engine::in_memory();
-        engine.apply(&set_register(CLUSTER_VERSION, b"2")).unwrap();
-        assert!(load(&engine).unwrap_err().to_string().contains("upgrade this broker"));
     }
 }

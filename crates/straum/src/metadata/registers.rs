@@ -11,7 +11,7 @@ pub const CLUSTER_ID: &str = "cluster/id";
 /// The name that every broker's `--cluster-name` must match. An unnamed cluster has none.
 pub const CLUSTER_NAME: &str = "cluster/name";
 
-/// The cluster version, in decimal: the newest format that brokers may write to the journal.
+/// The cluster version, in decimal. It names the newest formats that brokers may write.
 pub const CLUSTER_VERSION: &str = "cluster/version";
 
 /// The prefix of shard registers. Each holds the id of the broker that owns the shard.

@@ -5,10 +5,12 @@ mod admin;
 pub(crate) mod database;
 mod history;
 mod identity;
+mod load;
 pub(crate) mod member;
 mod random;
 pub(crate) mod requests;
 mod scenarios;
+mod upgrade;
 pub(crate) mod zombie;
 
 use std::collections::BTreeMap;

@@ -13,7 +13,6 @@ use fastrand::Rng;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::ProduceRequest;
 use object_store::{ObjectStore, Result};
 use straum::broker::FatalError;
 use straum::cluster::history::JournalError;
@@ -27,10 +26,9 @@ use straum_engine::{Append, Command, Position, WriteBatch};
 use tokio::time::sleep;
 
 use super::Simulation;
+use super::load::{Load, request};
 use super::requests::{TOPIC, set_config};
-use crate::common::{
-    NON_IDEMPOTENT, batch, decode_fetched, fetch_request, partition_log_name, produce_request,
-};
+use crate::common::partition_log_name;
 use crate::faulty_store::FaultyStore;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,13 +224,7 @@ impl JournalStore for Connection {
 struct Scenario {
     simulation: Simulation,
     database: SimulatedDatabase,
-    /// The offsets and values that were acknowledged or fetched.
-    seen: Arc<Mutex<Vec<(u64, String)>>>,
-    produced: usize,
-}
-
-fn request(topic: &str, value: &str) -> ProduceRequest {
-    produce_request(topic, vec![(0, batch(NON_IDEMPOTENT, &[(1, None, value)]))])
+    load: Load,
 }
 
 impl Scenario {
@@ -247,39 +239,11 @@ impl Scenario {
             client.create_topic("other", 1, &[]).await;
         });
         simulation.advance(Duration::from_secs(3));
-        Self { simulation, database, seen: Arc::default(), produced: 0 }
-    }
-
-    /// Starts a produce and a fetch at a broker, unless it has exited.
-    fn use_broker(&mut self, port: u16) {
-        if !self.simulation.brokers.contains_key(&port) {
-            return;
-        }
-        self.produced += 1;
-        let (mut client, seen) = (self.simulation.client(port), Arc::clone(&self.seen));
-        let value = self.produced.to_string();
-        self.simulation.runtime.spawn(async move {
-            let response = client.try_call(&request("t", &value), 9).await?;
-            let offset = response.responses[0].partition_responses[0].base_offset;
-            seen.lock().unwrap().extend(u64::try_from(offset).map(|offset| (offset, value)));
-            Some(())
-        });
-        let (mut client, seen) = (self.simulation.client(port), Arc::clone(&self.seen));
-        self.simulation.runtime.spawn(async move {
-            let response = client.try_call(&fetch_request("t", &[0], 0), 11).await?;
-            let records = decode_fetched(response.responses[0].partitions[0].records.as_ref()?);
-            seen.lock()
-                .unwrap()
-                .extend(records.into_iter().map(|(offset, (.., value))| (offset, value.unwrap())));
-            Some(())
-        });
+        Self { simulation, database, load: Load::default() }
     }
 
     fn run_load(&mut self, ports: &[u16], rounds: usize) {
-        for port in ports.iter().cycle().take(rounds) {
-            self.use_broker(*port);
-            self.simulation.advance(Duration::from_millis(200));
-        }
+        self.load.run(&mut self.simulation, ports, rounds);
     }
 
     /// Produces to the other topic through broker 1. Returns the error code.
@@ -293,26 +257,7 @@ impl Scenario {
     fn is_consistent(&mut self) -> bool {
         self.simulation.advance(Duration::from_secs(5));
         let port = self.simulation.start_broker();
-        let mut client = self.simulation.client(port);
-        let stored = self.simulation.wait_for(async move {
-            let (mut stored, mut offset) = (BTreeMap::new(), 0);
-            loop {
-                let records = decode_fetched(&client.fetch("t", offset).await.2);
-                let Some((last, _)) = records.last() else { return stored };
-                offset = last.cast_signed() + 1;
-                stored.extend(
-                    records.into_iter().map(|(offset, (.., value))| (offset, value.unwrap())),
-                );
-            }
-        });
-        let values: std::collections::BTreeSet<_> = stored.values().collect();
-        values.len() == stored.len()
-            && self
-                .seen
-                .lock()
-                .unwrap()
-                .iter()
-                .all(|(offset, value)| stored.get(offset) == Some(value))
+        self.load.is_stored_at(&mut self.simulation, port)
     }
 
     fn exits(&self) -> &BTreeMap<u16, FatalError> {
@@ -346,7 +291,7 @@ fn broker_behind_the_trimmed_prefix_cannot_append_and_restarts() {
         let port = if scenario.simulation.coordinators(1)[0] == 2 { 3 } else { 2 };
         scenario.simulation.read_broker_state(port, |_| ());
         scenario.simulation.pause(port, Duration::from_secs(8));
-        scenario.use_broker(port);
+        scenario.load.use_broker(&mut scenario.simulation, port);
         (0..10).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
         scenario.simulation.advance(Duration::from_secs(8));
         let restarts = |error: &FatalError| matches!(error, FatalError::Replica(error) if error.is_cured_by_restart());
@@ -385,7 +330,7 @@ fn nothing_is_lost_or_duplicated_under_random_database_faults() {
         }
         scenario.database.fail_over();
         assert!(scenario.is_consistent() && scenario.exits().is_empty(), "seed {seed}");
-        assert!(scenario.seen.lock().unwrap().len() > 100, "seed {seed}");
+        assert!(scenario.load.seen.lock().unwrap().len() > 100, "seed {seed}");
     }
 }
 
@@ -413,10 +358,10 @@ fn upload_delays_only_diskless_topics_and_partitions_stay_in_order() {
     let behind_stall = scenario.simulation.call(1, request("t", "rejected"), 9).unwrap();
     let error = behind_stall.responses[0].partition_responses[0].error_code;
     assert_eq!(error, ResponseError::KafkaStorageError.code());
-    assert_eq!(*scenario.seen.lock().unwrap(), []);
+    assert_eq!(*scenario.load.seen.lock().unwrap(), []);
     scenario.simulation.set_store_read_only(1, false);
     assert!(scenario.is_consistent());
-    let mut seen = scenario.seen.lock().unwrap().clone();
+    let mut seen = scenario.load.seen.lock().unwrap().clone();
     seen.sort_unstable();
     assert_eq!(
         seen,

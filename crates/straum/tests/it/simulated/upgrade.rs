@@ -1,0 +1,107 @@
+//! A rolling upgrade to a later release, which supports one more cluster version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kafka_protocol::error::ResponseError::InvalidUpdateVersion;
+use straum::broker::{Broker, BrokerOptions};
+use straum::metadata::cluster_version::{ClusterVersion, SupportedVersions};
+
+use super::load::Load;
+use super::member::{PARTITIONS, RebalanceProtocol};
+use super::{GROUPS, Simulation, broker_options};
+use crate::admin::update_feature;
+use crate::common::api_versions_request;
+
+const PORTS: [u16; 3] = [1, 2, 3];
+const OLD: u16 = 1;
+const NEW: u16 = 2;
+
+fn start(simulation: &mut Simulation, port: u16, max: u16) {
+    let cluster_versions = SupportedVersions { min: OLD, max };
+    simulation.start_broker_with(
+        port,
+        &[port],
+        BrokerOptions { cluster_versions, ..broker_options() },
+    );
+}
+
+/// Replaces a broker while clients use it and the others.
+fn restart(simulation: &mut Simulation, load: &mut Load, port: u16, max: u16) {
+    load.run(simulation, &PORTS, 3);
+    simulation.stop(port);
+    load.run(simulation, &PORTS, 3);
+    start(simulation, port, max);
+    simulation.advance_until(Simulation::agrees_on_coordinators);
+}
+
+/// Returns the error message, if any.
+fn set_version(simulation: &mut Simulation, port: u16, level: u16) -> Option<String> {
+    let request = update_feature(ClusterVersion::FEATURE, level.cast_signed());
+    let response = simulation.call(port, request, 2).unwrap();
+    assert!([0, InvalidUpdateVersion.code()].contains(&response.error_code));
+    response.error_message.map(|message| message.to_string())
+}
+
+fn version(simulation: &mut Simulation, port: u16) -> u16 {
+    let response = simulation.call(port, api_versions_request("test", "1"), 3).unwrap();
+    let mut features = response.finalized_features.into_iter();
+    let feature = features.find(|feature| &*feature.name == ClusterVersion::FEATURE).unwrap();
+    feature.max_version_level.cast_unsigned()
+}
+
+#[test]
+fn cluster_is_upgraded_broker_by_broker_under_load() {
+    Simulation::run_on_each_journal(PORTS.len(), |simulation| {
+        let (mut client, load) = (simulation.client(1), &mut Load::default());
+        simulation.wait_for(async move { client.create_topic("t", PARTITIONS, &[]).await });
+        for (number, group) in GROUPS.iter().take(6).enumerate() {
+            simulation.spawn_member(group, RebalanceProtocol::for_group(number));
+        }
+        simulation.advance(Duration::from_secs(10));
+        let generations = simulation.generations();
+
+        for port in PORTS {
+            assert!(set_version(simulation, 1, NEW).is_some());
+            restart(simulation, load, port, NEW);
+        }
+        // Until the version is raised, a broker can be rolled back.
+        restart(simulation, load, 3, OLD);
+        let id = simulation.read_broker_state(3, Broker::node_id);
+        let error = set_version(simulation, 1, NEW).unwrap();
+        assert!(error.ends_with(&format!("broker {id} supports at most version 1")), "{error}");
+        restart(simulation, load, 3, NEW);
+        let request = update_feature(ClusterVersion::FEATURE, NEW.cast_signed());
+        let response = simulation.call(1, request.with_validate_only(true), 2).unwrap();
+        assert_eq!(response.error_code, 0);
+        assert_eq!(PORTS.map(|port| version(simulation, port)), [OLD; 3]);
+
+        assert_eq!(set_version(simulation, 2, NEW), None);
+        load.run(simulation, &PORTS, 15);
+        assert_eq!(PORTS.map(|port| version(simulation, port)), [NEW; 3]);
+        assert!(set_version(simulation, 1, OLD).unwrap().ends_with("cannot be lowered"));
+        assert_eq!(simulation.generations(), generations);
+        assert!(PORTS.iter().all(|port| load.is_stored_at(simulation, *port)));
+        let seen: BTreeSet<_> = load.seen.lock().unwrap().iter().cloned().collect();
+        assert_eq!(seen.len(), load.produced, "every request succeeded");
+    });
+}
+
+#[test]
+fn old_broker_that_misses_the_upgrade_stops() {
+    Simulation::run_on_each_journal(2, |simulation| {
+        simulation.exits = Some(BTreeMap::new());
+        simulation.stop(1);
+        start(simulation, 1, NEW);
+        simulation.pause(2, Duration::from_secs(30));
+        simulation.advance(Duration::from_secs(20)); // It is evicted meanwhile.
+        assert_eq!(set_version(simulation, 1, NEW), None);
+        start(simulation, 3, OLD);
+        simulation.advance(Duration::from_secs(15));
+
+        let exits = simulation.exits.take().unwrap();
+        assert!(exits.keys().eq(&[2, 3]), "{exits:?}");
+        assert!(exits.values().all(|error| error.to_string().ends_with("upgrade this broker")));
+        assert_eq!(version(simulation, 1), NEW);
+    });
+}
