@@ -11,7 +11,7 @@
 name: straum
 
 x-broker: &broker
-  image: ${STRAUM_IMAGE:-straum:0.1.0}
+  image: ${STRAUM_IMAGE:-straum:0.2.0}
   restart: unless-stopped
   stop_grace_period: 15s
   depends_on:
