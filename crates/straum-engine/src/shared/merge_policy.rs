@@ -96,7 +96,7 @@ mod tests {
         for (burst, snapshot_mib) in [(1, 0), (15, 0), (100, 0), (15, 200)] {
             for (is_list_long, min_mib, max_writes) in [(false, 128, 3), (true, 512, 4)] {
                 let (mut segments, mut new_bytes, mut written_bytes) = (Vec::new(), 0, 0);
-                for number in 1..=1_500 {
+                for number in 1..=6_000 {
                     let bytes = 8 * MIB + number * number % 1_000 * 1_000;
                     segments.push(segment(bytes, snapshot_mib * MIB));
                     new_bytes += bytes;

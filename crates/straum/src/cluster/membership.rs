@@ -598,11 +598,16 @@ mod tests {
         let mut engine = Engine::in_memory();
         let mut membership = join(1, &engine, time_at_ms(0));
         let mut receive_heartbeat = |membership: &mut Membership, id, port, now| {
-            let (name, value) = (
-                format!("{BROKER_PREFIX}{id}"),
-                serde_json::to_vec(&address_with_port(port)).unwrap(),
-            );
-            engine.apply(&set_register(&name, &value)).unwrap();
+            let name = broker_register(id);
+            let registration = Registration {
+                address: address_with_port(port),
+                process: String::new(),
+                max_cluster_version: 1,
+                epoch: None,
+                duplicates: Vec::new(),
+                lost_contacts: Vec::new(),
+            };
+            engine.apply(&set_register(&name, to_json(&registration).as_bytes())).unwrap();
             membership.apply_register_change(&name, &engine, now);
         };
         receive_heartbeat(&mut membership, 5, 1, time_at_ms(10));

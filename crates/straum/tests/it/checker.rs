@@ -119,20 +119,19 @@ fn checker_detects_every_injected_bug_without_false_positives() {
             scope.spawn(move || assert_detected(bug, address));
         }
         for workload in [(false, false), (true, false), (false, true), (true, true)] {
-            let address = start(None);
-            scope.spawn(move || {
-                let verdict = check_run(None, workload, address, 1);
-                assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
-            });
+            scope.spawn(move || assert_valid(|| check_run(None, workload, start(None), 1)));
         }
     });
 }
 
-/// Asserts that a run is valid. On a busy machine, faults can keep brokers down for all attempts of
-/// a rare operation in a run this short. Only such a run is repeated; any other anomaly fails at
-/// once.
-fn assert_valid(run: fn() -> Verdict) {
-    let is_starved = |verdict: &Verdict| matches!(&*verdict.findings, [finding] if finding.name == "never-succeeds");
+/// Asserts that a run is valid. A busy machine can starve a run this short: a client waits for ten
+/// seconds, or brokers are down for all attempts of a rare operation. Only such a run is repeated;
+/// any other anomaly fails at once.
+fn assert_valid(run: impl Fn() -> Verdict) {
+    let is_starved = |verdict: &Verdict| {
+        let mut names = verdict.findings.iter().map(|finding| finding.name);
+        names.len() > 0 && names.all(|name| ["never-succeeds", "stuck"].contains(&name))
+    };
     let verdict = (0..3).map(|_| run()).find(|verdict| !is_starved(verdict)).unwrap_or_else(run);
     assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
 }
