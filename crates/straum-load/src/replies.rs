@@ -175,7 +175,6 @@ fn describe_invalid_reply(reply: &[u8]) -> Option<String> {
     (!has(OK_SUFFIX) && !has(ERROR_TYPE)).then(message)
 }
 
-/// Returns the last complete line.
 fn last_complete_line(chunk: &[u8]) -> Option<&[u8]> {
     let end = memchr::memrchr(b'\n', chunk)?;
     let start = memchr::memrchr(b'\n', &chunk[..end])?;

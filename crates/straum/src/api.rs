@@ -375,7 +375,6 @@ fn to_error_code<T>(result: &Result<T, ResponseError>) -> i16 {
     result.as_ref().err().map_or(0, ResponseError::code)
 }
 
-/// Returns the error code and error message of a result.
 fn error_code_and_message(result: Result<(), admin::ApiError>) -> (i16, Option<StrBytes>) {
     match result {
         Ok(()) => (0, None),

@@ -51,7 +51,6 @@ pub(super) struct Client<'r> {
     connected_to: Option<SocketAddr>,
 }
 
-/// The result of a poll.
 #[derive(Default)]
 pub(super) struct PollResult {
     /// The records of each log that returned any.

@@ -256,7 +256,6 @@ pub(super) fn find_coordinator(key: &CoordinatorKey) -> Request<(ErrorCode, Stri
     })
 }
 
-/// The response to `JoinGroup`.
 #[derive(Debug)]
 pub(super) struct JoinGroupResponse {
     pub(super) code: ErrorCode,
@@ -322,7 +321,6 @@ pub(super) fn sync_group(
     })
 }
 
-/// Builds a `Heartbeat` request.
 pub(super) fn heartbeat(group: &str, generation: i32, member: &str) -> Request<ErrorCode> {
     let body = ByteWriter::default().string(group).i32(generation).string(member);
     build_request((12, 1), body, |reader| {
@@ -331,7 +329,6 @@ pub(super) fn heartbeat(group: &str, generation: i32, member: &str) -> Request<E
     })
 }
 
-/// Builds a `LeaveGroup` request.
 pub(super) fn leave_group(group: &str, member: &str) -> Request<ErrorCode> {
     build_request((13, 1), ByteWriter::default().string(group).string(member), |reader| {
         reader.i32()?;

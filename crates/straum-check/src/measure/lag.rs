@@ -22,7 +22,6 @@ pub struct WorstLag {
     pub key: String,
 }
 
-/// The lag of one poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PollLag {
     pub(super) operation: usize,

@@ -94,7 +94,6 @@ impl NodeTracker {
         }
     }
 
-    /// Handles the reply to an `init`.
     pub(super) fn handle_init_reply(&mut self, src: Address, body: &str) {
         let Address::Node(number) = src else { return };
         let node = number as usize;

@@ -77,7 +77,6 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Returns the names of all keys.
     pub(super) fn key_names(&self) -> Vec<String> {
         (0..self.generator.key_count()).map(|key| key.to_string()).collect()
     }

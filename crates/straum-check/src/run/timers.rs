@@ -33,7 +33,6 @@ impl Timers {
         }
     }
 
-    /// Returns whether an operation is due.
     pub(super) fn is_operation_due(&mut self, now: Nanos) -> bool {
         self.next_operation = self.next_operation.max(now.saturating_sub(MAX_BACKLOG));
         self.next_operation <= now

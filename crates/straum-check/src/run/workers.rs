@@ -55,7 +55,6 @@ struct PendingRequest {
     kind: RequestKind,
 }
 
-/// The state of a client.
 #[derive(Clone, Copy, Debug)]
 enum ClientState {
     /// `c0`, which sends `init` to the nodes.

@@ -49,7 +49,6 @@ impl Client {
         self.positions.get(&key).copied()
     }
 
-    /// Builds a `send` request.
     pub(crate) fn send_request(&mut self, key: KeyId, value: u64) -> ClientRequest {
         let msg_id = self.allocate_msg_id();
         ClientRequest {

@@ -94,7 +94,6 @@ impl Request {
     }
 }
 
-/// An error reply.
 #[derive(Debug)]
 pub(crate) struct ErrorReply {
     code: i64,

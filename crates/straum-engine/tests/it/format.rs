@@ -735,7 +735,6 @@ fn decode_sorted_segment(file: &[u8], retained_wal: &[u8]) -> ObservedState {
     state
 }
 
-/// Log names by log ID.
 type LogNamesById = BTreeMap<u64, String>;
 
 fn decode_index_rows(

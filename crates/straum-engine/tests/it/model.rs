@@ -424,7 +424,6 @@ fn check_against_model(operations: &[Operation], segment_bytes: u32) {
     assert_same_state(&try_observe(&disk.engine, &GROUPS, u64::MAX).unwrap(), &model.observe());
 }
 
-/// Returns whether an operation fits in the smallest segment.
 fn fits_in_smallest_segment(operation: &Operation) -> bool {
     match operation {
         Operation::Append { payload, log, .. } => payload.len() + log.len() < 150,

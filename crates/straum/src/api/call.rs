@@ -163,7 +163,6 @@ pub enum FramePart {
 }
 
 impl FramePart {
-    /// Returns the size in bytes.
     fn size_bytes(&self) -> usize {
         match self {
             Self::Bytes(bytes) => bytes.len(),

@@ -12,7 +12,6 @@ use crate::metadata::clients::ClientIdentity;
 /// The wildcard for resource names, users and hosts.
 pub const WILDCARD: &str = "*";
 
-/// The wildcard principal.
 const WILDCARD_PRINCIPAL: &str = "User:*";
 
 /// The resource name of the cluster.

@@ -7,7 +7,6 @@ use uuid::Uuid;
 
 use super::share::{Reader, put_length};
 
-/// The first version that has the lag.
 const FIRST_VERSION_WITH_LAG: i16 = 1;
 
 /// The end of a structure without tagged fields, and a null string.

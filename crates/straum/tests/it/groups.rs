@@ -25,7 +25,6 @@ use crate::common::str_bytes;
 
 const MEMORY_BYTES: usize = 32 << 20;
 
-/// Returns the seeds to run.
 fn seeds_to_run() -> Range<u64> {
     let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     0..seeds.unwrap_or(100)

@@ -22,7 +22,6 @@ pub(in crate::kafka) enum TransactionProtocol {
 /// and `EndTxn` for protocol version 2.
 pub(in crate::kafka) const REQUIRED_OFFSET_COMMIT_APIS: [(i16, i16); 2] = [(28, 5), (26, 5)];
 
-/// A producer ID and epoch.
 pub(in crate::kafka) type ProducerIdAndEpoch = (i64, i16);
 
 /// Builds an `InitProducerId` request for a transactional ID. The response is `(error code,

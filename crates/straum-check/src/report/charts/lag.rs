@@ -7,7 +7,6 @@ use super::{BOTTOM, Plot, time_axis_end};
 use crate::report::FinishedRun;
 use crate::report::html::{render_figure, render_legend};
 
-/// Renders the chart.
 pub(in crate::report) fn render_chart(run: &FinishedRun<'_>) -> String {
     let series = &run.measurements.series;
     let lags = &series.worst_lag_ms;

@@ -10,7 +10,6 @@ use crate::report::html::{render_figure, render_legend};
 /// Minimum bar height, so that small counts remain visible.
 const MIN_BAR_HEIGHT: f64 = 2.0;
 
-/// Renders the chart.
 pub(in crate::report) fn render_chart(run: &FinishedRun<'_>) -> String {
     let series = &run.measurements.series;
     let rates = &series.rates;

@@ -111,7 +111,6 @@ pub(super) fn format_trimmed(value: f64) -> String {
     format!("{value:.3}").trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Formats a value with its unit.
 pub(super) fn format_with_unit(unit: Unit, value: f64) -> String {
     match unit {
         Unit::Milliseconds => format_duration_ms(value),

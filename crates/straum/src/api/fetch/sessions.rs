@@ -63,7 +63,6 @@ struct IdleSession {
     state: SessionState,
 }
 
-/// The size of a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SessionSize {
     /// The number of topics and partitions.

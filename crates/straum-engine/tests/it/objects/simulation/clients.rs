@@ -76,7 +76,6 @@ impl Simulation {
         self.poll_replica(node);
     }
 
-    /// Starts a linearizable read.
     fn start_linearizable_read(&mut self, node: usize) {
         let now_ns = self.now_ns;
         let SimulatedNode { replica: Some(replica), read_started_at_ns: since @ None, .. } =

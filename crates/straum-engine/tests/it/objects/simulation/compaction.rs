@@ -11,7 +11,6 @@ use straum_engine::{
 
 use super::{IGNORED_TOKEN, LOGS, SimulatedNode, Simulation};
 
-/// The logs that are compacted.
 pub(super) const COMPACTED_LOGS: [&str; 2] = [LOGS[2], LOGS[3]];
 
 const KEY_COUNT: u64 = 7;

@@ -32,7 +32,6 @@ type LoggedMessage = (&'static str, Offset, Vec<u8>);
 /// are duplicated and late.
 const REQUEST_TIMEOUT_NS: u64 = 100 * MS;
 
-/// A request from a producer.
 #[derive(Clone, Debug)]
 enum ProducerRequest {
     Initialize,
@@ -41,7 +40,6 @@ enum ProducerRequest {
     EndTransaction { is_commit: bool },
 }
 
-/// A request in flight.
 struct InFlightRequest {
     token: u64,
     instance: u64,
