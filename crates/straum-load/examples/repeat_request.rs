@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "only a benchmark runs this example")]
 
+#[expect(dead_code, reason = "this example needs only a few of the test helpers")]
 #[path = "../../straum/tests/it/common.rs"]
 mod common;
 

@@ -121,8 +121,6 @@ pub struct OffsetCommitter<'a> {
 pub trait Group {
     /// Returns the number of members.
     fn member_count(&self) -> usize;
-    /// Returns whether the group has a member with this id.
-    fn has_member(&self, id: &StrBytes) -> bool;
     /// Returns Kafka's name for the group's state.
     fn state(&self) -> &'static str;
     /// Returns the generation of a classic group, or the epoch of any other.

@@ -461,12 +461,8 @@ impl<F: FileSystem> Engine<F> {
         log.into_iter().flat_map(|(slot, log)| self.state.log_producers(slot, log.id))
     }
 
-    /// Returns the transactional ids that have an open transaction, in sorted order.
-    pub fn open_transactions(&self) -> impl Iterator<Item = (&str, TransactionState)> {
-        self.open_transactions_from("")
-    }
-
-    /// Like [`open_transactions`](Self::open_transactions), but starts at the id `first`.
+    /// Returns the transactional ids that have an open transaction, in sorted order, starting at
+    /// the id `first`.
     pub fn open_transactions_from(
         &self,
         first: &str,

@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "documented in portable.rs")]
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -86,12 +86,6 @@ pub fn enlarge_pipe(pipe: &File, size_bytes: usize) {
 
 pub fn lower_thread_priority() {
     rustix::process::setpriority_process(None, 19).ok();
-}
-
-pub fn resident_memory_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(resident.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
 }
 
 pub fn fill_random(buffer: &mut [u8]) -> io::Result<()> {

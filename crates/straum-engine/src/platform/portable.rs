@@ -54,11 +54,6 @@ pub fn enlarge_pipe(_pipe: &File, _size_bytes: usize) {}
 /// Gives the calling thread the lowest CPU priority. POSIX can only do that for a whole process.
 pub fn lower_thread_priority() {}
 
-/// Returns the resident set size of this process in bytes, if it is known.
-pub fn resident_memory_bytes() -> Option<u64> {
-    None
-}
-
 /// Fills `buffer` from the system's random number generator.
 ///
 /// # Errors

@@ -615,10 +615,6 @@ impl Group for ClassicGroup {
         self.members.len()
     }
 
-    fn has_member(&self, id: &StrBytes) -> bool {
-        self.members.get(id).is_some()
-    }
-
     fn state(&self) -> &'static str {
         match self.state {
             ClassicGroupState::Empty => "Empty",

@@ -402,10 +402,6 @@ impl Group for ConsumerGroup {
         self.members.len()
     }
 
-    fn has_member(&self, id: &StrBytes) -> bool {
-        self.members.get(id).is_some()
-    }
-
     fn state(&self) -> &'static str {
         if self.members.is_empty() {
             "Empty"

@@ -305,10 +305,6 @@ impl Group for ShareGroup {
         self.members.len()
     }
 
-    fn has_member(&self, id: &StrBytes) -> bool {
-        self.members.get(id).is_some()
-    }
-
     fn state(&self) -> &'static str {
         if self.members.is_empty() { "Empty" } else { "Stable" }
     }

@@ -1,12 +1,6 @@
 //! Shared test helpers: an in-process broker, and a client that talks to it over an in-memory pipe
 //! using the codecs of `kafka-protocol`.
 
-#![allow(
-    dead_code,
-    clippy::unwrap_used,
-    reason = "tests panic on failure, and not every importer uses every helper"
-)]
-
 use std::io::ErrorKind;
 use std::iter;
 use std::path::PathBuf;
