@@ -590,10 +590,7 @@ impl Broker {
                 batch.push(&set_register(CLUSTER_NAME, name.as_bytes()));
             }
         }
-        // A cluster from an earlier build has no static configs yet. It must not fall back to the
-        // default retention.
-        let may_set_configs = is_new || self.membership().is_some();
-        if may_set_configs && self.engine().register(STATIC_BROKER_CONFIGS).is_none() {
+        if is_new && self.engine().register(STATIC_BROKER_CONFIGS).is_none() {
             let configs = to_json(&self.options.configs);
             batch.require_version(STATIC_BROKER_CONFIGS, 0);
             batch.push(&set_register(STATIC_BROKER_CONFIGS, configs.as_bytes()));

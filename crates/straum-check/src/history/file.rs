@@ -28,7 +28,6 @@ enum HistoryLine<'a> {
     /// The key names. Omitted if every key is named after its index.
     Keys(Cow<'a, [String]>),
     /// The start of the run, as Unix time in milliseconds.
-    #[serde(alias = "began_ms")]
     StartedMs(u64),
     Operation(Cow<'a, Operation>),
     Fault(Cow<'a, Fault>),
