@@ -109,6 +109,26 @@ pub enum Outcome {
 }
 
 impl Operation {
+    /// Creates a successful operation that takes no time, outside any group or transaction.
+    pub fn new(process: u32, node: u32, invoked_ns: Nanos, action: Action) -> Self {
+        Self {
+            process,
+            node,
+            group: None,
+            generation: None,
+            uses_member_epoch: false,
+            sequence: None,
+            transaction: None,
+            copy_of: None,
+            read_committed: false,
+            is_final: false,
+            invoked_ns,
+            completed_ns: invoked_ns,
+            outcome: Outcome::Ok,
+            action,
+        }
+    }
+
     /// Returns whether the client stopped waiting because it crashed, its node was killed, or the
     /// run ended.
     pub fn is_abandoned(&self) -> bool {

@@ -173,22 +173,7 @@ mod tests {
     use crate::history::{KeyedRecord, OperationError, Outcome, ProtocolRule};
 
     fn operation(action: Action, outcome: Outcome) -> Operation {
-        Operation {
-            process: 3,
-            node: 1,
-            group: None,
-            generation: None,
-            uses_member_epoch: false,
-            sequence: None,
-            transaction: None,
-            copy_of: None,
-            read_committed: false,
-            is_final: false,
-            invoked_ns: 10,
-            completed_ns: 20,
-            outcome,
-            action,
-        }
+        Operation { completed_ns: 20, outcome, ..Operation::new(3, 1, 10, action) }
     }
 
     fn example_history() -> History {

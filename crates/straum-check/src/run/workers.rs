@@ -163,22 +163,8 @@ impl WorkerPool {
     pub(super) fn record_operation(&mut self, now: Nanos, worker: usize, action: Action) -> usize {
         let Worker { role, client, .. } = &self.workers[worker];
         let group = if let WorkerRole::Consumer(group) = role { Some(*group) } else { None };
-        self.operations.push(Operation {
-            process: client.number,
-            node: index_to_id(client.node),
-            group,
-            generation: None,
-            uses_member_epoch: false,
-            sequence: None,
-            transaction: None,
-            copy_of: None,
-            read_committed: false,
-            is_final: self.in_final_polls,
-            invoked_ns: now,
-            completed_ns: now,
-            outcome: Outcome::Ok,
-            action,
-        });
+        let operation = Operation::new(client.number, index_to_id(client.node), now, action);
+        self.operations.push(Operation { group, is_final: self.in_final_polls, ..operation });
         self.operations.len() - 1
     }
 

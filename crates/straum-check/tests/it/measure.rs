@@ -5,22 +5,8 @@ use straum_check::measure::{Measurements, OperationKind, OutcomeCounts, measure}
 use straum_check::time::{MILLISECOND, Nanos};
 
 fn operation(invoked_ms: Nanos, completed_ms: Nanos, action: Action) -> Operation {
-    Operation {
-        process: 0,
-        node: 0,
-        group: None,
-        generation: None,
-        uses_member_epoch: false,
-        sequence: None,
-        transaction: None,
-        copy_of: None,
-        read_committed: false,
-        is_final: false,
-        invoked_ns: invoked_ms * MILLISECOND,
-        completed_ns: completed_ms * MILLISECOND,
-        outcome: Outcome::Ok,
-        action,
-    }
+    let operation = Operation::new(0, 0, invoked_ms * MILLISECOND, action);
+    Operation { completed_ns: completed_ms * MILLISECOND, ..operation }
 }
 
 fn send(offset: i64) -> Action {

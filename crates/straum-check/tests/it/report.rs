@@ -15,20 +15,8 @@ use straum_check::time::{MILLISECOND, SECOND};
 /// Returns a history in which a kill loses an acknowledged message, so that no poll returns it.
 fn sample_history() -> History {
     let operation = |invoked_ns, action| Operation {
-        process: 5,
-        node: 0,
-        group: None,
-        generation: None,
-        uses_member_epoch: false,
-        sequence: None,
-        transaction: None,
-        copy_of: None,
-        read_committed: false,
-        is_final: false,
-        invoked_ns,
         completed_ns: invoked_ns + 2 * MILLISECOND,
-        outcome: Outcome::Ok,
-        action,
+        ..Operation::new(5, 0, invoked_ns, action)
     };
     let mut rejected =
         operation(3 * SECOND, Action::Poll { from: vec![(0, 0)], messages: vec![(0, vec![])] });

@@ -29,6 +29,14 @@ fn small_segment_options() -> Options {
     options(512)
 }
 
+fn create_journal() -> (SimulatedEngine, SimulatedFileSystem) {
+    let files = SimulatedFileSystem::new(1);
+    let (engine, _) = small_segment_options()
+        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
+        .unwrap();
+    (engine, files)
+}
+
 /// Writes commands of every basic kind, in two entries.
 fn write_entries(engine: &mut SimulatedEngine) {
     let producer = Some(ProducerSequence { id: 300, epoch: 1, first_sequence: 7 });
@@ -91,10 +99,7 @@ fn generate_fixtures() -> Vec<(String, Vec<u8>)> {
 
 /// Returns the first WAL segment before sorting, and all segments after sorting.
 fn generate_basic_fixtures() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFileSystem::new(1);
-    let (mut engine, _) = small_segment_options()
-        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
-        .unwrap();
+    let (mut engine, files) = create_journal();
     write_entries(&mut engine);
     let wal = read_file(&files, WAL);
     engine.append("k", &[b'x'; 300]).unwrap(); // Forces a new segment.
@@ -111,10 +116,7 @@ fn generate_basic_fixtures() -> Vec<(&'static str, Vec<u8>)> {
 /// Creates two topics and deletes one. Returns the WAL segment and the sorted segment built from
 /// it.
 fn generate_topic_fixtures() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFileSystem::new(1);
-    let (mut engine, _) = small_segment_options()
-        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
-        .unwrap();
+    let (mut engine, files) = create_journal();
     for (register, id) in
         [("topic/gone", 1), ("topic/t", u128::from_le_bytes(*b"the id of topic\xff"))]
     {
@@ -142,10 +144,7 @@ fn generate_topic_fixtures() -> Vec<(&'static str, Vec<u8>)> {
 
 /// Returns a WAL segment that is retained because of its large payloads, and its sorted segment.
 fn generate_retained_wal_fixtures() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFileSystem::new(1);
-    let (mut engine, _) = small_segment_options()
-        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
-        .unwrap();
+    let (mut engine, files) = create_journal();
     let large = Append { count: 2, time_ms: Some(TIME_MS - 5), ..Append::new("k", &[b'y'; 200]) };
     engine.append("k", &[b'x'; 100]).unwrap();
     engine.append("s", b"small").unwrap();
@@ -161,10 +160,7 @@ fn generate_retained_wal_fixtures() -> Vec<(&'static str, Vec<u8>)> {
 /// Replaces a log's first payloads with a compacted prefix. Returns the WAL segment and the sorted
 /// segment built from it.
 fn generate_compaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFileSystem::new(1);
-    let (mut engine, _) = small_segment_options()
-        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
-        .unwrap();
+    let (mut engine, files) = create_journal();
     let (log, prefix) = ("k", "k\0copies/1");
     for payload in [b"1", b"2", b"3"] {
         engine.append(log, payload).unwrap();
@@ -185,10 +181,7 @@ fn generate_compaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
 /// Aborts one transaction and leaves another open. Returns the WAL segment, the sorted segment
 /// built from it, and the next WAL segment.
 fn generate_transaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFileSystem::new(1);
-    let (mut engine, _) = small_segment_options()
-        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
-        .unwrap();
+    let (mut engine, files) = create_journal();
     let transactional_producer = |epoch, transaction| TransactionalProducer {
         transactional_id: "a",
         producer: ProducerEpoch { id: 300, epoch },
@@ -279,10 +272,7 @@ fn write_share_commands(engine: &mut SimulatedEngine) {
 /// Returns a WAL segment with share commands, the sorted segment built from it, and the next WAL
 /// segment.
 fn generate_share_fixtures() -> Vec<(&'static str, Vec<u8>)> {
-    let files = SimulatedFileSystem::new(1);
-    let (mut engine, _) = small_segment_options()
-        .open_with_file_system(files.clone(), JournalId::new(IDENTITY), now(TIME_MS))
-        .unwrap();
+    let (mut engine, files) = create_journal();
     write_share_commands(&mut engine);
     engine.sync(now(TIME_MS + 20)).unwrap();
     let wal = read_file(&files, WAL);

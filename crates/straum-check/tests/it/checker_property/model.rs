@@ -180,23 +180,8 @@ impl Model {
             self.replace_client(step.client);
         }
         let is_final = self.in_final_polls;
-        let operation = Operation {
-            process,
-            node,
-            group,
-            generation: None,
-            uses_member_epoch: false,
-            sequence: None,
-            transaction: None,
-            copy_of: None,
-            read_committed: false,
-            is_final,
-            invoked_ns,
-            completed_ns,
-            outcome,
-            action,
-        };
-        self.operations.push(operation);
+        let operation = Operation::new(process, node, invoked_ns, action);
+        self.operations.push(Operation { group, is_final, completed_ns, outcome, ..operation });
     }
 
     fn send(&mut self, delivery: Delivery, key: KeyId, gap: Offset) -> (Outcome, Action) {

@@ -109,22 +109,10 @@ impl AdminClients {
         };
         let is_definite = !matches!(outcome, Outcome::Info(_));
         let mut log = self.log.lock().unwrap();
-        let operation = Operation {
-            process: log.operations.len().try_into().unwrap(),
-            node: port.into(),
-            group: None,
-            generation: None,
-            uses_member_epoch: false,
-            sequence: None,
-            transaction: None,
-            copy_of: None,
-            read_committed: false,
-            is_final: false,
-            invoked_ns,
-            completed_ns: log.tick(),
-            outcome,
-            action: Action::Admin { topic: topic.into(), request },
-        };
+        let process = log.operations.len().try_into().unwrap();
+        let action = Action::Admin { topic: topic.into(), request };
+        let invoked = Operation::new(process, port.into(), invoked_ns, action);
+        let operation = Operation { completed_ns: log.tick(), outcome, ..invoked };
         log.operations.push(operation);
         is_definite
     }
