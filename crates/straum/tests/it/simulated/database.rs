@@ -204,20 +204,25 @@ impl JournalStore for Connection {
     }
 
     fn read_stored(&self, _: Range<Position>) -> BoxFuture<'_, Result<Vec<StoredEntry>>> {
-        unimplemented!("only `straum storage` needs this")
+        unsupported()
     }
 
     fn append_anchor(&self, _: Position, _: Bytes) -> BoxFuture<'_, Result<bool>> {
-        unimplemented!("only `straum storage` needs this")
+        unsupported()
     }
 
     fn read_raw(&self, _: Position) -> BoxFuture<'_, Result<Option<Bytes>>> {
-        unimplemented!("only `straum storage` needs this")
+        unsupported()
     }
 
     fn delete(&self, _: Position) -> BoxFuture<'_, Result<()>> {
-        unimplemented!("only `straum storage` needs this")
+        unsupported()
     }
+}
+
+/// Fails a request that only `straum storage` makes.
+fn unsupported<T>() -> BoxFuture<'static, Result<T>> {
+    Box::pin(async { Err(object_store::Error::NotSupported { source: "not simulated".into() }) })
 }
 
 /// Three brokers, and everything that clients have seen of the topic `t`.
