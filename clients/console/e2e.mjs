@@ -426,7 +426,7 @@ await test('the first page loads in under a second with 10,000 topics', async ()
   }
 })
 
-await test('a paused broker is reported, and the rest goes on working', async () => {
+await test('a paused broker is reported, and the rest keeps working', async () => {
   await visit(page, 'topic/orders/partitions')
   brokers[2].child.kill('SIGSTOP')
   await page.goto('#/overview')

@@ -201,7 +201,7 @@ impl AnyGroup {
     }
 
     /// Turns a consumer group into a classic one if all its members are classic, and if that fits.
-    /// Otherwise the broker goes on assigning their partitions.
+    /// Otherwise the broker continues to assign their partitions.
     fn downgrade_if_all_classic(
         &mut self,
         image: &MetadataImage,

@@ -225,7 +225,7 @@ impl<F: FileSystem> DiskStorage<F> {
             // Sorting copies only payloads. A segment that is full of offset commits has none.
             let max_sort_bytes = state.logs.framed_payload_bytes() + snapshot_bytes;
             let sort_bytes = storage.sort_bytes(state).min(max_sort_bytes);
-            // Merging snapshots needs room for one more. Without it, the cycle would stop for good.
+            // Merging snapshots needs disk space for one more. Without it, the cycle would stall.
             let needed_bytes = u64::from(size_bytes) + sort_bytes + snapshot_bytes;
             match class {
                 WriteClass::Deletion => storage.check_free_space(needed_bytes)?,

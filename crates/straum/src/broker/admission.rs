@@ -74,7 +74,7 @@ struct Ration {
 
 impl Reserve {
     /// Halves the used rations once per period. A sender that keeps asking for more is not forgiven,
-    /// and nobody is if `is_low`, so that patience does not win the whole reserve.
+    /// and nobody is if `is_low`, so that waiting cannot win the whole reserve.
     fn decay(&mut self, now_ms: u64, is_low: bool) {
         let period = now_ms / RATION_HALF_LIFE_MS;
         let periods = period.saturating_sub(mem::replace(&mut self.period, period)).min(63);

@@ -103,7 +103,7 @@ impl GroupContext<'_> {
     /// Proposes a write batch that is fenced by the current coordinator epoch.
     ///
     /// The future fails with `NOT_COORDINATOR` if the epoch has ended, and with
-    /// `INVALID_COMMIT_OFFSET_SIZE` if the state or the transaction has no room. Any other failure
+    /// `INVALID_COMMIT_OFFSET_SIZE` if the state or the transaction is full. Any other failure
     /// is `COORDINATOR_NOT_AVAILABLE`, and the write may or may not be applied.
     pub fn propose(
         &mut self,

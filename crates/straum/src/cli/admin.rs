@@ -124,7 +124,7 @@ impl AdminError {
 /// The subcommands of an admin command.
 pub(super) trait Action {
     /// Runs the subcommand. A failure that affects only a part of the work goes to
-    /// [`Output::fail`], and the rest goes on.
+    /// [`Output::fail`], and the rest continues.
     async fn run(self, client: &Client, output: &mut Output) -> Result;
 }
 

@@ -94,8 +94,8 @@ impl RateMeters {
         })
     }
 
-    /// Like [`try_charge`](Self::try_charge), but rejected clients are told to return one after
-    /// another. If all returned when the debt is paid, the nearest would win every time.
+    /// Like [`try_charge`](Self::try_charge), but staggers the retries of rejected clients.
+    /// If all returned when the debt is paid, the nearest would win every time.
     ///
     /// # Errors
     /// Returns the time until the caller's turn.

@@ -259,7 +259,7 @@ async fn transaction_has_a_limit_on_partitions_and_on_offsets() {
 }
 
 #[tokio::test]
-async fn used_ration_is_forgiven_over_time_but_patience_does_not_win_the_reserve() {
+async fn used_ration_is_forgiven_over_time_but_waiting_does_not_win_the_reserve() {
     let server = start_server(Engine::in_memory(), options_with_limit()).0;
     fill_with_offsets(&server).await;
     for _ in 0..100 {

@@ -79,9 +79,9 @@ fn invalid_requests_change_nothing() {
         a.partition = 1;
         assert_eq!(partition(&a.fetch().await).error_code, UnknownTopicOrPartition.code());
         // Java's consumer throws `IllegalStateException` for `GROUP_ID_NOT_FOUND`.
-        let mut stranger = queue.consumer(2, "a").await;
-        stranger.group = "unknown".into();
-        assert_eq!(partition(&stranger.fetch().await).error_code, UnknownServerError.code());
+        let mut outsider = queue.consumer(2, "a").await;
+        outsider.group = "unknown".into();
+        assert_eq!(partition(&outsider.fetch().await).error_code, UnknownServerError.code());
     });
 }
 

@@ -89,7 +89,7 @@ async fn pending_poll_does_not_undo_the_deletion_of_offsets() {
     let request = a.fetch_request(&[(0, 0, ACCEPT)]).with_max_wait_ms(30_000);
     let poll = tokio::spawn(async move { a.client.call(&request, 1).await });
     queue.wait_for_lag(0).await;
-    // A poll that has yet to wait may start anew, like one that arrives after the deletion.
+    // A poll that has yet to wait may start over, like one that arrives after the deletion.
     let broker = &queue.servers[0].broker;
     while broker.read(|broker| broker.delayed_fetches().is_empty()).await.unwrap() {}
     assert_eq!(queue.admin.call(&delete_request("g"), 0).await.error_code, 0);

@@ -117,7 +117,7 @@ async fn groups_that_never_acknowledge_stay_within_the_budget_and_starve_nobody(
     // Each group takes about half of what is free, and at least one record.
     assert!(held[0].abs_diff(BUDGET / 2) <= 100 && held[1] > BUDGET / 8, "{held:?}");
     assert!(!held.contains(&0) && held.iter().sum::<u64>() <= BUDGET + 16, "{held:?}");
-    // An acknowledgement that fails makes no room.
+    // An acknowledgement that fails frees no capacity.
     let request = consumers[0].fetch_request(&[(0, 1_999, ACCEPT)]);
     assert_eq!(acquired(&consumers[0].client.call(&request, 1).await), []);
     assert_eq!(consumers[0].acknowledge(&[(0, 499, ACCEPT)]).await, 0);
