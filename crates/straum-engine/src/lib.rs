@@ -27,63 +27,8 @@
 //! [`Engine::set_time`]. It uses no JSON, sockets, async runtime or randomness. Only [`system`]
 //! asks the operating system for the time and for random numbers.
 //!
-//! # Glossary
-//!
-//! - **Log**: a sequence of payloads, ordered by offset. It is identified by its **log name**, a
-//!   string of at most 65,535 bytes.
-//! - **Payload**: the bytes of one append, such as a Kafka record batch or a Maelstrom message. A
-//!   payload occupies one or more offsets and is always read whole.
-//! - **Offset**: an integer, starting at 0, that locates a payload in its log. Offsets are
-//!   contiguous, but clients must not rely on that.
-//! - **Next offset**: the offset that the next payload of a log will get (Kafka: log end offset).
-//! - **High watermark**: the offset after the last readable payload.
-//! - **Start offset**: the first retained offset; earlier payloads have been truncated (Kafka: log
-//!   start offset).
-//! - **Committed offset**: the offset up to which a **group** has processed a log.
-//! - **Share-partition**: a **share group**'s progress in a log whose offsets it finishes one by
-//!   one. Offsets that it has acquired and not finished are **in flight**.
-//! - **Register**: a named, versioned value.
-//! - **Compacted prefix**: a log that holds the payloads that survived compaction, and replaces the
-//!   beginning of another log.
-//! - **Topic**: a register that holds a **topic id** and a number of **partitions**. A partition's
-//!   log has a reserved name ([`partition_log`]), as do its **hidden logs**: the
-//!   aborted-transaction index and the compacted prefix. These logs are created by their first
-//!   append, which is rejected unless the partition exists. Logs with any other name need no topic.
-//! - **Producer**: a client that attaches sequence numbers to its payloads, so that retries are
-//!   deduplicated.
-//! - **Transaction**: payloads and offset commits that become visible atomically. A **transactional
-//!   id** identifies the producer across restarts. A **control record** marks the end of a
-//!   transaction in a log. Below its **last stable offset**, a log has no payloads of open
-//!   transactions.
-//! - **Write batch**: commands that are applied atomically, provided that the write batch's
-//!   **conditions** on register versions hold ([`WriteBatch`]).
-//! - **Commit group**: write batches that become durable together.
-//! - **Entry**: one commit group (in a shared journal, one or more) at a **position** in the
-//!   journal. An entry takes effect atomically, and records the checksum of its **predecessor**.
-//! - **Chunk**: consecutive payloads of one log, stored contiguously in memory and in files.
-//!
-//! On disk:
-//!
-//! - **Write-ahead log** (WAL): the entries in order, split into files called **segments**.
-//! - **Sorted segment**: a file that replaces full WAL segments and holds their payloads, sorted by
-//!   log. Payloads that are being written to a sorted segment are **frozen**: their chunks no
-//!   longer change.
-//! - **Slot**: a log's index in the log table. It is reused after the log is deleted, whereas a
-//!   **log id** is never reused.
-//! - **Segment rewrite**: replacing sorted segments with one that omits truncated payloads and
-//!   deleted logs.
-//!
-//! In a shared journal:
-//!
-//! - **Replica**: one process's view of the journal. Its **peers** are the other replicas.
-//! - **Instance**: one run of a replica, from startup to shutdown, with a unique id. A commit group
-//!   is identified by its instance and a sequence number.
-//! - **Forwarding**: sending a commit group to a peer, which includes it in its next entry.
-//! - **Read barrier**: a read of the store after which a replica has applied every entry that was
-//!   in the journal when the read started.
-//! - **Run**: a copy of 64 consecutive entries under one object key.
-//! - **Data object**: an object in which one replica stores payloads outside the journal. Entries
-//!   refer to these payloads by location.
+//! `docs/internals/glossary.md` defines the terms, and `examples/work_queue.rs` is a complete
+//! application.
 
 pub mod admin;
 mod bytes;
