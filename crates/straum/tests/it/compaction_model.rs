@@ -28,6 +28,9 @@ struct MemoryLog {
     prefix_name: String,
     /// The number of reads left before the truncation, and the offset to truncate before.
     truncation: Option<(u32, u64)>,
+    read_bytes: u64,
+    /// The size of each append to a compacted prefix.
+    appended_bytes: Vec<usize>,
 }
 
 fn append(engine: &mut Engine, log: &str, payload: &[u8], count: u32, time_ms: u64) {
@@ -49,11 +52,12 @@ impl CompactableLog for MemoryLog {
             Some((reads, _)) => *reads -= 1,
             None => {}
         }
-        let payloads = read(&self.engine, from, 3_000);
+        let payloads = read(&self.engine, from, self.read_bytes);
         Ok(payloads.map(|payloads| LogSlice { records: payloads, aborted: Vec::new() }))
     }
 
     fn append(&mut self, batches: Vec<CompactedBatch>) -> io::Result<()> {
+        self.appended_bytes.push(batches.iter().map(|batch| batch.bytes.len()).sum());
         for batch in batches {
             append(&mut self.engine, &self.prefix_name, &batch.bytes, batch.count, batch.time_ms);
         }
@@ -62,6 +66,16 @@ impl CompactableLog for MemoryLog {
 }
 
 impl MemoryLog {
+    fn new(read_bytes: u64) -> Self {
+        Self {
+            engine: Engine::in_memory(),
+            prefix_name: format!("l{COMPACTED_PREFIX}0"),
+            truncation: None,
+            read_bytes,
+            appended_bytes: Vec::new(),
+        }
+    }
+
     /// Replaces the records before `end` with the compacted prefix. Returns whether it was
     /// installed.
     fn install_prefix(&mut self, end: u64) -> bool {
@@ -168,8 +182,7 @@ fn expected_retained_offsets(
 }
 
 fn check_steps(steps: Vec<Step>) {
-    let mut log =
-        MemoryLog { engine: Engine::in_memory(), prefix_name: String::new(), truncation: None };
+    let mut log = MemoryLog::new(3_000);
     let (mut appended, mut checkpoint, mut prefix_end, mut now_ms) =
         (DecodedRecords::new(), CleanerCheckpoint::default(), 0, 5_000);
     for step in steps {
@@ -242,6 +255,46 @@ fn check_records(log: &MemoryLog, appended: &DecodedRecords) {
     for record in &records {
         assert_eq!(*record, appended[usize::try_from(record.0).unwrap()]);
     }
+}
+
+/// Compacts zstd batches of nine records with the same random value, `step_ms` apart, of which the
+/// first is superseded. Returns the size of the log, and of each append to its compacted prefix.
+fn compact_similar_records(batches: u64, step_ms: i64) -> (usize, Vec<usize>) {
+    let mut rng = fastrand::Rng::with_seed(0);
+    let value: String = (0..100_000).map(|_| rng.alphanumeric()).collect();
+    let (mut log, mut log_bytes) = (MemoryLog::new(u64::MAX), 0);
+    for number in 0..batches {
+        let keys = [1, 1, 2, 3, 4, 5, 6, 7, 8].map(|key| format!("{number}-{key}"));
+        let records = (0..).zip(&keys).map(|(i, key)| (i * step_ms, Some(&**key), Some(&*value)));
+        let batch = compressed_batch(4, &records.collect::<Vec<_>>());
+        append(&mut log.engine, "l", &batch, 9, 8 * step_ms.cast_unsigned());
+        log_bytes += batch.len();
+    }
+    let plan = PassPlan {
+        end: 9 * batches,
+        prefix_end: 0,
+        tombstone_horizon: 0,
+        retained_times: Some(0..=800),
+        temp_dir: env::temp_dir(),
+    };
+    run_pass(&mut log, &plan).unwrap();
+    assert!(log.install_prefix(plan.end));
+    assert_eq!(log.records().len() as u64, 8 * batches);
+    (log_bytes, log.appended_bytes)
+}
+
+#[test]
+fn similar_records_stay_compressed_together() {
+    let (before, after) = compact_similar_records(2, 0);
+    assert!(after.iter().sum::<usize>() < before * 11 / 10, "{before} became {after:?}");
+}
+
+#[test]
+fn read_that_grows_when_rewritten_is_appended_in_parts() {
+    const MAX_BYTES: usize = 5_000_000;
+    let (_, appends) = compact_similar_records(10, 101); // Retention separates the records.
+    assert!(appends.iter().sum::<usize>() > MAX_BYTES, "{appends:?}");
+    assert!(appends.iter().all(|bytes| *bytes < MAX_BYTES), "{appends:?}");
 }
 
 proptest! {

@@ -11,6 +11,10 @@ use super::aborted::AbortedBatchFilter;
 use super::rewrite::{BatchRewriter, CompactedBatch};
 use super::scan::{KeyScanResult, KeyScanner, header_and_count};
 
+/// Rewritten batches are appended once they exceed this many bytes. They can be much larger than
+/// what was read, if their producer compressed them better.
+const MAX_BUFFERED_BYTES: usize = 4 * 1024 * 1024;
+
 /// Consecutive batches of a log, and the aborted transactions that overlap them.
 #[derive(Debug)]
 pub struct LogSlice {
@@ -117,6 +121,9 @@ pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<Pa
         for payload in batches() {
             rewriter.rewrite_batch(&payload, &bitmap, number)?;
             number += header_and_count(&payload).1;
+            if rewriter.finished_bytes() > MAX_BUFFERED_BYTES {
+                log.append(rewriter.take_batches())?;
+            }
         }
         log.append(rewriter.take_batches())?;
     }

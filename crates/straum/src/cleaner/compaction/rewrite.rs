@@ -18,6 +18,10 @@ const MIN_VERBATIM_BATCH_BYTES: usize = 8 * 1024;
 /// The maximum uncompressed size of a merged batch, in bytes. A single record may exceed it.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 
+/// The same for the records of a single compressed batch. They must fit one write, even if their
+/// producer compressed them far better than the broker does.
+const MAX_PIECE_BYTES: usize = 4 * 1024 * 1024;
+
 /// The maximum number of offsets that a batch spans.
 const MAX_OFFSET_SPAN: u32 = 1 << 31;
 
@@ -58,12 +62,13 @@ pub struct BatchRewriter {
     end: Offset,
     open: Option<OpenBatch>,
     finished: Vec<CompactedBatch>,
+    finished_bytes: usize,
 }
 
 impl BatchRewriter {
     /// Creates a rewriter for a topic that retains records with these times, in Unix milliseconds.
     pub fn new(retained_times: Option<RangeInclusive<u64>>) -> Self {
-        Self { retained_times, end: 0, open: None, finished: Vec::new() }
+        Self { retained_times, end: 0, open: None, finished: Vec::new(), finished_bytes: 0 }
     }
 
     /// Returns whether a record at `later_ms` would keep one at `first_ms` beyond its retention.
@@ -110,14 +115,18 @@ impl BatchRewriter {
         };
         // An unreadable batch is retained whole.
         let Some((header, body)) = body else { return self.copy_verbatim(payload) };
-        let base = base_offset(payload);
-        for (number, record) in (first..first + count).zip(RecordIter::new(header, &body)) {
-            if retained.contains(number) {
-                let offset = base + u64::from(record.offset_delta);
-                self.add_record(&header, payload.time_ms, offset, &record)?;
-            }
+        let records = (first..first + count)
+            .zip(RecordIter::new(header, &body))
+            .filter_map(|(number, record)| retained.contains(number).then_some(record));
+        // Compressed in small pieces, similar records could take hundreds of times more space.
+        let stays_together = header.compression != 0
+            && records.clone().map(|record| record.content.len()).sum::<usize>() > MAX_BATCH_BYTES;
+        if !stays_together {
+            return self.add_records(&header, payload, records, MAX_BATCH_BYTES);
         }
-        Ok(())
+        self.close_batch()?;
+        self.add_records(&header, payload, records, MAX_PIECE_BYTES)?;
+        self.close_batch()
     }
 
     fn copy_verbatim(&mut self, payload: &Payload<'_>) -> io::Result<()> {
@@ -126,21 +135,38 @@ impl BatchRewriter {
         self.push_batch(payload.bytes.to_vec(), end, payload.time_ms)
     }
 
+    /// Adds records of `payload` to batches of up to `max_bytes` before compression.
+    fn add_records<'a>(
+        &mut self,
+        source: &BatchHeader,
+        payload: &Payload<'_>,
+        records: impl Iterator<Item = records::Record<'a>>,
+        max_bytes: usize,
+    ) -> io::Result<()> {
+        let base = base_offset(payload);
+        for record in records {
+            let offset = base + u64::from(record.offset_delta);
+            let time_ms = record.time_ms.try_into().unwrap_or(payload.time_ms);
+            if self.open.as_ref().is_some_and(|open| {
+                !open.can_append(source, offset)
+                    || open.body.len() + record.content.len() > max_bytes
+                    || self.delays_expiry(open.times_ms[0], time_ms)
+            }) {
+                self.close_batch()?;
+            }
+            self.add_record(source, offset, time_ms, &record);
+        }
+        Ok(())
+    }
+
     /// Adds a record to the open batch, or to a new one.
     fn add_record(
         &mut self,
         source: &BatchHeader,
-        fallback_time_ms: u64,
         offset: Offset,
+        time_ms: u64,
         record: &records::Record<'_>,
-    ) -> io::Result<()> {
-        let time_ms = record.time_ms.try_into().unwrap_or(fallback_time_ms);
-        if self.open.as_ref().is_some_and(|open| {
-            !open.can_append(source, offset, record)
-                || self.delays_expiry(open.times_ms[0], time_ms)
-        }) {
-            self.close_batch()?;
-        }
+    ) {
         let open = self.open.get_or_insert_with(|| OpenBatch {
             header: BatchHeader {
                 count: 0,
@@ -161,7 +187,6 @@ impl BatchRewriter {
         offsets[1] = offset;
         let time_delta = record.time_ms.wrapping_sub(header.base_time_ms);
         put_record(time_delta, open.last_offset_delta(), record.content, &mut open.body);
-        Ok(())
     }
 
     /// Closes the open batch, if there is one.
@@ -187,13 +212,20 @@ impl BatchRewriter {
             self.end += u64::from(MAX_OFFSET_SPAN);
         }
         let count = u32::try_from(end - self.end).map_err(io::Error::other)?;
+        self.finished_bytes += bytes.len();
         self.finished.push(CompactedBatch { bytes, count, time_ms });
         self.end = end;
         Ok(())
     }
 
+    /// Returns the size of the finished batches that have not been taken, in bytes.
+    pub fn finished_bytes(&self) -> usize {
+        self.finished_bytes
+    }
+
     /// Takes the batches finished since the last call.
     pub fn take_batches(&mut self) -> Vec<CompactedBatch> {
+        self.finished_bytes = 0;
         mem::take(&mut self.finished)
     }
 
@@ -213,21 +245,15 @@ impl BatchRewriter {
 }
 
 impl OpenBatch {
-    /// Returns whether a record can be added to this batch.
-    fn can_append(
-        &self,
-        source: &BatchHeader,
-        offset: Offset,
-        record: &records::Record<'_>,
-    ) -> bool {
-        let Self { header, offsets, body, .. } = self;
+    /// Returns whether this batch's header can describe a record of `source` at `offset`.
+    fn can_append(&self, source: &BatchHeader, offset: Offset) -> bool {
+        let Self { header, offsets, .. } = self;
         let is_same_time = !source.has_append_time || source.max_time_ms == header.max_time_ms;
         is_same_time
             && (source.max_time_ms >= 0) == self.has_timestamps
             && source.has_append_time == header.has_append_time
             && source.compression == header.compression
             && offset - offsets[0] < MAX_OFFSET_SPAN.into()
-            && body.len() + record.content.len() <= MAX_BATCH_BYTES
     }
 
     /// Returns the offset delta of the last record.
