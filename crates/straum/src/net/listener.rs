@@ -11,7 +11,7 @@ use futures_util::future::{Abortable, Aborted};
 use kafka_protocol::protocol::StrBytes;
 use tokio::io::split;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::server::TlsStream;
 
 use crate::api::call::CloseConnection;
@@ -199,10 +199,12 @@ async fn serve_connection(
         // Boxed, so that plaintext connections do not pay for the size of the TLS future.
         Some(tls) => Box::pin(serve_tls_connection(server, stream, session, (listener, tls))).await,
     };
+    let Some(muted_until) = history.mute.until() else { return result };
+    drop(history); // Its memory is no longer reserved, and its share sessions must end now.
     // As in Kafka, a muted connection counts toward the limits even if its client has closed it.
     // Otherwise reconnecting would evade any quota.
     tokio::select! {
-        () = history.mute.wait() => {}
+        () = sleep_until(muted_until) => {}
         () = server.wait_for_shutdown() => {}
     }
     result

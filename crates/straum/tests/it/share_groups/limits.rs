@@ -8,12 +8,17 @@ use kafka_protocol::error::ResponseError::{
 use straum::broker::BrokerOptions;
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
 use straum::metadata::registers::set_register;
+use straum::net::listener::{ListenerConfig, accept_connections};
 use straum_engine::{Engine, StateSize};
+use tokio::net::{TcpListener, TcpStream};
 
 use super::membership::heartbeat;
 use super::queue::{ACCEPT, Queue, RELEASE, acquired, partition};
 use crate::authorization::{ALICE, allow, delete_acls, topic_resource};
-use crate::common::{Client, NON_IDEMPOTENT, batch, enforce_acls, open_broker, start_server};
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, enforce_acls, in_memory_server, open_broker, produce_request,
+    start_server,
+};
 use crate::process::SmallDisk;
 use crate::quotas::alter_request;
 use crate::write_path::run_in_every_mode;
@@ -90,6 +95,22 @@ fn throttled_consumer_acquires_only_what_it_is_sent() {
         assert_eq!(acquired(&response), []);
         assert_eq!(queue.consumer(2, "c").await.poll().await, [(500, 999, 1)]);
     });
+}
+
+#[tokio::test]
+async fn closed_connection_keeps_nothing_while_it_is_muted() {
+    let mut queue = Queue::create(&[in_memory_server()], 1).await;
+    let quota = [("producer_byte_rate", Some(1.0))];
+    queue.admin.call(&alter_request(&[("user", None)], &quota), 1).await;
+    let mut a = queue.consumer(0, "a").await;
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    a.client = Client::from_stream(TcpStream::connect(socket.local_addr().unwrap()).await.unwrap());
+    tokio::spawn(accept_connections(Arc::clone(&a.server), socket, ListenerConfig::default()));
+    assert_eq!(a.poll().await, [(0, 0, 1)]);
+    let invalid = produce_request("t", vec![(0, vec![0; 1_000].into())]);
+    assert!(a.client.call(&invalid, 9).await.throttle_time_ms > 100_000);
+    a.client.close().await;
+    assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 2)]);
 }
 
 #[tokio::test]
