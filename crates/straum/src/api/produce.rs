@@ -159,8 +159,9 @@ struct AdmittedBatch {
     /// The encoded batch. Empty once it has been moved into the write batch.
     bytes: Bytes,
     size_bytes: usize,
-    /// The log names of the topic's partitions.
-    logs: Arc<[Box<str>]>,
+    /// The log names of the topic's partitions, until the batch is in the write batch. A response
+    /// may wait long for its turn, and must not keep an old version of them in memory.
+    logs: Option<Arc<[Box<str>]>>,
     traffic: Arc<TopicTraffic>,
     topic_id: Uuid,
     is_diskless: bool,
@@ -456,7 +457,7 @@ fn admit_batches(
             size_bytes: batch.bytes.len(),
             bytes: batch.bytes,
             traffic: Arc::clone(&topic.traffic),
-            logs: Arc::clone(&topic.logs),
+            logs: Some(Arc::clone(&topic.logs)),
             topic_id: topic.id,
             is_diskless: topic.configs.is_diskless(),
             has_append_time: topic.configs.uses_log_append_time(),
@@ -574,6 +575,7 @@ impl PartitionAppend {
         named: Option<NamedTransaction>,
     ) {
         let Ok(admitted) = &mut self.admitted else { return };
+        let Some(logs) = admitted.logs.take() else { return };
         let mut transaction = None;
         if let Some(named) = named.filter(|_| admitted.header.is_transactional) {
             let producer = admitted.header.producer;
@@ -584,7 +586,7 @@ impl PartitionAppend {
             }
         }
         let (header, mut bytes) = (&admitted.header, mem::take(&mut admitted.bytes));
-        let log = &admitted.logs[self.partition.unsigned_abs() as usize];
+        let log = &logs[self.partition.unsigned_abs() as usize];
         admitted.log_start_offset =
             broker.engine().bounds(log).map_or(0, |bounds| bounds.start_offset);
         if admitted.has_append_time {
