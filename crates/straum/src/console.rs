@@ -5,6 +5,7 @@
 //! the same browser.
 
 mod assets;
+mod bodies;
 mod caller;
 mod charts;
 mod cluster;
@@ -19,7 +20,6 @@ mod messages;
 pub mod monitoring;
 mod partition_metrics;
 mod records;
-mod responses;
 mod security;
 mod sessions;
 mod share_groups;
@@ -29,6 +29,7 @@ mod turns;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -43,13 +44,13 @@ use tokio::time::timeout;
 use crate::api::server::ServerState;
 use crate::broker::Broker;
 use crate::console::assets::build_response;
+use crate::console::bodies::BodyMemory;
 use crate::console::caller::Caller;
 use crate::console::connector::{Outages, UserConnector};
 use crate::console::error::{ConsoleError, Result};
 use crate::console::http::{ConnectionInfo, IsActing};
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
 use crate::console::records::RecordReaders;
-use crate::console::responses::ResponseMemory;
 use crate::console::sessions::{SessionStore, random_token};
 use crate::console::turns::Turns;
 use crate::metadata::acl_binding::Operation;
@@ -88,6 +89,10 @@ const QUERIES: [&str; 12] = [
 /// The API calls that read records, which may have to come from object storage.
 const RECORD_READS: [&str; 2] = ["search", "message"];
 
+/// The size of the largest request body, and of the largest before signing in, in bytes.
+const MAX_REQUEST_BYTES: usize = 2 * 1024 * 1024;
+const MAX_SIGN_IN_BYTES: usize = 32 * 1024;
+
 /// The time that each operation of a query may take, and that of any other call.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 const ACTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -106,7 +111,7 @@ struct ConsoleState {
     csrf_token: String,
     outages: Arc<Outages>,
     readers: RecordReaders,
-    responses: ResponseMemory,
+    bodies: BodyMemory,
     query_turns: Turns,
     other_turns: Turns,
 }
@@ -125,7 +130,7 @@ fn routes(
         csrf_token,
         outages: Arc::default(),
         readers: RecordReaders::new(schema_registry),
-        responses: ResponseMemory::new(),
+        bodies: BodyMemory::new(),
         query_turns: Turns::new(),
         other_turns: Turns::new(),
     };
@@ -154,16 +159,21 @@ async fn handle_api_call(
     Extension(is_acting): Extension<IsActing>,
     Path(endpoint): Path<String>,
     headers: HeaderMap,
-    body: Bytes,
+    body: Body,
 ) -> Result<Response> {
     let admitted = console.admit(connection, &headers)?;
     csrf::check_origin_and_token(&headers, connection, &console.csrf_token)?;
     let cookie_name = cookie_name(&headers);
     let cookie = csrf::cookie_value(&headers, &cookie_name).unwrap_or_default();
+    let is_known = !admitted.must_sign_in
+        || console.sessions.find(cookie, &console.server.broker.image()).is_some();
+    let max_bytes =
+        if is_known && endpoint != "login" { MAX_REQUEST_BYTES } else { MAX_SIGN_IN_BYTES };
+    let body = console.bodies.read(body, max_bytes).await?;
     let set_cookie = |value: &str| {
         let secure = if connection.has_tls { "; Secure" } else { "" };
         let cookie = format!("{cookie_name}={value}; HttpOnly; SameSite=Strict{secure}");
-        ([(header::SET_COOKIE, cookie)], console.responses.respond(&Value::Null)).into_response()
+        ([(header::SET_COOKIE, cookie)], console.bodies.respond(&Value::Null)).into_response()
     };
     Ok(match &*endpoint {
         "login" => {
@@ -272,7 +282,7 @@ impl ConsoleState {
         let (server, outages) = (Arc::clone(&self.server), Arc::clone(&self.outages));
         let own_id = broker.read_local(Broker::node_id).await?;
         let caller = Caller::new(UserConnector { server, outages, own_id, identity }, timeout);
-        self.responses.respond(&match endpoint {
+        self.bodies.respond(&match endpoint {
             "about" => describe_user(&caller, user.as_deref()),
             _ => self.dispatch(&caller, endpoint, body).await?,
         })

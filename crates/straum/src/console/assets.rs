@@ -11,6 +11,9 @@ use crate::console::error::ConsoleError;
 const INDEX_HTML: &str = include_str!("page/page.html");
 const TOKEN_PLACEHOLDER: &str = "{{token}}";
 
+/// The size at which an error message is cut off, in bytes. It may quote the request.
+const MAX_ERROR_BYTES: usize = 2 * 1024;
+
 /// Pairs each file name with the file's content.
 macro_rules! embed {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("page/", $name)))),*] };
@@ -76,6 +79,7 @@ pub(super) fn build_response(
 impl IntoResponse for ConsoleError {
     fn into_response(self) -> Response {
         let Self(status, message) = self;
+        let message = &message[..message.floor_char_boundary(MAX_ERROR_BYTES)];
         build_response(status, "application/json", json!({ "error": message }).to_string())
     }
 }

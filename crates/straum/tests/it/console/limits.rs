@@ -9,6 +9,8 @@ use kafka_protocol::messages::{JoinGroupRequest, SyncGroupRequest};
 use serde_json::{Value, json};
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
 use straum::metadata::security_protocol::SecurityProtocol::SaslPlaintext;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{BrowserTab, Sampler, message_texts};
@@ -113,4 +115,40 @@ async fn search_is_not_consumption_and_its_text_is_limited() {
     assert_eq!(tab.call("topic", topic).await["traffic"][2], 0);
     let long = json!({ "topic": "t", "text": "a".repeat(257) });
     assert_eq!(tab.try_call("search", &long).await.0, 400);
+}
+
+#[tokio::test]
+async fn client_that_has_not_signed_in_can_neither_send_nor_receive_much() {
+    let tab = BrowserTab::open_with_protocol(&in_memory_server(), SaslPlaintext).await;
+    let quoted = json!("\x7f".repeat(30_000)).to_string();
+    let response = tab.send("POST /console/api/login HTTP/1.0", &quoted).await;
+    assert!(response.starts_with("HTTP/1.0 400") && response.len() < 5_000, "{}", response.len());
+    // These are rejected although their bodies never arrive.
+    let foreign = tab.with_header("X-Straum-Token", "");
+    for (tab, endpoint, status) in
+        [(&tab, "login", "413"), (&tab, "produce", "413"), (&foreign, "login", "412")]
+    {
+        let headers = tab.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
+        let headers: String = headers.collect();
+        let head = format!(
+            "POST /console/api/{endpoint} HTTP/1.0\r\n{headers}Content-Length: 99999\r\n\r\n"
+        );
+        let (mut stream, mut start) = (TcpStream::connect(tab.address).await.unwrap(), [0; 12]);
+        stream.write_all(head.as_bytes()).await.unwrap();
+        timeout(Duration::from_secs(20), stream.read_exact(&mut start)).await.unwrap().unwrap();
+        assert_eq!(&start[9..], status.as_bytes(), "{endpoint}");
+    }
+}
+
+#[tokio::test]
+async fn reset_checks_its_topic_and_partitions_first() {
+    let server = in_memory_server();
+    Client::new(&server).create_topic("t", 1, &[]).await;
+    let tab = BrowserTab::open(&server).await;
+    for topic in ["t", "unknown"] {
+        let reset = json!({ "group": "g", "topic": topic, "offsets": [[0, 0], [1, 0]] });
+        let (status, response) = tab.try_call("reset-offsets", &reset).await;
+        assert!(status == 404 && !response.to_string().contains("group"), "{response}");
+    }
+    assert_eq!(tab.call("groups", json!({})).await["count"], 0);
 }
