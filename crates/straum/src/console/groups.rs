@@ -431,10 +431,13 @@ pub(super) async fn plan_reset(
 
 /// Commits offsets for a group that has no members.
 pub(super) async fn reset_offsets(caller: &Caller, reset: ResetOffsets) -> Result {
-    let offsets = reset.offsets.iter();
-    let offsets =
-        offsets.map(|(index, offset)| (TopicPartition::new(&reset.topic, *index), *offset));
-    caller.client.reset_offsets(&reset.group, &offsets.collect()).await?;
+    // Each offset copies the topic's name, so both must be valid.
+    let topic = caller.client.describe_topic(&reset.topic).await?;
+    let mut offsets = Offsets::new();
+    for (index, offset) in reset.offsets {
+        offsets.extend(topic.select_partitions(Some(index))?.into_iter().zip([offset]));
+    }
+    caller.client.reset_offsets(&reset.group, &offsets).await?;
     Ok(Value::Null)
 }
 
