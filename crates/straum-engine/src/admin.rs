@@ -76,6 +76,9 @@ pub struct Report {
     /// Whether lost entries may have appended payloads of which no evidence survives. A repair
     /// cannot reserve their offsets.
     pub has_unknown_losses: bool,
+    /// Whether a lost entry may have compacted a log, whose records before its start offset are then
+    /// lost. What survives does not tell that from a truncation.
+    pub may_lack_compacted_records: bool,
     /// The names under which a repair recreates topics whose definition was lost.
     pub recovered_topics: Vec<String>,
     /// The size of the retained payloads, in bytes.

@@ -12,18 +12,19 @@ use super::entries::{JournalItem, is_anchor};
 use super::{Damage, RecordFormat};
 use crate::chunk::PayloadLocation;
 use crate::command::encoding::SEQUENCE_MODULUS;
-use crate::command::partition_log::{owning_partition, partition_log};
+use crate::command::partition_log::{owning_partition, partition_log, split_partition_log};
 use crate::command::share::{DeadLetters, ShareAction, ShareCommand};
 use crate::command::write_batch::{Condition, DecodedWriteBatch};
 use crate::command::{
-    ABORTED_INDEX_SUFFIX, Append, Command, Outcome, PayloadRef, ProducerEpoch, ProducerSequence,
-    RegisterVersion, TOPIC_PREFIX,
+    ABORTED_INDEX_SUFFIX, Append, COMPACTED_PREFIX, Command, Outcome, PayloadRef, ProducerEpoch,
+    ProducerSequence, RegisterVersion, TOPIC_PREFIX,
 };
 use crate::offset::{Offset, Position};
 use crate::predecessor::{EntryEffects, JournalEnd, log_name_crc};
 use crate::shared::format::Entry;
 use crate::state::State;
 use crate::state::committed_offsets::split_offset_key;
+use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::{Log, LogId};
 use crate::state::producers::ProducerState;
 
@@ -43,6 +44,7 @@ pub(super) struct Findings {
     pub(super) undecided_logs: BTreeSet<LogId>,
     pub(super) lost_entries: Vec<Range<Position>>,
     pub(super) has_unknown_losses: bool,
+    pub(super) may_lack_compacted_records: bool,
     pub(super) recovered_topics: Vec<String>,
     /// The positions whose objects are corrupt or belong to another history.
     pub(super) unusable_entries: Vec<Position>,
@@ -127,6 +129,9 @@ pub(super) struct Replay<'a> {
     names: HashMap<u32, Option<String>>,
     /// The recorded next offsets of logs whose name is unknown, by name checksum.
     unnamed_ends: HashMap<u32, Offset>,
+    /// The logs whose start offset may be the effect of a compaction that is yet to be replayed,
+    /// each with the offset before which it is known to be truncated.
+    doubtful_starts: HashMap<String, Offset>,
 }
 
 impl<'a> Replay<'a> {
@@ -149,12 +154,28 @@ impl<'a> Replay<'a> {
             interrupted: BTreeMap::new(),
             names: HashMap::new(),
             unnamed_ends: HashMap::new(),
+            doubtful_starts: HashMap::new(),
         }
     }
 
     /// Declares that the state lacks the effects of some entries.
     pub(super) fn degrade(&mut self) {
         (self.is_degraded, self.stale_version) = (true, self.state.last_version);
+        self.interrupt_transactions();
+    }
+
+    /// Declares that the start offsets of the logs may be from a later time than the rest of the
+    /// state, like those in a rewritten segment.
+    pub(super) fn doubt_start_offsets(&mut self) {
+        for (name, log) in self.state.logs.iter() {
+            let has_prefix = self.state.compacted_prefix(log.id).is_some();
+            if split_partition_log(name).is_some() && log.start_offset() > 0 && !has_prefix {
+                self.doubtful_starts.insert(name.to_owned(), 0);
+            }
+        }
+    }
+
+    fn interrupt_transactions(&mut self) {
         for id in &self.state.open_transactions {
             if let Some(open) = self.state.transactions.get(id) {
                 self.interrupted.insert(Box::from(&**id), (open.producer, open.number));
@@ -168,7 +189,10 @@ impl<'a> Replay<'a> {
             JournalItem::Damage(damage) => self.findings.add_damage(damage),
             JournalItem::Unusable(position) => self.findings.unusable_entries.push(position),
             JournalItem::Reached(position) => self.reached = self.reached.max(position),
-            JournalItem::OpenEnd => self.findings.has_unknown_losses = true,
+            JournalItem::OpenEnd => {
+                self.findings.has_unknown_losses = true;
+                self.interrupt_transactions();
+            }
         }
     }
 
@@ -283,17 +307,25 @@ impl<'a> Replay<'a> {
             self.prepare_append(append);
         }
         match *command {
-            Command::Truncate { log, before } if self.findings.has_unknown_losses => {
-                self.reserve_offsets(log, before);
+            Command::Truncate { log, before } => {
+                if self.findings.has_unknown_losses {
+                    self.reserve_offsets(log, before);
+                }
+                self.confirm_truncation(log, before);
             }
             Command::Share(share) if self.is_degraded => return self.apply_share_command(share),
-            // The log still has the payloads that an incomplete prefix would replace.
-            Command::Compact { prefix, .. } if self.is_degraded => {
+            Command::Compact { log, prefix, end, .. } if self.is_degraded => {
                 let is_unnamed = self.unnamed_ends.remove(&log_name_crc(prefix)).is_some();
-                let log = self.state.logs.get(prefix);
-                if is_unnamed || log.is_some_and(|log| self.findings.holes.contains_key(&log.id)) {
+                let logs = &self.state.logs;
+                let has_holes =
+                    logs.get(prefix).is_some_and(|it| self.findings.holes.contains_key(&it.id));
+                // The log may still have payloads that an incomplete prefix would replace.
+                if is_unnamed
+                    || has_holes && logs.get(log).is_some_and(|it| it.start_offset() < end)
+                {
                     return;
                 }
+                self.restore_prefix(log, prefix, end);
             }
             _ => {}
         }
@@ -302,6 +334,43 @@ impl<'a> Replay<'a> {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
             _ => append.is_some() && !matches!(outcome, Outcome::Appended(_)),
         };
+    }
+
+    fn confirm_truncation(&mut self, name: &str, before: Offset) {
+        let Some(truncated) = self.doubtful_starts.get_mut(name) else { return };
+        *truncated = before.max(*truncated);
+        if self.state.logs.get(name).is_none_or(|log| log.start_offset() <= before) {
+            self.doubtful_starts.remove(name);
+        }
+    }
+
+    /// Attaches a prefix that ends at `end` to a log whose start offset is doubtful. `Compact` alone
+    /// would take the payloads before that offset for truncated, and delete them from the prefix.
+    fn restore_prefix(&mut self, name: &str, prefix_name: &str, end: Offset) {
+        let logs = &mut self.state.logs;
+        let log =
+            logs.get(name).filter(|log| (log.start_offset()..=log.next_offset()).contains(&end));
+        if let Some(id) = log.map(|log| log.id)
+            && let Some(prefix) = logs.get_mut(prefix_name).filter(|it| it.next_offset() == end)
+            && let Some(truncated) = self.doubtful_starts.remove(name)
+        {
+            prefix.truncate(truncated, None);
+            let prefix = CompactedPrefix { log_name: prefix_name.into(), checkpoint: [].into() };
+            self.state.compacted_prefixes.insert(id, prefix);
+        }
+    }
+
+    /// Attaches the prefixes whose `Compact` command is lost, and notes if some may be lost too.
+    fn restore_remaining_prefixes(&mut self) {
+        for prefix in self.state.unattached_prefixes().map(str::to_owned).collect::<Vec<_>>() {
+            if let Some((name, _)) = prefix.split_once(COMPACTED_PREFIX)
+                && let Some(start) = self.state.logs.get(name).map(Log::start_offset)
+            {
+                self.restore_prefix(name, &prefix, start);
+            }
+        }
+        self.findings.may_lack_compacted_records =
+            self.doubtful_starts.keys().any(|name| self.state.logs.get(name).is_some());
     }
 
     /// Applies a command to a share-partition that may lack the effects of lost entries. Dead letters
@@ -462,6 +531,9 @@ impl<'a> Replay<'a> {
         self.findings.has_unknown_losses |= self.is_degraded && !self.unnamed_ends.is_empty();
         if self.findings.has_unknown_losses {
             self.reserve_committed_offsets();
+        }
+        if self.first_gap.is_some() || self.findings.has_unknown_losses {
+            self.restore_remaining_prefixes();
         }
         self.forget_undecided_transactions();
         let versions = self.state.registers.iter_from(Box::default());

@@ -96,6 +96,7 @@ impl Assessment {
             losses,
             lost_entries: findings.lost_entries.clone(),
             has_unknown_losses: findings.has_unknown_losses,
+            may_lack_compacted_records: findings.may_lack_compacted_records,
             recovered_topics: findings.recovered_topics.clone(),
             size_bytes: retained_bytes(state),
         }

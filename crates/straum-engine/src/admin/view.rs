@@ -622,6 +622,9 @@ impl<'a> Catalog<'a> {
             segments.first().is_some_and(|newest| !self.salvaged.contains(&segment_id(newest)));
         (replay.findings, replay.reached) = (findings, sorted_end.max(end.position));
         replay.degrade();
+        if start < end.position {
+            replay.doubt_start_offsets();
+        }
         for name in &names {
             replay.ensure_partition(name);
         }

@@ -12,6 +12,7 @@ use straum_engine::admin::{self, AdminError, DumpItem, Report};
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OpenError, ProducerSequence,
     ShareAction, ShareCommand, ShareRanges, TransactionEnd, TransactionalProducer, Transition,
+    WriteBatch, system,
 };
 
 use crate::shares;
@@ -114,10 +115,7 @@ fn check_corrupt(location: &Location, expected: &Contents, is_last_file: bool) -
             let is_lost = !repaired.payloads.contains_key(key);
             assert_eq!(is_lost, is_reported(log, *offset), "{key:?} in {report:?}");
             let is_hidden = expected.committed.contains(key) && !repaired.committed.contains(key);
-            assert!(
-                is_lost || !is_hidden || report.has_unknown_losses,
-                "{key:?} is hidden: {report:?}"
-            );
+            assert!(is_lost || !is_hidden, "{key:?} is hidden: {report:?}");
         }
     }
     if report.lost_entries.is_empty() && !report.has_unknown_losses {
@@ -560,6 +558,80 @@ fn copy_and_repair_survive_the_loss_of_their_snapshots() {
     }
 }
 
+/// Replaces all payloads of a log by one.
+fn compact(journal: &mut Journal, log: &str) {
+    let bounds = journal.engine().bounds(log).unwrap();
+    let (id, end) = (bounds.id, bounds.next_offset);
+    let prefix = &format!("{log}{COMPACTED_PREFIX}{end}");
+    let count = end.try_into().unwrap();
+    journal.write(&[Command::Append(Append { count, ..Append::new(prefix, b"p0 compacted") })]);
+    let batch = WriteBatch::from(Command::Compact { log, id, prefix, end, checkpoint: b"" });
+    let Journal::Disk(engine) = journal else { unreachable!() };
+    // It is rejected while a segment is being sorted.
+    while engine.write(&batch).is_err() {
+        engine.sync(system::now()).unwrap();
+    }
+    engine.sync(system::now()).unwrap();
+}
+
+/// A rewritten segment has start offsets from after the compactions in the segments that follow it.
+#[test]
+fn compacted_records_survive_the_loss_of_the_newest_segment_or_are_reported() {
+    let (location, mut journal, _) = populate(false, 14, 0);
+    let (log, filler) = (&topic_log(1, 0), &topic_log(2, 0));
+    let (mut kept, mut reported) = (0, 0);
+    for step in 0..90 {
+        let offset = journal.append(filler, &[b'p'; 200]);
+        journal.write(&[Command::Truncate { log: filler, before: offset }]);
+        match step % 30 {
+            0 | 20 => _ = journal.append(log, b"p0 superseded"),
+            10 | 21 => compact(&mut journal, log),
+            _ => {}
+        }
+        let Journal::Disk(engine) = &mut journal else { unreachable!() };
+        while engine.has_pending_maintenance() {
+            engine.sync(system::now()).unwrap();
+        }
+        if step < 10 || step % 2 == 0 {
+            continue;
+        }
+        let with_wal = without_newest_segments(&location, 1);
+        let mut files = with_wal.files();
+        let active = files.keys().rfind(|name| name.contains(".wal")).unwrap().clone();
+        files.retain(|name, _| !name.contains(".wal") || *name == active);
+        for corrupt in [with_wal, Location::new(false, &files)] {
+            let report = verify(&corrupt);
+            repair(&corrupt);
+            let contents = corrupt.start(false).unwrap().contents();
+            if contents.payloads.contains_key(&(log.clone(), 0)) {
+                kept += 1;
+            } else {
+                let is_listed = report.losses.iter().any(|(name, _)| journal::is_named(log, name));
+                assert!(is_listed || report.may_lack_compacted_records, "step {step}: {report:?}");
+                reported += 1;
+            }
+        }
+    }
+    assert!(kept > 0 && reported > 0, "{kept} {reported}");
+}
+
+#[test]
+fn transaction_that_may_have_ended_after_the_surviving_entries_is_reported() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let log = &topic_log(1, 0);
+    let producer = journal.engine().transaction("x").unwrap().producer;
+    let producer =
+        Some(ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 });
+    let append = Append { producer, transaction: Some(0), ..Append::new(log, b"d\x01") };
+    journal.write(&[Command::Append(append)]);
+    (0..60).for_each(|_| _ = journal.append(log, b"p0 plain"));
+    drop(journal);
+    let mut files = location.files();
+    files.remove(&files.keys().rfind(|name| name.contains(".wal")).unwrap().clone());
+    let report = verify(&Location::new(false, &files));
+    assert!(report.losses.iter().any(|(_, offsets)| *offsets == (0..1)), "{report:?}");
+}
+
 #[test]
 fn second_repair_does_not_restore_aborted_records() {
     let (location, mut journal, _) = populate(true, 12, 0);
@@ -689,7 +761,7 @@ fn running_engine_notices_that_its_directory_has_changed() {
             _ => std::fs::rename(&dir, dir.with_extension("old")).unwrap(),
         }
         engine.append("log", b"hides the damage").unwrap();
-        engine.sync(straum_engine::system::now()).unwrap();
+        engine.sync(system::now()).unwrap();
         assert!(engine.verify_end().unwrap_err().is_data_loss(), "{harm}");
         assert!(engine.append("log", b"lost").is_err());
     }

@@ -59,6 +59,7 @@ impl<W: Write> Printer<W> {
             losses,
             lost_entries,
             has_unknown_losses,
+            may_lack_compacted_records,
             recovered_topics,
             size_bytes,
         } = report;
@@ -74,6 +75,7 @@ impl<W: Write> Printer<W> {
                 "lost_records": losses.collect::<Value>(),
                 "lost_entries": lost_entries.iter().map(positions_json).collect::<Value>(),
                 "has_unknown_losses": has_unknown_losses,
+                "may_lack_compacted_records": may_lack_compacted_records,
                 "recovered_topics": recovered_topics,
                 "size_bytes": size_bytes,
                 "is_repaired": quarantine.is_some(),
@@ -119,12 +121,15 @@ impl<W: Write> Printer<W> {
             let noun = if offsets.end - offsets.start > 1 { "offsets" } else { "offset" };
             writeln!(out, "  topic {}{partition}: {noun} {}", log.topic, format_range(offsets))?;
         }
+        if report.may_lack_compacted_records {
+            writeln!(out, "  possibly the already compacted records of any compacted topic")?;
+        }
         if *has_unknown_losses {
             writeln!(
                 out,
                 "  possibly the newest records of any partition; no evidence of them survives, so their offsets may be assigned again"
             )?;
-        } else if losses.is_empty() {
+        } else if losses.is_empty() && !report.may_lack_compacted_records {
             writeln!(out, "  none")?;
         }
         if !lost_entries.is_empty() || *has_unknown_losses {
