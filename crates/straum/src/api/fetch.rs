@@ -547,7 +547,9 @@ async fn respond_within_quota(
 ) -> ResponseResult {
     let framer = call.response_framer();
     let quota = Quota::find(call, &call.server.broker.image(), QuotaKind::ConsumerByteRate);
-    let bytes = plan.reads().map(|read| read.records.size_bytes()).sum();
+    // The limits of cold reads add up to far more than a response can hold.
+    let known = plan.reads().filter(|read| read.records.is_size_known());
+    let bytes = plan.planned_bytes().max(known.map(|read| read.records.size_bytes()).sum());
     if let Some(Err(throttle_time_ms)) = quota.as_ref().map(|quota| quota.admit_fetch(bytes)) {
         let id = session.map_or(NO_SESSION, |it| it.complete_throttled(&plan.fetch.request));
         let response = FetchResponse::default().with_session_id(id);

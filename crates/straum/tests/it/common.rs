@@ -85,6 +85,15 @@ pub(crate) fn partition_log_name(server: &ServerState, topic: &str) -> String {
 /// A journal segment size small enough that most records end up in sorted segments.
 const SMALL_SEGMENT_BYTES: u32 = 16 * 1024;
 
+/// Returns whether the first batch in partition 0 of a topic exists and is no longer in memory.
+pub(crate) async fn is_cold(server: &ServerState, topic: &str) -> bool {
+    let log = partition_log_name(server, topic);
+    let read = server.broker.read(move |broker| {
+        broker.engine().read(&log, 0, 1, &mut straum_engine::ReadBudget::new(1, 0))
+    });
+    read.await.unwrap().is_some_and(|read| !read.is_size_known())
+}
+
 /// A broker with a temporary data directory, and a client connected to it.
 pub(crate) struct OnDiskBroker {
     dir: TempDir,

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::{
     Client, NON_IDEMPOTENT, OnDiskBroker, batch, encode_frame, fetch_request, in_memory_server,
-    iter_batches, produce_request, server_with_super_user, str_bytes,
+    is_cold, iter_batches, produce_request, server_with_super_user, str_bytes,
 };
 use crate::simulated::Simulation;
 use crate::simulated::requests::{create_partitions, create_topic, delete_topic, metadata};
@@ -224,6 +224,28 @@ fn requests_over_quota_are_throttled_in_every_mode() {
         assert_eq!(alter(&mut brokers.client(1), ALICE, &[(PRODUCER, None)]).await, 0);
         assert_eq!(alice().call(&produce(5_000), 9).await.throttle_time_ms, 0);
     });
+}
+
+/// A throttled consumer's turn comes after the estimated response of the one before it.
+#[tokio::test]
+async fn fetch_of_cold_partitions_is_estimated_at_one_burst_at_most() {
+    let mut broker = OnDiskBroker::with_segment_bytes(1 << 20);
+    let small = batch(NON_IDEMPOTENT, &[(1, None, "x")]);
+    let partitions: Vec<_> = (0..50).collect();
+    broker.client.create_topic("cold", 50, &[]).await;
+    broker.client.create_topic("t", 1, &[]).await;
+    let batches = partitions.iter().map(|partition| (*partition, small.clone()));
+    broker.client.call(&produce_request("cold", batches.collect()), 9).await;
+    while !is_cold(broker.server(), "cold").await {
+        broker.client.call(&produce(600_000), 9).await;
+    }
+    assert_eq!(alter(&mut broker.client, ALICE, &[(CONSUMER, Some(4_000.0))]).await, 0);
+    let alice = || Client::authenticated_as(broker.server(), "User:alice");
+    alice().fetch("t", 0).await;
+    let request = fetch_request("cold", &partitions, 0);
+    let first_ms = alice().call(&request, 12).await.throttle_time_ms;
+    let second_ms = alice().call(&request, 12).await.throttle_time_ms;
+    assert!(first_ms > 0 && second_ms <= first_ms + 1_001, "{first_ms} {second_ms}");
 }
 
 /// The quota of the rate tests, in bytes per second.
