@@ -50,7 +50,7 @@ const SCARCE_FIRST_READ_BYTES: usize = 256;
 /// The maximum size of the responses that are coalesced into one write, in bytes.
 const MAX_COALESCED_BYTES: usize = 64 * 1024;
 
-/// An idle connection whose producer history is larger than this, in bytes, may be evicted.
+/// An idle or muted connection whose producer history exceeds this, in bytes, may be evicted.
 const MAX_IDLE_HISTORY_BYTES: usize = 32 * 1024;
 
 /// The maximum number of in-flight requests per connection.
@@ -256,7 +256,7 @@ struct RequestReader<'a, R> {
     history: Reservation,
 }
 
-impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
+impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
     async fn read_requests(
         &mut self,
         server: &Arc<ServerState>,
@@ -368,6 +368,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
         let mute = &session.producer_history.mute;
         if mute.until().is_some() {
+            let _blocked = self.allow_eviction_while_idle();
             Box::pin(mute.wait()).await;
         }
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
@@ -393,12 +394,17 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         Ok(Some((self.read_body(length).await?, memory)))
     }
 
+    /// Lets the connection be evicted until the guard is dropped, if its history is large.
+    fn allow_eviction_while_idle(&self) -> Option<Blocked<'a>> {
+        let is_large = self.history.bytes() > MAX_IDLE_HISTORY_BYTES;
+        is_large.then(|| self.account.blocked(BlockedOn::Client))
+    }
+
     /// Reads until the buffer has `bytes` bytes. Returns `false` at end of stream.
     async fn buffer_at_least(&mut self, bytes: usize, server: &ServerState) -> io::Result<bool> {
         while self.buffer.len() < bytes {
             self.buffer = BytesMut::from(&self.buffer[..]); // An idle connection keeps no buffer.
-            let _blocked = (self.history.bytes() > MAX_IDLE_HISTORY_BYTES)
-                .then(|| self.account.blocked(BlockedOn::Client));
+            let _blocked = self.allow_eviction_while_idle();
             let read = poll_fn(|task| {
                 let mut stack = [MaybeUninit::uninit(); FIRST_READ_BYTES];
                 let is_scarce = server.limits.memory.has_waiters();

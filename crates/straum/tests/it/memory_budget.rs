@@ -23,12 +23,13 @@ use crate::common::{
     Client, NON_IDEMPOTENT, batch, encode_frame, fetch_request, group_id, offset_commit_request,
     produce_request, start_server, str_bytes, topic_name,
 };
+use crate::quotas::alter_request;
 use crate::simulated::requests::create_partitions;
 
 /// The timeout for what must not be blocked. The requests that could block it wait longer.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-fn small_server() -> Arc<ServerState> {
+pub(crate) fn small_server() -> Arc<ServerState> {
     let memory = MemoryShares::new(MIN_MEMORY_BYTES);
     start_server(Engine::in_memory(), BrokerOptions { memory, ..BrokerOptions::default() }).0
 }
@@ -136,6 +137,24 @@ async fn queued_produce_response_keeps_no_old_version_of_its_topic() {
     admin.call(&long_poll("t"), 11).await;
     admin.call(&create_partitions("t", 2), 3).await;
     wait_until(|| logs.strong_count() == 0).await;
+}
+
+#[tokio::test]
+async fn muted_connection_with_a_large_history_is_evicted() {
+    let server = small_server();
+    let (memory, mut other) = (&server.limits.memory, Client::new(&server));
+    other.create_topic("t", 1, &[]).await;
+    let rate = [("producer_byte_rate", Some(1.0))];
+    other.call(&alter_request(&[("user", Some("muted"))], &rate), 1).await;
+    let mut muted = Client::authenticated_as(&server, "User:muted");
+    let idempotent = batch((7, 0, 0), &[(1, None, "")]);
+    let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
+    assert!(muted.call(&produce_request("t", unknown.collect()), 9).await.throttle_time_ms > 0);
+    muted.send(&[0, 0, 0, 32]).await;
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+    hog.resize(memory.capacity_bytes());
+    send_and_stall(&server, "User:waiting", Bytes::from_static(&[0, 0, 0, 32, 0, 18]));
+    wait_until(|| memory.usage().evictions == 1).await;
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
 use tokio::runtime::Handle;
-use tokio::sync::{SetOnce, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, watch};
 use uuid::Uuid;
 
 use crate::api::call::ApiCall;
@@ -32,6 +32,9 @@ pub(super) const FINAL_EPOCH: i32 = -1;
 const SESSION_BYTES: usize = 1_024;
 const PARTITION_BYTES: usize = 48;
 
+/// The size up to which a session may use the memory that larger ones must leave free, in bytes.
+const SMALL_SESSION_BYTES: usize = 8 * 1024;
+
 /// Clients open one session per connection. The limit keeps one from taking those of all others.
 const MAX_SESSIONS_PER_CONNECTION: usize = 8;
 
@@ -49,6 +52,9 @@ pub(in crate::api) struct ShareSessions {
     opened_count: AtomicUsize,
     /// Has a receiver for each session, until it is closed and its release has been tried.
     unreleased: watch::Sender<()>,
+    /// A quarter of the clients' share, in bytes. A session's memory is never reclaimed, so without
+    /// this limit, idle connections could starve all requests.
+    memory: Arc<Semaphore>,
     broker: BrokerHandle,
     metrics: Metrics,
 }
@@ -71,7 +77,7 @@ struct SessionState {
     /// advance it too.
     rotation: usize,
     is_closed: bool,
-    memory: Option<Reservation>,
+    memory: Option<(Reservation, OwnedSemaphorePermit)>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -113,7 +119,24 @@ impl Drop for ShareConnection {
 impl ShareSessions {
     pub(in crate::api) fn new(broker: BrokerHandle, metrics: Metrics) -> Arc<Self> {
         let (sessions, opened_count, unreleased) = Default::default();
-        Arc::new(Self { sessions, opened_count, unreleased, broker, metrics })
+        let memory = Arc::new(Semaphore::new(broker.memory().clients_bytes / 4));
+        Arc::new(Self { sessions, opened_count, unreleased, memory, broker, metrics })
+    }
+
+    /// Makes a session's reservation cover `bytes`. Returns whether there is memory for that.
+    fn reserve(&self, call: &ApiCall, state: &mut SessionState, bytes: usize) -> bool {
+        if state.memory.as_ref().is_some_and(|(memory, _)| memory.bytes() >= bytes) {
+            return true;
+        }
+        state.memory = None;
+        let headroom_bytes = self.broker.memory().clients_bytes / 8;
+        if bytes > SMALL_SESSION_BYTES && bytes + headroom_bytes > self.memory.available_permits() {
+            return false;
+        }
+        let Ok(permits) = u32::try_from(bytes) else { return false };
+        let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits);
+        state.memory = call.scope.memory.account().try_reserve_spare(bytes).zip(permit.ok());
+        state.memory.is_some()
     }
 
     /// Resolves when every session has ended, and the write that releases its locks is complete.
@@ -140,7 +163,12 @@ impl ShareSessions {
             INITIAL_EPOCH => self.open(&call.context.producer_history.shares, key, max_sessions),
             _ => lock(&self.sessions).get(&key).cloned().ok_or(ResponseError::ShareSessionNotFound),
         }?;
-        if !lock(&session.state).advance(call, request)? {
+        let mut state = lock(&session.state);
+        state.advance(request)?;
+        let bytes = SESSION_BYTES + request.group.len() + state.partitions.len() * PARTITION_BYTES;
+        let has_memory = request.epoch == FINAL_EPOCH || self.reserve(call, &mut state, bytes);
+        drop(state);
+        if !has_memory {
             self.close_in_background(&session);
             return Err(ResponseError::ShareSessionLimitReached);
         }
@@ -223,11 +251,11 @@ impl ShareSessions {
 }
 
 impl SessionState {
-    /// Applies a request. Returns whether there is memory for the resulting partitions.
-    fn advance(&mut self, call: &ApiCall, request: &ShareRequest) -> Result<bool, ResponseError> {
+    /// Applies a request's epoch and partitions.
+    fn advance(&mut self, request: &ShareRequest) -> Result<(), ResponseError> {
         match request.epoch {
             _ if self.is_closed => return Err(ResponseError::ShareSessionNotFound),
-            FINAL_EPOCH => return Ok(true),
+            FINAL_EPOCH => return Ok(()),
             INITIAL_EPOCH => self.partitions.retain(|_, partition| partition.forget()),
             epoch if epoch == self.next_epoch => {}
             _ => return Err(ResponseError::InvalidShareSessionEpoch),
@@ -243,11 +271,7 @@ impl SessionState {
                 self.partitions.remove(id);
             }
         }
-        let bytes = SESSION_BYTES + request.group.len() + self.partitions.len() * PARTITION_BYTES;
-        if self.memory.as_ref().is_none_or(|memory| memory.bytes() < bytes) {
-            self.memory = call.scope.memory.account().try_reserve_spare(bytes);
-        }
-        Ok(self.memory.is_some())
+        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError::{
-    GroupAuthorizationFailed, KafkaStorageError, TopicAuthorizationFailed,
+    GroupAuthorizationFailed, KafkaStorageError, ShareSessionLimitReached, TopicAuthorizationFailed,
 };
 use straum::broker::BrokerOptions;
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
@@ -16,9 +16,10 @@ use super::membership::heartbeat;
 use super::queue::{ACCEPT, Queue, RELEASE, acquired, partition};
 use crate::authorization::{ALICE, allow, delete_acls, topic_resource};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, enforce_acls, in_memory_server, open_broker, produce_request,
-    start_server,
+    Client, NON_IDEMPOTENT, batch, enforce_acls, group_id, in_memory_server, open_broker,
+    produce_request, start_server, str_bytes,
 };
+use crate::memory_budget::small_server;
 use crate::process::SmallDisk;
 use crate::quotas::alter_request;
 use crate::write_path::run_in_every_mode;
@@ -111,6 +112,25 @@ async fn closed_connection_keeps_nothing_while_it_is_muted() {
     assert!(a.client.call(&invalid, 9).await.throttle_time_ms > 100_000);
     a.client.close().await;
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 2)]);
+}
+
+#[tokio::test]
+async fn large_idle_sessions_leave_memory_for_requests_and_for_small_sessions() {
+    let mut queue = Queue::create(&[small_server()], 1).await;
+    let (mut idle, group) = (Vec::new(), group_id(&"g".repeat(32_000)));
+    loop {
+        let mut consumer = queue.consumer(0, "a").await;
+        let member = str_bytes(&idle.len().to_string());
+        let request = consumer.fetch_request(&[]).with_topics(Vec::new());
+        let request = request.with_group_id(Some(group.clone())).with_member_id(Some(member));
+        match consumer.client.call(&request, 1).await.error_code {
+            0 => idle.push(consumer),
+            code => break assert_eq!(code, ShareSessionLimitReached.code()),
+        }
+    }
+    let memory = &queue.servers[0].limits.memory;
+    assert!(idle.len() > 100 && memory.usage().used_bytes < memory.capacity_bytes() / 4);
+    assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 1)]);
 }
 
 #[tokio::test]
