@@ -75,7 +75,9 @@ impl SessionStore {
     ) -> Result<String> {
         let image = server.broker.read_barrier().await?;
         let credential_versions = credential_versions(&image, &credentials.user);
-        if !authenticate(server, client, &credentials).await {
+        // A user who is created in the meantime would get a session with no credentials' versions.
+        let user_exists = image.users().contains(&credentials.user);
+        if !(authenticate(server, client, &credentials).await && user_exists) {
             let message = "Invalid username or password.";
             return Err(ConsoleError(StatusCode::UNAUTHORIZED, message.into()));
         }
@@ -101,11 +103,36 @@ impl SessionStore {
         sessions.retain(|_, entry| entry.last_used_at.elapsed() < SESSION_IDLE_TIMEOUT);
         let entry = sessions.get_mut(cookie)?;
         entry.last_used_at = Instant::now();
-        let is_current = credential_versions(image, &entry.user) == entry.credential_versions;
-        is_current.then(|| entry.user.clone())
+        if image.users().contains(&entry.user)
+            && credential_versions(image, &entry.user) == entry.credential_versions
+        {
+            return Some(entry.user.clone());
+        }
+        sessions.remove(cookie);
+        None
     }
 
     pub(super) fn sign_out(&self, cookie: &str) {
         self.lock().remove(cookie);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use straum_engine::Engine;
+
+    use super::*;
+    use crate::metadata::acls::AclOptions;
+
+    #[test]
+    fn session_of_a_user_without_credentials_is_ended() {
+        let image = MetadataImage::load(&Engine::in_memory(), AclOptions::default()).unwrap();
+        let (user, last_used_at) = ("eve".to_owned(), Instant::now());
+        let credential_versions = credential_versions(&image, &user);
+        let sessions = SessionStore::default();
+        let entry = SessionEntry { user, credential_versions, last_used_at };
+        sessions.lock().insert("cookie".into(), entry);
+        assert_eq!(sessions.find("cookie", &image), None);
+        assert!(sessions.lock().is_empty());
     }
 }
