@@ -116,7 +116,9 @@ impl Assessment {
         };
         pipe(produce, |chunks| {
             if let Some(next) = view.parts.get(index + 1) {
-                let checksum = next.segment().map_or(0, |sorted| sorted.header.previous_checksum);
+                let own = view.parts[index].segment().map(|sorted| sorted.trailer.last_checksum);
+                let expected = next.segment().map(|sorted| sorted.header.previous_checksum);
+                let checksum = expected.or(own).unwrap_or(0);
                 let end = JournalEnd { position: positions.end, checksum };
                 return output.write_payloads(&view.state, (positions.start, end), None, chunks);
             }

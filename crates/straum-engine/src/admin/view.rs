@@ -618,8 +618,8 @@ impl<'a> Catalog<'a> {
         state.rebuild_topic_indexes();
         let names: Vec<_> = state.logs.iter().map(|(name, _)| name.to_owned()).collect();
         let mut replay = Replay::new(format, state, end);
-        replay.has_checksum &=
-            segments.first().is_some_and(|newest| !self.salvaged.contains(&segment_id(newest)));
+        // Neither a salvaged trailer has a checksum, nor one that a repair has derived from it.
+        replay.has_checksum &= end.checksum != 0;
         (replay.findings, replay.reached) = (findings, sorted_end.max(end.position));
         replay.degrade();
         if start < end.position {

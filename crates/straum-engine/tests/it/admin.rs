@@ -474,6 +474,35 @@ fn interrupted_repair_can_be_run_again() {
     }
 }
 
+/// A repair of a directory renames two WAL segments into place, and then one segment after another.
+#[test]
+fn interrupted_repair_of_a_directory_keeps_the_entries_after_a_corrupt_segment() {
+    let (location, mut journal, _) = populate(false, 6, 0);
+    let log = &topic_log(1, 0);
+    let last = (0..200).map(|_| journal.append(log, b"p0 plain")).max().unwrap();
+    journal.shut_down();
+    drop(journal);
+    drop(location.start(false).unwrap());
+    let intact = location.files();
+    let newest = intact.keys().rfind(|name| name.contains(".sorted")).unwrap();
+    for pos in (100..intact[newest].len()).rev().step_by(intact[newest].len() / 12) {
+        let mut before = intact.clone();
+        before.get_mut(newest).unwrap()[pos] ^= 1;
+        let uninterrupted = Location::new(false, &before);
+        repair(&uninterrupted);
+        let mut written = uninterrupted.files();
+        written.retain(|name, _| !before.contains_key(name) && !name.starts_with("quarantine"));
+        let of_kind = |kind| written.iter().filter(move |(name, _)| name.contains(kind));
+        for (name, bytes) in of_kind(".wal").take(2).chain(of_kind(".sorted").take(2)) {
+            before.insert(name.clone(), bytes.clone());
+            let interrupted = Location::new(false, &before);
+            repair(&interrupted);
+            let payloads = interrupted.start(false).unwrap().contents().payloads;
+            assert!(payloads.contains_key(&(log.clone(), last)), "byte {pos}, after {name}");
+        }
+    }
+}
+
 #[test]
 fn repair_refuses_a_bucket_that_a_broker_writes_to() {
     let (location, mut journal, _) = populate(true, 7, 20);
