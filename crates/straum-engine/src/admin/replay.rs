@@ -440,7 +440,10 @@ impl<'a> Replay<'a> {
     fn settle(&mut self, effects: Option<&EntryEffects>) {
         let mut recorded: BTreeSet<_> =
             effects.iter().flat_map(|effects| effects.log_ends.iter().copied()).collect();
-        let is_plausible = !self.findings.has_unknown_losses && !self.has_rejection;
+        // A command that is rejected only now has appended payloads that nothing records.
+        self.findings.has_unknown_losses |=
+            effects.is_none() && self.is_degraded && self.has_rejection;
+        let is_plausible = !self.findings.has_unknown_losses;
         let mut discarded = BTreeMap::new();
         for slot in self.state.logs.last_appended().collect::<BTreeSet<_>>() {
             let Some((name, log)) = self.state.logs.get_by_slot(slot) else { continue };

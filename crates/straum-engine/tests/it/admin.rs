@@ -662,6 +662,26 @@ fn transaction_that_may_have_ended_after_the_surviving_entries_is_reported() {
 }
 
 #[test]
+fn last_append_that_a_lost_entry_invalidates_is_reported() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let log = &topic_log(1, 0);
+    let init = Command::InitProducer {
+        transactional_id: "LOST",
+        timeout_ms: 1,
+        new_producer_id: 3,
+        expected: None,
+        observed: None,
+    };
+    journal.write(&[init]);
+    journal.append(log, b"p0 plain");
+    let producer = Some(ProducerSequence { id: 3, epoch: 0, first_sequence: 0 });
+    let append = Append { producer, transaction: Some(0), ..Append::new(log, b"d\x03") };
+    assert_eq!(journal.write(&[Command::Append(append)])[0].offset(), Some(1));
+    drop(journal);
+    assert!(verify(&destroy(&location, ".wal", b"LOST")).has_unknown_losses);
+}
+
+#[test]
 fn second_repair_does_not_restore_aborted_records() {
     let (location, mut journal, _) = populate(true, 12, 0);
     let (log, transactional_id) = (&topic_log(1, 0), "x");
