@@ -178,16 +178,16 @@ impl<'a> CopyRun<'a> {
             previous.journal_id == view.journal_id
                 && previous.own_end == output.sorted_end().position
         };
-        let is_new = copy.listing.segments.is_empty();
-        if copy.has_commands
-            || !is_new && copy.findings.damage.is_empty() && !previous.as_ref().is_some_and(is_ours)
-        {
+        if copy.has_commands {
             return Err(AdminError::ForeignDestination);
         }
         if let Some(damage) =
             copy.findings.damage.iter().find(|damage| damage.problem != INTERRUPTED)
         {
             return Err(AdminError::CorruptDestination(damage.clone()));
+        }
+        if !copy.listing.segments.is_empty() && !previous.as_ref().is_some_and(is_ours) {
+            return Err(AdminError::ForeignDestination);
         }
         if previous.as_ref().is_some_and(|previous| previous.source_end > view.end.position)
             || has_diverged(&view, &copy, format)?

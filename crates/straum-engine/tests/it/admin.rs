@@ -411,6 +411,8 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
     let old = journal.contents();
     workload.run(&mut journal, 30);
     let (new, mut refusals) = (journal.contents(), 0);
+    let clone = Location::new(false, &Files::new());
+    copy(&source, &clone).unwrap();
     for (files, previous) in [(Files::new(), None), (first.files(), Some(&old))] {
         for writes in 2.. {
             let backup = Location::new(true, &files);
@@ -438,6 +440,7 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
                     }
                 }
             }
+            assert!(matches!(copy(&clone, &resumed), Err(AdminError::ForeignDestination)));
             // An anchor and a marker come before the anchor and the segment with the payloads.
             assert_eq!(copy(&source, &resumed).unwrap() > 0, writes < 4);
             assert!(resumed.start(false).unwrap().contents() == new);
