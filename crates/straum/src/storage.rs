@@ -18,8 +18,10 @@ pub mod ring;
 pub mod transactional_read;
 
 use std::fmt;
+use std::fs::DirBuilder;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -118,7 +120,8 @@ impl Store {
         let inner: Arc<dyn ObjectStore> = match scheme {
             ObjectStoreScheme::Local => {
                 let dir = parsed.to_file_path().map_err(|()| StoreOpenError::UnsupportedUrl)?;
-                std::fs::create_dir_all(&dir)?;
+                // Only the owner may enter it, because it holds records and credentials.
+                DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
                 lock = Some(ConditionalPutLock::new(&dir));
                 base = Path::default(); // The directory is the root.
                 let files = LocalFileSystem::new_with_prefix(&dir)?.with_fsync(true);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -17,6 +17,9 @@ use rustix::io::{Errno, pread, retry_on_intr};
 
 use super::{Directory, File, FileSystem, ReadFile};
 use crate::platform;
+
+/// Only the owner may enter a new directory, because its files hold records and credentials.
+const DIRECTORY_MODE: u32 = 0o700;
 
 /// The maximum size of one buffered write. Linux allocates page cache memory for a whole write at
 /// once. On a virtual machine, that can cost four times as much CPU for writes of 2 MiB or more.
@@ -88,7 +91,7 @@ fn create_dir_durably(dir: &Path) -> io::Result<()> {
         };
     }
     create_dir_durably(parent)?;
-    match fs::create_dir(dir) {
+    match fs::DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists || !dir.is_dir() => Err(error),
         _ => fsync_dir(parent),
     }
@@ -359,6 +362,14 @@ mod tests {
         file.append_at(2, 2, &mut buffer).unwrap();
         assert_eq!(buffer, b"axy");
         assert_eq!(file.append_at(6, 3, &mut buffer).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+    }
+
+    #[test]
+    fn new_directory_is_private() {
+        let parent = tempdir().unwrap();
+        let dir = parent.path().join("data");
+        RealFileSystem::open(&dir).unwrap();
+        assert_eq!(dir.metadata().unwrap().mode() & 0o077, 0);
     }
 
     #[test]
