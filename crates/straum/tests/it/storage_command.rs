@@ -272,6 +272,7 @@ async fn running_cluster_is_backed_up_incrementally_and_restored() {
 
     assert_eq!(copy(&backup, &restored).0, 0);
     let mut broker = restored.start().await.unwrap();
+    broker.produce(1, &mut acknowledged).await; // Its first heartbeat may not be written yet.
     assert_eq!(broker.consume().await, Ok(acknowledged));
     let (code, output) = copy(&backup, &restored);
     assert!(code == 3 && output["error"].as_str().unwrap().contains("empty location"), "{output}");
