@@ -287,7 +287,6 @@ fn measure_process(usage: &ProcessUsage, out: &mut Measurements) {
     out.add_if_known("process_threads", usage.threads, "Threads (Linux only)");
     out.add_if_known("process_open_fds", usage.open_fds, "Open file descriptors");
     out.add_if_known("process_max_fds", usage.max_fds, "The limit on open file descriptors");
-    out.add_if_known("straum_resident_memory_bytes", usage.resident_bytes, "The same as `process_resident_memory_bytes`");
 }
 
 /// Returns the number of open transactions that this broker coordinates, and the age of the oldest
