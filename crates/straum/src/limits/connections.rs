@@ -244,6 +244,11 @@ impl Connections {
         self.open.subscribe()
     }
 
+    /// Returns the number of open connections.
+    pub fn open_count(&self) -> usize {
+        self.open.receiver_count()
+    }
+
     /// Resolves when no connection is open.
     pub async fn wait_until_closed(&self) {
         self.open.closed().await;

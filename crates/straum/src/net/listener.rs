@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::TryFutureExt;
 use futures_util::future::{Abortable, Aborted};
 use kafka_protocol::protocol::StrBytes;
+use rustix::net::sockopt::set_socket_recv_buffer_size;
 use tokio::io::split;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -31,6 +32,13 @@ use crate::net::tls::{ClientAuth, TlsAcceptor, client_subject};
 
 /// How long a connection beyond the limits has to authenticate as a broker.
 const BROKER_AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of connections whose receive buffers the kernel may grow to megabytes. If a thousand
+/// waiting producers had those, it would run out of TCP memory and drop packets.
+const MAX_AUTOTUNED_CONNECTIONS: usize = 64;
+
+/// The receive buffer of any further connection, in bytes. Kafka gives each one 100 KiB.
+const RECEIVE_BUFFER_BYTES: usize = 128 * 1024;
 
 /// The configuration of a listener. The default is the first listener, with neither TLS nor SASL.
 #[derive(Clone, Debug, Default)]
@@ -175,14 +183,21 @@ fn spawn_connection(
     });
 }
 
+fn configure_socket(stream: &TcpStream, open_connections: usize) -> io::Result<()> {
+    if open_connections > MAX_AUTOTUNED_CONNECTIONS {
+        set_socket_recv_buffer_size(stream, RECEIVE_BUFFER_BYTES)?;
+    }
+    stream.set_nodelay(true)
+}
+
 async fn serve_connection(
     server: &Arc<ServerState>,
     (stream, peer): (TcpStream, SocketAddr),
     listener: &ListenerConfig,
     Admission { lease, slot, exceeded }: Admission,
 ) -> Result<(), ConnectionError> {
-    let local_address: io::Result<_> = stream.set_nodelay(true).and_then(|()| stream.local_addr());
-    let client = anonymous_client(listener, local_address?, peer);
+    configure_socket(&stream, server.limits.connections.open_count())?;
+    let client = anonymous_client(listener, stream.local_addr()?, peer);
     let must_be_broker = exceeded.is_some();
     let mut session = if slot.is_some() || must_be_broker {
         Session { must_be_broker, slot, ..Session::unauthenticated(client) }
