@@ -146,6 +146,8 @@ enum ReadSource {
         /// The exclusive upper bound on offsets.
         end: Offset,
         budget: LogBudget,
+        /// The total size of the payloads that the log has ever had.
+        log_bytes: u64,
     },
 }
 
@@ -169,8 +171,9 @@ impl ReadPlan {
         from: Offset,
         end: Offset,
         budget: LogBudget,
+        log_bytes: u64,
     ) -> Self {
-        Self(ReadSource::Cold { storage, log, from, end, budget })
+        Self(ReadSource::Cold { storage, log, from, end, budget, log_bytes })
     }
 
     /// Returns whether [`fetch`](Self::fetch) has to do I/O, and may therefore block.
@@ -215,6 +218,14 @@ impl ReadPlan {
         }
     }
 
+    /// Returns an upper bound on the size of the first payload, in bytes.
+    pub fn max_payload_bytes(&self) -> u64 {
+        match self.0 {
+            ReadSource::Cold { log_bytes, .. } => log_bytes,
+            _ => self.size_bytes(),
+        }
+    }
+
     /// Returns the payloads, reading them from storage if necessary. May be called on any thread at
     /// any time.
     ///
@@ -243,7 +254,7 @@ impl ReadPlan {
         match self.0 {
             ReadSource::Memory(payloads) => Ok(payloads.into()),
             ReadSource::WithRefs(storage, payloads) => Ok(storage.resolve(payloads)?.into()),
-            ReadSource::Cold { storage, log, from, end, budget } => {
+            ReadSource::Cold { storage, log, from, end, budget, .. } => {
                 let mut payloads = storage.locate(&log, from, budget)?;
                 payloads.truncate_from(end);
                 Ok(payloads)

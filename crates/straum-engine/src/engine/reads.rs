@@ -176,6 +176,7 @@ impl<F: FileSystem> Engine<F> {
                 from,
                 end,
                 log_budget,
+                log.end_bytes(),
             ));
         }
         let payloads = log.read_before(end, from, &mut log_budget);

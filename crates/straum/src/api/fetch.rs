@@ -13,7 +13,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::{FetchRequest, FetchResponse, TopicName};
-use straum_engine::{AbortedTransaction, Engine, LocatedPayloads, ReadBudget};
+use straum_engine::{AbortedTransaction, Engine, LocatedPayloads, ReadBudget, ReadPlan, shared};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
@@ -413,17 +413,21 @@ impl FetchPlan {
     /// Reserves the memory for the planned records if that is possible at once. Otherwise drops
     /// them, since the request may wait long behind others on its connection.
     fn reserve_memory(&mut self) {
-        let (mut bytes, mut remote_reads, mut is_size_known) = (0, 0, true);
+        let (mut bytes, mut remote_reads, mut first_bytes) = (0, 0, 0);
         for read in self.reads() {
             // Records from storage are copied into the response.
             bytes +=
                 lossless_cast::<_, usize>(read.records.size_bytes()) << u8::from(read.needs_io());
             remote_reads += usize::from(read.is_remote());
-            is_size_known &= read.records.is_size_known();
+            // A large batch on disk is read only after its memory is reserved.
+            if read.is_remote() {
+                first_bytes =
+                    first_bytes.max(first_batch_bytes(&read.records, self.max_batch_bytes));
+            } else if !read.records.is_size_known() {
+                first_bytes = first_bytes.max(self.max_batch_bytes);
+            }
         }
-        if !is_size_known {
-            bytes = bytes.max(self.max_batch_bytes); // The first batch may exceed the limit.
-        }
+        bytes = bytes.max(first_bytes);
         let memory = &self.fetch.scope.memory;
         bytes += remote_reads.min(self.remote_reads()) * READ_THREAD_BYTES;
         self.needed_bytes = bytes.min(self.reserved_bytes.midpoint(memory.max_growth_bytes()));
@@ -441,6 +445,13 @@ impl Drop for FetchPlan {
         let memory = &self.fetch.scope.memory;
         memory.resize(memory.bytes().saturating_sub(self.reserved_bytes));
     }
+}
+
+/// Returns the memory for the first batch of a read, which may exceed the read's limit, in bytes. It
+/// may also exceed `max_message_bytes`, if that was lowered, but in a cluster not the largest write.
+pub(super) fn first_batch_bytes(read: &ReadPlan, max_message_bytes: usize) -> usize {
+    let limit_bytes = max_message_bytes.max(shared::MAX_REQUEST_BYTES);
+    usize::try_from(read.max_payload_bytes()).map_or(limit_bytes, |bytes| bytes.min(limit_bytes))
 }
 
 /// Returns whether an error may be due to stale or undurable state.

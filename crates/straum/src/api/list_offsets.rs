@@ -18,6 +18,7 @@ use straum_engine::{LogBounds, Offset, Payload, ReadBudget, SearchTarget};
 use super::{READ_COMMITTED, find_duplicates, saturating_i64};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::decompression::run_decompression;
+use crate::api::fetch::first_batch_bytes;
 use crate::api::slices::Owning;
 use crate::broker::Broker;
 use crate::broker::handle::run_blocking;
@@ -37,7 +38,7 @@ const LATEST_TIERED: i64 = -5;
 /// The timestamp and the offset in the response if no record matches.
 const NOT_FOUND: (i64, i64) = (-1, -1);
 
-/// The memory for a search and the batch that it reads, in bytes.
+/// The memory for a search, in bytes.
 const SEARCH_BYTES: usize = 2 * READ_THREAD_BYTES;
 
 /// A timestamp and an offset for the response. Both are -1 if no record matches.
@@ -251,6 +252,12 @@ async fn search_and_scan(
         Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
     });
     let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
+    let image = server.broker.image();
+    let limit_bytes = image.topic(partition.topic).map_or(0, |it| it.configs.max_message_bytes());
+    drop(image); // The request may wait long.
+    memory.resize(0);
+    let bytes = READ_THREAD_BYTES + first_batch_bytes(&read, limit_bytes);
+    memory.grow(bytes.min(memory.max_growth_bytes())).await?;
     let Ok(payloads) = run_blocking(|| read.fetch()).await? else {
         return Ok(Err(ResponseError::KafkaStorageError));
     };

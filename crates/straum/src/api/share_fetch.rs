@@ -32,7 +32,7 @@ use super::call::{
 };
 use super::decompression::run_decompression;
 use super::error_codes::ResponseErrors;
-use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
+use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES, first_batch_bytes};
 use super::throttle::Quota;
 use super::{remote_prefetch, size_limited_write_batch, to_error_code};
 use crate::auth::authorizer::Authorizer;
@@ -806,8 +806,9 @@ async fn read_and_select(
     if !read.records.is_size_known() {
         bytes = bytes.max(topic.configs.max_message_bytes()); // The first batch may exceed the limit.
     }
+    bytes = (3 * bytes).max(first_batch_bytes(&read.records, 0));
     let (held_bytes, needed_bytes) =
-        (memory.bytes(), 3 * bytes + usize::from(is_remote) * READ_THREAD_BYTES);
+        (memory.bytes(), bytes + usize::from(is_remote) * READ_THREAD_BYTES);
     call.reserve(needed_bytes.min(memory.max_growth_bytes())).await?;
     let fetched = if read.needs_io() { run_blocking(|| read.fetch()).await? } else { read.fetch() };
     let (payloads, aborted) = match fetched {

@@ -15,13 +15,16 @@ use straum::api::server::ServerState;
 use straum::broker::BrokerOptions;
 use straum::limits::memory::CONNECTION_BYTES;
 use straum::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
+use straum::metadata::registers::set_register;
 use straum::protocol::compression::Codec;
-use straum_engine::Engine;
+use straum_engine::{Engine, WriteBatch};
 use tokio::time::{sleep, timeout};
 
+use crate::clustered::ClusteredBroker;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, fetch_request, group_id, offset_commit_request,
-    produce_request, start_server, str_bytes, topic_name,
+    Client, NON_IDEMPOTENT, batch, encode_frame, fetch_request, group_id, is_cold,
+    list_offsets_request, offset_commit_request, produce_request, start_server, str_bytes,
+    topic_name,
 };
 use crate::quotas::alter_request;
 use crate::simulated::requests::create_partitions;
@@ -155,6 +158,34 @@ async fn muted_connection_with_a_large_history_is_evicted() {
     hog.resize(memory.capacity_bytes());
     send_and_stall(&server, "User:waiting", Bytes::from_static(&[0, 0, 0, 32, 0, 18]));
     wait_until(|| memory.usage().evictions == 1).await;
+}
+
+/// The topic's `max.message.bytes` may have been higher when the batch was written.
+#[tokio::test(flavor = "multi_thread")]
+async fn cold_batch_in_a_cluster_is_not_read_without_memory_for_the_largest() {
+    let [ClusteredBroker { server, mut client, .. }] =
+        ClusteredBroker::start_cluster([None], false).await;
+    client.create_topic("t", 1, &[]).await;
+    for _ in 0..2 {
+        client.call(&produce_request("t", vec![(0, batch_of(900_000)); 5]), 9).await;
+    }
+    // Large batches are not in the journal, so they do not fill its segment.
+    while !is_cold(&server, "t").await {
+        let filler = WriteBatch::from(set_register("filler", &vec![0; 1_000_000]));
+        server.broker.propose(filler).await.unwrap();
+    }
+    let memory = &server.limits.memory;
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+    for request in [
+        encode_frame(&list_offsets_request("t", &[0], 0), 5, 1),
+        encode_frame(&fetch_request("t", &[0], 0).with_max_bytes(1), 11, 1),
+    ] {
+        hog.resize(memory.capacity_bytes() - 10_000_000);
+        client.send(&request).await;
+        wait_until(|| memory.has_waiters()).await;
+        hog.resize(0);
+        assert!(client.receive().await.is_some());
+    }
 }
 
 #[tokio::test]
