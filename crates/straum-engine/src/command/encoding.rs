@@ -446,4 +446,19 @@ mod tests {
             assert_eq!(read_command(&mut ByteReader(&bytes)), None, "{bytes:?}");
         }
     }
+
+    /// The fixtures have the other kinds and flags.
+    #[test]
+    fn encoding_is_stable_across_releases() {
+        let expiration = crate::Expiration { time_ms: 300, max_count: 7 };
+        let producer = Some(ProducerSequence { id: 4, epoch: 5, first_sequence: 6 });
+        let append = Append { producer, has_predecessor: true, ..Append::new("k", b"m") };
+        for (command, bytes) in [
+            (Command::ExpireProducers(expiration), &b"\x12\xac\x02\x07"[..]),
+            (Command::ExpireTransactionalIds(expiration), b"\x13\xac\x02\x07"),
+            (Command::Append(append), b"\x02\x01k\x0a\x01\x04\x05\x06\x01m"),
+        ] {
+            assert_eq!(read_command(&mut ByteReader(bytes)), Some(command));
+        }
+    }
 }

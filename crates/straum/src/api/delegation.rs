@@ -166,3 +166,38 @@ impl Report {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delegation_and_report_are_stable_across_releases() {
+        use serde_json::json;
+        for (standing, chart) in [
+            ("Everything", json!("cluster")),
+            ("ResourcesWithoutAcls", json!({"topic": "t"})),
+            ("Nothing", json!({"group": "g"})),
+        ] {
+            let sent = json!({
+                "principal": "p", "host": "h", "standing": standing, "report": {"chart": chart},
+            });
+            let message = format!("\0\x02{sent}");
+            assert_eq!(json!(Delegation::decode(message.as_bytes())), sent);
+        }
+        let report = json!({
+            "version": "v",
+            "points": [{
+                "time_ms": 1, "broker_count": 2, "traffic": [1, 2, 3, 4], "lag": 3,
+                "latencies": {"sum_seconds": 0.5, "cumulative": vec![1; 18]},
+            }],
+            "topic_traffic": {"t": [1, 2, 3, 4]}, "has_all_traffic": true,
+            "stalls": [{
+                "group": "g", "topic": "t", "partition": 1, "committed_offset": 2, "duration_ms": 3,
+            }],
+            "has_all_stalls": true, "watched_ms": 4, "write_failure": "f",
+            "warnings": [{"time_ms": 1, "count": 2, "message": "m"}],
+        });
+        assert_eq!(json!(Report::deserialize(&report).unwrap()), report);
+    }
+}

@@ -232,4 +232,17 @@ mod tests {
             assert!(responder.verify(&changed.into()).is_none(), "byte {byte} was changed");
         }
     }
+
+    #[test]
+    fn handshake_and_macs_are_stable_across_releases() {
+        use base64::prelude::{BASE64_STANDARD, Engine as _};
+        let mut hello = build_hello(2, 3);
+        hello[8..].fill(1); // The nonce.
+        let proof = BASE64_STANDARD.decode("PA0qLwuGNgOZZ/obTlqABXMr5jOqz9bCPUvo34UEIAA=").unwrap();
+        let response = [vec![2; 32], proof].concat().try_into().unwrap();
+        let mut session = verify_response(&SECRET, &hello, &response, &[3; 32]).unwrap();
+        session.sign(b"first");
+        let mac = BASE64_STANDARD.encode(session.sign(b"second"));
+        assert_eq!(mac, "XaFy1/+Sj64zFg1On88oy1VjVurT1de1PDYpvPJPqlo=");
+    }
 }

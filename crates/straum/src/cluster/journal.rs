@@ -714,3 +714,17 @@ impl SharedJournal {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Brokers with other limits would freeze the state at other positions.
+    #[test]
+    fn storage_limits_are_stable_across_releases() {
+        use JournalProfile::{Bucket, Database, DatabaseAndBucket};
+        let limits = [Bucket, Database, DatabaseAndBucket].map(StorageLimits::new);
+        let limits = limits.map(|limits| (limits.retained_entries, limits.segment_bytes));
+        assert_eq!(limits, [(1 << 16, 16 << 20), (1 << 20, 8 << 20), (1 << 20, 8 << 20)]);
+    }
+}

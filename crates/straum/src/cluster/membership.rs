@@ -752,4 +752,17 @@ mod tests {
         let peers = membership.peers(time_at_ms(10 + JOIN_TIMEOUT_MS));
         assert_eq!(peers.iter().map(|node| node.id).collect::<Vec<_>>(), [7]);
     }
+
+    #[test]
+    fn registration_and_node_id_are_stable_across_releases() {
+        let json = serde_json::json!({
+            "host": "a", "port": 1, "id": 2, "rack": "r",
+            "further": [["b", 3], ["c", 4], ["d", 5]],
+            "protocols": ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"],
+            "process": "p", "max_cluster_version": 1, "epoch": 6,
+            "duplicates": [7], "lost_contacts": [8],
+        });
+        assert_eq!(serde_json::json!(Registration::deserialize(&json).unwrap()), json);
+        assert_eq!(address_with_port(9092).node_id(), 950_512_201);
+    }
 }

@@ -383,4 +383,20 @@ mod tests {
         assert_eq!((changes.removed.len(), changes.added.len()), (1, 1));
         assert_eq!(broker.read(&mut [0]).await.unwrap(), 0);
     }
+
+    #[tokio::test]
+    async fn frames_and_control_messages_are_stable_across_releases() {
+        let (mut sender, mut receiver) = tokio::io::duplex(64);
+        send_frame(&mut sender, b"mac", b"message").await.unwrap();
+        let mut frame = Vec::new();
+        receiver.read_buf(&mut frame).await.unwrap();
+        assert_eq!(frame, b"\0\0\0\x14ST\0\x02\0\0\0\0\xff\xffmacmessage");
+        for (message, bytes) in [
+            (ControlMessage::Ping(vec![1, 258]), &b"\0\0\0\0\0\x01\0\0\x01\x02"[..]),
+            (ControlMessage::Halt("fork".into()), b"\0\x01fork"),
+        ] {
+            assert_eq!(&*message.encode(), bytes);
+            assert_eq!(ControlMessage::decode(bytes), Some(message));
+        }
+    }
 }

@@ -89,4 +89,12 @@ mod tests {
         write(&mut engine, "member/a", None);
         assert_eq!(engine.registers("").count(), 1);
     }
+
+    #[test]
+    fn parts_are_stable_across_releases() {
+        let mut engine = Engine::in_memory();
+        write(&mut engine, "a", Some(&vec![0; (1 << 20) + 5]));
+        let parts = engine.registers("").map(|(name, _, value)| (name, value.len()));
+        assert_eq!(parts.collect::<Vec<_>>(), [("a", 1 << 20), ("groups-rest/1/a", 5)]);
+    }
 }

@@ -110,4 +110,12 @@ mod tests {
         assert_eq!(checkpoint.tombstone_horizon(4 * DAY_MS - 1, DAY_MS), 0);
         assert_eq!(checkpoint.tombstone_horizon(4 * DAY_MS, DAY_MS), 9);
     }
+
+    /// An unreadable checkpoint is no error, so no other test would notice.
+    #[test]
+    fn encoding_is_stable_across_releases() {
+        let json =
+            br#"{"end":1,"time_ms":2,"moments":[[3,4]],"first_tombstone":5,"trailing_gap":6}"#;
+        assert_eq!(CleanerCheckpoint::from_bytes(json).to_bytes(), json);
+    }
 }
