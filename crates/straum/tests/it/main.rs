@@ -50,6 +50,7 @@ mod postgres;
 mod process;
 mod quotas;
 mod record_validation;
+mod releases;
 mod sasl_ssl;
 mod share_groups;
 mod simulated;

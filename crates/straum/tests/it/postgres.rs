@@ -7,7 +7,7 @@ mod deployment;
 mod outages;
 mod proxy;
 mod rules;
-mod server;
+pub(crate) mod server;
 mod smoke;
 mod startup;
 mod workload;

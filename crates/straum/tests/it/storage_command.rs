@@ -23,7 +23,7 @@ use crate::process::BrokerProcess;
 type Records = BTreeMap<u64, String>;
 
 /// Runs `straum storage --json`, and returns its exit code and its last line.
-fn storage(arguments: &[&str]) -> (i32, Value) {
+pub(crate) fn storage(arguments: &[&str]) -> (i32, Value) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
     let output = command.args(["storage", "--json"]).args(arguments).output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();

@@ -120,7 +120,7 @@ pub(super) async fn try_sql(url: &str, text: &str) -> Result<String, tokio_postg
     Ok(value.unwrap_or_default())
 }
 
-pub(super) struct Server {
+pub(crate) struct Server {
     daemon: Option<Daemon>,
     pub(super) dir: TempDir,
     pub(super) port: u16,
@@ -142,7 +142,7 @@ impl Server {
     }
 
     /// Starts a primary, on which the role `straum` may create schemas and `app` may do nothing.
-    pub(super) async fn primary() -> Self {
+    pub(crate) async fn primary() -> Self {
         let mut server = Self::create("");
         server.start().await;
         let roles = format!(
@@ -151,6 +151,21 @@ impl Server {
         );
         server.sql(&roles).await;
         server
+    }
+
+    /// Starts a primary, and restores a file that holds a [`dump`](Self::dump).
+    pub(crate) async fn from_dump(path: &Path) -> Self {
+        let server = Self::primary().await;
+        try_sql(&server.url(), &fs::read_to_string(path).unwrap()).await.unwrap();
+        server
+    }
+
+    /// Returns the cluster's schema and rows, as SQL that any version of PostgreSQL accepts.
+    pub(crate) fn dump(&self) -> String {
+        let options = ["--schema=straum", "--no-owner", "--column-inserts"];
+        let dump = output(Command::new(program("pg_dump")).args(options).arg(self.url()));
+        let is_portable = |line: &&str| !line.starts_with("SET ") && !line.starts_with('\\');
+        dump.split_inclusive('\n').filter(is_portable).collect()
     }
 
     /// Starts a primary and a synchronous standby.
@@ -191,7 +206,7 @@ impl Server {
         assert_eq!(self.sql("SELECT pg_promote()").await, "t");
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         url(&[self.port])
     }
 
@@ -235,7 +250,7 @@ impl Server {
     }
 
     /// Ages all entries, until the brokers have trimmed those up to `position`.
-    pub(super) async fn trim_beyond(&self, position: i64) {
+    pub(crate) async fn trim_beyond(&self, position: i64) {
         wait_for("a trim", async || {
             let age = "UPDATE straum.journal SET appended_at = now() - interval '2 minutes'
                 WHERE appended_at > now() - interval '1 minute'";

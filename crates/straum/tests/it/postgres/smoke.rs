@@ -27,6 +27,11 @@ fn cluster_works_with_a_database_and_a_bucket() {
 }
 
 #[test]
+fn databases_of_all_releases_are_served() {
+    run(crate::releases::check_databases());
+}
+
+#[test]
 fn canceled_commit_is_not_believed() {
     run(cancel_commit(ALL_RULES));
 }

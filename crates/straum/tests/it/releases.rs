@@ -1,0 +1,259 @@
+//! This build serves what every release has written. `tests/fixtures/VERSION.tar.gz` holds the same
+//! [`content`] in each kind of storage, as a broker of that release left it in a crash:
+//!
+//! ```text
+//! directory/                a data directory
+//! bucket/                   a bucket
+//! backup/                   a bucket that `straum storage copy` made from the data directory
+//! database.sql              a cluster in PostgreSQL
+//! journal.sql, objects/     a cluster in PostgreSQL and a bucket
+//! ```
+//!
+//! The brokers run in this process and without background maintenance, so nothing expires.
+
+mod content;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use straum::api::server::ServerState;
+use straum::broker::handle::BrokerHandle;
+use straum::broker::{Broker, BrokerOptions};
+use straum::cluster::journal::SharedJournal;
+use straum::metadata::nodes::BrokerAddress;
+use straum::metadata::registers::{CONTINUATION_PREFIX, delete_register, set_register};
+use straum::metrics::Metrics;
+use straum::storage::cluster_storage::{ClusterStorage, IfEmpty, StorageUrls};
+use straum_engine::{Now, WriteBatch, system};
+use tempfile::TempDir;
+use tokio::runtime::Handle;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
+
+use crate::common::{Client, super_user};
+use crate::compaction::DAY_MS;
+use crate::postgres::server::Server;
+use crate::simulated::ADMIN;
+use crate::storage_command::storage;
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
+
+const NODE_ID: i32 = 1;
+
+/// Where a broker stores its data.
+enum Location {
+    Directory(PathBuf),
+    Cluster(StorageUrls),
+}
+
+impl Location {
+    fn cluster(store: &str, journal: Option<&str>) -> Self {
+        Self::Cluster(StorageUrls::parse(store, journal).unwrap())
+    }
+
+    /// Starts a broker, and waits until it coordinates every shard. It always has the same address,
+    /// so it replaces a crashed one at once.
+    async fn start(&self, if_empty: IfEmpty, now: Now) -> Arc<ServerState> {
+        let is_new = if_empty == IfEmpty::Create;
+        let options = BrokerOptions {
+            cluster_name: Some("fixture".into()),
+            node_id: Some(NODE_ID),
+            configs: [("log.retention.ms".into(), "-1".into())].into(),
+            acl_options: super_user(ADMIN),
+            enforce_acls: is_new,
+            ..BrokerOptions::default()
+        };
+        let broker = match self {
+            Self::Directory(path) => {
+                let disk = straum_engine::Options::default().create(is_new).segment_bytes(1 << 20);
+                let options = BrokerOptions { data_dir: path.clone(), ..options };
+                Broker::standalone(disk.open(path).unwrap().0, options, now).unwrap()
+            }
+            Self::Cluster(urls) => {
+                let address = r#"{"host":"localhost","port":1}"#;
+                let address: BrokerAddress = serde_json::from_str(address).unwrap();
+                let journal = open_journal(urls, if_empty).await;
+                Broker::clustered(journal, address, options, now).unwrap()
+            }
+        };
+        let metrics = Metrics::default();
+        let (broker, exit) = BrokerHandle::start(broker, metrics.clone()).unwrap();
+        let ready = timeout(Duration::from_mins(1), async {
+            while !broker.read_local(Broker::has_all_coordinators).await.ok()? {
+                sleep(Duration::from_millis(5)).await;
+            }
+            Some(())
+        });
+        assert!(ready.await.unwrap().is_some(), "the broker has failed: {:?}", exit.await);
+        Arc::new(ServerState::new(broker, metrics, 100))
+    }
+
+    /// Starts a broker ten years from now, checks the content, and writes more.
+    async fn check(&self) {
+        let now = system::now();
+        let later = Now { time_ms: now.time_ms + 3_650 * DAY_MS, ..now };
+        let server = self.start(IfEmpty::Fail, later).await;
+        Box::pin(content::check(&server)).await;
+        server.shut_down().await;
+    }
+
+    /// Writes the content: most of it into a sorted segment, and the rest into entries after that.
+    /// Returns a client that keeps the broker running, and a record locked.
+    async fn populate(&self) -> Client {
+        let server = self.start(IfEmpty::Create, system::now()).await;
+        let mut client = Box::pin(content::write(&server)).await;
+        let zeros = vec![0; 256 << 10];
+        while !self.has_sorted_segment(&server).await {
+            let filler = [set_register("filler", &zeros), delete_register("filler")];
+            server.broker.propose(WriteBatch::from_iter(filler)).await.unwrap();
+            sleep(Duration::from_millis(20)).await;
+        }
+        content::write_more(&mut client).await;
+        client
+    }
+
+    async fn has_sorted_segment(&self, server: &ServerState) -> bool {
+        if let Self::Directory(path) = self {
+            return list(path).iter().any(|file| file.extension().unwrap() == "sorted");
+        }
+        server.broker.read(|broker| broker.engine().register("segments").is_some()).await.unwrap()
+    }
+}
+
+async fn open_journal(urls: &StorageUrls, if_empty: IfEmpty) -> SharedJournal {
+    let store = ClusterStorage::open(urls, if_empty, None, &Metrics::default()).await.unwrap();
+    block_in_place(|| SharedJournal::open(store, 0, Handle::current())).unwrap()
+}
+
+fn list(dir: &Path) -> Vec<PathBuf> {
+    fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn file_url(path: &Path) -> String {
+    format!("file://{}", path.display())
+}
+
+fn run(command: &mut Command) {
+    assert!(command.status().unwrap().success(), "{command:?}");
+}
+
+fn current_archive() -> PathBuf {
+    Path::new(FIXTURES).join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"))
+}
+
+/// Extracts some members of an archive into a temporary directory.
+fn extract(archive: &Path, members: &[&str]) -> TempDir {
+    println!("extracting {}", archive.display());
+    let dir = TempDir::new().unwrap();
+    run(Command::new("tar").current_dir(&dir).arg("-xzmof").arg(archive).args(members));
+    dir
+}
+
+fn extract_each_release(members: &[&str]) -> impl Iterator<Item = TempDir> {
+    list(Path::new(FIXTURES)).into_iter().map(|archive| extract(&archive, members))
+}
+
+#[track_caller]
+fn assert_storage_command_succeeds(arguments: &[&str]) -> serde_json::Value {
+    let (code, output) = storage(arguments);
+    assert_eq!(code, 0, "{arguments:?}: {output}");
+    output
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_directory_is_served() {
+    for dir in extract_each_release(&["directory"]) {
+        Location::Directory(dir.path().join("directory")).check().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bucket_is_served() {
+    for dir in extract_each_release(&["bucket"]) {
+        let bucket = file_url(&dir.path().join("bucket"));
+        assert_storage_command_succeeds(&["verify", &bucket]);
+        Location::cluster(&bucket, None).check().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_is_continued_and_served() {
+    for dir in extract_each_release(&["directory", "backup"]) {
+        let (source, backup) = (dir.path().join("directory"), file_url(&dir.path().join("backup")));
+        let report = assert_storage_command_succeeds(&["copy", source.to_str().unwrap(), &backup]);
+        assert_eq!(report["copied_bytes"], 0);
+        Location::cluster(&backup, None).check().await;
+    }
+}
+
+/// Runs among the tests that need PostgreSQL.
+pub(crate) async fn check_databases() {
+    for dir in extract_each_release(&["database.sql", "journal.sql", "objects"]) {
+        let database = Server::from_dump(&dir.path().join("database.sql")).await;
+        Location::cluster(&database.url(), None).check().await;
+        let journal = Server::from_dump(&dir.path().join("journal.sql")).await;
+        let objects = file_url(&dir.path().join("objects"));
+        Location::cluster(&objects, Some(&journal.url())).check().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_register_is_in_the_current_fixture_and_in_the_specification() {
+    let advice = "see \"Format changes\" in CONTRIBUTING.md";
+    assert!(current_archive().exists(), "this version has no fixture; {advice}");
+    let dir = extract(&current_archive(), &["bucket/segment", "bucket/entry/00000000000000000000"]);
+    let urls = StorageUrls::Bucket(file_url(&dir.path().join("bucket")));
+    let snapshot = open_journal(&urls, IfEmpty::Fail).await;
+    let stored: Vec<_> = snapshot.engine().registers("").map(|(name, ..)| name).collect();
+
+    let source = include_str!("../../src/metadata/registers.rs");
+    let constants = source.lines().filter(|line| line.starts_with("pub const "));
+    let names: Vec<_> = constants.map(|line| line.split('"').nth(1).unwrap()).collect();
+    assert!(names.contains(&CONTINUATION_PREFIX));
+    let specification = include_str!("../../../../docs/internals/formats.md");
+    for name in names {
+        assert!(specification.contains(&format!("`{name}")), "formats.md lacks {name}");
+        let has_prefix = name.ends_with('/') && stored.iter().any(|it| it.starts_with(name));
+        // A continuation needs a member of over 1 MiB. A unit test pins its name instead.
+        let is_frozen = has_prefix || stored.contains(&name) || name == CONTINUATION_PREFIX;
+        assert!(is_frozen, "the fixture lacks {name}; {advice}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "writes this release's fixture, and needs STRAUM_POSTGRES_BIN"]
+async fn write_fixture() {
+    let archive = current_archive();
+    assert!(!archive.exists(), "a released fixture never changes; raise the version first");
+    let [live, frozen] = [(); 2].map(|()| TempDir::new().unwrap());
+    let (live, frozen) = (live.path(), frozen.path());
+    let freeze = |name| run(Command::new("cp").arg("-R").arg(live.join(name)).arg(frozen));
+
+    let _client = Location::Directory(live.join("directory")).populate().await;
+    freeze("directory");
+    let (directory, backup) = (frozen.join("directory"), file_url(&frozen.join("backup")));
+    fs::remove_file(directory.join("straum.reserve")).ok(); // It holds no data.
+    assert_storage_command_succeeds(&["copy", directory.to_str().unwrap(), &backup]);
+
+    let _client = Location::cluster(&file_url(&live.join("bucket")), None).populate().await;
+    freeze("bucket");
+
+    let database = Server::primary().await;
+    let _client = Location::cluster(&database.url(), None).populate().await;
+    database.trim_beyond(0).await;
+    fs::write(frozen.join("database.sql"), database.dump()).unwrap();
+
+    let (journal, objects) = (Server::primary().await, file_url(&live.join("objects")));
+    let _client = Location::cluster(&objects, Some(&journal.url())).populate().await;
+    journal.trim_beyond(0).await;
+    let dump = journal.dump().replace(&objects, "file:///objects");
+    fs::write(frozen.join("journal.sql"), dump).unwrap();
+    freeze("objects");
+
+    let members = list(frozen).into_iter().map(|path| path.file_name().unwrap().to_owned());
+    let mut tar = Command::new("tar");
+    run(tar.current_dir(frozen).args(["--numeric-owner", "-czf"]).arg(archive).args(members));
+}
