@@ -54,7 +54,6 @@ const UNKNOWN_MEMBER: StaticApiError =
 pub struct ConsumerGroup {
     /// The group epoch, which identifies the latest target assignment.
     epoch: i32,
-    assignor: Assignor,
     members: Members<ConsumerState>,
     target: TargetState,
 }

@@ -48,7 +48,7 @@ impl ConsumerGroup {
             .with_group_state(StrBytes::from_static_str(self.state()))
             .with_group_epoch(self.epoch)
             .with_assignment_epoch(self.epoch)
-            .with_assignor_name(StrBytes::from_static_str(self.assignor.name()));
+            .with_assignor_name(StrBytes::from_static_str(self.assignor().name()));
         GroupSnapshot { group, members: members.collect(), memory_bytes: self.memory_bytes() }
     }
 }

@@ -128,12 +128,17 @@ impl ConsumerGroup {
         self.target.phase == Phase::Queued
     }
 
+    /// Returns the assignor that most members ask for.
+    pub(super) fn assignor(&self) -> Assignor {
+        let assignors = self.members.iter().filter_map(|member| member.info().assignor);
+        most_frequent(assignors).unwrap_or_default()
+    }
+
     /// Takes a snapshot of the members, from which to compute the target assignment.
     pub(in crate::groups) fn start_job(&mut self, image: &MetadataImage) -> AssignmentJob {
-        let assignors = self.members.iter().filter_map(|member| member.info().assignor);
-        self.assignor = most_frequent(assignors).unwrap_or_default();
+        let assignor = self.assignor();
         let mut members: Vec<_> = self.members.iter_mut().collect();
-        if self.assignor == Assignor::Range {
+        if assignor == Assignor::Range {
             // A static member keeps its range when its member id changes.
             members.sort_by(|a, b| a.info().static_order().cmp(&b.info().static_order()));
         }
@@ -160,7 +165,7 @@ impl ConsumerGroup {
         let is_restricted = self.target.is_capped && is_stale;
         self.target.phase = Phase::Running { is_stale, is_restricted };
         let only_topics = is_restricted.then(|| Arc::clone(&self.target.topics));
-        AssignmentJob { image: image.clone(), assignor: self.assignor, members, only_topics }
+        AssignmentJob { image: image.clone(), assignor, members, only_topics }
     }
 
     /// Adopts a job's target assignment if it fits. If not, the subscriptions that were new are

@@ -291,6 +291,7 @@ async fn check_consumer_group(client: &mut Client) {
     let ids = vec![group_id("consumer")];
     let describe = ConsumerGroupDescribeRequest::default().with_group_ids(ids);
     let group = client.call(&describe, 1).await.groups.remove(0);
+    assert_eq!(&*group.assignor_name, "range");
     let [member] = &group.members[..] else { panic!("{group:?}") };
     let texts = [&member.instance_id, &member.rack_id, &member.subscribed_topic_regex];
     assert_eq!(texts.map(|text| text.as_deref().unwrap()), ["instance", "rack", "no match"]);
