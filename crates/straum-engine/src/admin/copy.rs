@@ -227,7 +227,9 @@ impl<'a> CopyRun<'a> {
                 output.write_payloads(&view.state, (first, output.end), register, chunks)?;
                 output.commit()
             };
-        // Mark the destination as incomplete at once, so that no broker starts on it.
+        // Mark the destination as incomplete at once, so that no broker starts on it. The fork
+        // stops one that has already started, or does so before the segment exists.
+        output.break_chain();
         pipe(|_| Ok(()), |chunks| append_segment(output, origin, chunks))?;
         let listed = output.storage.list()?.segments;
         if listed.iter().any(|(id, _)| !output.existing.contains(id)) {

@@ -450,6 +450,28 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
 }
 
 #[test]
+fn broker_that_has_loaded_a_copy_stops_once_the_next_run_has_written() {
+    let (source, mut journal, mut workload) = populate(false, 5, 10);
+    let first = Location::new(true, &Files::new());
+    copy(&source, &first).unwrap();
+    workload.run(&mut journal, 10);
+    for writes in 1.. {
+        let backup = Location::new(true, &first.files());
+        let mut broker = backup.start(false).unwrap();
+        backup.fail_after_writes(writes);
+        let is_complete = copy(&source, &backup).is_ok();
+        backup.fail_after_writes(i64::MAX);
+        let result = broker.try_write(&[Command::Append(Append::new(&topic_log(1, 0), b"p0"))]);
+        assert!(result.is_err(), "after {writes} writes: {result:?}");
+        copy(&source, &backup).unwrap();
+        assert!(backup.start(false).unwrap().contents() == journal.contents());
+        if is_complete {
+            break;
+        }
+    }
+}
+
+#[test]
 fn interrupted_repair_can_be_run_again() {
     let (location, mut journal, _) = populate(true, 6, 50);
     journal.shut_down();

@@ -379,6 +379,11 @@ impl Journal {
 
     /// Writes commands as one entry.
     pub(super) fn write(&mut self, commands: &[Command<'_>]) -> Vec<Outcome> {
+        self.try_write(commands).unwrap()
+    }
+
+    /// Like [`write`](Self::write), but returns the failure of a shared journal.
+    pub(super) fn try_write(&mut self, commands: &[Command<'_>]) -> Result<Vec<Outcome>, String> {
         let mut batch = WriteBatch::default();
         for command in commands {
             batch.push(command);
@@ -387,11 +392,11 @@ impl Journal {
             Self::Disk(engine) => {
                 let outcomes = engine.write(&batch).unwrap();
                 engine.sync(Now { time_ms: engine.time_ms(), ..system::now() }).unwrap();
-                outcomes
+                Ok(outcomes)
             }
             Self::Shared(shared) => {
                 shared.replica.propose(shared.now_ns, 1, &batch).unwrap();
-                shared.run().unwrap()
+                shared.run()
             }
         }
     }
