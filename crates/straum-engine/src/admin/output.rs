@@ -147,8 +147,11 @@ impl<'a> Output<'a> {
 
     /// Makes the next anchor in a bucket a fork. A broker that has just started from the last
     /// snapshot then stops, rather than continue with another state than the next snapshot has.
+    ///
+    /// A directory is locked, and needs a fork only as its first entry, so that it does not pass
+    /// for an empty journal until it has a segment.
     pub(super) fn break_chain(&mut self) {
-        if let Storage::Bucket(_) = self.storage {
+        if matches!(self.storage, Storage::Bucket(_)) || self.end.position == 0 {
             self.end.checksum = !self.end.checksum;
         }
     }

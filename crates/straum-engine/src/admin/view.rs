@@ -140,6 +140,11 @@ impl View {
         if is_rolled_back && state.logs.count() == 0 && state.registers.len() == 0 {
             return Err(OpenError::Incomplete.into());
         }
+        // A first copy appends an anchor before it stores the segment that marks it as incomplete.
+        let has_only_anchors = listing.segments.is_empty() && end.position > 0 && !has_commands;
+        if has_only_anchors && !includes_incomplete && !findings.has_losses() {
+            return Err(OpenError::Incomplete.into());
+        }
         let tail_start = parts.last().map_or(0, |last| last.positions.end);
         parts.push(Part::new(tail_start..end.position.max(tail_start), Source::Tail));
         let after_files = listing.wal_segments.last().map_or(0, |last| last + 1);

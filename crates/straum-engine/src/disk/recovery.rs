@@ -433,6 +433,9 @@ impl<T: File> WalReplay<T> {
         while let Some(entry) = read_entry(&segment.bytes[segment.end..], &self.journal_id)
             && entry.position == self.end.position
         {
+            if self.end.position == 0 && entry.predecessor.checksum == !self.end.checksum {
+                return Err(OpenError::Incomplete); // A copy was yet to store its first segment.
+            }
             if self.end.position > 0 && entry.predecessor.checksum != self.end.checksum {
                 return Err(OpenError::Forked { file: name.into() });
             }

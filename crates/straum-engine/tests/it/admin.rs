@@ -6,6 +6,7 @@
 mod journal;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
 use journal::{Contents, Files, Journal, Location, Workload, format, topic_log};
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
@@ -468,6 +469,31 @@ fn broker_that_has_loaded_a_copy_stops_once_the_next_run_has_written() {
         if is_complete {
             break;
         }
+    }
+}
+
+#[test]
+fn first_copy_without_a_segment_does_not_pass_for_an_empty_journal() {
+    let (source, journal, _) = populate(false, 5, 10);
+    // In a directory, an anchor takes two WAL segments.
+    for (is_bucket, file_count) in [(true, 1), (false, 1), (false, 2)] {
+        let (backup, marked) = (Location::new(is_bucket, &Files::new()), OnceLock::new());
+        let progress = |_, _| _ = marked.get_or_init(|| backup.files());
+        admin::copy(&source.storage(), &backup.storage(), &format(), &[], &progress).unwrap();
+        let mut files = marked.into_inner().unwrap();
+        files.retain(|name, _| name.starts_with("entry/") || name.contains(".wal"));
+        let interrupted = Location::new(is_bucket, &files.into_iter().take(file_count).collect());
+
+        let error = interrupted.start(false).err().unwrap();
+        assert!(is_bucket || error == OpenError::Incomplete.to_string(), "{error}");
+        let verified = admin::verify(&interrupted.storage(), &format(), &|_, _| ()).err();
+        let copied = copy(&interrupted, &Location::new(true, &Files::new())).err();
+        for error in [verified, copied] {
+            assert!(matches!(error, Some(AdminError::Storage(OpenError::Incomplete))), "{error:?}");
+        }
+        copy(&source, &interrupted).unwrap();
+        assert_eq!(verify(&interrupted).damage, []);
+        assert!(interrupted.start(false).unwrap().contents() == journal.contents());
     }
 }
 
