@@ -295,7 +295,7 @@ impl<'a> CopyRun<'a> {
 
     /// Writes the state, which completes the copy, and reclaims the space of deleted payloads.
     fn finish(self, omitted_registers: &[&str]) -> Result<()> {
-        let Self { view: View { mut state, .. }, mut output, mut origin } = self;
+        let Self { view: View { mut state, parts, .. }, mut output, mut origin } = self;
         state.release_frozen();
         let registers = state.registers.iter_from(Box::default()).map(|(name, _)| name);
         let omitted = registers
@@ -303,7 +303,9 @@ impl<'a> CopyRun<'a> {
         for name in omitted.cloned().collect::<Vec<_>>() {
             state.registers.remove(&name);
         }
-        origin.copied_end = origin.source_end;
+        // If the source is a copy too, the tail's anchors may be those of segments that it has
+        // received since it was listed.
+        origin.copied_end = parts.last().map_or(0, |tail| tail.positions.start);
         let mut write_state = |output: &mut Output<'_>, state: &mut State| {
             origin.own_end = output.end.position + 1;
             state.release_frozen();

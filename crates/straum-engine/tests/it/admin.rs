@@ -498,6 +498,22 @@ fn first_copy_without_a_segment_does_not_pass_for_an_empty_journal() {
 }
 
 #[test]
+fn copy_of_a_copy_catches_up_after_the_two_have_overlapped() {
+    let (source, mut journal, mut workload) = populate(false, 5, 10);
+    let [backup, second] = [true, false].map(|is_bucket| Location::new(is_bucket, &Files::new()));
+    copy(&source, &backup).unwrap();
+    let (old, mut overlapped) = (journal.contents(), backup.files());
+    workload.run(&mut journal, 10);
+    copy(&source, &backup).unwrap();
+    // The segments were listed before this run, and the entries are read after it.
+    overlapped.extend(backup.files().into_iter().filter(|(name, _)| name.starts_with("entry/")));
+    copy(&Location::new(true, &overlapped), &second).unwrap();
+    assert!(Location::new(false, &second.files()).start(false).unwrap().contents() == old);
+    copy(&backup, &second).unwrap();
+    assert!(second.start(false).unwrap().contents() == journal.contents());
+}
+
+#[test]
 fn interrupted_repair_can_be_run_again() {
     let (location, mut journal, _) = populate(true, 6, 50);
     journal.shut_down();
