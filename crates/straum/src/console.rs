@@ -37,14 +37,13 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::api::server::ServerState;
 use crate::broker::Broker;
 use crate::console::assets::build_response;
-use crate::console::bodies::BodyMemory;
+use crate::console::bodies::{BodyMemory, parse, parse_with_long_strings};
 use crate::console::caller::Caller;
 use crate::console::connector::{Outages, UserConnector};
 use crate::console::error::{ConsoleError, Result};
@@ -207,10 +206,6 @@ fn is_action(endpoint: &str) -> bool {
     !QUERIES.contains(&endpoint) && !RECORD_READS.contains(&endpoint)
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
-    serde_json::from_slice(body).map_err(|error| ConsoleError::bad_request(error.to_string()))
-}
-
 impl ConsoleState {
     fn admit(&self, connection: ConnectionInfo, headers: &HeaderMap) -> Result<AdmittedClient> {
         if !connection.has_tls {
@@ -300,7 +295,7 @@ impl ConsoleState {
             "grow-topic" => topics::grow_topic(caller, parse(body)?).await,
             "empty-topic" => topics::empty_topic(caller, parse(body)?).await,
             "delete-topic" => topics::delete_topic(caller, parse(body)?).await,
-            "produce" => topics::produce(caller, parse(body)?, body.len()).await,
+            "produce" => topics::produce(caller, parse_with_long_strings(body)?, body.len()).await,
             "search" => messages::search(caller, &self.readers, parse(body)?).await,
             "message" => messages::get_message(caller, &self.readers, parse(body)?).await,
             "groups" => groups::list_groups(caller, parse(body)?).await,

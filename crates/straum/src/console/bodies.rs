@@ -2,6 +2,7 @@
 //! and need neither finish a request nor read its response.
 
 use std::io::{self, Write};
+use std::slice;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
@@ -9,6 +10,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -22,7 +24,57 @@ const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// The size up to which a body is always accepted, in bytes. The connection limit bounds their sum.
 const SMALL_BODY_BYTES: usize = 256 * 1024;
 
+/// The maximum number of array elements and object members in a request. Each takes many times its
+/// size once it is parsed. A live tail of a topic with the most partitions sends 70,000.
+const MAX_ELEMENTS: usize = 100_000;
+
+/// The length of the longest string in Kafka's protocol, in bytes. A broker closes the connection
+/// of a request with a longer one, which a call would retry until it times out.
+pub(super) const MAX_STRING_BYTES: usize = i16::MAX as usize;
+
 const TOO_LARGE_MESSAGE: &str = "This is too large for the console. Use the command line.";
+
+pub(super) fn too_large() -> ConsoleError {
+    ConsoleError(StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE_MESSAGE.into())
+}
+
+/// Parses a request's body, unless it exceeds [`MAX_ELEMENTS`] or [`MAX_STRING_BYTES`].
+pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+    parse_within(json, MAX_STRING_BYTES)
+}
+
+/// Like [`parse`], for a body with a message's key and value.
+pub(super) fn parse_with_long_strings<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+    parse_within(json, usize::MAX)
+}
+
+fn parse_within<T: DeserializeOwned>(json: &[u8], max_string_bytes: usize) -> Result<T> {
+    let (mut bytes, mut element_count) = (json.iter(), 0);
+    while let Some(byte) = bytes.next() {
+        let mut string_bytes = 0;
+        match byte {
+            b'[' | b'{' | b',' => element_count += 1,
+            b'"' => string_bytes = skip_string(&mut bytes),
+            _ => {}
+        }
+        if element_count > MAX_ELEMENTS || string_bytes > max_string_bytes {
+            return Err(too_large());
+        }
+    }
+    serde_json::from_slice(json).map_err(|error| ConsoleError::bad_request(error.to_string()))
+}
+
+/// Advances past a string's closing quote, and returns an upper bound of its length in bytes.
+fn skip_string(bytes: &mut slice::Iter<'_, u8>) -> usize {
+    let mut length = 0;
+    while let Some(byte) = bytes.next().filter(|byte| **byte != b'"') {
+        if *byte == b'\\' {
+            bytes.next();
+        }
+        length += 1;
+    }
+    length
+}
 
 /// The memory for larger bodies.
 #[derive(Debug)]
@@ -61,7 +113,6 @@ impl BodyMemory {
 
     /// Reads a request's body, unless it exceeds `max_bytes` or its memory is taken.
     pub(super) async fn read(&self, mut body: Body, max_bytes: usize) -> Result<Bytes> {
-        let too_large = || ConsoleError(StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE_MESSAGE.into());
         let declared_bytes = body.size_hint().upper().map_or(Ok(max_bytes), usize::try_from);
         let bytes =
             declared_bytes.ok().filter(|bytes| *bytes <= max_bytes).ok_or_else(too_large)?;

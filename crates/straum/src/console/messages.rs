@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::client::TopicPartition;
 use crate::client::offsets::OffsetSpec;
+use crate::client::topics::Topic;
 use crate::console::caller::Caller;
 use crate::console::error::{ConsoleError, Result, Unknowns};
 use crate::console::fields::RecordFilter;
@@ -100,10 +101,15 @@ pub(super) async fn search(
     mut request: SearchRequest,
 ) -> Result {
     let mut unknowns = Unknowns::default();
+    let topic = caller.client.describe_topic(&request.topic).await?;
     let ranges = match request.ranges.take() {
         Some(ranges) => ranges,
-        None => initial_ranges(caller, &request, &mut unknowns).await?,
+        None => initial_ranges(caller, &topic, &request, &mut unknowns).await?,
     };
+    // The response repeats the ranges, also those that need no read.
+    for range in &ranges {
+        topic.select_partitions(Some(range.partition))?;
+    }
     let ends: BTreeMap<_, _> = ranges.iter().map(|range| (range.partition, range.end)).collect();
     let ranges = ranges.into_iter().map(|range| (range.partition, range)).collect();
     let mut search =
@@ -132,10 +138,10 @@ pub(super) async fn search(
 /// Resolves a search's start and end positions to a scan range for each available partition.
 async fn initial_ranges(
     caller: &Caller,
+    topic: &Topic,
     request: &SearchRequest,
     unknowns: &mut Unknowns,
 ) -> Result<Vec<ScanRange>> {
-    let topic = caller.client.describe_topic(&request.topic).await?;
     let partitions = topic.select_partitions(request.partition)?;
     let resolve = |spec| caller.client.resolve_offsets(&partitions, spec);
     let starts = resolve(request.from.unwrap_or(OffsetSpec::Earliest)).await;

@@ -14,6 +14,7 @@ use crate::client::offsets::OffsetSpec;
 use crate::client::producer::{NewRecord, Producer};
 use crate::client::topics::NewTopic;
 use crate::client::{Results, TopicPartition, require_all};
+use crate::console::bodies::{MAX_STRING_BYTES, too_large};
 use crate::console::caller::Caller;
 use crate::console::error::{ConsoleError, Result, Unknowns};
 use crate::metadata::acl_binding::Operation;
@@ -257,6 +258,9 @@ pub(super) async fn delete_topic(caller: &Caller, request: TopicQuery) -> Result
 
 /// Produces one message of about `bytes`, and returns its partition and offset.
 pub(super) async fn produce(caller: &Caller, message: ProduceMessage, bytes: usize) -> Result {
+    if message.topic.len() > MAX_STRING_BYTES {
+        return Err(too_large());
+    }
     caller.charge_produce(bytes).map_err(|throttle| {
         let seconds = throttle.as_secs() + 1;
         let message = format!("The producer_byte_rate quota is used up for {seconds} s.");

@@ -84,7 +84,7 @@ async fn any_broker_shows_the_sizes_groups_and_traffic_of_all() {
         let newest = chart["points"].as_array().unwrap().last().unwrap();
         assert_eq!(newest["traffic"], json!([64 * batch_bytes, PARTITIONS, 0, 0]));
 
-        let chart = tab.call("chart", json!({ "group": "x".repeat(40_000) })).await;
+        let chart = tab.call("chart", json!({ "group": "x".repeat(32_767) })).await;
         assert_eq!(chart["unknowns"], json!(["the name is too long"]));
     })
     .await;

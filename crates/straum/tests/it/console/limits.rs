@@ -152,3 +152,31 @@ async fn reset_checks_its_topic_and_partitions_first() {
     }
     assert_eq!(tab.call("groups", json!({})).await["count"], 0);
 }
+
+#[tokio::test]
+async fn requests_are_limited_in_their_elements_and_names_but_not_in_a_message() {
+    let server = in_memory_server();
+    Client::new(&server).create_topic("t", 1, &[]).await;
+    let (tab, long) = (BrowserTab::open(&server).await, "n".repeat(32_768));
+    for (endpoint, request) in [
+        ("create-acls", json!([{ "a": "\\", "x": vec![0; 100_000] }])),
+        ("produce", json!({ "topic": "t", "headers": vec![["", ""]; 40_000] })),
+        ("produce", json!({ "topic": long })),
+        ("reset-offsets", json!({ "group": long, "topic": "t", "offsets": [[0, 0]] })),
+    ] {
+        assert_eq!(tab.try_call(endpoint, &request).await.0, 413, "{endpoint}");
+    }
+    let value = format!("\"{}", ",".repeat(100_001));
+    tab.call("produce", json!({ "topic": "t", "value": value })).await;
+}
+
+#[tokio::test]
+async fn search_continues_only_in_partitions_that_exist() {
+    let server = in_memory_server();
+    Client::new(&server).create_topic("t", 1, &[]).await;
+    let tab = BrowserTab::open(&server).await;
+    for (topic, partition, status) in [("t", 0, 200), ("t", 1, 404), ("unknown", 0, 404)] {
+        let search = json!({ "topic": topic, "ranges": [[partition, 0, 0, 0, true]] });
+        assert_eq!(tab.try_call("search", &search).await.0, status, "{search}");
+    }
+}
