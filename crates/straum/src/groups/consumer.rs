@@ -61,7 +61,7 @@ pub struct ConsumerGroup {
 impl ConsumerGroup {
     /// Creates a group whose members' targets are what they have, until a heartbeat arrives.
     fn with_members(epoch: i32, members: Members<ConsumerState>) -> Self {
-        Self { epoch, target: TargetState::settled(members.iter()), members, ..Self::default() }
+        Self { epoch, target: TargetState::settled(members.iter()), members }
     }
 
     /// Returns the partitions that the members may consume, or have yet to revoke.
