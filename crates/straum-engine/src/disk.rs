@@ -445,7 +445,8 @@ impl<F: FileSystem> DiskStorage<F> {
         let segments = vec![(previous.header.first_position, previous.size_bytes())];
         let (end, use_incremental_producers) =
             (self.wal.end(), self.use_incremental_producers(state));
-        let sort_job = SortJob::start(state, header, segments, end, use_incremental_producers);
+        let mut sort_job = SortJob::start(state, header, segments, end, use_incremental_producers);
+        sort_job.source_ops = self.wal.queued_op_count();
         self.expects_retention = sort_job.retains_wal();
         self.space.has_pinned_garbage &= sort_job.retains_wal();
         self.sort_job = Some(sort_job);
@@ -480,8 +481,7 @@ impl<F: FileSystem> DiskStorage<F> {
             && self.sort_debt_bytes >= self.work_slice_bytes()
         {
             let completed_ops = self.wal.completed_op_count();
-            let would_wait =
-                sort_job.is_ready_to_install() && sort_job.required_ops > Some(completed_ops);
+            let would_wait = sort_job.awaited_ops() > completed_ops;
             let is_urgent = self.sort_debt_bytes >= self.settings.segment_bytes as usize;
             if (would_wait || completed_ops > initial_ops) && !is_urgent || should_stop() {
                 break;
@@ -507,10 +507,9 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Sorts one more slice. Changes nothing if the disk is full.
     fn run_sort_slice(&mut self, state: &mut State) -> Result<(), Rejection> {
         let slice_bytes = self.work_slice_bytes();
-        let installable_job =
-            self.sort_job.as_ref().filter(|sort_job| sort_job.is_ready_to_install());
-        if let Some(ops) = installable_job.and_then(|sort_job| sort_job.required_ops) {
-            self.finish_sync(ops)?;
+        let awaited_ops = self.sort_job.as_ref().map_or(0, SortJob::awaited_ops);
+        if awaited_ops > 0 {
+            self.finish_sync(awaited_ops)?;
         }
         let Some(sort_job) = &mut self.sort_job else { return Ok(()) };
         let slice = sort_job.run_slice(&*self.files, &self.wal_refs, state, slice_bytes);

@@ -32,6 +32,8 @@ pub(crate) struct SortJob<T> {
     writer: Option<SegmentWriter<T>>,
     /// The complete file, while it is being verified.
     verifier: Option<(ReadBackVerifier<T>, SortedTrailer)>,
+    /// The number of WAL operations that write the segments being replaced.
+    pub(crate) source_ops: u64,
     /// The number of WAL operations that must be durable before the file is swapped in. The file
     /// stores start offsets, which commands in later segments may have advanced.
     pub(crate) required_ops: Option<u64>,
@@ -102,6 +104,7 @@ impl<T: File> SortJob<T> {
             phase: SortPhase::Write,
             writer: None,
             verifier: None,
+            source_ops: 0,
             required_ops: None,
         }
     }
@@ -117,6 +120,15 @@ impl<T: File> SortJob<T> {
         replaced.map(|(first, _)| wal_segment_name(*first))
     }
 
+    /// Returns the number of WAL operations that must be complete before the next slice.
+    pub(crate) fn awaited_ops(&self) -> u64 {
+        match self.phase {
+            SortPhase::Write if !self.retains_wal() => self.source_ops, // It reads payloads back.
+            SortPhase::Install => self.required_ops.unwrap_or(0),
+            _ => 0,
+        }
+    }
+
     pub(crate) fn is_done(&self) -> bool {
         matches!(self.phase, SortPhase::Done)
     }
@@ -124,12 +136,6 @@ impl<T: File> SortJob<T> {
     /// Returns whether the file is completely written but not yet live.
     pub(crate) fn is_written(&self) -> bool {
         self.verifier.is_some()
-    }
-
-    /// Returns whether the next slice swaps the file in. If so, `required_ops` must be durable
-    /// first.
-    pub(crate) fn is_ready_to_install(&self) -> bool {
-        matches!(self.phase, SortPhase::Install)
     }
 
     /// Does about `slice_bytes` of work, and always makes progress.

@@ -86,3 +86,20 @@ fn only_a_read_that_starts_at_a_corrupt_payload_fails() {
     assert!(plan(&engine, 1).fetch().unwrap_err().is_corruption());
     assert_eq!(fetch(plan(&engine, 2)), [large(2)]);
 }
+
+#[test]
+fn sort_does_not_read_a_payload_before_it_is_written() {
+    let mut engine = engine_with_refs(&SimulatedFileSystem::new(0));
+    engine.append("a", &large(3)).unwrap();
+    for _ in 0..SEGMENT_BYTES / 20 {
+        engine.append("b", &[9; 20]).unwrap();
+    }
+    let _queued_for_the_disk_thread = engine.begin_sync().unwrap();
+    engine.run_maintenance().unwrap();
+    for _ in 0..2 * SEGMENT_BYTES / 20 {
+        engine.append("b", &[9; 20]).unwrap(); // The next segment needs the sort to finish.
+    }
+    engine.finish_sync(now(1_000)).unwrap();
+    let stored = read_from(&engine, "a", 0, u64::MAX).unwrap();
+    assert!(stored.into_iter().map(|(_, _, payload)| payload).eq((0..4).map(large)));
+}
