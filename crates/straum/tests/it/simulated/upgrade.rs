@@ -80,6 +80,7 @@ fn cluster_is_upgraded_broker_by_broker_under_load() {
         load.run(simulation, &PORTS, 15);
         assert_eq!(PORTS.map(|port| version(simulation, port)), [NEW; 3]);
         assert!(set_version(simulation, 1, OLD).unwrap().ends_with("cannot be lowered"));
+        simulation.advance(Duration::from_secs(5)); // The last requests complete.
         assert_eq!(simulation.generations(), generations);
         assert!(PORTS.iter().all(|port| load.is_stored_at(simulation, *port)));
         let seen: BTreeSet<_> = load.seen.lock().unwrap().iter().cloned().collect();
