@@ -1,6 +1,8 @@
 //! A fast scanner for plain JSON, which has no whitespace, escapes or fractions. Nearly all lines
 //! are plain. The scanner never guesses: it leaves everything else to `serde_json`.
 
+#![expect(clippy::inline_always, reason = "a call costs more than scanning a short value")]
+
 /// The maximum nesting depth of a value.
 const MAX_DEPTH: u32 = 8;
 
@@ -27,7 +29,13 @@ impl<'a> PlainJsonScanner<'a> {
     }
 
     pub(crate) fn starts_with(self, prefix: &[u8]) -> bool {
-        self.0.starts_with(prefix)
+        let Some(start) = self.0.get(..prefix.len()) else { return false };
+        // Most prefixes are short enough that calling `memcmp` would cost more than comparing.
+        match prefix.len() {
+            4..8 => have_same_ends::<4>(start, prefix),
+            8..=16 => have_same_ends::<8>(start, prefix),
+            _ => start == prefix,
+        }
     }
 
     pub(crate) fn skip_bytes(self, count: usize) -> Option<Self> {
@@ -60,6 +68,7 @@ impl<'a> PlainJsonScanner<'a> {
     }
 
     /// Scans any value and returns its text.
+    #[inline(always)]
     pub(crate) fn scan_value(self) -> Option<(&'a [u8], Self)> {
         let rest = self.skip_scalar().or_else(|| self.skip_nested(0))?;
         Some((self.0.get(..self.0.len() - rest.0.len())?, rest))
@@ -69,6 +78,7 @@ impl<'a> PlainJsonScanner<'a> {
         self.skip_scalar().or_else(|| self.skip_nested(depth))
     }
 
+    #[inline(always)]
     fn skip_scalar(self) -> Option<Self> {
         match self.0.first()? {
             b'"' => Some(self.scan_string()?.1),
@@ -100,6 +110,7 @@ impl<'a> PlainJsonScanner<'a> {
     }
 
     /// Scans a string and returns the text between the quotes.
+    #[inline(always)]
     fn scan_string(self) -> Option<(&'a [u8], Self)> {
         let Self(text) = self.expect_byte(b'"')?;
         let end = find_quote(text)?;
@@ -107,6 +118,7 @@ impl<'a> PlainJsonScanner<'a> {
     }
 
     /// Scans an integer of any size and returns its text.
+    #[inline(always)]
     pub(crate) fn scan_integer(self) -> Option<(&'a [u8], Self)> {
         let digits = self.0.strip_prefix(b"-").unwrap_or(self.0);
         let count = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -128,14 +140,22 @@ impl<'a> PlainJsonScanner<'a> {
     }
 }
 
-/// Returns whether any byte passes `test`. It does not short-circuit, so that the loop is
-/// vectorized.
+/// Compares the first and the last `N` bytes, which are all bytes of `N` to `2 * N`.
+fn have_same_ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
+    a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
+}
+
+/// Returns whether any byte passes `test`. Each block of 16 bytes is one vector operation, and the
+/// last block overlaps the one before it.
 fn any_byte(bytes: &[u8], test: impl Fn(u8) -> bool) -> bool {
-    bytes.iter().fold(false, |found, &byte| found | test(byte))
+    let Some(last) = bytes.last_chunk::<16>() else { return bytes.iter().any(|&byte| test(byte)) };
+    let test_block = |block: &[u8; 16]| block.iter().fold(false, |found, &byte| found | test(byte));
+    bytes.as_chunks().0.iter().any(test_block) || test_block(last)
 }
 
 /// Finds the first quote. The first eight bytes are tested as one word, because most strings are
 /// shorter than that.
+#[inline(always)]
 fn find_quote(bytes: &[u8]) -> Option<usize> {
     let Some(word) = bytes.first_chunk() else {
         return bytes.iter().position(|&byte| byte == b'"');
