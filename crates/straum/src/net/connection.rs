@@ -51,7 +51,7 @@ const SCARCE_FIRST_READ_BYTES: usize = 256;
 const MAX_COALESCED_BYTES: usize = 64 * 1024;
 
 /// An idle or muted connection whose producer history exceeds this, in bytes, may be evicted.
-const MAX_IDLE_HISTORY_BYTES: usize = 32 * 1024;
+const MAX_IDLE_HISTORY_BYTES: usize = 8 * 1024;
 
 /// The maximum number of in-flight requests per connection.
 const MAX_IN_FLIGHT: usize = 32;
