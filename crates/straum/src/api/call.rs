@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
-use kafka_protocol::protocol::{Decodable, Request, StrBytes};
+use kafka_protocol::protocol::{Decodable, Encodable, Request, StrBytes};
 use straum_engine::StoredPayload;
 use tokio::time::timeout;
 
@@ -148,6 +148,9 @@ pub struct ClusterView {
     /// The id of this broker.
     pub node_id: i32,
 }
+
+/// The size up to which a coordinator's response may wait for its memory, in bytes.
+const SMALL_RESPONSE_BYTES: usize = 2 * 1024;
 
 /// The size of one socket write, in bytes: small enough that record batches read from disk are
 /// still in the CPU cache.
@@ -399,11 +402,23 @@ impl ApiCall {
         })
     }
 
-    /// Runs a handler in the group coordinator, in one job.
+    /// Runs a handler in the group coordinator, in one job. A small heartbeat can have a large
+    /// response, which must not wait for memory once it exists. If there is none, it is dropped:
+    /// members recover from a lost response when they retry.
     pub fn run_in_coordinator<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, Q::Response>,
     ) -> HandlerFuture<'_> {
+        let handler = move |coordinator: &mut CoordinatorContext<'_>,
+                            request: &Arc<Q>,
+                            context: &RequestContext| {
+            let (response, memory) =
+                (handler(coordinator, request, context)?, &context.scope.memory);
+            let bytes = response.compute_size(context.version).unwrap_or(0);
+            let has_memory =
+                bytes <= SMALL_RESPONSE_BYTES.max(memory.bytes() / 2) || memory.try_grow(2 * bytes);
+            has_memory.then_some(response).ok_or(ResponseError::CoordinatorLoadInProgress)
+        };
         self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
             let response =

@@ -448,7 +448,8 @@ impl Drop for FetchPlan {
 }
 
 /// Returns the memory for the first batch of a read, which may exceed the read's limit, in bytes. It
-/// may also exceed `max_message_bytes`, if that was lowered, but in a cluster not the largest write.
+/// may also exceed `max_message_bytes`, if that was lowered. Only a batch above 8 MiB is then
+/// underestimated.
 pub(super) fn first_batch_bytes(read: &ReadPlan, max_message_bytes: usize) -> usize {
     let limit_bytes = max_message_bytes.max(shared::MAX_REQUEST_BYTES);
     usize::try_from(read.max_payload_bytes()).map_or(limit_bytes, |bytes| bytes.min(limit_bytes))

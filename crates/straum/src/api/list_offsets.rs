@@ -253,7 +253,8 @@ async fn search_and_scan(
     });
     let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
     let image = server.broker.image();
-    let limit_bytes = image.topic(partition.topic).map_or(0, |it| it.configs.max_message_bytes());
+    let topic = call.context.authorizer(&image).topic(partition.topic);
+    let limit_bytes = topic.map_or(0, |it| it.configs.max_message_bytes());
     drop(image); // The request may wait long.
     memory.resize(0);
     let bytes = READ_THREAD_BYTES + first_batch_bytes(&read, limit_bytes);
@@ -272,7 +273,7 @@ async fn search_and_scan(
     Ok(Ok(if is_plain {
         run_blocking(move || scan(&Decompressor::new(0))).await?
     } else {
-        run_decompression(&call.scope.memory, 0, scan).await?
+        run_decompression(&memory, 0, scan).await?
     }))
 }
 

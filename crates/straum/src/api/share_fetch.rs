@@ -314,6 +314,9 @@ struct Exchange<'a> {
     /// Whether the last attempt should be repeated without waiting for records.
     should_retry: bool,
     has_waited: bool,
+    quota: Option<Quota<'a>>,
+    /// What the quota has been charged so far.
+    charged_bytes: u64,
     read_margin_bytes: u64,
 }
 
@@ -335,6 +338,8 @@ impl<'a> Exchange<'a> {
             response,
             should_retry: false,
             has_waited: false,
+            quota: None,
+            charged_bytes: 0,
             read_margin_bytes: READ_MARGIN_BYTES,
         }
     }
@@ -346,7 +351,7 @@ impl<'a> Exchange<'a> {
     async fn respond(mut self) -> ResponseResult {
         let call = self.call;
         let image = self.prepare().await?;
-        let quota = self
+        self.quota = self
             .request
             .limits
             .and_then(|_| Quota::find(call, &image, QuotaKind::ConsumerByteRate));
@@ -355,7 +360,7 @@ impl<'a> Exchange<'a> {
         limits.max_bytes =
             limits.max_bytes.min(broker_limit.unsigned_abs().into()).min(MAX_FETCH_BYTES);
         drop(image); // The request may wait long.
-        if let Some(quota) = quota.as_ref().filter(|_| limits.max_records > 0) {
+        if let Some(quota) = self.quota.as_ref().filter(|_| limits.max_records > 0) {
             limits.max_bytes = limits.max_bytes.min(quota.burst_bytes());
             if let Err(throttle_time_ms) = quota.admit_fetch(0) {
                 (self.response.throttle_time_ms, limits.max_records) = (throttle_time_ms, 0);
@@ -366,8 +371,8 @@ impl<'a> Exchange<'a> {
             call.server.share_sessions.close(&self.session).await;
         }
         let response = served.and_then(|()| encode(call, &self.response));
-        if let Some(quota) = quota {
-            quota.settle_fetch(0, &response);
+        if let Some(quota) = &self.quota {
+            quota.settle_fetch(self.charged_bytes, &response);
         }
         response
     }
@@ -498,7 +503,12 @@ impl<'a> Exchange<'a> {
             is_unused: true,
             delivery_limit: group.settings.delivery_limit,
         };
-        let claims = self.claim_records(&authorizer, &group, candidates, allowance).await?;
+        let mut claims = self.claim_records(&authorizer, &group, candidates, allowance).await?;
+        if let Err(throttle_time_ms) = self.charge_quota(&claims) {
+            self.response.throttle_time_ms = throttle_time_ms;
+            claims.clear();
+            self.partitions.clear();
+        }
         if !claims.is_empty() {
             self.read_margin_bytes = self.read_margin_bytes.saturating_mul(READ_MARGIN_GROWTH);
         }
@@ -506,6 +516,17 @@ impl<'a> Exchange<'a> {
         self.partitions =
             self.partitions.iter().copied().filter(|id| !self.has_failed(*id)).collect();
         Ok((Arc::clone(&group.delayed), has_acquired))
+    }
+
+    /// Charges the first claims to the quota before they are written, so that concurrent fetches
+    /// take turns. The error is the throttle time.
+    fn charge_quota(&mut self, claims: &[Claim<'_>]) -> Result<(), i32> {
+        let bytes = claims.iter().map(|claim| claim.selection.batches.len() as u64).sum();
+        if let Some(quota) = self.quota.as_ref().filter(|_| bytes > 0 && self.charged_bytes == 0) {
+            quota.admit_fetch(bytes)?;
+            self.charged_bytes = bytes;
+        }
+        Ok(())
     }
 
     /// Selects records in one partition after another. A partition that another fetch is reading is

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError;
@@ -97,7 +97,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) struct ShareConnection {
     /// The broker's sessions, once the connection has opened one.
     registry: OnceLock<Arc<ShareSessions>>,
-    opened: Mutex<Vec<Arc<ShareSession>>>,
+    /// Weak, so that a closed session is freed at once.
+    opened: Mutex<Vec<Weak<ShareSession>>>,
     pub(super) disconnected: SetOnce<()>,
 }
 
@@ -111,7 +112,9 @@ impl ShareConnection {
 impl Drop for ShareConnection {
     fn drop(&mut self) {
         if let Some(registry) = self.registry.get() {
-            lock(&self.opened).iter().for_each(|session| registry.close_in_background(session));
+            for session in lock(&self.opened).iter().filter_map(Weak::upgrade) {
+                registry.close_in_background(&session);
+            }
         }
     }
 }
@@ -185,9 +188,9 @@ impl ShareSessions {
     ) -> Result<Arc<ShareSession>, ResponseError> {
         connection.registry.get_or_init(|| Arc::clone(self));
         let mut opened = lock(&connection.opened);
-        opened.retain(|session| !lock(&session.state).is_closed);
-        if let Some(session) = opened.iter().find(|session| session.key == key) {
-            return Ok(Arc::clone(session));
+        opened.retain(|session| session.upgrade().is_some_and(|it| !lock(&it.state).is_closed));
+        if let Some(session) = opened.iter().filter_map(Weak::upgrade).find(|it| it.key == key) {
+            return Ok(session);
         }
         let mut sessions = lock(&self.sessions);
         if opened.len() >= MAX_SESSIONS_PER_CONNECTION
@@ -204,7 +207,7 @@ impl ShareSessions {
             state,
             _unreleased: self.unreleased.subscribe(),
         });
-        opened.push(Arc::clone(&session));
+        opened.push(Arc::downgrade(&session));
         let replaced = sessions.insert(key, Arc::clone(&session));
         self.metrics.set_share_sessions(sessions.len());
         drop(sessions);

@@ -9,7 +9,7 @@ use straum_engine::{Command, LogBounds, Offset, ShareAction, ShareCommand, Write
 
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::list_offsets::{SearchedPartition, find_by_timestamp};
-use crate::api::size_limited_write_batch;
+use crate::api::{MAX_WRITE_BATCH_BYTES, size_limited_write_batch};
 use crate::broker::{Broker, WriteError};
 use crate::groups::share_group_register;
 use crate::metadata::group_configs::OffsetReset;
@@ -20,6 +20,12 @@ pub(super) const CONCURRENCY: usize = 8;
 
 /// The number of times that a write is proposed while members keep joining or leaving.
 const MAX_ATTEMPTS: usize = 100;
+
+/// The memory for a partition's bounds and start offset, in bytes.
+const PARTITION_BYTES: usize = 200;
+
+/// The size of a seek apart from its group id, in bytes.
+const SEEK_BYTES: usize = 64;
 
 /// The error for a group that does not exist, as in Kafka. Java throws an exception at the more
 /// fitting `GROUP_ID_NOT_FOUND`.
@@ -32,6 +38,10 @@ pub(in crate::api) async fn initialize(
     group: &StrBytes,
     topic: &Topic,
 ) -> Result<Result<(), ResponseError>, CloseConnection> {
+    // The request may have named only one of the partitions. The write is kept, proposed and journaled.
+    let (count, memory) = (topic.logs.len(), call.scope.memory.account().empty_reservation());
+    let write_bytes = (count * (group.len() + SEEK_BYTES)).min(MAX_WRITE_BATCH_BYTES);
+    memory.grow((count * PARTITION_BYTES + 3 * write_bytes).min(memory.max_growth_bytes())).await?;
     let (id, logs) = (group.clone(), Arc::clone(&topic.logs));
     let plan = call.server.broker.read(move |broker: &Broker| {
         let engine = broker.engine();

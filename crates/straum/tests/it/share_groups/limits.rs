@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError::{
-    GroupAuthorizationFailed, KafkaStorageError, ShareSessionLimitReached, TopicAuthorizationFailed,
+    CoordinatorLoadInProgress, GroupAuthorizationFailed, KafkaStorageError,
+    ShareSessionLimitReached, TopicAuthorizationFailed,
 };
 use straum::broker::BrokerOptions;
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
@@ -13,15 +15,16 @@ use straum_engine::{Engine, StateSize};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::membership::heartbeat;
-use super::queue::{ACCEPT, Queue, RELEASE, acquired, partition};
+use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, acquired, partition};
 use crate::authorization::{ALICE, allow, delete_acls, topic_resource};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, enforce_acls, group_id, in_memory_server, open_broker,
-    produce_request, start_server, str_bytes,
+    Client, NON_IDEMPOTENT, batch, compressed_batch, enforce_acls, group_id, in_memory_server,
+    open_broker, produce_request, start_server, str_bytes,
 };
 use crate::memory_budget::small_server;
 use crate::process::SmallDisk;
 use crate::quotas::alter_request;
+use crate::simulated::requests::create_partitions;
 use crate::write_path::run_in_every_mode;
 
 #[test]
@@ -96,6 +99,53 @@ fn throttled_consumer_acquires_only_what_it_is_sent() {
         assert_eq!(acquired(&response), []);
         assert_eq!(queue.consumer(2, "c").await.poll().await, [(500, 999, 1)]);
     });
+}
+
+#[tokio::test]
+async fn waiting_consumers_under_one_quota_take_turns() {
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    let quota = alter_request(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]);
+    queue.admin.call(&quota, 1).await;
+    let mut polls = Vec::new();
+    for member in ["a", "b", "c"] {
+        let mut consumer = queue.consumer(0, member).await;
+        consumer.max_records = 1;
+        assert_eq!(acquired(&consumer.fetch().await), []);
+        polls.push(async move { consumer.long_poll(&[]).await });
+    }
+    let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(100_000))]);
+    let produce = async {
+        for _ in 0..3 {
+            queue.admin.produce("t", large.clone()).await;
+        }
+    };
+    let (responses, ()) = tokio::join!(join_all(polls), produce);
+    assert_eq!(responses.iter().filter(|it| !acquired(it).is_empty()).count(), 1);
+}
+
+#[tokio::test]
+async fn group_starts_by_duration_in_many_compressed_partitions() {
+    let mut queue = Queue::create(&[small_server()], 0).await;
+    queue.admin.call(&create_partitions("t", 200), 3).await;
+    let gzipped = compressed_batch(1, &[(1, None, Some("v"))]);
+    let batches = (0..200).map(|index| (index, gzipped.clone())).collect();
+    queue.admin.call(&produce_request("t", batches), 9).await;
+    queue.set(OFFSET_RESET, "by_duration:P36500D").await;
+    assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 0, 1)]);
+}
+
+#[tokio::test]
+async fn large_assignment_is_not_kept_without_memory() {
+    let mut queue = Queue::create(&[small_server()], 0).await;
+    queue.admin.call(&create_partitions("t", 10_000), 3).await;
+    queue.admin.create_topic("later", 1, &[]).await;
+    let memory = &queue.servers[0].limits.memory;
+    let held = memory.open_account("other".into(), 1).empty_reservation();
+    held.resize(memory.capacity_bytes() - memory.usage().used_bytes - 100_000);
+    let mut client = Client::authenticated_as(&queue.servers[0], ALICE);
+    assert_eq!(heartbeat(&mut client, "m", 0).await.error_code, CoordinatorLoadInProgress.code());
+    drop(held);
+    assert_eq!(heartbeat(&mut client, "m", 0).await.assignment.unwrap().topic_partitions.len(), 2);
 }
 
 #[tokio::test]
