@@ -404,7 +404,7 @@ impl ApiCall {
 
     /// Runs a handler in the group coordinator, in one job. A small heartbeat can have a large
     /// response, which must not wait for memory once it exists. If there is none, it is dropped:
-    /// members recover from a lost response when they retry.
+    /// after `COORDINATOR_NOT_AVAILABLE`, members send a full heartbeat, which gets it again.
     pub fn run_in_coordinator<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, Q::Response>,
@@ -417,7 +417,7 @@ impl ApiCall {
             let bytes = response.compute_size(context.version).unwrap_or(0);
             let has_memory =
                 bytes <= SMALL_RESPONSE_BYTES.max(memory.bytes() / 2) || memory.try_grow(2 * bytes);
-            has_memory.then_some(response).ok_or(ResponseError::CoordinatorLoadInProgress)
+            has_memory.then_some(response).ok_or(ResponseError::CoordinatorNotAvailable)
         };
         self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);

@@ -844,6 +844,9 @@ async fn read_and_select(
         remote_prefetch::prefetch(call, log.into(), next);
     }
     let selection = if payloads.iter().any(|stored| is_sparse(&stored)) {
+        // The estimate may have been all that one request can have.
+        let read_bytes: usize = payloads.iter().map(|stored| stored.bytes.len()).sum();
+        memory.resize(memory.bytes().min(held_bytes + 2 * read_bytes));
         let select = move |decompressor: &_| {
             selection.clone().select(&payloads, aborted.clone(), decompressor)
         };

@@ -324,26 +324,43 @@ fn records_that_compaction_removed_are_skipped() {
     });
 }
 
+/// Appends ten records that span a million offsets. Returns their first deliveries.
+async fn append_sparse_batch(queue: &mut Queue) -> Vec<(i64, i64, i16)> {
+    let offsets = (1..=10).map(|number| number * 100_000 - 1);
+    let mut body = Vec::new();
+    for offset in offsets.clone() {
+        put_record(0, offset, &[1, 1, 0], &mut body); // No key, no value and no headers.
+    }
+    let mut sparse = batch_from_body(NON_IDEMPOTENT, 1_000_000, (1, 1), 0, &body).to_vec();
+    sparse[57..61].copy_from_slice(&10_i32.to_be_bytes()); // The record count.
+    let checksum = crc32c::crc32c(&sparse[21..]);
+    sparse[17..21].copy_from_slice(&checksum.to_be_bytes());
+    let log = partition_log_name(&queue.servers[0], "t");
+    let append = Command::Append(Append { count: 1_000_000, ..Append::new(&log, &sparse) });
+    queue.servers[0].broker.propose(WriteBatch::from(append)).await.unwrap();
+    offsets.map(|offset| (offset.into(), offset.into(), 1)).collect()
+}
+
+#[tokio::test]
+async fn old_sparse_batch_is_delivered_whatever_the_size_limit_of_its_topic() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let mut queue = Queue::create(&[crate::common::open_broker(dir.path(), 64 << 10).0], 0).await;
+    alter_config(&mut queue.admin, (TOPIC, "t"), "max.message.bytes", Some("500000000")).await;
+    let expected = append_sparse_batch(&mut queue).await;
+    let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(40_000))]);
+    for _ in 0..6 {
+        assert_eq!(queue.admin.produce("filler", filler.clone()).await.error_code, 0);
+    }
+    assert_eq!(queue.consumer(0, "a").await.poll().await, expected);
+}
+
 /// Java's consumer allocates an object for each acquired offset.
 #[test]
 fn only_the_records_of_a_sparse_batch_are_acquired() {
     run_in_every_mode(|brokers| async move {
         let mut queue = Queue::create(brokers.servers(), 0).await;
-        let offsets = (1..=10).map(|number| number * 100_000 - 1);
-        let mut body = Vec::new();
-        for offset in offsets.clone() {
-            put_record(0, offset, &[1, 1, 0], &mut body); // No key, no value and no headers.
-        }
-        let mut sparse = batch_from_body(NON_IDEMPOTENT, 1_000_000, (1, 1), 0, &body).to_vec();
-        sparse[57..61].copy_from_slice(&10_i32.to_be_bytes()); // The record count.
-        let checksum = crc32c::crc32c(&sparse[21..]);
-        sparse[17..21].copy_from_slice(&checksum.to_be_bytes());
-        let log = partition_log_name(&queue.servers[0], "t");
-        let append = Command::Append(Append { count: 1_000_000, ..Append::new(&log, &sparse) });
-        queue.servers[0].broker.propose(WriteBatch::from(append)).await.unwrap();
-
+        let expected = append_sparse_batch(&mut queue).await;
         let mut a = queue.consumer(1, "a").await;
-        let expected: Vec<_> = offsets.map(|offset| (offset.into(), offset.into(), 1)).collect();
         assert_eq!(a.poll().await, expected);
         assert_eq!(queue.progress().await, Some((99_999, 10)));
     });

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError::{
-    CoordinatorLoadInProgress, GroupAuthorizationFailed, KafkaStorageError,
-    ShareSessionLimitReached, TopicAuthorizationFailed,
+    CoordinatorNotAvailable, GroupAuthorizationFailed, KafkaStorageError, ShareSessionLimitReached,
+    TopicAuthorizationFailed,
 };
 use straum::broker::BrokerOptions;
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
@@ -143,7 +143,7 @@ async fn large_assignment_is_not_kept_without_memory() {
     let held = memory.open_account("other".into(), 1).empty_reservation();
     held.resize(memory.capacity_bytes() - memory.usage().used_bytes - 100_000);
     let mut client = Client::authenticated_as(&queue.servers[0], ALICE);
-    assert_eq!(heartbeat(&mut client, "m", 0).await.error_code, CoordinatorLoadInProgress.code());
+    assert_eq!(heartbeat(&mut client, "m", 0).await.error_code, CoordinatorNotAvailable.code());
     drop(held);
     assert_eq!(heartbeat(&mut client, "m", 0).await.assignment.unwrap().topic_partitions.len(), 2);
 }
