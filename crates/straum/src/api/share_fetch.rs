@@ -432,6 +432,7 @@ impl<'a> Exchange<'a> {
         loop {
             let (delayed, has_acquired) = self.attempt(limits).await?;
             if has_acquired {
+                self.session.rotate();
                 return Ok(());
             }
             call.scope.memory.resize(memory_bytes);

@@ -73,8 +73,8 @@ struct SessionState {
     /// The epoch of the next request.
     next_epoch: i32,
     partitions: BTreeMap<PartitionId, SessionPartition>,
-    /// Selects the first partition of the next fetch. The epoch would not do: acknowledgements
-    /// advance it too.
+    /// Selects the first partition of the next fetch. Only a fetch that acquires records advances
+    /// it: if other requests did, they could take the same partitions' turns every time.
     rotation: usize,
     is_closed: bool,
     memory: Option<(Reservation, OwnedSemaphorePermit)>,
@@ -293,13 +293,17 @@ impl ShareSession {
 
     /// Returns the partitions for the next fetch. Each takes its turn at being the first.
     pub(super) fn next_partitions(&self) -> Vec<PartitionId> {
-        let mut state = lock(&self.state);
+        let state = lock(&self.state);
         let fetched = state.partitions.iter().filter(|(_, partition)| partition.is_fetched);
         let mut partitions: Vec<_> = fetched.map(|(id, _)| *id).collect();
         let first = state.rotation % partitions.len().max(1);
         partitions.rotate_left(first);
-        state.rotation += 1;
         partitions
+    }
+
+    /// Lets the next partition go first from now on.
+    pub(super) fn rotate(&self) {
+        lock(&self.state).rotation += 1;
     }
 
     /// Announces an acquisition, and returns whether it may be proposed. Call this in the job that

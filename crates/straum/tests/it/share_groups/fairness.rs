@@ -12,10 +12,12 @@ use uuid::Uuid;
 
 use super::offsets::delete_request;
 use super::queue::{ACCEPT, Consumer, Queue, RELEASE, acquired};
+use crate::authorization::ALICE;
 use crate::common::{
-    NON_IDEMPOTENT, batch, in_memory_server, partition_log_name, produce_request, start_server,
-    str_bytes,
+    Client, NON_IDEMPOTENT, batch, in_memory_server, partition_log_name, produce_request,
+    start_server, str_bytes,
 };
+use crate::quotas::alter_request;
 use crate::simulated::requests::create_partitions;
 use crate::write_path::run_in_every_mode;
 
@@ -43,6 +45,32 @@ fn partitions_take_turns_when_fetches_alternate_with_acknowledgements() {
         }
         assert!(counts.iter().all(|count| *count >= 2), "{counts:?}");
     });
+}
+
+#[tokio::test]
+async fn partitions_take_turns_when_every_other_fetch_is_throttled() {
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    queue.admin.call(&create_partitions("t", 2), 3).await;
+    for _ in 0..7 {
+        let records = batch(NON_IDEMPOTENT, &[(1, None, "value")]);
+        let request = produce_request("t", vec![(0, records.clone()), (1, records)]);
+        queue.admin.call(&request, 9).await;
+    }
+    let quota = alter_request(&[("user", Some("alice"))], &[("consumer_byte_rate", Some(1.0))]);
+    queue.admin.call(&quota, 1).await;
+    let (mut a, mut counts) = (queue.consumer(0, "a").await, [0, 0]);
+    for number in 0..12 {
+        let mut request = a.fetch_request(&[]).with_max_records(1).with_max_wait_ms(30_000);
+        request.topics[0].partitions.push(FetchPartition::default().with_partition_index(1));
+        let mut limited = Client::authenticated_as(&a.server, ALICE);
+        let client = if number % 2 == 0 { &mut a.client } else { &mut limited };
+        let response = client.call(&request, 1).await;
+        assert_eq!(response.throttle_time_ms > 0, number % 2 == 1 && number > 1);
+        for partition in response.responses.iter().flat_map(|topic| &topic.partitions) {
+            counts[usize::from(partition.partition_index == 1)] += partition.acquired_records.len();
+        }
+    }
+    assert_eq!(counts, [4, 3]);
 }
 
 #[tokio::test]
