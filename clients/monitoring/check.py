@@ -10,7 +10,7 @@ import time
 import urllib.parse
 import urllib.request
 
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 bootstrap, prometheus, broker_count, dashboard_path = sys.argv[1:]
@@ -67,6 +67,8 @@ stuck = [
     subscribe(protocol, "backlog", {"group.protocol": protocol, "enable.auto.commit": False})
     for protocol in ["classic", "consumer"]
 ]
+worker = ShareConsumer({**CLIENT, "group.id": "workers"})
+worker.subscribe(["busy"])
 busy_records = 1
 
 
@@ -77,6 +79,7 @@ def run_load():
     producer.flush()
     busy_records += 100
     healthy.consume(1000, 1)
+    worker.poll(0.1)
     for consumer in stuck:
         consumer.poll(0)
 
@@ -110,5 +113,5 @@ if broken := [rule["name"] for rule in rules if rule["health"] != "ok"]:
     sys.exit(f"FAILED: Prometheus cannot evaluate {broken}")
 print(f"ok: Prometheus evaluates the alert rules ({len(rules)})")
 transactional.abort_transaction()
-for consumer in [healthy, *stuck]:
+for consumer in [healthy, worker, *stuck]:
     consumer.close()
