@@ -225,13 +225,22 @@ fn generate_transaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
     ] {
         engine.apply(&command).unwrap();
     }
+    sort_single_entry(&mut engine, &files)
+}
+
+/// Commits the commands so far as entry 0. Returns its WAL segment, the sorted segment built from
+/// it, and the next WAL segment.
+fn sort_single_entry(
+    engine: &mut SimulatedEngine,
+    files: &SimulatedFileSystem,
+) -> Vec<(&'static str, Vec<u8>)> {
     engine.sync(now(TIME_MS + 20)).unwrap();
-    let wal = read_file(&files, WAL);
+    let wal = read_file(files, WAL);
     engine.append("other", &[b'x'; 400]).unwrap(); // Forces a new segment.
     for _ in 0..200 {
         engine.sync(now(TIME_MS + 30)).unwrap();
     }
-    vec![(WAL, wal), (SORTED, read_file(&files, SORTED)), (WAL_AT_1, read_file(&files, WAL_AT_1))]
+    vec![(WAL, wal), (SORTED, read_file(files, SORTED)), (WAL_AT_1, read_file(files, WAL_AT_1))]
 }
 
 const SHARE_RULES: DeliveryRules =
@@ -274,13 +283,7 @@ fn write_share_commands(engine: &mut SimulatedEngine) {
 fn generate_share_fixtures() -> Vec<(&'static str, Vec<u8>)> {
     let (mut engine, files) = create_journal();
     write_share_commands(&mut engine);
-    engine.sync(now(TIME_MS + 20)).unwrap();
-    let wal = read_file(&files, WAL);
-    engine.append("other", &[b'x'; 400]).unwrap(); // Forces a new segment.
-    for _ in 0..200 {
-        engine.sync(now(TIME_MS + 30)).unwrap();
-    }
-    vec![(WAL, wal), (SORTED, read_file(&files, SORTED)), (WAL_AT_1, read_file(&files, WAL_AT_1))]
+    sort_single_entry(&mut engine, &files)
 }
 
 fn read_file(files: &SimulatedFileSystem, name: &str) -> Vec<u8> {
