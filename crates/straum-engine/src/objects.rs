@@ -44,6 +44,9 @@ pub trait BlockingObjectStore: Debug + Send + Sync {
         sink: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()>;
 
+    /// Starts reading a byte range that will be needed soon, without waiting for it.
+    fn prefetch(&self, _location: ObjectLocation, _range: Range<u64>) {}
+
     /// Returns the sizes of objects, in bytes.
     ///
     /// # Errors

@@ -49,6 +49,9 @@ use local_lock::ConditionalPutLock;
 /// The part size of a segment's multipart upload, in bytes.
 const PART_BYTES: usize = 8 * 1024 * 1024;
 
+/// The number of cache blocks that one request prefetches (4 MiB).
+const BLOCKS_PER_PREFETCH: u64 = 8;
+
 /// The maximum number of concurrent requests for object sizes.
 const MAX_CONCURRENT_HEADS: usize = 32;
 
@@ -374,6 +377,18 @@ impl BlockingObjectStore for Store {
         Ok(())
     }
 
+    fn prefetch(&self, location: ObjectLocation, range: Range<u64>) {
+        let end = range.end.div_ceil(cache::BLOCK_BYTES);
+        let mut first = range.start / cache::BLOCK_BYTES;
+        while first < end && !range.is_empty() {
+            let blocks = first..end.min((first + 1).next_multiple_of(BLOCKS_PER_PREFETCH));
+            first = blocks.end;
+            let (cache, store) = (self.cache.clone(), Arc::clone(&self.inner));
+            let path = self.object_key(location);
+            self.runtime.spawn(async move { cache.load(&store, location, &path, blocks).await });
+        }
+    }
+
     fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
         let size =
             |location| async move { Ok(self.inner.head(&self.object_key(location)).await?.size) };
@@ -387,6 +402,6 @@ impl BlockingObjectStore for Store {
         location: ObjectLocation,
         next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
-        self.upload(location, 1, next)
+        self.upload(location, 2, next) // One part is uploaded while the next is built.
     }
 }

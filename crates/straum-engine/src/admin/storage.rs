@@ -49,9 +49,6 @@ pub trait Bucket: BlockingObjectStore {
     /// ends the halt.
     fn halt_reason(&self) -> io::Result<Option<String>>;
 
-    /// Starts reading a byte range that will be needed soon, without waiting for it.
-    fn prefetch(&self, location: ObjectLocation, range: Range<u64>);
-
     /// Copies an object, if it exists, to the same key below `directory`.
     fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()>;
 

@@ -38,6 +38,10 @@ const MAX_PACKABLE_BYTES: u64 = 64 << 20;
 /// The part size for uploading a segment, in bytes.
 const PART_BYTES: usize = 8 << 20;
 
+/// How far a merge reads ahead in each of its sources, and in what steps, in bytes.
+const READAHEAD_BYTES: u64 = 3 << 20;
+const READAHEAD_STEP_BYTES: u64 = 1 << 20;
+
 /// One in this many jobs tries to merge the segments that earlier jobs could not read.
 const RETRY_UNREADABLE_ONE_IN: u64 = 32;
 
@@ -298,6 +302,17 @@ impl SegmentRewriteJob {
         Ok(self.build_result(range, Some(ListedSegment { sorted, data_objects, is_packed })))
     }
 
+    /// Prefetches what follows byte `pos` of a segment, beyond what has been `prefetched`. Otherwise
+    /// the storage's latency would limit merging to a fraction of the rate of writes.
+    fn read_ahead(&self, index: usize, pos: u64, prefetched: &mut u64) {
+        let sorted = &self.segments[index];
+        let end = (pos - pos % READAHEAD_STEP_BYTES + READAHEAD_BYTES).min(copied_bytes(sorted));
+        if end > *prefetched {
+            self.object_store.prefetch(segment_location(sorted), pos.max(*prefetched)..end);
+            *prefetched = end;
+        }
+    }
+
     /// Returns a generation that differs from those of listed segments and of other replicas'
     /// concurrent rewrites.
     fn unused_generation(&self) -> u32 {
@@ -317,6 +332,8 @@ struct SegmentBuilder<'a> {
     job: &'a SegmentRewriteJob,
     /// The index of the first source segment.
     first: usize,
+    /// The byte position up to which each source has been prefetched.
+    prefetched: Vec<u64>,
     /// The data objects that it references, by instance and number.
     referenced_objects: BTreeSet<(u64, u64)>,
     finished: Option<SortedSegment>,
@@ -325,9 +342,11 @@ struct SegmentBuilder<'a> {
 impl<'a> SegmentBuilder<'a> {
     fn new(job: &'a SegmentRewriteJob, range: Range<usize>) -> Result<Self, ReadError> {
         let (files, first) = (SegmentObjectDirectory(Arc::clone(&job.object_store)), range.start);
+        let prefetched = vec![0; range.len()];
         let merge = SegmentMerge::new(&files, &job.segments[range])?;
         let writer = SegmentWriter::in_memory(merge.header, job.unused_generation());
-        Ok(Self { merge, writer, job, first, referenced_objects: BTreeSet::new(), finished: None })
+        let referenced_objects = BTreeSet::new();
+        Ok(Self { merge, writer, job, first, prefetched, referenced_objects, finished: None })
     }
 
     fn location(&self) -> ObjectLocation {
@@ -339,7 +358,7 @@ impl<'a> SegmentBuilder<'a> {
     /// Returns the next part, or `None` after the last. Every part but the last has at least
     /// `min_bytes`.
     fn next_part(&mut self, min_bytes: usize) -> Result<Option<Vec<u8>>, ReadError> {
-        let Self { merge, writer, job, first, referenced_objects, finished } = self;
+        let Self { merge, writer, job, first, prefetched, referenced_objects, finished } = self;
         let starts = &|slot, id| job.log_start(slot, id);
         let infer =
             &mut |source: usize, block, error| job.infer_rows(*first + source, block, error);
@@ -350,6 +369,9 @@ impl<'a> SegmentBuilder<'a> {
             vec![chunk]
         };
         while finished.is_none() && writer.buffered_bytes() < min_bytes {
+            if let Some((source, pos)) = merge.next_read() {
+                job.read_ahead(*first + source, pos, &mut prefetched[source]);
+            }
             let header = merge.header;
             let trailer = merge.write_next_or_infer(starts, writer, &mut collect_objects, infer)?;
             *finished = trailer.map(|trailer| SortedSegment { header, trailer });
@@ -472,4 +494,104 @@ fn copied_bytes(sorted: &SortedSegment) -> u64 {
 pub(super) fn segment_location(sorted: &SortedSegment) -> ObjectLocation {
     let (first_position, generation) = (sorted.header.first_position, sorted.trailer.generation);
     ObjectLocation::Segment { first_position, generation }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+    use crate::chunk::PayloadLocation;
+    use crate::command::{Append, Command};
+    use crate::identity::JournalId;
+    use crate::objects::InMemoryObjectStore;
+    use crate::predecessor::JournalEnd;
+    use crate::shared::segments::encode_segment;
+    use crate::sorted::format::SortedHeader;
+    use crate::state::State;
+
+    /// A store that records the largest read that would wait for a request.
+    #[derive(Debug, Default)]
+    struct PrefetchingStore {
+        objects: InMemoryObjectStore,
+        prefetched: Mutex<Vec<Range<u64>>>,
+        max_missed_bytes: AtomicU64,
+    }
+
+    impl BlockingObjectStore for PrefetchingStore {
+        fn read(
+            &self,
+            parts: &[(ObjectLocation, Range<u64>)],
+            sink: &mut dyn FnMut(&[u8]),
+        ) -> io::Result<()> {
+            for (_, range) in parts {
+                if !lock(&self.prefetched).iter().any(|it| it.contains(&(range.end - 1))) {
+                    self.max_missed_bytes.fetch_max(range.end - range.start, Ordering::Relaxed);
+                }
+            }
+            self.objects.read(parts, sink)
+        }
+
+        fn prefetch(&self, _: ObjectLocation, range: Range<u64>) {
+            assert!(range.end - range.start <= READAHEAD_BYTES);
+            lock(&self.prefetched).push(range);
+        }
+
+        fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
+            self.objects.sizes(locations)
+        }
+
+        fn create(
+            &self,
+            location: ObjectLocation,
+            next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
+        ) -> Result<(), ReadError> {
+            self.objects.create(location, next_part)
+        }
+    }
+
+    #[test]
+    fn merge_prefetches_the_payloads_that_it_copies() {
+        let (mut state, payload) = (State::default(), vec![7; 100_000]);
+        for log in ["a", "b", "c"].repeat(50) {
+            state.apply(&Command::Append(Append::new(log, &payload)), PayloadLocation::Memory);
+        }
+        let sync = state.logs.begin_sync();
+        state.logs.finish_sync(sync);
+        state.freeze();
+        let header = SortedHeader {
+            journal_id: JournalId::new([1; 16]),
+            retained_wal_bytes: 0,
+            base: None,
+            first_position: 0,
+            base_time_ms: 0,
+            previous_checksum: 0,
+        };
+        let end = JournalEnd { position: 1, checksum: 0 };
+        let (sorted, bytes) = encode_segment(&state, header, end);
+        let store = Arc::new(PrefetchingStore::default());
+        lock(&store.objects.0).insert(segment_location(&sorted), bytes);
+        let logs = (0..3).map(|slot| (slot, state.logs.get_by_slot(slot).unwrap().1.id));
+        let job = SegmentRewriteJob {
+            object_store: Arc::clone(&store) as _,
+            list: SegmentList::default(),
+            may_merge: true,
+            list_size: SegmentListSize { bytes: 0, limit_bytes: 1 },
+            resume_at: None,
+            instance: 1,
+            starts: logs.map(|log| (log, (0, 0))).collect(),
+            segments: vec![Arc::new(sorted)],
+            corruption: RefCell::default(),
+            unreadable: Arc::default(),
+        };
+
+        let merged = SegmentBuilder::new(&job, 0..1).unwrap().next_part(usize::MAX).unwrap();
+
+        assert!(merged.unwrap().len() > 150 * payload.len());
+        let missed_bytes = store.max_missed_bytes.load(Ordering::Relaxed);
+        assert!(missed_bytes < payload.len() as u64, "only rows may be missed");
+        let prefetched_bytes = lock(&store.prefetched).iter().map(|it| it.end - it.start).sum();
+        assert!(sorted.size_bytes() >= prefetched_bytes, "nothing is prefetched twice");
+    }
 }

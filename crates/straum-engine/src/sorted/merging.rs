@@ -115,6 +115,14 @@ impl<T: ReadFile> SegmentMerge<T> {
         Ok(Some(self.finish(writer)))
     }
 
+    /// Returns the index of the source that is read next, and roughly the byte position in it. Each
+    /// source is read front to back.
+    pub(crate) fn next_read(&self) -> Option<(usize, u64)> {
+        let log = self.logs.front()?;
+        let (source, part) = log.parts.front()?;
+        Some((*source, part.byte_range.start + part.bytes_before(log.from)))
+    }
+
     /// Writes the next part of the current log. Returns `false` if there is no current log.
     fn write_log<W>(
         &mut self,

@@ -12,7 +12,6 @@ use straum_engine::admin::{Bucket, StoredEntry};
 use straum_engine::shared::{BlockingObjectStore, ObjectLocation};
 use straum_engine::{Position, ReadError};
 
-use super::cache;
 use super::cluster_storage::ClusterStorage;
 
 /// The maximum number of concurrent reads of data objects.
@@ -20,8 +19,6 @@ const MAX_CONCURRENT_READS: usize = 32;
 /// The maximum size of a read that covers several payloads, and of a gap between them, in bytes.
 const MAX_MERGED_READ_BYTES: u64 = 2 << 20;
 const MAX_MERGED_GAP_BYTES: u64 = 16 << 10;
-/// The number of cache blocks that one request prefetches (4 MiB).
-const BLOCKS_PER_PREFETCH: u64 = 8;
 /// The maximum number of parts of a segment that are uploaded concurrently.
 const MAX_CONCURRENT_PARTS: usize = 3;
 
@@ -94,6 +91,10 @@ impl BlockingObjectStore for AdminBucket {
         Ok(())
     }
 
+    fn prefetch(&self, location: ObjectLocation, range: Range<u64>) {
+        self.0.objects.prefetch(location, range);
+    }
+
     fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
         self.0.objects.sizes(locations)
     }
@@ -130,19 +131,6 @@ impl Bucket for AdminBucket {
 
     fn halt_reason(&self) -> io::Result<Option<String>> {
         self.block_on(self.0.journal.halt_reason())
-    }
-
-    fn prefetch(&self, location: ObjectLocation, range: Range<u64>) {
-        let end = range.end.div_ceil(cache::BLOCK_BYTES);
-        let mut first = range.start / cache::BLOCK_BYTES;
-        while first < end && !range.is_empty() {
-            let blocks = first..end.min((first + 1).next_multiple_of(BLOCKS_PER_PREFETCH));
-            first = blocks.end;
-            let (store, path) = (Arc::clone(&self.0.objects), self.0.objects.object_key(location));
-            self.0.objects.runtime.spawn(async move {
-                store.cache.load(&store.inner, location, &path, blocks).await;
-            });
-        }
     }
 
     fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()> {

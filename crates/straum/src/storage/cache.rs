@@ -44,11 +44,13 @@ impl Weighter<BlockId, Bytes> for BlockWeighter {
     }
 }
 
+/// A handle to the cache. Clones share it.
+#[derive(Clone)]
 pub(super) struct BlockCache {
-    blocks: quick_cache::sync::Cache<BlockId, Bytes, BlockWeighter>,
+    blocks: Arc<quick_cache::sync::Cache<BlockId, Bytes, BlockWeighter>>,
     /// The larger disk cache behind this one, if configured.
     pub(super) disk: Option<Arc<DiskCache>>,
-    requests: Semaphore,
+    requests: Arc<Semaphore>,
 }
 
 impl BlockCache {
@@ -65,7 +67,8 @@ impl BlockCache {
         let (hasher, lifecycle) = Default::default();
         let blocks =
             quick_cache::sync::Cache::with_options(options, BlockWeighter, hasher, lifecycle);
-        Self { blocks, disk: None, requests: Semaphore::new(MAX_REQUESTS) }
+        let requests = Arc::new(Semaphore::new(MAX_REQUESTS));
+        Self { blocks: Arc::new(blocks), disk: None, requests }
     }
 
     /// Lowers the capacity to at most `bytes`.

@@ -156,8 +156,6 @@ impl Bucket for MemoryBucket {
         }
     }
 
-    fn prefetch(&self, _: ObjectLocation, _: Range<u64>) {}
-
     fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()> {
         self.set(format!("{directory}/{}", location.object_key()), self.get(location).ok())
     }
