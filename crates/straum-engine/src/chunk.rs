@@ -349,6 +349,22 @@ impl Chunk {
         max_time_ms
     }
 
+    /// Returns an upper bound on the size of a payload. It is exact if it exceeds
+    /// [`MAX_CHUNK_BYTES`].
+    pub(crate) fn max_payload_bytes(&self) -> u32 {
+        if self.end.payloads == 1 || self.end.bytes as usize <= MAX_CHUNK_BYTES {
+            return self.end.bytes;
+        }
+        let (mut cursor, mut max_bytes) = (self.start_cursor(), 0);
+        loop {
+            let bytes_before = cursor.bytes;
+            if self.next_payload(&mut cursor).is_none() {
+                return max_bytes;
+            }
+            max_bytes = max_bytes.max(cursor.bytes - bytes_before);
+        }
+    }
+
     pub(crate) fn start_cursor(&self) -> ChunkCursor {
         ChunkCursor { time_ms: self.base_time_ms, ..ChunkCursor::default() }
     }

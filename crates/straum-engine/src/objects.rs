@@ -188,6 +188,10 @@ impl ColdStorage for ObjectColdStorage {
         self.sorted.max_time_ms(log)
     }
 
+    fn max_payload_bytes(&self) -> u64 {
+        self.sorted.max_payload_bytes()
+    }
+
     fn is_remote(&self) -> bool {
         true
     }

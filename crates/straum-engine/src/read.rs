@@ -38,6 +38,9 @@ pub(crate) trait ColdStorage: fmt::Debug + Send + Sync {
     /// Returns the maximum timestamp of a log's retained payloads, or 0 if it has none.
     fn max_time_ms(&self, log: &ColdLogId) -> Result<u64, ReadError>;
 
+    /// Returns an upper bound on the size of a payload of any log, without I/O.
+    fn max_payload_bytes(&self) -> u64;
+
     /// Returns whether this is object storage.
     fn is_remote(&self) -> bool {
         false
@@ -218,11 +221,15 @@ impl ReadPlan {
         }
     }
 
-    /// Returns an upper bound on the size of the first payload, in bytes.
-    pub fn max_payload_bytes(&self) -> u64 {
-        match self.0 {
-            ReadSource::Cold { log_bytes, .. } => log_bytes,
-            _ => self.size_bytes(),
+    /// Returns how far the read may exceed [`size_bytes`](Self::size_bytes): an upper bound on the
+    /// size of one payload if that is only a limit, and otherwise 0. A payload may have to be read
+    /// to learn that it does not fit.
+    pub fn max_excess_bytes(&self) -> u64 {
+        match &self.0 {
+            ReadSource::Cold { storage, log_bytes, .. } => {
+                storage.max_payload_bytes().min(*log_bytes)
+            }
+            _ => 0,
         }
     }
 

@@ -47,6 +47,8 @@ pub(crate) struct SortedSegments<F: Directory> {
     was_read: Arc<AtomicBool>,
     /// Ordered by position.
     segments: Vec<Arc<SortedSegment>>,
+    /// An upper bound on the size of a payload in any of the segments.
+    max_payload_bytes: u32,
 }
 
 impl<F: Directory> Clone for SortedSegments<F> {
@@ -58,6 +60,7 @@ impl<F: Directory> Clone for SortedSegments<F> {
             bookmarks: Arc::clone(&self.bookmarks),
             was_read: Arc::clone(&self.was_read),
             segments: self.segments.clone(),
+            max_payload_bytes: self.max_payload_bytes,
         }
     }
 }
@@ -70,6 +73,7 @@ impl<F: Directory> SortedSegments<F> {
             bookmarks: Arc::default(),
             was_read: Arc::default(),
             segments: Vec::new(),
+            max_payload_bytes: 0,
         }
     }
 
@@ -87,6 +91,7 @@ impl<F: Directory> SortedSegments<F> {
             self.end_position().is_none_or(|end| end == sorted.header.first_position),
             "sorted segments must be contiguous"
         );
+        self.max_payload_bytes = self.max_payload_bytes.max(sorted.trailer.max_payload_bytes);
         self.segments.push(Arc::new(sorted));
     }
 
@@ -117,6 +122,8 @@ impl<F: Directory> SortedSegments<F> {
             self.segments.is_sorted_by(|a, b| a.trailer.end_position == b.header.first_position),
             "sorted segments must be contiguous"
         );
+        let sizes = self.segments.iter().map(|sorted| sorted.trailer.max_payload_bytes);
+        self.max_payload_bytes = sizes.max().unwrap_or(0);
         replaced
     }
 
@@ -279,6 +286,10 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
             from = from.max(row.summary.next_offset);
         }
         Ok(max_time_ms)
+    }
+
+    fn max_payload_bytes(&self) -> u64 {
+        self.max_payload_bytes.into()
     }
 }
 

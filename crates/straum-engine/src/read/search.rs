@@ -50,6 +50,13 @@ impl SearchPlan {
         self.in_prefix.iter().chain([&self.in_log]).any(|search| search.cold.is_some())
     }
 
+    /// Returns an upper bound on the size of a payload that the search reads from storage.
+    pub fn max_payload_bytes(&self) -> u64 {
+        let searches = self.in_prefix.iter().chain([&self.in_log]);
+        let cold = searches.filter_map(|search| search.cold.as_ref());
+        cold.map(|(storage, _)| storage.max_payload_bytes()).max().unwrap_or(0)
+    }
+
     /// Restricts the search to the payloads after the compacted prefix.
     #[must_use]
     pub fn skip_compacted_prefix(self) -> Self {

@@ -101,7 +101,7 @@ impl SortedHeader {
 /// ```text
 /// end position (8) file size (8) newest time (8) state position (8) index position (8)
 /// next log id (8) last version (8) payloads size (8) slots (4) body crc (4) generation (4)
-/// last checksum (4) incomplete (1) zero (11) crc (4)
+/// last checksum (4) incomplete (4) max payload size (4) zero (4) crc (4)
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SortedTrailer {
@@ -131,6 +131,8 @@ pub(crate) struct SortedTrailer {
     /// Whether a copy or a repair wrote this segment and had more to write. A journal whose newest
     /// segment has this flag is unusable.
     pub(crate) is_incomplete: bool,
+    /// An upper bound on the size of any payload, wherever it is stored.
+    pub(crate) max_payload_bytes: u32,
 }
 
 impl SortedTrailer {
@@ -153,7 +155,8 @@ impl SortedTrailer {
         bytes[68..72].copy_from_slice(&self.body_crc.to_le_bytes());
         bytes[72..76].copy_from_slice(&self.generation.to_le_bytes());
         bytes[76..80].copy_from_slice(&self.last_checksum.to_le_bytes());
-        bytes[80] = self.is_incomplete.into();
+        bytes[80..84].copy_from_slice(&u32::from(self.is_incomplete).to_le_bytes());
+        bytes[84..88].copy_from_slice(&self.max_payload_bytes.to_le_bytes());
         let crc = header.journal_id.checksum(&[header.first_position], &bytes[..92]);
         bytes[92..].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -176,7 +179,8 @@ impl SortedTrailer {
             body_crc: reader.u32()?,
             generation: reader.u32()?,
             last_checksum: reader.u32()?,
-            is_incomplete: reader.byte()? != 0,
+            is_incomplete: reader.u32()? != 0,
+            max_payload_bytes: reader.u32()?,
         };
         let index_bytes = u64::from(trailer.block_count()) * INDEX_ENTRY_BYTES as u64;
         let numbers = [

@@ -37,6 +37,7 @@ pub(crate) struct SegmentWriter<T> {
     block: OpenRowBlock,
     index: Vec<u8>,
     payload_section_bytes: u64,
+    max_payload_bytes: u32,
     state_pos: Option<u64>,
     state_block: Vec<u8>,
 }
@@ -104,6 +105,7 @@ impl<T> SegmentWriter<T> {
             block: OpenRowBlock::default(),
             index: Vec::new(),
             payload_section_bytes: 0,
+            max_payload_bytes: 0,
             state_pos: None,
             state_block: Vec::new(),
         }
@@ -152,6 +154,7 @@ impl<T> SegmentWriter<T> {
         let retained_location = wal_location.filter(|_| self.header.retained_wal_bytes > 0);
         let pos = self.current_pos();
         let Some(log) = &mut self.log else { return };
+        self.max_payload_bytes = self.max_payload_bytes.max(chunk.max_payload_bytes());
         let own_max_time_ms = chunk.max_time_ms();
         log.max_time_ms = log.max_time_ms.max(own_max_time_ms);
         log.chunk_count += 1;
@@ -265,6 +268,7 @@ impl<T> SegmentWriter<T> {
             slot_count: totals.slot_count,
             last_checksum: totals.last_checksum,
             is_incomplete: totals.is_incomplete,
+            max_payload_bytes: self.max_payload_bytes,
             body_crc: body_crc.finalize(),
             generation: self.generation,
         };

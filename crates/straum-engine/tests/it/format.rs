@@ -702,7 +702,9 @@ fn decode_sorted_segment(file: &[u8], retained_wal: &[u8]) -> ObservedState {
     let (slots, body_crc) = (to_usize(trailer.fixed_int(4)), trailer.fixed_int(4));
     assert_eq!(body_crc, u64::from(crc32(&[body])));
     trailer.take(4 + 4);
-    assert_eq!(trailer.take(1 + 11), [0; 12], "complete, and nothing in the reserved bytes");
+    assert_eq!(trailer.fixed_int(4), 0, "complete");
+    assert!(to_usize(trailer.fixed_int(4)) < file.len() + retained_wal.len());
+    assert_eq!(trailer.fixed_int(4), 0, "reserved");
     let first_position_bytes = first_position.to_le_bytes();
     let trailer_crc = crc32(&[&IDENTITY, &first_position_bytes, &file[body.len()..file.len() - 4]]);
     assert_eq!(trailer.fixed_int(4), u64::from(trailer_crc));

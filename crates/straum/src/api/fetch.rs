@@ -13,7 +13,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::{FetchRequest, FetchResponse, TopicName};
-use straum_engine::{AbortedTransaction, Engine, LocatedPayloads, ReadBudget, ReadPlan, shared};
+use straum_engine::{AbortedTransaction, Engine, LocatedPayloads, ReadBudget};
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
@@ -117,8 +117,8 @@ struct FetchPlan {
     share_bytes: usize,
     max_bytes: u64,
     budget: ReadBudget,
-    /// The largest `max.message.bytes` among the topics.
-    max_batch_bytes: usize,
+    /// The number of partitions to read from object storage at once.
+    concurrent_reads: usize,
     may_wait: bool,
     /// Whether an error must be confirmed by a linearizable read. The client may have seen newer
     /// state on another broker, or the cause of the error may not be durable yet.
@@ -280,7 +280,7 @@ impl FetchPlan {
             topics: Vec::with_capacity(request.topics.len()),
             max_bytes,
             budget: ReadBudget::new(max_bytes, 0),
-            max_batch_bytes: 0,
+            concurrent_reads: 1,
             may_wait: may_wait && request.max_wait_ms > 0,
             has_unconfirmed_error: false,
             delayed: None,
@@ -288,11 +288,6 @@ impl FetchPlan {
             reserved_bytes: 0,
             needed_bytes: 0,
         })
-    }
-
-    /// Returns the number of partitions to read from object storage at once.
-    fn remote_reads(&self) -> usize {
-        (self.share_bytes / 2 / READ_THREAD_BYTES).clamp(1, MAX_REMOTE_READS)
     }
 
     /// Returns the indexes of the next topic and partition to plan.
@@ -335,8 +330,6 @@ impl FetchPlan {
                 let traffic = counted.map(|topic| Arc::clone(&topic.traffic));
                 self.topics.push(TopicFetchResult { name, id, traffic, partitions });
             }
-            let batch_bytes = topic.map_or(0, |topic| topic.configs.max_message_bytes());
-            self.max_batch_bytes = self.max_batch_bytes.max(batch_bytes);
             for partition in requested.partitions[first..].iter().take(remaining) {
                 let log = topic.and_then(|topic| {
                     if moved
@@ -413,23 +406,21 @@ impl FetchPlan {
     /// Reserves the memory for the planned records if that is possible at once. Otherwise drops
     /// them, since the request may wait long behind others on its connection.
     fn reserve_memory(&mut self) {
-        let (mut bytes, mut remote_reads, mut first_bytes) = (0, 0, 0);
+        let (mut bytes, mut remote_reads, mut excess_bytes) = (0, 0, 0);
         for read in self.reads() {
             // Records from storage are copied into the response.
             bytes +=
                 lossless_cast::<_, usize>(read.records.size_bytes()) << u8::from(read.needs_io());
             remote_reads += usize::from(read.is_remote());
-            // A large batch on disk is read only after its memory is reserved.
-            if read.is_remote() {
-                first_bytes =
-                    first_bytes.max(first_batch_bytes(&read.records, self.max_batch_bytes));
-            } else if !read.records.is_size_known() {
-                first_bytes = first_bytes.max(self.max_batch_bytes);
-            }
+            excess_bytes = excess_bytes.max(lossless_cast(read.records.max_excess_bytes()));
         }
-        bytes = bytes.max(first_bytes);
+        bytes = bytes.max(excess_bytes);
+        if remote_reads > 0 {
+            let read_bytes = READ_THREAD_BYTES.max(excess_bytes);
+            self.concurrent_reads = (self.share_bytes / 2 / read_bytes).clamp(1, MAX_REMOTE_READS);
+            bytes += remote_reads.min(self.concurrent_reads) * read_bytes;
+        }
         let memory = &self.fetch.scope.memory;
-        bytes += remote_reads.min(self.remote_reads()) * READ_THREAD_BYTES;
         self.needed_bytes = bytes.min(self.reserved_bytes.midpoint(memory.max_growth_bytes()));
         if memory.try_grow(self.needed_bytes.saturating_sub(self.reserved_bytes)) {
             self.reserved_bytes = self.reserved_bytes.max(self.needed_bytes);
@@ -445,14 +436,6 @@ impl Drop for FetchPlan {
         let memory = &self.fetch.scope.memory;
         memory.resize(memory.bytes().saturating_sub(self.reserved_bytes));
     }
-}
-
-/// Returns the memory for the first batch of a read, which may exceed the read's limit, in bytes. It
-/// may also exceed `max_message_bytes`, if that was lowered. Only a batch above 8 MiB is then
-/// underestimated.
-pub(super) fn first_batch_bytes(read: &ReadPlan, max_message_bytes: usize) -> usize {
-    let limit_bytes = max_message_bytes.max(shared::MAX_REQUEST_BYTES);
-    usize::try_from(read.max_payload_bytes()).map_or(limit_bytes, |bytes| bytes.min(limit_bytes))
 }
 
 /// Returns whether an error may be due to stale or undurable state.
@@ -589,7 +572,7 @@ async fn read_and_encode_response(
         response::encode(framer, 0, session_id, topics)
     };
     if is_remote {
-        return encode(Box::pin(read_remote(call, topics, plan.remote_reads())).await?);
+        return encode(Box::pin(read_remote(call, topics, plan.concurrent_reads)).await?);
     }
     let health = Arc::clone(call.server.broker.health());
     let read = move || encode(locate_topic_records(&health, topics));

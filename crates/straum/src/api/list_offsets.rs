@@ -18,10 +18,10 @@ use straum_engine::{LogBounds, Offset, Payload, ReadBudget, SearchTarget};
 use super::{READ_COMMITTED, find_duplicates, saturating_i64};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::decompression::run_decompression;
-use crate::api::fetch::first_batch_bytes;
 use crate::api::slices::Owning;
 use crate::broker::Broker;
 use crate::broker::handle::run_blocking;
+use crate::convert::lossless_cast;
 use crate::limits::memory::READ_THREAD_BYTES;
 use crate::protocol::batch;
 use crate::protocol::records::{Decompressor, RecordIter};
@@ -37,9 +37,6 @@ const LATEST_TIERED: i64 = -5;
 
 /// The timestamp and the offset in the response if no record matches.
 const NOT_FOUND: (i64, i64) = (-1, -1);
-
-/// The memory for a search, in bytes.
-const SEARCH_BYTES: usize = 2 * READ_THREAD_BYTES;
 
 /// A timestamp and an offset for the response. Both are -1 if no record matches.
 type TimestampAndOffset = Result<(i64, i64), ResponseError>;
@@ -235,7 +232,13 @@ async fn search_and_scan(
     let search =
         server.broker.read_local(move |broker| broker.engine().search_from(&log, from, target));
     let Some(search) = search.await? else { return Ok(Ok(None)) };
-    memory.grow(SEARCH_BYTES).await?;
+    // A batch is in memory twice while it is read.
+    let reserve = |batch_bytes: u64| {
+        memory.resize(0);
+        let bytes = READ_THREAD_BYTES + 2 * lossless_cast::<_, usize>(batch_bytes);
+        memory.grow(bytes.min(memory.max_growth_bytes()))
+    };
+    reserve(search.max_payload_bytes()).await?;
     let offset = match run_blocking(|| search.execute()).await? {
         Ok(Some(found)) => found.offset.max(from),
         Ok(None) => return Ok(Ok(None)),
@@ -252,13 +255,7 @@ async fn search_and_scan(
         Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
     });
     let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
-    let image = server.broker.image();
-    let topic = call.context.authorizer(&image).topic(partition.topic);
-    let limit_bytes = topic.map_or(0, |it| it.configs.max_message_bytes());
-    drop(image); // The request may wait long.
-    memory.resize(0);
-    let bytes = READ_THREAD_BYTES + first_batch_bytes(&read, limit_bytes);
-    memory.grow(bytes.min(memory.max_growth_bytes())).await?;
+    reserve(read.size_bytes().max(read.max_excess_bytes())).await?;
     let Ok(payloads) = run_blocking(|| read.fetch()).await? else {
         return Ok(Err(ResponseError::KafkaStorageError));
     };

@@ -32,7 +32,7 @@ use super::call::{
 };
 use super::decompression::run_decompression;
 use super::error_codes::ResponseErrors;
-use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES, first_batch_bytes};
+use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use super::throttle::Quota;
 use super::{remote_prefetch, size_limited_write_batch, to_error_code};
 use crate::auth::authorizer::Authorizer;
@@ -824,11 +824,8 @@ async fn read_and_select(
     read: TransactionalReadPlan,
 ) -> Result<Result<Selection, ResponseError>, CloseConnection> {
     let (memory, is_remote) = (&call.scope.memory, read.is_remote());
-    let mut bytes: usize = lossless_cast(read.records.size_bytes());
-    if !read.records.is_size_known() {
-        bytes = bytes.max(topic.configs.max_message_bytes()); // The first batch may exceed the limit.
-    }
-    bytes = (3 * bytes).max(first_batch_bytes(&read.records, 0));
+    let bytes: usize =
+        lossless_cast(3 * read.records.size_bytes().max(read.records.max_excess_bytes()));
     let (held_bytes, needed_bytes) =
         (memory.bytes(), bytes + usize::from(is_remote) * READ_THREAD_BYTES);
     call.reserve(needed_bytes.min(memory.max_growth_bytes())).await?;

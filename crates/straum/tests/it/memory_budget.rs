@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::AlterConfigsRequest;
+use kafka_protocol::messages::alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
@@ -160,15 +162,16 @@ async fn muted_connection_with_a_large_history_is_evicted() {
     wait_until(|| memory.usage().evictions == 1).await;
 }
 
-/// The topic's `max.message.bytes` may have been higher when the batch was written.
 #[tokio::test(flavor = "multi_thread")]
 async fn cold_batch_in_a_cluster_is_not_read_without_memory_for_the_largest() {
     let [ClusteredBroker { server, mut client, .. }] =
         ClusteredBroker::start_cluster([None], false).await;
-    client.create_topic("t", 1, &[]).await;
-    for _ in 0..2 {
-        client.call(&produce_request("t", vec![(0, batch_of(900_000)); 5]), 9).await;
-    }
+    client.create_topic("t", 1, &[("max.message.bytes", "20000000")]).await;
+    assert_eq!(client.produce("t", batch_of(15_000_000)).await.error_code, 0);
+    let topic = AlterConfigsResource::default().with_resource_type(2);
+    let resources = vec![topic.with_resource_name(str_bytes("t"))];
+    let reset = client.call(&AlterConfigsRequest::default().with_resources(resources), 1).await;
+    assert_eq!(reset.responses[0].error_code, 0);
     // Large batches are not in the journal, so they do not fill its segment.
     while !is_cold(&server, "t").await {
         let filler = WriteBatch::from(set_register("filler", &vec![0; 1_000_000]));
@@ -180,7 +183,7 @@ async fn cold_batch_in_a_cluster_is_not_read_without_memory_for_the_largest() {
         encode_frame(&list_offsets_request("t", &[0], 0), 5, 1),
         encode_frame(&fetch_request("t", &[0], 0).with_max_bytes(1), 11, 1),
     ] {
-        hog.resize(memory.capacity_bytes() - 10_000_000);
+        hog.resize(memory.capacity_bytes() - 14_000_000);
         client.send(&request).await;
         wait_until(|| memory.has_waiters()).await;
         hog.resize(0);
