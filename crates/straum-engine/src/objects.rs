@@ -328,9 +328,12 @@ impl ReadFile for InMemorySegment {
 /// An in-memory object store for tests.
 #[cfg(test)]
 #[derive(Debug, Default)]
-pub(crate) struct InMemoryObjectStore(
-    pub(crate) std::sync::Mutex<std::collections::HashMap<ObjectLocation, Vec<u8>>>,
-);
+pub(crate) struct InMemoryObjectStore {
+    pub(crate) objects: std::sync::Mutex<std::collections::HashMap<ObjectLocation, Vec<u8>>>,
+    /// The prefetched ranges of all objects, and the size of the largest read outside them.
+    pub(crate) prefetched: std::sync::Mutex<Vec<Range<u64>>>,
+    pub(crate) max_missed_bytes: std::sync::Mutex<u64>,
+}
 
 #[cfg(test)]
 impl BlockingObjectStore for InMemoryObjectStore {
@@ -339,16 +342,24 @@ impl BlockingObjectStore for InMemoryObjectStore {
         parts: &[(ObjectLocation, Range<u64>)],
         sink: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
-        let objects = self.0.lock().unwrap();
+        let objects = self.objects.lock().unwrap();
         for (location, range) in parts {
+            if !self.prefetched.lock().unwrap().iter().any(|it| it.contains(&range.start)) {
+                let mut max_bytes = self.max_missed_bytes.lock().unwrap();
+                *max_bytes = max_bytes.max(range.end - range.start);
+            }
             let range = usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap();
             sink(&objects[location][range]);
         }
         Ok(())
     }
 
+    fn prefetch(&self, _: ObjectLocation, range: Range<u64>) {
+        self.prefetched.lock().unwrap().push(range);
+    }
+
     fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
-        let objects = self.0.lock().unwrap();
+        let objects = self.objects.lock().unwrap();
         Ok(locations.iter().map(|location| objects[location].len() as u64).collect())
     }
 
@@ -361,7 +372,7 @@ impl BlockingObjectStore for InMemoryObjectStore {
         while let Some(part) = next_part()? {
             object.extend(part);
         }
-        assert!(self.0.lock().unwrap().insert(location, object).is_none());
+        assert!(self.objects.lock().unwrap().insert(location, object).is_none());
         Ok(())
     }
 }

@@ -343,7 +343,11 @@ mod tests {
                 );
                 object.extend(payload);
             }
-            store.0.lock().unwrap().insert(ObjectLocation::Data { instance: 1, number }, object);
+            store
+                .objects
+                .lock()
+                .unwrap()
+                .insert(ObjectLocation::Data { instance: 1, number }, object);
         }
         let sync = state.logs.begin_sync();
         state.logs.finish_sync(sync);
@@ -375,14 +379,14 @@ mod tests {
         assert_eq!(packed.data_objects, [DataObjectRange { instance: 7, first: 1, last }]);
 
         store
-            .0
+            .objects
             .lock()
             .unwrap()
             .retain(|location, _| !matches!(location, ObjectLocation::Data { instance: 1, .. }));
         let InMemorySegment { sorted, bytes } = packed.segment;
         let (first_position, generation) = (0, sorted.trailer.generation);
         let location = ObjectLocation::Segment { first_position, generation };
-        store.0.lock().unwrap().insert(location, Arc::unwrap_or_clone(bytes));
+        store.objects.lock().unwrap().insert(location, Arc::unwrap_or_clone(bytes));
         let mut cold_storage = ObjectColdStorage::new(store);
         cold_storage.sorted.push(sorted);
         for log in LOGS {
@@ -400,7 +404,7 @@ mod tests {
         let store = InMemoryObjectStore::default();
         let (state, segment) = scattered_segment(10, &store);
         store
-            .0
+            .objects
             .lock()
             .unwrap()
             .get_mut(&ObjectLocation::Data { instance: 1, number: 5 })
@@ -442,7 +446,7 @@ mod tests {
             .collect();
         let (state, segment) = build_segment(&objects, &store);
         let dead = ObjectLocation::Data { instance: 1, number: 4 };
-        store.0.lock().unwrap().get_mut(&dead).unwrap().extend(vec![3; 400_000]);
+        store.objects.lock().unwrap().get_mut(&dead).unwrap().extend(vec![3; 400_000]);
         let mut packed =
             pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap().unwrap();
         packed.data_objects.sort_by_key(|range| (range.instance, range.first));
@@ -450,7 +454,8 @@ mod tests {
         let expected = [range(1, 1, 1), range(1, 3, 3), range(1, 6, 7), range(1, 9, 9)];
         assert_eq!(packed.data_objects[..4], expected);
         assert_eq!(packed.data_objects[4..], [range(7, 1, 1)]);
-        let moved = store.0.lock().unwrap()[&ObjectLocation::Data { instance: 7, number: 1 }].len();
+        let moved =
+            store.objects.lock().unwrap()[&ObjectLocation::Data { instance: 7, number: 1 }].len();
         assert_eq!(moved, large.len() + 6 * small.len());
     }
 }

@@ -498,9 +498,6 @@ pub(super) fn segment_location(sorted: &SortedSegment) -> ObjectLocation {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-    use std::sync::atomic::{AtomicU64, Ordering};
-
     use super::*;
     use crate::chunk::PayloadLocation;
     use crate::command::{Append, Command};
@@ -510,46 +507,6 @@ mod tests {
     use crate::shared::segments::encode_segment;
     use crate::sorted::format::SortedHeader;
     use crate::state::State;
-
-    /// A store that records the largest read that would wait for a request.
-    #[derive(Debug, Default)]
-    struct PrefetchingStore {
-        objects: InMemoryObjectStore,
-        prefetched: Mutex<Vec<Range<u64>>>,
-        max_missed_bytes: AtomicU64,
-    }
-
-    impl BlockingObjectStore for PrefetchingStore {
-        fn read(
-            &self,
-            parts: &[(ObjectLocation, Range<u64>)],
-            sink: &mut dyn FnMut(&[u8]),
-        ) -> io::Result<()> {
-            for (_, range) in parts {
-                if !lock(&self.prefetched).iter().any(|it| it.contains(&(range.end - 1))) {
-                    self.max_missed_bytes.fetch_max(range.end - range.start, Ordering::Relaxed);
-                }
-            }
-            self.objects.read(parts, sink)
-        }
-
-        fn prefetch(&self, _: ObjectLocation, range: Range<u64>) {
-            assert!(range.end - range.start <= READAHEAD_BYTES);
-            lock(&self.prefetched).push(range);
-        }
-
-        fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
-            self.objects.sizes(locations)
-        }
-
-        fn create(
-            &self,
-            location: ObjectLocation,
-            next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
-        ) -> Result<(), ReadError> {
-            self.objects.create(location, next_part)
-        }
-    }
 
     #[test]
     fn merge_prefetches_the_payloads_that_it_copies() {
@@ -570,8 +527,8 @@ mod tests {
         };
         let end = JournalEnd { position: 1, checksum: 0 };
         let (sorted, bytes) = encode_segment(&state, header, end);
-        let store = Arc::new(PrefetchingStore::default());
-        lock(&store.objects.0).insert(segment_location(&sorted), bytes);
+        let store = Arc::new(InMemoryObjectStore::default());
+        lock(&store.objects).insert(segment_location(&sorted), bytes);
         let logs = (0..3).map(|slot| (slot, state.logs.get_by_slot(slot).unwrap().1.id));
         let job = SegmentRewriteJob {
             object_store: Arc::clone(&store) as _,
@@ -589,9 +546,10 @@ mod tests {
         let merged = SegmentBuilder::new(&job, 0..1).unwrap().next_part(usize::MAX).unwrap();
 
         assert!(merged.unwrap().len() > 150 * payload.len());
-        let missed_bytes = store.max_missed_bytes.load(Ordering::Relaxed);
+        let prefetched = lock(&store.prefetched);
+        assert!(prefetched.iter().all(|range| range.end - range.start <= READAHEAD_BYTES));
+        assert!(prefetched.is_sorted_by(|a, b| a.end <= b.start), "nothing is prefetched twice");
+        let missed_bytes = *lock(&store.max_missed_bytes);
         assert!(missed_bytes < payload.len() as u64, "only rows may be missed");
-        let prefetched_bytes = lock(&store.prefetched).iter().map(|it| it.end - it.start).sum();
-        assert!(sorted.size_bytes() >= prefetched_bytes, "nothing is prefetched twice");
     }
 }
